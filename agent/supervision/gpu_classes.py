@@ -18,44 +18,51 @@ if TYPE_CHECKING:
 class GpuClassifier:
     """Tells whether a service's workers have fast GPUs or small ones (such as integrated graphics).
 
-    `fast_gpu_requirement` is the workers' requirement, narrowed to nodes with a fast GPU. It is "" if the workers need no
-    GPU, or if the user's requirement already chooses the hardware.
+    `fast_gpu_requirement` is the workers' requirement, narrowed to nodes with a fast GPU. It is "" if the workers need
+    no GPU, or if the user's requirement already chooses the hardware.
     """
 
     def __init__(self, client: AnyClient, request: Mapping[str, Any]) -> None:
-        self._client, self._requirement = client, request.get("requirement", "")
+        self._client = client
+        self._requirement = request.get("requirement", "")
         self._gpu_by_worker: dict[tuple[str, str], NodeGpu | None] = {}
         self.fast_gpu_requirement: str = ""
-        runs_model = not {"model", "command"}.isdisjoint(request.get("task", ()))  # `--name` alone makes a task too
+
+        # The presence of a task does not prove that the worker runs a model, because `--name` alone creates a task.
+        runs_model = not {"model", "command"}.isdisjoint(request.get("task", ()))
         if request.get("gpus") or request.get("gpu_memory") or runs_model:
-            from ...capabilities.language.parser import parse_requirement  # slow to import
+            # These modules are slow to import, so only a service that may use a GPU loads them.
+            from ...capabilities.language.parser import parse_requirement
             from ...capabilities.record.node_gpus import node_gpu
             from ...capabilities.requirement import cards
 
             self._node_gpu = node_gpu
-            with contextlib.suppress(CapabilityError):  # the agent reports it
-                if not cards.chooses_hardware(requirement := parse_requirement(self._requirement)):
+            with contextlib.suppress(CapabilityError):  # The agent will report an invalid requirement.
+                requirement = parse_requirement(self._requirement)
+                if not cards.chooses_hardware(requirement):
                     self.fast_gpu_requirement = str(cards.with_fast_gpu(requirement))
 
     def classify_worker_gpus(self, workers: Sequence[Worker]) -> Mapping[tuple[str, str], NodeGpu | None]:
         """Returns the class of each worker's GPU, by node id and instance; nothing if the service prefers no fast GPU.
 
-        A worker's first known class is kept, because the worker stays on its GPU even if its node later gains a better one.
+        A worker's first known class is kept, because the worker stays on its GPU even if its node gains a better one.
         """
-        known, self._gpu_by_worker = self._gpu_by_worker, {}
-        for worker in workers if self.fast_gpu_requirement else ():
+        previous = self._gpu_by_worker
+        self._gpu_by_worker = {}
+        if not self.fast_gpu_requirement:
+            return self._gpu_by_worker
+        for worker in workers:
             key = worker.node_id, worker.instance
-            with contextlib.suppress(ShoalError, CapabilityError):  # a restarted agent may not know the node yet
-                self._gpu_by_worker[key] = known.get(key) or self._node_gpu(
-                    self._client.show(worker.node_id).capabilities
-                )
+            with contextlib.suppress(ShoalError, CapabilityError):  # A restarted agent may not know the node yet.
+                gpu = previous.get(key) or self._node_gpu(self._client.show(worker.node_id).capabilities)
+                self._gpu_by_worker[key] = gpu
         return self._gpu_by_worker
 
     def may_get_small_gpu(self) -> bool:
-        """Returns True if the service prefers fast GPUs, but its requirement also allows a node with only a small GPU."""
+        """Returns True if the service prefers fast GPUs, but its requirement also allows a node with a small GPU."""
         if not self.fast_gpu_requirement:
             return False
         any_gpu = f"({self._requirement}), gpu_count>=1" if self._requirement.strip() else "gpu_count>=1"
-        return len(self._client.find(any_gpu, labels=False)) > len(
-            self._client.find(self.fast_gpu_requirement, labels=False)
-        )
+        nodes_with_any_gpu = self._client.find(any_gpu, labels=False)
+        nodes_with_fast_gpu = self._client.find(self.fast_gpu_requirement, labels=False)
+        return len(nodes_with_any_gpu) > len(nodes_with_fast_gpu)

@@ -35,7 +35,8 @@ class AsyncSupervisor:
     """A running supervisor, as `async with agent.supervise(...)` gives it."""
 
     def __init__(self, supervisor: Supervisor, loop: HostLoop) -> None:
-        self._supervisor, self._loop = supervisor, loop
+        self._supervisor = supervisor
+        self._loop = loop
 
     async def wait(self, timeout: float | None = None) -> tuple[Worker, ...]:  # noqa: ASYNC109 - as in Supervisor
         """Waits until `count` workers are ready and any rolling update has finished. See `Supervisor.wait`."""
@@ -46,10 +47,12 @@ class AsyncSupervisor:
 
 
 class SupervisorContextManager:
-    """The sync and async context manager that runs a supervisor, using the embedded agent or else the agent's socket."""
+    """Runs a supervisor in a `with` or `async with` block, using the embedded agent or else the agent's socket."""
 
     def __init__(self, embedded: _EmbeddedClient | None, socket_path: str, /, **arguments: Any) -> None:
-        self._embedded, self._socket_path, self._arguments = embedded, socket_path, arguments
+        self._embedded = embedded
+        self._socket_path = socket_path
+        self._arguments = arguments
         self._block = self._run_supervisor(None, Future())
         self._async_block = self._run_supervisor_async()
 
@@ -69,7 +72,10 @@ class SupervisorContextManager:
 
     @contextlib.contextmanager
     def _run_supervisor(self, loop: HostLoop | None, abandoned: Future[None]) -> Generator[Supervisor]:
-        """Runs the supervisor during the block. Completing the future `abandoned` closes its own client, which disables it."""
+        """Runs the supervisor during the block.
+
+        Completing the future `abandoned` closes its own client, which disables it.
+        """
         with contextlib.ExitStack() as stack:
             agent = self._embedded
             if agent is None:
@@ -106,6 +112,9 @@ class SupervisorContextManager:
 
 
 def _await_start_in_host_loop(loop: HostLoop, started: Awaitable[object]) -> object:
-    """Runs an async `start` function as a task of the program's event loop. Blocks this thread until it has finished."""
+    """Runs an async `start` function as a task of the program's event loop.
+
+    Blocks this thread until it has finished.
+    """
     start = interruptible_start()
     return loop.run(started, first=start and start.runs_here)

@@ -49,13 +49,11 @@ class LingeringClaimTracker:
         is_running: Callable[[], bool],
         report: Callable[[SupervisorEvent], object],
     ) -> None:
-        self._client, self._name, self._start_thread, self._is_running, self._report = (
-            client,
-            name,
-            start_thread,
-            is_running,
-            report,
-        )
+        self._client = client
+        self._name = name
+        self._start_thread = start_thread
+        self._is_running = is_running
+        self._report = report
         self._grace = GRACE_SECONDS if grace is None else grace
         self._isolated_node_id: str | None = None
         self._listed_claims: set[WorkerClaim] = set()
@@ -68,20 +66,19 @@ class LingeringClaimTracker:
         """True if all nodes must be asked for their claims: a worker may have begun to stop while there was no view."""
 
     def update_from_view(self, view: ServiceView, user: str) -> list[WorkerClaim]:
-        """Returns the claims that have no worker within reach, and may not have ended. Raises ShoalError."""
-        # 1. Collect the claims of the earlier view, and of this one.
+        """Returns the claims that may not have ended, but whose workers are unlisted or cut off. Raises ShoalError."""
+        # 1. Collect the claims of the previous view and of this view, and those that are already awaited.
         known = set(self._listed_claims)
         if self.needs_full_scan:
-            for row in self._client.call("claims", {"all": True})["claims"]:
-                if (row.get("worker"), row["user"]) == (self._name, user) and (row["cancelled"] or row.get("stopping")):
-                    known.add(WorkerClaim(row["claim_id"], row["node_id"], row["name"]))
+            known.update(self._fetch_stopping_claims(user))
             self.needs_full_scan = False
         self._isolated_node_id = view.isolated_node_id
-        in_reach = [each for each in view.workers if not self._is_cut_off(each.node_id)]
-        self._listed_claims = {WorkerClaim(each.claim_id or "", each.node_id, each.node) for each in in_reach}
-        known.update(self._listed_claims, followed := self._awaited_claims.copy())
+        reachable = [worker for worker in view.workers if not self._is_cut_off(worker.node_id)]
+        self._listed_claims = {WorkerClaim(worker.claim_id or "", worker.node_id, worker.node) for worker in reachable}
+        already_awaited = self._awaited_claims.copy()
+        known.update(self._listed_claims, already_awaited)
 
-        # 2. Ask for the lease of each new claim, while its agent can still answer.
+        # 2. Ask for the lease of each new claim now, while its agent can still answer. Forget the claims that are gone.
         for claim in known - set(self._survival_seconds):
             self._survival_seconds[claim] = SUPERVISED_TTL_SECONDS + self._grace
             self._start_thread(partial(self._fetch_survival_time, claim))
@@ -90,20 +87,31 @@ class LingeringClaimTracker:
         for node_id in set(self._agent_addresses) - {claim.node_id for claim in known}:
             del self._agent_addresses[node_id]
 
-        # 3. Follow the claims that are not listed. Those of one node share their dials.
-        watches = {claim.node_id: watch for claim, watch in followed.items()}
+        # 3. Start a thread that awaits the end of each newly unlisted claim. Claims on one node share their probes.
+        liveness_by_node = {claim.node_id: liveness for claim, liveness in already_awaited.items()}
         for claim in known:
             if claim in self._listed_claims:
                 self._awaited_claims.pop(claim, None)
-            elif claim not in followed:
-                watch = self._awaited_claims[claim] = watches.setdefault(
-                    claim.node_id, MachineLiveness(time.monotonic())
-                )
-                self._start_thread(partial(self._wait_for_claim_end, claim, watch))
+            elif claim not in already_awaited:
+                liveness = liveness_by_node.setdefault(claim.node_id, MachineLiveness(time.monotonic()))
+                self._awaited_claims[claim] = liveness
+                self._start_thread(partial(self._wait_for_claim_end, claim, liveness))
         return sorted(self._awaited_claims.copy())
 
+    def _fetch_stopping_claims(self, user: str) -> list[WorkerClaim]:
+        """Asks all nodes for the claims of this service's workers that are cancelled or shutting down."""
+        return [
+            WorkerClaim(row["claim_id"], row["node_id"], row["name"])
+            for row in self._client.call("claims", {"all": True})["claims"]
+            if (row.get("worker"), row["user"]) == (self._name, user)
+            if row["cancelled"] or row.get("stopping")
+        ]
+
     def _fetch_survival_time(self, claim: WorkerClaim) -> None:
-        """Records the address of the claim's agent, and how long its worker could outlive that agent. Retries on errors."""
+        """Records the address of the claim's agent, and how long its worker could outlive that agent.
+
+        Retries on errors.
+        """
         while self._is_running() and claim in self._survival_seconds:
             with contextlib.suppress(ShoalError):
                 node = self._client.call("show", {"node": claim.node_id})["node"]
@@ -126,27 +134,36 @@ class LingeringClaimTracker:
             time.sleep(_POLL_SECONDS)
 
     def _may_worker_still_run(self, claim: WorkerClaim, liveness: MachineLiveness) -> bool:
+        """Returns False once the worker has surely stopped, or its node was forgotten."""
         try:
             address = self._address_if_agent_down(claim.node_id)
         except NoMatch:
             return False
-        if address is None:
+        if address is None:  # The node's agent is up, so it can say whether the claim has ended.
             liveness.record_agent_alive(time.monotonic())
             return not has_claim_ended(self._client, claim.claim_id, claim.node_id)
-        survival = self._survival_seconds.get(claim, 0.0)
-        if survival and liveness.begin_probe_if_due(time.monotonic()):
+
+        # The agent is down. The worker can outlive it for a while, unless the whole machine is down too.
+        survival_s = self._survival_seconds.get(claim, 0.0)
+        if survival_s and liveness.begin_probe_if_due(time.monotonic()):
             is_up = is_machine_up(address)
             if is_up and not liveness.is_up:
-                self._report(_successor_wait_warning(claim.node, survival))
+                self._report(_successor_wait_warning(claim.node, survival_s))
             liveness.record_probe_result(time.monotonic(), is_up=is_up)
-        return liveness.may_worker_still_run(survival, time.monotonic())
+        return liveness.may_worker_still_run(survival_s, time.monotonic())
 
     def _is_cut_off(self, node_id: str) -> bool:
-        """Returns True if the local node is isolated from this node. An isolated node keeps listing the others' workers."""
+        """Returns True if the local node is isolated from this node.
+
+        An isolated node keeps listing the others' workers.
+        """
         return self._isolated_node_id not in (None, node_id)
 
     def _address_if_agent_down(self, node_id: str) -> str | None:
-        """Returns the node's address if its agent is dead, gone or cut off, else None. Raises NoMatch if it was forgotten."""
+        """Returns the node's address if its agent is dead, gone or cut off, else None.
+
+        Raises NoMatch if it was forgotten.
+        """
         try:
             node = self._client.show(node_id)
         except NoMatch:  # The node is not always forgotten: after a restart, the local agent knows no absent nodes.

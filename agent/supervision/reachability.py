@@ -14,7 +14,7 @@ _AGENT_CONNECT_TIMEOUT_SECONDS = 2.5
 
 
 def is_machine_up(node_address: str) -> bool:
-    """Returns True if the machine answers at its agent's port, by refusing the connection or (if hung) by accepting it."""
+    """Returns True if the machine refuses a connection to its agent's port, or accepts it (as with a hung agent)."""
     port = int(node_address.rpartition(":")[2])
     try:
         socket.create_connection((host_of_address(node_address), port), _AGENT_CONNECT_TIMEOUT_SECONDS).close()
@@ -24,7 +24,10 @@ def is_machine_up(node_address: str) -> bool:
 
 
 def worker_port_on_node(worker: Worker, node_address: str) -> int | None:
-    """Returns the worker's port if its address is HOST:PORT on its own node, else None. No other host is ever probed."""
+    """Returns the worker's port if its address is HOST:PORT on its own node, else None.
+
+    No other host is ever probed.
+    """
     host, port = host_of_address(worker.handle), worker.handle.rpartition(":")[2]
     if host and host == host_of_address(node_address) and port.isdecimal() and 0 < int(port) < 65536:
         return int(port)
@@ -32,7 +35,10 @@ def worker_port_on_node(worker: Worker, node_address: str) -> int | None:
 
 
 def probe_worker_port(worker: Worker, node_address: str) -> str:
-    """Tries to connect to the worker's port. Returns why that failed; "" on success, or if there is no port to probe."""
+    """Tries to connect to the worker's port.
+
+    Returns why that failed; "" on success, or if there is no port to probe.
+    """
     if (port := worker_port_on_node(worker, node_address)) is None:
         return ""
     try:

@@ -34,49 +34,62 @@ class SpreadHint:
         self.valid_until: float = math.inf
 
     def update_labels(self, worker_node_ids: Sequence[str], excluded_nodes: Sequence[str], now: float) -> None:
-        """`worker_node_ids` is empty while workers change. `excluded_nodes`: where no worker would be started."""
-        sites = self._capacity.topology_reader
-        occupancy = WorkerDistribution(worker_node_ids, sites.cached_topology)
-        load = Counter(worker_node_ids)
-        if sites.has_rules:  # a cancelled worker might return to its node, so only the rules' own domains count
+        """Clears the labels if the workers are evenly spread. Otherwise computes them again, once they have expired.
+
+        `worker_node_ids` has the node of each worker, and is empty while the workers are changing. `excluded_nodes`
+        are the nodes on which the supervisor would start no worker.
+        """
+        rules = self._capacity.topology_reader
+        distribution = WorkerDistribution(worker_node_ids, rules.cached_topology)
+        workers_per_node = Counter(worker_node_ids)
+        # With placement rules, only their failure domains count: a cancelled worker might return to the same node.
+        if rules.has_rules:
             is_even = (
-                _max_count(occupancy.by_spread_domain) <= sites.max_skew
-                and _max_count(occupancy.by_anti_affinity_domain) < 2
+                _max_count(distribution.by_spread_domain) <= rules.max_skew
+                and _max_count(distribution.by_anti_affinity_domain) < 2
             )
         else:
-            is_even = _max_count(load) < 2
+            is_even = _max_count(workers_per_node) < 2
         if is_even:
-            self.labels, self.valid_until = {}, math.inf
-        elif not now < self.valid_until < math.inf:
-            search = CapacitySearch(len(load) + _MAX_COMPARED_NODES, tuple(sorted(excluded_nodes)))
-            if sites.has_rules:
-                self.labels = self._uneven_domain_labels(occupancy, len(worker_node_ids), search)
-            else:
-                self.labels = _crowded_node_labels(
-                    load, self._capacity.find_full_speed_nodes(search), functools.cache(self._capacity.cpu_count_of)
-                )
-            self.valid_until = now + _SEARCH_INTERVAL_SECONDS
+            self.labels = {}
+            self.valid_until = math.inf
+            return
+
+        are_labels_fresh = now < self.valid_until < math.inf
+        if are_labels_fresh:
+            return
+        search = CapacitySearch(len(workers_per_node) + _MAX_COMPARED_NODES, tuple(sorted(excluded_nodes)))
+        if rules.has_rules:
+            self.labels = self._uneven_domain_labels(distribution, len(worker_node_ids), search)
+        else:
+            spare_nodes = self._capacity.find_full_speed_nodes(search)
+            cpu_count_of = functools.cache(self._capacity.cpu_count_of)
+            self.labels = _crowded_node_labels(workers_per_node, spare_nodes, cpu_count_of)
+        self.valid_until = now + _SEARCH_INTERVAL_SECONDS
 
     def _uneven_domain_labels(
         self, distribution: WorkerDistribution, worker_count: int, search: CapacitySearch
     ) -> dict[str, str]:
-        sites = self._capacity.topology_reader
-        if _max_count(distribution.by_anti_affinity_domain) > 1:  # adopted workers of another command
-            fullest = _describe_fullest_domain(
-                distribution.by_anti_affinity_domain, sites.anti_affinity_label, worker_count
-            )
+        """Returns a label that tells the user which failure domain has too many workers; no label if none has."""
+        rules = self._capacity.topology_reader
+        # Anti-affinity can be violated by workers that this supervisor has taken over from another command.
+        workers_per_domain = distribution.by_anti_affinity_domain
+        if _max_count(workers_per_domain) > 1:
+            fullest = _describe_fullest_domain(workers_per_domain, rules.anti_affinity_label, worker_count)
             return {LOST_SPREAD: f"{fullest} despite --anti-affinity; {_RESTART_ADVICE}"}
-        load = distribution.by_spread_domain
-        fullest = _describe_fullest_domain(load, sites.spread_label, worker_count)
-        full_enough = _max_count(load) - sites.max_skew
-        crowded = frozenset(domain for domain in load if load[domain] >= full_enough)
+
+        # For a spread, look for a free node in a domain that is more than the allowed skew below the fullest.
+        workers_per_domain = distribution.by_spread_domain
+        fullest = _describe_fullest_domain(workers_per_domain, rules.spread_label, worker_count)
+        crowded_from = _max_count(workers_per_domain) - rules.max_skew
+        crowded = frozenset(domain for domain, count in workers_per_domain.items() if count >= crowded_from)
         spare = self._capacity.find_full_speed_nodes(
             search._replace(taken_domains=frozenset(distribution.by_anti_affinity_domain), crowded_domains=crowded)
         )
         if spare:
             return {LOST_SPREAD: f"{fullest}, although {min(spare.values())} could take one; {_RESTART_ADVICE}"}
-        if len(load) == 1 or len(crowded) < len(load):
-            return {LOST_SPREAD: f"{fullest}; once another {sites.spread_label} has free capacity, {_RESTART_ADVICE}"}
+        if len(workers_per_domain) == 1 or len(crowded) < len(workers_per_domain):
+            return {LOST_SPREAD: f"{fullest}; once another {rules.spread_label} has free capacity, {_RESTART_ADVICE}"}
         return {}
 
 
@@ -92,13 +105,17 @@ def _describe_fullest_domain(workers_per_domain: Counter[str], label: str, total
 def _crowded_node_labels(
     workers_per_node: Counter[str], spare_nodes: Mapping[str, str], cpu_count_of: Callable[[str], int]
 ) -> dict[str, str]:
-    """`spare_nodes`: the names of the nodes that could take a worker, by id."""
-    emptiest = sorted(spare_nodes, key=workers_per_node.__getitem__)[:_MAX_COMPARED_NODES]
-    for crowded, workers in workers_per_node.most_common(_MAX_COMPARED_NODES):
-        for other in emptiest:
-            # A much smaller node may well have fewer workers. But any second node lets the service survive a failure.
-            if workers_per_node[other] <= workers - 2 and (
-                len(workers_per_node) == 1 or 2 * cpu_count_of(other) >= cpu_count_of(crowded)
-            ):
-                return {CROWDED_NODE: crowded, SPARE_NODE: spare_nodes[other]}
+    """Returns labels that name a crowded node, and a spare node with at least two workers fewer; or no labels.
+
+    `spare_nodes` maps the id of each node that could take a worker to its name.
+    """
+    emptiest_nodes = sorted(spare_nodes, key=workers_per_node.__getitem__)[:_MAX_COMPARED_NODES]
+    for crowded, worker_count in workers_per_node.most_common(_MAX_COMPARED_NODES):
+        for spare in emptiest_nodes:
+            if workers_per_node[spare] > worker_count - 2:
+                continue
+            # A node with less than half the CPUs should have fewer workers. But if all workers share one node, any
+            # second node lets the service survive a failure.
+            if len(workers_per_node) == 1 or 2 * cpu_count_of(spare) >= cpu_count_of(crowded):
+                return {CROWDED_NODE: crowded, SPARE_NODE: spare_nodes[spare]}
     return {}

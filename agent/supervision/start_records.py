@@ -36,7 +36,10 @@ class StartRecord:
 
 
 class StartRecords:
-    """The pending and the recent starts of one service. Several threads use them, so every loop iterates over a copy."""
+    """The pending and the recent starts of one service.
+
+    Several threads use them, so every loop iterates over a copy.
+    """
 
     def __init__(self, name: str, count: int) -> None:
         self._name = name
@@ -100,5 +103,8 @@ class StartRecords:
         return jobs.get(start_number)
 
     def _all_records(self) -> list[StartRecord]:
-        """Returns the closed starts, then the pending ones. With this order, a reused claim id maps to the pending start."""
+        """Returns the closed starts, then the pending ones.
+
+        With this order, a reused claim id maps to the pending start.
+        """
         return [*self._closed.copy(), *self._pending.copy().values()]

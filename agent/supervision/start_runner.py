@@ -1,4 +1,7 @@
-"""Runs one attempt to launch a worker, and reports how it failed. These functions block, so each attempt has a thread."""
+"""Runs one attempt to launch a worker, and reports how it failed.
+
+These functions block, so each attempt has a thread.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +34,8 @@ _MAX_REASON_CHARACTERS = 300
 _LOG_TAIL_LINES = 15
 # In vLLM's log, the real error is followed by a long traceback from each parent process. So the last _SEARCHED_LINES
 # lines of a log are searched for Python errors, and up to _MAX_EARLIER_ERRORS different ones are shown.
-_SEARCHED_LINES, _MAX_EARLIER_ERRORS = 500, 4
+_SEARCHED_LINES = 500
+_MAX_EARLIER_ERRORS = 4
 _ERROR_LINE = re.compile(r"(?<!\S)[\w.]*(?:Error|Exception)(?:: .*|$)")
 
 
@@ -73,25 +77,34 @@ def watch_handed_over_claims(client: AnyClient, claims: StartClaims) -> StartFai
 def _watch_job_for_failure(
     job: Job, start_lock: StartLock, *, has_node: bool, is_running: Callable[[], bool]
 ) -> StartFailure | None:
-    waited_for = ""
+    """Waits until a worker's job ends, and returns the reason as a failure. Returns None if the supervisor exits first.
+
+    A job for a particular node gets only a few seconds to obtain its resources. Then `start_lock` is released, which
+    makes the job queue drop the job if it is still waiting.
+    """
+    waiting_reason = ""
     while is_running():
         try:
-            if not _wait_for_job_end(
-                job, _JOB_POLL_SECONDS if start_lock.is_released or not has_node else _GRANT_TIMEOUT_SECONDS
-            ):
+            timeout_s = _JOB_POLL_SECONDS
+            if has_node and not start_lock.is_released:
+                timeout_s = _GRANT_TIMEOUT_SECONDS
+            if not _wait_for_job_end(job, timeout_s):
                 if has_node and not start_lock.is_released:
-                    waited_for = job.tasks()[0]["reason"]
+                    waiting_reason = job.tasks()[0]["reason"]
                     start_lock.release()
                 continue
             (task, *_) = job.tasks()
         except ShoalError as error:
             return StartFailure(f"cannot follow job {job}: {error.message}", is_refusal=True)
+
+        # The job has ended. It is not the command's fault if the job never ran, or if someone cancelled it.
         if not task["attempt"]:
-            return StartFailure(f"job {job} did not begin: {waited_for or task['reason']}", is_refusal=True)
+            return StartFailure(f"job {job} did not begin: {waiting_reason or task['reason']}", is_refusal=True)
         if task["state"] == "cancelled":
             return StartFailure(f"job {job} was cancelled", is_refusal=True)
         reason = f"job {job} on {task['node']}: {task['reason'] or 'exit code 0'}"
-        return StartFailure(reason, job=str(job), node_id=next((log["node_id"] for log in task.get("logs", ())), None))
+        node_id = next((log["node_id"] for log in task.get("logs", ())), None)
+        return StartFailure(reason, job=str(job), node_id=node_id)
     return None
 
 

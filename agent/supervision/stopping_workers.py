@@ -101,13 +101,16 @@ class StoppingWorkers:
         self._start_wait_thread(_StopWait(_WaitKind.CANCELLED, worker), cancel_and_wait)
 
     def track_until_port_free(self, worker: Worker) -> None:
-        """Tracks an unlisted on-demand worker until its claim has ended, because it keeps its fixed port while it drains."""
+        """Tracks an unlisted on-demand worker until its claim ends: it keeps its fixed port while it drains."""
         self._start_wait_thread(
             _StopWait(_WaitKind.HAS_PORT, worker), lambda: wait_for_claim_end(self._client, worker, self._is_running)
         )
 
     def track_grace_period(self, worker: Worker, *, on_end: Callable[[], None]) -> None:
-        """Tracks an unlisted worker until its grace period is over. Then calls `on_end`, because the agent sends no event."""
+        """Tracks an unlisted worker until its grace period is over.
+
+        Then calls `on_end`, because the agent sends no event.
+        """
         self._start_wait_thread(
             _StopWait(_WaitKind.IN_GRACE, worker),
             lambda: wait_for_grace_period_end(self._client, worker, self._is_running),

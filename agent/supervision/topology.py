@@ -44,7 +44,10 @@ def check_placement_rules(rules: Rules, count: int) -> None:
 
 
 class TopologyReader:
-    """Reads the failure domains and preference scores of nodes. Without placement rules, it makes no call to the agent."""
+    """Reads the failure domains and preference scores of nodes.
+
+    Without placement rules, it makes no call to the agent.
+    """
 
     def __init__(self, client: AnyClient, rules: Rules) -> None:
         self._client = client
@@ -65,35 +68,41 @@ class TopologyReader:
     def refresh_cache(self, node_ids: Collection[str]) -> Mapping[str, NodeTopology]:
         """Fetches and caches the topology of these nodes.
 
-        A node that the agent does not know keeps its cached entry, because a restarted agent lists workers before their nodes.
+        An unknown node keeps its cached entry, because a restarted agent lists workers before it knows their nodes.
         """
-        self.cached_topology = {
-            node: site for node, site in self.cached_topology.items() if node in node_ids
-        } | self.fetch_topology(node_ids)
+        still_needed = {node_id: node for node_id, node in self.cached_topology.items() if node_id in node_ids}
+        self.cached_topology = still_needed | self.fetch_topology(node_ids)
         return self.cached_topology
 
     def fetch_topology(self, node_ids: Collection[str]) -> dict[str, NodeTopology]:
-        """Returns the sites of those nodes that the agent knows, and that have the rules' labels."""
+        """Returns the failure domains and the preference score of these nodes, by node id.
+
+        If the rules use labels, the result omits the nodes that lack such a label, or that the agent does not know.
+        """
         if not (self.has_rules and node_ids):
             return {}
-        points = Counter[str]()
+
+        # A node's score is the sum of the weights of the preferences that it meets.
+        scores = Counter[str]()
         for preference in self._preferences:
             for row in self._fetch_member_rows(node_ids, requirement=preference["requirement"], labels=False):
-                points[row["node_id"]] += preference.get("weight") or 1
+                scores[row["node_id"]] += preference.get("weight") or 1
         if not self.domain_labels:
-            return {node: NodeTopology(preference_score=points[node]) for node in node_ids}
-        sites: dict[str, NodeTopology] = {}
+            return {node_id: NodeTopology(preference_score=scores[node_id]) for node_id in node_ids}
+
+        # A node's domain is its value of the rule's label, written as it would be in a requirement.
+        topology: dict[str, NodeTopology] = {}
         for row in self._fetch_member_rows(node_ids, labels=self.domain_labels):
-            values: dict[str, Any] = {fact: row[field] for fact, field in _ROW_FIELD_BY_LABEL.items()}
+            values: dict[str, Any] = {label: row[field] for label, field in _ROW_FIELD_BY_LABEL.items()}
             values |= row.get("labels") or {}
             if all(label in values for label in self.domain_labels):
                 domains = {label: self._write_value(label, values[label]) for label in self.domain_labels}
-                sites[row["node_id"]] = NodeTopology(
+                topology[row["node_id"]] = NodeTopology(
                     spread_domain=domains.get(self.spread_label, ""),
                     anti_affinity_domain=domains.get(self.anti_affinity_label, ""),
-                    preference_score=points[row["node_id"]],
+                    preference_score=scores[row["node_id"]],
                 )
-        return sites
+        return topology
 
     def _fetch_member_rows(self, node_ids: Collection[str], **asked: object) -> list[dict[str, Any]]:
         if len(node_ids) <= _NODES_PER_CALL:
@@ -103,9 +112,10 @@ class TopologyReader:
         return [row for row in self._client.call("members", asked)["nodes"] if row["node_id"] in node_ids]
 
     def requirement_terms(self, search: CapacitySearch) -> list[str]:
-        """Returns the requirement terms that exclude the search's taken and crowded domains, and nodes without a domain.
+        """Returns requirement terms that exclude the search's taken and crowded domains, and nodes without a domain.
 
-        Terms are used instead of placement options, because every `start` function and every older node understands them.
+        Terms are used instead of placement options, because every `start` function and every older node understands
+        them.
         """
         terms = [f"has({label})" for label in self.domain_labels if label not in _ROW_FIELD_BY_LABEL]
         for label, domains in (

@@ -40,32 +40,30 @@ def next_revision(
     installed: Revision | None = None,
     report_hint: Callable[[str], object] | None = None,
 ) -> Revision:
-    """Returns the revision with which this service becomes the current one. `installed`: that of an installed command.
+    """Returns the revision that a rolling update to this service's command must publish.
 
-    `report_hint` gets a text for a person if the revision would change neither a worker nor the count.
+    `installed` is the revision that an installed service has stored. `report_hint` is called with advice for the user
+    if the update would change neither a worker nor the number of workers.
 
     Raises:
-        Refused: a supervisor of release 0.4 has the name.
+        Refused: a supervisor of release 0.4 manages the service, and would undo the update.
     """
     if not service.digest:
         raise BadArgument("an update needs a version, to tell the new workers from the old", path="version")
-    view = _read_view_after_conflicts_clear(
-        client, service.name, _fetch_user_name(client), lambda each: not has_revisions(each)
-    )
-    if old := [each.node for each in view.supervisors if not has_revisions(each)]:
-        text = f"a supervisor of release 0.4 has {service.name} on {' and '.join(old)}, and would undo an update"
+    user = _fetch_user_name(client)
+    view = _read_view_after_conflicts_clear(client, service.name, user, lambda other: not has_revisions(other))
+    old_nodes = [supervisor.node for supervisor in view.supervisors if not has_revisions(supervisor)]
+    if old_nodes:
+        text = f"a supervisor of release 0.4 has {service.name} on {' and '.join(old_nodes)}, and would undo an update"
         raise Refused(text, hint="stop that supervisor first; its workers keep running")
+
     active = acting_supervisor(view.supervisors)
-    keeps_count = service.count == (len(view.workers) if active is None else count_of(active))
-    if (
-        report_hint
-        and keeps_count
-        and not restart
-        and {Revision.from_labels(each).digest for each in view.workers} == {service.digest}
-    ):
-        report_hint(
-            "the command is unchanged, so no worker is replaced; for a new directory, variable or file, use --restart"
-        )
+    current_count = len(view.workers) if active is None else count_of(active)
+    if report_hint and service.count == current_count and not restart:
+        running_digests = {Revision.from_labels(worker).digest for worker in view.workers}
+        if running_digests == {service.digest}:
+            advice = "for a new directory, variable or file, use --restart"
+            report_hint(f"the command is unchanged, so no worker is replaced; {advice}")
     return revision_for_update(service, view, restart=restart, stored=installed)
 
 
@@ -83,44 +81,65 @@ def stop_service_workers(
         Partial: a worker's node does not answer, or refuses to stop the worker.
     """
     user = _fetch_user_name(client)
-    wanted, spared = ({client.show(node).node_id for node in nodes} for nodes in (chosen_nodes, avoided_nodes))
+    chosen_ids = {client.show(node).node_id for node in chosen_nodes}
+    avoided_ids = {client.show(node).node_id for node in avoided_nodes}
 
-    def is_meant(node_id: str) -> bool:
-        return node_id not in spared and (not wanted or node_id in wanted)
+    def is_selected(node_id: str) -> bool:
+        return node_id not in avoided_ids and (not chosen_ids or node_id in chosen_ids)
 
     view = _read_view_after_conflicts_clear(client, name, user, lambda _: True)
-    if others := [each.node for each in view.supervisors]:
-        text = f"a supervisor of {name} runs on {' and '.join(others)}, and would start the workers again"
-        hint = f"stop it first: with Ctrl-C, or on its node with shoal supervise {name} --uninstall"
-        if demand_state(view.supervisors) is not None:
-            hint += f". To unload the model only until its next request: shoal cancel --name {name} --everywhere"
-        raise Refused(text, hint=hint)
-    workers = [each for each in view.workers if is_meant(each.node_id)]
-    hidden = [
+    _refuse_if_supervised(name, view)
+    workers = [worker for worker in view.workers if is_selected(worker.node_id)]
+
+    # Workers on dead or departed nodes cannot be stopped now, so warn about them.
+    nodes_with_workers = {worker.node_id for worker in workers}
+    unreachable = [
         f"{runtime.instance} on {node.name}"
         for node in client.members(labels=False, states=("dead", "left"))
         for runtime in node.runtimes
-        if runtime.runtime == name and is_meant(node.node_id) and all(w.node_id != node.node_id for w in workers)
+        if runtime.runtime == name and is_selected(node.node_id) and node.node_id not in nodes_with_workers
     ]
-    for each in hidden:
-        report(warning_event(f"cannot reach {each}, which is down or cut off; repeat this when that node is back"))
-    if not workers and not hidden:
-        names = {each.name for each in view_for_user(client.workers(), user).workers}
-        close = nearest(name, sorted(names - {name}))
-        report(SupervisorEvent("has no workers of yours to stop" + (f"; did you mean {close}?" if close else "")))
+    for text in unreachable:
+        report(warning_event(f"cannot reach {text}, which is down or cut off; repeat this when that node is back"))
+    if not workers and not unreachable:
+        service_names = {worker.name for worker in view_for_user(client.workers(), user).workers}
+        similar = nearest(name, sorted(service_names - {name}))
+        report(SupervisorEvent("has no workers of yours to stop" + (f"; did you mean {similar}?" if similar else "")))
+
+    _cancel_all_workers(client, workers, report)
+
+    # Give gossip a moment to remove the workers, so that the user's next command no longer lists them.
+    deadline = time.monotonic() + GOSSIP_SETTLE_SECONDS
+    while any(is_selected(worker.node_id) for worker in view_for_user(client.workers(name), user).workers):
+        if time.monotonic() >= deadline:
+            return
+        time.sleep(_POLL_SECONDS)
+
+
+def _refuse_if_supervised(name: str, view: ServiceView) -> None:
+    """Raises Refused if the service has a running supervisor, because it would replace any stopped worker."""
+    if not view.supervisors:
+        return
+    nodes = " and ".join(supervisor.node for supervisor in view.supervisors)
+    hint = f"stop it first: with Ctrl-C, or on its node with shoal supervise {name} --uninstall"
+    if demand_state(view.supervisors) is not None:
+        hint += f". To unload the model only until its next request: shoal cancel --name {name} --everywhere"
+    raise Refused(f"a supervisor of {name} runs on {nodes}, and would start the workers again", hint=hint)
+
+
+def _cancel_all_workers(
+    client: AnyClient, workers: Collection[Worker], report: Callable[[SupervisorEvent], object]
+) -> None:
+    """Cancels the claim of every worker. If some cancellations have failed, raises one `Partial` that lists them."""
     failures: list[Partial] = []
     for worker in workers:
         report(SupervisorEvent(f"stops {describe_worker(worker)}: the count is 0"))
-        if (failure := _cancel_worker_claim(client, worker)) is not None:
+        failure = _cancel_worker_claim(client, worker)
+        if failure is not None:
             failures.append(failure)
     if failures:
-        hints = dict.fromkeys(each.hint for each in failures if each.hint)
-        raise Partial("\n".join(each.message for each in failures), hint="; ".join(hints) or None)
-    until = time.monotonic() + GOSSIP_SETTLE_SECONDS
-    while (
-        any(is_meant(w.node_id) for w in view_for_user(client.workers(name), user).workers) and time.monotonic() < until
-    ):
-        time.sleep(_POLL_SECONDS)
+        hints = dict.fromkeys(failure.hint for failure in failures if failure.hint)
+        raise Partial("\n".join(failure.message for failure in failures), hint="; ".join(hints) or None)
 
 
 def stop_worker(client: AnyClient, worker: Worker) -> str:
@@ -179,19 +198,20 @@ def query_claim(client: AnyClient, claim_id: str | None, node_id: str) -> dict[s
 
 
 def wait_for_grace_period_end(client: AnyClient, worker: Worker, is_running: Callable[[], bool]) -> None:
-    """Blocks while the worker is in its grace period, the time in which it may shut down and still keeps its claim.
+    """Blocks while the worker is in its grace period: the time to shut down, during which it keeps its claim.
 
-    Also returns if the claim's node does not answer, or `is_running` returns False.
+    Also returns if the claim's node does not answer, or if `is_running` returns False.
     """
-    asked, pause = {"claim_id": worker.claim_id, "node": worker.node_id}, _POLL_SECONDS
+    pause_s = _POLL_SECONDS
     with contextlib.suppress(ShoalError):
         answer = query_claim(client, worker.claim_id, worker.node_id)
-        while is_running() and (rows := [it for it in answer["claims"] if it["claim_id"] == worker.claim_id]):
-            if not rows[0].get("stopping"):
+        while is_running():
+            claim = next((row for row in answer["claims"] if row["claim_id"] == worker.claim_id), None)
+            if claim is None or not claim.get("stopping"):
                 return
-            time.sleep(pause)
-            pause = min(2 * pause, _STOPPING_POLL_SECONDS)
-            answer = client.call("claims", asked | {"node": rows[0]["node_id"]})
+            time.sleep(pause_s)
+            pause_s = min(2 * pause_s, _STOPPING_POLL_SECONDS)
+            answer = client.call("claims", {"claim_id": worker.claim_id, "node": claim["node_id"]})
 
 
 def _fetch_user_name(client: AnyClient) -> str:
@@ -210,7 +230,10 @@ def _fetch_user_name(client: AnyClient) -> str:
 def _read_view_after_conflicts_clear(
     client: AnyClient, name: str, user: str, is_conflicting: Callable[[Worker], bool]
 ) -> ServiceView:
-    """Returns the service's view. If a conflicting supervisor is listed, first waits up to 2 s: it may have just exited."""
+    """Returns the service's view.
+
+    If a conflicting supervisor is listed, first waits up to 2 s: it may have just exited.
+    """
     deadline = time.monotonic() + GOSSIP_SETTLE_SECONDS
     while True:
         listing = client.workers(name)
