@@ -13,15 +13,15 @@ from .doctor_facts import DoctorFacts
 
 OK, WARNING, PROBLEM = "ok", "warning", "problem"
 # Limit of nodes named in one finding, so that the line stays readable.
-SHOWN_NODES = 8
+MAX_NAMES_SHOWN = 8
 
 # The level, the problem and the next step of each finding.
 Problems = Iterator[tuple[str, str, str]]
 OkText = Callable[[DoctorFacts], str]
-_Finder = Callable[[DoctorFacts], Problems]
+_ProblemFinder = Callable[[DoctorFacts], Problems]
 
 
-def check(name: str, ok_text: OkText | None) -> Callable[[_Finder], tuple[str, OkText | None, _Finder]]:
+def check(name: str, ok_text: OkText | None) -> Callable[[_ProblemFinder], tuple[str, OkText | None, _ProblemFinder]]:
     """Returns a decorator that turns a generator of (level, what, todo) into an entry of the list of checks.
 
     `ok_text`: returns the text of the `OK` finding, which is used if the generator yields nothing. If `ok_text`
@@ -30,5 +30,5 @@ def check(name: str, ok_text: OkText | None) -> Callable[[_Finder], tuple[str, O
     return lambda find: (name, ok_text, find)
 
 
-def listed(names: Sequence[str]) -> str:
-    return and_more(names[:SHOWN_NODES], len(names))
+def format_names(names: Sequence[str]) -> str:
+    return and_more(names[:MAX_NAMES_SHOWN], len(names))

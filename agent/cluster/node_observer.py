@@ -32,13 +32,13 @@ _MAX_CONFLICTS = 8
 class NodeObserver:
     """The `driver.Observer` of an agent.
 
-    `current`: this node's identity, which changes after an id conflict. `conflicts`: the latest conflicts, as text.
+    `identity`: this node's identity, which changes after an id conflict. `conflicts`: the latest conflicts, as text.
     """
 
     def __init__(
-        self, roster: Roster, keys: KeyManager | None, state: StateDirectory | None, current: Identity
+        self, roster: Roster, keys: KeyManager | None, state: StateDirectory | None, identity: Identity
     ) -> None:
-        self.current: Identity = current
+        self.identity: Identity = identity
         self.conflicts: tuple[str, ...] = ()
         self.listeners: list[Callable[[Changed, Member | None], None]] = []
         """Called after each change other than of vitals."""
@@ -46,8 +46,8 @@ class NodeObserver:
         self._keys = keys
         self._state = state
 
-    def changed(self, change: Changed, member: Member | None) -> None:
-        self._roster.changed(change, member)
+    def on_member_change(self, change: Changed, member: Member | None) -> None:
+        self._roster.on_member_change(change, member)
         if change.what is ChangeKind.VITALS:
             return
         for listener in self.listeners:
@@ -59,39 +59,39 @@ class NodeObserver:
         elif change.section == SectionKind.KEYS and member is not None:
             self._keys.on_report(member)
 
-    def isolation(self, *, isolated: bool) -> None:
+    def on_isolation_change(self, *, isolated: bool) -> None:
         log.warning("agent.isolated" if isolated else "agent.connected")
-        self._roster.isolation(isolated=isolated)
+        self._roster.on_isolation_change(isolated=isolated)
 
-    def reachability(self, found: Reachability, address: Address) -> None:
+    def on_reachability_change(self, effect: Reachability, address: Address) -> None:
         """Logs that this node became reachable or unreachable. The gossip core informs the other nodes."""
-        if not found.unreachable:
+        if not effect.unreachable:
             log.info("agent.reachable", address=address_text(address))
             return
-        seen = "" if found.seen is None else address_text(found.seen)
+        seen = "" if effect.seen is None else address_text(effect.seen)
         hint = "set gossip.advertise to an address that other nodes can reach, or open its port, UDP and TCP"
         log.warning("agent.unreachable", address=address_text(address), seen_from=seen, hint=hint)
 
-    def conflict(self, conflict: Conflict) -> None:
+    def on_id_conflict(self, conflict: Conflict) -> None:
         old, new = conflict.old_node_id.hex(), (conflict.new_node_id or b"").hex()
         log.warning("node.id_conflict", old=old, new=new)
         outcome = f"this process took the new id {new}" if new else "the other process has to take a new id"
         description = f"two processes had the node id {old}: {outcome}"
         self.conflicts = (*self.conflicts, description)[-_MAX_CONFLICTS:]
-        self._roster.conflict()
+        self._roster.publish_id_conflict()
 
-    def identity(self, identity: Identity) -> None:
+    def on_new_identity(self, identity: Identity) -> None:
         try:
             save_identity(self._state, identity)
         except StateUnusable as error:
             # The agent keeps running with an unsaved identity. The next start still gets a larger generation from the
             # wall clock.
             log.warning("state.not_stored", error=error.message)
-        self.current = identity
-        self._roster.identity(identity.node_id)
+        self.identity = identity
+        self._roster.on_new_identity(identity.node_id)
 
 
-def unreachable_text(node: Node) -> str:
+def unreachable_reason(node: Node) -> str:
     """Describes why other nodes cannot reach this node, for status, doctor and service manager; "" if they can."""
     if not node.unreachable:
         return ""

@@ -10,7 +10,7 @@ import attrs
 from ...gossip.values.member import State, Tombstone
 
 # Seconds for which a machine is waited for, unless it has left. Gossip keeps a tombstone equally long.
-ABSENT_SECONDS = 7 * 86400
+ABSENCE_WAIT_SECONDS = 7 * 86400
 
 
 class PeerState(enum.StrEnum):
@@ -35,7 +35,7 @@ class PeerRow:
     state: PeerState = PeerState.UNSEEN
     since: int = 0
     """Unix time at which the absence began."""
-    wait_s: int = ABSENT_SECONDS
+    wait_s: int = ABSENCE_WAIT_SECONDS
     """Seconds from `since` for which the machine is waited for; 0 once the waiting has ended."""
     is_member: bool = False
     """True while the view shows the machine, also as dead or left."""
@@ -48,7 +48,7 @@ class PeerRow:
         return bool(self.address and self.wait_s) and self.state not in {PeerState.ALIVE, PeerState.LEFT}
 
 
-def aged(row: PeerRow, tombstone: Tombstone | None, now: int, reap_after: float) -> PeerRow:
+def age_absent_row(row: PeerRow, tombstone: Tombstone | None, now: int, reap_after: float) -> PeerRow:
     """Returns the current row of a machine that is no member. `reap_after`: gossip's setting, a day by default."""
     if not row.wait_s:
         return row
@@ -60,7 +60,7 @@ def aged(row: PeerRow, tombstone: Tombstone | None, now: int, reap_after: float)
         if tombstone.state is State.LEFT:
             wait_s = 0
         elif state is not PeerState.LONG_DEAD:
-            state, since, wait_s = PeerState.LONG_DEAD, now - int(tombstone.age), ABSENT_SECONDS
+            state, since, wait_s = PeerState.LONG_DEAD, now - int(tombstone.age), ABSENCE_WAIT_SECONDS
     # 2. After a long pause of this agent, gossip has dropped a living member. The others may have forgotten it.
     elif row.state is PeerState.ALIVE:
         wait_s = 0

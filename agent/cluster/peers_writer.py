@@ -8,20 +8,20 @@ from ..node.state.directory import StateDirectory, load_checked
 
 log: Log = Log("shoal.agent")
 
-PEERS = "peers"
+PEERS_FILE = "peers"
 
 
-def stored_content(state: StateDirectory | None) -> list[object]:
+def load_peers_file(state: StateDirectory | None) -> list[object]:
     """Returns the content of the file; an empty list if the file is missing or damaged."""
-    return load_checked(state, PEERS, lambda value: of_kind(value, PEERS, "a list", list)) or []
+    return load_checked(state, PEERS_FILE, lambda value: of_kind(value, PEERS_FILE, "a list", list)) or []
 
 
-class PeersWriter:
+class PeersFileWriter:
     """Brings the file up to `wanted`. A failed write is logged, and the next write tries again."""
 
     def __init__(self, state: StateDirectory) -> None:
         self._state = state
-        self.stored: list[object] = stored_content(state)
+        self.stored: list[object] = load_peers_file(state)
         """The content that the file has."""
         self.wanted: list[object] = self.stored
         """The content that the file should have. Replace the list and never change it, because a thread reads it."""
@@ -35,7 +35,7 @@ class PeersWriter:
 
     def _write(self, content: list[object]) -> None:
         try:
-            self._state.save(PEERS, content)
+            self._state.save(PEERS_FILE, content)
         except StateUnusable as error:
             log.warning("state.not_stored", error=error.message)
         else:

@@ -1,4 +1,4 @@
-"""`EarlierWorkers`: the workers of other nodes, carried from a stop of this agent to its next start.
+"""`SavedWorkers`: the workers of other nodes, carried from a stop of this agent to its next start.
 
 When all agents restart together, the first one has nobody to ask, while the workers serve on. So the call `workers`
 lists them as suspect until their nodes are heard, as it does when only their own agent restarts.
@@ -29,22 +29,22 @@ _MAX_NODES = 64
 _FRESH_SECONDS = 60.0
 
 
-class EarlierWorkers:
+class SavedWorkers:
     """`member` returns what gossip knows of a node."""
 
     def __init__(self, state: StateDirectory | None, clock: Clock, member: Callable[[bytes], Member | None]) -> None:
         self._state, self._clock, self._member = state, clock, member
-        self._nodes: dict[bytes, NodeRecord] = load_checked(state, _FILE, self._restored) or {}
+        self._nodes: dict[bytes, NodeRecord] = load_checked(state, _FILE, self._parse_saved_nodes) or {}
 
-    def listing(self, view: View, name: str | None, now: float) -> WorkerListing:
+    def list_workers(self, view: View, name: str | None, now: float) -> WorkerListing:
         """Returns the workers of the view, and those of the nodes that it does not know well enough yet."""
-        unheard = [record for key, record in self._nodes.items() if not self._is_heard(key)]
+        unheard = [record for key, record in self._nodes.items() if not self._has_gossiped_runtimes(key)]
         if not listing_of(unheard, None, now).workers:
             self._nodes = {}
             return workers_of(view, name, now)
         return listing_of((*view, *unheard), name, now)
 
-    def _is_heard(self, node_id: bytes) -> bool:
+    def _has_gossiped_runtimes(self, node_id: bytes) -> bool:
         member = self._member(node_id)
         return member is not None and SectionKind.RUNTIMES in member.sections
 
@@ -64,7 +64,7 @@ class EarlierWorkers:
     def _wall_time(self) -> float:
         return self._clock.unix() + self._clock.step
 
-    def _restored(self, value: Any) -> dict[bytes, NodeRecord]:
+    def _parse_saved_nodes(self, value: Any) -> dict[bytes, NodeRecord]:
         if value["boot"] != self._clock.boot or abs(self._wall_time() - value["at"]) > _FRESH_SECONDS:
             return {}
         return {

@@ -1,9 +1,9 @@
 """Subscriptions to changes of the cluster. Each subscriber reads at its own speed, with a limited queue.
 
 The roster publishes; the local API and embedding programs subscribe. The changes that wait for a slow subscriber are
-merged: of two changes of the same node and kind, only the later one is kept. If more than `QUEUE` changes wait, they
-are dropped; the subscriber is notified once, and reads the whole view again. So slow subscribers delay nobody, and use
-limited memory.
+merged: of two changes of the same node and kind, only the later one is kept. If more than `MAX_QUEUED_EVENTS` changes
+wait, they are dropped; the subscriber is notified once, and reads the whole view again. So slow subscribers delay
+nobody, and use limited memory.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from ...placement.nodes.node_record import NodeRecord
 
 # Limit of changes in a queue. A reader that is further behind gets a snapshot. Entries share the records of the view,
 # so a queue needs little memory.
-QUEUE = 512
+MAX_QUEUED_EVENTS = 512
 
 # Limit of changes kept so that a client can resume after a lost connection. A client that is further behind gets a
 # snapshot. The changes need at most 5 MiB (10 KiB a record), and nothing until a client watches.
-KEPT = 512
+MAX_BACKLOG_EVENTS = 512
 
 # Limit of digits read from the revision of a token. A client could otherwise send a number too long for `int`.
 _DIGITS = 18
@@ -95,14 +95,16 @@ def changed_services(before: NodeRecord | None, after: NodeRecord) -> frozenset[
 
 
 @attrs.frozen
-class Missed:
+class EventsLost:
     """This subscriber lost changes, and must read the whole view again."""
 
 
 class Subscription:
     """One subscriber's queue of changes. It receives changes inside its `with` block. Only for trio's thread."""
 
-    def __init__(self, source: Subscriptions, *, vitals: bool, limit: int = QUEUE, service: str | None = None) -> None:
+    def __init__(
+        self, source: Subscriptions, *, vitals: bool, limit: int = MAX_QUEUED_EVENTS, service: str | None = None
+    ) -> None:
         self._source = source
         self._position = source.revision
         self.vitals = vitals
@@ -128,26 +130,26 @@ class Subscription:
         the current vitals of all nodes, because missed vitals are not kept. `resync`: some changes after `token` are no
         longer kept.
         """
-        missed = self._source.since(token)
-        self._source.keep()
+        missed = self._source.events_since(token)
+        self._source.start_backlog()
         self._source.add(self)
         self._position = self._source.revision
         if missed is None:
             return "resync" if token else "snapshot"
         for event in chain(missed, vitals if self.vitals else ()):
-            self.offer(event)
+            self.enqueue_if_wanted(event)
         return "resumed"
 
-    def offer(self, event: NodeEvent) -> None:
+    def enqueue_if_wanted(self, event: NodeEvent) -> None:
         if event.kind == VITALS and not self.vitals:
             return
         if self._service is not None and event.kind in _FREQUENT and self._service not in event.services:
             return
         if not self._missed:
-            self._put(event)
+            self._enqueue_and_merge(event)
         self._ready.set()
 
-    def _put(self, event: NodeEvent) -> None:
+    def _enqueue_and_merge(self, event: NodeEvent) -> None:
         if event.kind == VITALS:
             self._vitals[event.node_id] = event
             return
@@ -164,16 +166,16 @@ class Subscription:
             self._queue[key] = event
 
     @property
-    def has_news(self) -> bool:
-        """True if `take` would return something."""
+    def has_pending_events(self) -> bool:
+        """True if `pop_event` would return something."""
         return self._missed or bool(self._queue) or bool(self._vitals)
 
-    def take(self) -> NodeEvent | Missed | None:
-        """Returns the next change, `Missed` once after a loss, or None when there is nothing."""
+    def pop_event(self) -> NodeEvent | EventsLost | None:
+        """Returns the next change, `EventsLost` once after a loss, or None when there is nothing."""
         if self._missed:
             self._missed = False
             self._position = self._source.revision
-            return Missed()
+            return EventsLost()
         if self._queue:
             event = self._queue.popitem(last=False)[1]
             self._position = event.revision
@@ -184,8 +186,8 @@ class Subscription:
             return attrs.evolve(self._vitals.popitem(last=False)[1], revision=self._position)
         return None
 
-    async def next_change(self) -> NodeEvent | Missed:
-        while (change := self.take()) is None:
+    async def next_change(self) -> NodeEvent | EventsLost:
+        while (change := self.pop_event()) is None:
             self._ready = trio.Event()
             await self._ready.wait()
         return change
@@ -206,20 +208,20 @@ class Subscriptions:
         self._subscriptions: set[Subscription] = set()
 
     @property
-    def token(self) -> str:
+    def resume_token(self) -> str:
         """The resume token for the position after the latest change."""
-        return self.token_of(self.revision)
+        return self.resume_token_for(self.revision)
 
-    def token_of(self, revision: int) -> str:
+    def resume_token_for(self, revision: int) -> str:
         return f"{self._boot}-{revision}"
 
-    def skip(self, kind: str) -> None:
+    def count_unpublished_event(self, kind: str) -> None:
         """Counts a change without publishing it. The revision must follow the view even without subscribers."""
         if kind != VITALS:
             self.revision += 1
 
     @property
-    def is_needed(self) -> bool:
+    def needs_events(self) -> bool:
         """True if there is a subscriber, or a client may resume later."""
         return bool(self._subscriptions) or self._backlog is not None
 
@@ -230,22 +232,24 @@ class Subscriptions:
         if self._backlog is not None and event.kind != VITALS:
             self._backlog.append(event)
         for subscription in self._subscriptions:
-            subscription.offer(event)
+            subscription.enqueue_if_wanted(event)
 
-    def subscribe(self, *, vitals: bool = False, limit: int = QUEUE, service: str | None = None) -> Subscription:
+    def subscribe(
+        self, *, vitals: bool = False, limit: int = MAX_QUEUED_EVENTS, service: str | None = None
+    ) -> Subscription:
         return Subscription(self, vitals=vitals, limit=limit, service=service)
 
-    def keep(self) -> None:
+    def start_backlog(self) -> None:
         """Keeps the latest changes from now on, so that readers can resume."""
         if self._backlog is None:
-            self._backlog = deque(maxlen=KEPT)
+            self._backlog = deque(maxlen=MAX_BACKLOG_EVENTS)
 
-    def changed_since(self, token: str) -> set[str] | None:
+    def node_ids_changed_since(self, token: str) -> set[str] | None:
         """Returns the ids of the nodes that changed after this token; None if some changes were dropped."""
-        changes = self.since(token)
+        changes = self.events_since(token)
         return None if changes is None else {event.node_id for event in changes}
 
-    def since(self, token: str) -> Sequence[NodeEvent] | None:
+    def events_since(self, token: str) -> Sequence[NodeEvent] | None:
         """Returns the changes after this token; None if some are no longer kept, or if it belongs to another run."""
         boot, _, revision = token.rpartition("-")
         if boot != self._boot or self._backlog is None or not revision.isascii() or not revision.isdigit():
@@ -262,7 +266,7 @@ class Subscriptions:
         self._subscriptions.discard(subscription)
 
     @property
-    def of_vitals(self) -> int:
+    def vitals_subscriber_count(self) -> int:
         """Number of subscriptions with vitals."""
         return sum(subscription.vitals for subscription in self._subscriptions)
 
@@ -270,13 +274,13 @@ class Subscriptions:
         return len(self._subscriptions)
 
 
-class LoadBands:
+class LoadBandTracker:
     """The last load band of each node. A `load` event is published only when a node enters another band."""
 
     def __init__(self) -> None:
         self._edges: dict[str, int] = {}
 
-    def moved(self, node_id: str, load1_centi: int | None, usable_milli: int) -> str:
+    def update_band(self, node_id: str, load1_centi: int | None, usable_milli: int) -> str:
         """Records a node's load, and returns its new band; "" if the band is unchanged or this is the first sample."""
         if load1_centi is None or usable_milli <= 0:
             return ""
@@ -287,5 +291,5 @@ class LoadBands:
         self._edges[node_id] = edge
         return "" if before in (None, edge) else name
 
-    def forget(self, node_id: str) -> None:
+    def remove_node(self, node_id: str) -> None:
         self._edges.pop(node_id, None)

@@ -16,7 +16,7 @@ NOT_JOINED_WARNING = f"{NOT_JOINED}, so other nodes may be missing; check its se
 OUTDATED_WARNING = f"this replica has not heard from its agent for over {OUTDATED_SECONDS:g} s, so any node may be down"
 
 
-class Doubt(enum.Enum):
+class ViewUncertainty(enum.Enum):
     """A reason to distrust a view."""
 
     JOINING = enum.auto()
@@ -27,25 +27,25 @@ class Doubt(enum.Enum):
     """The view is the copy of a replica that has lost its agent."""
 
 
-def doubt_of_agent(unjoined_s: float | None) -> Doubt | None:
+def uncertainty_before_join(unjoined_s: float | None) -> ViewUncertainty | None:
     """Returns the doubt about the view of an agent with this `AgentHandle.unjoined_s`."""
     if unjoined_s is None:
         return None
     if unjoined_s < STARTING_SECONDS:
-        return Doubt.JOINING
-    return Doubt.UNJOINED
+        return ViewUncertainty.JOINING
+    return ViewUncertainty.UNJOINED
 
 
-def listing_warnings(unjoined_s: float | None, rows: Sized) -> list[str]:
+def empty_listing_warnings(unjoined_s: float | None, rows: Sized) -> list[str]:
     """Returns a warning for a listing that may be empty only because the agent has not joined."""
     if unjoined_s is None or len(rows):
         return []
     return [NOT_JOINED_WARNING]
 
 
-def add_join_hint(error: ShoalError, doubt: Doubt | None, call: str = "") -> None:
+def add_not_joined_hint(error: ShoalError, uncertainty: ViewUncertainty | None, call: str = "") -> None:
     """Says in the error's hint that the agent has not joined, if missing nodes can have caused the error."""
-    if doubt not in (Doubt.JOINING, Doubt.UNJOINED):
+    if uncertainty not in (ViewUncertainty.JOINING, ViewUncertainty.UNJOINED):
         return
     is_wait_in_vain = call == "wait" and isinstance(error, DeadlinePassed)
     if not (is_wait_in_vain or isinstance(error, UnknownNode) or UNKNOWN_RESOURCE in error.message):

@@ -22,17 +22,17 @@ from ...placement.index.view import View
 from ...placement.nodes.inventory import inventory_of
 from ...placement.nodes.node_record import NodeRecord
 from .. import __version__
-from ..cluster.doctor import REFUSED_SECONDS
-from ..cluster.doctor_facts import DoctorFacts, PeerFacts, RefusedPacket, gpu_fault_in
-from ..cluster.known_peers import MISSED_SECONDS
-from ..cluster.node_observer import unreachable_text
+from ..cluster.doctor import REFUSAL_WINDOW_SECONDS
+from ..cluster.doctor_facts import DoctorFacts, PeerFacts, RefusedPacket, describe_gpu_faults
+from ..cluster.known_peers import MISSED_GRACE_SECONDS
+from ..cluster.node_observer import unreachable_reason
 from ..cluster.roster import Roster
 from ..config.config import Config
 from ..config.own_address import host_text, is_non_loopback
 from ..config.seed_sources import format_seed
-from ..net.advertise import bind_in_place_of
-from ..net.peer_checks import PeerAnswers, ask_peers, listening_at, missing_sections
-from ..net.seeds import on_other_machines, resolve_seeds
+from ..net.advertise import suggest_bind_setting
+from ..net.peer_checks import PeerProbeResult, addresses_accepting_tcp, probe_peers, wait_for_missing_sections
+from ..net.seeds import filter_remote_addresses, resolve_seeds
 from .parts import AgentParts
 
 # Limit in seconds for a test of the disk or the GPUs, so that the doctor answers within the clients' usual timeout.
@@ -51,26 +51,26 @@ async def examine(agent: AgentParts, config: Config) -> DoctorFacts:
     async def look_up() -> None:
         seeds, found["unresolved"] = await resolve_seeds(config.gossip.seeds)
         if not is_non_loopback(config.gossip.bind):
-            found["seeds_elsewhere"] = tuple(map(address_text, on_other_machines(seeds)))
+            found["remote_seeds"] = tuple(map(address_text, filter_remote_addresses(seeds)))
         # Nodes that missed a rotation together have each other as peers, and miss the rest of the cluster.
         absent = _missed_addresses(agent) if peers else (*seeds, *node.snapshot())
-        found["listening"] = tuple(await listening_at(agent.driver, absent))
+        found["listening"] = tuple(await addresses_accepting_tcp(agent.driver, absent))
 
     @trio.lowlevel.enable_ki_protection
     async def await_sections() -> None:
-        for node_id, kind in await missing_sections(agent.driver, peers):
+        for node_id, kind in await wait_for_missing_sections(agent.driver, peers):
             lacking.setdefault(node_id, []).append(_KIND_NAMES.get(kind, f"section {kind}"))
 
     @trio.lowlevel.enable_ki_protection
     async def test_disk() -> None:
-        found["state_trouble"] = await _state_trouble(agent)
+        found["state_write_error"] = await _state_trouble(agent)
 
     async with trio.open_nursery() as nursery:
         for task in (look_up, await_sections, test_disk):
             nursery.start_soon(task)
         if config.detect.enabled:
             nursery.start_soon(_test_gpus, agent, found)
-        answers = await ask_peers(agent.driver, peers)
+        answers = await probe_peers(agent.driver, peers)
     if config.detect.enabled:
         limits = await trio.to_thread.run_sync(find_unit_limits, agent.own_record.record.labels, abandon_on_cancel=True)
         found["unit_limits"] = tuple(limits)
@@ -104,43 +104,45 @@ async def _test_gpus(agent: AgentParts, found: dict[str, Any]) -> None:
 def _own_facts(agent: AgentParts, config: Config) -> DoctorFacts:
     """Returns the facts that need no network."""
     gossip, node, state, keys = config.gossip, agent.node, agent.state, agent.keys
-    bound = gossip.bind if agent.addresses.missing else agent.driver.bound
+    bound = gossip.bind if agent.addresses.no_address_reason else agent.driver.bound_address
     return DoctorFacts(
-        clocks_ahead=_clocks_ahead(agent),
+        peer_clock_offsets=_clocks_ahead(agent),
         name=agent.name,
         version=__version__,
         bound=address_text(bound) if isinstance(bound, tuple) else str(bound),
         loopback=not is_non_loopback(bound),
-        no_address=agent.addresses.missing,
+        no_address_reason=agent.addresses.no_address_reason,
         bind=host_text(gossip.bind),
-        bind_place=_bind_place(config),
-        better_bind=bind_in_place_of(gossip.bind, node.snapshot()),
+        bind_location=_bind_place(config),
+        suggested_bind=suggest_bind_setting(gossip.bind, node.snapshot()),
         health=node.health,
         isolated=node.isolated,
-        unreachable=unreachable_text(node),
+        unreachable=unreachable_reason(node),
         joined=node.joined,
         state_dir=config.node.state_dir,
         state_warnings=tuple(state.warnings) if state is not None else (),
-        full_disk=agent.disk_reserve.reason,
+        full_disk_reason=agent.disk_reserve.reason,
         conflicts=agent.observer.conflicts,
-        shared_addresses=shared_addresses(agent.roster.view, agent.driver.notes),
+        shared_addresses=shared_addresses(agent.roster.view, agent.driver.recent_log_events),
         seeds=tuple(map(format_seed, gossip.seeds)),
         missed=_missed(agent),
-        absent=() if agent.peers is None else tuple(row.name or row.address for row in agent.peers.absent().values()),
-        is_starting=time.monotonic() - agent.started_at < MISSED_SECONDS,
-        refusals=tuple(refusals(agent.driver.notes)),
-        refused=node.refused + noted_packets(agent.driver.notes),
-        refused_seconds=node.refused_seconds(trio.current_time() - REFUSED_SECONDS),
+        absent=()
+        if agent.peers is None
+        else tuple(row.name or row.address for row in agent.peers.absent_peers().values()),
+        is_starting=time.monotonic() - agent.started_at < MISSED_GRACE_SECONDS,
+        refusals=tuple(refusals(agent.driver.recent_log_events)),
+        refused=node.refused + noted_packets(agent.driver.recent_log_events),
+        refused_seconds=node.refused_seconds(trio.current_time() - REFUSAL_WINDOW_SECONDS),
         dead=tuple(_dead(node.members(), agent.roster)),
-        is_full=node.is_full,
+        is_member_table_full=node.is_full,
         refused_keys=_refused_keys(agent),
         ring=None if keys is None else keys.facts(),
         key_file="" if config.origin("gossip.key_file").source == "credential" else gossip.key_file,
         file_keys=() if keys is None else keys.file_ids,
         exposed_keys=() if keys is None else keys.exposed,
-        detects=config.detect.enabled,
+        is_detection_enabled=config.detect.enabled,
         gpus=sum(not gpu.is_lost for gpu in agent.own_record.gpus),
-        gpu_fault=gpu_fault_in(agent.own_record.detected, agent.claims.accounting.usage),
+        gpu_fault=describe_gpu_faults(agent.own_record.detected, agent.claims.accounting.usage),
         has_suspended_nvidia=agent.own_record.has_suspended_nvidia,
         has_slow_driver="gpu_driver_slow" in agent.own_record.detected,
         empty_mig_cards=agent.own_record.empty_mig_cards,
@@ -173,23 +175,23 @@ def _missed(agent: AgentParts) -> tuple[str, ...]:
     """Returns "NAME at ADDRESS" for each missed node."""
     if agent.peers is None:
         return ()
-    return tuple(f"{peer.name} at {peer.address}" if peer.name else peer.address for peer in agent.peers.missed())
+    return tuple(f"{peer.name} at {peer.address}" if peer.name else peer.address for peer in agent.peers.missed_peers())
 
 
 def _missed_addresses(agent: AgentParts) -> list[Address]:
-    missed = () if agent.peers is None else {peer.address for peer in agent.peers.missed()}
+    missed = () if agent.peers is None else {peer.address for peer in agent.peers.missed_peers()}
     return [address for address in agent.node.missing_addresses() if address_text(address) in missed]
 
 
 def _clocks_ahead(agent: AgentParts) -> Mapping[str, float]:
     """Returns the seconds by which each peer's wall clock is ahead of this node's."""
     here = agent.node.identity.node_id.hex()
-    ahead = agent.roster.clocks_ahead(agent.clock.step)
+    ahead = agent.roster.peer_clock_offsets(agent.clock.step)
     return {agent.roster.name_of(node_id): seconds for node_id, seconds in ahead.items() if node_id != here}
 
 
-def _peer(member: Member, view: View, answers: PeerAnswers | None, lacking: Iterable[str]) -> PeerFacts:
-    facts = attrs.evolve(PeerFacts.of(member, view), lacking=tuple(lacking))
+def _peer(member: Member, view: View, answers: PeerProbeResult | None, lacking: Iterable[str]) -> PeerFacts:
+    facts = attrs.evolve(PeerFacts.from_member(member, view), missing_sections=tuple(lacking))
     return facts if answers is None else attrs.evolve(facts, **attrs.asdict(answers))
 
 
@@ -209,7 +211,7 @@ def shared_addresses(view: View, notes: Iterable[tuple[float, Note]]) -> dict[st
     The node that does not receive is soon shown dead, so it also counts if gossip has lately reported the conflict.
     Without that report, a node counts once for each name: an agent without a state directory restarts under a new id.
     """
-    since = time.time() - REFUSED_SECONDS
+    since = time.time() - REFUSAL_WINDOW_SECONDS
     conflicts = (note.fields for at, note in notes if note.event == "node.address_conflict" and at >= since)
     reported = {(fields[key], fields["address"]) for fields in conflicts for key in ("node", "other")}
     nodes: dict[str, list[NodeRecord]] = {}
@@ -224,8 +226,8 @@ def shared_addresses(view: View, notes: Iterable[tuple[float, Note]]) -> dict[st
 
 
 def noted_packets(notes: Sequence[tuple[float, Note]]) -> int:
-    """Returns the number of refused packets within `REFUSED_SECONDS`."""
-    since = time.time() - REFUSED_SECONDS
+    """Returns the number of refused packets within `REFUSAL_WINDOW_SECONDS`."""
+    since = time.time() - REFUSAL_WINDOW_SECONDS
     counts = (note.fields.get("packets", 1) for at, note in notes if note.event == "packet.refused" and at >= since)
     return sum(count for count in counts if isinstance(count, int))
 

@@ -166,7 +166,7 @@ METRICS: tuple[Metric[AgentParts], ...] = (
     metric(
         "shoal_members_missed",
         "Nodes that died between a day and a week ago, or that this agent has not seen since its restart.",
-        lambda p: one(0 if p.peers is None else len(p.peers.missed())),
+        lambda p: one(0 if p.peers is None else len(p.peers.missed_peers())),
     ),
     metric("shoal_member_changes_total", "Member changes that this node saw, by kind.", _changes, "change"),
     metric("shoal_isolated", "1 while this node hears no other node.", lambda p: one(int(p.node.isolated))),

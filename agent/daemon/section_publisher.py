@@ -13,7 +13,7 @@ import time
 from ...capabilities.record.features import is_older
 from ...gossip.values.effects import Changed
 from ...gossip.values.member import Member, SectionKind
-from ..net.driver import Driver
+from ..net.driver import GossipDriver
 from ..node.claims.usage_section import pause_seconds
 from ..node.sections import BATCHES_SINCE, DIRECT_SINCE, agent_version
 
@@ -24,7 +24,7 @@ _SENDER_SECONDS = 5.0
 class Updates:
     """Publishes the sections that change often."""
 
-    def __init__(self, driver: Driver) -> None:
+    def __init__(self, driver: GossipDriver) -> None:
         self._driver = driver
         self._older: set[bytes] = set()
         """The living members that do not know direct updates."""
@@ -35,7 +35,7 @@ class Updates:
 
     def publish(self, kind: int, payload: bytes) -> None:
         """Publishes a section of this node. Raises SectionTooLarge."""
-        self._driver.publish(kind, payload, directly=not self._older)
+        self._driver.publish_section(kind, payload, directly=not self._older)
 
     def changed(self, change: Changed, member: Member | None) -> None:
         """Notes a member's release, and whether it gossips its claims."""

@@ -13,7 +13,7 @@ from collections.abc import Callable
 import trio
 
 from ..client.values import Change
-from ..cluster.subscriptions import Missed, NodeEvent, Subscription
+from ..cluster.subscriptions import EventsLost, NodeEvent, Subscription
 from ..log import Log
 
 log: Log = Log("shoal.agent")
@@ -22,7 +22,7 @@ log: Log = Log("shoal.agent")
 class Callbacks:
     """The callbacks of one agent. All methods are for the agent's thread."""
 
-    def __init__(self, change_of: Callable[[NodeEvent | Missed], Change]) -> None:
+    def __init__(self, change_of: Callable[[NodeEvent | EventsLost], Change]) -> None:
         self._change_of = change_of
         self._writes: set[object] = set()
         """The running writes that delay the callbacks."""
@@ -44,8 +44,8 @@ class Callbacks:
     async def run(self, call: Callable[[Change], object], subscription: Subscription, scope: trio.CancelScope) -> None:
         """Passes each change of the subscription to `call`, until `scope` is cancelled."""
 
-        def catch_up(first: NodeEvent | Missed, caught_up: trio.Event) -> None:
-            for event in [first, *iter(subscription.take, None)]:
+        def catch_up(first: NodeEvent | EventsLost, caught_up: trio.Event) -> None:
+            for event in [first, *iter(subscription.pop_event, None)]:
                 if not scope.cancel_called:
                     self._deliver(call, event)
             caught_up.set()
@@ -60,7 +60,7 @@ class Callbacks:
                 else:
                     self._deliver(call, event)
 
-    def _deliver(self, call: Callable[[Change], object], event: NodeEvent | Missed) -> None:
+    def _deliver(self, call: Callable[[Change], object], event: NodeEvent | EventsLost) -> None:
         change = self._change_of(event)
         try:
             call(change)

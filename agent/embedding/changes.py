@@ -13,9 +13,9 @@ from typing import Self
 from .. import forks
 from ..client.requests import seconds
 from ..client.values import Change
-from ..cluster.subscriptions import Missed, NodeEvent, Subscription, Subscriptions
+from ..cluster.subscriptions import EventsLost, NodeEvent, Subscription, Subscriptions
 
-_ChangeConverter = Callable[[NodeEvent | Missed], Change]
+_ChangeConverter = Callable[[NodeEvent | EventsLost], Change]
 
 
 class Changes:
@@ -56,7 +56,7 @@ class Changes:
 
     def take(self) -> Change | None:
         """Returns the next change, or None when there is none now."""
-        event = self._subscription.take()
+        event = self._subscription.pop_event()
         return None if event is None else self._change_of(event)
 
 
@@ -105,9 +105,9 @@ class PolledQueue(Subscription):
         self._changed = threading.Condition()  # the agent's thread may have held the old one at the fork
         self._ended = True
 
-    def offer(self, event: NodeEvent) -> None:
+    def enqueue_if_wanted(self, event: NodeEvent) -> None:
         with self._changed:
-            super().offer(event)
+            super().enqueue_if_wanted(event)
             self._changed.notify_all()
 
     def end(self) -> None:
@@ -116,10 +116,10 @@ class PolledQueue(Subscription):
             self._ended = True
             self._changed.notify_all()
 
-    def poll(self, timeout: float | None) -> NodeEvent | Missed | None:
+    def poll(self, timeout: float | None) -> NodeEvent | EventsLost | None:
         with self._changed:
-            self._changed.wait_for(lambda: self._ended or self.has_news, timeout)
-            event = self.take()
+            self._changed.wait_for(lambda: self._ended or self.has_pending_events, timeout)
+            event = self.pop_event()
         if event is None:
             self._must_run()
         return event

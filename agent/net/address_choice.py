@@ -20,14 +20,14 @@ _SHOWN = 8
 
 
 @attrs.frozen
-class Choice:
+class ChosenHost:
     """A chosen host address. `why`: the reason for the choice; "" if the configuration gives the address itself."""
 
     host: str
     why: str = ""
 
 
-def choose(setting: AddressSetting, addresses: Iterable[LocalAddress] | None = None) -> Choice:
+def choose_local_host(setting: AddressSetting, addresses: Iterable[LocalAddress] | None = None) -> ChosenHost:
     """Returns the address of this machine that a rule selects.
 
     If several match, link-local addresses come last: a machine gives itself one in 169.254/16 while DHCP is silent.
@@ -37,63 +37,64 @@ def choose(setting: AddressSetting, addresses: Iterable[LocalAddress] | None = N
         AddressUnusable: no address matches now. One may appear with DHCP, a VPN or a device.
     """
     if not isinstance(setting, OwnAddress | PinnedAddress):
-        return Choice(setting[0])
+        return ChosenHost(setting[0])
     known = list(local_addresses() if addresses is None else addresses)
     if isinstance(setting, PinnedAddress):
-        return _pinned_or_fallback(setting, known)
-    matching = sorted((address for address in known if _matches(setting, address)), key=_rank)
+        return _choose_pinned_or_fallback(setting, known)
+    matching = sorted((address for address in known if _matches_rule(setting, address)), key=_preference_key)
     if not matching:
-        raise AddressUnusable(str(setting), _why_none(setting, known), errno.EADDRNOTAVAIL)
+        raise AddressUnusable(str(setting), _explain_no_match(setting, known), errno.EADDRNOTAVAIL)
     best = matching[0]
     of = f" of {best.interface}" if setting.network is not None else ""
     equals = sum(address.host.is_link_local == best.host.is_link_local for address in matching)
     more = f", the first of {equals}" if equals > 1 else ""
     what = f"network {setting.network}" if setting.network is not None else f"interface {setting.interface}"
-    return Choice(_text(best), f"the address{of} for {what}{more}")
+    return ChosenHost(_format_host(best), f"the address{of} for {what}{more}")
 
 
-def _pinned_or_fallback(pinned: PinnedAddress, known: list[LocalAddress]) -> Choice:
-    if pinned[0] not in map(_text, known):
+def _choose_pinned_or_fallback(pinned: PinnedAddress, addresses: list[LocalAddress]) -> ChosenHost:
+    if pinned[0] not in map(_format_host, addresses):
         # A VPN that is down may keep a link-local or IPv6 address, at which the other nodes do not reach this one.
-        alike = (each for each in known if each.host.version == ip_version(pinned))
+        alike = (each for each in addresses if each.host.version == ip_version(pinned))
         usable = [each for each in alike if not (each.host.is_link_local or each.host.is_loopback)]
         with contextlib.suppress(AddressUnusable):
-            other = choose(pinned.fallback, usable)
-            return Choice(other.host, f"{other.why}, while {pinned[0]} is gone")
-    return Choice(pinned[0])
+            other = choose_local_host(pinned.fallback, usable)
+            return ChosenHost(other.host, f"{other.why}, while {pinned[0]} is gone")
+    return ChosenHost(pinned[0])
 
 
-def with_port(choice: Choice, setting: AddressSetting, port: int) -> Address:
-    """Returns the chosen address, with the port of the rule, or `port` if it has none."""
+def address_with_port(choice: ChosenHost, setting: AddressSetting, default_port: int) -> Address:
+    """Returns the chosen address, with the port of the rule, or `default_port` if it has none."""
     given = setting.port if isinstance(setting, OwnAddress) else setting[1]
-    return choice.host, port if given is None else given
+    return choice.host, default_port if given is None else given
 
 
-def _matches(rule: OwnAddress, address: LocalAddress) -> bool:
+def _matches_rule(rule: OwnAddress, address: LocalAddress) -> bool:
     if rule.network is not None:
         return address.host.version == rule.network.version and address.host in rule.network
     return address.interface == rule.interface
 
 
-def _rank(address: LocalAddress) -> tuple[bool, bool, bool]:
+def _preference_key(address: LocalAddress) -> tuple[bool, bool, bool]:
     return address.host.is_link_local, address.is_secondary, address.host.version == 6
 
 
-def _text(address: LocalAddress) -> str:
+def _format_host(address: LocalAddress) -> str:
     """A link-local IPv6 address is valid only with its interface."""
     needs_interface = address.host.version == 6 and address.host.is_link_local
     return f"{address.host}%{address.interface}" if needs_interface else str(address.host)
 
 
-def _why_none(rule: OwnAddress, known: list[LocalAddress]) -> str:
+def _explain_no_match(rule: OwnAddress, addresses: list[LocalAddress]) -> str:
     if rule.network is not None:
-        hosts = [str(address.host) for address in known if address.host.version == rule.network.version]
-        return f"this machine has no address in this network now; it has {_listed(hosts)}"
-    names = list(dict.fromkeys(address.interface for address in known))
+        hosts = [str(address.host) for address in addresses if address.host.version == rule.network.version]
+        return f"this machine has no address in this network now; it has {_format_short_list(hosts)}"
+    names = list(dict.fromkeys(address.interface for address in addresses))
     close = nearest(rule.interface, names)
     meant = f"; did you mean {close}?" if close else ""
-    return f"no interface with this name has an address now; interfaces with an address: {_listed(names)}{meant}"
+    listed = _format_short_list(names)
+    return f"no interface with this name has an address now; interfaces with an address: {listed}{meant}"
 
 
-def _listed(words: list[str]) -> str:
+def _format_short_list(words: list[str]) -> str:
     return and_more(words[:_SHOWN], len(words)) or "none"

@@ -11,9 +11,9 @@ import trio
 from ...gossip.values.effects import Outcome
 from ...gossip.values.member import Address
 from ..config.seed_sources import Seed
-from .driver import Driver
+from .driver import GossipDriver
 from .seeds import resolve_seeds
-from .tcp import ask
+from .tcp import send_tcp_request
 
 # Limit in seconds of the check, by which a start is delayed if nobody answers. TCP repeats a lost handshake after 1 s.
 _CHECK_SECONDS = 2.0
@@ -22,28 +22,30 @@ _ASKED = 3
 
 
 @trio.lowlevel.enable_ki_protection
-async def yield_to_original(driver: Driver, peers: Sequence[Address], seeds: Iterable[Seed]) -> None:
+async def take_new_id_if_clone(driver: GossipDriver, peers: Sequence[Address], seeds: Iterable[Seed]) -> None:
     """Takes a new node id if the cluster knows this one at another address, and an agent with it answers there."""
     check, here = driver.node.clone_check(), driver.node.address
 
-    async def send(to: Address, request: bytes) -> Outcome:
-        return await ask(to, request, _CHECK_SECONDS, driver.zone, source=driver.bound[0])
+    async def send_request(to: Address, request: bytes) -> Outcome:
+        return await send_tcp_request(to, request, _CHECK_SECONDS, driver.ipv6_scope_id, source=driver.bound_address[0])
 
     @trio.lowlevel.enable_ki_protection
-    async def ask_member(member: Address) -> None:
-        address = check.address_in(await send(member, check.lookup(member)))
+    async def check_with_member(member: Address) -> None:
+        address = check.address_in(await send_request(member, check.lookup(member)))
         if address == here:
             nursery.cancel_scope.cancel()
-        elif address is not None and check.is_original(await send(address, check.ping(address, trio.current_time()))):
+        elif address is not None and check.is_original(
+            await send_request(address, check.ping(address, trio.current_time()))
+        ):
             driver.execute(driver.node.take_new_id(trio.current_time()))
             nursery.cancel_scope.cancel()
 
-    def ask_some(addresses: Iterable[Address]) -> None:
+    def check_with_sample(addresses: Iterable[Address]) -> None:
         others = [address for address in addresses if address != here]
         for member in random.SystemRandom().sample(others, min(_ASKED, len(others))):
-            nursery.start_soon(ask_member, member)
+            nursery.start_soon(check_with_member, member)
 
     with trio.move_on_after(_CHECK_SECONDS):
         async with trio.open_nursery() as nursery:
-            ask_some(peers)
-            ask_some((await resolve_seeds(seeds))[0])
+            check_with_sample(peers)
+            check_with_sample((await resolve_seeds(seeds))[0])

@@ -1,8 +1,9 @@
 """Invitations that expire: an agent hands the cluster key to a machine that knows an invitation's secret.
 
-The exchange runs on the gossip port. `Invitations` is the agent's side, and `fetch_key` that of `shoal init`:
+The exchange runs on the gossip port. `InvitationServer` is the agent's side, and `fetch_cluster_key` that of `shoal
+init`:
 
-1. The new machine sends `JOIN`. Without an open invitation, the agent answers `REFUSED`, and reads no TLS.
+1. The new machine sends `JOIN_MAGIC`. Without an open invitation, the agent answers `REFUSED`, and reads no TLS.
 2. The agent answers `_ACCEPTED`, and a TLS 1.3 handshake follows.
 3. The new machine compares the agent's certificate with the token's fingerprint, and only then sends the secret.
 4. The agent answers `_ACCEPTED` and the key, or `REFUSED`.
@@ -34,17 +35,17 @@ from ...gossip.values.member import Address
 from ...gossip.wire.keyring import KEY_BYTES, key_id
 from ..errors import Refused, TryAgain
 from ..log import Log
-from .tcp import JOIN, REFUSED
-from .voucher import SECRET_BYTES, Voucher
+from .tcp import JOIN_MAGIC, REFUSED
+from .voucher import SECRET_BYTES, InvitationVoucher
 
 log: Log = Log("shoal.agent")
 
 # Limit of open invitations, so that a script in a loop cannot fill the agent's memory.
-MAX_OPEN = 1024
-# Limit of handshakes that start in a second, because any host can ask for one. `StreamServer` limits their duration
+MAX_OPEN_INVITATIONS = 1024
+# Limit of handshakes that start in a second, because any host can ask for one. `TcpServer` limits their duration
 # and how many are open at once, as it does for all connections.
-HANDSHAKES_A_SECOND = 50
-# Limits of the connections that wait for a handshake. They must not fill `StreamServer`, which would then close the
+MAX_HANDSHAKES_PER_SECOND = 50
+# Limits of the connections that wait for a handshake. They must not fill `TcpServer`, which would then close the
 # oldest just as its turn comes. The limit for one host keeps a busy host from locking others out.
 MAX_WAITING, MAX_WAITING_PER_HOST = 16, 4
 # Limit of bytes that either side reads from a connection. A handshake with post-quantum key shares needs about 2 KiB.
@@ -61,91 +62,93 @@ class _OpenInvitation:
     uses_left: float
 
 
-class Invitations:
+class InvitationServer:
     """The open invitations of one agent. `clock` returns monotonic seconds, which must include time in suspend."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
-        self._context, self._fingerprint = _server_context()
+        self._context, self._fingerprint = _make_self_signed_context()
         self._open: dict[bytes, _OpenInvitation] = {}
         """The invitations by the SHA-256 of their secret, so that the duration of a lookup reveals no secret."""
         self._handshake_turn = trio.Lock()
         self._waiting_hosts: list[str] = []
 
-    def add(self, key: bytes, seconds: float, uses: int | None) -> Voucher:
+    def create_invitation(self, key: bytes, lifetime_s: float, uses: int | None) -> InvitationVoucher:
         """Opens an invitation that hands out `key`. With `uses` None, any number of machines may fetch the key."""
-        self._drop_spent()
-        if len(self._open) >= MAX_OPEN:
-            raise Refused(f"{MAX_OPEN} invitations are open already", hint="restart this agent to revoke them all")
+        self._drop_expired_and_used_up()
+        if len(self._open) >= MAX_OPEN_INVITATIONS:
+            raise Refused(
+                f"{MAX_OPEN_INVITATIONS} invitations are open already", hint="restart this agent to revoke them all"
+            )
         secret = secrets.token_bytes(SECRET_BYTES)
-        self._open[_sha256(secret)] = _OpenInvitation(key, self._clock() + seconds, uses or math.inf)
-        return Voucher(key_id=key_id(key), fingerprint=self._fingerprint, secret=secret)
+        self._open[_sha256(secret)] = _OpenInvitation(key, self._clock() + lifetime_s, uses or math.inf)
+        return InvitationVoucher(key_id=key_id(key), fingerprint=self._fingerprint, secret=secret)
 
     def revoke_all(self) -> None:
         self._open.clear()
 
-    async def serve(self, stream: trio.abc.Stream, source: Address) -> None:
-        """Answers a connection that has sent `JOIN`. Raises BrokenResourceError if the client breaks the protocol."""
+    async def handle_connection(self, stream: trio.abc.Stream, source: Address) -> None:
+        """Answers a client that has sent `JOIN_MAGIC`. Raises BrokenResourceError if it breaks the protocol."""
         host, waiting = source[0], self._waiting_hosts
         if len(waiting) >= MAX_WAITING or waiting.count(host) >= MAX_WAITING_PER_HOST:
-            return  # `fetch_key` retries a closed connection
+            return  # `fetch_cluster_key` retries a closed connection
         waiting.append(host)
         try:
             async with self._handshake_turn:
-                await trio.sleep(1 / HANDSHAKES_A_SECOND)
+                await trio.sleep(1 / MAX_HANDSHAKES_PER_SECOND)
         finally:
             waiting.remove(host)
-        self._drop_spent()
+        self._drop_expired_and_used_up()
         if not self._open:
             await stream.send_all(REFUSED)
             return
         await stream.send_all(_ACCEPTED)
-        tls = trio.SSLStream(_LimitedStream(stream), self._context, server_side=True)
-        key = self._use(await _receive_exactly(tls, SECRET_BYTES))
+        tls = trio.SSLStream(_ByteLimitedStream(stream), self._context, server_side=True)
+        key = self._redeem_secret(await _receive_exactly(tls, SECRET_BYTES))
         if key is None:
             await tls.send_all(REFUSED)
             return
         log.info("keys.invitation_used", address=address_text(source))
         await tls.send_all(_ACCEPTED + key)
 
-    def _use(self, secret: bytes) -> bytes | None:
+    def _redeem_secret(self, secret: bytes) -> bytes | None:
         """Counts one use, and returns the key. It never awaits, so two machines cannot both take the last use."""
-        self._drop_spent()
+        self._drop_expired_and_used_up()
         invitation = self._open.get(_sha256(secret))
         if invitation is None:
             return None
         invitation.uses_left -= 1
         return invitation.key
 
-    def _drop_spent(self) -> None:
+    def _drop_expired_and_used_up(self) -> None:
         now = self._clock()
         self._open = {digest: each for digest, each in self._open.items() if now < each.expires_at and each.uses_left}
 
 
-async def fetch_key(address: Address, voucher: Voucher, seconds: float) -> bytes:
-    """Fetches the cluster key from the inviting agent. Retries failed connections for `seconds`.
+async def fetch_cluster_key(address: Address, voucher: InvitationVoucher, timeout_s: float) -> bytes:
+    """Fetches the cluster key from the inviting agent. Retries failed connections for `timeout_s`.
 
     Raises:
         Refused: the invitation is no longer open, or another server answers.
         TryAgain: the agent did not respond in time.
     """
     cause = "timed out"
-    with trio.move_on_after(seconds):
+    with trio.move_on_after(timeout_s):
         while True:
             try:
                 async with await trio.open_tcp_stream(*address) as stream:
-                    return await _ask_for_key(stream, address, voucher)
+                    return await _redeem_voucher(stream, address, voucher)
             except (OSError, trio.BrokenResourceError) as error:
                 cause = str(error) or str(error.__cause__)
             await trio.sleep(_RETRY_SECONDS)
     raise TryAgain(
-        f"the inviting agent at {address_text(address)} did not send the key within {seconds:g} s: {cause}",
+        f"the inviting agent at {address_text(address)} did not send the key within {timeout_s:g} s: {cause}",
         hint="check that the agent runs, and that its firewall admits this machine over TCP; then repeat this command",
     )
 
 
-async def _ask_for_key(stream: trio.abc.Stream, address: Address, voucher: Voucher) -> bytes:
-    await stream.send_all(JOIN)
+async def _redeem_voucher(stream: trio.abc.Stream, address: Address, voucher: InvitationVoucher) -> bytes:
+    await stream.send_all(JOIN_MAGIC)
     await _expect_accepted(stream)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
@@ -153,7 +156,7 @@ async def _ask_for_key(stream: trio.abc.Stream, address: Address, voucher: Vouch
     # certificate's private key.
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
-    tls = trio.SSLStream(_LimitedStream(stream), context)
+    tls = trio.SSLStream(_ByteLimitedStream(stream), context)
     await tls.do_handshake()
     certificate = tls.getpeercert(binary_form=True)
     if certificate is None or _sha256(certificate) != voucher.fingerprint:
@@ -186,7 +189,7 @@ async def _receive_exactly(stream: trio.abc.Stream, count: int) -> bytes:
 
 
 @attrs.define
-class _LimitedStream(trio.abc.Stream):
+class _ByteLimitedStream(trio.abc.Stream):
     """A stream that breaks after it has received `HANDSHAKE_BYTES`. OpenSSL alone accepts far larger handshakes."""
 
     _stream: trio.abc.Stream
@@ -213,7 +216,7 @@ def _sha256(data: bytes) -> bytes:
     return hashlib.sha256(data).digest()
 
 
-def _server_context() -> tuple[ssl.SSLContext, bytes]:
+def _make_self_signed_context() -> tuple[ssl.SSLContext, bytes]:
     """Returns a context with a new self-signed certificate, and the certificate's fingerprint."""
     private_key = ec.generate_private_key(ec.SECP256R1())
     # X.509 requires a name and dates, but clients check only the fingerprint.

@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 import trio
 
-from .interfaces import hardware, local_addresses, source_towards
+from .interfaces import interface_hardware_type, local_addresses, source_address_for
 
 # Seconds between two checks. Interfaces change rarely (a VPN starts, a cable is connected).
 CHECK_SECONDS = 60.0
@@ -30,75 +30,79 @@ _INTERFACES = Path("/sys/class/net")
 _REMEMBERED = 20_000
 
 
-class Link(NamedTuple):
+class LinkKind(NamedTuple):
     """The link to a node. `network_class`: `vpn` through a tunnel, else empty. `fast`: by a Thunderbolt cable."""
 
     network_class: str = ""
     fast: bool = False
 
 
-PLAIN = Link()
-VPN = Link(network_class="vpn")
-CABLE = Link(fast=True)
+ORDINARY_LINK = LinkKind()
+VPN_LINK = LinkKind(network_class="vpn")
+THUNDERBOLT_LINK = LinkKind(fast=True)
 
 
-class Links:
+class LinkClassifier:
     """The links to other nodes, by their address."""
 
     def __init__(self) -> None:
-        self._special: Mapping[str, Link] = {}
-        self._known: dict[str, Link] = {}
+        self._special: Mapping[str, LinkKind] = {}
+        self._known: dict[str, LinkKind] = {}
 
-    def to(self, host: str) -> Link:
+    def link_to(self, host: str) -> LinkKind:
         """Returns the link to this address. On a machine without tunnels and cables, all links are plain."""
         if not self._special:
-            return PLAIN
+            return ORDINARY_LINK
         link = self._known.get(host)
         if link is None:
             if len(self._known) >= _REMEMBERED:
                 self._known.clear()
-            link = self._known[host] = _link_to(host, self._special)
+            link = self._known[host] = _classify_link(host, self._special)
         return link
 
     @trio.lowlevel.enable_ki_protection
-    async def watch(self, changed: Callable[[], None]) -> None:
-        """Checks interfaces and routes every `CHECK_SECONDS`, and calls `changed` after a change."""
+    async def watch_routes(self, on_change: Callable[[], None]) -> None:
+        """Checks interfaces and routes every `CHECK_SECONDS`, and calls `on_change` after a change."""
         while True:
-            await self.check(changed)
+            await self.refresh(on_change)
             await trio.sleep(CHECK_SECONDS)
 
-    async def check(self, changed: Callable[[], None]) -> None:
-        """Reads interfaces and routes once, and calls `changed` if a link changed.
+    async def refresh(self, on_change: Callable[[], None]) -> None:
+        """Reads interfaces and routes once, and calls `on_change` if a link changed.
 
         Reads in a thread, because thousands of route lookups would block the event loop.
         """
         hosts = tuple(self._known)
-        special, known = await trio.to_thread.run_sync(_read_links, hosts, abandon_on_cancel=True)
+        special, known = await trio.to_thread.run_sync(_classify_links, hosts, abandon_on_cancel=True)
         if special != self._special or any(self._known.get(host) != link for host, link in known.items()):
             self._special, self._known = special, known
-            changed()
+            on_change()
 
 
-def _read_links(hosts: Iterable[str]) -> tuple[Mapping[str, Link], dict[str, Link]]:
-    """Returns the `special_addresses`, and the link to each host; no links if all of them are plain."""
-    special = special_addresses()
-    return special, {host: _link_to(host, special) for host in hosts} if special else {}
+def _classify_links(hosts: Iterable[str]) -> tuple[Mapping[str, LinkKind], dict[str, LinkKind]]:
+    """Returns the `vpn_and_thunderbolt_addresses`, and the link to each host; no links if all of them are plain."""
+    special = vpn_and_thunderbolt_addresses()
+    return special, {host: _classify_link(host, special) for host in hosts} if special else {}
 
 
-def _link_to(host: str, special: Mapping[str, Link]) -> Link:
-    return special.get(source_towards(host) or "", PLAIN)
+def _classify_link(host: str, links_by_local_address: Mapping[str, LinkKind]) -> LinkKind:
+    return links_by_local_address.get(source_address_for(host) or "", ORDINARY_LINK)
 
 
-def special_addresses() -> Mapping[str, Link]:
+def vpn_and_thunderbolt_addresses() -> Mapping[str, LinkKind]:
     """Returns the local addresses on tunnels and Thunderbolt cables; on Linux only."""
-    return {str(own.host): link for own in local_addresses() if (link := _kind(own.interface)) is not PLAIN}
+    return {
+        str(own.host): link
+        for own in local_addresses()
+        if (link := _classify_interface(own.interface)) is not ORDINARY_LINK
+    }
 
 
-def _kind(name: str) -> Link:
+def _classify_interface(name: str) -> LinkKind:
     # ZeroTier and OpenVPN can make a tunnel that looks like Ethernet.
-    if hardware(name) in _TUNNELS or (_INTERFACES / name / "tun_flags").exists():
-        return VPN
+    if interface_hardware_type(name) in _TUNNELS or (_INTERFACES / name / "tun_flags").exists():
+        return VPN_LINK
     with contextlib.suppress(OSError):
         if (_INTERFACES / name / "device" / "driver").readlink().name == _THUNDERBOLT:
-            return CABLE
-    return PLAIN
+            return THUNDERBOLT_LINK
+    return ORDINARY_LINK

@@ -11,11 +11,11 @@ import trio
 
 from ...gossip.values.address import address_text
 from ...gossip.values.member import Address, Member
-from .driver import Driver
-from .tcp import accepts
+from .driver import GossipDriver
+from .tcp import accepts_connection
 
 # Limit of peers to ask, so that the doctor does not flood a large cluster. Above it, a random sample is asked.
-PEERS_ASKED = 64
+MAX_PEERS_PROBED = 64
 # Pings to each peer. At 20 % packet loss, about one peer in twenty fails all three.
 TRIES = 3
 _POLL_SECONDS = 0.05
@@ -26,7 +26,7 @@ _SECTION_SECONDS = 5.0
 
 
 @attrs.define
-class PeerAnswers:
+class PeerProbeResult:
     """The checks that one peer passed: a small ping, a full-size ping, a TCP connect (None: not tried)."""
 
     udp: bool = False
@@ -35,33 +35,35 @@ class PeerAnswers:
 
 
 @trio.lowlevel.enable_ki_protection
-async def ask_peers(driver: Driver, peers: Mapping[bytes, Member]) -> dict[bytes, PeerAnswers]:
-    """Pings up to `PEERS_ASKED` peers by UDP, and connects to them by TCP. Returns the answers by node id."""
-    chosen = random.SystemRandom().sample(sorted(peers), min(PEERS_ASKED, len(peers)))
-    answers = {node_id: PeerAnswers() for node_id in chosen}
+async def probe_peers(driver: GossipDriver, peers: Mapping[bytes, Member]) -> dict[bytes, PeerProbeResult]:
+    """Pings up to `MAX_PEERS_PROBED` peers by UDP, and connects to them by TCP. Returns the answers by node id."""
+    chosen = random.SystemRandom().sample(sorted(peers), min(MAX_PEERS_PROBED, len(peers)))
+    answers = {node_id: PeerProbeResult() for node_id in chosen}
     wait = 2 * driver.node.settings.probe_timeout
 
     @trio.lowlevel.enable_ki_protection
     async def connect(node_id: bytes) -> None:
         if (address := peers[node_id].address) is not None:
-            answers[node_id].tcp = await _accepts(driver, address)
+            answers[node_id].tcp = await _accepts_tcp(driver, address)
 
     async with trio.open_nursery() as nursery:
         for node_id in chosen:
             nursery.start_soon(connect, node_id)
         for _ in range(TRIES):
-            await _echo_round(driver, answers, wait)
+            await _ping_unanswered_peers(driver, answers, wait)
     return answers
 
 
-async def _echo_round(driver: Driver, answers: Mapping[bytes, PeerAnswers], wait: float) -> None:
+async def _ping_unanswered_peers(
+    driver: GossipDriver, results: Mapping[bytes, PeerProbeResult], timeout_s: float
+) -> None:
     """Pings the peers that have not answered, and waits for the answers."""
-    waiting: dict[int, tuple[PeerAnswers, bool]] = {}
-    for node_id, answer in answers.items():
+    waiting: dict[int, tuple[PeerProbeResult, bool]] = {}
+    for node_id, answer in results.items():
         for full, has_answered in ((False, answer.udp), (True, answer.udp_full)):
-            if not has_answered and (number := driver.echo(node_id, full=full)) is not None:
+            if not has_answered and (number := driver.send_test_ping(node_id, full_size=full)) is not None:
                 waiting[number] = (answer, full)
-    until = trio.current_time() + wait
+    until = trio.current_time() + timeout_s
     while waiting and trio.current_time() < until:
         await trio.sleep(_POLL_SECONDS)
         for number in [number for number in waiting if driver.node.echoed(number)]:
@@ -69,14 +71,14 @@ async def _echo_round(driver: Driver, answers: Mapping[bytes, PeerAnswers], wait
             answer.udp_full, answer.udp = answer.udp_full or full, True
 
 
-async def listening_at(driver: Driver, addresses: Iterable[Address]) -> list[str]:
-    """Returns the addresses that accept a connection, except this node's. Tries at most `PEERS_ASKED`."""
-    others = [address for address in dict.fromkeys(addresses) if address != driver.node.address][:PEERS_ASKED]
+async def addresses_accepting_tcp(driver: GossipDriver, addresses: Iterable[Address]) -> list[str]:
+    """Returns the addresses that accept a connection, except this node's. Tries at most `MAX_PEERS_PROBED`."""
+    others = [address for address in dict.fromkeys(addresses) if address != driver.node.address][:MAX_PEERS_PROBED]
     accepting: set[Address] = set()
 
     @trio.lowlevel.enable_ki_protection
     async def connect(address: Address) -> None:
-        if await _accepts(driver, address):
+        if await _accepts_tcp(driver, address):
             accepting.add(address)
 
     async with trio.open_nursery() as nursery:
@@ -85,11 +87,11 @@ async def listening_at(driver: Driver, addresses: Iterable[Address]) -> list[str
     return [address_text(address) for address in others if address in accepting]
 
 
-async def _accepts(driver: Driver, address: Address) -> bool:
-    return await accepts(address, _TCP_SECONDS, driver.zone, driver.bound[0])
+async def _accepts_tcp(driver: GossipDriver, address: Address) -> bool:
+    return await accepts_connection(address, _TCP_SECONDS, driver.ipv6_scope_id, driver.bound_address[0])
 
 
-async def missing_sections(driver: Driver, peers: Collection[bytes]) -> set[tuple[bytes, int]]:
+async def wait_for_missing_sections(driver: GossipDriver, peers: Collection[bytes]) -> set[tuple[bytes, int]]:
     """Returns node id and kind of the sections that this node lacks now, and still after `_SECTION_SECONDS`."""
     missing = driver.node.awaited(peers)
     with trio.move_on_after(_SECTION_SECONDS):

@@ -20,57 +20,57 @@ from ...gossip.values.effects import ConnectionRefused, Outcome, TimedOut
 from ...gossip.values.member import Address
 from ...gossip.wire.codec import MAX_STREAM_BYTES
 from ..forks import closed_in_children
-from .connection_pool import KeptStreams
-from .error_queue import report_errors, returned
-from .udp import Traffic, address_of, limit_segments
+from .connection_pool import ConnectionPool
+from .error_queue import read_icmp_errors, set_icmp_error_reporting
+from .udp import TrafficCounter, address_from_sockaddr, limit_tcp_segment_size
 
 _IP_BIND_ADDRESS_NO_PORT = 24  # see ip(7); Python names it from 3.12 on
 _LENGTH = struct.Struct("<I")
 # Limit of a frame in bytes, received and sent. Longer syncs use several frames (`gossip.sync.stream_sync`).
-FRAME_BYTES = MAX_STREAM_BYTES
+MAX_FRAME_BYTES = MAX_STREAM_BYTES
 # Limit in seconds for a request and its reply, so that a slow client does not block a slot.
-SERVE_SECONDS = 10.0
+REQUEST_TIMEOUT_SECONDS = 10.0
 # Limit of open connections, so that peers cannot use up the file descriptors. Above it, an idle connection is closed.
 # If many nodes join, the core answers `busy` first.
-SERVED_AT_ONCE = 64
+MAX_CONNECTIONS = 64
 # Maximum number of connections accepted in one turn of the event loop. A call holds its slot for a few turns, so the
 # slots could not serve many more.
 ACCEPTED_PER_TURN = 16
 # Limit in bytes of requests and replies on all connections: enough for 16 simultaneous joins with frames of the largest
 # size. It limits the memory that many hostile peers together can use.
-HELD_BYTES = 16 * FRAME_BYTES
-# Limit of bytes in one read. Each connection may have a few reads in memory that `HELD_BYTES` does not count: the one
-# in progress, and those that an evicted connection has not given back yet.
-PIECE = 1 << 14
+MAX_BUFFERED_BYTES = 16 * MAX_FRAME_BYTES
+# Limit of bytes in one read. Each connection may have a few reads in memory that `MAX_BUFFERED_BYTES` does not count:
+# the one in progress, and those that an evicted connection has not given back yet.
+READ_BYTES = 1 << 14
 # Seconds before `accept` is retried after it failed for lack of file descriptors or memory.
 EXHAUSTED_SECONDS = 0.1
 # The first bytes from a machine that asks for the key (see `invitations`). Read as a length, they exceed any frame.
-JOIN = b"JOIN"
+JOIN_MAGIC = b"JOIN"
 REFUSED = b"-"
-ServeJoin = Callable[[trio.SocketStream, Address], Awaitable[None]]
+InvitationHandler = Callable[[trio.SocketStream, Address], Awaitable[None]]
 
 
-async def _refuse_join(stream: trio.SocketStream, _source: Address) -> None:
+async def _refuse_key_request(stream: trio.SocketStream, _source: Address) -> None:
     await stream.send_all(REFUSED)
 
 
-def _unbounded(_count: int) -> None:
+def _ignore_byte_count(_count: int) -> None:
     """Ignores the count of received bytes. Replies to this node's requests are few, so they need no total limit."""
 
 
-class _Full(Exception):
+class _ServerFull(Exception):
     """No slot or memory is left for this connection."""
 
 
-class StreamRefused(Exception):
+class FrameReadError(Exception):
     """The other side did not send a complete frame within the limits. The connection cannot be used any more."""
 
 
-class _Reset(Exception):
+class _ConnectionResetByTarget(Exception):
     """The target itself refused the connection, by a TCP reset."""
 
 
-class NoFrame(StreamRefused):
+class InvalidFrameHeader(FrameReadError):
     """The received bytes are not a frame. `head`: their beginning, for example of an HTTP request."""
 
     def __init__(self, head: bytes, message: str) -> None:
@@ -78,64 +78,66 @@ class NoFrame(StreamRefused):
         self.head = head
 
 
-async def ask(  # noqa: PLR0913 - the request, its limits and its source
+async def send_tcp_request(  # noqa: PLR0913 - the request, its limits and its source
     to: Address,
     payload: bytes,
-    within: float,
-    zone: int = 0,
+    timeout_s: float,
+    scope_id: int = 0,
     *,
     source: str = "",
-    limit: int = FRAME_BYTES,
-    kept: KeptStreams | None = None,
+    max_reply_bytes: int = MAX_FRAME_BYTES,
+    pool: ConnectionPool | None = None,
 ) -> Outcome:
     """Sends `payload` as one frame, and reads one frame. `ConnectionRefused` also shows that the machine runs.
 
-    `zone`: index of the interface for link-local addresses. `source`: the host to connect from, if it has the family
-    of `to`. The kernel might choose another address of this machine, where the receiver does not know this node.
-    `limit`: a reply with more bytes gives `ConnectionRefused`. With `kept`, the request may arrive twice.
+    `scope_id`: index of the interface for link-local addresses. `source`: the host to connect from, if it has the
+    family of `to`. The kernel might choose another address of this machine, where the receiver does not know this node.
+    `max_reply_bytes`: a reply with more bytes gives `ConnectionRefused`. With `pool`, the request may arrive twice.
     """
-    route = to, zone, source
+    route = to, scope_id, source
     try:
-        with trio.move_on_after(within):
-            if kept is not None and (stream := kept.take(route)) is not None:
+        with trio.move_on_after(timeout_s):
+            if pool is not None and (stream := pool.take_idle(route)) is not None:
                 # The other side may have closed it meanwhile, which says nothing about a new connection.
-                with contextlib.suppress(trio.BrokenResourceError, StreamRefused):
-                    return await _exchange(stream, payload, limit, kept, route)
-            return await _exchange(await _connect(to, zone, source), payload, limit, kept, route)
-    except _Reset:
+                with contextlib.suppress(trio.BrokenResourceError, FrameReadError):
+                    return await _send_and_read_reply(stream, payload, max_reply_bytes, pool, route)
+            return await _send_and_read_reply(
+                await _connect(to, scope_id, source), payload, max_reply_bytes, pool, route
+            )
+    except _ConnectionResetByTarget:
         return ConnectionRefused(closed=True)
-    except (ConnectionRefusedError, trio.BrokenResourceError, StreamRefused):
+    except (ConnectionRefusedError, trio.BrokenResourceError, FrameReadError):
         return ConnectionRefused()
     except OSError:
         return TimedOut()
     return TimedOut()
 
 
-async def accepts(to: Address, within: float, zone: int, source: str) -> bool:
-    """Returns True if `to` accepts a connection that is made as `ask` makes it. Sends nothing on it."""
-    with trio.move_on_after(within), contextlib.suppress(OSError, _Reset):
-        await trio.aclose_forcefully(await _connect(to, zone, source))
+async def accepts_connection(to: Address, timeout_s: float, scope_id: int, source: str) -> bool:
+    """Returns True if `to` accepts a connection that is made as `send_tcp_request` makes it. Sends nothing on it."""
+    with trio.move_on_after(timeout_s), contextlib.suppress(OSError, _ConnectionResetByTarget):
+        await trio.aclose_forcefully(await _connect(to, scope_id, source))
         return True
     return False
 
 
-async def _exchange(
-    stream: trio.SocketStream, payload: bytes, limit: int, kept: KeptStreams | None, route: Hashable
+async def _send_and_read_reply(
+    stream: trio.SocketStream, payload: bytes, max_reply_bytes: int, pool: ConnectionPool | None, route: Hashable
 ) -> bytes:
     reply = None
     try:
         with closed_in_children(stream.socket.fileno()):
-            await _send(stream, payload)
-            reply = await _receive(stream, limit=limit, first=await _next_bytes(stream))
+            await _send_frame(stream, payload)
+            reply = await _receive_frame(stream, limit=max_reply_bytes, first_bytes=await _wait_and_read(stream))
             return reply
     finally:
-        if kept is None or reply is None:
+        if pool is None or reply is None:
             stream.socket.close()
         else:
-            kept.keep(route, stream)
+            pool.put_idle(route, stream)
 
 
-class _StreamStage(enum.Enum):
+class _ConnectionStage(enum.Enum):
     RECEIVING = enum.auto()
     """The request has not arrived in full."""
     ANSWERING = enum.auto()
@@ -145,53 +147,53 @@ class _StreamStage(enum.Enum):
 
 
 @attrs.define(eq=False)
-class _OpenStream:
+class _InboundConnection:
     """One open connection, and the bytes that it holds."""
 
     host: str
     scope: trio.CancelScope = attrs.field(factory=trio.CancelScope)
-    held: int = 0
-    stage: _StreamStage = _StreamStage.RECEIVING
+    buffered_bytes: int = 0
+    stage: _ConnectionStage = _ConnectionStage.RECEIVING
 
 
-class StreamServer:
-    """Accepts connections, and answers each with the result of `serve(payload, source)`; None closes it.
+class TcpServer:
+    """Accepts connections, and answers each with the result of `handle_request(payload, source)`; None closes it.
 
     When slots or bytes run out, idle connections are closed, first those of the host with the most connections. So a
-    host that only holds connections open cannot lock other hosts out. `count` is called with a constant text for each
-    connection that ended without an answer. `received` and `sent`: traffic of requests and replies.
+    host that only holds connections open cannot lock other hosts out. `count_failure` is called with a constant text
+    for each connection that ended without an answer. `received` and `sent`: traffic of requests and replies.
     """
 
     def __init__(
         self,
         sock: socket.socket,
-        serve: Callable[[bytes, Address], Awaitable[bytes | None]],
-        count: Callable[[str], None],
+        handle_request: Callable[[bytes, Address], Awaitable[bytes | None]],
+        count_failure: Callable[[str], None],
     ) -> None:
         self._raw_sock = sock
         self._sock = trio.socket.from_stdlib_socket(sock)
-        self._serve = serve
-        self._count = count
-        self.serve_join: ServeJoin = _refuse_join
-        """Answers a connection that begins with `JOIN`. The connection keeps its deadline, and may be evicted."""
-        self._connections: dict[_OpenStream, None] = {}
+        self._handle_request = handle_request
+        self._count_failure = count_failure
+        self.invitation_handler: InvitationHandler = _refuse_key_request
+        """Answers a connection that begins with `JOIN_MAGIC`. The connection keeps its deadline, and may be evicted."""
+        self._connections: dict[_InboundConnection, None] = {}
         """The open connections, oldest first."""
-        self.received: Traffic = Traffic()
-        self.sent: Traffic = Traffic()
+        self.received: TrafficCounter = TrafficCounter()
+        self.sent: TrafficCounter = TrafficCounter()
 
     @property
-    def held(self) -> int:
+    def buffered_bytes(self) -> int:
         """Bytes of requests and replies on all connections."""
-        return sum(connection.held for connection in self._connections)
+        return sum(connection.buffered_bytes for connection in self._connections)
 
     @trio.lowlevel.enable_ki_protection
     async def run(self) -> None:
         async with trio.SocketListener(self._sock) as listener, trio.open_nursery() as nursery:
             while (stream := await self._accept(listener)) is not None:
-                if len(self._connections) >= SERVED_AT_ONCE:
+                if len(self._connections) >= MAX_CONNECTIONS:
                     # Let connections that have just ended free their slots, so that none is evicted needlessly.
                     await trio.lowlevel.cancel_shielded_checkpoint()
-                self._admit(stream, nursery)
+                self._admit_connection(stream, nursery)
                 self._accept_backlog(nursery)
 
     async def _accept(self, listener: trio.SocketListener) -> trio.SocketStream | None:
@@ -202,9 +204,9 @@ class StreamServer:
             except trio.ClosedResourceError:
                 return None
             except OSError as error:
-                if not is_exhaustion(error):
+                if not is_resource_exhaustion(error):
                     raise
-            self._count("streams: no descriptors left")
+            self._count_failure("streams: no descriptors left")
             await trio.sleep(EXHAUSTED_SECONDS)
 
     def _accept_backlog(self, nursery: trio.Nursery) -> None:
@@ -219,8 +221,8 @@ class StreamServer:
         """
         for _ in range(ACCEPTED_PER_TURN - 1):
             replaced = None
-            if len(self._connections) >= SERVED_AT_ONCE:
-                replaced = self._oldest_answered()
+            if len(self._connections) >= MAX_CONNECTIONS:
+                replaced = self._oldest_answered_connection()
                 if replaced is None:
                     return
             try:
@@ -228,24 +230,26 @@ class StreamServer:
             except OSError:  # usually the backlog is empty; `_accept` handles an error that lasts
                 return
             if replaced is not None:
-                self._evict(replaced)
-            self._admit(trio.SocketStream(trio.socket.from_stdlib_socket(sock)), nursery)
+                self._evict_connection(replaced)
+            self._admit_connection(trio.SocketStream(trio.socket.from_stdlib_socket(sock)), nursery)
 
-    def _oldest_answered(self) -> _OpenStream | None:
-        return next((connection for connection in self._connections if connection.stage is _StreamStage.ANSWERED), None)
+    def _oldest_answered_connection(self) -> _InboundConnection | None:
+        return next(
+            (connection for connection in self._connections if connection.stage is _ConnectionStage.ANSWERED), None
+        )
 
-    def _admit(self, stream: trio.SocketStream, nursery: trio.Nursery) -> None:
-        """Gives a new connection one of the `SERVED_AT_ONCE` slots and starts its task, or closes the connection."""
+    def _admit_connection(self, stream: trio.SocketStream, nursery: trio.Nursery) -> None:
+        """Gives a new connection one of the `MAX_CONNECTIONS` slots and starts its task, or closes the connection."""
         try:
-            source = address_of(stream.socket.getpeername())
-            connection = _OpenStream(source[0])
-            if len(self._connections) >= SERVED_AT_ONCE:
-                self._evict_idle(connection, lambda _: 1)
-        except _Full:
-            self._count("streams: too many")
+            source = address_from_sockaddr(stream.socket.getpeername())
+            connection = _InboundConnection(source[0])
+            if len(self._connections) >= MAX_CONNECTIONS:
+                self._evict_idle_connection(connection, lambda _: 1)
+        except _ServerFull:
+            self._count_failure("streams: too many")
             stream.socket.close()
         except OSError:
-            self._count("streams: broken")
+            self._count_failure("streams: broken")
             stream.socket.close()
         else:
             self._connections[connection] = None
@@ -255,118 +259,128 @@ class StreamServer:
         self._sock.close()
 
     @trio.lowlevel.enable_ki_protection
-    async def _serve_connection(self, stream: trio.SocketStream, source: Address, connection: _OpenStream) -> None:
+    async def _serve_connection(
+        self, stream: trio.SocketStream, source: Address, connection: _InboundConnection
+    ) -> None:
         """Answers the requests of an admitted connection, and then frees its slot."""
         try:
             with closed_in_children(stream.socket.fileno()), connection.scope as scope:
-                scope.deadline = trio.current_time() + SERVE_SECONDS
+                scope.deadline = trio.current_time() + REQUEST_TIMEOUT_SECONDS
                 first = b""
                 # The client closes, so that TIME_WAIT falls on it and no reset cuts off the reply.
-                while await self._answer(stream, source, connection, first) and (first := await _next_bytes(stream)):
-                    scope.deadline = trio.current_time() + SERVE_SECONDS
+                while await self._answer_request(stream, source, connection, first) and (
+                    first := await _wait_and_read(stream)
+                ):
+                    scope.deadline = trio.current_time() + REQUEST_TIMEOUT_SECONDS
             if scope.cancelled_caught:
-                self._count("streams: too slow" if trio.current_time() >= scope.deadline else "streams: made way")
-        except _Full:
-            self._count("streams: too many")
-        except StreamRefused:
-            self._count("streams: no frame")
+                self._count_failure(
+                    "streams: too slow" if trio.current_time() >= scope.deadline else "streams: made way"
+                )
+        except _ServerFull:
+            self._count_failure("streams: too many")
+        except FrameReadError:
+            self._count_failure("streams: no frame")
         except (OSError, trio.BrokenResourceError, trio.ClosedResourceError):
-            self._count("streams: broken")
+            self._count_failure("streams: broken")
         finally:
             self._connections.pop(connection, None)
             await trio.aclose_forcefully(stream)
 
-    async def _answer(self, stream: trio.SocketStream, source: Address, connection: _OpenStream, first: bytes) -> bool:
-        """Answers the request that begins with the bytes `first`. Returns False if there is no reply."""
-        connection.stage = _StreamStage.RECEIVING
+    async def _answer_request(
+        self, stream: trio.SocketStream, source: Address, connection: _InboundConnection, first_bytes: bytes
+    ) -> bool:
+        """Answers the request that begins with the bytes `first_bytes`. Returns False if there is no reply."""
+        connection.stage = _ConnectionStage.RECEIVING
         try:
-            request = await _receive(stream, lambda count: self._hold(connection, count), first=first)
-        except NoFrame as refusal:
-            if refusal.head == JOIN:
-                await self.serve_join(stream, source)
+            request = await _receive_frame(
+                stream, lambda count: self._charge_buffered_bytes(connection, count), first_bytes=first_bytes
+            )
+        except InvalidFrameHeader as refusal:
+            if refusal.head == JOIN_MAGIC:
+                await self.invitation_handler(stream, source)
                 return False
             # Passed on like a datagram that is not a frame, so that it is logged with its source.
-            await self._serve(refusal.head, source)
+            await self._handle_request(refusal.head, source)
             raise
-        connection.stage = _StreamStage.ANSWERING
-        self.received.add(len(request))
-        reply = await self._serve(request, source)
+        connection.stage = _ConnectionStage.ANSWERING
+        self.received.count_packet(len(request))
+        reply = await self._handle_request(request, source)
         if reply is not None:
-            self._hold(connection, len(reply))
-            await _send(stream, reply)
-            self.sent.add(len(reply))
-        connection.stage = _StreamStage.ANSWERED
-        connection.held = 0
+            self._charge_buffered_bytes(connection, len(reply))
+            await _send_frame(stream, reply)
+            self.sent.count_packet(len(reply))
+        connection.stage = _ConnectionStage.ANSWERED
+        connection.buffered_bytes = 0
         return reply is not None
 
-    def _hold(self, connection: _OpenStream, count: int) -> None:
-        """Counts `count` more buffered bytes for a connection. Above `HELD_BYTES`, evicts others or raises _Full."""
-        connection.held += count
-        while self.held > HELD_BYTES:
-            self._evict_idle(connection, lambda connection: connection.held)
+    def _charge_buffered_bytes(self, connection: _InboundConnection, count: int) -> None:
+        """Charges a connection `count` more bytes. Above `MAX_BUFFERED_BYTES`, evicts others or raises _ServerFull."""
+        connection.buffered_bytes += count
+        while self.buffered_bytes > MAX_BUFFERED_BYTES:
+            self._evict_idle_connection(connection, lambda connection: connection.buffered_bytes)
 
-    def _evict_idle(self, newcomer: _OpenStream, weigh: Callable[[_OpenStream], int]) -> None:
+    def _evict_idle_connection(self, newcomer: _InboundConnection, weigh: Callable[[_InboundConnection], int]) -> None:
         """Closes an idle connection to make space for `newcomer`.
 
         Chooses the host that holds the most, then its largest connection, then the oldest.
 
         Raises:
-            _Full: no other connection is idle, or each idle connection ranks below the newcomer.
+            _ServerFull: no other connection is idle, or each idle connection ranks below the newcomer.
         """
         shares: Counter[str] = Counter()
         for connection in self._connections:
             shares[connection.host] += weigh(connection)
 
-        def rank(connection: _OpenStream) -> tuple[int, int]:
+        def eviction_rank(connection: _InboundConnection) -> tuple[int, int]:
             return shares[connection.host], weigh(connection)
 
         others = [
             connection
             for connection in self._connections
-            if connection.stage is not _StreamStage.ANSWERING and connection is not newcomer
+            if connection.stage is not _ConnectionStage.ANSWERING and connection is not newcomer
         ]
-        other = max(others, key=rank, default=newcomer)
-        if other is newcomer or rank(other) < rank(newcomer):
-            raise _Full
-        self._evict(other)
+        other = max(others, key=eviction_rank, default=newcomer)
+        if other is newcomer or eviction_rank(other) < eviction_rank(newcomer):
+            raise _ServerFull
+        self._evict_connection(other)
 
-    def _evict(self, connection: _OpenStream) -> None:
+    def _evict_connection(self, connection: _InboundConnection) -> None:
         """Frees the slot of a connection, and cancels its task, which closes it."""
         del self._connections[connection]
         connection.scope.cancel()
 
 
-async def _connect(to: Address, zone: int, source: str) -> trio.SocketStream:
-    """Connects. Raises _Reset after a TCP reset, and OSError for other failures.
+async def _connect(to: Address, scope_id: int, source: str) -> trio.SocketStream:
+    """Connects. Raises _ConnectionResetByTarget after a TCP reset, and OSError for other failures.
 
     While connecting, the kernel reports ICMP messages separately, because a reset and a forged "port unreachable" have
     the same errno. Afterwards this is switched off, because an ICMP message would close a working connection.
     """
     family = socket.AF_INET6 if ":" in to[0] else socket.AF_INET
-    scope = (0, zone) if family == socket.AF_INET6 else ()
+    scope = (0, scope_id) if family == socket.AF_INET6 else ()
     raw = socket.socket(family, socket.SOCK_STREAM)
-    limit_segments(raw)
-    reports = report_errors(raw)
+    limit_tcp_segment_size(raw)
+    reports = set_icmp_error_reporting(raw)
     sock = trio.socket.from_stdlib_socket(raw)
     try:
         if source and (":" in source) == (":" in to[0]):
-            _bind(raw, (source, 0, *scope))
+            _bind_source_address(raw, (source, 0, *scope))
         await sock.connect((*to, *scope))
     except ConnectionRefusedError as error:
         is_icmp = reports and _got_icmp_error(raw)
         sock.close()
         if is_icmp:
             raise
-        raise _Reset from error
+        raise _ConnectionResetByTarget from error
     except BaseException:
         sock.close()
         raise
     if reports:
-        report_errors(raw, on=False)
+        set_icmp_error_reporting(raw, enabled=False)
     return trio.SocketStream(sock)
 
 
-def _bind(sock: socket.socket, sockaddr: tuple[str | int, ...]) -> None:
+def _bind_source_address(sock: socket.socket, sockaddr: tuple[str | int, ...]) -> None:
     """Binds an outgoing socket to a source host; ignores failure.
 
     On Linux the port is chosen only at `connect`, so connections to different peers can share a port.
@@ -380,12 +394,12 @@ def _bind(sock: socket.socket, sockaddr: tuple[str | int, ...]) -> None:
 def _got_icmp_error(sock: socket.socket) -> bool:
     """Returns True if an ICMP message ended the connection attempt."""
     try:
-        return any(True for _ in returned(sock))
+        return any(True for _ in read_icmp_errors(sock))
     except OSError:
         return True
 
 
-async def _send(stream: trio.SocketStream, payload: bytes) -> None:
+async def _send_frame(stream: trio.SocketStream, payload: bytes) -> None:
     """Sends a frame. Unlike `send_all`, this yields to the event loop only if the socket's buffer is full."""
     frame = _LENGTH.pack(len(payload)) + payload
     await trio.lowlevel.checkpoint_if_cancelled()
@@ -399,7 +413,7 @@ async def _send(stream: trio.SocketStream, payload: bytes) -> None:
         await stream.send_all(memoryview(frame)[sent:])
 
 
-async def _next_bytes(stream: trio.SocketStream) -> bytes:
+async def _wait_and_read(stream: trio.SocketStream) -> bytes:
     """Waits until the socket is readable, and then reads from it.
 
     This node has just sent a frame, so the reply cannot be there yet. `receive_some` would waste a system call by
@@ -407,47 +421,47 @@ async def _next_bytes(stream: trio.SocketStream) -> bytes:
     """
     await trio.lowlevel.wait_readable(stream.socket)
     try:
-        return os.read(stream.socket.fileno(), PIECE)
+        return os.read(stream.socket.fileno(), READ_BYTES)
     except BlockingIOError:
-        return await stream.receive_some(PIECE)
+        return await stream.receive_some(READ_BYTES)
     except OSError as error:
         raise trio.BrokenResourceError from error
 
 
-async def _receive(
+async def _receive_frame(
     stream: trio.SocketStream,
-    on_read: Callable[[int], None] = _unbounded,
-    limit: int = FRAME_BYTES,
-    first: bytes = b"",
+    on_read: Callable[[int], None] = _ignore_byte_count,
+    limit: int = MAX_FRAME_BYTES,
+    first_bytes: bytes = b"",
 ) -> bytes:
-    """Reads a frame, of which `first` was read already. Drops bytes that follow it in the same read."""
-    on_read(len(first))
-    while len(first) < _LENGTH.size:
-        first += await _piece(stream, PIECE, on_read)
-    (length,) = _LENGTH.unpack_from(first)
+    """Reads a frame, of which `first_bytes` was read already. Drops bytes that follow it in the same read."""
+    on_read(len(first_bytes))
+    while len(first_bytes) < _LENGTH.size:
+        first_bytes += await _receive_chunk(stream, READ_BYTES, on_read)
+    (length,) = _LENGTH.unpack_from(first_bytes)
     if length > limit:
-        raise NoFrame(first[: _LENGTH.size], f"the frame has {length} bytes; the limit is {limit}")
+        raise InvalidFrameHeader(first_bytes[: _LENGTH.size], f"the frame has {length} bytes; the limit is {limit}")
     # A growing buffer would be copied again and again, and the allocator keeps the old copies.
-    pieces = [first[_LENGTH.size :][:length]]
+    pieces = [first_bytes[_LENGTH.size :][:length]]
     left = length - len(pieces[0])
     try:
         while left:
-            piece = await _piece(stream, min(PIECE, left), on_read)
+            piece = await _receive_chunk(stream, min(READ_BYTES, left), on_read)
             left -= len(piece)
             # Small ones are joined, so that a frame that comes byte by byte does not take an object for each.
-            pieces.append(pieces.pop() + piece if len(pieces[-1]) < PIECE // 2 else piece)
+            pieces.append(pieces.pop() + piece if len(pieces[-1]) < READ_BYTES // 2 else piece)
         return b"".join(pieces)
     finally:
         pieces.clear()  # a traceback may keep this list until the next garbage collection
 
 
-async def _piece(stream: trio.SocketStream, most: int, on_read: Callable[[int], None]) -> bytes:
-    if not (piece := await stream.receive_some(most)):
-        raise StreamRefused("the connection ended within a frame")
+async def _receive_chunk(stream: trio.SocketStream, max_bytes: int, on_read: Callable[[int], None]) -> bytes:
+    if not (piece := await stream.receive_some(max_bytes)):
+        raise FrameReadError("the connection ended within a frame")
     on_read(len(piece))
     return piece
 
 
-def is_exhaustion(error: OSError) -> bool:
+def is_resource_exhaustion(error: OSError) -> bool:
     """Returns True if `accept` failed for lack of resources."""
     return error.errno in (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)

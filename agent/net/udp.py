@@ -1,7 +1,7 @@
 """The UDP socket of gossip, bound to the same port as the TCP listener.
 
-It waits until the socket is readable, then reads up to `DRAIN` datagrams without blocking. In bursts this takes 10-13
-microseconds per packet, instead of 48-97 with `await recvfrom`.
+It waits until the socket is readable, then reads up to `MAX_DATAGRAMS_PER_TURN` datagrams without blocking. In bursts
+this takes 10-13 microseconds per packet, instead of 48-97 with `await recvfrom`.
 
 `endpoint` binds it, and `driver` reads and sends.
 """
@@ -19,10 +19,10 @@ from ...gossip.values.member import Address
 from ...gossip.wire.frames import DATAGRAM_BYTES
 from ..errors import AddressInUse, AddressUnusable
 from ..forks import close_socket_in_children
-from .error_queue import Undelivered, report_errors, returned
+from .error_queue import UndeliveredPacket, read_icmp_errors, set_icmp_error_reporting
 
 # Limit of datagrams in one turn, so that timers and queries are not blocked in a flood.
-DRAIN = 64
+MAX_DATAGRAMS_PER_TURN = 64
 # Size of one read in bytes, more than any valid datagram has (1200). Longer datagrams are truncated and then refused.
 RECEIVE_BYTES = 2048
 # Size of the kernel's receive buffer in bytes. It holds packets while the loop is busy; further packets are lost.
@@ -43,13 +43,13 @@ SEGMENT_BYTES = DATAGRAM_BYTES - 12
 
 
 @attrs.define
-class Traffic:
+class TrafficCounter:
     """Packets (or stream messages) and bytes in one direction since the start."""
 
     packets: int = 0
     bytes: int = 0
 
-    def add(self, size: int) -> None:
+    def count_packet(self, size: int) -> None:
         self.packets += 1
         self.bytes += size
 
@@ -59,28 +59,28 @@ class UdpSocket:
 
     def __init__(self, sock: socket.socket) -> None:
         self.sock = sock
-        self.received: Traffic = Traffic()
-        self.sent: Traffic = Traffic()
+        self.received: TrafficCounter = TrafficCounter()
+        self.sent: TrafficCounter = TrafficCounter()
         self._dual = sock.family == socket.AF_INET6
-        self._reports = report_errors(sock)
+        self._reports = set_icmp_error_reporting(sock)
 
     @property
     def address(self) -> Address:
-        return address_of(self.sock.getsockname())
+        return address_from_sockaddr(self.sock.getsockname())
 
-    def drain(self) -> Iterator[tuple[bytes, Address]]:
-        """Yields the waiting datagrams, at most `DRAIN`. ICMP errors of earlier packets are ignored."""
-        for _ in range(DRAIN):
+    def read_waiting_datagrams(self) -> Iterator[tuple[bytes, Address]]:
+        """Yields the waiting datagrams, at most `MAX_DATAGRAMS_PER_TURN`. Ignores ICMP errors of earlier packets."""
+        for _ in range(MAX_DATAGRAMS_PER_TURN):
             try:
                 data, source = self.sock.recvfrom(RECEIVE_BYTES)
             except BlockingIOError:
                 return
             except OSError:
                 continue
-            self.received.add(len(data))
-            yield data, address_of(source)
+            self.received.count_packet(len(data))
+            yield data, address_from_sockaddr(source)
 
-    def returned(self) -> list[Undelivered]:
+    def read_delivery_errors(self) -> list[UndeliveredPacket]:
         """Returns the delivery errors since the last call; none if the system does not report them.
 
         An unread error keeps the socket readable. So if the errors cannot be read, reporting is switched off.
@@ -88,18 +88,18 @@ class UdpSocket:
         if not self._reports:
             return []
         try:
-            return list(returned(self.sock))
+            return list(read_icmp_errors(self.sock))
         except OSError:
-            self._reports = report_errors(self.sock, on=False)
+            self._reports = set_icmp_error_reporting(self.sock, enabled=False)
             return []
 
-    def discard(self) -> int:
+    def discard_waiting_datagrams(self) -> int:
         """Drops the waiting datagrams, and returns their number."""
         count = 0
-        for _ in range(MAX_DISCARDED // DRAIN):
-            dropped = sum(1 for _ in self.drain())
+        for _ in range(MAX_DISCARDED // MAX_DATAGRAMS_PER_TURN):
+            dropped = sum(1 for _ in self.read_waiting_datagrams())
             count += dropped
-            if dropped < DRAIN:
+            if dropped < MAX_DATAGRAMS_PER_TURN:
                 break
         return count
 
@@ -114,16 +114,16 @@ class UdpSocket:
                 self.sock.sendto(data, (host, port))
             except OSError:
                 continue
-            self.sent.add(len(data))
+            self.sent.count_packet(len(data))
             return True
         return False
 
     @property
-    def zone(self) -> int:
+    def ipv6_scope_id(self) -> int:
         """Returns the interface index of a link-local address that this socket is bound to; otherwise 0."""
         return self.sock.getsockname()[3] if self._dual else 0
 
-    async def readable(self) -> None:
+    async def wait_readable(self) -> None:
         await trio.lowlevel.wait_readable(self.sock)
 
     def close(self) -> None:
@@ -132,13 +132,13 @@ class UdpSocket:
             self.sock.close()
 
 
-def address_of(sockaddr: tuple[str, int] | tuple[str, int, int, int]) -> Address:
+def address_from_sockaddr(sockaddr: tuple[str, int] | tuple[str, int, int, int]) -> Address:
     """Returns `(host, port)` with the canonical host: IPv4-mapped IPv6 addresses become IPv4."""
     host, port = sockaddr[0], sockaddr[1]
     return (canonical_host(host) if ":" in host else host), port
 
 
-def bind_pair(host: str, port: int) -> tuple[UdpSocket, socket.socket]:
+def bind_udp_and_tcp(host: str, port: int) -> tuple[UdpSocket, socket.socket]:
     """Returns a UDP socket and a listening TCP socket on the same port; port 0: one that is free for both.
 
     Raises:
@@ -146,9 +146,9 @@ def bind_pair(host: str, port: int) -> tuple[UdpSocket, socket.socket]:
         AddressUnusable: this machine does not have the address, or may not bind it.
     """
     for attempt in range(PAIR_TRIES):
-        udp = _bound(host, port, socket.SOCK_DGRAM)
+        udp = _open_bound_socket(host, port, socket.SOCK_DGRAM)
         try:
-            return UdpSocket(udp), _bound(host, udp.getsockname()[1], socket.SOCK_STREAM)
+            return UdpSocket(udp), _open_bound_socket(host, udp.getsockname()[1], socket.SOCK_STREAM)
         except AddressInUse:
             udp.close()
             if port != 0 or attempt == PAIR_TRIES - 1:
@@ -159,7 +159,7 @@ def bind_pair(host: str, port: int) -> tuple[UdpSocket, socket.socket]:
     raise AddressInUse(f"{host}:{port}")
 
 
-def unbound_pair() -> tuple[UdpSocket, socket.socket]:
+def unbound_udp_and_tcp() -> tuple[UdpSocket, socket.socket]:
     """Returns a UDP and a TCP socket without an address, for a machine that has none yet."""
     udp, tcp = (
         close_socket_in_children(socket.socket(socket.AF_INET, kind))
@@ -168,7 +168,7 @@ def unbound_pair() -> tuple[UdpSocket, socket.socket]:
     return UdpSocket(udp), tcp
 
 
-def limit_segments(sock: socket.socket) -> None:
+def limit_tcp_segment_size(sock: socket.socket) -> None:
     """Limits the segments of a TCP socket that is not connected yet, or of the connections that it will accept.
 
     The limit is announced in the handshake (tcp(7), TCP_MAXSEG), so the other side keeps it too, in every release.
@@ -177,7 +177,7 @@ def limit_segments(sock: socket.socket) -> None:
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, SEGMENT_BYTES)
 
 
-def zone_of(host: str) -> int:
+def ipv6_scope_id_of(host: str) -> int:
     """Returns the interface index after the % of a link-local address; 0 without one.
 
     Raises:
@@ -192,12 +192,12 @@ def zone_of(host: str) -> int:
         raise OSError(errno.ENODEV, f"there is no interface {zone}") from error
 
 
-def _sockaddr(host: str, port: int) -> tuple[str, int] | tuple[str, int, int, int]:
+def _to_sockaddr(host: str, port: int) -> tuple[str, int] | tuple[str, int, int, int]:
     """Returns the socket address tuple. The `%interface` of a link-local host becomes the scope id."""
-    return (host.partition("%")[0], port, 0, zone_of(host)) if "%" in host else (host, port)
+    return (host.partition("%")[0], port, 0, ipv6_scope_id_of(host)) if "%" in host else (host, port)
 
 
-def _bound(host: str, port: int, kind: socket.SocketKind) -> socket.socket:
+def _open_bound_socket(host: str, port: int, kind: socket.SocketKind) -> socket.socket:
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     sock = close_socket_in_children(socket.socket(family, kind))
     try:
@@ -205,12 +205,12 @@ def _bound(host: str, port: int, kind: socket.SocketKind) -> socket.socket:
             sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
         if kind == socket.SOCK_STREAM:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            limit_segments(sock)
+            limit_tcp_segment_size(sock)
         else:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, RECEIVE_BUFFER)
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SEND_BUFFER)
         sock.setblocking(False)
-        sock.bind(_sockaddr(host, port))
+        sock.bind(_to_sockaddr(host, port))
         if kind == socket.SOCK_STREAM:
             sock.listen(BACKLOG)
     except OSError as error:

@@ -12,7 +12,7 @@ VOUCHER_BYTES: int = _LAYOUT.size
 
 
 @attrs.frozen(kw_only=True)
-class Voucher:
+class InvitationVoucher:
     """The values with which a new machine and the inviting agent authenticate each other."""
 
     key_id: str
@@ -25,7 +25,7 @@ class Voucher:
         return _LAYOUT.pack(bytes.fromhex(self.key_id), self.fingerprint, self.secret)
 
     @classmethod
-    def from_bytes(cls, data: bytes) -> Voucher:
+    def from_bytes(cls, data: bytes) -> InvitationVoucher:
         """Reads a voucher from exactly `VOUCHER_BYTES` bytes."""
         key_id, fingerprint, secret = _LAYOUT.unpack(data)
         return cls(key_id=key_id.hex(), fingerprint=fingerprint, secret=secret)

@@ -136,5 +136,5 @@ def limits():
     of_one = f"{rate_limits.NEW_IDS_PER_SENDER_SECOND} a second from one member's gossip"
     yield "new ids, except in the first sync", f"{rate_limits.NEW_IDS_PER_SECOND} a second; {of_one}"
     yield "datagrams from one host and port", f"{rate_limits.PACKETS_PER_SECOND} a second"
-    each = f"{invitations.HANDSHAKE_BYTES >> 10} KiB and {tcp.SERVE_SECONDS:g} s each"
-    yield "TLS handshakes", f"{invitations.HANDSHAKES_A_SECOND} a second, {tcp.SERVED_AT_ONCE} at once; {each}"
+    each = f"{invitations.HANDSHAKE_BYTES >> 10} KiB and {tcp.REQUEST_TIMEOUT_SECONDS:g} s each"
+    yield "TLS handshakes", f"{invitations.MAX_HANDSHAKES_PER_SECOND} a second, {tcp.MAX_CONNECTIONS} at once; {each}"

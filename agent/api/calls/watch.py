@@ -13,7 +13,7 @@ import attrs
 import trio
 
 from ....capabilities.values.checks import flag, text
-from ...cluster.subscriptions import VITALS, Missed, NodeEvent, Subscription
+from ...cluster.subscriptions import VITALS, EventsLost, NodeEvent, Subscription
 from ..agent_handle import AgentHandle
 from ..answer_forms import in_pages
 from ..arguments import Argument
@@ -54,7 +54,7 @@ async def watch(request: Request, send: Send) -> None:
 
 
 def all_vitals(agent: AgentHandle) -> Iterator[NodeEvent]:
-    """Returns the vitals of all nodes as changes, for a resumed watch. Missed vitals are not tracked."""
+    """Returns the vitals of all nodes as changes, for a resumed watch. EventsLost vitals are not tracked."""
     at = agent.unix() + agent.wall_step
     return (NodeEvent(kind=VITALS, node_id=record.node_id, record=record, at=at) for record in agent.view)
 
@@ -65,11 +65,13 @@ async def _send_changes(subscription: Subscription, request: Request, send: Send
         with trio.move_on_after(BOOKMARK_SECONDS if request.arguments["bookmarks"] else math.inf):
             change = await subscription.next_change()
         # A change may have come together with the timeout. The token of a bookmark must not skip it.
-        change = change or subscription.take()
+        change = change or subscription.pop_event()
         if change is None:
             agent = request.agent
-            await send({"event": "bookmark", "isolated": agent.view.isolated, "token": agent.subscriptions.token})
-        elif isinstance(change, Missed):
+            await send(
+                {"event": "bookmark", "isolated": agent.view.isolated, "token": agent.subscriptions.resume_token}
+            )
+        elif isinstance(change, EventsLost):
             request.api.count("resync")
             await _send_snapshot("resync", request, send)
         else:
@@ -78,7 +80,7 @@ async def _send_changes(subscription: Subscription, request: Request, send: Send
 
 async def _send_snapshot(event: str, request: Request, send: Send) -> None:
     # All parts are from one view. Changes that happen meanwhile wait in the subscription's queue.
-    view, token = request.agent.view, request.agent.subscriptions.token
+    view, token = request.agent.view, request.agent.subscriptions.resume_token
     rows = NodeMaps(labels=request.arguments["labels"], now=request.agent.now(), here=view.here)
     about = {"isolated": view.isolated, "token": token}
     await send_parts(event, in_pages(by_name(view), {}, rows), send, about)
@@ -107,5 +109,5 @@ def _event_map(change: NodeEvent, request: Request) -> dict[str, Any]:
         "other": other,
         "keys": list(change.keys),
         "detail": change.detail or None,
-        "token": request.agent.subscriptions.token_of(change.revision),
+        "token": request.agent.subscriptions.resume_token_for(change.revision),
     }

@@ -14,7 +14,7 @@ import attrs
 import trio
 
 from ....capabilities.values.checks import text
-from ...cluster.scrape_targets import worker_targets
+from ...cluster.scrape_targets import worker_scrape_targets
 from ...errors import UnknownCall
 from ..arguments import Argument, check_arguments
 from ..node_maps import WORKER_NAME
@@ -117,9 +117,9 @@ def _monitoring_documents(api: Api) -> dict[tuple[str, ...], _MakeDocument]:
 def _worker_targets(api: Api, request: HttpRequest) -> HttpResponse:
     agent, declared = api.agent, (WORKER_NAME, _USER)
     asked = check_arguments(declared, from_query(declared, request.query))
-    listed = agent.earlier_workers.listing(agent.view, asked["name"], agent.now()).workers
+    listed = agent.earlier_workers.list_workers(agent.view, asked["name"], agent.now()).workers
     workers = (worker for worker in listed if asked["user"] in (None, worker.user))
-    return HttpResponse(json_line(worker_targets(workers, agent.view)), JSON)
+    return HttpResponse(json_line(worker_scrape_targets(workers, agent.view)), JSON)
 
 
 def _document(make: _MakeDocument, request: HttpRequest) -> _Document:

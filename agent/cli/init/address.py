@@ -12,9 +12,9 @@ from ...config.addresses import GOSSIP_PORT, is_non_loopback_ip, is_wildcard
 from ...config.own_address import OwnAddress, host_text, parse_bind_setting
 from ...config.settings import GossipConfig
 from ...errors import AddressUnusable, NoRoute, UsageError
-from ...net.address_choice import choose, with_port
-from ...net.advertise import advertised, own_addresses
-from ...net.interfaces import LocalAddress, local_addresses, source_towards
+from ...net.address_choice import address_with_port, choose_local_host
+from ...net.advertise import choose_advertised_address, routable_local_addresses
+from ...net.interfaces import LocalAddress, local_addresses, source_address_for
 
 # VirtualBox and QEMU give every virtual machine this address, behind a NAT of its own.
 _PRIVATE_NAT = "10.0.2.15"
@@ -32,16 +32,16 @@ def chosen_bind(seeds: Sequence[Address], port: int | None = None) -> str:
         UsageError: this machine has no address, or several and no route.
     """
     try:
-        (host, _), _ = advertised(None, ("::", GOSSIP_PORT), seeds)
+        (host, _), _ = choose_advertised_address(None, ("::", GOSSIP_PORT), seeds)
     except NoRoute:
-        stable = dict.fromkeys(map(_stable, own_addresses(v6=True)))
-        host = _only_address(own_addresses(v6=False) or list(stable) or _self_assigned())
+        stable = dict.fromkeys(map(_stable, routable_local_addresses(v6=True)))
+        host = _only_address(routable_local_addresses(v6=False) or list(stable) or _self_assigned())
     host = _stable(host)
     if not seeds and host == _PRIVATE_NAT and (others := other_addresses(host)):
         host = _only_address([str(address.host) for address in others])
     for address in local_addresses() if is_non_loopback_ip(host) else ():
         rule = OwnAddress(network=address.network, port=port)
-        if str(address.host) == host and address.network is not None and choose(rule).host == host:
+        if str(address.host) == host and address.network is not None and choose_local_host(rule).host == host:
             return str(rule)
     return address_text((host, port or GOSSIP_PORT))
 
@@ -57,19 +57,19 @@ def _stable(host: str) -> str:
     """Replaces a temporary IPv6 address, which routes prefer but which expires, by the stable one of its network."""
     for address in local_addresses():
         if str(address.host) == host and address.host.version == 6 and address.is_secondary and address.network:
-            return choose(OwnAddress(network=address.network)).host
+            return choose_local_host(OwnAddress(network=address.network)).host
     return host
 
 
 def bind_on_route(gossip: GossipConfig, seeds: Sequence[Address]) -> str | None:
     """Returns another `gossip.bind` if the routes to the seeds all avoid the present one, as after a move to a VPN."""
-    own = own_addresses(v6=True)
+    own = routable_local_addresses(v6=True)
     others = [seed for seed in seeds if seed[0] not in own and is_non_loopback_ip(seed[0])]
-    sources = {_stable(source) for host, _ in others if (source := source_towards(host))}
+    sources = {_stable(source) for host, _ in others if (source := source_address_for(host))}
     if gossip.advertise is not None or not sources:
         return None
     with contextlib.suppress(AddressUnusable):  # its network is gone
-        if is_wildcard(host := choose(gossip.bind).host) or host in sources:
+        if is_wildcard(host := choose_local_host(gossip.bind).host) or host in sources:
             return None
     port = gossip.bind.port if isinstance(gossip.bind, OwnAddress) else gossip.bind[1]
     return chosen_bind(others, None if port == GOSSIP_PORT else port)
@@ -82,13 +82,13 @@ def _self_assigned() -> list[str]:
 
 def other_addresses(host: str) -> list[LocalAddress]:
     """Returns the IPv4 addresses besides `host` at which other machines may reach this one."""
-    usable = set(own_addresses(v6=False)) - {host}
+    usable = set(routable_local_addresses(v6=False)) - {host}
     return [each for each in local_addresses() if str(each.host) in usable and not each.interface.startswith(_INNER)]
 
 
 def same_address_hint(seeds: Sequence[Address], own_port: int) -> str | None:
     """Says what to do if the token's addresses lead to this very node; None if they do not."""
-    own = own_addresses(v6=True)
+    own = routable_local_addresses(v6=True)
     if not all(host in own and port == own_port for host, port in seeds):
         return None
     host = seeds[0][0]
@@ -131,9 +131,9 @@ def _only_address(hosts: Sequence[str]) -> str:
 
 def bound_address(gossip: GossipConfig) -> Address:
     """Returns the address that an agent would bind now. Raises AddressUnusable."""
-    return with_port(choose(gossip.bind), gossip.bind, GOSSIP_PORT)
+    return address_with_port(choose_local_host(gossip.bind), gossip.bind, GOSSIP_PORT)
 
 
 def announced_address(gossip: GossipConfig) -> Address:
     """Returns the address that an agent would announce now. Raises BadConfiguration."""
-    return advertised(gossip.advertise, bound_address(gossip), gossip.seeds)[0]
+    return choose_advertised_address(gossip.advertise, bound_address(gossip), gossip.seeds)[0]

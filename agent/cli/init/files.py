@@ -18,7 +18,7 @@ import attrs
 from ....capabilities.values.errors import ValueRefused
 from ....gossip.values.errors import KeyRefused
 from ....gossip.wire.keyring import key_id, key_text, parse_key
-from ...cluster.peers_writer import PEERS
+from ...cluster.peers_writer import PEERS_FILE
 from ...config.key_file import CREDENTIAL_NAME, read_key_lines
 from ...config.settings import FREE_FORM_SECTIONS, SETTINGS
 from ...config.sources import FALLBACK_LINE, MAIN_FILE, RawSetting, find_config_files, read_file_settings
@@ -132,7 +132,7 @@ class NodeFiles:
             yield f"made       {state}"
         if key is not None:
             # The agent would keep the stored keys beside the new one, and so connect the old cluster with the new.
-            for name in (KEYS, PEERS):
+            for name in (KEYS, PEERS_FILE):
                 yield from _set_aside(state / f"{name}.json")
             reader = None if self.key_file == self.places.credential else owner
             yield from _write(self.key_file, f"{key_text(key)}\n", 0o600, reader)

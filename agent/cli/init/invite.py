@@ -14,7 +14,7 @@ from ...config.addresses import InvalidAddress, parse_seed_address
 from ...config.config import Config, build_config
 from ...config.sources import RawSetting
 from ...errors import Refused, UnknownCall, Unreachable
-from ...net.voucher import Voucher
+from ...net.voucher import InvitationVoucher
 from ..output import Answer
 from .address import announced_address
 from .files import NodeFiles
@@ -70,14 +70,14 @@ def invitation_of(
     return Invitation(key=keys[0], cluster=config.gossip.cluster, seeds=configured_seeds(config))
 
 
-def _new_voucher(socket: str, expires_s: float, uses: int | None) -> Voucher:
+def _new_voucher(socket: str, expires_s: float, uses: int | None) -> InvitationVoucher:
     try:
         with Client(socket or None) as client:
             voucher = client.keys_invite(math.ceil(expires_s), uses=uses)
     except UnknownCall:
         hint = "upgrade and restart the agent, or invite on another node"
         raise Refused("the agent is of an older release, which has no tokens that expire", hint=hint) from None
-    return Voucher.from_bytes(bytes.fromhex(voucher))
+    return InvitationVoucher.from_bytes(bytes.fromhex(voucher))
 
 
 def configured_seeds(config: Config) -> tuple[Address, ...]:

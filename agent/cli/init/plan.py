@@ -15,7 +15,7 @@ from ...config.config import Config, build_config
 from ...config.settings import cli_flag_for
 from ...config.sources import RawSetting
 from ...errors import BadConfiguration, Refused, UsageError
-from ...net.voucher import Voucher
+from ...net.voucher import InvitationVoucher
 from .address import bind_on_route, chosen_bind, fallback_for
 from .checks import check_seeds_reachable, check_state_directory
 from .files import NodeFiles
@@ -30,7 +30,7 @@ class Plan:
 
     config: Config
     changes: Mapping[str, object]
-    key: bytes | Voucher = attrs.field(repr=False)
+    key: bytes | InvitationVoucher = attrs.field(repr=False)
     is_new_key: bool
     fallback: str
     """The fallback of `gossip.bind`, if that is among the changes."""
@@ -82,14 +82,14 @@ def plan_for(files: NodeFiles, invitation: Invitation | None, flags: Mapping[str
     return Plan(config=_checked(files, changes), changes=changes, key=key, is_new_key=is_new_key, fallback=fallback)
 
 
-def _has_key(files: NodeFiles, key: bytes | Voucher, *, force: bool) -> bool:
+def _has_key(files: NodeFiles, key: bytes | InvitationVoucher, *, force: bool) -> bool:
     try:
         keys = files.keys(files.state) if os.path.lexists(files.key_file) else []
     except BadConfiguration:
         if force:
             return False
         raise
-    if isinstance(key, Voucher):
+    if isinstance(key, InvitationVoucher):
         return key.key_id in map(key_id, keys)
     return key in keys
 

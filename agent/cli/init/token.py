@@ -18,7 +18,7 @@ from ....gossip.values.member import Address
 from ....gossip.wire.keyring import KEY_BYTES
 from ...config.addresses import parse_seed_address
 from ...errors import UsageError
-from ...net.voucher import VOUCHER_BYTES, Voucher
+from ...net.voucher import VOUCHER_BYTES, InvitationVoucher
 from ...protocol.secret_texts import TOKEN_PREFIX, contains_token
 
 PREFIX = "shoal1_"
@@ -36,7 +36,7 @@ _AGAIN = "run shoal invite on a node of the cluster, and copy the whole command 
 class Invitation:
     """Everything that a machine needs to join a cluster."""
 
-    key: bytes | Voucher = attrs.field(repr=False)
+    key: bytes | InvitationVoucher = attrs.field(repr=False)
     """The cluster key, or a voucher for which the first seed hands out the key."""
     cluster: str
     seeds: tuple[Address, ...]
@@ -44,7 +44,7 @@ class Invitation:
     @property
     def token(self) -> str:
         body = bytes(self.key) + "\n".join((self.cluster, *map(address_text, self.seeds))).encode()
-        if isinstance(self.key, Voucher):
+        if isinstance(self.key, InvitationVoucher):
             return _encoded(_EXPIRING_PREFIX, body)
         return _encoded(PREFIX, body)
 
@@ -84,7 +84,7 @@ def _decoded(prefix: str, letters: str) -> Invitation | None:
         return None
     key = body[:key_end]
     if prefix == _EXPIRING_PREFIX:
-        key = Voucher.from_bytes(key)
+        key = InvitationVoucher.from_bytes(key)
     return Invitation(key=key, cluster=cluster, seeds=seeds)
 
 

@@ -28,7 +28,7 @@ async def test_the_calls_are_imported_in_a_thread_when_the_cluster_becomes_large
         return load(name)
 
     monkeypatch.setattr(table, "_load", noted)
-    monkeypatch.setattr("shoal.agent.cluster.roster.LARGE", 2)
+    monkeypatch.setattr("shoal.agent.cluster.roster.LARGE_CLUSTER_NODES", 2)
     async with open_agent(config()) as one:
         await trio.testing.wait_all_tasks_blocked()
         assert not threads

@@ -22,7 +22,7 @@ def delay_claim(monkeypatch):
         "reserving.coordinator.CALL_SECONDS",
     ):
         monkeypatch.setattr(f"shoal.agent.{limit}", 60)  # a timeout would withdraw the claim too
-    monkeypatch.setattr("shoal.agent.net.tcp.SERVE_SECONDS", 60)
+    monkeypatch.setattr("shoal.agent.net.tcp.REQUEST_TIMEOUT_SECONDS", 60)
 
     def delay_claim(when):
         gate = types.SimpleNamespace(reached=trio.Event(), go=trio.Event(), done=trio.Event())

@@ -10,7 +10,7 @@ import attrs
 import pytest
 import trio
 from shoal.agent.client.client import Client
-from shoal.agent.cluster.known_peers import KnownPeer, remembered
+from shoal.agent.cluster.known_peers import KnownPeer, load_peer_addresses
 from shoal.agent.config.config import Config, warnings_and_errors
 from shoal.agent.daemon import agent as daemon
 from shoal.agent.daemon import handle as backend
@@ -26,7 +26,7 @@ from shoal.agent.errors import (
     StateInUse,
     TryAgain,
 )
-from shoal.agent.net.udp import bind_pair
+from shoal.agent.net.udp import bind_udp_and_tcp
 from shoal.agent.node.state.directory import StateDirectory
 from shoal.gossip import Identity
 from shoal.placement import NodeState
@@ -61,7 +61,7 @@ def free(tmp_path):
     """Checks that an agent has released its address, state directory and socket."""
 
     def free(name, address):
-        for sock in bind_pair(*address):
+        for sock in bind_udp_and_tcp(*address):
             getattr(sock, "sock", sock).close()
         StateDirectory(tmp_path / f"{name}.state").close()
         assert sorted(path.name for path in tmp_path.iterdir() if path.name.startswith(f"{name}.sock")) == []
@@ -96,7 +96,9 @@ async def test_the_agent_is_there_when_the_block_begins_and_gone_when_it_ends(co
 
 async def test_an_agent_without_a_configuration_needs_nothing(tmp_path, monkeypatch):
     monkeypatch.setenv("SHOAL_API_SOCKET", str(tmp_path / "api.sock"))
-    monkeypatch.setattr("shoal.agent.net.endpoint.bind_pair", lambda _host, _port: bind_pair("127.0.0.1", 0))
+    monkeypatch.setattr(
+        "shoal.agent.net.endpoint.bind_udp_and_tcp", lambda _host, _port: bind_udp_and_tcp("127.0.0.1", 0)
+    )
     async with open_agent() as agent:
         (node,) = agent.find_suitable_nodes()
         assert node.get("os") == "linux"
@@ -296,14 +298,14 @@ async def test_an_agent_that_cannot_be_put_together_holds_nothing(config, free, 
     bound = []
 
     def bind(host, port):
-        udp, tcp = bind_pair(host, port)
+        udp, tcp = bind_udp_and_tcp(host, port)
         bound.append(udp.address)
         return udp, tcp
 
     def fail(*_args, **_named):
         raise Crash(part)
 
-    monkeypatch.setattr("shoal.agent.net.endpoint.bind_pair", bind)
+    monkeypatch.setattr("shoal.agent.net.endpoint.bind_udp_and_tcp", bind)
     monkeypatch.setattr(assembly, part, fail)
     with pytest.raises(Crash) as caught:
         Agent(config())
@@ -485,7 +487,9 @@ async def test_a_new_identity_is_stored_and_shown(config, tmp_path):
         inner = agent._agent.parts.observer
         generation = agent.token[1] + 10
         with agent.changes() as changes:
-            inner.identity(Identity(node_id=bytes.fromhex(agent.token[0]), generation=generation, boot_id=bytes(8)))
+            inner.on_new_identity(
+                Identity(node_id=bytes.fromhex(agent.token[0]), generation=generation, boot_id=bytes(8))
+            )
             assert changes.take().kind == "replaced", "runtimes are notified of the new token"
         assert agent.token[1] == generation
     async with open_agent(config()) as agent:
@@ -553,7 +557,7 @@ async def test_a_disk_that_fails_does_not_stop_a_running_agent(config, monkeypat
         (agent._agent.parts.state.path / ".identity.draft").mkdir()
         node_id, generation = agent.token
         new = Identity(node_id=bytes.fromhex(node_id), generation=generation + 1, boot_id=bytes(8))
-        agent._agent.parts.observer.identity(new)
+        agent._agent.parts.observer.on_new_identity(new)
         assert agent.token == (node_id, generation + 1)
 
 
@@ -567,7 +571,7 @@ async def test_a_cluster_that_went_down_as_a_whole_finds_itself_without_seeds(co
     async with open_agent(config()) as one, open_agent(config("two", seeds=[seed(one)])) as two:
         await knows(two, 2)
     state = StateDirectory(tmp_path / "two.state")
-    assert remembered(state) == (one.address,)
+    assert load_peer_addresses(state) == (one.address,)
     state.close()
     async with open_agent(config("two")) as two, open_agent(config(bind=seed(one))) as one:
         await knows(two, 2)
@@ -580,7 +584,7 @@ async def test_one_that_is_alone_does_not_forget_the_others(config, tmp_path):
     async with open_agent(config("two")):
         """Nobody is there."""
     state = StateDirectory(tmp_path / "two.state")
-    assert remembered(state) == (one.address,)
+    assert load_peer_addresses(state) == (one.address,)
     state.close()
 
 

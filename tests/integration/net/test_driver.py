@@ -8,8 +8,14 @@ from types import SimpleNamespace
 import pytest
 import trio
 from shoal.agent.net import driver as driver_module
-from shoal.agent.net.driver import LAG_SECONDS, MAX_ADDED_SEEDS, OLD_SECONDS, RECORD_SECONDS, Driver
-from shoal.agent.net.udp import DRAIN, bind_pair
+from shoal.agent.net.driver import (
+    LAG_SECONDS,
+    MAX_ADDED_SEEDS,
+    RECORD_WAIT_SECONDS,
+    STALE_DATAGRAM_SECONDS,
+    GossipDriver,
+)
+from shoal.agent.net.udp import MAX_DATAGRAMS_PER_TURN, bind_udp_and_tcp
 from shoal.gossip import (
     Ask,
     Changed,
@@ -93,16 +99,16 @@ class Watching:
     def _tell(self, *what):
         self.told += [*self._peer.heard(), what]
 
-    def changed(self, change, _member):
+    def on_member_change(self, change, _member):
         self._tell("changed", change)
 
-    def isolation(self, *, isolated):
+    def on_isolation_change(self, *, isolated):
         self._tell("isolation", isolated)
 
-    def conflict(self, conflict):
+    def on_id_conflict(self, conflict):
         self._tell("conflict", conflict)
 
-    def identity(self, identity):
+    def on_new_identity(self, identity):
         self._tell("identity", identity)
 
 
@@ -146,11 +152,11 @@ def make(node, observer):
     with contextlib.ExitStack() as closing:
 
         def make(seeds=()):
-            udp, tcp = bind_pair("127.0.0.1", 0)
+            udp, tcp = bind_udp_and_tcp("127.0.0.1", 0)
             closing.callback(udp.sock.close)
             closing.callback(tcp.close)
             make.address = udp.address
-            return Driver(node, udp, tcp, seeds=seeds, observer=observer)
+            return GossipDriver(node, udp, tcp, seeds=seeds, observer=observer)
 
         yield make
 
@@ -181,9 +187,9 @@ async def test_an_earlier_timer_set_while_sleeping_wakes_earlier(start, node, au
     driver = await start(Wake(token(1), 100.0))
     await trio.sleep(1)
     node.script["publish"] = [Wake(token(2), 5.0)]
-    driver.publish(1, b"record")
+    driver.publish_section(1, b"record")
     node.script["publish"] = [Wake(token(3), 2.0)]
-    driver.publish(1, b"record")
+    driver.publish_section(1, b"record")
     await trio.sleep(20)
     assert node.woken() == [(3.0, 3), (6.0, 2)]
     await trio.sleep(100)
@@ -227,8 +233,8 @@ async def test_obsolete_timers_do_not_wake_the_driver(start, make, node, peer, a
 async def test_a_time_near_an_existing_timer_uses_that_timer(start, autojump_clock):
     driver = await start(Wake(token(1), 0.1), Wake(token(2), 0.8), Wake(token(3), 1.2))
     now = trio.current_time()
-    assert driver.timers.near(1.0) == pytest.approx(now + 0.8)
-    assert driver.timers.near(10.0) == pytest.approx(now + 10.0)
+    assert driver.timers.coalesced_deadline(1.0) == pytest.approx(now + 0.8)
+    assert driver.timers.coalesced_deadline(10.0) == pytest.approx(now + 10.0)
 
 
 async def test_timers_that_always_fire_do_not_block_datagrams(start, make, node, peer):
@@ -257,21 +263,21 @@ async def test_a_stall_is_reported_to_the_node_before_the_waiting_datagrams(star
     await start(Wake(token(1), 1.0))
     await trio.testing.wait_all_tasks_blocked()
     peer.sock.sendto(b"news", make.address)
-    mock_clock.jump(1.0 + OLD_SECONDS)
+    mock_clock.jump(1.0 + STALE_DATAGRAM_SECONDS)
     await trio.testing.wait_all_tasks_blocked()
-    assert node.log[1] == ("lagged", OLD_SECONDS)
+    assert node.log[1] == ("lagged", STALE_DATAGRAM_SECONDS)
     assert sorted(entry[0] for entry in node.log[2:]) == ["receive", "wake"]
 
 
 async def test_packets_that_waited_during_a_long_pause_are_dropped(start, make, node, peer, mock_clock):
     driver = await start(Wake(token(1), 1.0))
     await trio.testing.wait_all_tasks_blocked()
-    for _ in range(2 * DRAIN + 1):
+    for _ in range(2 * MAX_DATAGRAMS_PER_TURN + 1):
         peer.sock.sendto(b"old news", make.address)
     mock_clock.jump(60.0)
     await trio.testing.wait_all_tasks_blocked()
     assert node.log[1:] == [("lagged", 59.0), ("wake", token(1))]
-    assert driver.counters["datagrams dropped after an absence"] == 2 * DRAIN + 1
+    assert driver.counters["datagrams dropped after an absence"] == 2 * MAX_DATAGRAMS_PER_TURN + 1
     peer.sock.sendto(b"news", make.address)
     await trio.testing.wait_all_tasks_blocked()
     assert node.inputs("receive") == [("receive", b"news", peer.address)]
@@ -309,7 +315,7 @@ async def test_a_long_idle_time_is_not_reported_as_a_stall(start, make, node, pe
 async def test_a_suspend_is_reported_to_the_node_once_with_its_duration(start, node, autojump_clock, monkeypatch):
     """CLOCK_MONOTONIC, which the timers use, stops during a suspend, so no timer is late."""
     ahead = [100.0]
-    monkeypatch.setattr(driver_module, "suspended_seconds", lambda: ahead[0])
+    monkeypatch.setattr(driver_module, "suspended_seconds_since_boot", lambda: ahead[0])
     node.script["wake"] = lambda woken: [Wake(woken, 1.0)]
     await start(Wake(token(1), 1.0))
     await trio.sleep(1.5)
@@ -323,19 +329,19 @@ async def test_a_suspend_that_also_made_timers_late_is_not_reported_as_a_stall_t
     start, node, mock_clock, monkeypatch
 ):
     ahead = [0.0]
-    monkeypatch.setattr(driver_module, "suspended_seconds", lambda: ahead[0])
+    monkeypatch.setattr(driver_module, "suspended_seconds_since_boot", lambda: ahead[0])
     driver = await start(Wake(token(1), 1.0), Wake(token(2), 2.0))
     await trio.testing.wait_all_tasks_blocked()
     ahead[0] = 50.0
     mock_clock.jump(10.0)
-    driver._notice_pause(trio.current_time())  # as when a datagram is read before the timers
+    driver._detect_suspend_or_stall(trio.current_time())  # as when a datagram is read before the timers
     await trio.testing.wait_all_tasks_blocked()
     assert node.log[1:] == [("resumed", 50.0), ("wake", token(1)), ("wake", token(2))]
 
 
 def test_without_clock_boottime_no_suspend_is_detected(monkeypatch):
     monkeypatch.delattr("time.CLOCK_BOOTTIME", raising=False)
-    assert driver_module.suspended_seconds() == 0.0
+    assert driver_module.suspended_seconds_since_boot() == 0.0
 
 
 # Datagrams
@@ -356,7 +362,7 @@ async def test_a_flood_is_drained_in_bounded_bursts_between_timers(start, make, 
     node.script["receive"] = lambda data, _source: [Send(data, make.address)]
     await start(Wake(token(1), 0.05))
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as flood:
-        for _ in range(2 * DRAIN):
+        for _ in range(2 * MAX_DATAGRAMS_PER_TURN):
             flood.sendto(b"again", make.address)
     with trio.fail_after(PATIENCE):
         while not node.woken():
@@ -593,14 +599,14 @@ async def test_publishing_an_oversized_section_raises_in_the_caller(start, node)
 
     node.script["publish"] = refuse
     with pytest.raises(SectionTooLarge):
-        driver.publish(1, bytes(20_000))
+        driver.publish_section(1, bytes(20_000))
 
 
 async def test_the_effects_of_a_command_before_the_start_are_executed(make, node, nursery, autojump_clock):
     """The agent publishes its record before the start, so that its first packets contain it."""
     driver = make()
     node.script["publish"] = [Wake(token(1), 1.0)]
-    driver.publish(1, b"record")
+    driver.publish_section(1, b"record")
     await nursery.start(driver.run)
     await trio.sleep(2)
     assert node.log == [("publish", 1, b"record"), ("start",), ("wake", token(1))]
@@ -632,7 +638,7 @@ async def test_cancelling_the_driver_frees_the_port_and_drops_open_requests_and_
         await inner.start(driver.run)
         inner.cancel_scope.cancel()
     assert [entry[0] for entry in node.log] == ["start"]
-    for sock in bind_pair(*make.address):
+    for sock in bind_udp_and_tcp(*make.address):
         getattr(sock, "sock", sock).close()
     driver.close()
 
@@ -672,13 +678,13 @@ async def test_the_changes_of_a_new_member_wait_for_its_record(start, node, obse
     assert reported(observer) == others
     driver.execute([record := record_of(node, b"new")])
     assert reported(observer) == [*others, *early, record]
-    await trio.sleep(2 * RECORD_SECONDS)
+    await trio.sleep(2 * RECORD_WAIT_SECONDS)
     assert reported(observer) == [*others, *early, record], "the timeout repeats nothing"
 
 
 async def test_a_member_whose_record_never_comes_is_reported_after_a_timeout(start, node, observer, autojump_clock):
     driver = await start(join := join_of(node, b"new"))
-    await trio.sleep(RECORD_SECONDS - 0.1)
+    await trio.sleep(RECORD_WAIT_SECONDS - 0.1)
     assert (reported(observer), driver.has_joined) == ([], False)
     await trio.sleep(0.2)
     assert (reported(observer), driver.has_joined) == ([join], True)

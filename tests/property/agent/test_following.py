@@ -175,7 +175,7 @@ class Replica:
         held, now = self.state.snapshot(), source.now()
         assert {record.node_id: record for record in held.view} == {record.node_id: record for record in source.view}
         assert (held.view.here, held.view.isolated) == (source.view.here, source.view.isolated)
-        assert (held.token, held.now, held.cut_off_s) == (source.subscriptions.token, now, None)
+        assert (held.token, held.now, held.cut_off_s) == (source.subscriptions.resume_token, now, None)
         ours, theirs = held.state(), source.histories.state(now, source.unix())
         assert (ours.epoch, [*ours.failures]) == (theirs.epoch, [*theirs.failures])
 
@@ -208,7 +208,7 @@ class Watcher:
         rows = (node_to_map(record, labels=True, now=source.now(), here=HERE) for record in source.view)
         wanted = {row["node_id"]: plain(Node.of(row)) for row in rows}
         assert {node_id: plain(node) for node_id, node in self.nodes.items()} == wanted
-        assert (self.isolated, self.token) == (source.view.isolated, source.subscriptions.token)
+        assert (self.isolated, self.token) == (source.view.isolated, source.subscriptions.resume_token)
 
 
 @settings(max_examples=60)

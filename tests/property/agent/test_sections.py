@@ -6,7 +6,7 @@ import msgpack
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from shoal.agent.cluster.section_fields import DECODERS, fields_of
+from shoal.agent.cluster.section_fields import DECODERS, decode_section
 from shoal.agent.config.node_name import is_valid_name
 from shoal.agent.node.sections import (
     ENGINES_BYTES,
@@ -172,4 +172,4 @@ def test_a_label_source_may_end_before_the_detected_value():
 def test_a_bug_in_a_decoder_costs_only_that_section(kind, monkeypatch):
     decode = DECODERS[kind]
     monkeypatch.setitem(DECODERS, kind, lambda payload: {}["bug"] if payload else decode(payload))
-    assert fields_of(kind, b"poison").keys() == decode(b"\xc1").keys()
+    assert decode_section(kind, b"poison").keys() == decode(b"\xc1").keys()

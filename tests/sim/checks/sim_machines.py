@@ -23,8 +23,8 @@ from shoal.agent.daemon import parts
 from shoal.agent.daemon.agent import Agent
 from shoal.agent.log import Log
 from shoal.agent.net import clone_check, driver, endpoint, links
-from shoal.agent.net.address_choice import Choice
-from shoal.agent.net.udp import Traffic
+from shoal.agent.net.address_choice import ChosenHost
+from shoal.agent.net.udp import TrafficCounter
 from shoal.agent.node import clock, identity, vitals
 from shoal.agent.node.state import directory
 from shoal.capabilities import survey
@@ -39,11 +39,11 @@ _ADMIN = Caller(0, frozenset(), Level.ADMIN)
 class Plug:
     """The UDP socket and the TCP server of one agent."""
 
-    zone = 0
-    serve = serve_join = None
+    ipv6_scope_id = 0
+    serve = invitation_handler = None
 
     def __init__(self, lab, host):
-        self.address, self.received, self.sent = (host, PORT), Traffic(), Traffic()
+        self.address, self.received, self.sent = (host, PORT), TrafficCounter(), TrafficCounter()
         self._lab, self._datagrams, self._readers = lab, [], trio.lowlevel.ParkingLot()
         self.is_open = True
         lab.plugs[self.address] = self
@@ -58,18 +58,18 @@ class Plug:
             self._lab.unheard.append((to[0], data))
         return True
 
-    async def readable(self):
+    async def wait_readable(self):
         if not self._datagrams:
             await self._readers.park()
 
-    def drain(self):
+    def read_waiting_datagrams(self):
         datagrams, self._datagrams = self._datagrams, []
         return datagrams
 
-    def discard(self):
-        return len(self.drain())
+    def discard_waiting_datagrams(self):
+        return len(self.read_waiting_datagrams())
 
-    def returned(self):
+    def read_delivery_errors(self):
         return ()
 
     def as_server(self, serve, _count):
@@ -141,8 +141,8 @@ class Machine:
     def move(self, host):
         self.host = host
         if self.agent:
-            self.agent.parts.addresses._bind_again(Choice(host))
-            self.agent.parts.addresses._move((host, PORT))
+            self.agent.parts.addresses._rebind_if_changed(ChosenHost(host))
+            self.agent.parts.addresses._announce_new_address((host, PORT))
 
     async def call(self, name, **arguments):
         call = self.agent.api.call(name)
@@ -250,13 +250,13 @@ class Lab:
             await trio.lowlevel.checkpoint()
             return function(*args)
 
-        patch(endpoint, "bind_pair", lambda host, _port: 2 * (Plug(self, host),))
-        patch(driver, "StreamServer", Plug.as_server)
-        patch(driver, "ask", self._ask)
-        patch(clone_check, "ask", self._ask)
+        patch(endpoint, "bind_udp_and_tcp", lambda host, _port: 2 * (Plug(self, host),))
+        patch(driver, "TcpServer", Plug.as_server)
+        patch(driver, "send_tcp_request", self._ask)
+        patch(clone_check, "send_tcp_request", self._ask)
         patch(trio.socket, "getaddrinfo", self._resolve)
         patch(trio.to_thread, "run_sync", in_this_thread)
-        patch(links.Links, "to", lambda *_: ("", False))
+        patch(links.LinkClassifier, "link_to", lambda *_: ("", False))
         # Clocks. Each start of an agent follows a boot.
         patch(time, "monotonic", now)
         patch(time, "clock_gettime", lambda _clock: now())
@@ -275,7 +275,7 @@ class Lab:
         patch(directory, "RETRY_SECONDS", DAY)
         patch(survey, "PROBES", ())
         patch(os, "fsync", lambda _file: None)
-        patch(Log, "_write", lambda *_: None)
+        patch(Log, "_log_event", lambda *_: None)
 
 
 def simulate(scene, seed=0, *, has_key=True):

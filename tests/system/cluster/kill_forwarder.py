@@ -23,7 +23,7 @@ from shoal.agent import Client, cli
 from shoal.agent.api import remote
 from shoal.agent.errors import ShoalError
 from shoal.agent.net import tcp
-from shoal.agent.net.connection_pool import KeptStreams
+from shoal.agent.net.connection_pool import ConnectionPool
 from shoal.agent.node.clock import Clock
 
 CONFIG, FORWARDER, TARGET_CONFIG, TARGET = sys.argv[1:]
@@ -72,13 +72,15 @@ def run_forwarder(seed):
         await between_steps(connection.send_all, "before-send", "half-sent")(frame[: len(frame) // 2])
         await connection.send_all(frame[len(frame) // 2 :])
 
-    remote.RemoteCalls.ask, tcp._send = ask, send_in_halves
+    remote.RemoteCalls.ask, tcp._send_frame = ask, send_in_halves
     remote.ANSWER_SECONDS = 60  # a call waits at its step until all others have reached theirs
-    take = KeptStreams.take
-    KeptStreams.take = lambda kept, route: None if current.get().endswith(":before-connect") else take(kept, route)
+    take = ConnectionPool.take_idle
+    ConnectionPool.take_idle = lambda kept, route: (
+        None if current.get().endswith(":before-connect") else take(kept, route)
+    )
     tcp._connect = between_steps(tcp._connect, "before-connect")
-    tcp._next_bytes = between_steps(tcp._next_bytes, "before-reply")
-    tcp._receive = between_steps(tcp._receive, None, "after-reply")
+    tcp._wait_and_read = between_steps(tcp._wait_and_read, "before-reply")
+    tcp._receive_frame = between_steps(tcp._receive_frame, None, "after-reply")
     run_agent(CONFIG, "--join", seed)
 
 

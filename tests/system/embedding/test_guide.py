@@ -13,7 +13,7 @@ import uuid
 import pages
 import pytest
 from fake_nvidia import FakeDriver, gpu
-from shoal.agent.net.udp import bind_pair
+from shoal.agent.net.udp import bind_udp_and_tcp
 
 PATIENCE = 90
 STORE, RUNTIME, SMALL, CHANGES = pages.left_to(__file__, "docs/guides/own-runtime.md")
@@ -31,7 +31,7 @@ labels = {{ ram_mb = 65536, cpu_count = 8, gpu_nvidia = true, gpu_count = 2, gpu
 
 
 def free_port():
-    udp, tcp = bind_pair("127.0.0.1", 0)
+    udp, tcp = bind_udp_and_tcp("127.0.0.1", 0)
     with udp.sock, tcp:
         return tcp.getsockname()[1]
 

@@ -11,7 +11,7 @@ import time
 import pytest
 from shoal.agent.client.client import Client
 from shoal.agent.daemon.agent import Agent
-from shoal.agent.net.udp import bind_pair
+from shoal.agent.net.udp import bind_udp_and_tcp
 from shoal.agent.node.state.directory import StateDirectory
 
 PATIENCE = 30
@@ -59,7 +59,7 @@ def host(tmp_path):
 def is_free(tmp_path, address):
     """Raises when another process still holds the address or the state directory."""
     host, port = address
-    for sock in bind_pair(host, int(port)):
+    for sock in bind_udp_and_tcp(host, int(port)):
         getattr(sock, "sock", sock).close()
     StateDirectory(tmp_path / "state").close()
     return Agent
@@ -169,10 +169,10 @@ print("ended", told)
 PLACES = {
     "datagrams": (
         "net.udp",
-        "UdpSocket.drain",
+        "UdpSocket.read_waiting_datagrams",
         "socket.socket(socket.AF_INET, socket.SOCK_DGRAM).sendto(b'x', agent.address)",
     ),
-    "timers": ("net.driver", "Driver.execute", "pass"),
+    "timers": ("net.driver", "GossipDriver.execute", "pass"),
     "accepting": ("api.socket.server", "Server._admit", "open = await trio.open_unix_socket(WHERE + '/api.sock')"),
     "a call": ("api.socket.connection", "greeting", "open = await trio.open_unix_socket(WHERE + '/api.sock')"),
     "http": ("api.http.connection", "Exchange", "open = await trio.open_unix_socket(WHERE + '/http.sock')"),

@@ -8,7 +8,7 @@ import struct
 
 import psutil
 import pytest
-from shoal.agent.net.tcp import FRAME_BYTES, HELD_BYTES
+from shoal.agent.net.tcp import MAX_BUFFERED_BYTES, MAX_FRAME_BYTES
 from shoal.gossip import Ask, Identity, Node, Settings
 
 HTTP = b"GET / HTTP/1.1\r\nHost: 127.0.0.1\r\nUser-Agent: curl/8\r\nAccept: */*\r\n\r\n"
@@ -222,8 +222,8 @@ def test_many_large_frames_at_once_need_limited_memory(pair, eventually):
             sock = socket.create_connection(to, timeout=20)
             held.append(sock)
             sock.settimeout(0.05)
-            sock.sendall(struct.pack("<I", FRAME_BYTES))
-        piece, most, sent = bytes(FRAME_BYTES // 16), 0, 0
+            sock.sendall(struct.pack("<I", MAX_FRAME_BYTES))
+        piece, most, sent = bytes(MAX_FRAME_BYTES // 16), 0, 0
         for _ in range(15):
             for sock in held:
                 try:
@@ -232,8 +232,8 @@ def test_many_large_frames_at_once_need_limited_memory(pair, eventually):
                 except OSError:
                     continue
             most = max(most, memory(one) - before)
-        assert sent > HELD_BYTES
-        assert most < HELD_BYTES + 3 * GROWTH_BYTES
+        assert sent > MAX_BUFFERED_BYTES
+        assert most < MAX_BUFFERED_BYTES + 3 * GROWTH_BYTES
         assert one.states() == {"one": "alive", "two": "alive"}
 
         def made_way():
@@ -242,7 +242,7 @@ def test_many_large_frames_at_once_need_limited_memory(pair, eventually):
             return gossip.get("streams: made way", 0) + gossip.get("streams: too many", 0)
 
         eventually(made_way, "the agent to close a connection for another one")
-        assert memory(one) - before < HELD_BYTES + 3 * GROWTH_BYTES
+        assert memory(one) - before < MAX_BUFFERED_BYTES + 3 * GROWTH_BYTES
     finally:
         for sock in held:
             sock.close()

@@ -12,7 +12,7 @@ from random import Random
 
 import psutil
 import pytest
-from shoal.agent.net.tcp import FRAME_BYTES
+from shoal.agent.net.tcp import MAX_FRAME_BYTES
 from shoal.gossip import Rank
 from shoal.gossip.state.rate_limits import NEW_IDS_PER_SENDER_SECOND
 from shoal.gossip.values.member import MemberStatus
@@ -124,8 +124,8 @@ def test_a_stranger_that_answers_no_ping_cannot_say_that_a_member_left(agents, j
 
 def test_a_frame_that_no_agent_sends_is_not_read(agents, eventually):
     one = agents("one", node={"state_dir": ""}).start().ready()
-    frame = push(one, FRAME_BYTES // 39, 1)
-    assert len(frame) > FRAME_BYTES
+    frame = push(one, MAX_FRAME_BYTES // 39, 1)
+    assert len(frame) > MAX_FRAME_BYTES
     with contextlib.suppress(OSError):
         assert send(one, frame) == 0
     eventually(lambda: "packet.refused" in one.output())

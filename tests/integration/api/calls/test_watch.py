@@ -46,7 +46,7 @@ async def test_without_credit_nothing_is_sent_and_a_slow_reader_gets_one_resync(
         await wire.send({"id": 7, "call": "watch", "args": {"credit": 2}})
         await wire.receive()
         await trio.testing.wait_all_tasks_blocked()
-        for number in range(subscriptions.QUEUE + 100):
+        for number in range(subscriptions.MAX_QUEUED_EVENTS + 100):
             backend.change(make_node(2, load=number), "replaced")
             if number < 2:
                 await trio.testing.wait_all_tasks_blocked()
@@ -57,7 +57,7 @@ async def test_without_credit_nothing_is_sent_and_a_slow_reader_gets_one_resync(
         events = [reply["ok"] for reply in replies if reply["id"] == 7]
         # The change that already waited for credit is sent first. It is older than the snapshot.
         assert [event["event"] for event in events] == ["replaced", "resync"]
-        assert events[-1]["nodes"][1]["vitals"]["load1_centi"] == subscriptions.QUEUE + 99
+        assert events[-1]["nodes"][1]["vitals"]["load1_centi"] == subscriptions.MAX_QUEUED_EVENTS + 99
         backend.change(make_node(3), "left")
         assert (await wire.receive())["ok"]["event"] == "left"
         assert serving.counters["resync"] == 1
@@ -117,7 +117,7 @@ async def test_a_watch_resumes_by_its_token(connect, backend, make_node):
         answers = [(await wire.receive())["ok"] for _ in range(2)]
         assert answers[0] == {"event": "resumed", "isolated": False, "token": token}
         assert (answers[1]["event"], answers[1]["node"]["name"]) == ("failed", "n2")
-        assert answers[1]["token"] == backend.subscriptions.token != token
+        assert answers[1]["token"] == backend.subscriptions.resume_token != token
         backend.change(make_node(3), "record")
         assert (await wire.receive())["ok"]["event"] == "record"
 
@@ -134,11 +134,15 @@ async def test_a_watch_with_vitals_resumes_with_those_of_all_nodes(connect, back
 
 async def test_a_watch_that_cannot_resume_begins_with_a_resync(connect, backend, make_node):
     token = (await watched(connect))["token"]
-    for _ in range(subscriptions.KEPT + 1):
+    for _ in range(subscriptions.MAX_BACKLOG_EVENTS + 1):
         backend.change(make_node(2))
     for args in ({"resume": token}, {"resume": "of-0"}, {"resume": token, "vitals": True}):
         first = await watched(connect, **args)
-        assert (first["event"], len(first["nodes"]), first["token"]) == ("resync", 3, backend.subscriptions.token)
+        assert (first["event"], len(first["nodes"]), first["token"]) == (
+            "resync",
+            3,
+            backend.subscriptions.resume_token,
+        )
 
 
 async def test_only_the_last_part_of_a_snapshot_has_a_token(connect, backend, make_node):

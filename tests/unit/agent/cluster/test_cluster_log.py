@@ -3,7 +3,7 @@
 import attrs
 import pytest
 import trio
-from shoal.agent.cluster.cluster_log import LINES, WINDOW_SECONDS, LineLimit
+from shoal.agent.cluster.cluster_log import MAX_LINES_PER_WINDOW, WINDOW_SECONDS, RateLimitedLog
 from shoal.agent.cluster.roster import Roster
 from shoal.agent.node.sections import LabelSource, RecordPayload, SchedulePayload
 from shoal.capabilities import NodeCapabilities
@@ -30,7 +30,7 @@ class Table:
         )  # fmt: skip
         self.members[node_id] = attrs.evolve(base, **fields)
         with capture_logs() as lines:
-            self.roster.changed(Changed(node_id, what, section), self.members.get(node_id))
+            self.roster.on_member_change(Changed(node_id, what, section), self.members.get(node_id))
         return [({k: v for k, v in line.items() if k not in ("event", "log_level")}, line["event"]) for line in lines]
 
     def publish(self, kind, payload, node_id=THERE):
@@ -97,7 +97,7 @@ def test_a_restart_at_another_address_has_one_line(table):
 def test_a_node_that_is_forgotten_has_its_name_for_the_last_time(table):
     del table.members[THERE]
     with capture_logs() as lines:
-        table.roster.changed(Changed(THERE, ChangeKind.FORGOTTEN), table.members.get(THERE))
+        table.roster.on_member_change(Changed(THERE, ChangeKind.FORGOTTEN), table.members.get(THERE))
     assert lines == [{"event": "node.forgotten", "log_level": "info", **PLACE}]
 
 
@@ -209,25 +209,27 @@ class Hand:
 
 def test_beyond_its_lines_an_event_is_summed_and_others_are_not():
     clock = Hand()
-    limit = LineLimit(clock)
-    assert [limit.allows("node.failed") for _ in range(LINES + 3)] == [True] * LINES + [False] * 3
-    assert limit.allows("node.joined")
+    limit = RateLimitedLog(clock)
+    assert [limit.admit_line("node.failed") for _ in range(MAX_LINES_PER_WINDOW + 3)] == [
+        True
+    ] * MAX_LINES_PER_WINDOW + [False] * 3
+    assert limit.admit_line("node.joined")
     clock.now = WINDOW_SECONDS
     with capture_logs() as lines:
-        assert limit.allows("node.failed")
-        limit.sum_up()
+        assert limit.admit_line("node.failed")
+        limit.log_suppressed_counts()
     assert lines == [
         {"event": "log.suppressed", "log_level": "warning", "of": "node.failed", "lines": 3, "seconds": WINDOW_SECONDS}
     ]
 
 
 async def test_the_sum_comes_by_itself(autojump_clock):
-    limit = LineLimit(trio.current_time)
+    limit = RateLimitedLog(trio.current_time)
     with capture_logs() as lines:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(limit.run)
-            for _ in range(LINES + 1):
-                limit.allows("node.joined")
+            for _ in range(MAX_LINES_PER_WINDOW + 1):
+                limit.admit_line("node.joined")
             await trio.sleep(WINDOW_SECONDS + 1)
             nursery.cancel_scope.cancel()
     assert [(line["of"], line["lines"]) for line in lines] == [("node.joined", 1)]

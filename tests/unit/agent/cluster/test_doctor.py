@@ -2,7 +2,7 @@ import time
 
 import attrs
 import pytest
-from shoal.agent.cluster.doctor import OK, PROBLEM, WARNING, diagnose
+from shoal.agent.cluster.doctor import OK, PROBLEM, WARNING, run_checks
 from shoal.agent.cluster.doctor_facts import DoctorFacts, PeerFacts, RefusedPacket
 from shoal.agent.daemon.doctor_collector import refusals, shared_addresses
 from shoal.agent.node.keys.coverage import KeyFacts, RingFacts
@@ -36,34 +36,34 @@ def ring(have=4, target="", used="11111111"):
 
 
 def wrong(**changes):
-    found = [finding for finding in diagnose(attrs.evolve(WELL, **changes)) if finding.level != OK]
+    found = [finding for finding in run_checks(attrs.evolve(WELL, **changes)) if finding.level != OK]
     assert all(finding.todo for finding in found), "every problem has a remedy"
     return [(finding.check, finding.level) for finding in found], " | ".join(finding.what for finding in found)
 
 
 def test_a_healthy_node_has_a_line_for_every_check_and_no_problem():
-    found = diagnose(WELL)
+    found = run_checks(WELL)
     assert len({finding.check for finding in found}) == len(found) == 17
     assert {(finding.level, finding.todo) for finding in found} == {(OK, "")}
 
 
 def test_an_older_member_that_slows_the_updates_is_named_in_a_remark():
     peers = (peer("old", version="0.6.0"), peer("new", version="0.7.0"), peer("unknown", version=None))
-    (remark,) = (each for each in diagnose(attrs.evolve(WELL, peers=peers)) if each.check == "updates")
+    (remark,) = (each for each in run_checks(attrs.evolve(WELL, peers=peers)) if each.check == "updates")
     assert (remark.level, remark.what.endswith("older nodes: old"), "0.7.0" in remark.todo) == (OK, True, True)
-    (large,) = (each for each in diagnose(attrs.evolve(WELL, peers=peers * 200)) if each.check == "updates")
+    (large,) = (each for each in run_checks(attrs.evolve(WELL, peers=peers * 200)) if each.check == "updates")
     assert large.todo.startswith("upgrade these nodes to 0.9.0")
 
 
 @pytest.mark.parametrize("problem", ["no answer within 35 s", "skipped, because an earlier attempt still hangs"])
 def test_a_hung_library_needs_a_restart_of_the_agent(problem):
     facts = attrs.evolve(WELL, detect_warnings=(DetectWarning("nvidia", "NVML", problem),))
-    (finding,) = (each for each in diagnose(facts) if each.check == "gpus")
+    (finding,) = (each for each in run_checks(facts) if each.check == "gpus")
     assert "restart the agent" in finding.todo
 
 
 def test_mig_cards_without_instances_are_named_in_a_remark():
-    (remark,) = (each for each in diagnose(attrs.evolve(WELL, empty_mig_cards=(0, 2))) if each.check == "mig")
+    (remark,) = (each for each in run_checks(attrs.evolve(WELL, empty_mig_cards=(0, 2))) if each.check == "mig")
     assert remark.level == OK
     assert "2 cards in MIG mode without instances" in remark.what
     assert "nvidia-smi -i 0,2 -mig 0" in remark.todo
@@ -72,15 +72,15 @@ def test_mig_cards_without_instances_are_named_in_a_remark():
 @pytest.mark.parametrize("state", [{}, {"gpu_fault": "has fallen off the bus"}, {"has_slow_driver": True}])
 def test_an_empty_mig_card_changes_no_finding_of_another_check(state):
     facts = attrs.evolve(WELL, **state)
-    found = diagnose(attrs.evolve(facts, empty_mig_cards=(0,)))
-    assert tuple(each for each in found if each.check != "mig") == diagnose(facts)
+    found = run_checks(attrs.evolve(facts, empty_mig_cards=(0,)))
+    assert tuple(each for each in found if each.check != "mig") == run_checks(facts)
 
 
 def cpu_remarks(allowed, isolated=(), usable=None, reserved=0):
     """Returns the texts of the check `cpus` on a machine with 8 CPUs."""
     sets = CpuSets(frozenset(range(8)), frozenset(allowed), frozenset(isolated))
     facts = attrs.evolve(WELL, cpu_sets=sets, usable_cpus=usable or len(sets.allowed), reserved_cpus=reserved)
-    found = [each for each in diagnose(facts) if each.check == "cpus"]
+    found = [each for each in run_checks(facts) if each.check == "cpus"]
     assert all(each.level == OK for each in found)
     return [f"{each.what}: {each.todo}" for each in found]
 
@@ -109,7 +109,7 @@ def test_the_advised_reserve_follows_a_quota_and_leaves_one_cpu():
 
 
 def test_a_full_member_table_is_a_problem():
-    assert wrong(is_full=True) == (
+    assert wrong(is_member_table_full=True) == (
         [("membership", PROBLEM)],
         "the member table is full: new nodes are added late or not at all",
     )
@@ -117,7 +117,7 @@ def test_a_full_member_table_is_a_problem():
 
 def test_a_node_without_known_peers_is_not_called_the_first_node():
     """After a power loss of all machines, the others may still be starting."""
-    found = {finding.check: finding for finding in diagnose(attrs.evolve(WELL, peers=(), joined=True))}
+    found = {finding.check: finding for finding in run_checks(attrs.evolve(WELL, peers=(), joined=True))}
     assert (found["membership"].level, found["membership"].what) == (OK, "no other node is known to be up")
 
 
@@ -131,7 +131,7 @@ def test_a_single_machine_is_well_without_a_sign_of_others(sign):
 
 
 def test_without_an_address_no_peer_is_reported_to_have_another_key():
-    found = wrong(peers=(), listening=("10.0.0.3:7931",), no_address="no interface eth9")
+    found = wrong(peers=(), listening=("10.0.0.3:7931",), no_address_reason="no interface eth9")
     assert found == ([("membership", PROBLEM)], "no gossip yet: no interface eth9")
 
 
@@ -151,9 +151,14 @@ def test_without_an_address_no_peer_is_reported_to_have_another_key():
         ({"peers": (peer("a", udp=False, tcp=False), peer("b"))}, "udp", PROBLEM, "neither UDP nor TCP answers: a at"),
         ({"peers": (peer("a", udp_full=False), peer("b"))}, "mtu", PROBLEM, "1200 bytes do not: a at"),
         ({"peers": (peer("a", tcp=False), peer("b"))}, "tcp", PROBLEM, "do not get through: a at"),
-        ({"peers": (peer("a", lacking=("record",)),)}, "records", PROBLEM, "(record) of these nodes does not arrive"),
+        (
+            {"peers": (peer("a", missing_sections=("record",)),)},
+            "records",
+            PROBLEM,
+            "(record) of these nodes does not arrive",
+        ),
         ({"peers": (peer("a", error="not msgpack"),)}, "records", PROBLEM, "cannot be read: a (not msgpack)"),
-        ({"peers": (), "seeds_elsewhere": ("10.0.0.3:7931",)}, "membership", PROBLEM, "gossip.bind is the loopback"),
+        ({"peers": (), "remote_seeds": ("10.0.0.3:7931",)}, "membership", PROBLEM, "gossip.bind is the loopback"),
         ({"gpu_fault": "gpu_failed_count=1"}, "gpus", PROBLEM, "gpu_failed_count=1"),
         (
             {
@@ -189,7 +194,7 @@ def test_without_an_address_no_peer_is_reported_to_have_another_key():
         ({"peers": (peer("here"), peer("b"))}, "names", WARNING, "2 nodes are called here"),
         ({"has_slow_driver": True}, "gpus", WARNING, "persistence mode"),
         (
-            {"bind": "10.0.0.0/24", "better_bind": "10.0.1.0/24", "isolated": True, "dead": (("b", 9.0),)},
+            {"bind": "10.0.0.0/24", "suggested_bind": "10.0.1.0/24", "isolated": True, "dead": (("b", 9.0),)},
             "membership",
             PROBLEM,
             "gossip.bind is 10.0.0.0/24",
@@ -204,14 +209,19 @@ def test_without_an_address_no_peer_is_reported_to_have_another_key():
             PROBLEM,
             "f could not be used",
         ),
-        ({"clocks_ahead": {"a": 1e8, "b": 2.0, "c": -3.0}}, "clock", WARNING, "from the rest: a (1157 days ahead)"),
         (
-            {"clocks_ahead": {"a": 86400.0, "b": 86405.0}},
+            {"peer_clock_offsets": {"a": 1e8, "b": 2.0, "c": -3.0}},
+            "clock",
+            WARNING,
+            "from the rest: a (1157 days ahead)",
+        ),
+        (
+            {"peer_clock_offsets": {"a": 86400.0, "b": 86405.0}},
             "clock",
             WARNING,
             "this machine is 24 h behind, compared with its peers",
         ),
-        ({"clocks_ahead": {"a": -90.0}}, "clock", WARNING, "this machine is 90 s ahead, compared"),
+        ({"peer_clock_offsets": {"a": -90.0}}, "clock", WARNING, "this machine is 90 s ahead, compared"),
         ({"peers": (peer("a", version="1.9.2"), peer("b"))}, "versions", WARNING, "older than 1.10.0: a (1.9.2)"),
         (
             {"peers": (peer("a", version="1.11.0"), peer("b", version="1.11.0"))},
@@ -242,7 +252,7 @@ def test_one_refused_datagram_is_not_reported():
     stray = (RefusedPacket(reason="frame magic: x", source="10.0.0.9:1", age_s=3.0),)
     assert wrong(refusals=stray, refused=1) == ([], "")
     (line,) = [
-        finding for finding in diagnose(attrs.evolve(WELL, refusals=stray, refused=1)) if finding.check == "packets"
+        finding for finding in run_checks(attrs.evolve(WELL, refusals=stray, refused=1)) if finding.check == "packets"
     ]
     assert line.what.startswith("1 packet refused within 150 s, last from 10.0.0.9:1 3 s ago")
 
@@ -255,7 +265,7 @@ def test_a_short_burst_of_refused_datagrams_is_not_reported():
 def test_a_node_of_the_last_run_is_awaited_for_a_minute_and_told_at_once():
     missed = {"missed": ("n3 at 10.0.0.3:7931",)}
     assert wrong(**missed, is_starting=True) == ([], "")
-    line = diagnose(attrs.evolve(WELL, **missed, is_starting=True))[0].what
+    line = run_checks(attrs.evolve(WELL, **missed, is_starting=True))[0].what
     assert line.endswith("known from the last run but not seen yet: n3 at 10.0.0.3:7931")
 
 
@@ -302,9 +312,9 @@ def test_a_peer_without_a_name_is_shown_by_its_address():
 
 def test_a_check_with_nothing_to_examine_claims_no_result():
     def texts(**changes):
-        return {finding.check: finding.what for finding in diagnose(attrs.evolve(WELL, **changes))}
+        return {finding.check: finding.what for finding in run_checks(attrs.evolve(WELL, **changes))}
 
-    alone = texts(peers=(), detects=False)
+    alone = texts(peers=(), is_detection_enabled=False)
     assert all(alone[check].startswith("not tested") for check in ("tcp", "mtu", "gpus", "detection"))
     nameless = texts(peers=(peer("", version=None),))
     assert nameless["versions"] == "this node runs 1.10.0; not known for 1 node"
@@ -314,7 +324,7 @@ def test_a_check_with_nothing_to_examine_claims_no_result():
 @pytest.mark.parametrize(("path", "named"), [("/etc/my keys", "'/etc/my keys'"), ("", "/etc/credstore/gossip.key")])
 def test_an_old_key_file_is_named_with_the_command_that_replaces_it(path, named):
     facts = attrs.evolve(WELL, ring=ring(), file_keys=("3" * 8,), key_file=path)
-    (todo,) = (finding.todo for finding in diagnose(facts) if finding.level != OK)
+    (todo,) = (finding.todo for finding in run_checks(facts) if finding.level != OK)
     assert f"sudo cp FILE {named} " in todo
 
 

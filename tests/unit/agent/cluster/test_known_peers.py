@@ -9,11 +9,11 @@ import trio
 from shoal.agent.cluster.known_peers import (
     FIRST_SAVE_SECONDS,
     MAX_FORMER,
-    MAX_SOUGHT,
+    MAX_SEARCHED_PEERS,
     SAVE_SECONDS,
     KnownPeer,
-    PeerMemory,
-    remembered,
+    PeerStore,
+    load_peer_addresses,
 )
 from shoal.agent.cluster.peer_rows import PeerState
 from shoal.agent.errors import StateUnusable
@@ -46,10 +46,10 @@ class Run:
 
     def __init__(self, state, *members, has_key=False):
         self.members, self.answered, self.ended, self.not_asked = [*members], [], [], []
-        self.memory = PeerMemory(state, self, lambda: View.of(self.members))
+        self.memory = PeerStore(state, self, lambda: View.of(self.members))
         self.forget_address = self.not_asked.append
         if has_key:
-            self.memory.keys = lambda: {each.node_id: ("old",) for each in self.members}
+            self.memory.key_ids_by_node = lambda: {each.node_id: ("old",) for each in self.members}
 
     def snapshot(self):
         return self.answered
@@ -76,16 +76,16 @@ class Run:
         return self.memory.rows.get(N3.node_id)
 
     def save(self):
-        self.memory._update()
+        self.memory._update_rows()
         self.memory.writes.make_blocking(self.memory._writer.plan_write)
 
     def forget(self, wanted):
-        peer = self.memory.forget(wanted)
-        self.memory.writes.make_blocking(self.memory.plan_write_forgotten)
+        peer = self.memory.forget_absent_peer(wanted)
+        self.memory.writes.make_blocking(self.memory.plan_write_after_forget)
         return peer
 
     def awaited(self):
-        return [*self.memory.key_holders()], self.memory.missed()
+        return [*self.memory.absent_key_holders()], self.memory.missed_peers()
 
 
 @pytest.fixture
@@ -96,7 +96,7 @@ async def run(state):
 async def test_the_others_come_back_at_the_next_start(state, run):
     run.meet(THREE, ("2001:db8::2", 7000))
     run.save()
-    assert remembered(state) == (THREE, ("2001:db8::2", 7000))
+    assert load_peer_addresses(state) == (THREE, ("2001:db8::2", 7000))
 
 
 async def test_a_node_without_peers_keeps_its_stored_addresses(state, run):
@@ -104,7 +104,7 @@ async def test_a_node_without_peers_keeps_its_stored_addresses(state, run):
     run.save()
     run.members.clear()
     run.save()
-    assert remembered(state) == (THREE,)
+    assert load_peer_addresses(state) == (THREE,)
 
 
 @pytest.mark.parametrize(("has_key", "awaited"), [(True, ([N3.node_id], (MISSED,))), (False, ([], ()))])
@@ -129,24 +129,24 @@ async def test_a_failed_write_does_no_harm_and_is_repeated(state, run, monkeypat
     with monkeypatch.context() as patch:
         patch.setattr(state, "save", full)
         run.save()
-    assert remembered(state) == ()
+    assert load_peer_addresses(state) == ()
     run.save()
-    assert remembered(state) == (THREE,)
+    assert load_peer_addresses(state) == (THREE,)
 
 
 @pytest.mark.parametrize("stored", [None, "text", 7, {}, {"a": 1}, [None], [7], [["10.0.0.2", 7931]], [""], ["x:1"]])
 def test_what_is_no_address_is_passed_over(state, stored):
     state.save("peers", stored)
-    assert remembered(state) == ()
+    assert load_peer_addresses(state) == ()
 
 
 def test_one_invalid_address_does_not_invalidate_the_others(state):
     state.save("peers", ["10.0.0.2:7931", "10.0.0.3:0", "host.example:1", "[2001:db8::2]:7000"])
-    assert remembered(state) == (("10.0.0.2", 7931), ("2001:db8::2", 7000))
+    assert load_peer_addresses(state) == (("10.0.0.2", 7931), ("2001:db8::2", 7000))
 
 
 def test_without_a_state_directory_nobody_is_known():
-    assert remembered(None) == ()
+    assert load_peer_addresses(None) == ()
 
 
 @pytest.fixture
@@ -192,7 +192,7 @@ async def test_a_late_burst_of_joins_is_saved_once_within_seconds(state, run, nu
     await trio.sleep(5 * SAVE_SECONDS + 10)
 
     async def join(number):
-        run.memory.changed(Changed(bytes([number]), ChangeKind.JOINED), SimpleNamespace(is_transient=False))
+        run.memory.on_member_change(Changed(bytes([number]), ChangeKind.JOINED), SimpleNamespace(is_transient=False))
         await trio.sleep(answers_after)
         run.meet((f"10.0.1.{number}", 7931))
 
@@ -200,7 +200,7 @@ async def test_a_late_burst_of_joins_is_saved_once_within_seconds(state, run, nu
         nursery.start_soon(join, number)
         await trio.sleep(0.1)
     await trio.sleep(answers_after + FIRST_SAVE_SECONDS)
-    assert (state.writes.total(), len(remembered(state))) == (1, 9)
+    assert (state.writes.total(), len(load_peer_addresses(state))) == (1, 9)
 
 
 async def test_a_slow_write_does_not_undo_a_later_one(state, run, disk, nursery, autojump_clock):
@@ -212,13 +212,13 @@ async def test_a_slow_write_does_not_undo_a_later_one(state, run, disk, nursery,
     run.save()
     disk.gate.set()
     await trio.testing.wait_all_tasks_blocked()
-    assert remembered(state) == (("10.0.0.2", 7931), THREE)
+    assert load_peer_addresses(state) == (("10.0.0.2", 7931), THREE)
 
 
 @pytest.mark.usefixtures("disk")
 async def test_without_changes_the_updates_back_off_to_one_a_minute(run, nursery, autojump_clock):
     times = []
-    run.memory.keys = lambda: times.append(trio.current_time()) or {}
+    run.memory.key_ids_by_node = lambda: times.append(trio.current_time()) or {}
     nursery.start_soon(run.memory.run)
     await trio.sleep(200)
     assert times == [2, 6, 14, 30, 62, 122, 182]
@@ -249,9 +249,9 @@ async def test_only_a_change_that_affects_a_row_cuts_the_pause_short(
     nursery.start_soon(run.memory.run)
     await trio.sleep(130)
     run.meet(other := ("10.0.0.4", 7931))
-    run.memory.changed(Changed(bytes.fromhex(N3.node_id), what, section), member)
+    run.memory.on_member_change(Changed(bytes.fromhex(N3.node_id), what, section), member)
     await trio.sleep(FIRST_SAVE_SECONDS + 0.1)
-    assert (other in remembered(state)) == is_soon
+    assert (other in load_peer_addresses(state)) == is_soon
 
 
 @pytest.mark.parametrize("flush_s", [0, 8])
@@ -269,8 +269,8 @@ async def test_of_a_burst_of_forgets_only_the_first_is_written_at_once(
     for pause in (0, 1.5, 1.5, FIRST_SAVE_SECONDS):
         await trio.sleep(pause)
         run.memory.forget_member(run.members.pop().node_id)
-        await run.memory.writes.make(run.memory.plan_write_forgotten)
-        stored.append(len(remembered(state)))
+        await run.memory.writes.make(run.memory.plan_write_after_forget)
+        stored.append(len(load_peer_addresses(state)))
     assert stored == [4, 4, 4, 1]
 
 
@@ -281,13 +281,13 @@ async def test_a_row_keeps_the_name_address_and_keys_that_the_view_lacks(state):
     run = Run(state, has_key=True)
     row = run.show_n3()
     assert run.show_n3(name="", addr="") == row
-    run.memory.keys = dict
+    run.memory.key_ids_by_node = dict
     assert run.show_n3(addr="10.0.0.66:7931") == row, "nobody has answered there"
 
 
 async def test_this_agent_has_no_row(state):
-    memory = PeerMemory(state, Run(state), lambda: View.of([N3], here=N3.node_id))
-    memory.keys = lambda: {N3.node_id: ("old",)}
+    memory = PeerStore(state, Run(state), lambda: View.of([N3], here=N3.node_id))
+    memory.key_ids_by_node = lambda: {N3.node_id: ("old",)}
     await memory.save()
     assert memory.rows == {}
 
@@ -312,16 +312,16 @@ async def test_of_two_machines_that_leave_at_once_each_asks_the_other_at_its_nex
     run.show_n3()
     run.me = SimpleNamespace(state=own_state)
     run.show_n3(state=NodeState.LEFT)
-    assert remembered(state) == seeds
+    assert load_peer_addresses(state) == seeds
 
 
 async def test_a_member_counts_as_knowing_the_new_address_of_this_agent_a_minute_after_the_move(state, autojump_clock):
     run = Run(state, has_key=True)
     run.show_n3()
     run.address = ("10.0.0.41", 7931)
-    run.memory.changed(Changed(run.identity.node_id, ChangeKind.ADDRESS), LASTING)
+    run.memory.on_member_change(Changed(run.identity.node_id, ChangeKind.ADDRESS), LASTING)
     await trio.sleep(59)
-    run.memory.changed(Changed(bytes.fromhex(N3.node_id), ChangeKind.ADDRESS), LASTING)
+    run.memory.on_member_change(Changed(bytes.fromhex(N3.node_id), ChangeKind.ADDRESS), LASTING)
     assert run.show_n3().met_at == "10.0.0.1:7931"
     await trio.sleep(1)
     assert run.show_n3().met_at == "10.0.0.41:7931"
@@ -333,13 +333,19 @@ async def test_a_gone_member_stays_reinstalled_when_its_successor_moves(state):
     run.save()
     run.members[0] = attrs.evolve(successor, addr="10.0.0.5:7931")
     run.save()
-    assert (run.memory.reinstalled(), [*run.memory.rows]) == ({N3.node_id}, [successor.node_id])
+    assert (run.memory.reinstalled_node_ids(), [*run.memory.rows]) == ({N3.node_id}, [successor.node_id])
 
 
 async def test_a_machine_that_loses_power_is_a_member_for_a_day_and_awaited_for_a_week(state, days):
     def stage():
         row = run.memory.rows[N3.node_id]
-        return row.is_member, row.state, bool(run.memory.missed()), bool(run.memory.key_holders()), remembered(state)
+        return (
+            row.is_member,
+            row.state,
+            bool(run.memory.missed_peers()),
+            bool(run.memory.absent_key_holders()),
+            load_peer_addresses(state),
+        )
 
     run = Run(state, has_key=True)
     run.show_n3()
@@ -363,12 +369,12 @@ def let_die_one_by_one(run, days, count):
     return addresses
 
 
-@pytest.mark.parametrize(("living", "asked"), [(0, MAX_SOUGHT), (10, 10)])
+@pytest.mark.parametrize(("living", "asked"), [(0, MAX_SEARCHED_PEERS), (10, 10)])
 async def test_the_next_start_asks_the_living_and_the_latest_dead(state, run, days, living, asked):
     alive = [(f"10.0.1.{number}", 7931) for number in range(1, living + 1)]
     run.meet(*alive)
     dead = let_die_one_by_one(run, days, 12)
-    assert {*remembered(state)} == {*alive, *dead[-asked:]}
+    assert {*load_peer_addresses(state)} == {*alive, *dead[-asked:]}
 
 
 async def test_of_the_machines_that_are_no_longer_awaited_the_latest_keep_their_rows(state, run, days):
@@ -406,12 +412,12 @@ async def test_a_node_is_awaited_by_name_for_a_week_also_through_restarts(state,
     assert later.awaited() == Run(state).awaited() == ([N3.node_id], (MISSED,))
     days[0] += 0.2
     assert later.awaited() == Run(state).awaited() == ([], ())
-    assert later.memory.name_of_absent(N3.node_id) == "n3"
+    assert later.memory.absent_peer_name(N3.node_id) == "n3"
 
 
 async def test_a_node_that_returned_at_another_address_is_not_missed(later):
     later.members = [attrs.evolve(N3, addr="10.0.0.77:7931")]
-    assert (later.awaited(), later.memory.name_of_absent(N3.node_id)) == (([], ()), None)
+    assert (later.awaited(), later.memory.absent_peer_name(N3.node_id)) == (([], ()), None)
 
 
 async def test_a_node_of_whose_end_others_tell_is_missed_until_another_has_its_address(later):
@@ -423,7 +429,7 @@ async def test_a_node_of_whose_end_others_tell_is_missed_until_another_has_its_a
 
 async def test_a_node_that_had_left_holds_up_a_rotation_but_is_not_missed(state):
     Run(state, attrs.evolve(N3, state=NodeState.LEFT), has_key=True).save()
-    assert (Run(state).awaited(), remembered(state)) == (([N3.node_id], ()), ())
+    assert (Run(state).awaited(), load_peer_addresses(state)) == (([N3.node_id], ()), ())
 
 
 @pytest.mark.parametrize("wanted", ["n3", "10.0.0.3:7931", "3333", "3" * 32])
@@ -444,7 +450,7 @@ async def test_a_script_can_still_forget_the_old_id_of_a_reinstalled_machine(sta
 async def test_a_reinstalled_machine_takes_no_other_row_with_it(state):
     other = NodeRecord(node_id="4" * 32, name="n4", addr="10.0.0.4:7931")
     Run(state, N3, other, has_key=True).save()
-    assert [*Run(state, attrs.evolve(N3, node_id="5" * 32)).memory.absent()] == [other.node_id]
+    assert [*Run(state, attrs.evolve(N3, node_id="5" * 32)).memory.absent_peers()] == [other.node_id]
 
 
 async def test_each_forget_of_a_missed_node_is_on_disk_at_once(state):
@@ -457,7 +463,7 @@ async def test_each_forget_of_a_missed_node_is_on_disk_at_once(state):
 async def test_a_forget_at_another_node_ends_the_waiting_for_good(state, later, is_certain, rows):
     later.bury_n3(State.LEFT, DAY, is_forgotten=is_certain)
     later.save()
-    assert (Run(state).awaited(), remembered(state), [*Run(state).memory.rows]) == (([], ()), (), rows)
+    assert (Run(state).awaited(), load_peer_addresses(state), [*Run(state).memory.rows]) == (([], ()), (), rows)
 
 
 @pytest.mark.usefixtures("disk")
@@ -493,7 +499,7 @@ async def test_the_wait_for_a_dead_node_ends_if_another_has_its_name_but_not_its
     later.bury_n3(State.DEAD, 3 * DAY)
     later.members = [attrs.evolve(N3, node_id="5" * 32, **other)]
     assert later.awaited() == ([peer.node_id for peer in missed], missed)
-    assert N3.node_id in later.memory.absent()
+    assert N3.node_id in later.memory.absent_peers()
 
 
 # Files of older releases, and damaged ones
@@ -504,7 +510,7 @@ async def test_an_address_without_a_valid_id_is_told_as_it_is(state, entry):
     state.save("peers", [N3.addr, {N3.addr: entry, "5": None}])
     Run(state).save()
     assert Run(state).awaited() == ([], (KnownPeer(N3.addr),))
-    assert Run(state, N3).memory.absent() == {}
+    assert Run(state, N3).memory.absent_peers() == {}
     assert Run(state).forget(N3.addr) is not None
 
 
@@ -512,9 +518,9 @@ async def test_both_addresses_of_a_moved_node_stay_until_it_returns(state):
     addresses = [N3.addr, "10.0.0.4:7931"]
     state.save("peers", [*addresses, {address: [N3.node_id, "n3"] for address in addresses}])
     Run(state).save()
-    assert [row.address for row in Run(state).memory.absent().values()] == addresses
-    assert Run(state).memory.missed() == (MISSED,)
-    assert Run(state, N3).memory.absent() == {}
+    assert [row.address for row in Run(state).memory.absent_peers().values()] == addresses
+    assert Run(state).memory.missed_peers() == (MISSED,)
+    assert Run(state, N3).memory.absent_peers() == {}
 
 
 @pytest.mark.parametrize("table", ["holders", "dead", "rows"])

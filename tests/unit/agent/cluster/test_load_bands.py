@@ -1,5 +1,5 @@
 import pytest
-from shoal.agent.cluster.subscriptions import LoadBands
+from shoal.agent.cluster.subscriptions import LoadBandTracker
 
 
 @pytest.mark.parametrize(
@@ -12,17 +12,17 @@ from shoal.agent.cluster.subscriptions import LoadBands
     ],
 )
 def test_a_node_comes_into_a_band_at_its_edge_and_leaves_it_below(loads, told):
-    bands = LoadBands()
-    assert [bands.moved("n1", None if load is None else 2 * load, 2000) for load in loads] == told
+    bands = LoadBandTracker()
+    assert [bands.update_band("n1", None if load is None else 2 * load, 2000) for load in loads] == told
 
 
 def test_a_node_without_known_cpus_is_in_no_band():
-    bands = LoadBands()
-    assert [bands.moved("n1", load, 0) for load in (0, 900)] == ["", ""]
+    bands = LoadBandTracker()
+    assert [bands.update_band("n1", load, 0) for load in (0, 900)] == ["", ""]
 
 
 def test_a_forgotten_node_begins_anew():
-    bands = LoadBands()
-    bands.moved("n1", 0, 1000)
-    bands.forget("n1")
-    assert bands.moved("n1", 500, 1000) == ""
+    bands = LoadBandTracker()
+    bands.update_band("n1", 0, 1000)
+    bands.remove_node("n1")
+    assert bands.update_band("n1", 500, 1000) == ""

@@ -5,9 +5,9 @@ from shoal.placement import NodeRecord
 def test_pairs_with_one_name_are_not_remembered_without_end(monkeypatch):
     """A member that changes its name all the time makes new pairs."""
     monkeypatch.setattr(roster, "_MAX_REPORTED", 3)
-    known = roster.Names()
+    known = roster.NameConflictIndex()
     for name in "abcde":
-        assert known.note(NodeRecord(node_id=f"id of {name}", name=name)) is None
-    told = [known.note(NodeRecord(node_id="changing", name=name)) for name in "abcdea"]
+        assert known.add_and_find_conflict(NodeRecord(node_id=f"id of {name}", name=name)) is None
+    told = [known.add_and_find_conflict(NodeRecord(node_id="changing", name=name)) for name in "abcdea"]
     assert told == [f"id of {name}" for name in "abcdea"], "the oldest pair is forgotten, and told again"
     assert len(known._reported) == 3

@@ -2,11 +2,11 @@ from types import SimpleNamespace
 
 import pytest
 from shoal.agent.client.values import Worker
-from shoal.agent.cluster.scrape_targets import encode_target, scrape_targets, worker_targets
+from shoal.agent.cluster.scrape_targets import encode_metrics_address, node_scrape_targets, worker_scrape_targets
 from shoal.gossip.values.member import Member, Section, SectionKind, State
 
 ROSTER = SimpleNamespace(view={}, name_of=lambda node_id: f"n{node_id[-1]}", label_sources=lambda _: {})
-EVERYWHERE = encode_target(("0.0.0.0", 7933))
+EVERYWHERE = encode_metrics_address(("0.0.0.0", 7933))
 
 
 def member(number=1, payload=EVERYWHERE, *, host="10.0.0.1", state=State.ALIVE, generation=5):
@@ -17,7 +17,7 @@ def member(number=1, payload=EVERYWHERE, *, host="10.0.0.1", state=State.ALIVE, 
 
 
 def targets(*members):
-    return {group["labels"]["node"]: group["targets"][0] for group in scrape_targets(members, ROSTER, "lab")}
+    return {group["labels"]["node"]: group["targets"][0] for group in node_scrape_targets(members, ROSTER, "lab")}
 
 
 @pytest.mark.parametrize(
@@ -25,14 +25,14 @@ def targets(*members):
     [
         (member(), "10.0.0.1:7933"),
         (member(state=State.DEAD), "10.0.0.1:7933"),
-        (member(payload=encode_target(("::", 1)), host="fd00::1"), "[fd00::1]:1"),
-        (member(payload=encode_target(("10.9.9.9", 1))), "10.9.9.9:1"),
-        (member(payload=encode_target(("127.0.0.1", 1)), host="127.0.0.1"), "127.0.0.1:1"),
-        (member(payload=encode_target(("127.0.0.1", 1))), None),
+        (member(payload=encode_metrics_address(("::", 1)), host="fd00::1"), "[fd00::1]:1"),
+        (member(payload=encode_metrics_address(("10.9.9.9", 1))), "10.9.9.9:1"),
+        (member(payload=encode_metrics_address(("127.0.0.1", 1)), host="127.0.0.1"), "127.0.0.1:1"),
+        (member(payload=encode_metrics_address(("127.0.0.1", 1))), None),
         (member(state=State.LEFT), None),
         (member(generation=6), None),
         (member(payload=b""), None),
-        (member(payload=encode_target(("example.com/path?", 1))), None),
+        (member(payload=encode_metrics_address(("example.com/path?", 1))), None),
     ],
 )
 def test_a_node_is_listed_where_prometheus_can_reach_it(node, target):
@@ -51,4 +51,8 @@ def test_a_worker_is_a_target_once_it_has_served_at_its_own_nodes_address():
         Worker("chat", "w", "[fd00::2]:3", node_id="b", state="starting", labels={"shoal.served": True}),
         Worker("chat", "w", "[fd00::2]:4", node_id="b", state="starting"),
     ]
-    assert [each["targets"][0] for each in worker_targets(workers, view)] == ["10.0.0.1:1", "10.0.0.1:2", "[fd00::2]:3"]
+    assert [each["targets"][0] for each in worker_scrape_targets(workers, view)] == [
+        "10.0.0.1:1",
+        "10.0.0.1:2",
+        "[fd00::2]:3",
+    ]

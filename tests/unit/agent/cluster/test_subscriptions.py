@@ -1,5 +1,5 @@
 import pytest
-from shoal.agent.cluster.subscriptions import KEPT, Missed, NodeEvent, Subscriptions
+from shoal.agent.cluster.subscriptions import MAX_BACKLOG_EVENTS, EventsLost, NodeEvent, Subscriptions
 from shoal.placement.nodes.node_record import NodeRecord
 
 
@@ -9,8 +9,8 @@ def event(kind, node="n1", **fields):
 
 def taken(subscription):
     changes = []
-    while (change := subscription.take()) is not None:
-        changes.append("missed" if isinstance(change, Missed) else change.kind)
+    while (change := subscription.pop_event()) is not None:
+        changes.append("missed" if isinstance(change, EventsLost) else change.kind)
     return changes
 
 
@@ -42,7 +42,7 @@ def test_what_a_slow_reader_has_to_read_is_merged_node_by_node():
             subscriptions.publish(event("suspected"))
             subscriptions.publish(event("refuted"))
         subscriptions.publish(event("record", keys=("zone",)))
-        changes = [slow.take() for _ in range(4)]
+        changes = [slow.pop_event() for _ in range(4)]
         assert [(change.node_id, change.kind) for change in changes] == [
             ("n2", "joined"),
             ("n1", "suspected"),
@@ -86,7 +86,7 @@ def test_a_queue_that_was_made_before_its_watch_begins_at_the_watch():
     subscriptions.publish(event("joined"))
     queue.begin_watch()
     subscriptions.publish(event("vitals"))
-    assert queue.take().revision == 1
+    assert queue.pop_event().revision == 1
 
 
 def test_vitals_stand_where_their_reader_is():
@@ -94,9 +94,9 @@ def test_vitals_stand_where_their_reader_is():
     with watch(subscriptions, vitals=[]) as slow:
         subscriptions.publish(event("vitals", "n2"))
         subscriptions.publish(event("failed"))
-        assert [slow.take().revision for _ in range(2)] == [1, 1]
+        assert [slow.pop_event().revision for _ in range(2)] == [1, 1]
     with watch(subscriptions, "boot-1", [event("vitals")]) as resumed:
-        assert resumed.take().revision == 1
+        assert resumed.pop_event().revision == 1
 
 
 def test_vitals_are_only_for_those_who_ask():
@@ -125,13 +125,13 @@ def test_a_watcher_resumes_where_it_was():
     subscriptions = Subscriptions("boot")
     with watch(subscriptions) as first:
         subscriptions.publish(event("joined"))
-        assert first.take().revision == 1
-    token = subscriptions.token
+        assert first.pop_event().revision == 1
+    token = subscriptions.resume_token
     for kind in ("record", "vitals", "failed"):
         subscriptions.publish(event(kind))
     assert resumed(subscriptions, token) == ["record", "failed"]
     assert resumed(subscriptions, "boot-2") == ["failed"]
-    assert resumed(subscriptions, subscriptions.token) == []
+    assert resumed(subscriptions, subscriptions.resume_token) == []
 
 
 def test_a_watcher_of_vitals_resumes_with_those_of_all_nodes():
@@ -166,18 +166,18 @@ def test_what_is_not_kept_any_more_resumes_nothing():
     subscriptions = Subscriptions("boot")
     with watch(subscriptions):
         pass
-    for number in range(KEPT + 1):
+    for number in range(MAX_BACKLOG_EVENTS + 1):
         subscriptions.publish(event("record", f"n{number}"))
     assert subscriptions.subscribe().begin_watch("boot-0") == "resync"
-    assert len(resumed(subscriptions, "boot-1")) == KEPT
+    assert len(resumed(subscriptions, "boot-1")) == MAX_BACKLOG_EVENTS
 
 
 def test_nothing_is_kept_until_somebody_watches():
     subscriptions = Subscriptions("boot")
     with subscriptions.subscribe():
-        assert subscriptions.is_needed
-    assert not subscriptions.is_needed
+        assert subscriptions.needs_events
+    assert not subscriptions.needs_events
     with watch(subscriptions):
         pass
-    assert subscriptions.is_needed
-    assert Subscriptions().token != Subscriptions().token
+    assert subscriptions.needs_events
+    assert Subscriptions().resume_token != Subscriptions().resume_token

@@ -9,7 +9,7 @@ from shoal.agent.cli.tasks import task_from
 from shoal.agent.config.config import MAX_LABELS, load_config
 from shoal.agent.config.key_file import read_key_lines
 from shoal.agent.errors import BadConfiguration, UsageError
-from shoal.agent.net.seeds import read_seeds
+from shoal.agent.net.seeds import read_seed_file
 from shoal.capabilities.probes.access.findings import Findings
 from shoal.capabilities.probes.access.programs import run
 from shoal.capabilities.probes.access.reader import SystemReader
@@ -49,7 +49,7 @@ KINDS = {
     "task": ('# site\ncity = "Z\u00fcrich"\n', task_from, CITY),
     "json": ('{\n"city": "Z\u00fcrich"}\n', task_from, CITY),
     "keys": ('# f\u00fcr alle\n"a2V5"  # since May\n', lambda path: read_key_lines(path, {}), [(2, "a2V5")]),
-    "seeds": ('# f\u00fcr alle\n"10.0.0.1:7"  # head\n', read_seeds, ([("10.0.0.1", 7)], {})),
+    "seeds": ('# f\u00fcr alle\n"10.0.0.1:7"  # head\n', read_seed_file, ([("10.0.0.1", 7)], {})),
 }
 
 

@@ -25,7 +25,7 @@ class FakeDriver:
         self.node.use_batches = lambda is_on: setattr(self, "uses_batches", is_on)
         self.updates = Updates(self)
 
-    def publish(self, _kind, _payload, *, directly):
+    def publish_section(self, _kind, _payload, *, directly):
         self.was_direct = directly
 
     def hear(self, member, section=None):

@@ -6,8 +6,8 @@ import socket
 import pytest
 from shoal.agent.config.own_address import parse_bind_setting
 from shoal.agent.errors import AddressUnusable
-from shoal.agent.net.address_choice import Choice, choose
-from shoal.agent.net.interfaces import LocalAddress, _parsed, local_addresses
+from shoal.agent.net.address_choice import ChosenHost, choose_local_host
+from shoal.agent.net.interfaces import LocalAddress, _parse_address_message, local_addresses
 
 
 def at(host, interface, **more):
@@ -43,7 +43,7 @@ MACHINE = [
     ],
 )
 def test_a_bind_rule_chooses_the_matching_address_and_gives_the_reason(rule, host, why):
-    assert choose(parse_bind_setting(rule), MACHINE) == Choice(host, why)
+    assert choose_local_host(parse_bind_setting(rule), MACHINE) == ChosenHost(host, why)
 
 
 @pytest.mark.parametrize(
@@ -55,13 +55,13 @@ def test_a_bind_rule_chooses_the_matching_address_and_gives_the_reason(rule, hos
 )
 def test_a_bind_rule_that_matches_no_address_raises_a_temporary_error(rule, says):
     with pytest.raises(AddressUnusable, match=says) as caught:
-        choose(parse_bind_setting(rule), MACHINE)
+        choose_local_host(parse_bind_setting(rule), MACHINE)
     assert caught.value.is_temporary
 
 
 def test_a_machine_without_any_address_says_so():
     with pytest.raises(AddressUnusable, match="interfaces with an address: none"):
-        choose(parse_bind_setting("eth0"), [])
+        choose_local_host(parse_bind_setting("eth0"), [])
 
 
 # Answers of the kernel
@@ -86,7 +86,7 @@ HERE, PEER, ALL = (socket.inet_aton(host) for host in ("10.0.0.7", "10.0.0.8", "
 
 @pytest.mark.skipif(not hasattr(socket, "AF_NETLINK"), reason="Linux tells by netlink")
 def test_a_point_to_point_link_gives_its_local_address_and_not_the_peers():
-    found = _parsed(message((1, PEER), (2, HERE), (4, ALL)), {1: "tun0"})
+    found = _parse_address_message(message((1, PEER), (2, HERE), (4, ALL)), {1: "tun0"})
     assert found == at("10.0.0.7", "tun0", broadcast=ipaddress.ip_address("10.0.0.255"))
 
 
@@ -104,4 +104,4 @@ def test_a_point_to_point_link_gives_its_local_address_and_not_the_peers():
     ],
 )
 def test_a_netlink_message_without_a_usable_address_is_skipped(told):
-    assert _parsed(told, {1: "eth0"}) is None
+    assert _parse_address_message(told, {1: "eth0"}) is None

@@ -1,4 +1,4 @@
-"""Expiring invitations, through a real `StreamServer` on loopback."""
+"""Expiring invitations, through a real `TcpServer` on loopback."""
 
 import contextlib
 import socket
@@ -10,7 +10,7 @@ import trio
 import trio.testing
 from shoal.agent.errors import Refused, TryAgain
 from shoal.agent.net import invitations, tcp
-from shoal.agent.net.invitations import Invitations, fetch_key
+from shoal.agent.net.invitations import InvitationServer, fetch_cluster_key
 
 from tests.deadlines import PATIENCE
 
@@ -20,18 +20,18 @@ KEY = bytes(range(32))
 class Inviter:
     def __init__(self):
         self.now, self.failures = 0.0, []
-        self.invitations = Invitations(lambda: self.now)
+        self.invitations = InvitationServer(lambda: self.now)
         listener = socket.create_server(("127.0.0.1", 0))
         self.address = listener.getsockname()
-        self.server = tcp.StreamServer(listener, self._ignore, self.failures.append)
-        self.server.serve_join = self.invitations.serve
+        self.server = tcp.TcpServer(listener, self._ignore, self.failures.append)
+        self.server.invitation_handler = self.invitations.handle_connection
 
     async def _ignore(self, _request, _source):
         return None
 
     async def admits(self, voucher):
         try:
-            return await fetch_key(self.address, voucher, PATIENCE) == KEY
+            return await fetch_cluster_key(self.address, voucher, PATIENCE) == KEY
         except Refused:
             return False
 
@@ -49,7 +49,7 @@ class Inviter:
     @contextlib.asynccontextmanager
     async def greeted(self, answer=b"+"):
         async with await trio.open_tcp_stream(*self.address) as client:
-            await client.send_all(tcp.JOIN)
+            await client.send_all(tcp.JOIN_MAGIC)
             assert await client.receive_some(1) == answer
             yield client
 
@@ -69,11 +69,11 @@ def tls_client(connection, version=ssl.TLSVersion.TLSv1_3):
 
 @pytest.mark.parametrize(("uses", "admitted"), [(1, 1), (3, 3), (None, 4)])
 async def test_simultaneous_joiners_are_counted_exactly(inviter, uses, admitted):
-    assert await inviter.admitted_at_once(inviter.invitations.add(KEY, 60, uses), 4) == admitted
+    assert await inviter.admitted_at_once(inviter.invitations.create_invitation(KEY, 60, uses), 4) == admitted
 
 
 async def test_a_single_use_invitation_admits_one_of_two_clients_that_have_finished_the_handshake(inviter):
-    voucher = inviter.invitations.add(KEY, 60, 1)
+    voucher = inviter.invitations.create_invitation(KEY, 60, 1)
     async with inviter.greeted() as first, inviter.greeted() as second:
         clients = [tls_client(first), tls_client(second)]
         for byte in voucher.secret:
@@ -83,20 +83,20 @@ async def test_a_single_use_invitation_admits_one_of_two_clients_that_have_finis
 
 
 async def test_more_joiners_than_slots_are_paced_and_all_admitted(inviter, monkeypatch):
-    monkeypatch.setattr(tcp, "SERVED_AT_ONCE", 4)
+    monkeypatch.setattr(tcp, "MAX_CONNECTIONS", 4)
     began = trio.current_time()
-    assert await inviter.admitted_at_once(inviter.invitations.add(KEY, 60, None), 8) == 8
-    assert trio.current_time() - began >= 8 / invitations.HANDSHAKES_A_SECOND
+    assert await inviter.admitted_at_once(inviter.invitations.create_invitation(KEY, 60, None), 8) == 8
+    assert trio.current_time() - began >= 8 / invitations.MAX_HANDSHAKES_PER_SECOND
     assert "streams: made way" in inviter.failures
 
 
 async def test_waiting_joiners_are_limited_in_total_and_for_each_host(autojump_clock):
-    server, answered = Invitations(trio.current_time), []
+    server, answered = InvitationServer(trio.current_time), []
 
     async def join(host):
         client, served = trio.testing.memory_stream_pair()
         async with served:
-            await server.serve(served, (host, 1))
+            await server.handle_connection(served, (host, 1))
         if await client.receive_some():
             answered.append(host)
 
@@ -106,13 +106,16 @@ async def test_waiting_joiners_are_limited_in_total_and_for_each_host(autojump_c
                 nursery.start_soon(join, host)
             await trio.sleep(0.001)
     assert answered.count("10.0.0.1") == invitations.MAX_WAITING_PER_HOST
-    assert len(answered) == invitations.MAX_WAITING < tcp.SERVED_AT_ONCE / 2
+    assert len(answered) == invitations.MAX_WAITING < tcp.MAX_CONNECTIONS / 2
     await join("10.0.2.1")
     assert answered[-1] == "10.0.2.1"
 
 
 async def test_each_invitation_expires_and_then_no_tls_is_accepted(inviter):
-    short, long = inviter.invitations.add(KEY, 10, None), inviter.invitations.add(KEY, 20, None)
+    short, long = (
+        inviter.invitations.create_invitation(KEY, 10, None),
+        inviter.invitations.create_invitation(KEY, 20, None),
+    )
     inviter.now = 10
     assert not await inviter.admits(short)
     assert await inviter.admits(long)
@@ -122,22 +125,22 @@ async def test_each_invitation_expires_and_then_no_tls_is_accepted(inviter):
 
 
 async def test_a_wrong_secret_gets_no_key_and_another_certificate_gets_no_secret(inviter):
-    voucher = inviter.invitations.add(KEY, 60, 1)
+    voucher = inviter.invitations.create_invitation(KEY, 60, 1)
     assert not await inviter.admits(attrs.evolve(voucher, secret=bytes(16)))
     with pytest.raises(Refused, match="does not match the token"):
-        await fetch_key(inviter.address, attrs.evolve(voucher, fingerprint=bytes(32)), PATIENCE)
+        await fetch_cluster_key(inviter.address, attrs.evolve(voucher, fingerprint=bytes(32)), PATIENCE)
     assert await inviter.admits(voucher), "a secret that had arrived would have taken the only use"
 
 
 async def test_older_tls_is_refused(inviter):
-    inviter.invitations.add(KEY, 60, 1)
+    inviter.invitations.create_invitation(KEY, 60, 1)
     async with inviter.greeted() as client:
         with pytest.raises(trio.BrokenResourceError):
             await tls_client(client, ssl.TLSVersion.TLSv1_2).do_handshake()
 
 
 async def test_a_large_handshake_is_cut_off(inviter):
-    inviter.invitations.add(KEY, 60, 1)
+    inviter.invitations.create_invitation(KEY, 60, 1)
     # The first record of a ClientHello of 64 KiB, for whose rest OpenSSL would wait.
     record = bytes.fromhex("16 0301 4000 01 010000") + bytes(0x4000 - 4)
     async with inviter.greeted() as client:
@@ -148,11 +151,11 @@ async def test_a_large_handshake_is_cut_off(inviter):
 
 
 async def test_a_silent_client_is_cut_off(inviter, monkeypatch):
-    monkeypatch.setattr(tcp, "SERVE_SECONDS", 0.2)
-    inviter.invitations.add(KEY, 60, 1)
+    monkeypatch.setattr(tcp, "REQUEST_TIMEOUT_SECONDS", 0.2)
+    inviter.invitations.create_invitation(KEY, 60, 1)
     async with await trio.open_tcp_stream(*inviter.address) as client:
         with contextlib.suppress(trio.BrokenResourceError):
-            await client.send_all(tcp.JOIN)
+            await client.send_all(tcp.JOIN_MAGIC)
             while await client.receive_some():
                 pass
     assert inviter.failures == ["streams: too slow"]
@@ -162,15 +165,15 @@ async def test_fetching_the_key_from_a_silent_agent_times_out_with_its_address(i
     async def stay_silent(_stream, _source):
         await trio.sleep_forever()
 
-    inviter.server.serve_join = stay_silent
+    inviter.server.invitation_handler = stay_silent
     with pytest.raises(TryAgain, match=r"127\.0\.0\.1:\d+ did not send the key within 0.1 s"):
-        await fetch_key(inviter.address, inviter.invitations.add(KEY, 60, 1), 0.1)
+        await fetch_cluster_key(inviter.address, inviter.invitations.create_invitation(KEY, 60, 1), 0.1)
 
 
 async def test_only_open_invitations_count_towards_the_limit(inviter, monkeypatch):
-    monkeypatch.setattr(invitations, "MAX_OPEN", 1)
-    inviter.invitations.add(KEY, 60, 1)
+    monkeypatch.setattr(invitations, "MAX_OPEN_INVITATIONS", 1)
+    inviter.invitations.create_invitation(KEY, 60, 1)
     with pytest.raises(Refused, match="open already"):
-        inviter.invitations.add(KEY, 60, 1)
+        inviter.invitations.create_invitation(KEY, 60, 1)
     inviter.now = 60
-    assert await inviter.admits(inviter.invitations.add(KEY, 60, 1))
+    assert await inviter.admits(inviter.invitations.create_invitation(KEY, 60, 1))

@@ -1,7 +1,13 @@
 import pytest
 import trio
 from shoal.agent.net import interfaces, links
-from shoal.agent.net.links import CABLE, PLAIN, VPN, Links, special_addresses
+from shoal.agent.net.links import (
+    ORDINARY_LINK,
+    THUNDERBOLT_LINK,
+    VPN_LINK,
+    LinkClassifier,
+    vpn_and_thunderbolt_addresses,
+)
 
 
 class Machine:
@@ -20,58 +26,58 @@ class Machine:
 @pytest.fixture
 def machine(monkeypatch):
     made = Machine()
-    monkeypatch.setattr(links, "special_addresses", lambda: dict(made.special))
-    monkeypatch.setattr(links, "source_towards", made.source)
+    monkeypatch.setattr(links, "vpn_and_thunderbolt_addresses", lambda: dict(made.special))
+    monkeypatch.setattr(links, "source_address_for", made.source)
     return made
 
 
 @pytest.fixture
 def found(machine):
-    return Links()
+    return LinkClassifier()
 
 
 def test_without_tunnels_and_cables_no_route_is_looked_up(machine, found):
-    assert found.to("10.0.0.8") == PLAIN
+    assert found.link_to("10.0.0.8") == ORDINARY_LINK
     assert machine.asked == []
 
 
 async def test_the_link_type_of_a_peer_follows_its_route_and_is_cached(machine, found):
-    machine.special = {"100.64.0.1": VPN, "169.254.7.1": CABLE}
+    machine.special = {"100.64.0.1": VPN_LINK, "169.254.7.1": THUNDERBOLT_LINK}
     machine.ways = {"100.64.0.9": "100.64.0.1", "169.254.7.2": "169.254.7.1", "10.0.0.8": "10.0.0.7"}
     changes = []
-    await found.check(lambda: changes.append(found.to("100.64.0.9")))
-    assert changes == [VPN]
+    await found.refresh(lambda: changes.append(found.link_to("100.64.0.9")))
+    assert changes == [VPN_LINK]
     hosts = ("100.64.0.9", "169.254.7.2", "10.0.0.8", "no.way")
-    assert [found.to(host) for host in hosts] == [VPN, CABLE, PLAIN, PLAIN]
+    assert [found.link_to(host) for host in hosts] == [VPN_LINK, THUNDERBOLT_LINK, ORDINARY_LINK, ORDINARY_LINK]
     machine.asked.clear()
-    assert found.to("169.254.7.2") == CABLE
+    assert found.link_to("169.254.7.2") == THUNDERBOLT_LINK
     assert machine.asked == []
     # The VPN is down, so its address no longer has a special link. The callback runs.
     machine.special = {}
-    await found.check(lambda: changes.append(found.to("100.64.0.9")))
-    assert changes == [VPN, PLAIN]
+    await found.refresh(lambda: changes.append(found.link_to("100.64.0.9")))
+    assert changes == [VPN_LINK, ORDINARY_LINK]
 
 
 async def test_a_changed_route_over_the_same_interfaces_is_reported(machine, found):
-    machine.special = {"100.64.0.1": VPN}
+    machine.special = {"100.64.0.1": VPN_LINK}
     machine.ways = {"10.0.0.8": "10.0.0.7"}
     changes = []
 
     async def look():
-        await found.check(lambda: changes.append(found.to("10.0.0.8")))
+        await found.refresh(lambda: changes.append(found.link_to("10.0.0.8")))
 
     await look()
     await look()
-    assert changes == [PLAIN]
+    assert changes == [ORDINARY_LINK]
     machine.ways = {"10.0.0.8": "100.64.0.1"}
     await look()
-    assert changes == [PLAIN, VPN]
+    assert changes == [ORDINARY_LINK, VPN_LINK]
 
 
 async def test_the_watch_checks_the_interfaces_periodically(found, nursery, autojump_clock, monkeypatch):
     looks, looked = trio.open_memory_channel(0)
-    monkeypatch.setattr(links, "special_addresses", lambda: trio.from_thread.run(looks.send, None) or {})
-    nursery.start_soon(found.watch, lambda: None)
+    monkeypatch.setattr(links, "vpn_and_thunderbolt_addresses", lambda: trio.from_thread.run(looks.send, None) or {})
+    nursery.start_soon(found.watch_routes, lambda: None)
     for _ in range(3):
         await looked.receive()
 
@@ -83,11 +89,16 @@ def test_interfaces_are_classified_as_vpn_or_cable_by_hardware_type_and_driver(t
     (tmp_path / "ztabc").mkdir()
     (tmp_path / "ztabc" / "tun_flags").write_text("0x1002\n")
     names = (*kinds, "gone0")
-    monkeypatch.setattr(links, "hardware", kinds.get)
+    monkeypatch.setattr(links, "interface_hardware_type", kinds.get)
     monkeypatch.setattr(links, "_INTERFACES", tmp_path)
     own = [interfaces.LocalAddress(host=f"10.0.0.{place}", interface=name) for place, name in enumerate(names)]
     monkeypatch.setattr(links, "local_addresses", lambda: own)
-    assert special_addresses() == {"10.0.0.1": VPN, "10.0.0.2": VPN, "10.0.0.3": CABLE, "10.0.0.4": VPN}
+    assert vpn_and_thunderbolt_addresses() == {
+        "10.0.0.1": VPN_LINK,
+        "10.0.0.2": VPN_LINK,
+        "10.0.0.3": THUNDERBOLT_LINK,
+        "10.0.0.4": VPN_LINK,
+    }
 
 
 def test_addresses_come_with_their_interface():
@@ -95,10 +106,10 @@ def test_addresses_come_with_their_interface():
 
 
 def test_the_route_to_this_machine_uses_its_own_address():
-    assert interfaces.source_towards("127.0.0.1") == "127.0.0.1"
-    assert interfaces.source_towards("seed.example") is None
+    assert interfaces.source_address_for("127.0.0.1") == "127.0.0.1"
+    assert interfaces.source_address_for("seed.example") is None
 
 
 def test_the_loopback_is_no_tunnel():
-    assert interfaces.hardware("lo") in (772, None)
-    assert interfaces.hardware("no such interface") is None
+    assert interfaces.interface_hardware_type("lo") in (772, None)
+    assert interfaces.interface_hardware_type("no such interface") is None

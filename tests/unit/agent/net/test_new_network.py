@@ -22,5 +22,5 @@ LEASE = LocalAddress(host=ip_address("10.0.1.42"), interface="eth0", network=ip_
 def test_another_bind_setting_is_offered_only_if_the_current_one_matches_no_address(monkeypatch, bind, source, offered):
     for module in (advertise, address_choice):
         monkeypatch.setattr(module, "local_addresses", lambda: [LEASE])
-    monkeypatch.setattr(advertise, "source_towards", lambda _: source)
-    assert advertise.bind_in_place_of(parse_bind_setting(bind), [("10.0.0.1", 7931)]) == offered
+    monkeypatch.setattr(advertise, "source_address_for", lambda _: source)
+    assert advertise.suggest_bind_setting(parse_bind_setting(bind), [("10.0.0.1", 7931)]) == offered

@@ -12,7 +12,13 @@ import pytest
 from shoal.agent.config.seed_sources import FileSeed, SrvSeed
 from shoal.agent.errors import BadConfiguration
 from shoal.agent.net import seeds
-from shoal.agent.net.seeds import MAX_FILE_BYTES, MAX_FILE_SEEDS, check_seeds, read_seeds, resolve_seeds
+from shoal.agent.net.seeds import (
+    MAX_FILE_BYTES,
+    MAX_FILE_SEEDS,
+    read_seed_file,
+    require_dnspython_for_srv_seeds,
+    resolve_seeds,
+)
 
 NAME = "_shoal._udp.example."
 
@@ -64,14 +70,14 @@ def server(monkeypatch):
         asking.nameservers, asking.port = ["127.0.0.1"], made.port
         return asking
 
-    monkeypatch.setattr(seeds, "resolver", resolver)
+    monkeypatch.setattr(seeds, "new_dns_resolver", resolver)
     yield made
     made.close()
 
 
 async def test_the_targets_of_an_srv_record_are_seeds_with_their_ports(server):
     server.records[NAME] = ["20 0 7000 10.0.0.3.", "10 1 7931 10.0.0.1.", "10 9 7931 10.0.0.2."]
-    assert seeds.srv_targets(NAME, 5.0) == [("10.0.0.2", 7931), ("10.0.0.1", 7931), ("10.0.0.3", 7000)]
+    assert seeds.look_up_srv_targets(NAME, 5.0) == [("10.0.0.2", 7931), ("10.0.0.1", 7931), ("10.0.0.3", 7000)]
     found, failures = await resolve_seeds([SrvSeed(NAME), ("10.0.0.1", 7931)])
     assert sorted(found) == [("10.0.0.1", 7931), ("10.0.0.2", 7931), ("10.0.0.3", 7000)]
     assert failures == {}
@@ -98,23 +104,23 @@ async def test_an_srv_record_without_targets_is_reported_with_the_reason(server,
 
 async def test_an_srv_record_with_too_many_targets_is_truncated(server):
     server.records[NAME] = [f"0 0 {port} 10.0.0.1." for port in range(1, 40)]
-    assert len(seeds.srv_targets(NAME, 5.0)) == seeds.MAX_TARGETS
+    assert len(seeds.look_up_srv_targets(NAME, 5.0)) == seeds.MAX_TARGETS
 
 
 def test_junk_from_the_name_server_counts_as_a_missing_record(server):
     server.junk = b"\xff" * 40
-    with pytest.raises(seeds.NoRecord):
-        seeds.srv_targets(NAME, 0.5)
+    with pytest.raises(seeds.SrvLookupFailed):
+        seeds.look_up_srv_targets(NAME, 0.5)
 
 
 def test_an_srv_seed_without_dnspython_raises_an_error_that_says_what_to_install(monkeypatch):
     def missing():
         raise ImportError("dns")
 
-    monkeypatch.setattr(seeds, "_resolver_module", missing)
-    check_seeds([("10.0.0.1", 7931)])
+    monkeypatch.setattr(seeds, "_import_dns_resolver", missing)
+    require_dnspython_for_srv_seeds([("10.0.0.1", 7931)])
     with pytest.raises(BadConfiguration, match="needs the dnspython library") as caught:
-        check_seeds([SrvSeed(NAME)])
+        require_dnspython_for_srv_seeds([SrvSeed(NAME)])
     assert caught.value.hint.endswith("-m pip install dnspython")
 
 
@@ -141,21 +147,21 @@ def test_an_unreadable_seed_file_is_reported_with_the_reason_and_does_not_block(
         ".": "Is a directory",
     }
     for name, why in says.items():
-        found, failures = read_seeds(str(tmp_path / name))
+        found, failures = read_seed_file(str(tmp_path / name))
         assert found == []
         assert why in failures[f"file:{tmp_path / name}"], name
 
 
 def test_latin_1_in_a_seed_file_invalidates_only_its_own_line(tmp_path):
     (tmp_path / "seeds").write_bytes(b"10.0.0.1  # f\xfcr alle\n\xe4\n")
-    found, failures = read_seeds(str(tmp_path / "seeds"))
+    found, failures = read_seed_file(str(tmp_path / "seeds"))
     assert len(found) == 1
     assert list(failures) == [f"file:{tmp_path / 'seeds'}:2"]
 
 
 def test_a_seed_file_with_too_many_seeds_is_truncated_and_the_line_is_reported(tmp_path):
     (tmp_path / "seeds").write_text("".join(f"10.0.{n // 250}.{n % 250 + 1}\n" for n in range(1000)))
-    found, failures = read_seeds(str(tmp_path / "seeds"))
+    found, failures = read_seed_file(str(tmp_path / "seeds"))
     assert len(found) == MAX_FILE_SEEDS
     assert list(failures) == [f"file:{tmp_path / 'seeds'}:{MAX_FILE_SEEDS + 1}"]
 
@@ -163,5 +169,5 @@ def test_a_seed_file_with_too_many_seeds_is_truncated_and_the_line_is_reported(t
 def test_a_directory_in_place_of_a_seed_file_leaks_no_descriptor(tmp_path):
     before = psutil.Process().num_fds()
     for _ in range(20):
-        assert read_seeds(str(tmp_path)) == ([], {f"file:{tmp_path}": "Is a directory"})
+        assert read_seed_file(str(tmp_path)) == ([], {f"file:{tmp_path}": "Is a directory"})
     assert psutil.Process().num_fds() <= before

@@ -3,7 +3,13 @@ import socket
 
 import pytest
 from shoal.agent.errors import AddressInUse, AddressUnusable
-from shoal.agent.net.udp import DRAIN, RECEIVE_BYTES, UdpSocket, address_of, bind_pair
+from shoal.agent.net.udp import (
+    MAX_DATAGRAMS_PER_TURN,
+    RECEIVE_BYTES,
+    UdpSocket,
+    address_from_sockaddr,
+    bind_udp_and_tcp,
+)
 
 
 @pytest.fixture
@@ -12,7 +18,7 @@ def pairs():
     with contextlib.ExitStack() as closing:
 
         def make(host="127.0.0.1", port=0):
-            udp, tcp = bind_pair(host, port)
+            udp, tcp = bind_udp_and_tcp(host, port)
             closing.callback(udp.sock.close)
             closing.callback(tcp.close)
             return udp, tcp
@@ -31,7 +37,7 @@ def ipv6(pairs):
 def waiting(udp):
     """Returns all waiting datagrams. On loopback, `sendto` returns after the delivery."""
     taken = []
-    while burst := list(udp.drain()):
+    while burst := list(udp.read_waiting_datagrams()):
         taken += burst
     return taken
 
@@ -51,7 +57,7 @@ def waiting(udp):
     ],
 )
 def test_a_socket_address_is_converted_to_its_canonical_form(sockaddr, address):
-    assert address_of(sockaddr) == address
+    assert address_from_sockaddr(sockaddr) == address
 
 
 # UDP and TCP on one port
@@ -72,7 +78,7 @@ def test_binding_a_port_that_is_taken_for_udp_or_tcp_raises_address_in_use(kind,
     held, freed = (udp.sock, tcp) if kind == socket.SOCK_DGRAM else (tcp, udp.sock)
     freed.close()
     with pytest.raises(AddressInUse, match=rf"127\.0\.0\.1:{port}") as caught:
-        bind_pair("127.0.0.1", port)
+        bind_udp_and_tcp("127.0.0.1", port)
     assert caught.value.exit_code == 75
     held.close()
     pairs(port=port)
@@ -99,7 +105,7 @@ def test_binding_port_0_retries_until_a_port_is_free_for_udp_and_tcp(monkeypatch
 
 def test_an_address_of_another_machine_is_unusable():
     with pytest.raises(AddressUnusable, match=r"198\.51\.100\.77:7931 cannot be used: ") as caught:
-        bind_pair("198.51.100.77", 7931)
+        bind_udp_and_tcp("198.51.100.77", 7931)
     assert caught.value.exit_code == 78
 
 
@@ -115,7 +121,7 @@ def test_a_bind_that_fails_halfway_closes_both_sockets(monkeypatch, step):
     def listen(_sock, _backlog):
         raise OSError(98, "Address already in use")
 
-    udp, tcp = bind_pair("127.0.0.1", 0)
+    udp, tcp = bind_udp_and_tcp("127.0.0.1", 0)
     port = udp.address[1]
     udp.sock.close()
     tcp.close()
@@ -124,16 +130,16 @@ def test_a_bind_that_fails_halfway_closes_both_sockets(monkeypatch, step):
     else:
         monkeypatch.setattr(socket.socket, "bind", bind)
     with pytest.raises((AddressUnusable, AddressInUse)) as caught:
-        bind_pair("127.0.0.1", port)
+        bind_udp_and_tcp("127.0.0.1", port)
     monkeypatch.undo()
     assert caught.tb, "keeps references, so that the garbage collector closes nothing"
-    for sock in bind_pair("127.0.0.1", port):
+    for sock in bind_udp_and_tcp("127.0.0.1", port):
         getattr(sock, "sock", sock).close()
 
 
 def test_a_restart_gets_its_port_back_at_once(pairs):
     """Connections of the previous run in TIME_WAIT must not block the port."""
-    udp, tcp = bind_pair("127.0.0.1", 0)
+    udp, tcp = bind_udp_and_tcp("127.0.0.1", 0)
     address = udp.address
     with socket.create_connection(address, timeout=5) as client:
         server, _ = tcp.accept()
@@ -156,9 +162,14 @@ def test_a_datagram_arrives_with_its_source_address(pairs):
 
 def test_a_flood_is_taken_in_bounded_bursts(pairs):
     one, two = pairs()[0], pairs()[0]
-    for number in range(2 * DRAIN + 5):
+    for number in range(2 * MAX_DATAGRAMS_PER_TURN + 5):
         assert one.send(str(number).encode(), two.address)
-    assert [len(list(two.drain())) for _ in range(4)] == [DRAIN, DRAIN, 5, 0]
+    assert [len(list(two.read_waiting_datagrams())) for _ in range(4)] == [
+        MAX_DATAGRAMS_PER_TURN,
+        MAX_DATAGRAMS_PER_TURN,
+        5,
+        0,
+    ]
 
 
 def test_an_empty_datagram_is_received_and_an_oversized_one_is_truncated(pairs):
@@ -193,7 +204,7 @@ def test_a_pending_socket_error_is_ignored(pairs, monkeypatch):
             return two.sock.recvfrom(size)
 
     one.send(b"after", two.address)
-    assert list(UdpSocket(Failing()).drain()) == [(b"after", one.address)]
+    assert list(UdpSocket(Failing()).read_waiting_datagrams()) == [(b"after", one.address)]
 
 
 @pytest.mark.parametrize("to", [("2001:db8::1", 7931), ("255.255.255.255", 7931), ("127.0.0.1", 0)])

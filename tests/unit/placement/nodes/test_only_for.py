@@ -9,7 +9,7 @@ from shoal.agent.api.node_maps import NodeMaps
 from shoal.agent.client.shared_nodes import read_found
 from shoal.agent.client.values import Node
 from shoal.agent.client.values.outcome import ShownNode
-from shoal.agent.cluster.record_maps import record_of, record_to_map
+from shoal.agent.cluster.record_maps import record_from_map, record_to_map
 from shoal.agent.embedding.node_values import node_value
 from shoal.capabilities import NodeCapabilities, parse_requirement
 from shoal.placement import NodeRecord, Options, Preference, Task, View, filter_candidates, find_suitable_nodes, place
@@ -77,4 +77,4 @@ def test_the_nodes_of_clients_and_their_copies_keep_the_setting():
 
 def test_a_replica_gets_the_record_and_an_older_one_a_cordon():
     plain = record_to_map(DESK, with_capabilities=True)
-    assert (record_of(plain, None), plain["schedulable"]) == (DESK, "cordoned")
+    assert (record_from_map(plain, None), plain["schedulable"]) == (DESK, "cordoned")

@@ -22,7 +22,7 @@ def ipv6_only(monkeypatch):
         for module in (address, advertise, address_choice):
             monkeypatch.setattr(module, "local_addresses", lambda: own)
         for module in (address, advertise):
-            monkeypatch.setattr(module, "source_towards", lambda target: source if ":" in target else None)
+            monkeypatch.setattr(module, "source_address_for", lambda target: source if ":" in target else None)
 
     return ipv6_only
 

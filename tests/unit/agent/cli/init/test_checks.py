@@ -17,7 +17,7 @@ def _resolver(monkeypatch):
             raise OSError("no such name")
         return [(NAMES.get(seed[0], seed[0]), seed[1])]
 
-    monkeypatch.setattr(seeds, "_entries", entries)
+    monkeypatch.setattr(seeds, "_expand_seed", entries)
 
 
 @pytest.mark.parametrize("seed", ["192.0.2.7", "alpha.example", "unknown"])

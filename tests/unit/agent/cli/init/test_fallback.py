@@ -45,7 +45,7 @@ class Laptop:
 
     def host_with(self, *links, **how):
         self.links = links
-        return address_choice.choose(self.bind(**how)).host
+        return address_choice.choose_local_host(self.bind(**how)).host
 
 
 @pytest.fixture
@@ -53,15 +53,15 @@ def laptop(tmp_path, monkeypatch):
     laptop = Laptop(tmp_path)
     for module in (address, advertise, address_choice):
         monkeypatch.setattr(module, "local_addresses", laptop.addresses)
-    monkeypatch.setattr(advertise, "source_towards", lambda _: str(laptop.addresses()[-1].host))
+    monkeypatch.setattr(advertise, "source_address_for", lambda _: str(laptop.addresses()[-1].host))
     return laptop
 
 
 def test_the_network_is_used_only_while_the_address_is_gone(laptop):
     laptop.init()
-    assert advertise.can_change(None, laptop.bind())
+    assert advertise.address_can_change(None, laptop.bind())
     assert laptop.host_with(WIFI) == "192.168.1.31"
-    assert advertise.bind_in_place_of(laptop.bind(), []) is None
+    assert advertise.suggest_bind_setting(laptop.bind(), []) is None
     assert laptop.host_with(WIFI, DOCK) == laptop.host_with("wlan0 10.9.0.5/24") == "192.168.1.30"
 
 

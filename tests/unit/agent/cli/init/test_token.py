@@ -4,13 +4,13 @@ import attrs
 import pytest
 from shoal.agent.cli.init.token import PREFIX, Invitation, read_token
 from shoal.agent.errors import UsageError
-from shoal.agent.net.voucher import Voucher
+from shoal.agent.net.voucher import InvitationVoucher
 
 INVITATION = Invitation(
     key=bytes(range(32)), cluster="lab", seeds=(("10.0.0.1", 7931), ("fd00::1", 1), ("a.example", 2))
 )
 TOKEN = INVITATION.token
-EXPIRING = attrs.evolve(INVITATION, key=Voucher(key_id="0cc79800", fingerprint=b"f" * 32, secret=b"s" * 16))
+EXPIRING = attrs.evolve(INVITATION, key=InvitationVoucher(key_id="0cc79800", fingerprint=b"f" * 32, secret=b"s" * 16))
 
 
 @pytest.mark.parametrize(

@@ -4,7 +4,7 @@ import os
 
 import attrs
 import pytest
-from shoal.agent.cluster.known_peers import remembered
+from shoal.agent.cluster.known_peers import load_peer_addresses
 from shoal.agent.node.identity import save_identity, take_identity
 from shoal.agent.node.state import directory as state_module
 from shoal.agent.node.state.directory import StateDirectory
@@ -46,13 +46,13 @@ def test_a_snapshot_cut_at_every_offset_costs_only_itself(opened, where):
     whole = written(opened, where, "peers", NEW)
     for length in range(len(whole)):
         (where / "peers.json").write_bytes(whole[:length])
-        (found, kept), warnings = opened(lambda state: (remembered(state), take_identity(state, NOW_MS)))
+        (found, kept), warnings = opened(lambda state: (load_peer_addresses(state), take_identity(state, NOW_MS)))
         assert found == ()
         assert kept.node_id == identity.node_id
         assert warnings == ["state.damaged"]
-    assert opened(remembered) == ((), []), "reported once, then the file is renamed"
+    assert opened(load_peer_addresses) == ((), []), "reported once, then the file is renamed"
     opened(lambda state: state.save("peers", OLD))
-    assert opened(remembered) == (ADDRESSES[2], [])
+    assert opened(load_peer_addresses) == (ADDRESSES[2], [])
 
 
 def test_a_draft_of_any_length_beside_the_snapshot_is_no_damage(opened, where):
@@ -63,7 +63,7 @@ def test_a_draft_of_any_length_beside_the_snapshot_is_no_damage(opened, where):
     for length in range(len(after) + 1):
         (where / "peers.json").write_bytes(before)
         draft.write_bytes(after[:length])
-        assert opened(remembered) == (ADDRESSES[2], [])
+        assert opened(load_peer_addresses) == (ADDRESSES[2], [])
         opened(lambda state: state.save("peers", NEW))
         assert (where / "peers.json").read_bytes() == after, "the old draft does not affect the next write"
         assert not draft.exists()
@@ -72,7 +72,7 @@ def test_a_draft_of_any_length_beside_the_snapshot_is_no_damage(opened, where):
 def test_a_draft_before_the_first_snapshot_of_all_is_nothing(opened, where):
     opened(lambda _state: None)
     (where / ".peers.draft").write_bytes(b'{"sum": "0123456789abcdef", "val')
-    assert opened(remembered) == ((), [])
+    assert opened(load_peer_addresses) == ((), [])
 
 
 def test_an_identity_with_a_draft_of_any_length_beside_it_is_the_same_node(opened, where):

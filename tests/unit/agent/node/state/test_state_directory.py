@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import attrs
 import pytest
-from shoal.agent.cluster.known_peers import remembered
+from shoal.agent.cluster.known_peers import load_peer_addresses
 from shoal.agent.errors import NoPermission, ShoalError, StateInUse, StateUnusable
 from shoal.agent.node.claims.claim_manager import Claims
 from shoal.agent.node.clock import Clock
@@ -650,7 +650,7 @@ LOADERS = {
     "claims": lambda state: Claims(state, Clock(), machine=None),
     "keys": stored_keys,
     "labels": DynamicLabels.stored,
-    "peers": remembered,
+    "peers": load_peer_addresses,
 }
 
 
