@@ -36,7 +36,7 @@ Layout = Mapping[str, int]
 """How the claims of one request are distributed: the number of claims on each node, by node id."""
 
 
-class Outlook(NamedTuple):
+class NodeForecast(NamedTuple):
     """A node's forecast of when it can grant the claims that a waiting request asks for.
 
     `starts` holds the forecast times, on this agent's clock. `reserves` is the number of claims for which the node was
@@ -49,7 +49,7 @@ class Outlook(NamedTuple):
     reserves: int
     unused_s: float = 0.0
 
-    def start_of(self, copies: int) -> Start | None:
+    def start_for_copies(self, copies: int) -> Start | None:
         return next((start for start in self.starts if start.copies >= copies), None)
 
     def capacity_at(self, time: float) -> Part:
@@ -59,68 +59,70 @@ class Outlook(NamedTuple):
 class BackfillReservation:
     """Tracks the nodes that hold back freed capacity for a set of identical waiting requests.
 
-    `layout` gives the number of claims reserved on each node. `trial` is a possible replacement for `layout`. Its nodes
-    also hold capacity back, until `judge` decides whether the requests would start earlier there.
+    `layout` gives the number of claims reserved on each node. `trial_layout` is a possible replacement for `layout`.
+    Its nodes also hold capacity back, until `review_layout` decides whether the requests would start earlier there.
     """
 
     def __init__(self, shape: GroupShape) -> None:
         self._shape = shape
         self.layout: Layout = {}
-        self.trial: Layout = {}
+        self.trial_layout: Layout = {}
         self._stay = 0.0
         self._stay_until = 0.0
 
     def copies_on(self, node_id: str) -> int:
-        return max(self.layout.get(node_id, 0), self.trial.get(node_id, 0))
+        return max(self.layout.get(node_id, 0), self.trial_layout.get(node_id, 0))
 
-    def served(self) -> None:
+    def record_grant(self) -> None:
         """Records that a request was granted, and lets the reservation move to other nodes at once for the next one."""
         self._stay = self._stay_until = 0.0
 
-    def judge(self, outlooks: Mapping[str, Outlook], now: float) -> None:
+    def review_layout(self, forecasts: Mapping[str, NodeForecast], now: float) -> None:
         """Takes one step towards reserving on the nodes that offer the earliest start.
 
         A move takes two steps: the new nodes first reserve on trial, and a later call accepts or rejects them.
-        `outlooks` holds each node's forecast by node id, in order of preference.
+        `forecasts` holds each node's forecast by node id, in order of preference.
         """
-        start = _start_of(self.layout, outlooks)
-        if start is None or not self._is_valid(outlooks):
-            self.layout, self.trial = self._soonest(outlooks, now), {}
-        elif not self.trial:
-            soonest = self._soonest(outlooks, now)
-            self.trial = soonest if self._is_earlier(_start_of(soonest, outlooks), start, now) else {}
-        elif all(node not in outlooks or outlooks[node].reserves >= copies for node, copies in self.trial.items()):
-            new = _start_of(self.trial, outlooks)
-            if new is not None and self._is_earlier(new, start, now):
-                self.layout = self.trial
+        start = _layout_start(self.layout, forecasts)
+        if start is None or not self._is_layout_valid(forecasts):
+            self.layout, self.trial_layout = self._earliest_layout(forecasts, now), {}
+        elif not self.trial_layout:
+            soonest = self._earliest_layout(forecasts, now)
+            self.trial_layout = soonest if self._is_worth_moving(_layout_start(soonest, forecasts), start, now) else {}
+        elif all(
+            node not in forecasts or forecasts[node].reserves >= copies for node, copies in self.trial_layout.items()
+        ):
+            new = _layout_start(self.trial_layout, forecasts)
+            if new is not None and self._is_worth_moving(new, start, now):
+                self.layout = self.trial_layout
                 self._stay = (
                     self._stay if new.is_certain and start.is_certain else 2 * self._stay or _FIRST_STAY_SECONDS
                 )
                 self._stay_until = now + self._stay
-            self.trial = {}
+            self.trial_layout = {}
 
-    def _is_valid(self, outlooks: Mapping[str, Outlook]) -> bool:
+    def _is_layout_valid(self, forecasts: Mapping[str, NodeForecast]) -> bool:
         """Returns False if the reserved nodes no longer satisfy the request's rules for distributing its claims.
 
         The rules refer to node labels, such as the rack, and a label can change while the request waits.
         """
-        return self._shape.holds([outlooks[node].part._replace(copies=copies) for node, copies in self.layout.items()])
+        return self._shape.holds([forecasts[node].part._replace(copies=copies) for node, copies in self.layout.items()])
 
-    def _is_earlier(self, new: Start | None, old: Start, now: float) -> bool:
+    def _is_worth_moving(self, new: Start | None, old: Start, now: float) -> bool:
         if new is None:
             return False
         if new.is_certain and old.is_certain:
             return max(now, new.at) + _MARGIN_SECONDS < old.at
         return now >= self._stay_until and _GUESS_FACTOR * max(0.0, new.at - now) + _MARGIN_SECONDS < old.at - now
 
-    def _soonest(self, outlooks: Mapping[str, Outlook], now: float) -> Layout:
+    def _earliest_layout(self, forecasts: Mapping[str, NodeForecast], now: float) -> Layout:
         """Returns the nodes on which the request could start soonest, with the number of claims on each.
 
         Ties go first to the nodes that already hold capacity back for the request. Among nodes that would have to evict
         workers, they go to the node whose workers have been idle longest.
         """
-        order = sorted(outlooks, key=lambda node_id: (node_id not in self.layout, -outlooks[node_id].unused_s))
-        nodes = [outlooks[node_id] for node_id in order]
+        order = sorted(forecasts, key=lambda node_id: (node_id not in self.layout, -forecasts[node_id].unused_s))
+        nodes = [forecasts[node_id] for node_id in order]
         times = sorted({max(now, start.at) for node in nodes for start in node.starts})
 
         def fits(time: float) -> bool:
@@ -132,9 +134,9 @@ class BackfillReservation:
         return {part.node.node_id: part.copies for part in parts}
 
 
-def _start_of(layout: Layout, outlooks: Mapping[str, Outlook]) -> Start | None:
+def _layout_start(layout: Layout, forecasts: Mapping[str, NodeForecast]) -> Start | None:
     """Returns when every node in `layout` will have room for its claims, or None if a node forecasts no such time."""
-    found = [outlooks[node].start_of(copies) if node in outlooks else None for node, copies in layout.items()]
+    found = [forecasts[node].start_for_copies(copies) if node in forecasts else None for node, copies in layout.items()]
     starts = [start for start in found if start is not None]
     if not starts or len(starts) < len(layout):
         return None

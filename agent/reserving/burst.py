@@ -1,4 +1,4 @@
-"""`Burst`: lets identical requests search for resources in parallel, but finish in their order of arrival.
+"""`SearchBurst`: lets identical requests search for resources in parallel, but finish in their order of arrival.
 
 This module handles requests that are willing to wait for capacity. Identical waiting requests form a wait group, which
 queues at the nodes. A wait group gets only one grant per network round trip, from the first node that offers capacity.
@@ -26,32 +26,32 @@ from collections.abc import Generator
 
 import trio
 
-from .call_queue import REQUESTS_AT_ONCE
-from .owner_client import Owners
-from .request import Outcome, ReserveRequest
-from .search import Search
-from .stalls import SearchOnce, StallWatch
+from .call_queue import MAX_CONCURRENT_REQUESTS
+from .owner_client import OwnerClient
+from .request import ReserveOutcome, ReserveRequest
+from .search import ClaimSearch
+from .stalls import SearchOnce, StalledSearchWatchdog
 from .waitlist import Waitlist
 
 # Maximum number of identical requests that search for a node at the same time. Results are returned in order of
 # arrival, so this also limits how many granted claims can sit unused while one older request is still searching.
-_AT_ONCE = 2 * REQUESTS_AT_ONCE
+_AT_ONCE = 2 * MAX_CONCURRENT_REQUESTS
 # A granted claim may be held back until older requests have finished. If that takes more than this many seconds, the
 # claim is renewed before it is returned, because the caller assumes that the lease has only just begun.
 _FRESH_SECONDS = 0.2
 
 
-class Burst:
+class SearchBurst:
     """Lets identical requests search for free resources in parallel, but finish in their order of arrival.
 
-    Requests are identical if they have the same `ReserveRequest.kind`. A request is tracked here until it gets its
-    result or moves on to the wait queue.
+    Requests are identical if they have the same `ReserveRequest.wait_group_key`. A request is tracked here until it
+    gets its result or moves on to the wait queue.
     """
 
-    def __init__(self, owners: Owners, waitlist: Waitlist) -> None:
+    def __init__(self, owners: OwnerClient, waitlist: Waitlist) -> None:
         self._owners = owners
         self._waitlist = waitlist
-        self._stalls = StallWatch(owners)
+        self._stalls = StalledSearchWatchdog(owners)
         self.size: int = 0
         """The number of requests that are inside `search`, including those still waiting for permission to start."""
         self._entrance = trio.StrictFIFOLock()
@@ -66,7 +66,9 @@ class Burst:
         self._credit = 0
         """The number of further requests that may start to search before free capacity has to be counted again."""
 
-    async def search(self, request: ReserveRequest, since: float, deadline: float, once: SearchOnce) -> Outcome | None:
+    async def search(
+        self, request: ReserveRequest, since: float, deadline: float, search_once: SearchOnce
+    ) -> ReserveOutcome | None:
         """Searches for a node that grants `request`. Returns the outcome, or None if it must join the wait queue.
 
         If the result is None, the caller must add the request to the wait queue before its next trio checkpoint.
@@ -76,43 +78,43 @@ class Burst:
         even if it is still searching.
         """
         is_follower = self.size > 0
-        outcome: Outcome | None = None
+        outcome: ReserveOutcome | None = None
         kept_s = 0.0
-        with trio.move_on_at(deadline) as patience, self._entered() as is_oldest:
+        with trio.move_on_at(deadline) as patience, self._track_request() as is_oldest:
             if not await self._admit(request, is_oldest):
                 return None
-            outcome = await self._stalls.search(request, deadline, once)
+            outcome = await self._stalls.search_with_restarts(request, deadline, search_once)
             if not is_oldest.is_set():
                 found_at = trio.current_time()
-                async with self._owners.unless_delivered(request.caller) as kept:
+                async with self._owners.release_on_failure(request.caller) as kept:
                     kept.extend(outcome.claims if outcome else ())
                     await is_oldest.wait()
                 kept_s = trio.current_time() - found_at
-            if is_follower and outcome and outcome.claims and self._waitlist.has_older(request, since):
-                await self._owners.give_back(outcome.claims, request.caller)
+            if is_follower and outcome and outcome.claims and self._waitlist.has_older_waiter(request, since):
+                await self._owners.release_claims(outcome.claims, request.caller)
                 return None
         if patience.cancelled_caught:
             what = request.task.demand or "a node"
             waited = trio.current_time() - since
-            return Outcome(reason=f"waited {waited:.0f} s in vain for {what}; {self._stalls.cause_of_delay()}")
+            return ReserveOutcome(reason=f"waited {waited:.0f} s in vain for {what}; {self._stalls.cause_of_delay()}")
         if outcome and outcome.claims and kept_s > _FRESH_SECONDS:
-            return await self._renewed(request, outcome)
+            return await self._renew_claims(request, outcome)
         return outcome
 
     @contextlib.contextmanager
-    def _entered(self) -> Generator[trio.Event]:
+    def _track_request(self) -> Generator[trio.Event]:
         """Counts one request in `size` for the duration of the block.
 
         Yields an event that is set once this request is the oldest one that is searching, and so may return its result.
         """
         is_oldest = trio.Event()
         self.size += 1
-        self._stalls.note_requests(self.size)
+        self._stalls.set_request_count(self.size)
         try:
             yield is_oldest
         finally:
             self.size -= 1
-            self._stalls.note_requests(self.size)
+            self._stalls.set_request_count(self.size)
             if is_oldest in self._admitted:
                 self._admitted.remove(is_oldest)
                 if self._admitted:
@@ -130,10 +132,10 @@ class Burst:
         except trio.WouldBlock:
             await self._entrance.acquire()
         try:
-            while not await self._may_go_on(request):
+            while not await self._may_start_search(request):
                 await self._left.park()
             if not self._admitted:
-                if not await self._waitlist.has_emptied(request):
+                if not await self._waitlist.wait_until_drained(request):
                     self._credit = 0
                     return False
                 is_oldest.set()
@@ -143,30 +145,32 @@ class Burst:
         finally:
             self._entrance.release()
 
-    async def _may_go_on(self, request: ReserveRequest) -> bool:
+    async def _may_start_search(self, request: ReserveRequest) -> bool:
         """Returns True if no other request is searching, or if the cluster has room for `request` as well as them."""
         ahead = len(self._admitted)
         if not ahead:
             return True
-        if ahead >= _AT_ONCE or self._waitlist.has_equal(request):
+        if ahead >= _AT_ONCE or self._waitlist.has_identical_waiter(request):
             return False
         if self._credit <= 0:
             # Counting free capacity runs the placement algorithm, which is slow. So look for enough capacity to admit
             # the next several requests too, and remember the surplus in `_credit`.
-            capacity = await Search(self._owners, request).count_capacity(2 * ahead + REQUESTS_AT_ONCE)
+            capacity = await ClaimSearch(self._owners, request).count_fitting_requests(
+                2 * ahead + MAX_CONCURRENT_REQUESTS
+            )
             self._credit = capacity - ahead
         # Other searches may have finished during the `await` above. If none is left, this request may always search.
         return self._credit > 0 or not self._admitted
 
-    async def _renewed(self, request: ReserveRequest, outcome: Outcome) -> Outcome | None:
+    async def _renew_claims(self, request: ReserveRequest, outcome: ReserveOutcome) -> ReserveOutcome | None:
         """Renews the claims in `outcome`, and returns the outcome with the renewed claims.
 
         Returns None if one of the claims has ended, or if its node does not answer.
         """
-        async with self._owners.unless_delivered(request.caller) as kept:
+        async with self._owners.release_on_failure(request.caller) as kept:
             kept.extend(outcome.claims)
-            claims = await Search(self._owners, request).confirmed(outcome.claims, outcome.parts)
+            claims = await ClaimSearch(self._owners, request).confirm_claims(outcome.claims, outcome.parts)
         if not claims:
-            await self._owners.give_back(outcome.claims, request.caller)
+            await self._owners.release_claims(outcome.claims, request.caller)
             return None
         return outcome._replace(claims=tuple(claims))

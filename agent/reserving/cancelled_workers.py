@@ -1,4 +1,4 @@
-"""`OwnStops`: makes a request wait for workers that the same user has just cancelled, even if it has no `wait` option.
+"""Makes a request wait for workers that the same user has just cancelled, even if it has no `wait` option.
 
 A program often cancels a worker and then claims the worker's resources. But the worker keeps its resources during its
 grace period, so the new request would be refused. To avoid that, `cancel` records each cancelled worker here. If a
@@ -28,11 +28,11 @@ from ...placement.resources.stock import Allocation, Stock
 from ..callers.caller import Caller
 from ..errors import ShoalError
 from ..protocol.frames import Answer
-from .owner_client import Owners
+from .owner_client import OwnerClient
 
 # A request that needs the resources of a cancelled worker waits for that worker to stop, until at most this many
 # seconds after the cancellation. The value must stay below the clients' timeout of 10 s.
-STOP_SECONDS = 5.0
+STOP_WAIT_SECONDS = 5.0
 # Seconds between two polls that ask a node whether its cancelled workers have stopped. All requests that wait for
 # workers on that node share the same polls.
 _POLL_SECONDS = 0.1
@@ -56,7 +56,7 @@ class StoppingWorker:
     has_ended: bool = False
 
 
-class WantedCapacity(NamedTuple):
+class NeededCapacity(NamedTuple):
     """The capacity that a refused request needs.
 
     `parts` describes the nodes that could serve the request if they were idle.
@@ -66,7 +66,7 @@ class WantedCapacity(NamedTuple):
     requirement: PlacementRequirement | None
     shape: GroupShape = ONE_COPY
 
-    def blockers(self, stops: Sequence[StoppingWorker]) -> list[StoppingWorker]:
+    def blocking_workers(self, stops: Sequence[StoppingWorker]) -> list[StoppingWorker]:
         """Returns the workers in `stops` that hold resources which the request needs.
 
         Returns [] if the request would not fit even after all of those workers have stopped.
@@ -74,7 +74,7 @@ class WantedCapacity(NamedTuple):
         capacity, blockers = list[Part](), list[StoppingWorker]()
         for part in self.parts:
             here = [stop for stop in stops if stop.claim["node_id"] == part.node.node_id]
-            stock = _without(stock_of(part.node), (stop.claim for stop in here))
+            stock = _stock_after_release(stock_of(part.node), (stop.claim for stop in here))
             binding = part.binding(self.requirement)
             copies, _ = copies_that_fit(stock, part.demand, binding, self.shape.copies)
             if copies:
@@ -83,70 +83,70 @@ class WantedCapacity(NamedTuple):
         return blockers if self.shape.holds(capacity) else []
 
 
-class OwnStops:
+class CancelledWorkers:
     """Tracks recently cancelled workers, so that a user's next request can wait for their resources to be freed.
 
-    A worker is tracked for `STOP_SECONDS`, and only if the user who owns it has cancelled it through this agent.
+    A worker is tracked for `STOP_WAIT_SECONDS`, and only if the user who owns it has cancelled it through this agent.
     """
 
-    def __init__(self, owners: Owners) -> None:
+    def __init__(self, owners: OwnerClient) -> None:
         self._owners = owners
         self._stops: dict[tuple[str, int], StoppingWorker] = {}
         """The cancelled workers that are still stopping, by node id and the number that the node gave their claim."""
         self._polled: set[str] = set()
 
-    def note(self, caller: Caller, claim: Answer) -> None:
+    def record_cancellation(self, caller: Caller, claim: Answer) -> None:
         now = trio.current_time()
         self._stops = {key: stop for key, stop in self._stops.items() if stop.until > now}
         self._stops.setdefault(
-            (claim["node_id"], claim["fence"]), StoppingWorker(claim, caller.uid, now + STOP_SECONDS)
+            (claim["node_id"], claim["fence"]), StoppingWorker(claim, caller.uid, now + STOP_WAIT_SECONDS)
         )
 
-    def of(self, caller: Caller) -> list[StoppingWorker]:
+    def stopping_for(self, caller: Caller) -> list[StoppingWorker]:
         own = (stop for stop in self._stops.values() if stop.uid == caller.uid)
         return [stop for stop in own if not stop.has_ended and stop.until > trio.current_time()]
 
-    async def outlast(
+    async def retry_as_workers_stop(
         self,
         caller: Caller,
         attempt: Callable[[], Awaitable[_Result]],
-        wanted: Callable[[_Result], Awaitable[WantedCapacity | None]],
+        needed_capacity: Callable[[_Result], Awaitable[NeededCapacity | None]],
         seconds: float,
     ) -> tuple[_Result, list[StoppingWorker]]:
         """Calls `attempt` to request resources, and retries while the caller's cancelled workers are in the way.
 
         A retry happens each time that one of those workers stops, for up to `seconds`. Returns the result of the last
-        attempt, and the workers that still block the request. `wanted` takes the result of an attempt, and returns the
-        capacity that the request needs, or None if the request was granted.
+        attempt, and the workers that still block the request. `needed_capacity` takes the result of an attempt, and
+        returns the capacity that the request needs, or None if the request was granted.
         """
         deadline = min(trio.current_time() + seconds, trio.current_effective_deadline() - _ANSWER_SECONDS)
-        stops, blockers = self.of(caller), list[StoppingWorker]()
+        stops, blockers = self.stopping_for(caller), list[StoppingWorker]()
         result = await attempt()
         with trio.move_on_at(deadline):
-            while stops and (capacity := await wanted(result)) is not None:
-                blockers = capacity.blockers(stops)
-                if not await self._one_ends(blockers, caller):
+            while stops and (capacity := await needed_capacity(result)) is not None:
+                blockers = capacity.blocking_workers(stops)
+                if not await self._wait_until_one_stops(blockers, caller):
                     break
                 stops, blockers = [stop for stop in stops if not stop.has_ended], []
                 result = await attempt()
         return result, blockers
 
-    async def _one_ends(self, stops: Sequence[StoppingWorker], caller: Caller) -> bool:
+    async def _wait_until_one_stops(self, stops: Sequence[StoppingWorker], caller: Caller) -> bool:
         with trio.move_on_at(max((stop.until for stop in stops), default=-math.inf)):
             while not any(stop.has_ended for stop in stops):
                 for node_id in {stop.claim["node_id"] for stop in stops} - self._polled:
                     self._polled.add(node_id)
-                    self._owners.later(partial(self._poll, node_id, caller))
+                    self._owners.start_task(partial(self._poll_node, node_id, caller))
                 await trio.sleep(_POLL_SECONDS / 2)
             return True
         return False
 
     @trio.lowlevel.enable_ki_protection
-    async def _poll(self, node_id: str, caller: Caller) -> None:
+    async def _poll_node(self, node_id: str, caller: Caller) -> None:
         stops = [stop for stop in self._stops.values() if stop.claim["node_id"] == node_id]
         prefix = commonprefix([stop.claim["claim_id"] for stop in stops])  # noqa: RUF071 - ids, not paths
         with contextlib.suppress(ShoalError):
-            answer = await self._owners.ask(node_id, "claims", {"claim_id": prefix} if prefix else {}, caller)
+            answer = await self._owners.call_node(node_id, "claims", {"claim_id": prefix} if prefix else {}, caller)
             fences = {row["fence"] for row in answer["claims"]}
             for stop in stops:
                 stop.has_ended = stop.claim["fence"] not in fences
@@ -154,7 +154,7 @@ class OwnStops:
         self._polled.remove(node_id)
 
 
-def _without(stock: Stock, claims: Iterable[Answer]) -> Stock:
+def _stock_after_release(stock: Stock, claims: Iterable[Answer]) -> Stock:
     """Returns a node's resources as they will be once these claims have ended.
 
     `stock` comes from the local view of the cluster, which may already show some of the claims as ended.

@@ -13,7 +13,7 @@ from ..errors import Refused, ShoalError, TryAgain
 from ..protocol.claim_ids import is_made_up
 from ..protocol.frames import Answer
 from .local_agent import RequestingAgent
-from .owner_client import Owners, for_each
+from .owner_client import OwnerClient, run_concurrently
 
 # In a cluster of up to this many nodes, every node is asked for its claims. In a larger cluster, only the nodes that
 # are known to have claims or waiting requests are asked.
@@ -23,21 +23,23 @@ _SHORTEST = 4
 _COPY = re.compile(r"(.*)\.[0-9]+")
 
 
-class Survey(NamedTuple):
+class NodeAnswers(NamedTuple):
     """The `answers` of the nodes to one call, and the nodes that gave none."""
 
     answers: list[Answer]
     unanswered: list[Answer]
 
 
-async def survey(owners: Owners, nodes: list[NodeRecord], call: str, caller: Caller, **arguments: Any) -> Survey:
+async def call_nodes(
+    owners: OwnerClient, nodes: list[NodeRecord], call: str, caller: Caller, **arguments: Any
+) -> NodeAnswers:
     """Makes the same call on all these nodes concurrently. Nodes that run shoal 0.1 are called without `arguments`."""
 
     async def ask(node: NodeRecord) -> Answer:
-        return await owners.ask(node.node_id, call, {} if node.is_basic else arguments, caller)
+        return await owners.call_node(node.node_id, call, {} if node.is_basic else arguments, caller)
 
-    found = Survey([], [])
-    for node, answer in zip(nodes, await for_each(nodes, ask), strict=True):
+    found = NodeAnswers([], [])
+    for node, answer in zip(nodes, await run_concurrently(nodes, ask), strict=True):
         if isinstance(answer, ShoalError):
             found.unanswered.append({"name": node.name, "node_id": node.node_id, "reason": answer.message})
         else:
@@ -45,7 +47,7 @@ async def survey(owners: Owners, nodes: list[NodeRecord], call: str, caller: Cal
     return found
 
 
-def nodes_with_claims(owners: Owners) -> list[NodeRecord]:
+def nodes_with_claims(owners: OwnerClient) -> list[NodeRecord]:
     """Returns the nodes that may have claims or waiters, sorted by name.
 
     A node that has left the cluster cleanly is included only if it had claims or waiters then.
@@ -56,19 +58,19 @@ def nodes_with_claims(owners: Owners) -> list[NodeRecord]:
     return sorted((node for node in nodes if not node.has_ended), key=lambda node: node.name)
 
 
-async def tickets_of_cluster(owners: Owners, caller: Caller) -> Survey:
+async def fetch_wait_queues(owners: OwnerClient, caller: Caller) -> NodeAnswers:
     """Fetches the wait queue of each node that is known to have waiting requests."""
     nodes = [node for node in nodes_with_claims(owners) if node.usage and node.usage.waiters and not node.state.is_gone]
-    return await survey(owners, nodes, "claims", caller, waiters=True)
+    return await call_nodes(owners, nodes, "claims", caller, waiters=True)
 
 
-async def nodes_to_search(owners: Owners, caller: Caller) -> list[NodeRecord]:
+async def nodes_to_search(owners: OwnerClient, caller: Caller) -> list[NodeRecord]:
     """Returns this node, the nodes that may hold claims, and the nodes whose callers may be waiting for claims."""
     view, ids = owners.agent.view, [owners.agent.node_id, *(node.node_id for node in nodes_with_claims(owners))]
     if len(view) > _ALL_UP_TO:
         # Gossip does not show which agent a waiting request came from. So fetch the nodes' wait queues: the `holder`
         # field of each entry is the id of that agent.
-        tickets = await tickets_of_cluster(owners, caller)
+        tickets = await fetch_wait_queues(owners, caller)
         ids += (row.get("holder", "") for answer in tickets.answers for row in answer.get("waiters", ()))
     return list(filter(None, map(view.get, dict.fromkeys(ids))))
 
@@ -78,7 +80,7 @@ def _shows_claims(node: NodeRecord) -> bool:
     return bool(node.reserved or node.gpus_taken if usage is None else usage.claims or usage.waiters)
 
 
-class IdReading(enum.IntEnum):
+class IdMatchMode(enum.IntEnum):
     """How loosely to match a given id, if no claim, group of claims or waiting request has exactly that id."""
 
     EXACT = 0
@@ -95,7 +97,7 @@ class IdReading(enum.IntEnum):
     """The given id may be a prefix of any claim id, including one that a user has chosen."""
 
 
-class MeantClaims(NamedTuple):
+class MatchingClaims(NamedTuple):
     """The claims, or else the waiting requests, that match an id.
 
     `has_ended`: a node remembers a claim with this id that has ended. `silent`: the names of the nodes that did not
@@ -109,8 +111,8 @@ class MeantClaims(NamedTuple):
 
 
 async def find_claims(
-    owners: Owners, nodes: list[NodeRecord], wanted: str, caller: Caller, reading: IdReading
-) -> MeantClaims:
+    owners: OwnerClient, nodes: list[NodeRecord], wanted: str, caller: Caller, match_mode: IdMatchMode
+) -> MatchingClaims:
     """Finds the claims and waiting requests that the id `wanted` refers to.
 
     The id may be that of one claim, or that of a group of claims that were requested together. If neither matches, it
@@ -120,7 +122,7 @@ async def find_claims(
         Refused: the id matches claims of several groups or nodes.
         TryAgain: nothing was found, and a node that may have claims did not answer.
     """
-    found = await survey(owners, nodes, "claims", caller, claim_id=wanted)
+    found = await call_nodes(owners, nodes, "claims", caller, claim_id=wanted)
     claims = [row for answer in found.answers for row in answer["claims"]]
     rows = claims + [row for answer in found.answers for row in answer.get("waiters", ())]
     has_ended = any(answer.get("has_ended") is True for answer in found.answers)
@@ -131,8 +133,8 @@ async def find_claims(
         is_users = is_own or is_same_user(owners.agent, caller, row.get("user", ""))
         return not is_own, not is_users, row["claim_id"] != wanted, not is_users and row["node_id"] != here
 
-    matches = [row for row in rows if wanted in (row["claim_id"], _group(row))]
-    if has_ended and reading is IdReading.OF_PROGRAM:
+    matches = [row for row in rows if wanted in (row["claim_id"], _group_id(row))]
+    if has_ended and match_mode is IdMatchMode.OF_PROGRAM:
         # A claim with this id has ended, and the calling program probably means that one. Do not mistake another user's
         # claim with the same id on another node for it.
         matches = [row for row in matches if not distance(row)[1] or row["node_id"] == here]
@@ -140,13 +142,17 @@ async def find_claims(
         nearest = min(map(distance, matches))
         first = next(row for row in matches if distance(row) == nearest)
         is_exact = first["claim_id"] == wanted
-        matches = [row for row in matches if distance(row) == nearest or (not is_exact and _who(row) == _who(first))]
+        matches = [
+            row
+            for row in matches
+            if distance(row) == nearest or (not is_exact and _request_identity(row) == _request_identity(first))
+        ]
     elif not has_ended:
         # Try the id as a prefix. This is skipped if the id belongs to a claim that has ended, because the caller then
         # means that claim, and not another claim with a longer id.
-        matches = [row for row in rows if _begins(row, wanted, reading)]
+        matches = [row for row in rows if _matches_prefix(row, wanted, match_mode)]
     granted = [row for row in matches if row in claims]
-    if len(set(map(_who, matches))) > 1 or len({row["claim_id"] for row in granted}) < len(granted):
+    if len(set(map(_request_identity, matches))) > 1 or len({row["claim_id"] for row in granted}) < len(granted):
         listed = ", ".join(f"{row['claim_id']} on {row['name']}" for row in matches[:4])
         raise Refused(f"{wanted!r} means {len(matches)} claims: {listed}", hint="give the whole id, and the node")
     # Find the nodes that did not answer but might have the claim. That includes a node that is dead or has left while
@@ -155,16 +161,21 @@ async def find_claims(
     silent = [row["name"] for row in found.unanswered if row["node_id"] in possible]
     if silent and not matches and not has_ended:
         raise TryAgain(f"no node that answered has a claim {wanted!r}; {', '.join(silent)} did not answer")
-    return MeantClaims(granted, [row for row in matches if row not in granted], has_ended, silent)
+    return MatchingClaims(granted, [row for row in matches if row not in granted], has_ended, silent)
 
 
-async def copies_beside(owners: Owners, claim: Answer, caller: Caller) -> list[Answer]:
+async def fetch_group_claims(owners: OwnerClient, claim: Answer, caller: Caller) -> list[Answer]:
     """Returns all claims that were requested together with `claim` as a group, including `claim` itself."""
     if not claim.get("group"):
         return [claim]
     nodes = [node for node in nodes_with_claims(owners) if node.state is NodeState.ALIVE]
-    found = await survey(owners, nodes, "claims", caller, claim_id=claim["group"])
-    return [row for answer in found.answers for row in answer["claims"] if _who(row) == _who(claim)]
+    found = await call_nodes(owners, nodes, "claims", caller, claim_id=claim["group"])
+    return [
+        row
+        for answer in found.answers
+        for row in answer["claims"]
+        if _request_identity(row) == _request_identity(claim)
+    ]
 
 
 def is_stopping(claim: Answer) -> bool:
@@ -180,15 +191,15 @@ def is_same_user(agent: RequestingAgent, caller: Caller, name: str) -> bool:
     return agent.keys is not None and bool(name) and caller.name == name
 
 
-def _begins(row: Mapping[str, Any], wanted: str, reading: IdReading) -> bool:
-    is_short = reading is not IdReading.EXACT and len(wanted) >= _SHORTEST and is_made_up(_group(row))
-    return (is_short or reading is IdReading.PREFIX) and row["claim_id"].startswith(wanted)
+def _matches_prefix(row: Mapping[str, Any], wanted: str, match_mode: IdMatchMode) -> bool:
+    is_short = match_mode is not IdMatchMode.EXACT and len(wanted) >= _SHORTEST and is_made_up(_group_id(row))
+    return (is_short or match_mode is IdMatchMode.PREFIX) and row["claim_id"].startswith(wanted)
 
 
-def _who(row: Mapping[str, Any]) -> tuple[str, str, int]:
-    return _group(row), row["holder"], row["uid"]
+def _request_identity(row: Mapping[str, Any]) -> tuple[str, str, int]:
+    return _group_id(row), row["holder"], row["uid"]
 
 
-def _group(row: Mapping[str, Any]) -> str:
+def _group_id(row: Mapping[str, Any]) -> str:
     copy = _COPY.fullmatch(row["claim_id"])
     return row["claim_id"] if copy is None else copy[1]

@@ -1,4 +1,4 @@
-"""`Coordinator`: gets claims (leases on resources) for this agent's callers, and makes their requests idempotent.
+"""`ClaimCoordinator`: gets claims (leases on resources) for this agent's callers, and makes their requests idempotent.
 
 The coordinator grants nothing itself: the node that owns the resources decides. The coordinator only remembers which
 nodes hold its callers' claims.
@@ -24,23 +24,23 @@ from ..cluster.view_uncertainty import STARTING_SECONDS
 from ..errors import ShoalError, TryAgain
 from ..node.claims.ledger import STOPPING_HINT
 from ..protocol.id_conflicts import OTHER_CLAIM
-from .burst import Burst
-from .cancelled_workers import OwnStops, WantedCapacity
-from .claim_lookup import is_stopping, nodes_with_claims, survey
+from .burst import SearchBurst
+from .cancelled_workers import CancelledWorkers, NeededCapacity
+from .claim_lookup import call_nodes, is_stopping, nodes_with_claims
 from .local_agent import RequestingAgent
 from .node_renewals import NodeRenewals
-from .owner_client import WITHDRAW_SECONDS, Later, Owners, Run
-from .pending_searches import Searching
-from .request import Outcome, Refusal, ReserveRequest
-from .search import Search
-from .signals import Signals
-from .slow_drivers import DriverWait, longest_wait
+from .owner_client import CLEANUP_TIMEOUT_SECONDS, OwnerClient, RunCall, StartTask
+from .pending_searches import PendingSearches
+from .request import NodeRefusal, ReserveOutcome, ReserveRequest
+from .search import ClaimSearch
+from .signals import ClaimSignals
+from .slow_drivers import SlowDriverWait, max_driver_wait_seconds
 from .waiters import Waiter
-from .waitlist import Progress, Waiting, Waitlist
+from .waitlist import ProgressCallback, WaitingRequest, Waitlist
 
 # Timeout in seconds for a request that does not wait for capacity. It is below the client's default timeout of 10 s, so
 # that the client always gets an answer. A client that timed out would not know whether any node had granted a claim.
-CALL_SECONDS = 9.0
+REQUEST_TIMEOUT_SECONDS = 9.0
 # Maximum number of granted requests that the agent remembers (a few MiB in total), so that a repeated request gets its
 # original claim back. Repeating a request that has been forgotten may create a second claim on another node.
 _MAX_GRANTS = 4096
@@ -58,27 +58,27 @@ _LEAST_WAIT_SECONDS = 1.0
 _REPORT_SECONDS = 1.0
 
 
-class Patience(NamedTuple):
+class WaitOptions(NamedTuple):
     """How long a request may wait for capacity.
 
-    `waited` is the number of seconds that the caller has already waited in earlier requests. `tasks` is the number of
+    `waited_s` is the number of seconds that the caller has already waited in earlier requests. `tasks` is the number of
     tasks that the caller still has to start, including this one. It exceeds 1 for a job array.
     """
 
     seconds: float = 0.0
-    waited: float = 0.0
-    progress: Progress | None = None
+    waited_s: float = 0.0
+    progress: ProgressCallback | None = None
     tasks: int = 1
     driver_seconds: float = 0.0
-    """The extra seconds, beyond `CALL_SECONDS`, that the request may spend waiting for a slow GPU driver."""
+    """The extra seconds, beyond `REQUEST_TIMEOUT_SECONDS`, that the request may spend waiting for a slow GPU driver."""
     report_cancel: Callable[[], Awaitable[None]] | None = None
-    """Tells the request's client that the request was cancelled. See `Coordinator.cancel_and_report`."""
+    """Tells the request's client that the request was cancelled. See `ClaimCoordinator.cancel_and_report`."""
 
 
-NO_PATIENCE = Patience()
+NO_WAIT = WaitOptions()
 
 
-class _Granted(NamedTuple):
+class _GrantRecord(NamedTuple):
     """A record of granted claims, kept so that a repeat of the same request gets the same claims.
 
     It stores node ids instead of node records, because each node record takes tens of KiB.
@@ -90,55 +90,56 @@ class _Granted(NamedTuple):
     """One pair for each `Part` (one node's share of the grant): the node's id, and the other fields of the `Part`."""
 
 
-class Coordinator:
+class ClaimCoordinator:
     """Gets claims for the callers of one agent.
 
-    `run` makes an API call on this agent, and `later` runs a function in the background.
+    `run_call` makes an API call on this agent, and `start_task` runs a function in the background.
     """
 
-    def __init__(self, agent: RequestingAgent, run: Run, later: Later) -> None:
+    def __init__(self, agent: RequestingAgent, run_call: RunCall, start_task: StartTask) -> None:
         self._agent = agent
-        self.owners: Owners = Owners(agent, run, later)
-        self.own_stops: OwnStops = OwnStops(self.owners)
-        self.signals: Signals = Signals()
-        self.waitlist: Waitlist = Waitlist(self.owners, self.signals, self._can_wait)
-        self._searching = Searching(self.owners)
+        self.owners: OwnerClient = OwnerClient(agent, run_call, start_task)
+        self.cancelled_workers: CancelledWorkers = CancelledWorkers(self.owners)
+        self.signals: ClaimSignals = ClaimSignals()
+        self.waitlist: Waitlist = Waitlist(self.owners, self.signals, self._could_ever_fit)
+        self._pending_searches = PendingSearches(self.owners)
         self._renewals: WeakValueDictionary[str, NodeRenewals] = WeakValueDictionary()
-        self._bursts: WeakValueDictionary[Hashable, Burst] = WeakValueDictionary()
+        self._bursts: WeakValueDictionary[Hashable, SearchBurst] = WeakValueDictionary()
         """The requests that are searching for a node before they resort to the wait queue.
 
-        Each `Burst` holds the requests that are identical, which means that they have the same `ReserveRequest.kind`.
+        Each `SearchBurst` holds the requests that are identical, which means that they have the same
+        `ReserveRequest.wait_group_key`.
         """
         self._ages: dict[int, deque[tuple[float, float]]] = {}
         """For each uid, the (start, end) times of that user's waits for capacity that have ended recently.
 
         The entries are in increasing order of both times, so the first entry is the wait that began earliest.
         """
-        self._grants: dict[tuple[int, str], _Granted] = {}
+        self._grants: dict[tuple[int, str], _GrantRecord] = {}
         """Recently granted claims, by uid and claim id, oldest first. They are used to answer repeated requests."""
         self._running: WeakValueDictionary[tuple[int, str], trio.Lock] = WeakValueDictionary()
         """One lock for each uid and claim id, so that a repeated request waits until the original has finished."""
         self._cancel_reports: dict[tuple[int, str], Callable[[], Awaitable[None]] | None] = {}
-        """By uid and claim id, the `Patience.report_cancel` of the request that holds the lock in `_running`."""
+        """By uid and claim id, the `WaitOptions.report_cancel` of the request that holds the lock in `_running`."""
 
-    def renewals_of(self, node_id: str) -> NodeRenewals:
+    def renewals_for_node(self, node_id: str) -> NodeRenewals:
         if (renewals := self._renewals.get(node_id)) is None:
             renewals = self._renewals[node_id] = NodeRenewals(self.owners, node_id)
         return renewals
 
-    def cancellable(self) -> Iterator[Waiting]:
+    def cancellable_requests(self) -> Iterator[WaitingRequest]:
         """Yields the requests that can be cancelled: those in the wait queue, and those that may yet join it."""
-        yield from self.waitlist.waiting()
-        yield from self._searching.waiting()
+        yield from self.waitlist.waiting_requests()
+        yield from self._pending_searches.waiting_requests()
 
-    def cancel(self, waiting: Waiting) -> None:
-        """Cancels one of the requests that `cancellable` has yielded."""
+    def cancel(self, waiting: WaitingRequest) -> None:
+        """Cancels one of the requests that `cancellable_requests` has yielded."""
         if waiting.wait_group_id:
             self.waitlist.cancel(waiting)
         else:
-            self._searching.cancel(waiting)
+            self._pending_searches.cancel(waiting)
 
-    async def cancel_and_report(self, waiting: Waiting) -> None:
+    async def cancel_and_report(self, waiting: WaitingRequest) -> None:
         """Cancels a request, and returns when its client has been told.
 
         The request's own task answers only after it has withdrawn from the nodes, which takes seconds if a node is
@@ -149,203 +150,216 @@ class Coordinator:
             with trio.move_on_after(_REPORT_SECONDS):
                 await report()
 
-    async def reserve(self, request: ReserveRequest, patience: Patience = NO_PATIENCE) -> Outcome:
+    async def reserve(self, request: ReserveRequest, wait: WaitOptions = NO_WAIT) -> ReserveOutcome:
         """Returns the claims granted for a request, or the nodes' reasons for refusing it.
 
         Repeating a request with the same claim id returns the same claims.
         """
-        if patience.seconds or not self.own_stops.of(request.caller):
-            return await self._reserve(request, patience)
-        # `outlast` below may attempt the request several times. `request.since` allows a search to reuse the nodes'
-        # recent reports of their claims. Clear it, so that each attempt gets fresh reports.
-        request = attrs.evolve(request, since=None)
+        if wait.seconds or not self.cancelled_workers.stopping_for(request.caller):
+            return await self._reserve_once(request, wait)
+        # `retry_as_workers_stop` below may attempt the request several times. `request.since_round` allows a search to
+        # reuse the nodes' recent reports of their claims. Clear it, so that each attempt gets fresh reports.
+        request = attrs.evolve(request, since_round=None)
 
-        async def wanted(outcome: Outcome) -> WantedCapacity | None:
+        async def needed_capacity(outcome: ReserveOutcome) -> NeededCapacity | None:
             if outcome.claims:
                 return None
-            parts = await Search(self.owners, request).capacity_if_idle()
-            return WantedCapacity(parts, request.task.requirement, request.shape)
+            parts = await ClaimSearch(self.owners, request).capacity_if_idle()
+            return NeededCapacity(parts, request.task.requirement, request.shape)
 
-        outcome, blockers = await self.own_stops.outlast(
-            request.caller, lambda: self._reserve(request, patience), wanted, CALL_SECONDS - WITHDRAW_SECONDS
+        outcome, blockers = await self.cancelled_workers.retry_as_workers_stop(
+            request.caller,
+            lambda: self._reserve_once(request, wait),
+            needed_capacity,
+            REQUEST_TIMEOUT_SECONDS - CLEANUP_TIMEOUT_SECONDS,
         )
         # `blockers` are cancelled workers that still hold resources which this request needs. The search may have
         # skipped their node because it looked full. If so, add a refusal for that node to tell the caller the cause.
         node = self._agent.view.get(blockers[0].claim["node_id"]) if blockers else None
         if node is not None and all(each.node.node_id != node.node_id for each in outcome.refusals):
-            return outcome._replace(refusals=(Refusal(node, STOPPING_HINT), *outcome.refusals))
+            return outcome._replace(refusals=(NodeRefusal(node, STOPPING_HINT), *outcome.refusals))
         return outcome
 
-    async def _reserve(self, request: ReserveRequest, patience: Patience) -> Outcome:
+    async def _reserve_once(self, request: ReserveRequest, wait: WaitOptions) -> ReserveOutcome:
         key, began = (request.caller.uid, request.claim_id), trio.current_time()
         async with self._running.setdefault(key, trio.Lock()):
             waiter = Waiter(
-                request.claim_id, await self._since(request, began, patience), request.limit, patience.tasks
+                request.claim_id, await self._wait_start_time(request, began, wait), request.max_duration_s, wait.tasks
             )
-            self._cancel_reports[key] = patience.report_cancel
+            self._cancel_reports[key] = wait.report_cancel
             try:
-                outcome = await self._get(request, patience, trio.current_time() if patience.waited else began, waiter)
+                outcome = await self._search_or_wait(
+                    request, wait, trio.current_time() if wait.waited_s else began, waiter
+                )
             finally:
                 del self._cancel_reports[key]
-                if patience.seconds:
-                    self._note_age(request.caller.uid, waiter.since)
+                if wait.seconds:
+                    self._record_finished_wait(request.caller.uid, waiter.since)
             if outcome.claims:
                 parts = [(part.node.node_id, part[1:]) for part in outcome.parts]
-                self._grants[key] = _Granted(request.amounts, request.claim_ids, parts)
+                self._grants[key] = _GrantRecord(request.amounts, request.claim_ids, parts)
                 if len(self._grants) > _MAX_GRANTS:
                     del self._grants[next(iter(self._grants))]
             else:
                 self._agent.claims.ended.append(request.claim_id)
             return outcome
 
-    async def check(self, request: ReserveRequest) -> Outcome:
+    async def check_group_fits(self, request: ReserveRequest) -> ReserveOutcome:
         """Checks whether a request for a group of claims would fit in this agent's view of the cluster.
 
         Nothing is claimed. A request for a single claim is not checked.
         """
-        await self.settle()
-        return await Search(self.owners, request).check_group() if request.copies > 1 else Outcome()
+        await self.wait_for_discovery()
+        return await ClaimSearch(self.owners, request).check_group_fits() if request.copies > 1 else ReserveOutcome()
 
-    async def _since(self, request: ReserveRequest, began: float, patience: Patience) -> float:
+    async def _wait_start_time(self, request: ReserveRequest, began: float, wait: WaitOptions) -> float:
         """Returns the time at which the request began to wait, which decides its position in the wait queue.
 
-        The caller reports in `patience.waited` how long it has already waited, but could exaggerate to jump the queue.
+        The caller reports in `wait.waited_s` how long it has already waited, but could exaggerate to jump the queue.
         So the result is never earlier than the start of the oldest wait that this agent has seen from the same user. An
         agent that has just restarted has lost those records, and trusts the caller instead.
         """
-        if not patience.waited:
+        if not wait.waited_s:
             return began
-        told, uptime = began - patience.waited, self._agent.clock()
-        believed = max(told, min(began, self._oldest_since(request.caller.uid)))
-        is_of_this_run = patience.waited < uptime and believed < told + _POLL_SECONDS
+        told, uptime = began - wait.waited_s, self._agent.clock()
+        believed = max(told, min(began, self._oldest_wait_start(request.caller.uid)))
+        is_of_this_run = wait.waited_s < uptime and believed < told + _POLL_SECONDS
         if is_of_this_run or uptime > 4 * STARTING_SECONDS:
             return believed
         if (request.caller.uid, request.claim_id) not in self._grants:
-            await self._give_back_unanswered(request)
+            await self._release_undelivered_claims(request)
         return told
 
-    async def _get(self, request: ReserveRequest, patience: Patience, began: float, waiter: Waiter) -> Outcome:
+    async def _search_or_wait(
+        self, request: ReserveRequest, wait: WaitOptions, began: float, waiter: Waiter
+    ) -> ReserveOutcome:
         """Searches for free capacity. If there is none and the request may wait, waits in the wait queue."""
-        if not patience.seconds or (request.caller.uid, request.claim_id) in self._grants:
-            outcome = await self._search_in_turn(request, patience, began, request)
+        if not wait.seconds or (request.caller.uid, request.claim_id) in self._grants:
+            outcome = await self._search_when_admitted(request, wait, began, request)
         else:
-            search = partial(self._search_before_wait, request, patience, began, waiter)
-            outcome = await self._searching.run(request, waiter, search)
+            search = partial(self._search_before_wait, request, wait, began, waiter)
+            outcome = await self._pending_searches.run_cancellable(request, waiter, search)
         if outcome is not None:
             return outcome
-        waiter = attrs.evolve(waiter, deadline=began + patience.seconds)
-        return await self.waitlist.wait(request, waiter, patience.progress)
+        waiter = attrs.evolve(waiter, deadline=began + wait.seconds)
+        return await self.waitlist.wait_for_claims(request, waiter, wait.progress)
 
     async def _search_before_wait(
-        self, request: ReserveRequest, patience: Patience, began: float, waiter: Waiter
-    ) -> Outcome | None:
+        self, request: ReserveRequest, wait: WaitOptions, began: float, waiter: Waiter
+    ) -> ReserveOutcome | None:
         """Searches for free capacity for a request that may wait. Returns None if it must join the wait queue.
 
         A request skips the search while identical requests are in the wait queue, so that it cannot overtake them.
         """
         if request.copies == 1 and request.task.as_read().model is None:
-            return await self._search_in_burst(request, patience, began, waiter)
-        if self.waitlist.has_equal(request):
+            return await self._search_in_burst(request, wait, began, waiter)
+        if self.waitlist.has_identical_waiter(request):
             return None
         # A request for a group of claims, or for running a model, searches once before it joins the wait queue. The
         # search detects a group that can never fit, and decides whether the model will run on GPUs or on CPUs.
-        return await self._search_in_turn(request, patience, began, request)
+        return await self._search_when_admitted(request, wait, began, request)
 
     async def _search_in_burst(
-        self, request: ReserveRequest, patience: Patience, began: float, waiter: Waiter
-    ) -> Outcome | None:
+        self, request: ReserveRequest, wait: WaitOptions, began: float, waiter: Waiter
+    ) -> ReserveOutcome | None:
         """Searches in parallel with identical requests. Returns None if the request must join the wait queue."""
-        if (burst := self._bursts.get(request.kind)) is None:
-            burst = self._bursts[request.kind] = Burst(self.owners, self.waitlist)
+        if (burst := self._bursts.get(request.wait_group_key)) is None:
+            burst = self._bursts[request.wait_group_key] = SearchBurst(self.owners, self.waitlist)
         # A request with no identical request ahead of it always completes its search, however short its allowed wait.
         deadline = math.inf
-        if burst.size or self.waitlist.has_equal(request):
+        if burst.size or self.waitlist.has_identical_waiter(request):
             # Identical requests are ahead of this one. Three kinds of request then go straight to the wait queue,
             # instead of searching in parallel with the others:
             # - A request that has waited before, because only the wait queue counts that time towards its position.
             # - A request for a job array, because only the wait queue keeps a place for the array's next task.
             # - A request for a worker, because a parallel search may release its claim to let an older request go
             #   first, and the node would count that release as a failure of the worker.
-            if patience.waited or patience.tasks > 1 or "worker" in request.terms:
+            if wait.waited_s or wait.tasks > 1 or "worker" in request.terms:
                 return None
-            least = _LEAST_WAIT_SECONDS + longest_wait(self._agent.view, request.task.demand, patience.driver_seconds)
-            deadline = began + max(patience.seconds, least)
+            least = _LEAST_WAIT_SECONDS + max_driver_wait_seconds(
+                self._agent.view, request.task.demand, wait.driver_seconds
+            )
+            deadline = began + max(wait.seconds, least)
 
-        async def once(searched: ReserveRequest) -> Outcome | None:
-            return await self._search_in_turn(request, patience, trio.current_time(), searched)
+        async def search_once(searched: ReserveRequest) -> ReserveOutcome | None:
+            return await self._search_when_admitted(request, wait, trio.current_time(), searched)
 
-        return await burst.search(request, waiter.since, deadline, once)
+        return await burst.search(request, waiter.since, deadline, search_once)
 
-    async def _search_in_turn(
-        self, request: ReserveRequest, patience: Patience, began: float, searched: ReserveRequest
-    ) -> Outcome | None:
-        """Searches for free capacity, once the user's limit on concurrent requests (`RequestQueue`) allows it.
+    async def _search_when_admitted(
+        self, request: ReserveRequest, wait: WaitOptions, began: float, searched: ReserveRequest
+    ) -> ReserveOutcome | None:
+        """Searches for free capacity, once the user's limit on concurrent requests (`UserRequestQueue`) allows it.
 
         Returns None if the request must join the wait queue. The search uses `searched`, which is the same as `request`
         except that it may exclude some nodes.
         """
-        requests = self.owners.requests_of(request.caller, request.named_node[1] if request.named_node else "")
-        async with requests.turn(waits=bool(patience.seconds)) as queued:
-            drivers = DriverWait(began + queued + CALL_SECONDS - WITHDRAW_SECONDS, patience.driver_seconds)
-            outcome = await self._search(searched, drivers, waits=bool(patience.seconds))
+        requests = self.owners.user_request_queue(request.caller, request.named_node[1] if request.named_node else "")
+        async with requests.acquire_slot(waits=bool(wait.seconds)) as queued:
+            drivers = SlowDriverWait(
+                began + queued + REQUEST_TIMEOUT_SECONDS - CLEANUP_TIMEOUT_SECONDS, wait.driver_seconds
+            )
+            outcome = await self._search(searched, drivers, waits=bool(wait.seconds))
         is_repeat = (request.caller.uid, request.claim_id) in self._grants
-        if outcome.claims or is_repeat or not patience.seconds:
+        if outcome.claims or is_repeat or not wait.seconds:
             return outcome
-        if self.is_starting or (not outcome.is_infeasible and await self._can_wait(request)):
+        if self.is_discovering_nodes or (not outcome.is_infeasible and await self._could_ever_fit(request)):
             return None
         return outcome
 
-    async def _search(self, request: ReserveRequest, drivers: DriverWait, *, waits: bool) -> Outcome:
-        search, key = Search(self.owners, request, drivers), (request.caller.uid, request.claim_id)
-        outcome = await self._try(search, key, drivers)
-        if not (outcome.claims or outcome.refusals or waits) and self.is_starting:
-            await self.settle()
-            outcome = await self._try(search, key, drivers)
+    async def _search(self, request: ReserveRequest, drivers: SlowDriverWait, *, waits: bool) -> ReserveOutcome:
+        search, key = ClaimSearch(self.owners, request, drivers), (request.caller.uid, request.claim_id)
+        outcome = await self._search_until_deadline(search, key, drivers)
+        if not (outcome.claims or outcome.refusals or waits) and self.is_discovering_nodes:
+            await self.wait_for_discovery()
+            outcome = await self._search_until_deadline(search, key, drivers)
         return outcome
 
-    def _oldest_since(self, uid: int) -> float:
+    def _oldest_wait_start(self, uid: int) -> float:
         """Returns the start time of the user's oldest wait that is still going on or has ended recently."""
-        ages = self._recent_ages(uid)
-        return min(ages[0][0] if ages else math.inf, self.waitlist.oldest_since(uid))
+        ages = self._recent_waits(uid)
+        return min(ages[0][0] if ages else math.inf, self.waitlist.oldest_wait_start(uid))
 
-    def _recent_ages(self, uid: int) -> deque[tuple[float, float]]:
+    def _recent_waits(self, uid: int) -> deque[tuple[float, float]]:
         ages = self._ages.setdefault(uid, deque())
         while ages and ages[0][1] < trio.current_time() - _AGE_SECONDS:
             ages.popleft()
         return ages
 
-    def _note_age(self, uid: int, since: float) -> None:
-        ages = self._recent_ages(uid)
+    def _record_finished_wait(self, uid: int, since: float) -> None:
+        ages = self._recent_waits(uid)
         while ages and ages[-1][0] >= since:
             ages.pop()
         ages.append((since, trio.current_time()))
 
-    async def _give_back_unanswered(self, request: ReserveRequest) -> None:
+    async def _release_undelivered_claims(self, request: ReserveRequest) -> None:
         """Releases claims that this agent got for the request before it restarted, but never delivered to the caller.
 
         Those claims would otherwise occupy the capacity for which the request is waiting.
         """
-        await self.settle()
-        found = await survey(
+        await self.wait_for_discovery()
+        found = await call_nodes(
             self.owners, nodes_with_claims(self.owners), "claims", request.caller, claim_id=request.claim_id
         )
         own = {(claim_id, self._agent.node_id, request.caller.uid) for claim_id in request.claim_ids}
         rows = (row for answer in found.answers for row in answer["claims"] if not is_stopping(row))
-        await self.owners.give_back(
+        await self.owners.release_claims(
             [row for row in rows if (row["claim_id"], row["holder"], row["uid"]) in own], request.caller
         )
 
-    async def _try(self, search: Search, key: tuple[int, str], drivers: DriverWait) -> Outcome:
-        with drivers.time_limit():
-            return await self._repeat(search, key) or await search.run()
-        return search.refused(gave_up=True)
+    async def _search_until_deadline(
+        self, search: ClaimSearch, key: tuple[int, str], drivers: SlowDriverWait
+    ) -> ReserveOutcome:
+        with drivers.deadline_scope():
+            return await self._answer_repeated_request(search, key) or await search.run()
+        return search.refusal_outcome(gave_up=True)
 
-    def nodes_of(self, uid: int, claim_id: str) -> list[str]:
+    def granting_node_ids(self, uid: int, claim_id: str) -> list[str]:
         """Returns the ids of the nodes that last granted this claim id to the user through this agent."""
         granted = self._grants.get((uid, claim_id))
         return [node_id for node_id, _ in granted.parts] if granted else []
 
-    async def _repeat(self, search: Search, key: tuple[int, str]) -> Outcome | None:
+    async def _answer_repeated_request(self, search: ClaimSearch, key: tuple[int, str]) -> ReserveOutcome | None:
         """Answers a repeated request by asking the nodes that granted its claim id before.
 
         A normal search might reject those nodes as full, because the request's own claims occupy them. Returns None if
@@ -364,32 +378,35 @@ class Coordinator:
             if part.node.state.is_gone:
                 continue
             try:
-                await self.owners.releases.complete(part.node.node_id, *earlier.claim_ids)
-                rows = (await self.owners.ask(part.node.node_id, "claims", {}, request.caller))["claims"]
+                await self.owners.releases.flush_pending(part.node.node_id, *earlier.claim_ids)
+                rows = (await self.owners.call_node(part.node.node_id, "claims", {}, request.caller))["claims"]
             except ShoalError as error:
                 silent = (part.node.name,) if isinstance(error, TryAgain) else ()
-                return Outcome(refusals=(Refusal(part.node, error.message),), silent=silent, gave_up=True)
+                return ReserveOutcome(refusals=(NodeRefusal(part.node, error.message),), silent=silent, gave_up=True)
             rows = [row for row in rows if not is_stopping(row)]
             held |= {row["claim_id"] for row in rows if (row["holder"], row["uid"]) == (self._agent.node_id, key[0])}
         if not held.issuperset(earlier.claim_ids):
             del self._grants[key]
             return None
         if request.amounts != earlier.amounts:
-            return Outcome(refusals=(Refusal(parts[0].node, OTHER_CLAIM),))
-        claims = await search.acquire(parts, is_repeat=True)
-        return Outcome(claims, parts) if claims else search.refused()
+            return ReserveOutcome(refusals=(NodeRefusal(parts[0].node, OTHER_CLAIM),))
+        claims = await search.acquire_claims(parts, is_repeat=True)
+        return ReserveOutcome(claims, parts) if claims else search.refusal_outcome()
 
-    async def _can_wait(self, request: ReserveRequest) -> bool:
+    async def _could_ever_fit(self, request: ReserveRequest) -> bool:
         """Returns False if waiting is pointless, because no known node can ever fit the request."""
-        search = Search(self.owners, request)
-        if self.is_starting or await search.decide(lambda decision, _: verdict(decision)) is not Verdict.INFEASIBLE:
+        search = ClaimSearch(self.owners, request)
+        if (
+            self.is_discovering_nodes
+            or await search.place_task(lambda decision, _: refusal_verdict(decision)) is not Verdict.INFEASIBLE
+        ):
             return True
-        return request.names_other_node(self._agent.view) or awaits_handover(
+        return request.is_named_node_outdated(self._agent.view) or awaits_handover(
             self._agent.view, request.task, self._agent.now()
         )
 
     @property
-    def is_starting(self) -> bool:
+    def is_discovering_nodes(self) -> bool:
         """True while this agent has just started, and is still looking for its seed nodes or for its former peers."""
         if self._agent.clock() > STARTING_SECONDS:
             return False
@@ -401,18 +418,18 @@ class Coordinator:
             or any(node.capabilities is None and node.state.is_living for node in self._agent.view)
         )
 
-    async def settle(self, is_enough: Callable[[], object] = bool, seconds: float = 0.0) -> None:
+    async def wait_for_discovery(self, is_enough: Callable[[], object] = bool, seconds: float = 0.0) -> None:
         """Gives an agent that has just started time to discover the other nodes. Ends early if `is_enough()` is true.
 
         This delay is needed because clients retry as soon as a restarted agent answers calls, and at that moment the
         agent does not know the cluster yet.
         """
         with trio.move_on_after(max(seconds, _SETTLE_SECONDS)):
-            while not is_enough() and self.is_starting:  # noqa: ASYNC110 - `is_starting` has no event
+            while not is_enough() and self.is_discovering_nodes:  # noqa: ASYNC110 - `is_discovering_nodes` has no event
                 await trio.sleep(_POLL_SECONDS)
 
 
-def verdict(decision: Decision) -> Verdict:
+def refusal_verdict(decision: Decision) -> Verdict:
     """Classifies why a request got no claims.
 
     `decision` is based on this agent's view of the cluster, and may say that the request fits on some node. That node

@@ -15,20 +15,20 @@ from ...placement.placing import with_graphics_decided
 from ...placement.real_gpu_wait import fits_beside_workers, idle_room, may_get_graphics, on_real_gpus, worker_claims
 from ..callers.caller import Caller
 from ..errors import ShoalError
-from .owner_client import Owners, for_each
+from .owner_client import OwnerClient, run_concurrently
 from .request import ReserveRequest
-from .search import REFRESHED, Search
+from .search import NODES_PER_REFRESH_ROUND, ClaimSearch
 
 _HELD = "the GPUs of workers"
 
 
-async def for_all_copies(owners: Owners, request: ReserveRequest) -> ReserveRequest:
+async def allow_integrated_if_too_few_gpus(owners: OwnerClient, request: ReserveRequest) -> ReserveRequest:
     """Lets a request for several claims use integrated graphics, if there are too few discrete GPUs for all of them."""
     shape = request.shape
     avoids = [request.task.avoids_graphics, *request.fallbacks_avoid_graphics.values()]
     if shape.copies == 1 or not any(avoids):
         return request
-    fits = await Search(owners, request).decide_each(
+    fits = await ClaimSearch(owners, request).place_each_requirement(
         lambda decisions, view: [shape.holds(room_if_idle(each, view, shape.copies)) for each in decisions]
     )
     own, *others = (avoided and is_enough for avoided, is_enough in zip(avoids, fits, strict=True))
@@ -36,29 +36,31 @@ async def for_all_copies(owners: Owners, request: ReserveRequest) -> ReserveRequ
     return attrs.evolve(request, task=task, fallbacks_avoid_graphics=dict(enumerate(others)))
 
 
-async def for_waiting(owners: Owners, request: ReserveRequest, settle: Callable[[], Awaitable[None]]) -> ReserveRequest:
+async def restrict_to_discrete_gpus(
+    owners: OwnerClient, request: ReserveRequest, wait_for_discovery: Callable[[], Awaitable[None]]
+) -> ReserveRequest:
     """Returns the request to put in the wait queue: restricted to discrete GPUs if those could serve it.
 
-    Otherwise the request is returned unchanged. `settle` is awaited first, to give an agent that has just restarted
-    time to learn which nodes have discrete GPUs.
+    Otherwise the request is returned unchanged. `wait_for_discovery` is awaited first, to give an agent that has just
+    restarted time to learn which nodes have discrete GPUs.
     """
-    if not request.named_node and _may_get_graphics(owners, request):
-        await settle()
-    return _narrowed(request) if await _should_ignore_graphics(owners, request) else request
+    if not request.named_node and _may_get_integrated_gpu(owners, request):
+        await wait_for_discovery()
+    return _without_integrated_gpus(request) if await _should_exclude_integrated_gpus(owners, request) else request
 
 
-def _may_get_graphics(owners: Owners, request: ReserveRequest) -> bool:
+def _may_get_integrated_gpu(owners: OwnerClient, request: ReserveRequest) -> bool:
     return may_get_graphics(owners.agent.view, request.task, request.options.fallbacks)
 
 
-def _narrowed(request: ReserveRequest) -> ReserveRequest:
-    if request.ignores_graphics:
+def _without_integrated_gpus(request: ReserveRequest) -> ReserveRequest:
+    if request.excludes_integrated_gpus:
         return request
     task, options = with_each_requirement(request.task, request.options, on_real_gpus)
-    return attrs.evolve(request, task=task, options=options, ignores_graphics=True)
+    return attrs.evolve(request, task=task, options=options, excludes_integrated_gpus=True)
 
 
-async def is_stale_about_graphics(owners: Owners, request: ReserveRequest) -> bool:
+async def is_gpu_choice_outdated(owners: OwnerClient, request: ReserveRequest) -> bool:
     """Returns True if the cluster has changed so that a waiting request's choice of GPU type is out of date.
 
     Whether the request may use integrated graphics was decided when the request was built, and depends on whether
@@ -66,38 +68,40 @@ async def is_stale_about_graphics(owners: Owners, request: ReserveRequest) -> bo
     long-running worker may take the last such GPU.
     """
     task = with_graphics_decided(owners.agent.view, request.task, request.policy, request.options, owners.agent.now())
-    anew = await for_all_copies(owners, attrs.evolve(request, task=task))
-    if anew.task != request.task and not request.ignores_graphics:
+    anew = await allow_integrated_if_too_few_gpus(owners, attrs.evolve(request, task=task))
+    if anew.task != request.task and not request.excludes_integrated_gpus:
         return True
-    return await _should_ignore_graphics(owners, request) != request.ignores_graphics
+    return await _should_exclude_integrated_gpus(owners, request) != request.excludes_integrated_gpus
 
 
-async def _should_ignore_graphics(owners: Owners, request: ReserveRequest) -> bool:
-    if request.named_node or not (request.ignores_graphics or _may_get_graphics(owners, request)):
+async def _should_exclude_integrated_gpus(owners: OwnerClient, request: ReserveRequest) -> bool:
+    if request.named_node or not (request.excludes_integrated_gpus or _may_get_integrated_gpu(owners, request)):
         return False
     # A request may list fallbacks, which are alternative requirements in order of preference. It waits for only one of
     # its requirements, so check only that one. Otherwise, discrete GPUs that match a less preferred requirement could
     # make the request skip a more preferred one.
     if request.options.fallbacks:
-        awaited = await Search(owners, request).decide_each(partial(to_wait_for, shape=request.shape))
-        request = request.with_only(fallback_of(awaited))
+        awaited = await ClaimSearch(owners, request).place_each_requirement(partial(to_wait_for, shape=request.shape))
+        request = request.with_single_requirement(fallback_of(awaited))
     copies = request.copies
-    idle = await Search(owners, _narrowed(request)).decide(lambda decision, view: idle_room(decision, view, copies))
+    idle = await ClaimSearch(owners, _without_integrated_gpus(request)).place_task(
+        lambda decision, view: idle_room(decision, view, copies)
+    )
     # Long-running workers keep their GPUs, but gossip does not say which GPUs those are. First assume the worst: on a
     # node with workers, they hold every GPU. Ask the nodes for details only if the request then does not fit.
     serving = [part.node for part in idle if worker_claims(part.node)]
     held = {node.node_id: [gpu.number for gpu in stock_of(node).gpus] for node in serving}
     if fits_beside_workers(idle, held, request.shape):
         return True
-    asked = serving[:REFRESHED]
-    told = await for_each(asked, lambda node: _held_by_workers(owners, node, request.caller))
+    asked = serving[:NODES_PER_REFRESH_ROUND]
+    told = await run_concurrently(asked, lambda node: _gpus_held_by_workers(owners, node, request.caller))
     held |= {node.node_id: gpus for node, gpus in zip(asked, told, strict=True) if not isinstance(gpus, ShoalError)}
     return fits_beside_workers(idle, held, request.shape)
 
 
-async def _held_by_workers(owners: Owners, node: NodeRecord, caller: Caller) -> list[int]:
+async def _gpus_held_by_workers(owners: OwnerClient, node: NodeRecord, caller: Caller) -> list[int]:
     """Returns the numbers of the GPUs that workers hold on a node. Cached until the node's record changes."""
     if _HELD not in node.derived:
-        rows, of_workers = (await owners.ask(node.node_id, "claims", {}, caller))["claims"], worker_claims(node)
+        rows, of_workers = (await owners.call_node(node.node_id, "claims", {}, caller))["claims"], worker_claims(node)
         node.derived[_HELD] = [number for row in rows if row["claim_id"] in of_workers for number in row["gpus"]]
     return node.derived[_HELD]

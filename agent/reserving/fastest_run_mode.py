@@ -19,12 +19,12 @@ from ...placement.models.ways import Speed
 from ...placement.nodes.node_record import NodeRecord
 from ...placement.rules.select import Decision
 from ...placement.rules.situation import Situation
-from .owner_client import Owners
+from .owner_client import OwnerClient
 from .request import ReserveRequest
-from .search import REFRESHED, Search
+from .search import NODES_PER_REFRESH_ROUND, ClaimSearch
 
 
-async def at_best_speed(owners: Owners, request: ReserveRequest, *, waits: bool) -> ReserveRequest:
+async def restrict_to_fastest_run_mode(owners: OwnerClient, request: ReserveRequest, *, waits: bool) -> ReserveRequest:
     """Returns the request, restricted to the fastest way of running its model that fits: GPU, offloaded or CPU.
 
     If `waits` is true, the request only has to fit once the nodes are idle. Otherwise it must fit now, and nodes that
@@ -47,31 +47,31 @@ async def at_best_speed(owners: Owners, request: ReserveRequest, *, waits: bool)
 
     asked: set[str] = set()
 
-    def to_ask(decision: Decision, view: View) -> list[NodeRecord]:
+    def nodes_to_refresh(decision: Decision, view: View) -> list[NodeRecord]:
         parts = looking_full(decision, view) if request.copies == 1 else room_if_idle(decision, view, request.copies)
-        return [part.node for part in islice(parts, REFRESHED) if part.node.node_id not in asked]
+        return [part.node for part in islice(parts, NODES_PER_REFRESH_ROUND) if part.node.node_id not in asked]
 
-    async def fits_after_asking(search: Search) -> bool:
-        if waits or not (nodes := await search.decide(to_ask)):
+    async def fits_after_refresh(search: ClaimSearch) -> bool:
+        if waits or not (nodes := await search.place_task(nodes_to_refresh)):
             return False
         asked.update(node.node_id for node in nodes)
-        await owners.refresh(nodes, request.since)
-        return await search.decide(fits)
+        await owners.refresh_nodes(nodes, request.since_round)
+        return await search.place_task(fits)
 
     # `fallbacks` lists alternative requirements for the node, in the caller's order of preference. That order matters
     # more than speed. So choose the requirement first, and then the fastest `Speed` among the nodes that meet it.
     fallback = None
     if request.options.fallbacks:
-        fallback = await Search(owners, request).decide(lambda decision, _: fallback_of(decision))
+        fallback = await ClaimSearch(owners, request).place_task(lambda decision, _: fallback_of(decision))
     for speed in (Speed.GPU, Speed.OFFLOAD):
         faster = attrs.evolve(request, task=attrs.evolve(request.task, least_speed=speed))
-        search = Search(owners, faster.with_only(fallback))
-        if await search.decide(fits) or await fits_after_asking(search):
+        search = ClaimSearch(owners, faster.with_single_requirement(fallback))
+        if await search.place_task(fits) or await fits_after_refresh(search):
             return faster if waits or request.copies > 1 else request
     return request
 
 
-def speed_of(situation: Situation) -> Speed:
+def expected_run_mode(situation: Situation) -> Speed:
     """Returns how a waiting request's model will run: on a GPU, partly offloaded to main memory, or on CPUs.
 
     A model of unknown size gets `Speed.CPU`, unless the request explicitly asks for GPUs.

@@ -21,7 +21,7 @@ from ..callers.caller import Caller, Level
 from ..errors import Refused, ShoalError, TryAgain, wrap_unexpected_error
 from ..log import Log
 from ..protocol.frames import Answer
-from .owner_client import Owners
+from .owner_client import OwnerClient
 
 log: Log = Log("shoal.api")
 
@@ -29,15 +29,15 @@ log: Log = Log("shoal.api")
 _FIRST_RELEASE = "0.8.0"
 # Maximum number of lease renewals in one call. This many still fit into one message when every claim id and secret has
 # the maximum length.
-MAX_RENEWALS = 80
+MAX_RENEWALS_PER_CALL = 80
 # A lease renewal may be sent early by this fraction of its interval, so that it can share a call with other renewals.
 # Leases that were renewed in the same call then also become due at the same time.
 _EARLY_PART = 0.25
 # The first renewal of a claim waits up to this many seconds if another renewal call to the node is in progress. New
 # claims accumulate during that wait, and are then renewed together in one call.
 _FIRST_SECONDS = 0.5
-# A call that gets no answer keeps its slot in the node's `CallQueue` for at least this many seconds. This limits the
-# rate of retries to a node that is down.
+# A call that gets no answer keeps its slot in the node's `NodeCallQueue` for at least this many seconds. This limits
+# the rate of retries to a node that is down.
 _FAILED_SECONDS = 0.1
 # A node counts as overloaded if it answers, but a renewal had to queue for this many seconds before it was sent.
 _NODE_BEHIND_SECONDS = 0.5
@@ -51,77 +51,77 @@ _AGENT = Caller(-1, frozenset(), Level.ADMIN)
 
 
 @attrs.define(eq=False)
-class KeptLease:
+class ScheduledLease:
     """The schedule for renewing the lease of one claim. `arguments` are sent to the node in each `renew` call."""
 
-    node: NodeRenewals
+    renewals: NodeRenewals
     caller: Caller
     arguments: Mapping[str, Any]
-    heard: Callable[[KeptLease, Answer | ShoalError, float], None] | None = None
+    on_result: Callable[[ScheduledLease, Answer | ShoalError, float], None] | None = None
     """Called with the answer or error of each renewal, and the time at which that renewal was sent."""
-    ends: float = math.inf
-    sent: float = -math.inf
-    """The time at which the agent sent the renewal request that last updated `ends`, the lease's expiry time."""
+    expires_at: float = math.inf
+    sent_at: float = -math.inf
+    """The time at which the agent sent the renewal request that last updated `expires_at`, the lease's expiry time."""
     is_signalled: bool = False
-    earliest: float = math.inf
-    due: float = math.inf
+    earliest_at: float = math.inf
+    due_at: float = math.inf
 
     @property
     def claim_id(self) -> str:
         return self.arguments["claim_id"]
 
     @property
-    def is_new(self) -> bool:
+    def awaits_first_renewal(self) -> bool:
         """True until the claim's node has said when the lease ends."""
-        return self.ends == math.inf
+        return self.expires_at == math.inf
 
     @property
     def deadline(self) -> float:
         """The priority of the next renewal among the calls that are queued for the node. The earliest goes first."""
         if self.is_signalled:
             return -math.inf
-        return self.due if self.is_new else self.ends
+        return self.due_at if self.awaits_first_renewal else self.expires_at
 
 
 class NodeRenewals:
     """Sends the scheduled lease renewals to one node, in a task that runs while any renewal is scheduled."""
 
-    def __init__(self, owners: Owners, node_id: str) -> None:
+    def __init__(self, owners: OwnerClient, node_id: str) -> None:
         self._owners = owners
         self._node_id = node_id
-        self._queue = owners.queue_of(node_id)
-        self._planned: set[KeptLease] = set()
+        self._queue = owners.node_call_queue(node_id)
+        self._planned: set[ScheduledLease] = set()
         self._is_running = False
         self._sleep = trio.CancelScope()
         """The cancel scope in which `_run` sleeps. Its deadline is the time at which the next renewal is due."""
         self._turn: trio.Event | None = None
         self._calls = 0
 
-    def plan(self, lease: KeptLease, pause: float) -> None:
-        """Schedules the next renewal of `lease` for `pause` seconds from now.
+    def schedule_renewal(self, lease: ScheduledLease, delay_s: float) -> None:
+        """Schedules the next renewal of `lease` for `delay_s` seconds from now.
 
-        The renewal may be sent a little earlier, to share a call with other renewals. `pause` is ignored for a lease's
-        first renewal, and when the node has signalled that it wants a renewal now.
+        The renewal may be sent a little earlier, to share a call with other renewals. `delay_s` is ignored for a
+        lease's first renewal, and when the node has signalled that it wants a renewal now.
         """
         now = trio.current_time()
         if lease.is_signalled:
-            lease.earliest = lease.due = now
+            lease.earliest_at = lease.due_at = now
             if self._turn is not None:
-                self._queue.hurry(self._turn)
-        elif lease.is_new:
-            lease.earliest, lease.due = now, now + (_FIRST_SECONDS if self._calls else 0)
+                self._queue.move_to_front(self._turn)
+        elif lease.awaits_first_renewal:
+            lease.earliest_at, lease.due_at = now, now + (_FIRST_SECONDS if self._calls else 0)
         else:
-            lease.earliest, lease.due = now + pause * (1 - _EARLY_PART), now + pause
+            lease.earliest_at, lease.due_at = now + delay_s * (1 - _EARLY_PART), now + delay_s
         self._planned.add(lease)
-        self._wake_by(lease.due)
+        self._wake_no_later_than(lease.due_at)
         if not self._is_running:
             self._is_running = True
-            self._owners.later(self._run)
+            self._owners.start_task(self._run)
 
-    def drop(self, lease: KeptLease) -> None:
+    def cancel_renewal(self, lease: ScheduledLease) -> None:
         self._planned.discard(lease)
 
-    def _wake_by(self, at: float) -> None:
+    def _wake_no_later_than(self, at: float) -> None:
         self._sleep.deadline = min(self._sleep.deadline, at)
 
     @trio.lowlevel.enable_ki_protection
@@ -129,44 +129,46 @@ class NodeRenewals:
         while self._planned:
             # 1. Sleep until a renewal is due.
             began = trio.current_time()
-            with trio.CancelScope(deadline=min(lease.due for lease in self._planned)) as self._sleep:
+            with trio.CancelScope(deadline=min(lease.due_at for lease in self._planned)) as self._sleep:
                 await trio.sleep_forever()
             if (now := trio.current_time()) > max(began, self._sleep.deadline) + _AGENT_BEHIND_SECONDS:
                 self._owners.overloaded_until = now + _PAUSE_SECONDS
-            if not (due := self._due()):
+            if not (due := self._due_leases()):
                 continue
             # 2. Wait for a free slot in the node's call queue. Choose which renewals to send only after that wait,
             # because more of them may have become due.
             with contextlib.ExitStack() as turn:
-                self._turn = turn.enter_context(self._queue.entered(due[0].deadline))
+                self._turn = turn.enter_context(self._queue.enqueue(due[0].deadline))
                 await self._turn.wait()
                 self._turn = None
-                if due := self._due():
+                if due := self._due_leases():
                     self._start_call(due, turn.pop_all())
         self._is_running = False
 
-    def _due(self) -> list[KeptLease]:
+    def _due_leases(self) -> list[ScheduledLease]:
         """Returns the renewals that are due, the most urgent first."""
         now = trio.current_time()
-        return sorted((lease for lease in self._planned if lease.due <= now), key=lambda lease: lease.deadline)
+        return sorted((lease for lease in self._planned if lease.due_at <= now), key=lambda lease: lease.deadline)
 
-    def _start_call(self, due: Sequence[KeptLease], turn: contextlib.ExitStack) -> None:
+    def _start_call(self, due: Sequence[ScheduledLease], turn: contextlib.ExitStack) -> None:
         """Starts a call for the most urgent renewal, together with all renewals that can be sent in the same call."""
         node, now = self._owners.agent.record_of(self._node_id), trio.current_time()
-        leases, is_shared = [due[0]], _can_share(due[0], node)
+        leases, is_shared = [due[0]], _can_batch(due[0], node)
         if is_shared:
-            early = (lease for lease in self._planned if lease.earliest <= now < lease.due)
-            leases = list(islice((lease for lease in chain(due, early) if _can_share(lease, node)), MAX_RENEWALS))
+            early = (lease for lease in self._planned if lease.earliest_at <= now < lease.due_at)
+            leases = list(
+                islice((lease for lease in chain(due, early) if _can_batch(lease, node)), MAX_RENEWALS_PER_CALL)
+            )
         for lease in leases:
             self._planned.remove(lease)
             lease.is_signalled = False
         self._calls += 1
-        waited = now - min(lease.due for lease in due)
-        self._owners.later(partial(self._call, leases, turn, waited, is_shared=is_shared))
+        waited = now - min(lease.due_at for lease in due)
+        self._owners.start_task(partial(self._send_renewals, leases, turn, waited, is_shared=is_shared))
 
     @trio.lowlevel.enable_ki_protection
-    async def _call(
-        self, leases: Sequence[KeptLease], turn: contextlib.ExitStack, waited: float, *, is_shared: bool
+    async def _send_renewals(
+        self, leases: Sequence[ScheduledLease], turn: contextlib.ExitStack, waited: float, *, is_shared: bool
     ) -> None:
         sent, outcomes = trio.current_time(), list[Answer | ShoalError]()
         with turn:
@@ -174,26 +176,26 @@ class NodeRenewals:
                 # The node may answer only some renewals, if the answers do not fit into one message. Ask again for the
                 # rest.
                 while rest := leases[len(outcomes) :]:
-                    outcomes += await (self._ask_for_many(rest) if is_shared else self._ask_for_one(rest[0]))
+                    outcomes += await (self._renew_batch(rest) if is_shared else self._renew_single(rest[0]))
                 if waited > _NODE_BEHIND_SECONDS:
-                    self._owners.behind_until[self._node_id] = trio.current_time() + _PAUSE_SECONDS
+                    self._owners.node_overloaded_until[self._node_id] = trio.current_time() + _PAUSE_SECONDS
             except Exception as error:  # noqa: BLE001 - a failed call must not end the agent
-                outcomes += [_reported(error)] * (len(leases) - len(outcomes))
+                outcomes += [_as_shoal_error(error)] * (len(leases) - len(outcomes))
                 if isinstance(error, TryAgain):
                     await trio.sleep_until(sent + _FAILED_SECONDS)
         self._calls -= 1
         for lease, outcome in zip(leases, outcomes, strict=True):
-            if lease.heard is not None:
-                lease.heard(lease, outcome, sent)
+            if lease.on_result is not None:
+                lease.on_result(lease, outcome, sent)
         for lease in self._planned:
-            if lease.is_new:
-                lease.due = min(lease.due, trio.current_time())
-                self._wake_by(lease.due)
+            if lease.awaits_first_renewal:
+                lease.due_at = min(lease.due_at, trio.current_time())
+                self._wake_no_later_than(lease.due_at)
 
-    async def _ask_for_one(self, lease: KeptLease) -> list[Answer | ShoalError]:
-        return [await self._owners.ask(self._node_id, "renew", lease.arguments, lease.caller)]
+    async def _renew_single(self, lease: ScheduledLease) -> list[Answer | ShoalError]:
+        return [await self._owners.call_node(self._node_id, "renew", lease.arguments, lease.caller)]
 
-    async def _ask_for_many(self, leases: Sequence[KeptLease]) -> list[Answer | ShoalError]:
+    async def _renew_batch(self, leases: Sequence[ScheduledLease]) -> list[Answer | ShoalError]:
         """Renews several leases in one call, and returns their outcomes in order.
 
         If the outcomes do not all fit into one message, only those of the first leases are returned, but at least one.
@@ -202,21 +204,21 @@ class NodeRenewals:
             {"args": it.arguments, "uid": it.caller.uid, "level": int(it.caller.level), "pid": it.caller.pid}
             for it in leases
         ]
-        answer = await self._owners.ask(self._node_id, "renew_many", {"renewals": renewals}, _AGENT)
+        answer = await self._owners.call_node(self._node_id, "renew_many", {"renewals": renewals}, _AGENT)
         common, rows = answer["common"], answer["rows"][: len(renewals)]
         return [Refused(row["refused"]) if "refused" in row else common | row for row in rows]
 
 
-def _can_share(lease: KeptLease, node: NodeRecord | None) -> bool:
+def _can_batch(lease: ScheduledLease, node: NodeRecord | None) -> bool:
     if node is None or not node.version or is_older(node.version, _FIRST_RELEASE):
         return False
     # `gpu_owners` are other nodes that manage this node's GPUs. This node may have forwarded a new claim to one of
     # them. The node forwards `renew` too, and the answer says which node has the claim, but it does not forward
     # `renew_many`. So the first renewal of such a claim must be a separate `renew` call.
-    return not (lease.is_new and node.gpu_owners)
+    return not (lease.awaits_first_renewal and node.gpu_owners)
 
 
-def _reported(error: Exception) -> ShoalError:
+def _as_shoal_error(error: Exception) -> ShoalError:
     if isinstance(error, ShoalError):
         return error
     log.exception("api.call_failed", call="renew")  # noqa: LOG004 - called in an `except` block

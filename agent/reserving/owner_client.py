@@ -1,4 +1,4 @@
-"""`Owners`: makes calls to the agents of the nodes that own the requested resources.
+"""`OwnerClient`: makes calls to the agents of the nodes that own the requested resources.
 
 The local agent is called in the same way as the agents of other nodes.
 """
@@ -28,16 +28,16 @@ from ..errors import BadFrame, ShoalError, TryAgain
 from ..node.claims.queue_messages import Blocker, Standing, Start, WaitGroupSummary, standing_from_plain
 from ..protocol.claim_terms import known_to, terms_for
 from ..protocol.frames import Answer
-from .call_queue import CallQueue, RequestQueue
+from .call_queue import NodeCallQueue, UserRequestQueue
 from .local_agent import RequestingAgent
-from .refresher import Refreshed, Refresher
-from .releases import Grant, Releases
+from .refresher import RefreshResult, ViewRefresher
+from .releases import GrantKey, ReleaseTracker
 from .request import ReserveRequest
 
 # Timeout in seconds for one node's answer. It is short, so that a request still has time to try other nodes after one
 # or two have timed out. A healthy node needs far less, because granting a claim takes only one write to disk.
-NODE_SECONDS = 3.0
-_NO_ANSWER = f"no answer within {NODE_SECONDS:.0f} s"
+NODE_TIMEOUT_SECONDS = 3.0
+_NO_ANSWER = f"no answer within {NODE_TIMEOUT_SECONDS:.0f} s"
 # While a node has not answered, check at this interval in seconds whether gossip suspects that it has failed. A healthy
 # node answers before the first check.
 _SUSPICION_POLL_SECONDS = 0.2
@@ -46,102 +46,102 @@ _SUSPICION_POLL_SECONDS = 0.2
 _CATCH_UP_SECONDS = 1.0
 # Timeout in seconds for releasing a claim or leaving a node's wait queue. This cleanup is shielded from cancellation,
 # so it can delay a cancelled caller by this long.
-WITHDRAW_SECONDS = 1.0
+CLEANUP_TIMEOUT_SECONDS = 1.0
 # A release that has failed is retried in the background for `_INSIST_SECONDS`, every `_RETRY_SECONDS`. After that, the
 # claim is left to expire.
 _INSIST_SECONDS = 20.0
 _RETRY_SECONDS = 0.2
 # Maximum number of claims that one call asks a node for, so that the answer fits into one message between agents.
-MAX_BATCH = 16
+MAX_CLAIMS_PER_CALL = 16
 # Maximum number of calls to nodes that one request makes at the same time. Each call uses up a connection.
 _AT_ONCE = 32
 # The identity under which this agent asks nodes for their current claims. The answers are shared by the requests of all
 # users, so the calls are not made in the name of any one user.
 _AGENT = Caller(-1, frozenset(), Level.WRITE)
 
-Run = Callable[[str, Mapping[str, Any], Caller], Awaitable[Answer]]
+RunCall = Callable[[str, Mapping[str, Any], Caller], Awaitable[Answer]]
 """Runs an API call on this agent, which forwards the call if its argument `node` names another node."""
-Later = Callable[[Callable[[], Awaitable[object]]], None]
+StartTask = Callable[[Callable[[], Awaitable[object]]], None]
 """Runs an async function in the background. The function is cancelled when this agent stops."""
 _Item = TypeVar("_Item")
 _Result = TypeVar("_Result")
 
 
-class Suspected(TryAgain):
+class NodeSuspected(TryAgain):
     """Raised when a call to a node is abandoned early, because the gossip protocol suspects that the node has failed.
 
     A call is abandoned only if the request also fits on another node. The request to the suspected node is then
     withdrawn in the background. If no other node grants the request, the suspected node is asked again, because it may
     only have paused.
 
-    Three kinds of request never abandon a call, and wait the full `NODE_SECONDS`: requests for a group of claims,
-    requests for work that has a `key`, and requests that have reached the front of a wait queue.
+    Three kinds of request never abandon a call, and wait the full `NODE_TIMEOUT_SECONDS`: requests for a group of
+    claims, requests for work that has a `key`, and requests that have reached the front of a wait queue.
     """
 
 
-class Owners:
+class OwnerClient:
     """Makes this agent's calls to the agents that own resources: to claim, to release, and to join wait queues."""
 
-    def __init__(self, agent: RequestingAgent, run: Run, later: Later) -> None:
-        self.later: Later = later
-        self.releases: Releases = Releases(agent, self.ask)
+    def __init__(self, agent: RequestingAgent, run_call: RunCall, start_task: StartTask) -> None:
+        self.start_task: StartTask = start_task
+        self.releases: ReleaseTracker = ReleaseTracker(agent, self.call_node)
         self.agent: RequestingAgent = agent
-        self.refresher: Refresher = Refresher(self._measure)
+        self.refresher: ViewRefresher = ViewRefresher(self._probe_nodes)
         self.in_flight: defaultdict[str, Counter[str]] = defaultdict(Counter)
         """The amounts that this agent has requested and has no answer for yet, by node id and resource name."""
         self.overloaded_until: float = -math.inf
         """Until this time, all new requests wait, because this agent is late in renewing the leases of its claims."""
-        self.behind_until: dict[str, float] = {}
+        self.node_overloaded_until: dict[str, float] = {}
         """By node id, the time until which new requests for that node wait, because it answers renewals too slowly."""
-        self._queues: WeakValueDictionary[str, CallQueue] = WeakValueDictionary()
-        self._requests: WeakValueDictionary[tuple[int, str], RequestQueue] = WeakValueDictionary()
-        self._run = run
+        self._queues: WeakValueDictionary[str, NodeCallQueue] = WeakValueDictionary()
+        self._requests: WeakValueDictionary[tuple[int, str], UserRequestQueue] = WeakValueDictionary()
+        self._run = run_call
         self._watched: dict[trio.CancelScope, tuple[str, float]] = {}
-        """For each running `until_suspected` block: the id of its node, and when to check that node next."""
+        """For each running `cancel_if_suspected` block: the id of its node, and when to check that node next."""
         self._is_watching = False
         """True while the task that checks `_watched` runs."""
 
-    def requests_of(self, caller: Caller, node_id: str) -> RequestQueue:
+    def user_request_queue(self, caller: Caller, node_id: str) -> UserRequestQueue:
         """Returns the queue that limits how many of this user's new requests for resources run at once.
 
         `node_id` is the node that the request asks for explicitly, or "" if any node will do. Each such node has a
         separate queue, so that a node that hangs does not delay requests for other nodes.
         """
         if (queue := self._requests.get((caller.uid, node_id))) is None:
-            queue = self._requests[caller.uid, node_id] = RequestQueue(partial(self._paused_until, node_id))
+            queue = self._requests[caller.uid, node_id] = UserRequestQueue(partial(self._paused_until, node_id))
         return queue
 
     def _paused_until(self, node_id: str) -> float:
-        return max(self.overloaded_until, self.behind_until.get(node_id, -math.inf))
+        return max(self.overloaded_until, self.node_overloaded_until.get(node_id, -math.inf))
 
-    def queue_of(self, node_id: str) -> CallQueue:
+    def node_call_queue(self, node_id: str) -> NodeCallQueue:
         """Returns the queue of the renewals and releases for a node."""
-        return self._queues.setdefault(node_id, CallQueue())
+        return self._queues.setdefault(node_id, NodeCallQueue())
 
-    async def ask(self, node_id: str, call: str, arguments: Mapping[str, Any], caller: Caller) -> Answer:
+    async def call_node(self, node_id: str, call: str, arguments: Mapping[str, Any], caller: Caller) -> Answer:
         """Makes an API call to a node's agent, and returns the answer.
 
-        Raises the error that the agent reports, or TryAgain if there is no answer within `NODE_SECONDS`.
+        Raises the error that the agent reports, or TryAgain if there is no answer within `NODE_TIMEOUT_SECONDS`.
         """
-        with trio.move_on_after(NODE_SECONDS):
+        with trio.move_on_after(NODE_TIMEOUT_SECONDS):
             return await self._run(call, {**arguments, "node": node_id}, caller)
         raise TryAgain(_NO_ANSWER)
 
     @contextlib.contextmanager
-    def until_suspected(self, node_id: str) -> Generator[None]:
+    def cancel_if_suspected(self, node_id: str) -> Generator[None]:
         """Cancels the block and raises Suspected as soon as gossip no longer reports the node as alive."""
         scope = trio.CancelScope()
         self._watched[scope] = node_id, trio.current_time() + _SUSPICION_POLL_SECONDS
         if not self._is_watching:
             self._is_watching = True
-            self.later(self._watch_suspicions)
+            self.start_task(self._watch_suspicions)
         try:
             with scope:
                 yield
         finally:
             del self._watched[scope]
         if scope.cancelled_caught:
-            raise Suspected("no answer, and the node is suspected of having failed")
+            raise NodeSuspected("no answer, and the node is suspected of having failed")
 
     @trio.lowlevel.enable_ki_protection
     async def _watch_suspicions(self) -> None:
@@ -160,7 +160,7 @@ class Owners:
                         scope.cancel()
         self._is_watching = False
 
-    async def claim(
+    async def request_claims(
         self,
         request: ReserveRequest,
         part: Part,
@@ -175,9 +175,14 @@ class Owners:
         suspects that the node has failed.
         """
         # Pause if the node is overloaded, so that it can catch up with its lease renewals. Two kinds of request skip
-        # this pause. A request for one specific node has already paused in that node's `RequestQueue`. A request with a
-        # `ticket` (an entry in the node's wait queue) could lose the capacity that the node has just offered to it.
-        if request.named_node is None and not request.ticket and not await self._catches_up(part.node.node_id):
+        # this pause. A request for one specific node has already paused in that node's `UserRequestQueue`. A request
+        # with a `ticket` (an entry in the node's wait queue) could lose the capacity that the node has just offered to
+        # it.
+        if (
+            request.named_node is None
+            and not request.ticket
+            and not await self._wait_for_node_to_catch_up(part.node.node_id)
+        ):
             return "the node is overloaded, and the renewals of its claims are behind"
         arguments = {**self.demand_arguments(request, part), **request.terms, "claim_id": ids[0]}
         arguments |= {"generation": part.node.generation, **({"hold": True} if hold else {})}
@@ -188,13 +193,13 @@ class Owners:
             if summary := request.summaries.get(part.node.node_id):
                 arguments["place"] = summary.to_plain()
             arguments |= {"more_ids": list(ids[1:])} if len(ids) > 1 else {}
-        node_id, amounts = part.node.node_id, amounts_taken(sized(request, part.demand), len(ids))
+        node_id, amounts = part.node.node_id, amounts_taken(with_default_memory(request, part.demand), len(ids))
         caller = attrs.evolve(request.caller, is_placed=True, skips_suspect=skips_suspect)
         self.in_flight[node_id] += amounts
         if caller.watch is not None:
             caller.watch.reset(node_id)
         try:
-            answer = await self.ask(node_id, "claim", arguments, caller)
+            answer = await self.call_node(node_id, "claim", arguments, caller)
         except TryAgain:
             raise
         except ShoalError as error:  # one node's error must not prevent asking the next
@@ -210,34 +215,34 @@ class Owners:
         claims = [answer, *answer.pop("copies", ())]
         return claims if len(claims) == len(ids) else "its answer has the wrong number of claims"
 
-    async def _catches_up(self, node_id: str) -> bool:
+    async def _wait_for_node_to_catch_up(self, node_id: str) -> bool:
         """Waits briefly if a node is behind with its lease renewals. Returns False if the node has not caught up."""
-        if self.behind_until.get(node_id, -math.inf) <= trio.current_time():
+        if self.node_overloaded_until.get(node_id, -math.inf) <= trio.current_time():
             return True
         with trio.move_on_after(_CATCH_UP_SECONDS):
-            while (until := self.behind_until.get(node_id, -math.inf)) > trio.current_time():  # noqa: ASYNC110 - it moves
+            while (until := self.node_overloaded_until.get(node_id, -math.inf)) > trio.current_time():  # noqa: ASYNC110 - it moves
                 await trio.sleep_until(until)
             return True
         return False
 
-    async def ticket(self, request: ReserveRequest, part: Part, summary: WaitGroupSummary | None) -> Standing:
+    async def update_ticket(self, request: ReserveRequest, part: Part, summary: WaitGroupSummary | None) -> Standing:
         """Creates or renews a ticket: the entry for a group of identical requests in a node's wait queue.
 
         If `summary` is None, withdraws the ticket instead. Returns the ticket's `Standing`, which includes its position
-        in the queue. Raises the same errors as `ask`.
+        in the queue. Raises the same errors as `call_node`.
         """
         node, terms = part.node, known_to(part.node.version, terms_for("ticket", request.terms))
         arguments = {**self.demand_arguments(request, part), **terms, "ticket": request.ticket}
         if summary is not None and node.is_before_0_3:
-            arguments |= _as_in_0_2(summary)
+            arguments |= _ticket_arguments_for_0_2(summary)
         elif summary is not None:
             arguments["place"] = summary.to_plain()
-        answer = await self.ask(node.node_id, "ticket", arguments, request.caller)
+        answer = await self.call_node(node.node_id, "ticket", arguments, request.caller)
         if summary is None:
             return Standing()
         try:
             return (
-                _from_0_2(answer, summary.reserves or 1)
+                _ticket_status_from_0_2(answer, summary.reserves or 1)
                 if node.is_before_0_3
                 else standing_from_plain(answer.get("standing"), "standing")
             )
@@ -249,7 +254,7 @@ class Owners:
 
         If the request needs only memory and whole GPUs, even a node of release 0.1 understands these arguments.
         """
-        arguments = demand_map(sized(request, part.demand))
+        arguments = demand_map(with_default_memory(request, part.demand))
         if "memory" in arguments:
             arguments["memory_mb"] = arguments.pop("memory")
         # Send the GPU memory with a unit such as MiB, because the node refuses a small number that has no unit.
@@ -261,70 +266,73 @@ class Owners:
         wanted = part.narrowed(request.task.requirement)
         return {**arguments, "requirement": "" if wanted is None else with_plain_keys(str(wanted), wanted.node_keys)}
 
-    async def give_back(self, claims: Iterable[Answer], caller: Caller) -> None:
+    async def release_claims(self, claims: Iterable[Answer], caller: Caller) -> None:
         """Releases claims, even if the calling task is cancelled. Releases that fail are retried in the background."""
-        grants = self.releases.begin((Grant.of(claim, caller) for claim in claims), caller)
+        grants = self.releases.mark_for_release((GrantKey.from_claim(claim, caller) for claim in claims), caller)
 
-        async def release_later(grant: Grant) -> None:
-            await insist(partial(self.releases.send, grant, is_late=True))
-            self.releases.give_up(grant)
+        async def release_later(grant: GrantKey) -> None:
+            await retry_until_answered(partial(self.releases.send_release, grant, is_late=True))
+            self.releases.abandon_release(grant)
 
-        with trio.move_on_after(WITHDRAW_SECONDS, shield=True):
-            await for_each(grants, self.releases.send)
-        for grant in filter(self.releases.is_owed, grants):
-            self.later(partial(release_later, grant))
+        with trio.move_on_after(CLEANUP_TIMEOUT_SECONDS, shield=True):
+            await run_concurrently(grants, self.releases.send_release)
+        for grant in filter(self.releases.is_pending, grants):
+            self.start_task(partial(release_later, grant))
 
-    async def ask_until_safe(
-        self, ask: Callable[[], Awaitable[_Result]], claims_of: Callable[[_Result], Sequence[Answer]], caller: Caller
+    async def retry_if_released(
+        self,
+        request_claims: Callable[[], Awaitable[_Result]],
+        claims_of: Callable[[_Result], Sequence[Answer]],
+        caller: Caller,
     ) -> _Result:
-        """Calls `ask` to get claims, and calls it again if this agent began to release one of those claims meanwhile.
+        """Calls `request_claims`, and again if this agent began to release one of the granted claims meanwhile.
 
         That can happen when two callers use the same claim id, and the first caller releases its claim while the second
         is requesting it. Without the retry, the second caller would get a claim that is about to end.
         """
         while True:
-            begun = self.releases.begun
-            result = await ask()
+            begun = self.releases.begun_count
+            result = await request_claims()
             claims = claims_of(result)
-            if self.releases.since(begun).isdisjoint(Grant.of(claim, caller) for claim in claims):
+            if self.releases.begun_since(begun).isdisjoint(GrantKey.from_claim(claim, caller) for claim in claims):
                 return result
-            await self.give_back(claims, caller)
+            await self.release_claims(claims, caller)
 
     @contextlib.asynccontextmanager
-    async def unless_delivered(self, caller: Caller) -> AsyncGenerator[list[Answer]]:
+    async def release_on_failure(self, caller: Caller) -> AsyncGenerator[list[Answer]]:
         """Yields a list for granted claims, and releases the claims in it if the block is cancelled or raises."""
         claims: list[Answer] = []
         try:
             yield claims
             await trio.lowlevel.checkpoint_if_cancelled()
         except BaseException:
-            # Skip `give_back` if there is nothing to release. Its overhead matters when thousands of waiting requests
-            # are cancelled at once.
+            # Skip `release_claims` if there is nothing to release. Its overhead matters when thousands of waiting
+            # requests are cancelled at once.
             if claims:
-                await self.give_back(claims, caller)
+                await self.release_claims(claims, caller)
             raise
 
-    async def refresh(self, nodes: Iterable[NodeRecord], since: int | None = None) -> Refreshed:
+    async def refresh_nodes(self, nodes: Iterable[NodeRecord], since: int | None = None) -> RefreshResult:
         """Asks these nodes for their current claims, to update the local view of the cluster.
 
-        `Refresher` asks nodes in numbered batches, called rounds. A node that was already asked in round `since` or
+        `ViewRefresher` asks nodes in numbered batches, called rounds. A node that was already asked in round `since` or
         later is not asked again. By default, only rounds that begin after this call count.
         """
         able = [node for node in nodes if not node.is_basic]
-        return await self.refresher.refresh(able, self.refresher.begun if since is None else since)
+        return await self.refresher.refresh(able, self.refresher.rounds_begun if since is None else since)
 
-    async def probe(self, node_id: str) -> None:
-        """Makes a node measure its current usage, without claiming anything. Raises the same errors as `ask`."""
-        await self.ask(node_id, "ticket", {}, _AGENT)
+    async def probe_node(self, node_id: str) -> None:
+        """Makes a node measure its current usage, without claiming anything. Raises the same errors as `call_node`."""
+        await self.call_node(node_id, "ticket", {}, _AGENT)
 
-    async def _measure(self, nodes: Sequence[NodeRecord]) -> Refreshed:
+    async def _probe_nodes(self, nodes: Sequence[NodeRecord]) -> RefreshResult:
         """Probes these nodes in parallel. Each answer updates that node's claims in the local view."""
         before, answered, silent = self.agent.view, set[str](), set[str]()
 
         async def measure(node: NodeRecord) -> None:
             silent.add(node.node_id)
             try:
-                await self.probe(node.node_id)
+                await self.probe_node(node.node_id)
             except TryAgain:
                 return
             except ShoalError:
@@ -334,15 +342,15 @@ class Owners:
             silent.remove(node.node_id)
             answered.add(node.node_id)
 
-        with trio.move_on_after(WITHDRAW_SECONDS):
-            await for_each(nodes, measure)
+        with trio.move_on_after(CLEANUP_TIMEOUT_SECONDS):
+            await run_concurrently(nodes, measure)
         pairs = ((before.get(node_id), self.agent.view.get(node_id)) for node_id in answered)
         was_stale = any(old and new and old.usage != new.usage for old, new in pairs)
-        return Refreshed(frozenset(answered), frozenset(silent), was_stale)
+        return RefreshResult(frozenset(answered), frozenset(silent), was_stale)
 
 
 @trio.lowlevel.enable_ki_protection
-async def insist(undo: Callable[[], Awaitable[object]]) -> None:
+async def retry_until_answered(call: Callable[[], Awaitable[object]]) -> None:
     """Retries a call, such as a release, until its node answers or `_INSIST_SECONDS` have passed.
 
     A lost release would leave the claimed capacity unused until the lease expires.
@@ -350,7 +358,7 @@ async def insist(undo: Callable[[], Awaitable[object]]) -> None:
     with trio.move_on_after(_INSIST_SECONDS), contextlib.suppress(ShoalError):
         while True:
             with contextlib.suppress(TryAgain):
-                await undo()
+                await call()
                 return
             await trio.sleep(_RETRY_SECONDS)
 
@@ -359,12 +367,12 @@ def is_alive(node: NodeRecord | None) -> bool:
     return node is not None and node.state is NodeState.ALIVE
 
 
-def _as_in_0_2(summary: WaitGroupSummary) -> dict[str, Any]:
+def _ticket_arguments_for_0_2(summary: WaitGroupSummary) -> dict[str, Any]:
     age = {"waited_ms": int(1e3 * summary.waited), "since_us": int(1e6 * summary.stamp)}
     return {"copies": summary.reserves or 1, "keeps": bool(summary.reserves), **age}
 
 
-def _from_0_2(answer: Answer, copies: int) -> Standing:
+def _ticket_status_from_0_2(answer: Answer, copies: int) -> Standing:
     """Converts a release 0.2 node's answer about a ticket (an entry in its wait queue) to a `Standing`.
 
     Such a node says whether capacity will become free, but not when.
@@ -380,12 +388,18 @@ def _from_0_2(answer: Answer, copies: int) -> Standing:
     )
 
 
-def sized(request: ReserveRequest, demand: Demand) -> Demand:
-    return demand if demand.memory_mb or not request.least_mb else attrs.evolve(demand, memory_mb=request.least_mb)
+def with_default_memory(request: ReserveRequest, demand: Demand) -> Demand:
+    return (
+        demand
+        if demand.memory_mb or not request.default_memory_mb
+        else attrs.evolve(demand, memory_mb=request.default_memory_mb)
+    )
 
 
 @trio.lowlevel.enable_ki_protection
-async def for_each(items: Iterable[_Item], call: Callable[[_Item], Awaitable[_Result]]) -> list[_Result | ShoalError]:
+async def run_concurrently(
+    items: Iterable[_Item], call: Callable[[_Item], Awaitable[_Result]]
+) -> list[_Result | ShoalError]:
     """Runs `call` for all items concurrently. Returns each result or error, in the order of the items."""
     items = list(items)
     if len(items) == 1:  # a single item is the usual case, and needs no extra task

@@ -1,7 +1,7 @@
-"""`Searching`: tracks requests that are willing to wait but have not joined the wait queue yet.
+"""`PendingSearches`: tracks requests that are willing to wait but have not joined the wait queue yet.
 
 Such a request is still searching for free capacity, or is waiting for earlier identical requests to finish their search
-(see `Burst`). This phase can take seconds if a node does not answer, so the request must be cancellable then.
+(see `SearchBurst`). This phase can take seconds if a node does not answer, so the request must be cancellable then.
 """
 
 from __future__ import annotations
@@ -12,38 +12,38 @@ from typing import NamedTuple
 import trio
 
 from ...placement.resources.demand import Demand
-from .owner_client import Owners
-from .request import Outcome, ReserveRequest
+from .owner_client import OwnerClient
+from .request import ReserveOutcome, ReserveRequest
 from .waiters import Waiter
-from .waitlist import CANCELLED, Waiting
+from .waitlist import CANCELLED, WaitingRequest
 
 
-class _OpenSearch(NamedTuple):
+class _PendingSearch(NamedTuple):
     request: ReserveRequest
     waiter: Waiter
     scope: trio.CancelScope
 
 
-class Searching:
+class PendingSearches:
     """The requests at this agent that are still searching for a node. They can be listed and cancelled."""
 
-    def __init__(self, owners: Owners) -> None:
+    def __init__(self, owners: OwnerClient) -> None:
         self._owners = owners
-        self._entries: dict[tuple[int, str], _OpenSearch] = {}
+        self._entries: dict[tuple[int, str], _PendingSearch] = {}
         """The running searches by uid and claim id. Requests with the same uid and claim id never run concurrently."""
 
-    async def run(
-        self, request: ReserveRequest, waiter: Waiter, search: Callable[[], Awaitable[Outcome | None]]
-    ) -> Outcome | None:
+    async def run_cancellable(
+        self, request: ReserveRequest, waiter: Waiter, search: Callable[[], Awaitable[ReserveOutcome | None]]
+    ) -> ReserveOutcome | None:
         """Runs `search` and returns its result, or `CANCELLED` if the request was cancelled meanwhile.
 
         If `search` returns None, the request must join the wait queue. This method then returns without a trio
         checkpoint, so the caller can queue the request before any other task runs.
         """
         key = request.caller.uid, request.claim_id
-        outcome: Outcome | None = None
+        outcome: ReserveOutcome | None = None
         with trio.CancelScope() as scope:
-            self._entries[key] = _OpenSearch(request, waiter, scope)
+            self._entries[key] = _PendingSearch(request, waiter, scope)
             try:
                 outcome = await search()
             finally:
@@ -52,14 +52,14 @@ class Searching:
             return outcome
         if outcome is not None and outcome.claims:
             # The search got claims before it noticed the cancellation, so release them.
-            await self._owners.give_back(outcome.claims, request.caller)
+            await self._owners.release_claims(outcome.claims, request.caller)
         return CANCELLED
 
-    def waiting(self) -> Iterator[Waiting]:
-        """Yields a `Waiting` entry for each request that is still searching for a node and has not queued yet."""
+    def waiting_requests(self) -> Iterator[WaitingRequest]:
+        """Yields a `WaitingRequest` for each request that is still searching for a node and has not queued yet."""
         now = trio.current_time()
         for request, waiter, _ in self._entries.values():
-            yield Waiting(
+            yield WaitingRequest(
                 claim_id=request.claim_id,
                 caller=request.caller,
                 wait_group_id="",
@@ -69,9 +69,9 @@ class Searching:
                 copies=request.copies,
                 demand=request.task.demand or Demand(),
                 waited_s=now - waiter.since,
-                prospect=None,
+                estimate=None,
             )
 
-    def cancel(self, waiting: Waiting) -> None:
+    def cancel(self, waiting: WaitingRequest) -> None:
         if (entry := self._entries.get((waiting.caller.uid, waiting.claim_id))) is not None:
             entry.scope.cancel()

@@ -1,11 +1,11 @@
-"""`Refresher`: asks nodes for their current claims when this agent's view of the cluster may be stale.
+"""`ViewRefresher`: asks nodes for their current claims when this agent's view of the cluster may be stale.
 
 Nodes are asked in batches, called rounds. Answers are not cached for a fixed time, because a request must see capacity
 that was released just before the request arrived. Instead, a node's answer is shared by all requests that arrived
 before the node was asked. So when many callers poll a full cluster, the rate limit makes them wait for a shared round,
 but does not give them older data.
 
-Other modules use this class through `Owners`.
+Other modules use this class through `OwnerClient`.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ import trio
 from ...placement.nodes.node_record import NodeRecord
 
 # Maximum number of nodes that one agent asks per second, so that polling callers cannot take all its CPU time.
-NODES_A_SECOND = 200
+MAX_NODES_PER_SECOND = 200
 # Maximum seconds that the rate limit may delay asking nodes for their claims. If the delay would be longer, the nodes
 # are not asked.
 _QUEUE_SECONDS = 2.0
@@ -29,7 +29,7 @@ _QUEUE_SECONDS = 2.0
 _MAX_ROUNDS = 64
 
 
-class Refreshed(NamedTuple):
+class RefreshResult(NamedTuple):
     """The result of asking nodes for their current claims.
 
     `answered` and `silent` hold the ids of the nodes that did and did not answer. `was_stale` is True if any answer has
@@ -42,7 +42,7 @@ class Refreshed(NamedTuple):
 
 
 @attrs.define
-class _Round:
+class _RefreshRound:
     """A round: a batch of nodes that are all asked for their current claims at the time `at`.
 
     `number` counts the rounds that began before this one. It is None until this round begins.
@@ -51,50 +51,50 @@ class _Round:
     nodes: dict[str, NodeRecord]
     at: float
     number: int | None = None
-    result: Refreshed | None = None
+    result: RefreshResult | None = None
     running: trio.Lock = attrs.field(factory=trio.Lock)
 
 
-class Refresher:
+class ViewRefresher:
     """Asks nodes for their current claims, at a limited rate, and lets concurrent requests share the answers.
 
-    `ask` is the function that makes the calls to one batch of nodes.
+    `probe_nodes` is the function that makes the calls to one batch of nodes.
     """
 
-    def __init__(self, ask: Callable[[Sequence[NodeRecord]], Awaitable[Refreshed]]) -> None:
-        self._ask = ask
-        self._rounds: deque[_Round] = deque(maxlen=_MAX_ROUNDS)
+    def __init__(self, probe_nodes: Callable[[Sequence[NodeRecord]], Awaitable[RefreshResult]]) -> None:
+        self._ask = probe_nodes
+        self._rounds: deque[_RefreshRound] = deque(maxlen=_MAX_ROUNDS)
         self._next_at = 0.0
-        self.begun: int = 0
+        self.rounds_begun: int = 0
         """The number of rounds (batches of calls to nodes) that have begun.
 
-        A request reads this counter when it arrives, and later passes the value to `refresh` as `since`.
+        A request reads this counter when it arrives, and later passes the value to `refresh` as `since_round`.
         """
 
-    async def refresh(self, nodes: Sequence[NodeRecord], since: int) -> Refreshed:
+    async def refresh(self, nodes: Sequence[NodeRecord], since_round: int) -> RefreshResult:
         """Asks the nodes for their current claims, or reuses answers that are recent enough.
 
         Nodes are asked in numbered batches (rounds), which concurrent requests share. An answer is recent enough if its
-        round has the number `since` or higher. The result covers whole rounds, so it may include nodes that are not in
-        `nodes`. A node is skipped if the rate limit would delay the call to it for too long.
+        round has the number `since_round` or higher. The result covers whole rounds, so it may include nodes that are
+        not in `nodes`. A node is skipped if the rate limit would delay the call to it for too long.
         """
-        left, rounds, now = {node.node_id: node for node in nodes}, list[_Round](), trio.current_time()
+        left, rounds, now = {node.node_id: node for node in nodes}, list[_RefreshRound](), trio.current_time()
         for each in self._rounds:
-            if (each.number is None or each.number >= since) and not left.keys().isdisjoint(each.nodes):
+            if (each.number is None or each.number >= since_round) and not left.keys().isdisjoint(each.nodes):
                 rounds.append(each)
                 left = {node_id: node for node_id, node in left.items() if node_id not in each.nodes}
         if left and self._next_at <= now + _QUEUE_SECONDS:
-            rounds.append(_Round(left, at=max(now, self._next_at)))
+            rounds.append(_RefreshRound(left, at=max(now, self._next_at)))
             self._rounds.append(rounds[-1])
-            self._next_at = rounds[-1].at + len(left) / NODES_A_SECOND
-        results = [await self._result(each) for each in rounds]
-        return Refreshed(
+            self._next_at = rounds[-1].at + len(left) / MAX_NODES_PER_SECOND
+        results = [await self._run_or_join_round(each) for each in rounds]
+        return RefreshResult(
             frozenset(node_id for result in results for node_id in result.answered),
             frozenset(node_id for result in results for node_id in result.silent),
             any(result.was_stale for result in results),
         )
 
-    async def _result(self, shared: _Round) -> Refreshed:
+    async def _run_or_join_round(self, shared: _RefreshRound) -> RefreshResult:
         """Returns the result of a round, a batch of calls to nodes that several requests may share.
 
         The first request to get here makes the calls. If that request is cancelled, the next request makes them.
@@ -102,6 +102,6 @@ class Refresher:
         async with shared.running:
             if shared.result is None:
                 await trio.sleep_until(shared.at)
-                shared.number, self.begun = self.begun, self.begun + 1
+                shared.number, self.rounds_begun = self.rounds_begun, self.rounds_begun + 1
                 shared.result = await self._ask(list(shared.nodes.values()))
             return shared.result

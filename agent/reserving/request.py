@@ -1,4 +1,4 @@
-"""`ReserveRequest`: a caller's request to choose nodes and claim resources on them. `Outcome`: its result."""
+"""`ReserveRequest`: a caller's request to choose nodes and claim resources on them. `ReserveOutcome`: its result."""
 
 from __future__ import annotations
 
@@ -27,15 +27,15 @@ from ..protocol.claim_terms import TERMS
 from ..protocol.frames import Answer
 
 # Maximum number of unresponsive nodes that a message names, so that the message fits on one line.
-SILENT_SHOWN = 3
+MAX_SILENT_NODES_SHOWN = 3
 
 
 @attrs.frozen(kw_only=True, slots=False)
 class ReserveRequest:
     """A request to find nodes for a task, and to claim resources on them.
 
-    `terms` holds further arguments for the `claim` call to a node, such as `ttl_s` and `note`. `least_mb` is the memory
-    to claim if the task specifies no amount. `named_gpus` lists the GPUs that the caller chose, if any.
+    `terms` holds further arguments for the `claim` call to a node, such as `ttl_s` and `note`. `default_memory_mb` is
+    the memory to claim if the task specifies no amount. `named_gpus` lists the GPUs that the caller chose, if any.
     """
 
     claim_id: str
@@ -44,7 +44,7 @@ class ReserveRequest:
     options: Options
     policy: Policy = Policy.agent
     terms: Mapping[str, Any]
-    least_mb: int = 0
+    default_memory_mb: int = 0
     named_gpus: tuple[int | str, ...] = ()
     shape: GroupShape = ONE_COPY
     named_node: tuple[str, str] | None = None
@@ -52,11 +52,11 @@ class ReserveRequest:
 
     If a different node grants the claims on the named node's GPUs, the id is that of the granting node.
     """
-    ignores_graphics: bool = False
+    excludes_integrated_gpus: bool = False
     """True if the task's requirement was narrowed to exclude integrated graphics; see `discrete_gpus`."""
     fallbacks_avoid_graphics: Mapping[int, bool | None] = attrs.field(factory=dict[int, bool | None])
     """For each fallback (an alternative requirement), whether to avoid integrated graphics. Keyed by its position."""
-    too_long_for: frozenset[int] = frozenset()
+    exceeded_max_times: frozenset[int] = frozenset()
     """The nodes' `max_time` settings that are too short for the time limit of this request.
 
     If two requests have different time limits but the same set here, the same nodes accept both, so the two can share
@@ -70,8 +70,8 @@ class ReserveRequest:
     """
     summaries: Mapping[str, WaitGroupSummary] = attrs.field(factory=dict[str, WaitGroupSummary])
     """By node id, an update for the request's entry in that node's wait queue. It is sent along with the claim."""
-    since: int | None = None
-    """The value of the counter `Refresher.begun` when the request arrived.
+    since_round: int | None = None
+    """The value of the counter `ViewRefresher.rounds_begun` when the request arrived.
 
     It tells which queries of nodes for their claims began after the arrival. The request may reuse those answers.
     """
@@ -81,27 +81,27 @@ class ReserveRequest:
         return self.shape.copies
 
     @cached_property
-    def kind(self) -> Hashable:
+    def wait_group_key(self) -> Hashable:
         """A key that is equal for requests that can share an entry in the nodes' wait queues.
 
         Such requests come from the same user, and every node treats them alike.
         """
         options = attrs.evolve(self.options, seed=0, time_s=None)
-        what = self.task, options, self.policy, self.least_mb, self.named_gpus
-        terms = self.terms.get("ttl_s"), "handover" in self.terms, tuple(sorted(self.too_long_for))
+        what = self.task, options, self.policy, self.default_memory_mb, self.named_gpus
+        terms = self.terms.get("ttl_s"), "handover" in self.terms, tuple(sorted(self.exceeded_max_times))
         terms = *terms, *(self.terms[term.name] for term in TERMS if term.divides_waiters and term.name in self.terms)
         return self.caller.uid, self.caller.level, what, terms, self.copies, self.shape.strategy, self.named_node
 
     @property
-    def kind_id(self) -> str:
-        return hashlib.sha256(ascii(self.kind).encode()).hexdigest()[:16]
+    def wait_group_id(self) -> str:
+        return hashlib.sha256(ascii(self.wait_group_key).encode()).hexdigest()[:16]
 
     @property
-    def limit(self) -> float:
+    def max_duration_s(self) -> float:
         """The longest that the claim can last, in seconds: the requested time limit plus the grace period."""
         return self.terms.get("time_s", math.inf) + self.terms.get("grace_s", 0.0)
 
-    def with_only(self, fallback: Fallback | None) -> ReserveRequest:
+    def with_single_requirement(self, fallback: Fallback | None) -> ReserveRequest:
         """Returns this request without its alternative requirements (fallbacks).
 
         If `fallback` is given, its requirement replaces the task's own requirement.
@@ -112,7 +112,7 @@ class ReserveRequest:
             task = attrs.evolve(task, requirement=fallback.requirement, avoids_graphics=avoids_graphics)
         return attrs.evolve(self, task=task, options=attrs.evolve(self.options, fallbacks=()))
 
-    def names_other_node(self, view: View) -> bool:
+    def is_named_node_outdated(self, view: View) -> bool:
         """Returns True if the node name that the caller gave no longer refers to the node that it did at first.
 
         That happens when the node is reinstalled, or when another node takes over its GPUs. The result is also True if
@@ -133,17 +133,17 @@ class ReserveRequest:
     @property
     def amounts(self) -> Hashable:
         """The requested resources. A caller that retries a request with the same claim id must not change them."""
-        return self.task.demand, self.least_mb, self.named_gpus, self.copies
+        return self.task.demand, self.default_memory_mb, self.named_gpus, self.copies
 
 
-class Refusal(NamedTuple):
+class NodeRefusal(NamedTuple):
     """A node that was asked, and why it granted nothing."""
 
     node: NodeRecord
     reason: str
 
 
-class Outcome(NamedTuple):
+class ReserveOutcome(NamedTuple):
     """The result of a request.
 
     `claims` holds the granted claims, and is empty after a refusal. `parts` gives the nodes that granted them.
@@ -152,7 +152,7 @@ class Outcome(NamedTuple):
 
     claims: tuple[Answer, ...] = ()
     parts: tuple[Part, ...] = ()
-    refusals: tuple[Refusal, ...] = ()
+    refusals: tuple[NodeRefusal, ...] = ()
     decision: Decision | None = None
     reason: str = ""
     """Why nothing was granted, if neither `refusals` nor `decision` explains it."""
@@ -170,7 +170,7 @@ class Outcome(NamedTuple):
     """
 
     @property
-    def silence(self) -> str:
+    def silent_nodes_text(self) -> str:
         """Text to append to a refusal message, naming the nodes that did not answer. Empty if all have answered."""
-        names = and_more(self.silent[:SILENT_SHOWN], len(self.silent))
+        names = and_more(self.silent[:MAX_SILENT_NODES_SHOWN], len(self.silent))
         return f"; {names} did not answer" if self.silent else ""

@@ -1,4 +1,4 @@
-"""`Signals`: wakes the tasks that wait for or renew a claim, when a node signals that the claim has changed."""
+"""`ClaimSignals`: wakes the tasks that wait for or renew a claim, when a node signals that the claim has changed."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Callable, Generator
 
 
-class Signals:
+class ClaimSignals:
     """The listeners for signals, by claim id.
 
     A signal only prompts a listener to ask the node about the claim, so a forged or stray signal does no harm.
@@ -16,7 +16,7 @@ class Signals:
         self._listeners: dict[str, list[Callable[[str], None]]] = {}
 
     @contextlib.contextmanager
-    def listening(self, claim_id: str, listener: Callable[[str], None]) -> Generator[None]:
+    def subscribe(self, claim_id: str, listener: Callable[[str], None]) -> Generator[None]:
         """During the block, calls `listener` with the sending node's id whenever a signal for this claim arrives."""
         listeners = self._listeners.setdefault(claim_id, [])
         listeners.append(listener)
@@ -27,6 +27,6 @@ class Signals:
             if not listeners:
                 del self._listeners[claim_id]
 
-    def send(self, claim_id: str, node_id: str) -> None:
+    def notify_listeners(self, claim_id: str, node_id: str) -> None:
         for listener in self._listeners.get(claim_id, ()):
             listener(node_id)

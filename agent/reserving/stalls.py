@@ -1,9 +1,9 @@
-"""`StallWatch`: keeps one unresponsive node from delaying many identical requests that search at the same time.
+"""Keeps one unresponsive node from delaying many identical requests that search at the same time.
 
-A search normally waits 3 s for a node's answer. But such requests (a `Burst`) finish in order, so one delay would hold
-up all of them. Therefore a claim that is unanswered after 0.4 s is abandoned, and its search starts again without that
-node. Later searches avoid the node too, until it answers a probe. As an exception, a search keeps waiting if the slow
-node is the only node that looks free.
+A search normally waits 3 s for a node's answer. But such requests (a `SearchBurst`) finish in order, so one delay would
+hold up all of them. Therefore a claim that is unanswered after 0.4 s is abandoned, and its search starts again without
+that node. Later searches avoid the node too, until it answers a probe. As an exception, a search keeps waiting if the
+slow node is the only node that looks free.
 
 A slow node may be healthy but far away. So whenever an avoided node answers its probe, the 0.4 s limit is doubled, up
 to a maximum.
@@ -23,9 +23,9 @@ from ...placement.index.view import View
 from ...placement.rules.select import Decision
 from ..callers.claim_watch import ClaimWatch
 from ..errors import ShoalError
-from .owner_client import Owners, insist, is_alive
-from .request import SILENT_SHOWN, Outcome, ReserveRequest
-from .search import Search
+from .owner_client import OwnerClient, is_alive, retry_until_answered
+from .request import MAX_SILENT_NODES_SHOWN, ReserveOutcome, ReserveRequest
+from .search import ClaimSearch
 
 # Seconds between two checks for unanswered claims. A claim's waiting time is measured by counting these checks, not by
 # the clock, so that a pause of this agent does not make another node look slow.
@@ -38,7 +38,7 @@ _MAX_PATIENCE = 16
 # asks all nodes at once.
 _MAX_LEFT = 3
 
-SearchOnce = Callable[[ReserveRequest], Awaitable[Outcome | None]]
+SearchOnce = Callable[[ReserveRequest], Awaitable[ReserveOutcome | None]]
 """A function that searches for nodes for a request. It returns the outcome, or None if the request must queue."""
 
 
@@ -55,10 +55,10 @@ class _WatchedSearch:
     watch: ClaimWatch
 
 
-class StallWatch:
+class StalledSearchWatchdog:
     """Watches identical requests that search at the same time, and restarts searches stuck on an unresponsive node."""
 
-    def __init__(self, owners: Owners) -> None:
+    def __init__(self, owners: OwnerClient) -> None:
         self._owners = owners
         self._requests = 0
         """The number of identical requests that are currently searching for a node, or waiting to search.
@@ -72,14 +72,16 @@ class StallWatch:
         self._avoided: set[str] = set()
         """The ids of the nodes to avoid: each left a claim unanswered, and has not answered a probe since."""
 
-    def note_requests(self, count: int) -> None:
+    def set_request_count(self, count: int) -> None:
         self._requests = count
         if count > 1 and not self._is_polling:
             self._is_polling = True
-            self._owners.later(self._poll)
+            self._owners.start_task(self._watch_for_stalls)
 
-    async def search(self, request: ReserveRequest, deadline: float, once: SearchOnce) -> Outcome | None:
-        """Calls `once` to search for the request, and calls it again whenever a node is too slow to answer a claim.
+    async def search_with_restarts(
+        self, request: ReserveRequest, deadline: float, search_once: SearchOnce
+    ) -> ReserveOutcome | None:
+        """Calls `search_once` to search for the request, and again whenever a node is too slow to answer a claim.
 
         Returns None if the request must join the wait queue. The caller is expected to cancel this method at
         `deadline`.
@@ -98,7 +100,7 @@ class StallWatch:
             self._searches.append(search := _WatchedSearch(request, left, watch))
             try:
                 with watch.scope:
-                    return await once(watched)
+                    return await search_once(watched)
             finally:
                 self._searches.remove(search)
         return None
@@ -108,11 +110,11 @@ class StallWatch:
         stalled = self._avoided | {search.watch.node_id for search in self._searches if search.watch.is_stalled}
         names = sorted(node.name for node in map(self._owners.agent.view.get, stalled) if node is not None)
         if names:
-            return f"{and_more(names[:SILENT_SHOWN], len(names))} did not answer"
+            return f"{and_more(names[:MAX_SILENT_NODES_SHOWN], len(names))} did not answer"
         return "earlier requests for the same were ahead"
 
     @trio.lowlevel.enable_ki_protection
-    async def _poll(self) -> None:
+    async def _watch_for_stalls(self) -> None:
         """Checks regularly for claims that a node is slow to answer, and abandons them.
 
         This task starts when two identical requests are in progress at once, and ends when none is left.
@@ -125,14 +127,14 @@ class StallWatch:
                 watch.polls += 1
                 watch.is_stalled = watch.polls >= self._patience or watch.node_id in self._avoided
             stalled = [search for search in claiming if search.watch.is_stalled]
-            if stalled and await self._should_move(stalled):
+            if stalled and await self._should_abandon_nodes(stalled):
                 for search in stalled:
-                    # Check again, because the node may have answered while `_should_move` was running.
+                    # Check again, because the node may have answered while `_should_abandon_nodes` was running.
                     if search.watch.is_stalled:
-                        self._abandon(search)
+                        self._abandon_node(search)
         self._is_polling = False
 
-    async def _should_move(self, stalled: list[_WatchedSearch]) -> bool:
+    async def _should_abandon_nodes(self, stalled: list[_WatchedSearch]) -> bool:
         """Returns True if the stalled searches should stop waiting for their slow nodes.
 
         They should if another node looks free. They also should if no node at all looks free, because the requests are
@@ -149,20 +151,20 @@ class StallWatch:
             return any(is_alive(node.record) and node.node_id not in unusable for node in decision.ranking.candidates)
 
         try:
-            return request.named_node is None and await Search(self._owners, request).decide(judge)
+            return request.named_node is None and await ClaimSearch(self._owners, request).place_task(judge)
         except ShoalError:  # this was only a trial; the request's own search will report the error to the caller
             return False
 
-    def _abandon(self, search: _WatchedSearch) -> None:
+    def _abandon_node(self, search: _WatchedSearch) -> None:
         node_id = search.watch.node_id
         search.left.add(node_id)
         search.watch.scope.cancel()
         if node_id not in self._avoided:
             self._avoided.add(node_id)
-            self._owners.later(partial(self._probe, node_id, self._patience))
+            self._owners.start_task(partial(self._avoid_until_responsive, node_id, self._patience))
 
     @trio.lowlevel.enable_ki_protection
-    async def _probe(self, node_id: str, patience: int) -> None:
-        await insist(partial(self._owners.probe, node_id))
+    async def _avoid_until_responsive(self, node_id: str, patience: int) -> None:
+        await retry_until_answered(partial(self._owners.probe_node, node_id))
         self._avoided.remove(node_id)
         self._patience = min(max(self._patience, 2 * patience), _MAX_PATIENCE)

@@ -1,4 +1,4 @@
-"""`Prospect`: an estimate of when a waiting request will start, as a number and as text. No I/O."""
+"""`StartEstimate`: an estimate of when a waiting request will start, as a number and as text. No I/O."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from .backfill_reservation import Layout
 from .node_ticket import NodeTicket
 
 
-class Prospect(NamedTuple):
+class StartEstimate(NamedTuple):
     """An estimate of when a waiting request will start.
 
     `ahead`: the number of requests before it. `free_in`: the seconds until the time limits of running jobs will have
@@ -33,20 +33,20 @@ class Prospect(NamedTuple):
     """
 
     @classmethod
-    def of(cls, tickets: Sequence[NodeTicket], layout: Layout, now: float) -> Prospect | None:
+    def from_tickets(cls, tickets: Sequence[NodeTicket], layout: Layout, now: float) -> StartEstimate | None:
         """Returns the estimated start of the oldest request in a group of identical waiting requests.
 
         `tickets` are the group's entries in the nodes' wait queues. `layout` maps each node id to the number of claims
         that the group has reserved on that node. Returns None if the nodes' answers allow no estimate.
         """
         heard = {
-            ticket.node_id: cls(ticket.standing.ahead, max(0.0, ticket.latest_start - now))
+            ticket.node_id: cls(ticket.status.ahead, max(0.0, ticket.latest_start - now))
             for ticket in tickets
             # Ignore a node that offers capacity but then refuses the claim, for example because its disk is full. The
             # reason for that refusal is more useful to the user than an estimate.
-            if ticket.standing.starts and not (ticket.is_old or ticket.refusals)
+            if ticket.status.starts and not (ticket.is_before_0_3 or ticket.refusal_count)
         }
-        evicting = next((ticket.standing for ticket in tickets if ticket.standing.may_evict), None)
+        evicting = next((ticket.status for ticket in tickets if ticket.status.may_evict), None)
         if not (layout and heard):
             # No start time can be estimated. A node may still be about to evict a worker to make room for this request,
             # because the nodes' forecasts do not cover evictions. If so, report the eviction without a time.
@@ -56,16 +56,14 @@ class Prospect(NamedTuple):
             reserved = [heard[node_id] for node_id in layout if node_id in heard]
             is_known = len(reserved) == len(layout)
             return cls(max(it.ahead for it in reserved), max(it.free_in for it in reserved)) if is_known else None
-        if swaps := [ticket for ticket in tickets if ticket.standing.is_swap and ticket.node_id in heard]:
-            first = min(swaps, key=lambda ticket: (ticket.standing.ahead, ticket.node_id not in layout)).standing
+        if swaps := [ticket for ticket in tickets if ticket.status.is_swap and ticket.node_id in heard]:
+            first = min(swaps, key=lambda ticket: (ticket.status.ahead, ticket.node_id not in layout)).status
             return cls(first.ahead, math.inf, is_swap=True, eviction=first.reason if first.may_evict else "")
         # Use the best estimate among all nodes, because the request takes the first node that has free capacity. That
         # may not be the node on which the request has reserved capacity (the node in `layout`).
         reserved_first = sorted(tickets, key=lambda ticket: ticket.node_id not in layout)
         jobs = (
-            f"{ticket.standing.behind} on {ticket.part.node.name}"
-            for ticket in reserved_first
-            if ticket.standing.behind
+            f"{ticket.status.behind} on {ticket.part.node.name}" for ticket in reserved_first if ticket.status.behind
         )
         return min(heard.values())._replace(eviction=evicting.reason if evicting else "", behind=next(jobs, ""))
 
@@ -79,9 +77,9 @@ class Prospect(NamedTuple):
         return None if self.ahead or self.free_in == math.inf else round(self.free_in, 1)
 
     def __str__(self) -> str:
-        return f"{self._start()}; {self.hint}" if self.hint else self._start()
+        return f"{self._start_text()}; {self.hint}" if self.hint else self._start_text()
 
-    def _start(self) -> str:
+    def _start_text(self) -> str:
         position = f"{self.ahead} ahead" if self.ahead else "next"
         if self.is_swap:
             return f"{position}; {self.eviction or 'waits for on-demand workers to stop'}"
@@ -91,11 +89,11 @@ class Prospect(NamedTuple):
         return position if self.ahead else f"next, within {exact_time(step * max(1, math.ceil(self.free_in / step)))}"
 
 
-def prospect_fields(prospect: Prospect | None) -> dict[str, Any]:
+def estimate_fields(estimate: StartEstimate | None) -> dict[str, Any]:
     """Returns the fields that describe the estimate in a listing of waiting requests."""
-    if prospect is None:
+    if estimate is None:
         return {"starts_within_s": None, "prospect": None, "evicts": False}
-    fields = {"starts_within_s": prospect.starts_within_s, "prospect": str(prospect), "evicts": prospect.is_swap}
-    if prospect.behind:
-        fields["behind"] = prospect.behind
+    fields = {"starts_within_s": estimate.starts_within_s, "prospect": str(estimate), "evicts": estimate.is_swap}
+    if estimate.behind:
+        fields["behind"] = estimate.behind
     return fields

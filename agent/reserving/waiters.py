@@ -1,4 +1,4 @@
-"""`Waiters`: identical requests that queue together, oldest first, and the totals reported to nodes. No I/O."""
+"""`WaiterList`: identical requests that queue together, oldest first, and the totals reported to nodes. No I/O."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class Waiter:
     """The time at which the caller stops waiting."""
 
 
-class Waiters:
+class WaiterList:
     """Identical requests that wait together, sharing one entry in each node's wait queue.
 
     A caller with many tasks, such as a job queue, sends its next request only after the previous one was granted. In
@@ -44,7 +44,7 @@ class Waiters:
         self._tasks = 0
         self._shortest: float | None = None
         self._expected: Waiter | None = None
-        self.expected_until: float = math.inf
+        self.placeholder_expires_at: float = math.inf
 
     def __len__(self) -> int:
         return len(self._waiters)
@@ -62,7 +62,7 @@ class Waiters:
         return self._tasks + (0 if self._expected is None else self._expected.tasks)
 
     @property
-    def shortest_limit(self) -> float:
+    def shortest_time_limit(self) -> float:
         if self._shortest is None:
             self._shortest = min(self._limits, default=math.inf)
         return self._shortest if self._expected is None else min(self._shortest, self._expected.limit)
@@ -73,7 +73,7 @@ class Waiters:
         self._tasks += waiter.tasks
         self._shortest = None if self._shortest is None else min(self._shortest, waiter.limit)
         if waiter.tasks > 1 or (self._expected is not None and self._expected.tasks == 1):
-            self.expire(math.inf)
+            self.expire_placeholder(math.inf)
 
     def remove(self, waiter: Waiter) -> None:
         self._waiters.remove(waiter)
@@ -83,22 +83,22 @@ class Waiters:
             del self._limits[waiter.limit]
             self._shortest = None if waiter.limit == self._shortest else self._shortest
 
-    def expect_after(self, served: Waiter, now: float) -> None:
+    def keep_place_for_next_task(self, served: Waiter, now: float) -> None:
         if served.tasks > 1:
             self._expected = attrs.evolve(served, since=now, tasks=served.tasks - 1)
-            self.expected_until = now + _GAP_SECONDS
+            self.placeholder_expires_at = now + _GAP_SECONDS
 
-    def expire(self, now: float) -> None:
-        if now >= self.expected_until:
-            self._expected, self.expected_until = None, math.inf
+    def expire_placeholder(self, now: float) -> None:
+        if now >= self.placeholder_expires_at:
+            self._expected, self.placeholder_expires_at = None, math.inf
 
-    def oldest(self, within: float, busy: Container[Waiter], skip: int = 0) -> Waiter | None:
-        """Returns the oldest waiter that is not in `busy` and whose time limit is at most `within` seconds.
+    def oldest_eligible(self, max_duration_s: float, busy: Container[Waiter], skip: int = 0) -> Waiter | None:
+        """Returns the oldest waiter that is not in `busy` and whose time limit is at most `max_duration_s` seconds.
 
         `skip`: the number of such waiters to pass over, wrapping around if there are fewer.
         """
-        if within < self.shortest_limit:
+        if max_duration_s < self.shortest_time_limit:
             return None
-        fitting = (waiter for waiter in self._waiters if waiter.limit <= within and waiter not in busy)
+        fitting = (waiter for waiter in self._waiters if waiter.limit <= max_duration_s and waiter not in busy)
         found = list(islice(fitting, skip + 1))
         return found[skip % len(found)] if found else None

@@ -12,14 +12,14 @@ from collections.abc import Callable, Collection, Iterable
 
 from ..node.claims.claim import ClaimRequest
 from ..protocol.frames import Answer
-from .start_estimate import prospect_fields
-from .waitlist import Waiting
+from .start_estimate import estimate_fields
+from .waitlist import WaitingRequest
 
 
-def request_of(waiter: Waiting, here: str) -> ClaimRequest:
+def as_claim_request(waiter: WaitingRequest, holder_id: str) -> ClaimRequest:
     return ClaimRequest(
         claim_id=waiter.claim_id,
-        holder=here,
+        holder=holder_id,
         uid=waiter.caller.uid,
         user=waiter.caller.name,
         demand=waiter.demand,
@@ -30,49 +30,55 @@ def request_of(waiter: Waiting, here: str) -> ClaimRequest:
     )
 
 
-def folded_waiters(waiters: Iterable[Waiting]) -> list[tuple[Waiting, int]]:
+def group_waiters_by_job(waiters: Iterable[WaitingRequest]) -> list[tuple[WaitingRequest, int]]:
     """Groups identical waiting requests by job, and returns each group's oldest request and total number of tasks.
 
-    Grouping the requests first avoids building a listing row for each one, only for `folded` to merge those rows.
+    Grouping the requests first avoids building a listing row for each one, only for `merge_identical_rows` to merge
+    those rows.
     """
-    found: dict[object, tuple[Waiting, int]] = {}
+    found: dict[object, tuple[WaitingRequest, int]] = {}
     for waiter in waiters:
-        oldest, count = found.get(key := (waiter.wait_group_id, _array(waiter.job)), (waiter, 0))
+        oldest, count = found.get(key := (waiter.wait_group_id, _job_array_id(waiter.job)), (waiter, 0))
         found[key] = oldest, count + waiter.tasks
     return list(found.values())
 
 
-def folded(rows: Iterable[Answer]) -> list[Answer]:
+def merge_identical_rows(rows: Iterable[Answer]) -> list[Answer]:
     """Merges the listing rows of identical waiting requests, and returns the result, oldest first.
 
     Each merged row is that of the oldest request, with `count` set to the sum over the merged rows.
     """
-    return _merged(rows, _kind, lambda first, row: {"count": first["count"] + row["count"]})
+    return _merge_rows(rows, _merge_key, lambda first, row: {"count": first["count"] + row["count"]})
 
 
-def joined(tickets: Iterable[Answer], waiters: Iterable[Answer], told: Collection[str]) -> list[Answer]:
+def join_rows_with_tickets(
+    tickets: Iterable[Answer], waiters: Iterable[Answer], reporting_agents: Collection[str]
+) -> list[Answer]:
     """Returns the listing rows in `waiters`, each extended with the nodes at which its request waits.
 
-    Those nodes are taken from `tickets`, the entries in the nodes' wait queues. `told` names the agents that have
-    supplied `waiters`. Requests from any other agent are listed too, with rows built from their wait queue entries.
+    Those nodes are taken from `tickets`, the entries in the nodes' wait queues. `reporting_agents` names the agents
+    that have supplied `waiters`. Requests from any other agent are listed too, with rows built from their wait queue
+    entries.
     """
-    groups = _merged(({"job": None, "count": 1, **row} for row in tickets), _wait_group, lambda _first, _row: {})
-    nodes = {_wait_group(row): row["nodes"] for row in groups}
-    rows = [row | {"nodes": nodes.get(_wait_group(row), [])} for row in waiters]
-    rows += (row for row in groups if row["holder_name"] not in told)
+    groups = _merge_rows(
+        ({"job": None, "count": 1, **row} for row in tickets), _wait_group_key, lambda _first, _row: {}
+    )
+    nodes = {_wait_group_key(row): row["nodes"] for row in groups}
+    rows = [row | {"nodes": nodes.get(_wait_group_key(row), [])} for row in waiters]
+    rows += (row for row in groups if row["holder_name"] not in reporting_agents)
     # Agents before release 0.4 send no start estimate, so fill in empty fields.
-    return _oldest_first(prospect_fields(None) | row for row in rows)
+    return _oldest_first(estimate_fields(None) | row for row in rows)
 
 
-def _merged(
-    rows: Iterable[Answer], key: Callable[[Answer], object], added: Callable[[Answer, Answer], Answer]
+def _merge_rows(
+    rows: Iterable[Answer], key: Callable[[Answer], object], merge_fields: Callable[[Answer, Answer], Answer]
 ) -> list[Answer]:
     merged: dict[object, Answer] = {}
     for row in _oldest_first(rows):
         if (first := merged.get(key(row))) is None:
             merged[key(row)] = dict(row)
         else:
-            first |= added(first, row) | {"nodes": sorted({*first["nodes"], *row["nodes"]})}
+            first |= merge_fields(first, row) | {"nodes": sorted({*first["nodes"], *row["nodes"]})}
     return list(merged.values())
 
 
@@ -80,7 +86,7 @@ def _oldest_first(rows: Iterable[Answer]) -> list[Answer]:
     return sorted(rows, key=lambda row: -row["waited_s"])
 
 
-def _wait_group(row: Answer) -> object:
+def _wait_group_key(row: Answer) -> object:
     """Returns a key that is equal for the listing rows of requests that share an entry in the nodes' wait queues.
 
     Agents older than version 0.3 queue each request separately, so each of their requests gets a key of its own.
@@ -88,13 +94,13 @@ def _wait_group(row: Answer) -> object:
     return row["user"], row["holder_name"], row.get("place", row["claim_id"])
 
 
-def _kind(row: Answer) -> object:
+def _merge_key(row: Answer) -> object:
     """Returns a key that is equal for listing rows that should be merged.
 
     Requests of different jobs get different keys, except that all tasks of one job array get the same key.
     """
-    return row["user"], row["holder_name"], row["demand"], row["copies"], _array(row["job"] or "")
+    return row["user"], row["holder_name"], row["demand"], row["copies"], _job_array_id(row["job"] or "")
 
 
-def _array(job: str) -> str:
+def _job_array_id(job: str) -> str:
     return job.partition("_")[0]

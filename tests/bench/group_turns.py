@@ -11,7 +11,7 @@ import time
 
 import attrs
 from shoal.agent.node.claims.queue_messages import Start
-from shoal.agent.reserving.backfill_reservation import BackfillReservation, Outlook
+from shoal.agent.reserving.backfill_reservation import BackfillReservation, NodeForecast
 from shoal.capabilities import DeviceGroup, NodeCapabilities, parse_requirement
 from shoal.placement import (
     Demand,
@@ -102,9 +102,9 @@ class Group:
         outlooks = {}
         for part, _, _ in nodes:
             start = Start(NOW + int(part.node.node_id, 16) * 37 % 101, part.copies, is_certain=True)
-            outlooks[part.node.node_id] = Outlook(part, [start], reserves=0)
+            outlooks[part.node.node_id] = NodeForecast(part, [start], reserves=0)
         reservation = BackfillReservation(*self.shape)
-        reservation.judge(outlooks, NOW)
+        reservation.review_layout(outlooks, NOW)
         return reservation.layout, [(part.node.name, part.copies, part.spares_minor, room) for part, room, _ in nodes]
 
 

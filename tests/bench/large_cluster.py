@@ -68,7 +68,7 @@ def supervisor_ms(agent, seconds, *, is_in_line, **demand):
 
     def has_begun():
         if is_in_line:
-            return any(task.wait_group.tickets for task in list(groups.values()))
+            return any(task.wait_group.ticket_count for task in list(groups.values()))
         return any("has room for only" in line for line in lines)
 
     lines, groups = [], agent._agent.api.coordinator.waitlist.wait_groups

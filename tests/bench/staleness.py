@@ -28,9 +28,9 @@ from packing import Owner, Row
 from shoal.agent.callers import caller as callers
 from shoal.agent.daemon.section_publisher import _SENDER_SECONDS
 from shoal.agent.node.claims.usage_section import pause_seconds
-from shoal.agent.reserving.owner_client import Owners
+from shoal.agent.reserving.owner_client import OwnerClient
 from shoal.agent.reserving.request import ReserveRequest
-from shoal.agent.reserving.search import Search
+from shoal.agent.reserving.search import ClaimSearch
 from shoal.gossip import Settings, Vitals
 from shoal.gossip.simulator.cluster import Cluster
 from shoal.placement import Demand, Options, Pick, Task, View
@@ -166,7 +166,7 @@ async def requests(nodes, busy, *, is_current):
         caller, options = Caller(site), Options(pick=Pick.PACK, seed=site.chance.getrandbits(53))
         request = ReserveRequest(claim_id="task", caller=USER, task=TASK.task, options=options, terms={})
         began = time.process_time()
-        await Search(Owners(caller, caller.run, None), request).run()
+        await ClaimSearch(OwnerClient(caller, caller.run, None), request).run()
         spent, is_wrong = time.process_time() - began, caller.granted is None and site.running < site.slots
         if caller.granted is not None:
             site.begin(*caller.granted)

@@ -12,7 +12,7 @@ from ....placement.nodes.node_record import NodeRecord
 from ....placement.nodes.node_stock import stock_of
 from ...cluster.doctor_facts import DoctorFacts
 from ...errors import ShoalError
-from ...reserving.owner_client import NODE_SECONDS, for_each
+from ...reserving.owner_client import NODE_TIMEOUT_SECONDS, run_concurrently
 from ..registry import Request
 
 # Limit of the nodes that are asked. Those that share their host's address with another come first.
@@ -46,14 +46,14 @@ async def _offered_twice(request: Request) -> dict[str, list[str]]:
     names: defaultdict[str, list[str]] = defaultdict(list)
 
     async def ask(node: NodeRecord) -> None:
-        for row in (await request.api.coordinator.owners.ask(node.node_id, "gpus", {}, request.caller))["gpus"]:
+        for row in (await request.api.coordinator.owners.call_node(node.node_id, "gpus", {}, request.caller))["gpus"]:
             # Other ids, such as a PCI address, are the same on many machines.
             if (row["id"] or "").startswith(("GPU-", "MIG-")) and row["state"] != "reserved":
                 names[row["id"]].append(node.name)
 
     if len(nodes) > 1:
-        with trio.move_on_after(NODE_SECONDS):
-            await for_each(nodes[:_MAX_ASKED], ask)
+        with trio.move_on_after(NODE_TIMEOUT_SECONDS):
+            await run_concurrently(nodes[:_MAX_ASKED], ask)
     return {uuid: sorted(offering) for uuid, offering in sorted(names.items()) if len(offering) > 1}
 
 

@@ -21,7 +21,7 @@ from ....placement.nodes.domains import Value
 from ....placement.nodes.node_record import NodeState
 from ....placement.rules.filter import ReasonKind
 from ....placement.rules.select import Decision
-from ...reserving.request import Outcome
+from ...reserving.request import ReserveOutcome
 from ..registry import Answer
 
 # The reasons for excluding a node that have nothing to do with how many CPUs, GPUs or MiB the request needs.
@@ -39,7 +39,9 @@ _NO_AMOUNTS = frozenset(
 )
 
 
-def first_line(decision: Decision, outcome: Outcome, found: Verdict, view: View, named: tuple[str, str] | None) -> str:
+def first_line(
+    decision: Decision, outcome: ReserveOutcome, found: Verdict, view: View, named: tuple[str, str] | None
+) -> str:
     """Returns the first line of a refusal, which summarises the problem and says why the closest node does not fit.
 
     `named` is None unless the request asks for one specific node. It then holds the node's name, as the caller wrote
@@ -70,18 +72,21 @@ def _living_kinds(decision: Decision) -> list[list[ReasonKind]]:
     return [[reason.kind for reason in reasons] for node, reasons in excluded if not node.state.is_gone]
 
 
-def _cut_short(decision: Decision, outcome: Outcome, what: str) -> str:
+def _cut_short(decision: Decision, outcome: ReserveOutcome, what: str) -> str:
     """Returns a message if the search for a node was incomplete; otherwise "".
 
     The search is incomplete if it gave up early, if a node has reached its maximum number of claims, or if a node did
     not answer. Some node may then have enough capacity, so the message must not say that none has.
     """
     if outcome.gave_up:
-        return f"the search for {what} gave up before it had asked every node{outcome.silence}"
+        return f"the search for {what} gave up before it had asked every node{outcome.silent_nodes_text}"
     if full := _living_kinds(decision).count([ReasonKind.CLAIM_LIMIT]):
-        return f"no node can give {what} now, with {counted(full, 'node')} at the limit of claims{outcome.silence}"
+        return (
+            f"no node can give {what} now, with {counted(full, 'node')} at the limit of claims"
+            f"{outcome.silent_nodes_text}"
+        )
     if outcome.silent:
-        return f"no node that answered has {what} free now{outcome.silence}"
+        return f"no node that answered has {what} free now{outcome.silent_nodes_text}"
     return ""
 
 

@@ -15,7 +15,7 @@ from ..metrics.metric import Metric, MetricKind, Reading, by_key, one
 from ..registry import Api
 
 if TYPE_CHECKING:
-    from ...reserving.waitlist import Waiting
+    from ...reserving.waitlist import WaitingRequest
 
 # Everything that `Api.count` counts besides calls and errors.
 INCIDENTS = (
@@ -37,9 +37,9 @@ def _incidents(api: Api) -> Iterator[Reading]:
     return by_key({name: api.counters[name] for name in {*INCIDENTS, *api.counters} - known})
 
 
-def _waiting(api: Api, amount: Callable[[Waiting], float]) -> Iterator[Reading]:
+def _waiting(api: Api, amount: Callable[[WaitingRequest], float]) -> Iterator[Reading]:
     by_user: dict[str, float] = defaultdict(float)
-    for waiter in api.coordinator.waitlist.waiting() if api.has_coordinator else ():
+    for waiter in api.coordinator.waitlist.waiting_requests() if api.has_coordinator else ():
         by_user[waiter.caller.name or str(waiter.caller.uid)] += waiter.tasks * amount(waiter)
     return by_key(by_user)
 

@@ -88,7 +88,9 @@ class Lab:
         """Returns the ids of the waiters whose wait group has a ticket at some node, and those that tickets name."""
         tickets = [ticket.request for name in self._agents for ticket in self.books(name).wait_queue]
         groups = {ticket.ticket for ticket in tickets}
-        waiters = [each for agent in self._agents.values() for each in agent._agent.api.coordinator.waitlist.waiting()]
+        waiters = [
+            each for agent in self._agents.values() for each in agent._agent.api.coordinator.waitlist.waiting_requests()
+        ]
         placed = [waiter for waiter in waiters if waiter.wait_group_id in groups]
         left_behind = [ticket for ticket in tickets if all(ticket.ticket != waiter.wait_group_id for waiter in placed)]
         return {each.claim_id for each in (*placed, *left_behind)}

@@ -167,7 +167,7 @@ async def use_ticket(member):
 
 async def use_signal(member):
     heard = []
-    with member.lab[member.home]._agent.api.coordinator.signals.listening("a", heard.append):
+    with member.lab[member.home]._agent.api.coordinator.signals.subscribe("a", heard.append):
         await member.call_of_agent("signal", claim_id="a")
     assert len(heard) == 1
 

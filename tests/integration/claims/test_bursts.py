@@ -56,8 +56,8 @@ class Desk:
 @pytest.fixture
 def open_desk(open_lab, monkeypatch):
     """No call times out, so a request that waits for the wrong thing waits for ever."""
-    monkeypatch.setattr(owner_client, "NODE_SECONDS", 600)
-    monkeypatch.setattr(coordinator, "CALL_SECONDS", 600)
+    monkeypatch.setattr(owner_client, "NODE_TIMEOUT_SECONDS", 600)
+    monkeypatch.setattr(coordinator, "REQUEST_TIMEOUT_SECONDS", 600)
     monkeypatch.setattr(owner_client, "_SUSPICION_POLL_SECONDS", 600)
 
     @contextlib.asynccontextmanager
@@ -185,21 +185,21 @@ async def test_a_waiter_has_its_verdict_when_cancel_answers_although_its_node_is
 
 
 def test_a_cancellation_outlasts_a_later_end_of_the_wait():
-    call = waitlist._Call(request=None)
+    call = waitlist._WaiterMailbox(request=None)
     call.stop(waitlist.CANCELLED)
-    call.stop(waitlist.Outcome(is_outdated=True))
+    call.stop(waitlist.ReserveOutcome(is_outdated=True))
     assert call.end is waitlist.CANCELLED
 
 
 async def test_a_request_that_is_cancelled_as_its_search_ends_gives_its_claim_back(open_desk, monkeypatch):
-    search = burst.Burst.search
+    search = burst.SearchBurst.search
 
     async def search_and_cancel(*arguments):
         outcome = await search(*arguments)
-        desk.coordinator.cancel(*desk.coordinator.cancellable())
+        desk.coordinator.cancel(*desk.coordinator.cancellable_requests())
         return outcome
 
-    monkeypatch.setattr(burst.Burst, "search", search_and_cancel)
+    monkeypatch.setattr(burst.SearchBurst, "search", search_and_cancel)
     async with open_desk(a=1) as (lab, desk):
         answer = await lab.call("desk", "reserve", claim_id="late", gpus=1, wait_s=True)
         assert (answer["verdict"], lab.held()) == ("cancelled", {})
@@ -306,10 +306,10 @@ async def test_a_short_wait_outlasts_a_slow_gpu_driver_also_behind_an_equal_requ
 
 
 async def test_a_request_that_has_waited_before_goes_ahead_of_a_burst(open_desk, monkeypatch):
-    async def believed(_self, _request, began, patience):
-        return began - patience.waited
+    async def believed(_self, _request, began, wait):
+        return began - wait.waited_s
 
-    monkeypatch.setattr(coordinator.Coordinator, "_since", believed)
+    monkeypatch.setattr(coordinator.ClaimCoordinator, "_wait_start_time", believed)
     async with open_desk(a=1) as (lab, desk):
         desk.held_back = {"new"}
         await desk.ask("new")

@@ -12,9 +12,9 @@ from shoal.agent.reserving import cancelled_workers
 @pytest.fixture(autouse=True)
 def _long_patience(monkeypatch):
     """A request that waits in vain then fails its test, and a loaded machine does not."""
-    monkeypatch.setattr(cancelled_workers, "STOP_SECONDS", 600)
+    monkeypatch.setattr(cancelled_workers, "STOP_WAIT_SECONDS", 600)
     for module in ("reserving.coordinator", "api.calls.claims"):
-        monkeypatch.setattr(f"shoal.agent.{module}.CALL_SECONDS", 600)
+        monkeypatch.setattr(f"shoal.agent.{module}.REQUEST_TIMEOUT_SECONDS", 600)
 
 
 async def cancelled_worker(lab, claim_id, seconds, task_status):
@@ -58,7 +58,7 @@ async def test_it_is_refused_at_once_if_the_stop_would_not_help(open_lab):
 
 @pytest.mark.parametrize("copies", [1, 2])
 async def test_the_refusal_after_a_slow_stop_names_wait(open_lab, monkeypatch, copies):
-    monkeypatch.setattr(cancelled_workers, "STOP_SECONDS", 1)
+    monkeypatch.setattr(cancelled_workers, "STOP_WAIT_SECONDS", 1)
     async with open_lab(desk=0, box=copies) as lab, trio.open_nursery() as nursery:
         await nursery.start(cancelled_worker, lab, "one", math.inf)
         with pytest.raises(NotReserved, match=r"is stopping.*`wait`"):

@@ -124,7 +124,7 @@ async def test_work_waits_for_disk_space_while_another_path_hangs(open_lab, monk
             await lab.until(lambda: not box.find())
             assert "/scratch is too full" in await reserve(lab, "box")
             nursery.start_soon(lambda: reserve(lab, "box", wait_s=True, claim_id="next"))
-            await lab.until(lambda: list(box._agent.api.coordinator.waitlist.waiting()))
+            await lab.until(lambda: list(box._agent.api.coordinator.waitlist.waiting_requests()))
             free_mb["/scratch"] = 1127
             await lab.until(lambda: lab.held() == {"box": ["running", "next"]})
         assert calls.count(hung) == 1 < calls.count("/scratch")

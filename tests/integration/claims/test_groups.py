@@ -35,7 +35,7 @@ async def test_a_group_alone_has_the_layout_of_its_strategy(open_lab, strategy):
 @pytest.mark.parametrize("strategy", list(Strategy))
 async def test_of_twenty_racing_groups_one_wins_and_the_others_claim_nothing(open_lab, monkeypatch, strategy):
     copies, gpus, wanted_layout = LARGE[strategy]
-    monkeypatch.setattr(coordinator, "CALL_SECONDS", 40)  # all four agents share one core, which may be busy
+    monkeypatch.setattr(coordinator, "REQUEST_TIMEOUT_SECONDS", 40)  # all four agents share one core, which may be busy
     async with open_lab(**FOUR) as lab:
         answers = []
 
@@ -157,6 +157,6 @@ async def test_a_group_waits_for_a_node_that_is_only_cordoned(open_lab):
         refused = await lab.call("a", "reserve", claim_id="g", gpus=1, copies=2)
         assert (refused["verdict"], "open for work" in refused["reason"]) == ("busy", True)
         nursery.start_soon(lambda: lab.call("a", "reserve", claim_id="g", gpus=1, copies=2, wait_s=True))
-        await lab.until(lambda: list(lab["a"]._agent.api.coordinator.waitlist.waiting()))
+        await lab.until(lambda: list(lab["a"]._agent.api.coordinator.waitlist.waiting_requests()))
         await lab.call("b", "uncordon")
         await lab.until(lambda: len(lab.held()) == 2)

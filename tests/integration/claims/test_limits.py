@@ -5,7 +5,7 @@ import time
 import pytest
 import trio
 from shoal.agent.errors import BadArgument
-from shoal.agent.reserving.renewer import Renewer
+from shoal.agent.reserving.renewer import ClaimRenewer
 
 
 async def test_a_claim_ends_at_its_time_and_grace_despite_renewals_and_a_restart(open_lab):
@@ -30,14 +30,14 @@ async def test_a_held_claim_is_lost_at_its_limit(open_lab):
 
 
 async def test_a_renewal_that_is_answered_as_the_lease_seems_to_end_counts(open_lab, monkeypatch):
-    heard, stalls = Renewer._heard, [True]
+    heard, stalls = ClaimRenewer._handle_renewal_result, [True]
 
     def stall_and_hear(self, lease, *outcome):
         if stalls and stalls.pop():  # as if the answer and the deadline came in one turn of the loop
-            time.sleep(max(0, lease.ends + 0.01 - trio.current_time()))
+            time.sleep(max(0, lease.expires_at + 0.01 - trio.current_time()))
         heard(self, lease, *outcome)
 
-    monkeypatch.setattr(Renewer, "_heard", stall_and_hear)
+    monkeypatch.setattr(ClaimRenewer, "_handle_renewal_result", stall_and_hear)
     await test_a_held_claim_is_lost_at_its_limit(open_lab)
 
 

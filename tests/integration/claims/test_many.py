@@ -43,7 +43,7 @@ def older_nodes(monkeypatch):
 @pytest.mark.usefixtures("older_nodes")
 async def test_few_renewals_run_at_once_and_a_cancellation_overtakes_the_others(open_lab, gate):
     async with open_lab(desk=0, box=0) as lab, contextlib.AsyncExitStack() as stack:
-        desk, asked, ids = lab["desk"], [], [f"a{number}" for number in range(3 * call_queue.AT_ONCE)]
+        desk, asked, ids = lab["desk"], [], [f"a{number}" for number in range(3 * call_queue.MAX_CONCURRENT_CALLS)]
         claims = [
             (await lab.call("desk", "claim", claim_id=claim_id, node="box", cpus=0.01, time_s=900, grace_s=60))
             for claim_id in ids
@@ -56,17 +56,20 @@ async def test_few_renewals_run_at_once_and_a_cancellation_overtakes_the_others(
         async with trio.open_nursery() as nursery:
             for claim in claims:
                 nursery.start_soon(keep, claim)
-            await lab.until(lambda: len(asked) >= call_queue.AT_ONCE)
+            await lab.until(lambda: len(asked) >= call_queue.MAX_CONCURRENT_CALLS)
             await trio.sleep(0.1)
-            assert len(asked) == call_queue.AT_ONCE
-            queue, last = desk._agent.api.coordinator.owners.queue_of(claims[0]["node_id"]), max(set(ids) - set(asked))
+            assert len(asked) == call_queue.MAX_CONCURRENT_CALLS
+            queue, last = (
+                desk._agent.api.coordinator.owners.node_call_queue(claims[0]["node_id"]),
+                max(set(ids) - set(asked)),
+            )
             waiting = len(queue._waiting)
             books = lab.books("box")
             await books.cancel(books.ledger.put(attrs.evolve(books.ledger.get(last), is_graceful=True)))
             await lab.until(lambda: len(queue._waiting) > waiting)
             tokens.release()
-            await lab.until(lambda: len(asked) > call_queue.AT_ONCE)
-            assert asked[call_queue.AT_ONCE] == last
+            await lab.until(lambda: len(asked) > call_queue.MAX_CONCURRENT_CALLS)
+            assert asked[call_queue.MAX_CONCURRENT_CALLS] == last
             for _ in range(2 * len(ids)):
                 tokens.release()
         await stack.aclose()
@@ -74,11 +77,11 @@ async def test_few_renewals_run_at_once_and_a_cancellation_overtakes_the_others(
 
 
 async def test_the_call_with_the_earliest_deadline_is_next_and_one_that_gives_up_takes_no_turn():
-    queue = call_queue.CallQueue()
-    blocks = [contextlib.ExitStack() for _ in range(call_queue.AT_ONCE + 3)]
-    deadlines = [*[99] * call_queue.AT_ONCE, 60, 1, 5]
+    queue = call_queue.NodeCallQueue()
+    blocks = [contextlib.ExitStack() for _ in range(call_queue.MAX_CONCURRENT_CALLS + 3)]
+    deadlines = [*[99] * call_queue.MAX_CONCURRENT_CALLS, 60, 1, 5]
     *running, late, _, soon = (
-        block.enter_context(queue.entered(at)) for block, at in zip(blocks, deadlines, strict=True)
+        block.enter_context(queue.enqueue(at)) for block, at in zip(blocks, deadlines, strict=True)
     )
     blocks[-2].close()
     assert [turn.is_set() for turn in (running[-1], soon, late)] == [True, False, False]
@@ -94,7 +97,7 @@ async def starts_of(queue, count, seconds, **terms):
 
     async def request():
         try:
-            async with queue.turn(**terms) as waited:
+            async with queue.acquire_slot(**terms) as waited:
                 waits.append(waited)
                 await trio.sleep(seconds)
         except Busy:
@@ -108,13 +111,13 @@ async def starts_of(queue, count, seconds, **terms):
 
 @pytest.mark.parametrize(("seconds", "wait"), [(0.25, 0.25), (600, 1.0)], ids=["quick", "at a silent node"])
 async def test_new_requests_start_a_few_at_a_time(autojump_clock, seconds, wait):
-    few = call_queue.REQUESTS_AT_ONCE
-    waits = await starts_of(call_queue.RequestQueue(lambda: -math.inf), 3 * few, seconds)
+    few = call_queue.MAX_CONCURRENT_REQUESTS
+    waits = await starts_of(call_queue.UserRequestQueue(lambda: -math.inf), 3 * few, seconds)
     assert waits == [0] * few + [wait] * few + [2 * wait] * few
 
 
 async def test_during_a_long_overload_new_requests_are_refused_unless_they_wait(autojump_clock):
-    queue = call_queue.RequestQueue(lambda: 100.0)
+    queue = call_queue.UserRequestQueue(lambda: 100.0)
     assert await starts_of(queue, 3, 0) == [None] * 3
     await starts_of(queue, 1, 0, waits=True)
     assert trio.current_time() == 100
@@ -123,7 +126,7 @@ async def test_during_a_long_overload_new_requests_are_refused_unless_they_wait(
 @pytest.mark.usefixtures("older_nodes")
 @pytest.mark.parametrize("call", ["claim", "reserve"])
 async def test_new_requests_for_a_node_wait_while_its_renewals_are_behind(open_lab, gate, monkeypatch, call):
-    monkeypatch.setattr(call_queue, "AT_ONCE", 1)
+    monkeypatch.setattr(call_queue, "MAX_CONCURRENT_CALLS", 1)
     monkeypatch.setattr(node_renewals, "_AGENT_BEHIND_SECONDS", 1000)
     monkeypatch.setattr(node_renewals, "_PAUSE_SECONDS", 1000)
     async with open_lab(desk=0, box=1, idle=0) as lab:
@@ -161,7 +164,7 @@ async def test_all_new_requests_wait_while_the_agents_own_renewals_are_behind(op
 
 async def test_claims_whose_answers_need_several_messages_are_all_taken_up(open_lab):
     async with open_lab(desk=0, box=0) as lab:
-        ids = [str(number).rjust(128, "0") for number in range(node_renewals.MAX_RENEWALS)]
+        ids = [str(number).rjust(128, "0") for number in range(node_renewals.MAX_RENEWALS_PER_CALL)]
         claims = [await lab["desk"].claim(each, node="box", cpus=0.01, note=2 * each) for each in ids]
         before = [claim.expires_at for claim in lab.books("box").ledger]
         async with lab["desk"].keep(claims):
@@ -234,9 +237,9 @@ async def test_requests_for_a_node_that_hangs_do_not_delay_those_for_another(ope
             return await lab.call("desk", "claim", claim_id=claim_id, node=node, cpus=0.01)
 
         monkeypatch.setattr(lab.books("hung"), "claim", hanging)
-        for number in range(call_queue.REQUESTS_AT_ONCE + 4):
+        for number in range(call_queue.MAX_CONCURRENT_REQUESTS + 4):
             nursery.start_soon(claim, "hung", f"a{number}")
-        await lab.until(lambda: len(asked) == call_queue.REQUESTS_AT_ONCE)
+        await lab.until(lambda: len(asked) == call_queue.MAX_CONCURRENT_REQUESTS)
         assert (await claim("box", "other"))["granted"]
-        assert len(asked) == call_queue.REQUESTS_AT_ONCE
+        assert len(asked) == call_queue.MAX_CONCURRENT_REQUESTS
         resumed.set()

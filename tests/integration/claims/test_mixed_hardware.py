@@ -125,7 +125,7 @@ class Cluster:
 
         owners, view = self.agent._agent.api.coordinator.owners, self.agent.view
         while stale := [view.named(kind) for kind in self.kinds if usage(self.kinds[0], kind) != usage(kind, kind)]:
-            await owners.refresh(stale, None)
+            await owners.refresh_nodes(stale, None)
             await trio.sleep(0.005)
 
     async def release(self, claims):

@@ -38,7 +38,7 @@ async def test_the_nodes_that_a_supervisor_leaves_out_are_no_cause(open_lab):
 
 
 async def test_a_node_that_does_not_answer_is_not_called_full(open_lab, monkeypatch):
-    monkeypatch.setattr(owner_client, "NODE_SECONDS", 0.2)
+    monkeypatch.setattr(owner_client, "NODE_TIMEOUT_SECONDS", 0.2)
     async with open_lab(desk=0, a=1) as lab:
 
         async def hang(*_):

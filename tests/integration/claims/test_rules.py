@@ -4,7 +4,7 @@ import contextlib
 
 import pytest
 import trio
-from shoal.agent.reserving.search import Search
+from shoal.agent.reserving.search import ClaimSearch
 
 SAME, APART, SPREAD = {"same": "rack"}, {"anti_affinity": {"label": "rack"}}, {"spread": {"label": "rack"}}
 
@@ -132,12 +132,12 @@ async def test_a_fallback_takes_nothing_that_is_held_back_for_another_waiter(ope
 
 async def test_a_node_checks_its_domain_when_it_grants(open_racks, monkeypatch):
     async with open_racks(a1=1, a2=1) as lab:
-        acquire = Search.acquire
+        acquire = ClaimSearch.acquire_claims
 
         async def after_a_move(*arguments):
             await lab.call("a2", "labels_set", labels={"rack": "b"})
             return await acquire(*arguments)
 
-        monkeypatch.setattr(Search, "acquire", after_a_move)
+        monkeypatch.setattr(ClaimSearch, "acquire_claims", after_a_move)
         assert not (await reserve(lab, 2, SAME))[1]["ok"]
         await lab.until_empty()

@@ -13,7 +13,7 @@ AT_ONCE = 10
 
 @pytest.fixture(autouse=True)
 def _quick_refusals(monkeypatch):
-    monkeypatch.setattr("shoal.agent.reserving.cancelled_workers.STOP_SECONDS", 0.1)
+    monkeypatch.setattr("shoal.agent.reserving.cancelled_workers.STOP_WAIT_SECONDS", 0.1)
 
 
 async def told(claim):

@@ -8,7 +8,7 @@ import trio
 from shoal.agent.callers.caller import Caller, Level
 from shoal.agent.errors import StateUnusable
 from shoal.agent.reserving import owner_client
-from shoal.agent.reserving.releases import Grant
+from shoal.agent.reserving.releases import GrantKey
 from shoal.placement import NodeState
 
 PREFER_A = {"prefer": [{"requirement": 'node.name="a"', "weight": 100}]}
@@ -48,7 +48,7 @@ class Gap:
 
 @pytest.fixture
 def open_gap(open_lab, monkeypatch):
-    monkeypatch.setattr(owner_client, "NODE_SECONDS", 600)
+    monkeypatch.setattr(owner_client, "NODE_TIMEOUT_SECONDS", 600)
     monkeypatch.setattr(owner_client, "_SUSPICION_POLL_SECONDS", 0.01)
 
     @contextlib.asynccontextmanager
@@ -79,7 +79,9 @@ async def test_a_claim_leaves_a_preferred_suspect_and_is_withdrawn_there_later(o
 async def test_a_release_that_a_suspect_is_owed_does_not_delay_the_next_claim_with_that_id(open_gap):
     async with open_gap() as (lab, gap, _):
         of_desk, caller = lab["desk"]._agent.api.coordinator.owners, Caller(0, frozenset(), Level.WRITE)
-        of_desk.releases.begin([Grant.of({"node_id": lab["a"].token[0], "claim_id": "x", "fence": 1}, caller)], caller)
+        of_desk.releases.mark_for_release(
+            [GrantKey.from_claim({"node_id": lab["a"].token[0], "claim_id": "x", "fence": 1}, caller)], caller
+        )
         gap.asked.append("a")
         assert (await lab.call("desk", "reserve", claim_id="x", gpus=1, options=PREFER_A))["ok"]
         assert lab.held() == {"b": ["x"]}

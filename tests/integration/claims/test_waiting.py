@@ -25,13 +25,13 @@ async def stand_in_line(lab, nursery, asker, claim_id, answers, **wanted):
 @pytest.fixture
 def _only_signals(monkeypatch):
     """Stops all polling, so that a waiter is served by the node's signal or never. No test then needs a stopwatch."""
-    monkeypatch.setattr(waitlist.Waitlist, "intervals", node_ticket.RenewIntervals(renew=19))
+    monkeypatch.setattr(waitlist.Waitlist, "renew_intervals", node_ticket.RenewIntervals(renew=19))
     monkeypatch.setattr(waitlist, "_LOOK_SECONDS", 3600)
     monkeypatch.setattr(wait_group, "LEASE_FACTOR", 1e-3)
     monkeypatch.setattr(
         wait_group.WaitGroup,
-        "_summary",
-        lambda *given, own=wait_group.WaitGroup._summary: own(*given)._replace(lease=60.0),
+        "_build_summary",
+        lambda *given, own=wait_group.WaitGroup._build_summary: own(*given)._replace(lease=60.0),
     )
     monkeypatch.setattr(wait_queue, "PLAN_SECONDS", 3600)
 
@@ -89,17 +89,17 @@ async def test_the_release_itself_starts_the_waiter(open_lab, taken, wanted):
 async def test_a_signal_that_overtakes_the_answer_to_a_ticket_is_not_lost(open_lab, monkeypatch):
     async with open_lab(desk=0, box=1) as lab:
         await lab.call("box", "claim", claim_id="first", gpus=1)
-        ask, signalled = owner_client.Owners.ticket, trio.Event()
+        ask, signalled = owner_client.OwnerClient.update_ticket, trio.Event()
 
         async def slow(self, request, part, summary):
             answer = await ask(self, request, part, summary)
             if summary and not signalled.is_set():
-                with lab["desk"]._agent.api.coordinator.signals.listening(request.ticket, lambda _: signalled.set()):
+                with lab["desk"]._agent.api.coordinator.signals.subscribe(request.ticket, lambda _: signalled.set()):
                     await lab.call("box", "release", claim_id="first")
                     await signalled.wait()
             return answer
 
-        monkeypatch.setattr(owner_client.Owners, "ticket", slow)
+        monkeypatch.setattr(owner_client.OwnerClient, "update_ticket", slow)
         assert (await lab.call("desk", "reserve", claim_id="next", gpus=1, wait_s=True))["ok"]
 
 
@@ -107,13 +107,13 @@ async def test_a_signal_that_overtakes_the_answer_to_a_ticket_is_not_lost(open_l
 async def test_a_renewal_that_its_withdrawal_has_overtaken_is_refused_quietly(open_lab, monkeypatch, asker):
     async with open_lab(desk=0, box=1) as lab, trio.open_nursery() as nursery:
         await lab.call("box", "claim", claim_id="first", gpus=1)
-        ask, sent = owner_client.Owners.ticket, []
+        ask, sent = owner_client.OwnerClient.update_ticket, []
 
         async def noted(*arguments):
             sent.append(arguments)
             return await ask(*arguments)
 
-        monkeypatch.setattr(owner_client.Owners, "ticket", noted)
+        monkeypatch.setattr(owner_client.OwnerClient, "update_ticket", noted)
         await stand_in_line(lab, nursery, asker, "next", {}, gpus=1)
         await lab.call("box", "release", claim_id="first")
         await lab.until(lambda: lab.books("box")._attempts._withdrawn)
@@ -136,7 +136,9 @@ async def test_a_waiter_for_a_model_gets_the_gpu_that_holds_it(open_lab):
 
 async def test_fifty_waiters_on_four_nodes_are_served_in_order_and_no_gpu_idles(open_lab, monkeypatch):
     # Each round waits for renewals, so they come more often. The lease is the usual one.
-    monkeypatch.setattr(waitlist.Waitlist, "intervals", intervals := node_ticket.RenewIntervals(renew=0.5, update=0.2))
+    monkeypatch.setattr(
+        waitlist.Waitlist, "renew_intervals", intervals := node_ticket.RenewIntervals(renew=0.5, update=0.2)
+    )
     monkeypatch.setattr(wait_group, "LEASE_FACTOR", queue_messages.TICKET_SECONDS / intervals.renew)
     names = ["a", "b", "c", "d"]
     async with open_lab(has_key=True, **dict.fromkeys(names, 2)) as lab, trio.open_nursery() as nursery:

@@ -18,8 +18,8 @@ def delay_claim(monkeypatch):
     claim = Claims.claim
     for limit in (
         "api.remote.ANSWER_SECONDS",
-        "reserving.owners.NODE_SECONDS",
-        "reserving.coordinator.CALL_SECONDS",
+        "reserving.owner_client.NODE_TIMEOUT_SECONDS",
+        "reserving.coordinator.REQUEST_TIMEOUT_SECONDS",
     ):
         monkeypatch.setattr(f"shoal.agent.{limit}", 60)  # a timeout would withdraw the claim too
     monkeypatch.setattr("shoal.agent.net.tcp.REQUEST_TIMEOUT_SECONDS", 60)

@@ -9,9 +9,9 @@ import trio
 from shoal.agent import __version__
 from shoal.agent.callers.caller import Caller, Level
 from shoal.agent.errors import TryAgain
-from shoal.agent.reserving.coordinator import Coordinator
-from shoal.agent.reserving.node_renewals import MAX_RENEWALS
-from shoal.agent.reserving.renewer import Renewer
+from shoal.agent.reserving.coordinator import ClaimCoordinator
+from shoal.agent.reserving.node_renewals import MAX_RENEWALS_PER_CALL
+from shoal.agent.reserving.renewer import ClaimRenewer
 from structlog.testing import capture_logs
 
 
@@ -23,7 +23,7 @@ class Holder:
         self.delay, self.error, self.calls, self.rows, self.lost, self.told = 0.0, None, [], {}, {}, {}
         claims = SimpleNamespace(report_lost=lambda *_: None)
         agent = SimpleNamespace(node_id="box", record_of=lambda _: self.box, claims=claims)
-        self.coordinator, self._nursery = Coordinator(agent, self._answer, nursery.start_soon), nursery
+        self.coordinator, self._nursery = ClaimCoordinator(agent, self._answer, nursery.start_soon), nursery
 
     async def _answer(self, call, arguments, _caller):
         asked = [each["args"] for each in arguments["renewals"]] if call == "renew_many" else [arguments]
@@ -36,15 +36,17 @@ class Holder:
 
     def keep(self, claim_id, ttl=60, *, uid=0, handover="", is_granted=True):
         self.rows[claim_id] = claim = {"claim_id": claim_id, "node_id": "box", "fence": 1, "expires_s": ttl}
-        renewer = Renewer(self.coordinator, Caller(uid, frozenset(), Level.WRITE), [dict(claim)], handover)
+        renewer = ClaimRenewer(self.coordinator, Caller(uid, frozenset(), Level.WRITE), [dict(claim)], handover)
 
         async def run():
             if is_granted:
-                renewer.granted(trio.current_time())
+                renewer.record_granted_leases(trio.current_time())
             else:
-                assert await renewer.take_up() is None
-            with renewer.listening():
-                self.lost[claim_id] = await renewer.run(lambda: self.told.update({claim_id: renewer.status()}))
+                assert await renewer.renew_once() is None
+            with renewer.keep_renewing():
+                self.lost[claim_id] = await renewer.wait_for_loss(
+                    lambda: self.told.update({claim_id: renewer.status()})
+                )
 
         self._nursery.start_soon(run)
 
@@ -78,8 +80,8 @@ async def test_a_node_that_answers_slowly_loses_no_short_lease_and_pauses_nothin
     for number in range(512):
         holder.keep(f"c{number}", 5)
     await trio.sleep(20)
-    assert (holder.lost, owners.behind_until, owners.overloaded_until < 0) == ({}, {}, True)
-    assert max(len(ids) for *_, ids in holder.calls) == MAX_RENEWALS
+    assert (holder.lost, owners.node_overloaded_until, owners.overloaded_until < 0) == ({}, {}, True)
+    assert max(len(ids) for *_, ids in holder.calls) == MAX_RENEWALS_PER_CALL
 
 
 @pytest.mark.parametrize("version", ["0.7.0", ""])
@@ -91,7 +93,7 @@ async def test_an_older_node_gets_a_call_for_each_claim_and_pauses_only_its_own_
         holder.keep(f"c{number}")
     await trio.sleep(25)
     assert [(call, len(ids)) for _, call, ids in holder.calls] == [("renew", 1)] * 40
-    assert (list(owners.behind_until), owners.overloaded_until < 0) == (["box"], True)
+    assert (list(owners.node_overloaded_until), owners.overloaded_until < 0) == (["box"], True)
     holder.box.version = __version__
     await trio.sleep(20)
     assert [(call, len(ids)) for _, call, ids in holder.calls[40:]] == [("renew_many", 40)]
@@ -103,7 +105,7 @@ async def test_a_signalled_renewal_goes_at_once_and_an_earlier_answer_does_not_u
     await trio.sleep(20.5)
     holder.rows["a"] |= {"cancelled": True, "expires_s": 10, "limit_s": 10}
     holder.delay = 0
-    holder.coordinator.signals.send("a", "box")
+    holder.coordinator.signals.notify_listeners("a", "box")
     await trio.sleep(2)
     assert holder.times_of("a") == [20, 20.5]
     assert holder.told["a"] == {"renewed_s": 10, "limit_s": 10, "cancelled": True}

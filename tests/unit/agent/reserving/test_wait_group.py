@@ -4,7 +4,7 @@ import pytest
 from shoal.agent.node.claims.fairness import ClusterShare
 from shoal.agent.node.claims.queue_messages import Standing
 from shoal.agent.reserving.node_ticket import RenewIntervals
-from shoal.agent.reserving.wait_group import Acquire, Renew, WaitGroup
+from shoal.agent.reserving.wait_group import AcquireClaims, RenewTicket, WaitGroup
 from shoal.agent.reserving.waiters import Waiter
 from shoal.placement import Demand, NodeRecord, Spread
 from shoal.placement.claim_planning import CandidateNode
@@ -28,7 +28,7 @@ def queued(max_skew=1):
     group = WaitGroup(GroupShape(2, spread=Spread(label="rack", max_skew=max_skew)))
     for name in ("first", "second"):
         group.waiters.add(Waiter(name, 0.0))
-    group.look([full_rack("a"), full_rack("b")], 0.0)
+    group.set_candidates([full_rack("a"), full_rack("b")], 0.0)
     assert granted(group, 0.0, free="") == ""
     return group
 
@@ -36,15 +36,15 @@ def queued(max_skew=1):
 def granted(group, now, free):
     """Answers the group's calls while these racks are free. Returns the rack of each copy that it claims."""
     for rack in free:
-        group.signalled(rack, now)
+        group.handle_signal(rack, now)
     racks = ""
     while effects := step(group, now):
         for effect in effects:
-            if isinstance(effect, Acquire):
-                group.granted(effect.waiter, now)
+            if isinstance(effect, AcquireClaims):
+                group.handle_grant(effect.waiter, now)
                 racks, free = "".join(part.node.name * part.copies for part in effect.parts), ""
-            elif isinstance(effect, Renew):
-                group.answered(effect, Standing(grantable=2 * free.count(effect.part.node.name)), now)
+            elif isinstance(effect, RenewTicket):
+                group.handle_renewal_answer(effect, Standing(grantable=2 * free.count(effect.part.node.name)), now)
     return racks
 
 
@@ -72,25 +72,25 @@ class SlowRacks:
     def __init__(self, shape, preferred=""):
         self.group, self.renewals, self.claimed = WaitGroup(shape), {}, ""
         self.group.waiters.add(Waiter("first", 0.0))
-        self.group.look([full_rack(name, preference=preferred.count(name)) for name in "ab"], 0.0)
+        self.group.set_candidates([full_rack(name, preference=preferred.count(name)) for name in "ab"], 0.0)
         self.step(0.0)
         self.answer("a", 1, 0.0)
         self.answer("b", 0, 0.0)
 
     def step(self, now):
         for effect in step(self.group, now):
-            if isinstance(effect, Acquire):
+            if isinstance(effect, AcquireClaims):
                 self.claimed = "".join(part.node.name * part.copies for part in effect.parts)
-            elif isinstance(effect, Renew):
+            elif isinstance(effect, RenewTicket):
                 self.renewals[effect.part.node.name] = effect
 
     def answer(self, rack, room, now):
-        self.group.answered(self.renewals.pop(rack), Standing(grantable=room), now)
+        self.group.handle_renewal_answer(self.renewals.pop(rack), Standing(grantable=room), now)
         self.step(now)
 
     def signal(self, racks, now):
         for rack in racks:
-            self.group.signalled(rack, now)
+            self.group.handle_signal(rack, now)
         self.step(now)
 
 
