@@ -11,7 +11,7 @@ from itertools import chain
 
 import attrs
 
-from ..capabilities.requirement.cards import has_gpu_requirement, with_real_gpu
+from ..capabilities.requirement.gpu_constraints import has_gpu_requirement, with_real_gpu
 from ..capabilities.requirement.requirement import PlacementRequirement
 from .claim_planning import looking_full, part_on, room_if_idle
 from .groups.copies_on_node import Part

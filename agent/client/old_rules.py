@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from ...capabilities.record.features import is_older
+from ...capabilities.record.release_features import is_older
 from ..errors import from_wire
 from .placement_rules import Rule, rules_in
 

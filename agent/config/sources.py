@@ -17,7 +17,7 @@ from typing import Any
 import attrs
 
 from ...capabilities.support.saved_text import KEY_PARTS, NotText, NotToml, decode, parse_toml
-from ...capabilities.values.typed_labels import without_quotes
+from ...capabilities.values.label_text import without_quotes
 from ..errors import BadConfiguration, ShoalError, TryAgain
 from .settings import FREE_FORM_SECTIONS
 

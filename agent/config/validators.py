@@ -18,8 +18,8 @@ from ...capabilities.values.amounts import label_value, mebibytes
 from ...capabilities.values.checks import Check, close_to, integer, of_kind
 from ...capabilities.values.durations import lacks_unit, read_seconds
 from ...capabilities.values.errors import ValueRefused, shown
+from ...capabilities.values.label_text import TRUTH, without_quotes
 from ...capabilities.values.labels import check_label_key, is_node_key, lookup
-from ...capabilities.values.typed_labels import TRUTH, without_quotes
 from ...capabilities.values.values import BARE_MB, CapValue, check_key
 from ...gossip.values.address import address_text
 from .node_name import MAX_NAME_CHARACTERS, is_node_id, is_valid_name

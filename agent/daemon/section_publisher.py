@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import time
 
-from ...capabilities.record.features import is_older
+from ...capabilities.record.release_features import is_older
 from ...gossip.values.effects import Changed
 from ...gossip.values.member import Member, SectionKind
 from ..net.driver import GossipDriver

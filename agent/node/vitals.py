@@ -9,8 +9,8 @@ from typing import Any
 import attrs
 import trio
 
-from ...capabilities.values.levels import POWER_SOURCES, PRESSURES, THERMAL_STATES, pressure_level
 from ...capabilities.values.values import CapValue
+from ...capabilities.values.vital_levels import POWER_SOURCES, PRESSURES, THERMAL_STATES, pressure_level
 from ...gossip.values.vitals import Vitals
 from ...placement.nodes.node_record import NodeVitals
 

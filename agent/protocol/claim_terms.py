@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from ...capabilities.record.features import FEATURES, is_older
+from ...capabilities.record.release_features import FEATURES, is_older
 from ...capabilities.values.checks import Check, check_name, checked, flag, integer, list_of, one_of, text, whole_time
 from ...capabilities.values.errors import ValueRefused
 

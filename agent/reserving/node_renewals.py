@@ -15,7 +15,7 @@ from typing import Any
 import attrs
 import trio
 
-from ...capabilities.record.features import is_older
+from ...capabilities.record.release_features import is_older
 from ...placement.nodes.node_record import NodeRecord
 from ..callers.caller import Caller, Level
 from ..errors import Refused, ShoalError, TryAgain, wrap_unexpected_error

@@ -51,4 +51,4 @@ def _stable_requirement_text(converted: Any, original: Any) -> Any:
     """Returns the stable text if `original` is a converted `PlacementRequirement`; else `converted`."""
     if not (isinstance(converted, str) and hasattr(original, "satisfied_by") and hasattr(original, "constraints")):
         return converted
-    return lazy_import("shoal.capabilities.requirement.digest_text").digest_text(original.constraints)
+    return lazy_import("shoal.capabilities.requirement.compat_digest").digest_text(original.constraints)

@@ -34,13 +34,13 @@ class GpuClassifier:
             # These modules are slow to import, so only a service that may use a GPU loads them.
             from ...capabilities.language.parser import parse_requirement
             from ...capabilities.record.node_gpus import node_gpu
-            from ...capabilities.requirement import cards
+            from ...capabilities.requirement import gpu_constraints
 
             self._node_gpu = node_gpu
             with contextlib.suppress(CapabilityError):  # The agent will report an invalid requirement.
                 requirement = parse_requirement(self._requirement)
-                if not cards.chooses_hardware(requirement):
-                    self.fast_gpu_requirement = str(cards.with_fast_gpu(requirement))
+                if not gpu_constraints.chooses_hardware(requirement):
+                    self.fast_gpu_requirement = str(gpu_constraints.with_fast_gpu(requirement))
 
     def classify_worker_gpus(self, workers: Sequence[Worker]) -> Mapping[tuple[str, str], NodeGpu | None]:
         """Returns the class of each worker's GPU, by node id and instance; nothing if the service prefers no fast GPU.

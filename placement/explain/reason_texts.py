@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from ...capabilities.record.features import lacking
+from ...capabilities.record.release_features import lacking
 from ...capabilities.requirement.failing import FailingTerm
 from ...capabilities.support.phrases import counted, exact_time
 from ...capabilities.values.labels import LABELS, form_of_key, tool_label

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import attrs
 
-from ...capabilities.requirement.cards import has_gpu_requirement
+from ...capabilities.requirement.gpu_constraints import has_gpu_requirement
 from ...capabilities.requirement.requirement import PlacementRequirement, all_terms
 from ...capabilities.requirement.terms import Constraint
 from .task import Task

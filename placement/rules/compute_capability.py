@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable
 
 import attrs
 
-from ...capabilities.requirement.cards import with_compute
+from ...capabilities.requirement.gpu_constraints import with_compute
 from ...capabilities.requirement.requirement import PlacementRequirement
 from ...capabilities.values.devices import DeviceGroup
 from ..nodes.facts import NodeFacts

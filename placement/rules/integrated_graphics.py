@@ -22,7 +22,7 @@ from itertools import islice
 
 import attrs
 
-from ...capabilities.requirement.cards import chooses_hardware, with_real_gpu
+from ...capabilities.requirement.gpu_constraints import chooses_hardware, with_real_gpu
 from ...capabilities.requirement.requirement import PlacementRequirement
 from ...capabilities.values.devices import DISPLAY_ONLY
 from ..models.load import Load, Speed

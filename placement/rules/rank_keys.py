@@ -19,7 +19,7 @@ from functools import partial
 import attrs
 
 from ...capabilities.engines.state import ResidentModel
-from ...capabilities.values.levels import PRESSURES
+from ...capabilities.values.vital_levels import PRESSURES
 from ..experience.observations import Observation
 from ..nodes.facts import NodeFacts
 from ..nodes.matching import preference_points

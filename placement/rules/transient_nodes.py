@@ -12,7 +12,7 @@ import operator
 from collections.abc import Callable, Sequence
 
 from ...capabilities.record.node_gpus import node_gpu
-from ...capabilities.requirement.cards import names_nodes
+from ...capabilities.requirement.gpu_constraints import names_nodes
 from ...capabilities.values.speeds import SpeedClass
 from ..nodes.facts import NodeFacts
 from ..nodes.matching import preference_points

@@ -4,7 +4,7 @@ import pytest
 import scene
 from releases import TODAY
 from shoal.agent.errors import BadArgument, Refused
-from shoal.capabilities.record.features import lacks
+from shoal.capabilities.record.release_features import lacks
 
 
 @pytest.mark.parametrize(

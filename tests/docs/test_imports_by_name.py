@@ -41,7 +41,7 @@ EXCEPTIONS = {
         "agent.client.term_lists -> capabilities",
     ),
     "only a supervisor with a requirement parses it for its digest": (
-        "agent.supervision.compat_digests -> capabilities.requirement.digest_text",
+        "agent.supervision.compat_digests -> capabilities.requirement.compat_digest",
     ),
     "jobs and supervisors check their placement rules themselves": (
         "agent.client.placement_rules -> placement.wire.requests",

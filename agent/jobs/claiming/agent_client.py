@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Container, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from ....capabilities.record.features import lacking, lacks
+from ....capabilities.record.release_features import lacking, lacks
 from ...client.checked_client import CheckedClient
 from ...client.claim import NotReserved
 from ...client.methods.holding import Holding

@@ -6,7 +6,7 @@ A model or compute capability in the user's own requirement wins. If the nodes h
 from __future__ import annotations
 
 from ....capabilities.language.parser import parse_requirement
-from ....capabilities.requirement import cards
+from ....capabilities.requirement import gpu_constraints
 from ....capabilities.requirement.requirement import PlacementRequirement
 from ....capabilities.requirement.review import WarningKind, review
 from ....capabilities.requirement.terms import OneOf
@@ -16,13 +16,13 @@ from ...client.client import Client
 from ..model.options import JobOptions
 from .closed_nodes import without_closed_nodes
 
-too_old_text = cards.too_old_text
+too_old_text = gpu_constraints.too_old_text
 
 
 def require_compute_capability(agent: Client, options: JobOptions, minimum: int) -> JobOptions | None:
     """Returns the options for cards of this compute capability, or of another vendor. None: all cards are too old."""
     found, own = _candidate_gpus(agent, options), _parsed_requirement(options)
-    if (usable := cards.with_compute(own, found, minimum)) is None:
+    if (usable := gpu_constraints.with_compute(own, found, minimum)) is None:
         return None
     return options if usable is own else options.replace(require=str(usable))
 
@@ -32,9 +32,9 @@ def require_gpu_type(agent: Client, options: JobOptions, gpu_type: str) -> JobOp
     models = sorted(
         {card.model for card in _candidate_gpus(agent, options) if card.model and is_of_type(card.model, gpu_type)}
     )
-    if cards.chooses_cards(own := _parsed_requirement(options)):
+    if gpu_constraints.chooses_cards(own := _parsed_requirement(options)):
         return options
-    return options.replace(require=str(cards.narrowed(own, OneOf("model", models)))) if models else None
+    return options.replace(require=str(gpu_constraints.narrowed(own, OneOf("model", models)))) if models else None
 
 
 def requirement_warnings(text: str, *, has_no_gpu: bool) -> list[str]:
@@ -43,7 +43,7 @@ def requirement_warnings(text: str, *, has_no_gpu: bool) -> list[str]:
     except RequirementError:  # the agent reports it
         return []
     hints = [str(warning) for warning in review(requirement, ()) if warning.kind is WarningKind.NO_UNIT]
-    if has_no_gpu and any(map(cards.needs_gpu, requirement.constraints)):
+    if has_no_gpu and any(map(gpu_constraints.needs_gpu, requirement.constraints)):
         hints.append("--require only selects the node, so the job gets no GPU; add --gpus 1 (--gpus 0 for the CPU)")
     return hints
 

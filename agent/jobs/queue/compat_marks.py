@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from ....capabilities.record.features import FEATURES
+from ....capabilities.record.release_features import FEATURES
 
 if TYPE_CHECKING:
     from .database import Database

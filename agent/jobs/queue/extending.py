@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from ....capabilities.record.features import lacking
+from ....capabilities.record.release_features import lacking
 from ...client.claim import NotReserved
 from ...errors import BadArgument, NoMatch, Refused, ShoalError, TryAgain
 from ...protocol.claim_ids import new_id

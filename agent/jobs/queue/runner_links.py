@@ -10,7 +10,7 @@ import os
 import time
 from collections.abc import Container
 
-from ....capabilities.record.features import is_older, lacking
+from ....capabilities.record.release_features import is_older, lacking
 from ...errors import ShoalError, TryAgain, UnknownNode, Unreachable
 from .. import RUNNER_FLAG
 from ..claiming.agent_client import JobClient, NodeAbsence

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from ....capabilities.record.features import is_older
+from ....capabilities.record.release_features import is_older
 from ....placement.nodes.inventory import inventory_of
 from ....placement.nodes.node_record import NodeRecord
 from ....placement.resources.demand import CPUS, MEMORY, WHOLE, Amounts, amounts_of

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
-from ....capabilities.record.features import lacks
+from ....capabilities.record.release_features import lacks
 from ...protocol.worker_labels import LEAVES_SMALL_GPUS, MOVES, VERSION, text_label
 
 if TYPE_CHECKING:

@@ -15,7 +15,7 @@ from typing import Any
 
 import psutil
 
-from ...support.frozen import executable_is_frozen_program
+from ...support.frozen_programs import executable_is_frozen_program
 from ...values.values import CapValue
 from . import programs
 from .reader import MIB, parse_int

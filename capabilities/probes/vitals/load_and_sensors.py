@@ -7,7 +7,7 @@ import errno
 import re
 from collections.abc import Iterator
 
-from ...values.levels import THERMAL_STATES
+from ...values.vital_levels import THERMAL_STATES
 from ..access.probe import ProbeRun
 
 PRESSURE = "/proc/pressure"

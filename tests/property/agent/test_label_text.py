@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from shoal.agent.config.label_text import format_label_value
 from shoal.capabilities import Equals, RequirementSyntaxError, parse_requirement
-from shoal.capabilities.values.typed_labels import NoLabelText, label_from_text
+from shoal.capabilities.values.label_text import NoLabelText, label_from_text
 
 NUMBERS = st.integers().map(str) | st.from_regex(r"[-+]?0*[0-9]{1,25}", fullmatch=True)
 QUOTED = st.text("ab\"'\\\\nutU01 ", max_size=8).flatmap(

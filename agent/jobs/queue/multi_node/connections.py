@@ -12,7 +12,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Generator, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
-from .....capabilities.record.features import is_older
+from .....capabilities.record.release_features import is_older
 from .... import __version__
 from ....client.connection import is_from_signal_handler
 from ....client.protocol import InterruptedRead, raise_if_interrupted

@@ -3,7 +3,7 @@
 import pytest
 from shoal.capabilities import DeviceGroup, NodeCapabilities
 from shoal.capabilities.language.parser import parse_requirement
-from shoal.capabilities.requirement.matching import eligible
+from shoal.capabilities.requirement.device_matching import eligible
 from shoal.capabilities.requirement.review import review
 
 MODELS = ("tesla-p40", "geforce-rtx-3090", "My Card")

@@ -2,7 +2,7 @@ import attrs
 import pytest
 from shoal.capabilities.language.parser import parse_requirement
 from shoal.capabilities.record.record import NodeCapabilities
-from shoal.capabilities.requirement.matching import serves
+from shoal.capabilities.requirement.device_matching import serves
 from shoal.capabilities.values.devices import DeviceGroup, group_devices
 from shoal.capabilities.values.errors import ValueRefused
 

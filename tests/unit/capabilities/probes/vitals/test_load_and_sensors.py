@@ -1,5 +1,5 @@
 import pytest
-from shoal.capabilities.values.levels import pressure_level
+from shoal.capabilities.values.vital_levels import pressure_level
 
 THERMAL, HWMON, POWER, PRESSURE = "/sys/class/thermal", "/sys/class/hwmon", "/sys/class/power_supply", "/proc/pressure"
 

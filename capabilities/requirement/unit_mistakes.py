@@ -13,11 +13,11 @@ from ..values.values import BARE_DEMAND_MB, BARE_MB, CapValue
 from .faults import bare_majors
 from .form_terms import FormTerm
 from .format import definition_of, form_of, write_term
+from .impossible_values import WrongValue
 from .misreadings import misread_term
 from .numbers import NumberTerm
 from .terms import Constraint, MaxInt, MinInt, Scalar, listed_values, without_not
 from .versions import MaxVersion
-from .wrong_values import WrongValue
 
 # A compute capability of 30 or more does not exist, so the user probably left out the point: `sm_30` is version 3.0.
 _UNREACHED_MAJOR = 30

@@ -11,8 +11,8 @@ import operator
 from collections.abc import Callable, Iterable
 from typing import Any, TypeVar
 
+from .compat_terms import by_type
 from .form_terms import FormTerm, Unquoted
-from .plain_terms import by_type
 from .terms import AnyOf, Constraint, Not
 
 _Class = TypeVar("_Class", bound=type)

@@ -10,9 +10,9 @@ from collections.abc import Iterable
 
 from ..values.forms import Form
 from ..values.labels import form_of_key
+from .compat_terms import by_type
 from .form_terms import FormTerm
 from .format import write_term
-from .plain_terms import by_type
 from .terms import AnyOf, Constraint, Not
 
 # Matches `int(5)`, which release 0.15.0 printed as `5` for a decimal key such as `price`. The pattern also matches

@@ -2,7 +2,7 @@
 
 import pytest
 from shoal.capabilities import DeviceGroup, NodeCapabilities, parse_requirement
-from shoal.capabilities.requirement import matching
+from shoal.capabilities.requirement import device_matching
 
 NODE = NodeCapabilities(
     {"fast": True},
@@ -68,7 +68,7 @@ def test_each_alternative_is_explained_with_the_devices_that_are_left():
 
 @pytest.mark.parametrize(("limit", "fits"), [(3, True), (2, False)])
 def test_a_search_that_takes_too_many_steps_promises_nothing(monkeypatch, limit, fits):
-    monkeypatch.setattr(matching, "MAX_TESTS", limit)
+    monkeypatch.setattr(device_matching, "MAX_TESTS", limit)
     assert NODE.satisfies(parse_requirement("gpu[same(model)]*4")) is fits  # tries all GPUs, the A100s, the L4s
 
 

@@ -10,9 +10,9 @@ from ..requirement.format import FALSE, TRUE, form_of
 from ..values.amounts import AMOUNT, AmountError, printed_range, read_int
 from ..values.decimals import number_key
 from ..values.forms import Form
+from ..values.label_text import TRUTH
 from ..values.labels import LabelDefinition, lookup, nearest
 from ..values.synonyms import known_as
-from ..values.typed_labels import TRUTH
 from ..values.units import has_foreign_unit
 from ..values.values import INT, CapValue, Kind
 
