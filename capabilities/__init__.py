@@ -4,7 +4,7 @@ Each name is imported at its first use. So only `detect` needs psutil and pynvml
 `values.checks` without the rest.
 """
 
-from .support.lazy_names import lazy_names
+from .support.lazy_names import make_lazy_getattr
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -95,7 +95,7 @@ _MODULES = (
 
 
 if not TYPE_CHECKING:  # a type checker would accept every misspelled name
-    __getattr__ = lazy_names(globals(), lambda _: (f".{path}" for path in _MODULES))
+    __getattr__ = make_lazy_getattr(globals(), lambda _: (f".{path}" for path in _MODULES))
 
 
 def __dir__() -> list[str]:

@@ -8,7 +8,7 @@ from .probes.access.machine import Facades, system_facades
 from .probes.access.probe import ProbeRun
 from .probes.access.reader import MIB, Reader, SystemReader
 from .probes.host import cgroup
-from .support.phrases import short_amount
+from .support.phrases import format_mb
 from .values.values import CapValue
 
 
@@ -38,7 +38,7 @@ def _memory_max_limit(probe: ProbeRun, groups: cgroup.Cgroups, labels: Mapping[s
     machine_mb = labels.get("ram_mb")
     if not isinstance(machine_mb, int) or limit_mb >= machine_mb:
         return None
-    effect = f"{short_amount(limit_mb)} of the machine's {short_amount(machine_mb)} of memory"
+    effect = f"{format_mb(limit_mb)} of the machine's {format_mb(machine_mb)} of memory"
     return _limit_if_systemd_unit(lowest.path, f"MemoryMax={limit_mb}M limits this node to {effect}")
 
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import attrs
 
-from ...capabilities.values.checks import close_to
+from ...capabilities.values.checks import did_you_mean
 from ...placement.index.view import View
 from ...placement.nodes.node_record import NodeRecord
 from ...placement.request.task import Task
@@ -38,7 +38,7 @@ def check_counters(demand: Demand, view: View) -> None:
     for name, _ in demand.counters:
         if name not in known:
             others = f"the cluster has {', '.join(sorted(known))}" if known else "a node declares one under [resources]"
-            raise refuse(f"resources.{name}", f"{UNKNOWN_RESOURCE} {name!r}", close_to(name, known) or others)
+            raise refuse(f"resources.{name}", f"{UNKNOWN_RESOURCE} {name!r}", did_you_mean(name, known) or others)
 
 
 def task_in(arguments: Mapping[str, Any], view: View) -> Task | None:

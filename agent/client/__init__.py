@@ -4,7 +4,7 @@ This package uses only the standard library and msgpack. The client class is imp
 process also imports this package but needs only the subpackage `values`.
 """
 
-from ...capabilities.support.lazy_names import lazy_names
+from ...capabilities.support.lazy_names import make_lazy_getattr
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -14,7 +14,7 @@ __all__ = ["PROTOCOL", "Client"]
 
 
 if not TYPE_CHECKING:  # a type checker would accept every misspelled name
-    __getattr__ = lazy_names(globals(), lambda _: [".client"])
+    __getattr__ = make_lazy_getattr(globals(), lambda _: [".client"])
 
 
 def __dir__() -> list[str]:

@@ -13,7 +13,7 @@ from itertools import islice
 
 import trio
 
-from ...capabilities.support.phrases import and_more, short_id
+from ...capabilities.support.phrases import join_truncated, short_id
 from ...gossip.values.effects import ChangeKind
 from ...placement.nodes.node_record import NodeRecord
 from ..log import Log
@@ -167,7 +167,7 @@ class ClusterLog:
             self._log.info("node.reachable", **_node_log_fields(record))
         if keys:
             authors = {_describe_label_author(sources.get(key)) for key in keys}
-            labels = and_more(keys[:_SHOWN_LABELS], len(keys))
+            labels = join_truncated(keys[:_SHOWN_LABELS], len(keys))
             self._log.info("node.labels", **_node_log_fields(record), labels=labels, set_by=", ".join(sorted(authors)))
 
 

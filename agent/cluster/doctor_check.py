@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 
-from ...capabilities.support.phrases import and_more
+from ...capabilities.support.phrases import join_truncated
 from .doctor_facts import DoctorFacts
 
 OK, WARNING, PROBLEM = "ok", "warning", "problem"
@@ -31,4 +31,4 @@ def check(name: str, ok_text: OkText | None) -> Callable[[_ProblemFinder], tuple
 
 
 def format_names(names: Sequence[str]) -> str:
-    return and_more(names[:MAX_NAMES_SHOWN], len(names))
+    return join_truncated(names[:MAX_NAMES_SHOWN], len(names))

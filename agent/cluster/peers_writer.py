@@ -1,6 +1,6 @@
 """Reads and writes `peers.json` in the state directory. `peers_file` has the format of its content."""
 
-from ...capabilities.values.checks import of_kind
+from ...capabilities.values.checks import check_instance
 from ..errors import StateUnusable
 from ..log import Log
 from ..node.state.change_queue import PlannedChange
@@ -13,7 +13,7 @@ PEERS_FILE = "peers"
 
 def load_peers_file(state: StateDirectory | None) -> list[object]:
     """Returns the content of the file; an empty list if the file is missing or damaged."""
-    return load_checked(state, PEERS_FILE, lambda value: of_kind(value, PEERS_FILE, "a list", list)) or []
+    return load_checked(state, PEERS_FILE, lambda value: check_instance(value, PEERS_FILE, "a list", list)) or []
 
 
 class PeersFileWriter:

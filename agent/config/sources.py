@@ -16,7 +16,13 @@ from typing import Any
 
 import attrs
 
-from ...capabilities.support.saved_text import KEY_PARTS, NotText, NotToml, decode, parse_toml
+from ...capabilities.support.saved_text import (
+    KEY_PARTS,
+    TextEncodingError,
+    TomlSyntaxError,
+    decode_text_file,
+    parse_toml,
+)
 from ...capabilities.values.label_text import without_quotes
 from ..errors import BadConfiguration, ShoalError, TryAgain
 from .settings import FREE_FORM_SECTIONS
@@ -121,9 +127,9 @@ def read_file_settings(path: Path, sections: Container[str]) -> Iterator[RawSett
         tables = parse_toml(content)
     except OSError as error:
         raise _unreadable_file_error(path, error) from error
-    except NotText as error:
+    except TextEncodingError as error:
         raise BadConfiguration(f"{path}: {error}") from error
-    except NotToml as error:
+    except TomlSyntaxError as error:
         raise BadConfiguration(f"{_format_location(path, error.line)}: the file is not valid TOML: {error}") from error
     lines = KeyLineNumbers(content)
     for section, table in tables.items():
@@ -146,7 +152,7 @@ def _read_config_text(path: Path) -> str:
         content = file.read(MAX_FILE_BYTES + 1)
     if len(content) > MAX_FILE_BYTES:
         raise BadConfiguration(f"{path}: the file is larger than the limit of {MAX_FILE_BYTES} bytes")
-    return decode(content)
+    return decode_text_file(content)
 
 
 def read_environment_settings(

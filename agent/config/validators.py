@@ -14,12 +14,12 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from ...capabilities.values.amounts import label_value, mebibytes
-from ...capabilities.values.checks import Check, close_to, integer, of_kind
-from ...capabilities.values.durations import lacks_unit, read_seconds
-from ...capabilities.values.errors import ValueRefused, shown
-from ...capabilities.values.label_text import TRUTH, without_quotes
-from ...capabilities.values.labels import check_label_key, is_node_key, lookup
+from ...capabilities.values.amounts import coerce_label_value, parse_size_mb
+from ...capabilities.values.checks import Check, check_instance, did_you_mean, integer
+from ...capabilities.values.durations import lacks_unit, parse_duration
+from ...capabilities.values.errors import ValueRefused, short_repr
+from ...capabilities.values.label_text import BOOL_WORDS, without_quotes
+from ...capabilities.values.labels import check_label_key, is_node_key, lookup_label
 from ...capabilities.values.values import BARE_MB, CapValue, check_key
 from ...gossip.values.address import address_text
 from .node_name import MAX_NAME_CHARACTERS, is_node_id, is_valid_name
@@ -66,7 +66,7 @@ def _list_validator(check_item: Callable[[Any], object], expected: str) -> Check
     """Returns a check that applies `item` to each element of a list. `wanted` describes the elements in errors."""
 
     def check(value: Any, where: str) -> tuple[object, ...]:
-        items = of_kind(value, where, f"a list of {expected}", list, tuple)
+        items = check_instance(value, where, f"a list of {expected}", list, tuple)
         if len(items) > MAX_LIST_ITEMS:
             raise ValueRefused(where, f"a list of at most {MAX_LIST_ITEMS} items, got {len(items)}", len(items))
         return tuple(map(check_item, items))
@@ -92,7 +92,7 @@ def _check_gpu_id(value: object) -> int | str:
     value = integer_from_text(value) if isinstance(value, str) else value
     if (type(value) is int and value >= 0) or (isinstance(value, str) and _GPU_ID.fullmatch(value)):
         return value
-    raise ValueRefused("", f"numbers or uuids of GPUs, got {shown(value)}", value)
+    raise ValueRefused("", f"numbers or uuids of GPUs, got {short_repr(value)}", value)
 
 
 check_gpu_ids: Check = _list_validator(_check_gpu_id, 'numbers or uuids of GPUs, such as [0] or ["GPU-5f3c..."]')
@@ -105,8 +105,8 @@ def subset_validator(*words: str) -> Callable[[Any], tuple[str, ...]]:
     """Returns a check for a list of these words. It drops repetitions."""
 
     def check_word(value: object) -> object:
-        if of_kind(value, "", "a list of words", str) not in words:
-            raise ValueRefused("", f"one of {', '.join(words)}, got {value!r}", value, close_to(value, words))
+        if check_instance(value, "", "a list of words", str) not in words:
+            raise ValueRefused("", f"one of {', '.join(words)}, got {value!r}", value, did_you_mean(value, words))
         return value
 
     check = _list_validator(check_word, f'words, such as ["{words[0]}"]')
@@ -120,7 +120,7 @@ def check_name(value: object) -> str:
         raise ValueRefused("", f"a name of at most {MAX_NAME_CHARACTERS} characters, got {len(value)}", value)
     wanted = "a name that begins with a letter or digit, and has only letters, digits, dots, underscores and hyphens"
     hint = "a name must not look like a node id (32 hexadecimal digits)" if is_node_id(value) else ""
-    raise ValueRefused("", f"{wanted}, got {shown(value)}", value, hint)
+    raise ValueRefused("", f"{wanted}, got {short_repr(value)}", value, hint)
 
 
 def check_name_or_empty(value: object) -> str:
@@ -137,7 +137,7 @@ def check_custom_label_key(value: object) -> str:
         return ""
     if "=" in key:
         raise ValueRefused("", wanted, value, "give only the key here; set its value under [labels] or with --label")
-    if lookup(key) or is_node_key(key):
+    if lookup_label(key) or is_node_key(key):
         raise ValueRefused("", wanted, value, f"shoal sets {key} itself")
     return check_label_key(key, "")
 
@@ -150,7 +150,7 @@ def integer_from_text(text: str) -> object:
 
 def parse_memory_mb(value: object) -> int:
     """Checks an amount of memory, and returns MiB. A small number needs its unit: nobody means 8 MiB by 8."""
-    amount = mebibytes(value)
+    amount = parse_size_mb(value)
     if 0 < amount < BARE_MB and str(value).strip()[-1].isdigit():
         raise ValueRefused("", f"an amount with its unit, such as {amount}GiB or {amount}MiB", value)
     return amount
@@ -163,7 +163,7 @@ def parse_duration_seconds(value: object) -> int:
         return 0
     if lacks_unit(typed):
         raise ValueRefused("", 'a time with its unit, such as "2h" or "30m"', value)
-    if (found := read_seconds(typed)) > _LONGEST_SECONDS:
+    if (found := parse_duration(typed)) > _LONGEST_SECONDS:
         raise ValueRefused("", f"a time of at most {_LONGEST_SECONDS} s", value)
     return math.ceil(found)
 
@@ -187,11 +187,11 @@ def check_resource_counter(key: str, value: object) -> int:
 def check_label(key: str, value: object) -> CapValue:
     """Checks that an operator's label is valid in a capability record, and returns the label's typed value."""
     check_label_key(key, "")
-    return label_value(key, value, "")
+    return coerce_label_value(key, value, "")
 
 
 def boolean_from_text(text: str) -> object:
-    return TRUTH.get(text.strip().lower(), text)
+    return BOOL_WORDS.get(text.strip().lower(), text)
 
 
 def choice_from_text(text: str) -> object:

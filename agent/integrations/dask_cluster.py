@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Unpack
 from distributed import Scheduler, Security, SpecCluster
 from distributed.deploy.spec import ProcessInterface
 
-from ...capabilities.values.amounts import mebibytes, thousandths
+from ...capabilities.values.amounts import parse_size_mb, parse_thousandths
 from ..client import requests
 from ..client.value_warnings import log_once, value_warnings
 from ..errors import ShoalError
@@ -136,10 +136,10 @@ class ShoalCluster(SpecCluster):
             validate_request(agent, batch := BatchJob(spec=spec))
             host = host_of_address(agent.call("show", {})["node"]["addr"])
         options: dict[str, Any] = {
-            "nthreads": max(1, thousandths(spec.request.get("cpus", 1)) // 1000),
+            "nthreads": max(1, parse_thousandths(spec.request.get("cpus", 1)) // 1000),
             "death_timeout": _DEATH_SECONDS,
             "dashboard_address": "127.0.0.1:0",  # plain HTTP, by default on all interfaces
-            **({"memory_limit": mebibytes(spec.request["memory"]) << 20} if "memory" in spec.request else {}),
+            **({"memory_limit": parse_size_mb(spec.request["memory"]) << 20} if "memory" in spec.request else {}),
             **(worker_options or {}),
         }
         json.dumps(options)  # fails now, and not in the cluster's loop

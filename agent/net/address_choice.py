@@ -8,8 +8,8 @@ from collections.abc import Iterable
 
 import attrs
 
-from ...capabilities.support.phrases import and_more
-from ...capabilities.values.errors import nearest
+from ...capabilities.support.phrases import join_truncated
+from ...capabilities.values.errors import closest_match
 from ...gossip.values.member import Address
 from ..config.own_address import AddressSetting, OwnAddress, PinnedAddress, ip_version
 from ..errors import AddressUnusable
@@ -90,11 +90,11 @@ def _explain_no_match(rule: OwnAddress, addresses: list[LocalAddress]) -> str:
         hosts = [str(address.host) for address in addresses if address.host.version == rule.network.version]
         return f"this machine has no address in this network now; it has {_format_short_list(hosts)}"
     names = list(dict.fromkeys(address.interface for address in addresses))
-    close = nearest(rule.interface, names)
+    close = closest_match(rule.interface, names)
     meant = f"; did you mean {close}?" if close else ""
     listed = _format_short_list(names)
     return f"no interface with this name has an address now; interfaces with an address: {listed}{meant}"
 
 
 def _format_short_list(words: list[str]) -> str:
-    return and_more(words[:_SHOWN], len(words)) or "none"
+    return join_truncated(words[:_SHOWN], len(words)) or "none"

@@ -5,13 +5,13 @@ from collections.abc import Callable, Iterable
 from typing import Any, cast
 
 from ...capabilities.engines.state import MAX_MODEL_FIGURE, SERVER_URL, EngineServer, ServedModel
-from ...capabilities.values.checks import flag, integer, list_of, maybe, row_of, text
+from ...capabilities.values.checks import flag, integer, list_of, or_null, row_of, text
 from ...capabilities.values.errors import ValueRefused
 
 # Limits that only a forged section exceeds: bytes of a name, and items of a list.
 _NAME = text(512).where(str.isprintable, "a name without control characters")
 _MAX_ITEMS = 256
-_FIGURE = maybe(integer(0, MAX_MODEL_FIGURE))
+_FIGURE = or_null(integer(0, MAX_MODEL_FIGURE))
 _FIELDS = {
     "name": _NAME,
     "loaded": flag,

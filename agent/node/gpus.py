@@ -12,7 +12,7 @@ from collections.abc import Iterable, Sequence
 import attrs
 
 from ...capabilities.gpu_check import Condition
-from ...capabilities.support.phrases import short_amount
+from ...capabilities.support.phrases import format_mb
 from ...capabilities.values.devices import DeviceGroup, minor_cards
 
 # Level Zero reads an empty mask as "all devices", and skips numbers that no device has.
@@ -82,7 +82,7 @@ def minor_card_remark(devices: Sequence[Device], reserved: Sequence[int | str]) 
     cards = [device for device in devices if device.group in minor and not device.is_among(reserved)]
     if not cards:
         return ""
-    names = (f"GPU {card.index} ({card.name or 'unknown'}, {short_amount(card.group.vram_mb or 0)})" for card in cards)
+    names = (f"GPU {card.index} ({card.name or 'unknown'}, {format_mb(card.group.vram_mb or 0)})" for card in cards)
     return (
         f"work without a size gets {' or '.join(names)} only when no larger card is free;"
         f" to keep all work off, add {', '.join(str(card.index) for card in cards)} to reserve.gpus"

@@ -16,7 +16,7 @@ from weakref import WeakValueDictionary
 
 import attrs
 
-from ...capabilities.values.checks import Check, check_name, checked, flag, integer, list_of, map_of, maybe, row_of
+from ...capabilities.values.checks import Check, as_check, check_name, flag, integer, list_of, map_of, or_null, row_of
 from ...capabilities.values.errors import ValueRefused
 from ...capabilities.values.values import INT_MAX, CapValue, check_key, check_value
 from ...placement.nodes.runtimes import Runtime
@@ -29,7 +29,7 @@ MAX_LABELS = 32
 _MAX_ROWS = 256
 
 
-@checked({"type": "string", "minLength": 1, "maxLength": _TEXT_CHARACTERS})
+@as_check({"type": "string", "minLength": 1, "maxLength": _TEXT_CHARACTERS})
 def _printable(value: object, path: str) -> str:
     if type(value) is not str or not value.isprintable() or not 0 < len(value) <= _TEXT_CHARACTERS:
         raise ValueRefused(path, f"printable text of 1 to {_TEXT_CHARACTERS} characters", value)
@@ -41,7 +41,7 @@ _value = Check(check_value, {"type": ["string", "integer", "boolean"]})
 _pairs = map_of(Check(check_key, {"type": "string"}), _value, max_items=MAX_LABELS)
 
 
-@checked(_pairs.schema)
+@as_check(_pairs.schema)
 def _labels(value: object, path: str) -> Mapping[str, CapValue]:
     return MappingProxyType(_pairs(value, path))
 
@@ -54,14 +54,14 @@ FIELDS: Mapping[str, Check] = {
     "roles": _names,
     "actors": _names,
     "labels": _labels,
-    "slots": maybe(integer(0, (1 << 31) - 1)),
+    "slots": or_null(integer(0, (1 << 31) - 1)),
 }
 # All fields of a row. The agent adds those after `FIELDS`.
 ROW_FIELDS: Mapping[str, Check] = {
     **FIELDS,
-    "user": maybe(_printable),
-    "claim_id": maybe(_printable),
-    "started": maybe(integer(-INT_MAX, INT_MAX)),
+    "user": or_null(_printable),
+    "claim_id": or_null(_printable),
+    "started": or_null(integer(-INT_MAX, INT_MAX)),
     "is_unconfirmed": flag,
     "ends_with_agent": flag,
 }

@@ -10,7 +10,17 @@ from collections.abc import Mapping
 from typing import Any
 
 from ...capabilities.record.release_features import FEATURES, is_older
-from ...capabilities.values.checks import Check, check_name, checked, flag, integer, list_of, one_of, text, whole_time
+from ...capabilities.values.checks import (
+    Check,
+    as_check,
+    check_name,
+    flag,
+    integer,
+    list_of,
+    one_of,
+    text,
+    whole_number,
+)
 from ...capabilities.values.errors import ValueRefused
 
 ID_BYTES = 128
@@ -57,7 +67,7 @@ class Term:
         """True if a node's answer depends on the value, so that requests which differ in it share no wait group."""
 
 
-@checked({"type": "number", "minimum": 0, "maximum": _LONGEST_SECONDS})
+@as_check({"type": "number", "minimum": 0, "maximum": _LONGEST_SECONDS})
 def _seconds(value: Any, path: str) -> float:
     if type(value) not in (int, float) or not 0 <= value <= _LONGEST_SECONDS:
         raise ValueRefused(path, f"a number of seconds, at most {_LONGEST_SECONDS}", value)
@@ -69,7 +79,7 @@ _JOB = text(_JOB_BYTES).where(str.isprintable, "printable text")
 _FEATURES = list_of(one_of(*FEATURES), max_items=len(FEATURES))
 
 TERMS = (
-    Term("ttl_s", whole_time(1, int(LONGEST_TTL_SECONDS)), 60, since="0.1.0", calls=(*_CLAIMING, "place_claim")),
+    Term("ttl_s", whole_number(1, int(LONGEST_TTL_SECONDS)), 60, since="0.1.0", calls=(*_CLAIMING, "place_claim")),
     Term("hold", flag, default=False, since="0.1.0", calls=("claim", "claim_held", "place_claim")),
     Term("note", text(_NOTE_BYTES, empty=True), "", since="0.1.0", calls=(*_CLAIMING, "place_claim", "ticket")),
     Term("handover", text(ID_BYTES), "", since="0.2.0", calls=_HANDING_OVER, is_secret=True),

@@ -10,7 +10,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Literal, NamedTuple
 
-from ...capabilities.support.phrases import and_more, counted
+from ...capabilities.support.phrases import join_truncated, pluralise
 from ..client.values import Worker
 from .acting import acting_supervisor, given_up_revisions, old_standbys, old_standbys_text
 from .on_demand import LOAD_FAILED, PHASE_TEXT, Phase, count_of, demand_state
@@ -150,11 +150,11 @@ class ServiceStatus(NamedTuple):
         """What is unusual about its supervisor, its update and its workers."""
         parts = [self.phase_text] if self.phase_text else []
         if self.lost_on:
-            parts.append(f"no supervisor (lost with {and_more(self.lost_on[:3], len(self.lost_on))})")
+            parts.append(f"no supervisor (lost with {join_truncated(self.lost_on[:3], len(self.lost_on))})")
         elif self.lacks_supervisor:
             parts.append("no supervisor")
         if self.outdated is not None:
-            left = f"{counted(self.outdated, 'worker')} to replace" if self.outdated else "on trial"
+            left = f"{pluralise(self.outdated, 'worker')} to replace" if self.outdated else "on trial"
             parts.append(f"update to revision {self.revision}: {left}")
         if self.given_up is not None:
             parts.append(f"the update to revision {self.given_up} was given up")
@@ -221,7 +221,8 @@ def _silent(workers: Sequence[Worker], notes: Sequence[Worker]) -> str | None:
         return None
     if len(silent) == 1:
         return f"the worker at {silent[0]} hangs or is too slow: clients give up before any output"
-    return f"the workers at {and_more(silent[:3], len(silent))} hang or are too slow: clients give up before any output"
+    addresses = join_truncated(silent[:3], len(silent))
+    return f"the workers at {addresses} hang or are too slow: clients give up before any output"
 
 
 def _status(
@@ -282,7 +283,7 @@ def _unhealthy_actors(workers: Sequence[Worker]) -> str | None:
     if not actors:
         return None
     nodes = sorted({each.node for each in actors})
-    where = and_more(nodes[:3], len(nodes))
+    where = join_truncated(nodes[:3], len(nodes))
     text = f"{len(actors)} actors on {where} fail their health check"
     if len(actors) == 1:
         text = f"the actor {actors[0].instance} on {where} fails its health check"
@@ -300,7 +301,7 @@ def _on_cpu(workers: Sequence[Worker], supervisors: Sequence[Worker]) -> str | N
     if acting and FAILURE in acting.labels:
         guess += ", or it failed on those that had"
     why = (acting and text_label(acting.labels, WHY_ON_CPU)) or guess
-    return f"the model runs {partly}on the CPU of {and_more(nodes[:3], len(nodes))}: {why}"
+    return f"the model runs {partly}on the CPU of {join_truncated(nodes[:3], len(nodes))}: {why}"
 
 
 def last_failure_of(supervisors: Sequence[Worker]) -> tuple[str, int]:

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from ...capabilities.values.checks import Check, by_text, either, flag, list_of, map_of, of_type
+from ...capabilities.values.checks import Check, check_str_keyed_map, flag, list_of, map_of, of_type, switch_on_type
 from ...capabilities.values.errors import ValueRefused
 
 # Limit of nesting depth, far above that of real answers. Without it, a hostile answer could cause a RecursionError.
@@ -33,7 +33,7 @@ class Fields(Check):
 
     def _check(self, value: Any, path: str) -> Any:
         below = f"{path}." if path else ""
-        for key, item in by_text(value, path).items():
+        for key, item in check_str_keyed_map(value, path).items():
             (self.must.get(key) or self._may.get(key) or PLAIN).run(item, below + key)
         for key in self.must:
             if key not in value:
@@ -48,7 +48,7 @@ def _plain(value: Any, path: str, depth: int = DEPTH) -> Any:
     elif kind not in (str, int, bool, type(None)):
         if depth == 0:
             raise ValueRefused(path, f"at most {DEPTH} levels", value)
-        for item in value if kind is list else by_text(value, path).values():
+        for item in value if kind is list else check_str_keyed_map(value, path).values():
             _plain(item, path, depth - 1)
     return value
 
@@ -62,7 +62,7 @@ def by_name(shape: Check) -> Check:
 
 
 def nullable(shape: Check) -> Check:
-    return either(NOTHING, shape, type(None))
+    return switch_on_type(NOTHING, shape, type(None))
 
 
 def mismatch(error: ValueRefused) -> str:

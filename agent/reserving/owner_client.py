@@ -16,7 +16,7 @@ from weakref import WeakValueDictionary
 import attrs
 import trio
 
-from ...capabilities.requirement.model_keys import with_plain_keys
+from ...capabilities.requirement.model_keys import model_terms_as_keys
 from ...capabilities.values.errors import ValueRefused
 from ...placement.groups.copies_on_node import Part
 from ...placement.nodes.node_record import NodeRecord, NodeState
@@ -264,7 +264,10 @@ class OwnerClient:
             arguments["gpus"] = list(request.named_gpus)
             part = part._replace(spares_minor=False)
         wanted = part.narrowed(request.task.requirement)
-        return {**arguments, "requirement": "" if wanted is None else with_plain_keys(str(wanted), wanted.node_keys)}
+        return {
+            **arguments,
+            "requirement": "" if wanted is None else model_terms_as_keys(str(wanted), wanted.node_keys),
+        }
 
     async def release_claims(self, claims: Iterable[Answer], caller: Caller) -> None:
         """Releases claims, even if the calling task is cancelled. Releases that fail are retried in the background."""

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 import attrs
 
-from ...capabilities.support.phrases import and_more
+from ...capabilities.support.phrases import join_truncated
 from ...placement.groups.copies_on_node import Fallback, Part
 from ...placement.groups.shape import ONE_COPY, GroupShape
 from ...placement.index.gpu_owners import granting_node_of_task
@@ -172,5 +172,5 @@ class ReserveOutcome(NamedTuple):
     @property
     def silent_nodes_text(self) -> str:
         """Text to append to a refusal message, naming the nodes that did not answer. Empty if all have answered."""
-        names = and_more(self.silent[:MAX_SILENT_NODES_SHOWN], len(self.silent))
+        names = join_truncated(self.silent[:MAX_SILENT_NODES_SHOWN], len(self.silent))
         return f"; {names} did not answer" if self.silent else ""

@@ -17,7 +17,7 @@ from functools import partial
 import attrs
 import trio
 
-from ...capabilities.support.phrases import and_more
+from ...capabilities.support.phrases import join_truncated
 from ...placement.claim_planning import avoiding
 from ...placement.index.view import View
 from ...placement.rules.select import Decision
@@ -110,7 +110,7 @@ class StalledSearchWatchdog:
         stalled = self._avoided | {search.watch.node_id for search in self._searches if search.watch.is_stalled}
         names = sorted(node.name for node in map(self._owners.agent.view.get, stalled) if node is not None)
         if names:
-            return f"{and_more(names[:MAX_SILENT_NODES_SHOWN], len(names))} did not answer"
+            return f"{join_truncated(names[:MAX_SILENT_NODES_SHOWN], len(names))} did not answer"
         return "earlier requests for the same were ahead"
 
     @trio.lowlevel.enable_ki_protection

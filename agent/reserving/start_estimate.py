@@ -6,7 +6,7 @@ import math
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from ...capabilities.support.phrases import exact_time
+from ...capabilities.support.phrases import format_duration
 from .backfill_reservation import Layout
 from .node_ticket import NodeTicket
 
@@ -86,7 +86,9 @@ class StartEstimate(NamedTuple):
         if self.free_in == math.inf:
             return f"{position}; {self.eviction or 'the running jobs have no limit'}"
         step = 1 if self.free_in < 60 else 60
-        return position if self.ahead else f"next, within {exact_time(step * max(1, math.ceil(self.free_in / step)))}"
+        return (
+            position if self.ahead else f"next, within {format_duration(step * max(1, math.ceil(self.free_in / step)))}"
+        )
 
 
 def estimate_fields(estimate: StartEstimate | None) -> dict[str, Any]:

@@ -33,13 +33,13 @@ class GpuClassifier:
         if request.get("gpus") or request.get("gpu_memory") or runs_model:
             # These modules are slow to import, so only a service that may use a GPU loads them.
             from ...capabilities.language.parser import parse_requirement
-            from ...capabilities.record.node_gpus import node_gpu
+            from ...capabilities.record.node_gpus import best_gpu_class
             from ...capabilities.requirement import gpu_constraints
 
-            self._node_gpu = node_gpu
+            self._node_gpu = best_gpu_class
             with contextlib.suppress(CapabilityError):  # The agent will report an invalid requirement.
                 requirement = parse_requirement(self._requirement)
-                if not gpu_constraints.chooses_hardware(requirement):
+                if not gpu_constraints.selects_nodes_or_gpus(requirement):
                     self.fast_gpu_requirement = str(gpu_constraints.with_fast_gpu(requirement))
 
     def classify_worker_gpus(self, workers: Sequence[Worker]) -> Mapping[tuple[str, str], NodeGpu | None]:

@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING, Any
 
-from ...capabilities.values.errors import nearest
+from ...capabilities.values.errors import closest_match
 from ..client.values import Worker
 from ..errors import BadArgument, NoMatch, Partial, Refused, ShoalError, TryAgain, Unreachable
 from ..protocol.acting import acting_supervisor, has_revisions
@@ -103,7 +103,7 @@ def stop_service_workers(
         report(warning_event(f"cannot reach {text}, which is down or cut off; repeat this when that node is back"))
     if not workers and not unreachable:
         service_names = {worker.name for worker in view_for_user(client.workers(), user).workers}
-        similar = nearest(name, sorted(service_names - {name}))
+        similar = closest_match(name, sorted(service_names - {name}))
         report(SupervisorEvent("has no workers of yours to stop" + (f"; did you mean {similar}?" if similar else "")))
 
     _cancel_all_workers(client, workers, report)

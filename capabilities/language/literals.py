@@ -5,15 +5,15 @@ Each function takes the key, and the definition of its label or device field (No
 
 import re
 
-from ..requirement.form_terms import BOUND_SIGNS, Unquoted, span_of
+from ..requirement.form_terms import BOUND_SIGNS, Unquoted, span_selected_by
 from ..requirement.format import FALSE, TRUE, form_of
-from ..values.amounts import AMOUNT, AmountError, printed_range, read_int
-from ..values.decimals import number_key
+from ..values.amounts import AMOUNT, AmountError, parse_int_in_form, rounded_size_range
+from ..values.decimals import fixed_point_or_none
 from ..values.forms import Form
-from ..values.label_text import TRUTH
-from ..values.labels import LabelDefinition, lookup, nearest
-from ..values.synonyms import known_as
-from ..values.units import has_foreign_unit
+from ..values.label_text import BOOL_WORDS
+from ..values.labels import LabelDefinition, closest_key, lookup_label
+from ..values.synonyms import native_key
+from ..values.units import has_unconvertible_unit
 from ..values.values import INT, CapValue, Kind
 
 _VERSION = re.compile(r"v[0-9].*", re.DOTALL)
@@ -21,7 +21,7 @@ _VERSION = re.compile(r"v[0-9].*", re.DOTALL)
 _UNIT_LIKE = re.compile(r"[KMGTP]i?|[KMGTPkmgtp]i?[Bb]")
 
 
-def read_unquoted(key: str, sign: str, raw: str) -> Unquoted | None:
+def parse_quantity_or_series(key: str, sign: str, raw: str) -> Unquoted | None:
     """Parses an unquoted quantity (`price<0.5`) or version series (`kernel=6.1`).
 
     Returns None for any other value, which is then compared as an ordinary Int or Str. It also returns None in two
@@ -29,49 +29,49 @@ def read_unquoted(key: str, sign: str, raw: str) -> Unquoted | None:
     in `_mb` take. The second is a unit that cannot be converted, in a test for equality: `bandwidth=10gbps` must not
     match `10mbps`.
     """
-    if span_of(key, sign, raw) is None or _looks_like_memory(raw):
+    if span_selected_by(key, sign, raw) is None or _looks_like_memory(raw):
         return None
-    if sign not in BOUND_SIGNS and has_foreign_unit(key, raw):
+    if sign not in BOUND_SIGNS and has_unconvertible_unit(key, raw):
         return None
     return Unquoted(raw)
 
 
-def read_value(key: str, label: LabelDefinition | None, raw: str) -> CapValue:
+def parse_bare_value(key: str, label: LabelDefinition | None, raw: str) -> CapValue:
     """Parses an unquoted value after `=`, `!=` or in a list."""
     if raw in (TRUE, FALSE):
         return raw == TRUE
     if label is not None and label.kind is Kind.STR:
         return raw
     if label is not None and label.kind is Kind.BOOL and raw.isalpha():
-        return TRUTH.get(raw.lower(), raw)
-    number = read_int(key, raw, form_of(key, label))
+        return BOOL_WORDS.get(raw.lower(), raw)
+    number = parse_int_in_form(key, raw, form_of(key, label))
     return raw if number is None else number
 
 
-def read_bound(key: str, label: LabelDefinition | None, raw: str, operator: str) -> int | str:
+def parse_bare_bound(key: str, label: LabelDefinition | None, raw: str, operator: str) -> int | str:
     """Parses the Int or version after `>=`, `<=`, `>` or `<`."""
     if _VERSION.fullmatch(raw):
         return raw
-    if printed := read_printed(key, label, raw):
+    if printed := parse_rounded_size(key, label, raw):
         return printed[0] if operator in (">=", "<") else printed[1]
     is_text = label is not None and label.kind is Kind.STR
-    number = None if is_text else read_int(key, raw, form_of(key, label))
+    number = None if is_text else parse_int_in_form(key, raw, form_of(key, label))
     if number is not None:
         return number
     if (is_text or label is None) and raw[:1].isdigit() and not _looks_like_memory(raw):
         return raw
-    raise _no_bound(key, label, raw, operator)
+    raise _invalid_bound_error(key, label, raw, operator)
 
 
-def read_printed(key: str, label: LabelDefinition | None, raw: str) -> tuple[int, int] | None:
+def parse_rounded_size(key: str, label: LabelDefinition | None, raw: str) -> tuple[int, int] | None:
     """Returns the range of MiB that an amount copied from a table stands for; None for any other value."""
-    return printed_range(raw) if form_of(key, label) is Form.MEBIBYTES else None
+    return rounded_size_range(raw) if form_of(key, label) is Form.MEBIBYTES else None
 
 
-def read_quoted_bound(key: str, label: LabelDefinition | None, text: str, operator: str) -> int | str:
+def parse_quoted_bound(key: str, label: LabelDefinition | None, text: str, operator: str) -> int | str:
     """Returns the quoted version or amount after an operator. Versions with blanks or brackets must be quoted."""
     if form_of(key, label) is Form.MEBIBYTES and _looks_like_memory(text):
-        return read_bound(key, label, text, operator)
+        return parse_bare_bound(key, label, text, operator)
     is_text = label.kind is Kind.STR if label is not None else not INT.fullmatch(text)
     if _VERSION.fullmatch(text) or (is_text and re.match("[0-9]", text)):
         return text
@@ -84,7 +84,7 @@ def _looks_like_memory(raw: str) -> bool:
     return match is not None and _UNIT_LIKE.fullmatch(match[3]) is not None
 
 
-def check_pattern(key: str, label: LabelDefinition | None, raw: str) -> None:
+def check_label_takes_pattern(key: str, label: LabelDefinition | None, raw: str) -> None:
     """Raises AmountError if the label is known not to be a Str, because only texts can match a pattern."""
     if label is not None and label.kind is not Kind.STR:
         hint = f"write {key} 8..16 for a range" if label.kind is Kind.INT else f"write {key} or not {key}"
@@ -93,12 +93,12 @@ def check_pattern(key: str, label: LabelDefinition | None, raw: str) -> None:
         )
 
 
-def _no_bound(key: str, label: LabelDefinition | None, raw: str, operator: str) -> AmountError:
-    if label is None and number_key(raw) is not None:
+def _invalid_bound_error(key: str, label: LabelDefinition | None, raw: str, operator: str) -> AmountError:
+    if label is None and fixed_point_or_none(raw) is not None:
         return AmountError(problem=f"{raw} is not an Int or a version", hint=f"write {key}{operator}number({raw})")
     if AMOUNT.fullmatch(raw):
-        names = (key.lower() + "_mb", key.lower(), known_as(key), nearest(key))
-        memory = next((name for name in names if name and lookup(name)), "")
+        names = (key.lower() + "_mb", key.lower(), native_key(key), closest_key(key))
+        memory = next((name for name in names if name and lookup_label(name)), "")
         known = memory.endswith("_mb")
         hint = f"did you mean {memory}?" if known else "only keys that end in _mb take a unit of memory"
         return AmountError(problem=f"{key} is not an amount of memory", hint=hint)

@@ -32,7 +32,7 @@ FEATURES = {
 _RELEASE = re.compile(r"([0-9]{1,9})\.([0-9]{1,9})\.([0-9]{1,9})")
 
 
-def lacks(version: str, feature: str) -> bool:
+def lacks_feature(version: str, feature: str) -> bool:
     """Returns True if this version is known to be older than the feature."""
     return is_older(version, FEATURES[feature][0])
 
@@ -40,22 +40,23 @@ def lacks(version: str, feature: str) -> bool:
 @functools.lru_cache(256)
 def is_older(version: str, other: str) -> bool:
     """Returns False also if the version is not known."""
-    return () < _numbers(version) < _numbers(other)
+    return () < _release_numbers(version) < _release_numbers(other)
 
 
-def release_with(features: list[str]) -> str:
+def first_release_with(features: list[str]) -> str:
     """Returns the first release that has all of these."""
-    return max((FEATURES[name][0] for name in features), key=_numbers)
+    return max((FEATURES[name][0] for name in features), key=_release_numbers)
 
 
-def lacking(version: str, feature: str, who: str = "its agent") -> str:
+def upgrade_message(version: str, feature: str, who: str = "its agent") -> str:
     """Returns why this version cannot serve the feature; empty if it can."""
-    if not lacks(version, feature):
+    if not lacks_feature(version, feature):
         return ""
     since, words = FEATURES[feature]
-    return f"{who} has the older release {'.'.join(map(str, _numbers(version)))}; upgrade it to {since} for {words}"
+    release = ".".join(map(str, _release_numbers(version)))
+    return f"{who} has the older release {release}; upgrade it to {since} for {words}"
 
 
-def _numbers(version: str) -> tuple[int, ...]:
+def _release_numbers(version: str) -> tuple[int, ...]:
     found = _RELEASE.match(version)
     return tuple(map(int, found.groups())) if found else ()

@@ -10,9 +10,9 @@ from collections.abc import Iterable
 
 from ..values.forms import Form
 from ..values.labels import form_of_key
-from .compat_terms import by_type
+from .compat_terms import to_legacy_term
 from .form_terms import FormTerm
-from .format import write_term
+from .format import format_term
 from .terms import AnyOf, Constraint, Not
 
 # Matches `int(5)`, which release 0.15.0 printed as `5` for a decimal key such as `price`. The pattern also matches
@@ -21,19 +21,19 @@ _QUOTED_OR_INT = re.compile(r'("(?:\\.|[^"\\])*")|int\((-?[0-9]+)\)')
 
 
 def digest_text(constraints: Iterable[Constraint]) -> str:
-    return ", ".join(map(_term_text, constraints))
+    return ", ".join(map(_digest_text_of_term, constraints))
 
 
-def _term_text(term: Constraint) -> str:
+def _digest_text_of_term(term: Constraint) -> str:
     match term:
         case AnyOf():
             return f"({' | '.join(map(digest_text, term.alternatives))})"
         case Not():
-            return "not " + _term_text(term.term)
+            return "not " + _digest_text_of_term(term.term)
         case FormTerm():
-            text = write_term(by_type(term))
+            text = format_term(to_legacy_term(term))
         case _:
-            text = write_term(copy.deepcopy(term))  # the copy drops `has_unit`, so a size is printed without `MiB`
+            text = format_term(copy.deepcopy(term))  # the copy drops `has_unit`, so a size is printed without `MiB`
     if form_of_key(term.key) is Form.DECIMAL:
         return _QUOTED_OR_INT.sub(lambda found: found[1] or found[2], text)
     return text

@@ -7,18 +7,18 @@ refuses the request if its price has changed. Terms that the node can judge itse
 
 from collections.abc import Container, Iterable, Sequence
 
-from ..values.decimals import number_key
+from ..values.decimals import fixed_point_or_none
 from ..values.labels import form_of_key
 from ..values.values import STR_BYTES
 from .faults import Facts
 from .form_terms import FormTerm
-from .format import write_terms
+from .format import format_terms
 from .numbers import NumberTerm
 from .requirement import PlacementRequirement, all_terms
 from .terms import AnyOf, Constraint, Devices, Equals, LacksLabel, without_not
 
 
-def pinned_to_labels(
+def pin_to_label_values(
     requirement: PlacementRequirement, labels: Facts, *, knows_numbers: bool = False
 ) -> PlacementRequirement:
     """Returns a requirement that has the same result for these labels, and holds only where the given one does.
@@ -34,9 +34,9 @@ def pinned_to_labels(
         return requirement
     terms: list[Constraint] = []
     for term in requirement.constraints:
-        pinned = _pinned([term], keys, labels)
+        pinned = _pin_terms([term], keys, labels)
         if pinned is None:
-            return PlacementRequirement([_refused(term, keys)])
+            return PlacementRequirement([_always_failing_term(term, keys)])
         terms += pinned
     return PlacementRequirement(terms)
 
@@ -46,7 +46,7 @@ def _compares_plain_number(term: Constraint, labels: Facts) -> bool:
     if not isinstance(without_not(term), NumberTerm):
         return False
     value = labels.get(term.key)
-    return form_of_key(term.key).number(term.key, value) == number_key(value)
+    return form_of_key(term.key).to_fixed_point(term.key, value) == fixed_point_or_none(value)
 
 
 def _compares_only_ints(terms: Sequence[Constraint], labels: Facts) -> bool:
@@ -67,7 +67,7 @@ def _compares_only_ints(terms: Sequence[Constraint], labels: Facts) -> bool:
     return True
 
 
-def _pinned(terms: Iterable[Constraint], keys: Container[str], labels: Facts) -> list[Constraint] | None:
+def _pin_terms(terms: Iterable[Constraint], keys: Container[str], labels: Facts) -> list[Constraint] | None:
     """Replaces each term on `keys` with a test for the label's known value. Returns None if the terms cannot hold.
 
     Even the terms that the node could evaluate are replaced. If such a term contradicted the test for the known value,
@@ -76,7 +76,7 @@ def _pinned(terms: Iterable[Constraint], keys: Container[str], labels: Facts) ->
     result: list[Constraint] = []
     for term in terms:
         if isinstance(term, AnyOf):
-            alternatives = list(filter(None, (_pinned(each, keys, labels) for each in term.alternatives)))
+            alternatives = list(filter(None, (_pin_terms(each, keys, labels) for each in term.alternatives)))
             if not alternatives:
                 return None
             result.append(AnyOf(alternatives))
@@ -91,11 +91,11 @@ def _pinned(terms: Iterable[Constraint], keys: Container[str], labels: Facts) ->
     return result
 
 
-def _refused(failing: Constraint, keys: Container[str]) -> Constraint:
+def _always_failing_term(failing: Constraint, keys: Container[str]) -> Constraint:
     """Returns a term that the node refuses, and whose text in that refusal names the cause.
 
     The sender cannot refuse by itself, because the request may repeat a granted claim, or withdraw a ticket.
     """
     key = next(term.key for term in all_terms([failing]) if term.key in keys)
-    cause = f"a value with {write_terms([failing])}"
+    cause = f"a value with {format_terms([failing])}"
     return Equals(key, cause.encode()[:STR_BYTES].decode(errors="ignore"))

@@ -11,17 +11,17 @@ import operator
 from collections.abc import Callable, Iterable
 from typing import Any, TypeVar
 
-from .compat_terms import by_type
+from .compat_terms import to_legacy_term
 from .form_terms import FormTerm, Unquoted
 from .terms import AnyOf, Constraint, Not
 
 _Class = TypeVar("_Class", bound=type)
 # The key under which the pickled state stores the `FormTerm`s. Its value is a dict that maps a term's position, in the
-# order in which `_replaced` visits the terms, to the term's operator and items.
+# order in which `_map_terms` visits the terms, to the term's operator and items.
 _FORM_TERMS = "form terms"
 
 
-class _TermsOf(list[Constraint]):
+class _TermsPickledAsRequirement(list[Constraint]):
     """The terms of a requirement. They are pickled as that requirement, and loaded as its `constraints`."""
 
     def __init__(self, requirement: Any) -> None:
@@ -32,7 +32,7 @@ class _TermsOf(list[Constraint]):
         return getattr, (self._requirement, "constraints")
 
 
-def portable(kind: _Class) -> _Class:
+def loadable_by_old_releases(kind: _Class) -> _Class:
     """A class decorator that makes the pickles of `PlacementRequirement` loadable by older releases."""
     state_of, restore = vars(kind)["__getstate__"], vars(kind)["__setstate__"]
 
@@ -46,9 +46,9 @@ def portable(kind: _Class) -> _Class:
                 return term
             items = [(item.text, item.is_widened) if isinstance(item, Unquoted) else item for item in term.items]
             saved[position] = term.sign, list(items)
-            return by_type(term)
+            return to_legacy_term(term)
 
-        constraints = _replaced(requirement.constraints, older)
+        constraints = _map_terms(requirement.constraints, older)
         if not saved:
             return state_of(requirement)
         return {**state_of(kind(constraints)), _FORM_TERMS: saved}
@@ -61,15 +61,15 @@ def portable(kind: _Class) -> _Class:
                 if (found := saved.get(next(positions))) is None:
                     return term
                 sign, items = found
-                return FormTerm(term.key, sign, map(_item, items))
+                return FormTerm(term.key, sign, map(_restore_item, items))
 
-            state = state_of(kind(_replaced(state["constraints"], newer)))
+            state = state_of(kind(_map_terms(state["constraints"], newer)))
         restore(requirement, state)
 
     def reduce_lone_term(term: FormTerm) -> tuple[Any, ...]:
-        if by_type(term) is term:
+        if to_legacy_term(term) is term:
             return term.__reduce__()
-        return operator.getitem, (_TermsOf(kind([term])), 0)
+        return operator.getitem, (_TermsPickledAsRequirement(kind([term])), 0)
 
     copyreg.pickle(FormTerm, reduce_lone_term)
     setattr(kind, "__getstate__", portable_state)  # noqa: B010 - type checkers refuse to assign a method
@@ -77,16 +77,16 @@ def portable(kind: _Class) -> _Class:
     return kind
 
 
-def _item(saved: Any) -> Any:
+def _restore_item(saved: Any) -> Any:
     return saved if isinstance(saved, (str, int)) else Unquoted(*saved)
 
 
-def _replaced(constraints: Iterable[Constraint], replace: Callable[[Any], Any]) -> list[Constraint]:
+def _map_terms(constraints: Iterable[Constraint], replace: Callable[[Any], Any]) -> list[Constraint]:
     """Returns the constraints with `replace` applied to each term in order, including terms in `AnyOf` and `Not`."""
     result: list[Constraint] = []
     for term in constraints:
         if isinstance(term, AnyOf):
-            result.append(AnyOf([_replaced(alternative, replace) for alternative in term.alternatives]))
+            result.append(AnyOf([_map_terms(alternative, replace) for alternative in term.alternatives]))
         elif isinstance(term, Not):
             result.append(Not(replace(term.term)))
         else:

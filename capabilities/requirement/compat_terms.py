@@ -9,21 +9,21 @@ import contextlib
 
 from ..values.errors import ValueRefused
 from .form_terms import FormTerm
-from .terms import Equals, MaxInt, MinInt, NotEquals, NotOneOf, OneOf, Scalar
+from .terms import Equals, MaxInt, MinInt, NotEquals, NotOneOf, OneOf, SingleKeyTerm
 from .versions import VERSION_BOUNDS
 
 _EQUALITIES = {"=": Equals, "!=": NotEquals}
 _LISTS = {"in": OneOf, "not in": NotOneOf}
 
 
-def int_bound(key: str, sign: str, bound: int) -> MinInt | MaxInt:
+def int_bound_term(key: str, sign: str, bound: int) -> MinInt | MaxInt:
     """Returns the term for a bound on an Int. `<8` becomes `<=7`."""
     if sign in (">=", ">"):
         return MinInt(key, bound + (sign == ">"))
     return MaxInt(key, bound - (sign == "<"))
 
 
-def by_type(term: FormTerm) -> Scalar:
+def to_legacy_term(term: FormTerm) -> SingleKeyTerm:
     """Returns the term that releases before 0.16 parse from this term's text, or `term` if they refuse that text."""
     values = term.values
     first = values[0]
@@ -32,7 +32,7 @@ def by_type(term: FormTerm) -> Scalar:
     if term.sign in _LISTS:
         return _LISTS[term.sign](term.key, values)
     if not isinstance(first, str):
-        return int_bound(term.key, term.sign, first)
+        return int_bound_term(term.key, term.sign, first)
     with contextlib.suppress(ValueRefused):  # older releases refuse a bound such as `-0.5` or `.5`
         return VERSION_BOUNDS[term.sign](term.key, first)
     return term

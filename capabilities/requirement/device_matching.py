@@ -15,7 +15,7 @@ import attrs
 
 from ..values.devices import DeviceGroup
 from ..values.values import CapValue
-from .terms import AnyOf, Constraint, Devices, all_hold, device_terms
+from .terms import AnyOf, Constraint, Devices, all_hold, count_device_terms
 
 if TYPE_CHECKING:
     from ..record.record import NodeCapabilities
@@ -28,7 +28,7 @@ MAX_DEVICE_TERMS = 8
 MAX_TESTS = 1024
 
 
-def fits(terms: Sequence[Constraint], record: "NodeCapabilities") -> bool:
+def record_fits_device_terms(terms: Sequence[Constraint], record: "NodeCapabilities") -> bool:
     """Returns True if the record's devices can satisfy all these terms together.
 
     Each term is a `Devices` term, or an `AnyOf` that contains a `Devices` term.
@@ -36,19 +36,19 @@ def fits(terms: Sequence[Constraint], record: "NodeCapabilities") -> bool:
     demands = [term for term in terms if isinstance(term, Devices)]
     choices = [term for term in terms if isinstance(term, AnyOf)]
     if not choices:
-        return serves(demands, record.devices)
+        return groups_satisfy_terms(demands, record.devices)
     # For each alternative of the first choice whose label terms hold: its device terms.
     options = [
-        [term for term in alternative if device_terms(term)]
+        [term for term in alternative if count_device_terms(term)]
         for alternative in choices[0].alternatives
-        if all_hold([term for term in alternative if not device_terms(term)], record.labels)
+        if all_hold([term for term in alternative if not count_device_terms(term)], record.labels)
     ]
     if [] in options:  # holds without any device, so no other alternative is needed
-        return fits([*demands, *choices[1:]], record)
-    return any(fits([*demands, *choices[1:], *option], record) for option in options)
+        return record_fits_device_terms([*demands, *choices[1:]], record)
+    return any(record_fits_device_terms([*demands, *choices[1:], *option], record) for option in options)
 
 
-def eligible(term: Devices, group: DeviceGroup) -> bool:
+def group_matches_term(term: Devices, group: DeviceGroup) -> bool:
     """Returns True if each device of the group could serve the term."""
     return (
         group.kind == term.kind
@@ -57,16 +57,16 @@ def eligible(term: Devices, group: DeviceGroup) -> bool:
     )
 
 
-def serves(demands: Sequence[Devices], groups: Sequence[DeviceGroup]) -> bool:
+def groups_satisfy_terms(demands: Sequence[Devices], groups: Sequence[DeviceGroup]) -> bool:
     """Returns True if the device groups can satisfy all demands, with no device serving two demands."""
     if len(demands) == 1 and demands[0].same is None:
-        return sum(group.count for group in groups if eligible(demands[0], group)) >= demands[0].count
+        return sum(group.count for group in groups if group_matches_term(demands[0], group)) >= demands[0].count
     # Equal demands are adjacent, so that the search can skip their permutations.
     ordered = sorted(demands, key=lambda term: (term.same is None, repr(term)))
-    return _Assignment(ordered, groups).run()
+    return _DeviceAssignmentSearch(ordered, groups).has_solution()
 
 
-def largest_count(term: Devices, assigned: Sequence[Constraint], record: "NodeCapabilities") -> int:
+def max_satisfiable_count(term: Devices, assigned: Sequence[Constraint], record: "NodeCapabilities") -> int:
     """Returns the largest count with which `term` would fit together with the `assigned` terms.
 
     Call it only for a term that does not fit: the result is always below `term.count`.
@@ -74,14 +74,14 @@ def largest_count(term: Devices, assigned: Sequence[Constraint], record: "NodeCa
     low, high = 0, min(term.count, sum(group.count for group in record.devices if group.kind == term.kind) + 1)
     while high - low > 1:
         middle = (low + high) // 2
-        if fits([*assigned, attrs.evolve(term, count=middle)], record):
+        if record_fits_device_terms([*assigned, attrs.evolve(term, count=middle)], record):
             low = middle
         else:
             high = middle
     return low
 
 
-class _Assignment:
+class _DeviceAssignmentSearch:
     """A backtracking search that assigns device groups to demands. Bit i of `masks[g]`: group g can serve demand i."""
 
     def __init__(self, demands: Sequence[Devices], groups: Sequence[DeviceGroup]) -> None:
@@ -91,13 +91,16 @@ class _Assignment:
         sets = range(1 << len(demands))
         self.wanted = [sum(term.count for i, term in enumerate(demands) if chosen >> i & 1) for chosen in sets]
 
-    def run(self) -> bool:
-        masks = [sum(1 << i for i, term in enumerate(self.demands) if eligible(term, group)) for group in self.groups]
+    def has_solution(self) -> bool:
+        masks = [
+            sum(1 << i for i, term in enumerate(self.demands) if group_matches_term(term, group))
+            for group in self.groups
+        ]
         together = [i for i, term in enumerate(self.demands) if term.same is not None]
-        classes = {i: self._classes(i, masks) for i in together}
-        return self._assign(together, classes, masks, first=0)
+        classes = {i: self._groups_by_same_value(i, masks) for i in together}
+        return self._can_assign_same_terms(together, classes, masks, first=0)
 
-    def _classes(self, demand: int, masks: list[int]) -> list[set[int]]:
+    def _groups_by_same_value(self, demand: int, masks: list[int]) -> list[set[int]]:
         """Returns the indexes of the groups that can serve a `same` demand: one set for each value of its field."""
         field = self.demands[demand].same or ""
         by_value: dict[CapValue, set[int]] = {}
@@ -106,12 +109,14 @@ class _Assignment:
                 by_value.setdefault(group.facts[field], set()).add(position)
         return list(by_value.values())
 
-    def _assign(self, pending: list[int], classes: dict[int, list[set[int]]], masks: list[int], first: int) -> bool:
+    def _can_assign_same_terms(
+        self, pending: list[int], classes: dict[int, list[set[int]]], masks: list[int], first: int
+    ) -> bool:
         """Returns True if each pending `same` demand can get a class of groups so that all demands fit.
 
         `first`: index of the first class to try; this skips permutations of equal demands.
         """
-        if not self._enough(masks):
+        if not self._meets_halls_condition(masks):
             return False
         if not pending:
             return True
@@ -120,11 +125,11 @@ class _Assignment:
         for number in range(first, len(classes[demand])):
             members = classes[demand][number]
             narrowed = [mask if at in members else mask & ~(1 << demand) for at, mask in enumerate(masks)]
-            if self._assign(rest, classes, narrowed, first=number if equal else 0):
+            if self._can_assign_same_terms(rest, classes, narrowed, first=number if equal else 0):
                 return True
         return False
 
-    def _enough(self, masks: list[int]) -> bool:
+    def _meets_halls_condition(self, masks: list[int]) -> bool:
         """Checks Hall's condition for these masks. Also returns False above the limit of tests."""
         self.tests += 1
         if self.tests > MAX_TESTS:

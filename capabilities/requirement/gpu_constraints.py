@@ -24,24 +24,24 @@ _OF_VLLM = Devices("gpu", where=[Not(MaxInt("compute", VLLM_MIN_COMPUTE - 1))])
 _WITHOUT_GPU = {"gpu_nvidia": False, "gpu_count": 0, "gpu_amd_count": 0, "gpu_intel_count": 0}
 
 
-def with_compute(
-    requirement: PlacementRequirement, cards: Iterable[DeviceGroup], least: int
+def with_min_compute(
+    requirement: PlacementRequirement, cards: Iterable[DeviceGroup], min_compute: int
 ) -> PlacementRequirement | None:
     """Returns the requirement for cards of this compute capability, or of another vendor. None: all are too old.
 
     `cards`: the GPUs of the nodes on which the work may run.
     """
     computes = {card.compute for card in cards}
-    if chooses_cards(requirement) or not any(computes):
+    if selects_gpu_model(requirement) or not any(computes):
         return requirement
-    if all(compute and compute < least for compute in computes):
+    if all(compute and compute < min_compute for compute in computes):
         return None
-    return narrowed(requirement, Not(MaxInt("compute", least - 1)))
+    return with_gpu_condition(requirement, Not(MaxInt("compute", min_compute - 1)))
 
 
-def too_old_text(program: str, least: int) -> str:
+def gpus_too_old_message(program: str, min_compute: int) -> str:
     return (
-        f"{program} {NEEDS_COMPUTE} {least // 100}.{least % 100}, unless it is an old or special build;"
+        f"{program} {NEEDS_COMPUTE} {min_compute // 100}.{min_compute % 100}, unless it is an old or special build;"
         " every GPU that the job may get is older"
     )
 
@@ -49,20 +49,20 @@ def too_old_text(program: str, least: int) -> str:
 def with_real_gpu(requirement: PlacementRequirement) -> PlacementRequirement:
     """Returns the requirement that also excludes `GpuClass.GRAPHICS`, in terms that older agents understand."""
     is_real = AnyOf([[IsFalse("unified")], [OneOf("vendor", MODEL_VENDORS)], [LacksLabel("vendor")]])
-    return narrowed(requirement, is_real).with_terms(IsFalse(DISPLAY_ONLY))
+    return with_gpu_condition(requirement, is_real).with_terms(IsFalse(DISPLAY_ONLY))
 
 
 def with_fast_gpu(requirement: PlacementRequirement) -> PlacementRequirement:
-    """Returns the requirement that holds only where `node_gpu` is `FAST`."""
+    """Returns the requirement that holds only where `best_gpu_class` is `FAST`."""
     return with_real_gpu(requirement).with_terms(Not(MaxInt("gpu_compute_units", LARGE_APU_UNITS - 1)))
 
 
-def chooses_hardware(requirement: PlacementRequirement) -> bool:
+def selects_nodes_or_gpus(requirement: PlacementRequirement) -> bool:
     """Returns True if it names nodes or has a GPU requirement. Any GPU that satisfies it is then good enough."""
-    return names_nodes(requirement) or has_gpu_requirement(requirement)
+    return selects_nodes_by_name(requirement) or has_gpu_requirement(requirement)
 
 
-def names_nodes(requirement: PlacementRequirement) -> bool:
+def selects_nodes_by_name(requirement: PlacementRequirement) -> bool:
     naming = (term for term in all_terms(requirement.constraints) if isinstance(term, Equals | OneOf | Glob))
     return any(term.key in ("node.id", "node.name") for term in naming)
 
@@ -84,20 +84,20 @@ def _is_about_gpus(term: Constraint) -> bool:
     return term.kind == "gpu" if isinstance(term, Devices) else term.key.startswith("gpu_") and term.key in LABELS
 
 
-def chooses_cards(requirement: PlacementRequirement) -> bool:
-    return not _OF_CARDS.isdisjoint(_keys(requirement.constraints))
+def selects_gpu_model(requirement: PlacementRequirement) -> bool:
+    return not _OF_CARDS.isdisjoint(_keys_and_device_fields(requirement.constraints))
 
 
-def narrowed(requirement: PlacementRequirement, condition: Term) -> PlacementRequirement:
-    return PlacementRequirement(_with_condition(requirement.constraints, condition))
+def with_gpu_condition(requirement: PlacementRequirement, condition: Term) -> PlacementRequirement:
+    return PlacementRequirement(_add_to_gpu_terms(requirement.constraints, condition))
 
 
-def _keys(terms: Iterable[Constraint]) -> Iterator[str]:
+def _keys_and_device_fields(terms: Iterable[Constraint]) -> Iterator[str]:
     for term in all_terms(terms):
-        yield from _keys(term.where) if isinstance(term, Devices) else [term.key]
+        yield from _keys_and_device_fields(term.where) if isinstance(term, Devices) else [term.key]
 
 
-def _with_condition(terms: Iterable[Constraint], condition: Term) -> list[Constraint]:
+def _add_to_gpu_terms(terms: Iterable[Constraint], condition: Term) -> list[Constraint]:
     """Puts the condition into each `gpu[...]`, or adds one. A further `gpu[...]` would ask for a further card."""
     found = list(terms)
     if not any(map(_has_gpu_term, found)):
@@ -106,7 +106,7 @@ def _with_condition(terms: Iterable[Constraint], condition: Term) -> list[Constr
         if isinstance(term, Devices) and term.kind == "gpu":
             found[at] = attrs.evolve(term, where=(*term.where, condition))
         elif isinstance(term, AnyOf) and _has_gpu_term(term):
-            found[at] = AnyOf(_with_condition(each, condition) for each in term.alternatives)
+            found[at] = AnyOf(_add_to_gpu_terms(each, condition) for each in term.alternatives)
     return found
 
 

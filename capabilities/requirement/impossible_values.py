@@ -8,12 +8,12 @@ import re
 from collections.abc import Container, Iterator, Sequence
 from typing import NamedTuple
 
-from ..values.labels import nearest
+from ..values.labels import closest_key
 from ..values.quoting import quote
-from ..values.synonyms import known_value
+from ..values.synonyms import native_value
 from ..values.values import CapValue
 from .form_terms import FormTerm
-from .format import write_value
+from .format import format_value
 from .terms import Constraint, NotEquals, NotOneOf, listed_values
 
 # The states of a node in `node.state`. The enumeration is in placement, which this package must not import.
@@ -24,7 +24,7 @@ _MAX_PATTERNS = 8
 _WITH_PORT = re.compile(r"(?:[^:]+|\[.*\]):[0-9]+")
 
 
-class WrongValue(NamedTuple):
+class ValueWarning(NamedTuple):
     """The text of a warning, and what was probably meant."""
 
     text: str
@@ -34,7 +34,7 @@ class WrongValue(NamedTuple):
         return self.text + (f"; did you mean {self.meant}?" if self.meant else "")
 
 
-def of_label(term: Constraint, known: Container[CapValue | None]) -> Iterator[WrongValue]:
+def check_label_values(term: Constraint, known: Container[CapValue | None]) -> Iterator[ValueWarning]:
     """Yields the values that another system has for this label, and quoted patterns. `known`: the nodes' values."""
     # Skip a `FormTerm`. `listed_values` omits its unquoted values, so a suggested correction would be incomplete.
     if isinstance(term, FormTerm):
@@ -43,55 +43,57 @@ def of_label(term: Constraint, known: Container[CapValue | None]) -> Iterator[Wr
     for value in values:
         if not isinstance(value, str) or value in known:
             continue
-        if (own_value := known_value(term.key, value)) not in values:
-            yield WrongValue(f"{term.key} is never {value!r}", own_value)
+        if (own_value := native_value(term.key, value)) not in values:
+            yield ValueWarning(f"{term.key} is never {value!r}", own_value)
         elif "*" in value:
-            yield _quoted_pattern(term, value)
+            yield _quoted_pattern_warning(term, value)
 
 
-def of_node_fact(term: Constraint) -> Iterator[WrongValue]:
+def check_node_fact_values(term: Constraint) -> Iterator[ValueWarning]:
     """Yields the values that a `node.*` key cannot have."""
     for value in map(str, listed_values(term)):
         if "*" in value:
-            yield _quoted_pattern(term, value)
+            yield _quoted_pattern_warning(term, value)
         elif term.key == "node.id" and len(value) < _ID_DIGITS:
             text = f"node.id has {_ID_DIGITS} digits, and = compares all of them"
-            yield WrongValue(text, _respelled(term, value, f"{value}*"))
+            yield ValueWarning(text, _format_with_replaced_value(term, value, f"{value}*"))
         elif term.key == STATE and value not in STATES:
             text = f"there is no state {value!r}: {STATE} is one of {', '.join(STATES)}"
-            yield WrongValue(text, nearest(value, STATES))
+            yield ValueWarning(text, closest_key(value, STATES))
         elif term.key == "node.address" and _lacks_port(value):
-            yield _wrong_address(term, value)
+            yield _portless_address_warning(term, value)
 
 
-def whole_list(term: Constraint, label: str) -> WrongValue:
+def list_item_warning(term: Constraint, label: str) -> ValueWarning:
     """Returns the warning about a term that names an item of the list `label`, with patterns for its items."""
     comma = ", " if ", " in label else ","
     spellings: list[str] = []
     for item in listed_values(term):
         first, last, between = f"{item},*", f"*{comma}{item}", f"*{comma}{item},*"
-        spellings += [write_value(term.key, item), *(f"glob({quote(text)})" for text in (first, last, between))]
-    return WrongValue(f"{term.key} is compared as a whole, also where it is {label!r}", _written(term, spellings))
+        spellings += [format_value(term.key, item), *(f"glob({quote(text)})" for text in (first, last, between))]
+    return ValueWarning(
+        f"{term.key} is compared as a whole, also where it is {label!r}", _format_with_values(term, spellings)
+    )
 
 
-def _quoted_pattern(term: Constraint, value: str) -> WrongValue:
-    text = f"{term.key}: {write_value(term.key, value)} is quoted, so * is not a wildcard"
-    return WrongValue(text, _respelled(term, value, f"glob({quote(value)})"))
+def _quoted_pattern_warning(term: Constraint, value: str) -> ValueWarning:
+    text = f"{term.key}: {format_value(term.key, value)} is quoted, so * is not a wildcard"
+    return ValueWarning(text, _format_with_replaced_value(term, value, f"glob({quote(value)})"))
 
 
 def _lacks_port(address: str) -> bool:
     return bool(address) and not _WITH_PORT.fullmatch(address)
 
 
-def _wrong_address(term: Constraint, value: str) -> WrongValue:
+def _portless_address_warning(term: Constraint, value: str) -> ValueWarning:
     text = f"node.address is never {value!r}, because it is compared as text, and has a port"
-    spellings = [_address_spellings(str(each)) for each in listed_values(term)]
+    spellings = [_address_patterns(str(each)) for each in listed_values(term)]
     if all(spellings):
-        return WrongValue(text, _written(term, [each for of_value in spellings for each in of_value]))
-    return WrongValue(f'{text}; write a pattern such as 10.0.0.7:*, 10.0.* or glob("[fd00:*"), or use node.name')
+        return ValueWarning(text, _format_with_values(term, [each for of_value in spellings for each in of_value]))
+    return ValueWarning(f'{text}; write a pattern such as 10.0.0.7:*, 10.0.* or glob("[fd00:*"), or use node.name')
 
 
-def _address_spellings(value: str) -> list[str]:
+def _address_patterns(value: str) -> list[str]:
     """Returns the patterns for exactly this address or CIDR network; an empty list if a few cannot express it."""
     if not _lacks_port(value):
         return [quote(value)]
@@ -114,13 +116,13 @@ def _address_spellings(value: str) -> list[str]:
     return [".".join(map(str, part.network_address.packed[:octets])) + ".*" for part in parts]
 
 
-def _respelled(term: Constraint, wrong: str, right: str) -> str:
+def _format_with_replaced_value(term: Constraint, wrong: str, right: str) -> str:
     """Returns the text of the term with another spelling of one value."""
-    others = [write_value(term.key, value) for value in listed_values(term) if str(value) != wrong]
-    return _written(term, [right, *others])
+    others = [format_value(term.key, value) for value in listed_values(term) if str(value) != wrong]
+    return _format_with_values(term, [right, *others])
 
 
-def _written(term: Constraint, values: Sequence[str]) -> str:
+def _format_with_values(term: Constraint, values: Sequence[str]) -> str:
     """Returns the text of the term with these values. An exclusion stays one."""
     if isinstance(term, NotEquals) and len(values) == 1:
         return f"{term.key}!={values[0]}"

@@ -11,7 +11,7 @@ import re
 
 import attrs
 
-from ..values.values import check_str, composed
+from ..values.values import check_str, normalise_nfc
 from .faults import MISSING, TYPE, VALUE, Facts, FailKind, LabelTerm
 
 _WILD = re.compile(r"[*?]")
@@ -22,8 +22,8 @@ def has_wildcard(text: str) -> bool:
     return _WILD.search(text) is not None
 
 
-def _pattern(text: object) -> str:
-    return composed(check_str(text, "pattern"))
+def _checked_pattern(text: object) -> str:
+    return normalise_nfc(check_str(text, "pattern"))
 
 
 def _matches_at(piece: str, text: str, at: int) -> bool:
@@ -33,7 +33,7 @@ def _matches_at(piece: str, text: str, at: int) -> bool:
     return all(mark in ("?", character) for mark, character in zip(piece, text[at:], strict=False))
 
 
-def _find(piece: str, text: str, start: int, end: int) -> int:
+def _find_piece(piece: str, text: str, start: int, end: int) -> int:
     """Returns the first position in the range where the piece matches, or -1."""
     if "?" not in piece:
         return text.find(piece, start, end)
@@ -46,7 +46,7 @@ class Glob(LabelTerm):
     """The label is a Str that the pattern matches completely. `*`: any text; `?`: any character."""
 
     op = "glob"
-    pattern: str = attrs.field(converter=_pattern)
+    pattern: str = attrs.field(converter=_checked_pattern)
     prefix: str = attrs.field(init=False, eq=False, repr=False)
     """The text before the first wildcard, for look-ups in an index."""
     literal: str = attrs.field(init=False, eq=False, repr=False)
@@ -79,7 +79,7 @@ class Glob(LabelTerm):
         if at > end or not _matches_at(first, text, 0) or not _matches_at(last, text, end):
             return False
         for piece in middle:
-            position = _find(piece, text, at, end)
+            position = _find_piece(piece, text, at, end)
             if position < 0:
                 return False
             at = position + len(piece)

@@ -12,9 +12,9 @@ from .terms import AnyOf, Constraint, Devices, MinInt, Not, without_not
 from .versions import VersionBound
 
 
-def spelling_of(requirement: PlacementRequirement) -> tuple[Hashable, ...]:
+def spelling_cache_key(requirement: PlacementRequirement) -> tuple[Hashable, ...]:
     """Returns what `review` knows about how each term was typed. A cache of warnings needs it in its key."""
-    return _spellings(requirement.constraints)
+    return _term_spellings(requirement.constraints)
 
 
 def has_ambiguous_version(requirement: PlacementRequirement) -> bool:
@@ -25,7 +25,7 @@ def has_ambiguous_version(requirement: PlacementRequirement) -> bool:
     return False
 
 
-def _spellings(constraints: Iterable[Constraint]) -> tuple[Hashable, ...]:
+def _term_spellings(constraints: Iterable[Constraint]) -> tuple[Hashable, ...]:
     spellings: list[Hashable] = []
     for term in constraints:
         match term:
@@ -34,11 +34,11 @@ def _spellings(constraints: Iterable[Constraint]) -> tuple[Hashable, ...]:
             case VersionBound():
                 spellings.append(term.is_bare)
             case Not():
-                spellings += _spellings([term.term])
+                spellings += _term_spellings([term.term])
             case Devices():
-                spellings += _spellings(term.where)
+                spellings += _term_spellings(term.where)
             case AnyOf():
-                spellings += map(_spellings, term.alternatives)
+                spellings += map(_term_spellings, term.alternatives)
             case _:
                 spellings.append(bare_majors(term))
     return tuple(spellings)

@@ -8,39 +8,39 @@ from collections.abc import Iterable, Iterator
 from ..values.forms import Form
 from ..values.labels import form_of_key
 from ..values.values import CapValue
-from .form_terms import FormTerm, Unquoted, span_of
-from .format import write_term
-from .misreadings import misread_term
+from .form_terms import FormTerm, Unquoted, span_selected_by
+from .format import format_term
+from .misreadings import find_misread_term
 from .requirement import PlacementRequirement, all_terms
-from .terms import Constraint, Equals, MaxInt, MinInt, Not, NotEquals, NotOneOf, OneOf, Scalar, without_not
+from .terms import Constraint, Equals, MaxInt, MinInt, Not, NotEquals, NotOneOf, OneOf, SingleKeyTerm, without_not
 from .versions import AboveVersion, MinVersion
 
 _SIGNS: dict[type, str] = {MinInt: ">=", MaxInt: "<=", Equals: "=", NotEquals: "!=", OneOf: "in", NotOneOf: "not in"}
 
 
-def surprise(requirement: PlacementRequirement, key: str, known: Iterable[CapValue]) -> str:
+def surprising_match_warning(requirement: PlacementRequirement, key: str, known: Iterable[CapValue]) -> str:
     """Returns a warning if a term on `key` treats a `known` value differently than users expect; otherwise ""."""
     on_key = (term for term in all_terms(requirement.constraints) if term.key == key)
-    expected = {term: other for term in on_key if (other := _as_expected(term)) is not None}
+    expected = {term: other for term in on_key if (other := _probably_intended_term(term)) is not None}
     if not expected:
         return ""
     texts = {value for value in known if isinstance(value, str)}
     # Do not warn about a term if some node has exactly the version in it. The user then probably wants an exact match.
     if form_of_key(key) is Form.VERSION:
-        expected = {term: other for term, other in expected.items() if texts.isdisjoint(_values(term))}
+        expected = {term: other for term, other in expected.items() if texts.isdisjoint(_compared_values(term))}
 
-    def holds_as_expected(term: Scalar, value: CapValue) -> bool:
+    def holds_as_expected(term: SingleKeyTerm, value: CapValue) -> bool:
         return expected.get(term, term).fault({key: value}) is None
 
     for text in sorted(texts):
-        if term := misread_term(requirement.constraints, key, text, holds_as_expected):
-            return _warning(term, text, expected[term])
+        if term := find_misread_term(requirement.constraints, key, text, holds_as_expected):
+            return _format_warning(term, text, expected[term])
     return ""
 
 
-def _warning(term: Scalar, value: str, expected: Scalar) -> str:
+def _format_warning(term: SingleKeyTerm, value: str, expected: SingleKeyTerm) -> str:
     result = "matches" if term.fault({term.key: value}) is None else "misses"
-    said, meant = f"{write_term(term)} {result} {value}", write_term(expected)
+    said, meant = f"{format_term(term)} {result} {value}", format_term(expected)
     if isinstance(without_not(term), AboveVersion):
         return f"{said}; write {meant} to compare with the whole series"
     if form_of_key(term.key) is Form.VERSION:
@@ -48,7 +48,7 @@ def _warning(term: Scalar, value: str, expected: Scalar) -> str:
     return f"{said}, because it compares only Ints; write {meant}, or use min_number, max_number or equals_number"
 
 
-def _values(term: Constraint) -> Iterator[CapValue]:
+def _compared_values(term: Constraint) -> Iterator[CapValue]:
     if isinstance(term, (MinInt, MaxInt)):
         yield term.bound
     elif isinstance(term, (Equals, NotEquals)):
@@ -57,21 +57,21 @@ def _values(term: Constraint) -> Iterator[CapValue]:
         yield from term.values
 
 
-def _as_expected(term: Constraint) -> Scalar | None:
+def _probably_intended_term(term: Constraint) -> SingleKeyTerm | None:
     """Returns the term that a user probably meant by this term; None if the term means what users expect."""
     key, form = term.key, form_of_key(term.key)
     if form not in (Form.DECIMAL, Form.VERSION):
         return None
     if isinstance(term, Not):
-        inside = _as_expected(term.term)
+        inside = _probably_intended_term(term.term)
         return inside and Not(inside)
-    if isinstance(term, AboveVersion) and form is Form.VERSION and (series := form.span("=", term.version)):
+    if isinstance(term, AboveVersion) and form is Form.VERSION and (series := form.series_span("=", term.version)):
         return MinVersion(key, ".".join(map(str, series[1][0])))
     kind = int if form is Form.DECIMAL else str
     sign = _SIGNS.get(type(term), "")
     items = [
-        Unquoted(str(value)) if type(value) is kind and span_of(key, sign, str(value)) else value
-        for value in _values(term)
+        Unquoted(str(value)) if type(value) is kind and span_selected_by(key, sign, str(value)) else value
+        for value in _compared_values(term)
     ]
     if not any(isinstance(item, Unquoted) for item in items):
         return None

@@ -5,18 +5,18 @@
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from ..values.decimals import measure_key, unit_of
+from ..values.decimals import fixed_point_ignoring_unit, unit_suffix
 from ..values.forms import Form
 from ..values.labels import form_of_key
-from ..values.units import billing_of, contradicts_key, has_foreign_unit, unconverted_unit
+from ..values.units import billing_of, has_unconvertible_unit, unconverted_unit, unit_contradicts_key
 from ..values.values import BARE_DEMAND_MB, BARE_MB, CapValue
 from .faults import bare_majors
 from .form_terms import FormTerm
-from .format import definition_of, form_of, write_term
-from .impossible_values import WrongValue
-from .misreadings import misread_term
+from .format import definition_of, form_of, format_term
+from .impossible_values import ValueWarning
+from .misreadings import find_misread_term
 from .numbers import NumberTerm
-from .terms import Constraint, MaxInt, MinInt, Scalar, listed_values, without_not
+from .terms import Constraint, MaxInt, MinInt, SingleKeyTerm, listed_values, without_not
 from .versions import MaxVersion
 
 # A compute capability of 30 or more does not exist, so the user probably left out the point: `sm_30` is version 3.0.
@@ -27,16 +27,16 @@ _CUDA_HEADER_FORM = 10_000
 _HUNDRED = 100
 
 
-def wrong_ints(term: Constraint, *, in_device: bool) -> Iterator[WrongValue]:
+def warn_of_misencoded_ints(term: Constraint, *, in_device: bool) -> Iterator[ValueWarning]:
     """Yields a warning for each Int of the term that was probably meant in another unit or encoding."""
     form = form_of(term.key, definition_of(term.key, in_device=in_device))
     if form is Form.MEBIBYTES:
-        yield from _size_without_unit(term, in_device=in_device)
+        yield from _warn_of_size_without_unit(term, in_device=in_device)
     elif form is Form.HUNDREDS:
-        yield from _misencoded_versions(without_not(term))
+        yield from _warn_of_misencoded_versions(without_not(term))
 
 
-def _size_without_unit(term: Constraint, *, in_device: bool) -> Iterator[WrongValue]:
+def _warn_of_size_without_unit(term: Constraint, *, in_device: bool) -> Iterator[ValueWarning]:
     """Yields a warning about a lower bound such as `ram_mb>=4`, which is 4 MiB. A bound of 1 means "any amount"."""
     if not isinstance(term, MinInt) or term.has_unit:
         return
@@ -44,12 +44,12 @@ def _size_without_unit(term: Constraint, *, in_device: bool) -> Iterator[WrongVa
     # machine or GPU has only 128 MiB.
     may_be_small = term.key == "swap_mb" or definition_of(term.key, in_device=in_device) is None
     if 1 < term.bound < (BARE_MB if may_be_small else BARE_DEMAND_MB):
-        written = write_term(term, in_device=in_device)
+        written = format_term(term, in_device=in_device)
         # Suggest GB and not GiB, because a card that is sold as 24 GB has a little less than 24 GiB.
-        yield WrongValue(f"{written} means {term.bound} MiB; write {term.key}>={term.bound}GB for GB")
+        yield ValueWarning(f"{written} means {term.bound} MiB; write {term.key}>={term.bound}GB for GB")
 
 
-def _misencoded_versions(term: Constraint) -> Iterator[WrongValue]:
+def _warn_of_misencoded_versions(term: Constraint) -> Iterator[ValueWarning]:
     """Yields a warning for each Int that is too small or too large for a version stored as `100 * major + minor`."""
     key, numbers, sign = term.key, listed_values(term), " "
     # For a bound, the warning includes the operator. The parser turns `<130` into `<=129`, and the number 129 alone
@@ -63,82 +63,82 @@ def _misencoded_versions(term: Constraint) -> Iterator[WrongValue]:
         major = typed // _HUNDRED
         # The user probably copied a name such as PyTorch's `cu130` or NVIDIA's `sm_120`, which mean 13.0 and 12.0.
         if number // _HUNDRED == 1:
-            yield WrongValue(f"{key}{sign}{number} means version 1.{number % _HUNDRED}", f"{key}{sign}{number / 10}")
+            yield ValueWarning(f"{key}{sign}{number} means version 1.{number % _HUNDRED}", f"{key}{sign}{number / 10}")
         elif 1 < typed < _HUNDRED:
             # The builder methods and selectors take an Int as already encoded (100 * major + minor), so 89 means 0.89.
-            yield WrongValue(f"the Int {number} means version 0.{number} of {key}; version 8.9 is the Int 809")
+            yield ValueWarning(f"the Int {number} means version 0.{number} of {key}; version 8.9 is the Int 809")
         elif key == "cuda" and typed >= _CUDA_HEADER_FORM:
-            yield WrongValue(
-                f"cuda{sign}{number} means version {Form.HUNDREDS.shown(number)}; write it as in cuda>=12.4"
+            yield ValueWarning(
+                f"cuda{sign}{number} means version {Form.HUNDREDS.format_value(number)}; write it as in cuda>=12.4"
             )
         elif key != "cuda" and _UNREACHED_MAJOR <= major < _HUNDRED:
-            yield WrongValue(f"there is no compute capability {major}", str(major / 10))
+            yield ValueWarning(f"there is no compute capability {major}", str(major / 10))
 
 
-def bare_major_version(term: Constraint, known: Sequence[CapValue]) -> Iterator[WrongValue]:
+def warn_of_bare_major_version(term: Constraint, known: Sequence[CapValue]) -> Iterator[ValueWarning]:
     """Yields a warning about `cuda!=12`, where 12 means exactly 12.0, if a node has a later version such as 12.2."""
     key = term.key
     for major in bare_majors(without_not(term)):
         series = range(_HUNDRED * major + 1, _HUNDRED * (major + 1))
         if later := [value for value in known if isinstance(value, int) and value in series]:
-            yield WrongValue(
-                f"{major} means only {key} {major}.0, not {Form.HUNDREDS.shown(min(later))};"
+            yield ValueWarning(
+                f"{major} means only {key} {major}.0, not {Form.HUNDREDS.format_value(min(later))};"
                 f" for the whole series, compare with {key}>={major} and {key}<{major + 1}"
             )
 
 
-def ignored_unit(term: FormTerm, known: Sequence[CapValue]) -> Iterator[WrongValue]:
+def warn_of_unconvertible_term_unit(term: FormTerm, known: Sequence[CapValue]) -> Iterator[ValueWarning]:
     """Yields a warning if the term has a unit that cannot be converted, as `price<50c` does.
 
     There is no warning if all numeric values that the nodes have for the label use that same unit.
     """
     key = term.key
-    for text in (text for text in term.texts if has_foreign_unit(key, text)):
-        unit = unit_of(text)
-        numbers = (value for value in known if measure_key(value) is not None)
+    for text in (text for text in term.texts if has_unconvertible_unit(key, text)):
+        unit = unit_suffix(text)
+        numbers = (value for value in known if fixed_point_ignoring_unit(value) is not None)
         if others := [str(value) for value in numbers if unconverted_unit(key, value) != unit.lower()]:
             effect = "does not match" if term.only_unit else "ignores its unit for"
-            yield WrongValue(
-                f"{write_term(term)} {effect} the label {key}={min(others)}, because {unit} cannot be converted;"
+            yield ValueWarning(
+                f"{format_term(term)} {effect} the label {key}={min(others)}, because {unit} cannot be converted;"
                 " write the bound in the unit of the labels"
             )
 
 
-def dropped_unit(term: FormTerm | NumberTerm, known: Sequence[CapValue]) -> Iterator[WrongValue]:
+def warn_of_unconvertible_label_unit(term: FormTerm | NumberTerm, known: Sequence[CapValue]) -> Iterator[ValueWarning]:
     """Yields a warning if the term compares only the number of a label, as `disk_mbps>=1000` does for `500MB/s`."""
     key = term.key
     if form_of_key(key) is not Form.DECIMAL:
         return
-    labels = [value for value in known if isinstance(value, str) and contradicts_key(key, value)]
+    labels = [value for value in known if isinstance(value, str) and unit_contradicts_key(key, value)]
     if isinstance(term, FormTerm):
-        if term.only_unit:  # the term matches only labels with its own unit; see `ignored_unit`
+        if term.only_unit:  # the term matches only labels with its own unit; see `warn_of_unconvertible_term_unit`
             return
         # A label with another period or currency is unequal, whatever its number.
         labels = [label for label in labels if term.spans_for(billing_of(label))]
     if labels:
         label = min(labels)
-        yield WrongValue(
-            f"{write_term(term)} compares only the number of the label {key}={label},"
-            f" because {unit_of(label)} cannot be converted; write the label in the unit of its key"
+        yield ValueWarning(
+            f"{format_term(term)} compares only the number of the label {key}={label},"
+            f" because {unit_suffix(label)} cannot be converted; write the label in the unit of its key"
         )
 
 
-def cut_series(
+def warn_of_bound_inside_series(
     constraints: Sequence[Constraint], bound: MaxVersion, known: Iterable[CapValue | None]
-) -> Iterator[WrongValue]:
+) -> Iterator[ValueWarning]:
     """Yields a warning if a bound such as `<=550.54` excludes a node's longer version, such as 550.54.15."""
     key, form = bound.key, form_of_key(bound.key)
-    series = form.span("=", bound.version) if form is Form.VERSION else None
+    series = form.series_span("=", bound.version) if form is Form.VERSION else None
     if series is None:
         return
     low, high = series
 
-    def holds_with_series(term: Scalar, value: CapValue) -> bool:
+    def holds_with_series(term: SingleKeyTerm, value: CapValue) -> bool:
         return term is bound or term.fault({key: value}) is None
 
     texts = (text for text in known if isinstance(text, str))
     for version in sorted(text for text in texts if low <= (form.rank(key, text) or high) < high):
-        if misread_term(constraints, key, version, holds_with_series):
+        if find_misread_term(constraints, key, version, holds_with_series):
             following = ".".join(map(str, high[0]))
-            yield WrongValue(f"{key}<={bound.version} leaves out {version}; write {key}<{following} to include it")
+            yield ValueWarning(f"{key}<={bound.version} leaves out {version}; write {key}<{following} to include it")
             return

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from typing import Any
 
 
-def lazy_names(package: dict[str, Any], modules: Callable[[str], Iterable[str]]) -> Callable[[str], object]:
+def make_lazy_getattr(package: dict[str, Any], modules: Callable[[str], Iterable[str]]) -> Callable[[str], object]:
     """Returns the `__getattr__` for the package with these globals. It finds only the names in `__all__`.
 
     `modules` returns the relative modules to search for a name, in order.

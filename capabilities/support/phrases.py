@@ -20,27 +20,27 @@ FOR_DISK_RESERVE = "(reserve.disk)"
 _UNITS = ((1 << 20, "T"), (1 << 10, "G"))
 
 
-def by_count(count: int, singular: str, plural: str) -> str:
+def singular_or_plural(count: int, singular: str, plural: str) -> str:
     """Returns the form of a word that agrees with the count."""
     return singular if count == 1 else plural
 
 
-def counted(count: int, noun: str) -> str:
+def pluralise(count: int, noun: str) -> str:
     """Returns the count with a regular noun: `1 node`, `2 nodes`."""
-    return f"{count} {noun}{by_count(count, '', 's')}"
+    return f"{count} {noun}{singular_or_plural(count, '', 's')}"
 
 
-def how_often(count: int) -> str:
-    return by_count(count, "once", f"{count} times")
+def format_times(count: int) -> str:
+    return singular_or_plural(count, "once", f"{count} times")
 
 
-def and_more(first: Sequence[str], total: int) -> str:
+def join_truncated(first: Sequence[str], total: int) -> str:
     """Joins the first items of a list for a message, and says how many of `total` are left out: `a, b and 3 more`."""
     text = ", ".join(first)
     return f"{text} and {total - len(first)} more".lstrip() if total > len(first) else text
 
 
-def short_amount(mb: int) -> str:
+def format_mb(mb: int) -> str:
     """Returns MiB as tables show them, such as `512M` or `7.5G`."""
     for size, unit in _UNITS:
         if mb >= size:
@@ -53,7 +53,7 @@ def short_id(node_id: str) -> str:
     return node_id[:SHORT_ID]
 
 
-def exact_time(seconds: float) -> str:
+def format_duration(seconds: float) -> str:
     """Returns a duration as a flag takes it: `2h`, `1h30m`, `45s`."""
     minutes, rest = divmod(round(seconds, 3), 60)
     parts = ((minutes // 60, "h"), (minutes % 60, "m"), (rest, "s"))

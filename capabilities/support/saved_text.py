@@ -36,41 +36,43 @@ _TOML_HINTS = (
 )
 
 
-class NotText(ValueError):
+class TextEncodingError(ValueError):
     """Bytes that are not text in a known encoding. The message names the line and the remedy."""
 
 
-def encoding_of(data: bytes | bytearray) -> str:
+def encoding_from_bom(data: bytes | bytearray) -> str:
     """Returns the encoding that the byte order mark names; UTF-8 without a mark. Other encodings are never guessed."""
     return next((encoding for marks, encoding in _MARKS if data.startswith(marks)), "utf-8")
 
 
-def decode(data: bytes, *, lenient: bool = False) -> str:
-    """Returns the `plain_lines` of a file. `lenient`: invalid bytes become `UNDECODED`, as comments may have some.
+def decode_text_file(data: bytes, *, lenient: bool = False) -> str:
+    """Returns the normalised text of a file. `lenient`: invalid bytes become `UNDECODED`, as comments may have some.
 
     Raises:
         NotText: a byte is invalid, or the text contains NUL.
     """
-    encoding = encoding_of(data)
+    encoding = encoding_from_bom(data)
     try:
-        return plain_lines(data.decode(encoding, "replace" if lenient else "strict"))
+        return normalise_newlines(data.decode(encoding, "replace" if lenient else "strict"))
     except UnicodeDecodeError as error:
-        line = plain_lines(data[: error.start].decode(encoding, "replace")).count("\n") + 1
-        raise NotText(f"line {line} is not {encoding.upper()} text; {SAVE_AS_UTF8}") from None
+        line = normalise_newlines(data[: error.start].decode(encoding, "replace")).count("\n") + 1
+        raise TextEncodingError(f"line {line} is not {encoding.upper()} text; {SAVE_AS_UTF8}") from None
 
 
-def plain_lines(text: str) -> str:
+def normalise_newlines(text: str) -> str:
     """Returns the text with LF as line end, and without byte order marks, which `cat` also leaves between files.
 
     Raises:
         NotText: the text contains NUL.
     """
     if "\0" in text:
-        raise NotText(f"the text contains NUL characters, as UTF-16 without a byte order mark does; {SAVE_AS_UTF8}")
+        raise TextEncodingError(
+            f"the text contains NUL characters, as UTF-16 without a byte order mark does; {SAVE_AS_UTF8}"
+        )
     return text.removeprefix("\ufeff").replace("\r\n", "\n").replace("\r", "\n").replace("\n\ufeff", "\n")
 
 
-class NotToml(ValueError):
+class TomlSyntaxError(ValueError):
     """Text that is not TOML, or exceeds a limit. `line` counts from 1, and is 0 if it is unknown."""
 
     def __init__(self, problem: str, line: int = 0) -> None:
@@ -89,16 +91,16 @@ def parse_toml(text: str) -> dict[str, Any]:
     for dotted in re.finditer(f"(?:{_PART})++", text):
         if dotted[0].count(".") >= KEY_PARTS and len(re.findall(_PART, dotted[0])) >= KEY_PARTS:
             line = text.count("\n", 0, dotted.start()) + 1
-            raise NotToml(f"a key has more than {KEY_PARTS} parts (at line {line})", line)
+            raise TomlSyntaxError(f"a key has more than {KEY_PARTS} parts (at line {line})", line)
     try:
         return tomllib.loads(text)
     except ValueError as error:  # also a number with more digits than Python converts
         place = re.search(r"\(at (?:line ([0-9]+), column [0-9]+|end of document)\)$", str(error))
         if place is None:
-            raise NotToml(str(error)) from None
+            raise TomlSyntaxError(str(error)) from None
         lines = text.rstrip("\n").split("\n")
         line = min(int(place[1] or len(lines)), len(lines))
         hints = (f"; {hint}" for pattern, hint in _TOML_HINTS if re.search(pattern, lines[line - 1][:200] + " "))
-        raise NotToml(f"{error}{'' if 'overwrite' in str(error) else next(hints, '')}", line) from None
+        raise TomlSyntaxError(f"{error}{'' if 'overwrite' in str(error) else next(hints, '')}", line) from None
     except RecursionError:
-        raise NotToml("the values are nested too deeply") from None
+        raise TomlSyntaxError("the values are nested too deeply") from None

@@ -42,7 +42,7 @@ def start_bare_thread(work: Callable[[], object]) -> None:
         raise
 
 
-def _is_any_starting() -> bool:
+def _is_any_thread_starting() -> bool:
     threading = sys.modules.get("threading")
     if threading and any(thread.ident is None for thread in threading.enumerate()):
         return True
@@ -58,13 +58,13 @@ class _ExitWait:
         if not isinstance(_thread.allocate_lock, BuiltinFunctionType):
             return
         # The usual exit reads no clock, which the program may have replaced with a mock.
-        if not _is_any_starting():
+        if not _is_any_thread_starting():
             return
         # A held lock serves as the sleep, because those libraries may also replace only `time.sleep`.
         pause = _thread.allocate_lock()
         pause.acquire()
         deadline = time.monotonic() + _WAIT_SECONDS
-        while _is_any_starting() and time.monotonic() < deadline:
+        while _is_any_thread_starting() and time.monotonic() < deadline:
             pause.acquire(timeout=_POLL_SECONDS)
 
 

@@ -5,7 +5,7 @@ All flags and all labels with a time use it. Client commands import this module,
 
 import re
 
-from .decimals import NUMBER, TYPED_CHARACTERS, decimal
+from .decimals import NUMBER, TYPED_CHARACTERS, parse_fraction
 from .errors import ValueRefused
 
 _SPELLINGS = {
@@ -27,11 +27,11 @@ _WANTED = "a time such as 30s, 5m, 1h30m or 2d"
 
 
 def lacks_unit(given: str) -> bool:
-    """Returns True for a bare number. It means seconds to `read_seconds`, and minutes to a user of Slurm."""
+    """Returns True for a bare number. It means seconds to `parse_duration`, and minutes to a user of Slurm."""
     return re.fullmatch(NUMBER, given.strip()) is not None
 
 
-def read_seconds(given: str, path: str = "") -> float:
+def parse_duration(given: str, path: str = "") -> float:
     """Returns a duration in seconds, at least 0. A number without a unit is seconds.
 
     Raises:
@@ -59,7 +59,7 @@ def read_seconds(given: str, path: str = "") -> float:
         length = MILLISECONDS.get(unit.lower() or "s")
         if length is None:
             raise ValueRefused(path, _WANTED, given, "units are ms, s, m, h, d and w")
-        digits, scale = decimal(number, path)
+        digits, scale = parse_fraction(number, path)
         total += digits * length / (scale * 1000)
         position = part.end()
     return total

@@ -17,7 +17,7 @@ _REPR = reprlib.Repr()
 _REPR.maxstring = _REPR.maxother = _REPR.maxlong = SHOWN_CHARACTERS
 
 
-def shown(value: object) -> str:
+def short_repr(value: object) -> str:
     """Returns the value in Python's notation, shortened for a log line; a type by its name."""
     if isinstance(value, type):
         return value.__name__
@@ -27,7 +27,7 @@ def shown(value: object) -> str:
     return text if len(text) <= SHOWN_CHARACTERS else text[:SHOWN_CHARACTERS] + "..."
 
 
-def nearest(name: str, names: Iterable[str], similarity: float = 0.6) -> str | None:
+def closest_match(name: str, names: Iterable[str], similarity: float = 0.6) -> str | None:
     """Returns the entry of `names` most similar to `name`, ignoring case; None if no entry is similar enough.
 
     With the default `similarity`, two typing mistakes in a short word still match, and unrelated words do not.
@@ -59,7 +59,7 @@ class ValueRefused(CapabilityError):
 
     def __str__(self) -> str:
         prefix = f"{self.path}: " if self.path else ""
-        return f"{prefix}expected {self.wanted}, got {shown(self.got)}" + (f"; {self.hint}" if self.hint else "")
+        return f"{prefix}expected {self.wanted}, got {short_repr(self.got)}" + (f"; {self.hint}" if self.hint else "")
 
 
 class RecordError(CapabilityError):

@@ -9,24 +9,24 @@ Client commands import this module, so it does not import attrs.
 import re
 
 from .errors import RequirementSyntaxError
-from .forms import Form, form_by_name
+from .forms import Form, infer_form_from_key
 from .quoting import unquote
-from .units import contradicts_key
+from .units import unit_contradicts_key
 from .values import BARE_MB, INT, INT_CHARACTERS, INT_MAX, INT_MIN, CapValue
 
 # Opening quote -> the quotes that close it. Word processors and chat programs insert the typographic ones.
 QUOTES = {'"': '"', "'": "'", "\u201c": "\u201d", "\u201e": "\u201c\u201d", "\u2018": "\u2019"}
 # Words that people write for a Bool, in lower case. Only `true` and `false` have no other meaning: `no` is a country.
-TRUTH = {"true": True, "yes": True, "on": True, "1": True, "false": False, "no": False, "off": False, "0": False}
+BOOL_WORDS = {"true": True, "yes": True, "on": True, "1": True, "false": False, "no": False, "off": False, "0": False}
 
 _SOUNDS_FALSE = re.compile(r"\W*(?:false(?:[\s,;#].*)?|no|off|0)\W*", re.IGNORECASE)
 
 
-class NoLabelText(ValueError):
+class LabelTextError(ValueError):
     """Text that cannot be parsed as the value of a label. The message says why."""
 
 
-def read_bool(text: str) -> bool | None:
+def parse_bool(text: str) -> bool | None:
     """Returns the Bool for `true` and `false` in any case; None for other text."""
     return {"true": True, "false": False}.get(text.lower())
 
@@ -41,15 +41,15 @@ def label_from_text(given: str, *, literal: bool = False) -> CapValue:
         NoLabelText: the number has more than 64 bits, or the quoted text is malformed.
     """
     text = given.strip()
-    if (truth := read_bool(text)) is not None:
+    if (truth := parse_bool(text)) is not None:
         return truth
     if INT.fullmatch(text):
         if len(text) <= INT_CHARACTERS and INT_MIN <= int(text) <= INT_MAX:
             return int(text)
         if not literal:
-            raise NoLabelText("the number has more than 64 bits; quote it to make it a Str")
+            raise LabelTextError("the number has more than 64 bits; quote it to make it a Str")
     if not literal and text.startswith(('"', "'")):
-        return _unquoted(text)
+        return _parse_quoted(text)
     return without_quotes(text)
 
 
@@ -58,7 +58,7 @@ def without_quotes(text: str) -> str:
     return text[1:-1] if len(text) > 1 and text[-1] in QUOTES.get(text[0], "") else text
 
 
-def sounds_false(value: object) -> bool:
+def is_false_like_text(value: object) -> bool:
     """Returns True for a Str such as `no`. A requirement takes it for true, like every Str that is not empty."""
     return isinstance(value, str) and _SOUNDS_FALSE.fullmatch(value) is not None
 
@@ -67,18 +67,18 @@ def label_warning(key: str, value: object) -> str:
     """Returns a warning about a valid label that probably does not mean what was intended; else an empty text."""
     if key.endswith("_mb") and type(value) is int and 1 < value < BARE_MB:
         return f"{key}={value} means {value} MiB; write {key}={value}GiB for GiB"
-    if isinstance(value, str) and form_by_name(key) is Form.DECIMAL and contradicts_key(key, value):
+    if isinstance(value, str) and infer_form_from_key(key) is Form.DECIMAL and unit_contradicts_key(key, value):
         return f"the unit in {key}={value} cannot be converted, so bounds such as {key}<1 compare only its number"
-    if sounds_false(value):
+    if is_false_like_text(value):
         return f"{key} is the text {value!r}, which counts as true; write {key}=false, without quotes"
     return ""
 
 
-def _unquoted(given: str) -> str:
+def _parse_quoted(given: str) -> str:
     try:
         content, end = unquote(given, 0)
     except RequirementSyntaxError as error:
-        raise NoLabelText(error.problem + (f"; {error.hint}" if error.hint else "")) from None
+        raise LabelTextError(error.problem + (f"; {error.hint}" if error.hint else "")) from None
     if end != len(given):
-        raise NoLabelText("text follows the closing quote; put the whole value inside the quotes")
+        raise LabelTextError("text follows the closing quote; put the whole value inside the quotes")
     return content

@@ -22,8 +22,8 @@ class SpeedClass(enum.IntEnum):
     GPU = 3
 
     @classmethod
-    def of(cls, way: str | None, gpu: NodeGpu | None) -> SpeedClass:
-        """`way`: how the work's model runs on the node, and "cpu" for other work without a GPU."""
-        if way in ("cpu", "offload"):
-            return cls[way.upper()]
+    def from_run_mode(cls, run_mode: str | None, gpu: NodeGpu | None) -> SpeedClass:
+        """`run_mode`: how the work's model runs on the node, and "cpu" for other work without a GPU."""
+        if run_mode in ("cpu", "offload"):
+            return cls[run_mode.upper()]
         return cls.SMALL_GPU if gpu in (NodeGpu.SMALL_APU, NodeGpu.GRAPHICS) else cls.GPU

@@ -1,7 +1,7 @@
 """Names that other systems have for facts about a machine, with shoal's names for the same facts.
 
 The selector parser translates only the names in `KUBERNETES`, whose values match shoal's. Hints use all names.
-The builder methods of a requirement accept the `known_value` too.
+The builder methods of a requirement accept the `native_value` too.
 """
 
 # Kubernetes node label -> shoal's label with the same values. The kubelet, NVIDIA's GPU feature discovery and
@@ -64,24 +64,24 @@ _SYSTEMS = {"macos": "darwin", "osx": "darwin", "win32": "windows"}
 _SCOPES = ("attr.", "node.", "meta.", "target.", "my.")
 
 
-def known_as(name: str) -> str | None:
+def native_key(name: str) -> str | None:
     """Returns shoal's key for a name that another system uses (`ncpus` gives `cpu_count`); None if not listed."""
     if name in KUBERNETES:
         return KUBERNETES[name]
     for prefix, key in _NVIDIA_VERSIONS.items():
         if name.startswith(prefix):
             return key
-    plain = unscoped(name.lower())
+    plain = strip_scope_prefix(name.lower())
     return _OTHERS.get(plain) or _OTHERS.get(plain.removesuffix("_mb"))
 
 
-def known_value(key: str, value: str) -> str:
+def native_value(key: str, value: str) -> str:
     """Returns shoal's value of `arch` or `os` for a value of another system; otherwise the same value."""
     names = {"os": _SYSTEMS, "arch": ARCHITECTURES}.get(key)
     return value if names is None else names.get(value.lower(), value.lower())
 
 
-def unscoped(name: str) -> str:
+def strip_scope_prefix(name: str) -> str:
     """Removes a scope prefix of Nomad or HTCondor, such as `attr.` or `TARGET.`, from an attribute name."""
     scope = next((scope for scope in _SCOPES if name.lower().startswith(scope)), "")
     return name[len(scope) :]

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from ...capabilities.record.release_features import lacking
+from ...capabilities.record.release_features import upgrade_message
 from ...capabilities.requirement.failing import FailingTerm
-from ...capabilities.support.phrases import counted, exact_time
+from ...capabilities.support.phrases import format_duration, pluralise
 from ...capabilities.values.labels import LABELS, form_of_key, tool_label
 from ..experience.failures import FailureRecord
 from ..nodes.facts import Status
@@ -54,7 +54,7 @@ def _constraint(reason: Reason) -> str:
 
 def _anti_affinity(reason: Reason) -> str:
     label, value = str(reason.wanted), reason.actual
-    shown = form_of_key(label).shown(value) if isinstance(value, int) else value
+    shown = form_of_key(label).format_value(value) if isinstance(value, int) else value
     return f"anti-affinity: another node already has {label}={shown}"
 
 
@@ -62,7 +62,7 @@ def term_text(term: FailingTerm) -> str:
     """Returns a failing term with the actual value: `gpu_vram_mb>=22888 (has 16384)`."""
     if type(term.actual) is bool:
         return f"{term.text} (is {'true' if term.actual else 'false'})"
-    actual = "missing" if term.actual is None else f"has {form_of_key(term.key).shown(term.actual)}"
+    actual = "missing" if term.actual is None else f"has {form_of_key(term.key).format_value(term.actual)}"
     return f"{term.text} ({actual})"
 
 
@@ -70,7 +70,7 @@ def _failure(reason: Reason) -> str:
     record = reason.actual
     if not isinstance(record, FailureRecord):
         return "failed recently"
-    return f"blocked for this kind of work after {counted(record.count, 'recent failure')} ({record.failure_class})"
+    return f"blocked for this kind of work after {pluralise(record.count, 'recent failure')} ({record.failure_class})"
 
 
 def status_text(status: str) -> str:
@@ -166,8 +166,10 @@ _TEXTS: dict[ReasonKind, Callable[[Reason], str]] = {
     ReasonKind.MIN_FREE_RAM: _amount("free memory"),
     ReasonKind.EMPIRICAL_PEAK_RAM: _amount("peak memory of earlier runs"),
     ReasonKind.MISSING_TOOLS: _tools,
-    ReasonKind.AGENT_VERSION: lambda reason: lacking(str(reason.actual), str(reason.wanted)),
-    ReasonKind.MAX_TIME: lambda reason: f"takes only work with a --time of at most {exact_time(_int(reason.actual))}",
+    ReasonKind.AGENT_VERSION: lambda reason: upgrade_message(str(reason.actual), str(reason.wanted)),
+    ReasonKind.MAX_TIME: lambda reason: (
+        f"takes only work with a --time of at most {format_duration(_int(reason.actual))}"
+    ),
     ReasonKind.NO_JOBS: lambda reason: (
         f"is a program that runs only jobs of {reason.actual}" if reason.actual else "is a program that runs no jobs"
     ),

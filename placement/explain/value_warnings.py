@@ -12,12 +12,12 @@ from typing import NamedTuple
 
 from ...capabilities.requirement.requirement import PlacementRequirement, all_terms
 from ...capabilities.requirement.review import review_without_hints
-from ...capabilities.requirement.spelling import spelling_of
+from ...capabilities.requirement.spelling import spelling_cache_key
 from ...capabilities.requirement.terms import IsTrue, listed_values
-from ...capabilities.values.decimals import measure_key
+from ...capabilities.values.decimals import fixed_point_ignoring_unit
 from ...capabilities.values.devices import DeviceGroup
 from ...capabilities.values.forms import Form
-from ...capabilities.values.labels import form_of_key, names_version
+from ...capabilities.values.labels import form_of_key, key_suggests_version
 from ...capabilities.values.values import CapValue
 from ..index.capability_index import CachedWarnings
 from ..index.label_index import Facet
@@ -70,7 +70,7 @@ def _requirement_warnings(view: View, requirement: PlacementRequirement) -> tupl
     cached = facets.warnings.get(requirement)
     if cached is not None and cached.requirement is requirement:
         return cached.texts
-    spelling = spelling_of(requirement)
+    spelling = spelling_cache_key(requirement)
     if cached is not None and cached.spelling == spelling:
         return cached.texts
     labels = tuple((key, _LabelValues.of(view, key)) for key in requirement.label_keys)
@@ -116,9 +116,9 @@ def misread_preferences(view: View, options: Options) -> Iterator[str]:
 @functools.lru_cache(_CACHED)
 def _has_several_sizes(key: str, label: _LabelValues) -> bool:
     """Returns True if the label has different numbers other than 0. A version is no size: `cuda` means "has CUDA"."""
-    if names_version(key) or form_of_key(key) in (Form.VERSION, Form.HUNDREDS):
+    if key_suggests_version(key) or form_of_key(key) in (Form.VERSION, Form.HUNDREDS):
         return False
-    return len(set(filter(None, map(measure_key, label.sample())))) > 1
+    return len(set(filter(None, map(fixed_point_ignoring_unit, label.sample())))) > 1
 
 
 def _is_node_name(view: View, name: str) -> bool:

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from itertools import islice
 
-from ...capabilities.record.node_gpus import node_gpu
+from ...capabilities.record.node_gpus import best_gpu_class
 from ...capabilities.values.speeds import SpeedClass
 from .copies_on_node import Part
 
@@ -60,7 +60,9 @@ def _packed(available: Sequence[Part], copies: int) -> Iterator[Part]:
 def speed_class(part: Part) -> SpeedClass:
     if part.way is None and not part.demand.gpu_count:
         return SpeedClass.CPU
-    return SpeedClass.of(None if part.way is None else part.way.kind.value, node_gpu(part.node.capabilities))
+    return SpeedClass.from_run_mode(
+        None if part.way is None else part.way.kind.value, best_gpu_class(part.node.capabilities)
+    )
 
 
 def _spread(available: Sequence[Part], copies: int) -> Iterator[Part]:

@@ -20,7 +20,7 @@ from ...capabilities.requirement import terms
 from ...capabilities.requirement.form_terms import FormTerm
 from ...capabilities.requirement.numbers import NumberTerm
 from ...capabilities.requirement.patterns import Glob
-from ...capabilities.requirement.terms import Compared, Scalar
+from ...capabilities.requirement.terms import NegatableTerm, SingleKeyTerm
 from ...capabilities.requirement.versions import VersionBound
 from ...capabilities.values.forms import Form
 from ...capabilities.values.labels import form_of_key
@@ -68,7 +68,7 @@ class Facet:
     """
     _numbers: Order | None = None
     """The values that are numbers, in numeric order. Built and updated like `_versions`."""
-    _memo: dict[Scalar, int] = attrs.field(factory=dict[Scalar, int], init=False)
+    _memo: dict[SingleKeyTerm, int] = attrs.field(factory=dict[SingleKeyTerm, int], init=False)
     _distinct: dict[type, frozenset[Any]] = attrs.field(factory=dict[type, frozenset[Any]], init=False)
     """The cached answers of `distinct`, by type."""
 
@@ -114,7 +114,7 @@ class Facet:
             self._distinct[kind] = frozenset(entry[1] for entry in entries if entry[0] == _RANKS[kind])
         return self._distinct[kind]
 
-    def satisfying(self, term: Scalar, everyone: int) -> int:
+    def satisfying(self, term: SingleKeyTerm, everyone: int) -> int:
         """Returns the bitset of nodes that satisfy the term. `everyone`: the bitset of all nodes with a record."""
         known = self._memo.get(term)
         if known is None:
@@ -124,10 +124,10 @@ class Facet:
         # A node without the label is checked like an empty record.
         return known | (everyone & ~self.has) if term.fault({}) is None else known
 
-    def _few(self, term: Scalar, values: Mapping[Typed, int]) -> int:
+    def _few(self, term: SingleKeyTerm, values: Mapping[Typed, int]) -> int:
         return union(slots for (_, value), slots in values.items() if term.fault({self.key: value}) is None)
 
-    def _many(self, term: Scalar) -> int:
+    def _many(self, term: SingleKeyTerm) -> int:
         match term:
             case terms.MinInt() | terms.MaxInt():  # the most frequent terms first
                 return self._compared(term)
@@ -150,7 +150,7 @@ class Facet:
             case _:
                 return self._compared(term)
 
-    def _compared(self, term: Compared) -> int:
+    def _compared(self, term: NegatableTerm) -> int:
         order = self._order
         match term:
             case terms.MinInt():
@@ -228,7 +228,7 @@ class Facet:
         return self._numbers
 
     def _number_entry(self, value: CapValue | None, slot: int) -> SortEntry | None:
-        number = form_of_key(self.key).number(self.key, value)
+        number = form_of_key(self.key).to_fixed_point(self.key, value)
         return None if number is None else (number, slot)
 
 

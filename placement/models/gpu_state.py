@@ -10,7 +10,7 @@ from collections.abc import Iterable
 
 import attrs
 
-from ...capabilities.values.devices import runs_models
+from ...capabilities.values.devices import can_run_models
 from ..resources.fit import share_order
 from ..resources.stock import GpuPool, Stock
 
@@ -35,7 +35,7 @@ class GpuState:
     """Those that run models."""
 
     def __attrs_post_init__(self) -> None:
-        object.__setattr__(self, "usable", tuple(gpu for gpu in self.gpus if runs_models(gpu.group)))
+        object.__setattr__(self, "usable", tuple(gpu for gpu in self.gpus if can_run_models(gpu.group)))
 
     @functools.cached_property
     def is_plain(self) -> bool:

@@ -7,7 +7,7 @@ import functools
 
 import attrs
 
-from ...capabilities.values.devices import runs_models
+from ...capabilities.values.devices import can_run_models
 from ..resources.demand import Demand
 from ..resources.stock import GpuPool
 from .engine_defaults import depends_on_node, ollama_context
@@ -49,7 +49,7 @@ class Load:
     avoids_graphics: bool = False
 
     def can_use(self, gpu: GpuPool) -> bool:
-        return runs_models(gpu.group) and not (self.avoids_graphics and gpu.is_graphics)
+        return can_run_models(gpu.group) and not (self.avoids_graphics and gpu.is_graphics)
 
     @property
     def total_mb(self) -> int:

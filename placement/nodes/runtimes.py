@@ -10,7 +10,7 @@ from types import MappingProxyType
 
 import attrs
 
-from ...capabilities.requirement.runtime_keys import read_runtime_key
+from ...capabilities.requirement.runtime_keys import parse_runtime_key
 from ...capabilities.support.pickling import picklable
 from ...capabilities.values.values import CapValue
 
@@ -47,7 +47,7 @@ class Runtime:
 
 def matching_runtimes(runtimes: Iterable[Runtime], key: str) -> tuple[Runtime, ...]:
     """Returns the instances that match a key such as `runtime/ray/actor/Resizer`; none for any other key."""
-    asked = read_runtime_key(key)
+    asked = parse_runtime_key(key)
     if asked is None:
         return ()
     return tuple(

@@ -10,7 +10,7 @@ import attrs
 
 from ...capabilities.engines.commands import OLLAMA
 from ...capabilities.engines.state import LLAMA_CPP, LLAMA_SERVER, SERVER_URL, Engines, ServedModel
-from ...capabilities.requirement.model_keys import read_model_key
+from ...capabilities.requirement.model_keys import parse_model_key
 from ..models.model import model_key
 from .node_record import NodeRecord
 
@@ -89,5 +89,5 @@ def offers_model(node: NodeRecord, key: str, *, loaded: bool) -> bool:
 
 def has_model(node: NodeRecord, key: str) -> bool:
     """Returns True if this key of a requirement asks for a model that the node has."""
-    term = read_model_key(key)
+    term = parse_model_key(key)
     return term is not None and offers_model(node, model_key(term.name), loaded=term.loaded)

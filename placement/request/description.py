@@ -21,7 +21,7 @@ from ...capabilities.engines.commands import (
     parse_engine_command,
 )
 from ...capabilities.requirement.requirement import PlacementRequirement
-from ...capabilities.requirement.spelling import spelling_of
+from ...capabilities.requirement.spelling import spelling_cache_key
 from ..models.engine_defaults import VLLM_FRACTION
 from ..models.model import Engine, Model
 from ..models.name_parser import model_named
@@ -60,7 +60,7 @@ def described(task: Task, *, infer: bool) -> Task:
     if task.model is not None:
         task = attrs.evolve(task, model=attrs.evolve(task.model, context=task.context_tokens))
     if task.command or (infer and task.description.strip()):
-        spelling = spelling_of(task.requirement) if isinstance(task.requirement, PlacementRequirement) else ()
+        spelling = spelling_cache_key(task.requirement) if isinstance(task.requirement, PlacementRequirement) else ()
         return _inferred(task, task.description if infer else "", spelling)
     return _with_work(task) if task.description or task.model is not None else task
 

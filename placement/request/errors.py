@@ -8,7 +8,7 @@ from __future__ import annotations
 import copyreg
 from typing import Any
 
-from ...capabilities.values.errors import shown
+from ...capabilities.values.errors import short_repr
 
 
 class PlacementError(ValueError):
@@ -31,7 +31,7 @@ class TaskRefused(PlacementError):
     """
 
     def __init__(self, field: str, wanted: str, got: object) -> None:
-        super().__init__(f"{field}: expected {wanted}, got {shown(got)}")
+        super().__init__(f"{field}: expected {wanted}, got {short_repr(got)}")
         self.field = field
         self.wanted = wanted
         self.got = got

@@ -16,7 +16,7 @@ from ...capabilities.requirement.requirement import PlacementRequirement, all_te
 from ...capabilities.requirement.terms import AnyOf, IsTrue
 from ...capabilities.values.amounts import MEBIBYTE, UNITS
 from ...capabilities.values.errors import CapabilityError
-from ...capabilities.values.labels import LABELS, lookup, tool_label
+from ...capabilities.values.labels import LABELS, lookup_label, tool_label
 from ..models.model import Model
 from ..resources.demand import WHOLE, Demand
 from .model_parser import context_in, model_in, other_models_in, possible_model_in
@@ -120,7 +120,7 @@ class Stated:
 def stated_in(text: str, *, runs_a_model: bool) -> Stated:
     """Reads one line. `runs_a_model`: its keywords say so. Raises CapabilityError for an invalid term in it."""
     found = () if _COMMAND_LINE.search(text) else _TERM.finditer(text)
-    terms = [match[0] for match in found if match[1] is None or lookup(match[1]) is not None]
+    terms = [match[0] for match in found if match[1] is None or lookup_label(match[1]) is not None]
     for term in terms:
         text = text.replace(term, "")
     lower, model = text.lower(), model_in(text)
@@ -238,11 +238,11 @@ def as_requirement(text: str) -> PlacementRequirement | None:
     except CapabilityError:
         # Words may follow the first term, and a command may begin with a variable.
         is_only_terms = not re.search(r"\w\s+\w", text)
-        is_known = lookup(first[1]) is not None or first[1] == "gpu" or _NUMBER.search(text)
+        is_known = lookup_label(first[1]) is not None or first[1] == "gpu" or _NUMBER.search(text)
         if has_operator and is_only_terms and is_known:
             raise
         return None
-    is_meant = has_operator or _SYNTAX.search(text) or all(map(lookup, requirement.label_keys))
+    is_meant = has_operator or _SYNTAX.search(text) or all(map(lookup_label, requirement.label_keys))
     return requirement if is_meant else None
 
 

@@ -8,7 +8,7 @@ from itertools import combinations
 
 import attrs
 
-from ...capabilities.support.phrases import counted
+from ...capabilities.support.phrases import pluralise
 from .demand import CPUS, GPUS, MEMORY, WHOLE, Demand, gib, units
 from .fit import VERSION, Shortage, can_take_whole, fits, free_mb_for, share_of, suitable
 from .gpu_links import NVLINK, score
@@ -66,7 +66,7 @@ def packing_text(stock: Stock, taken: Allocation, others: Iterable[tuple[str, St
     if count and not stock.gpus:
         reasons.append("has no GPU that this work would block")
     if count:
-        reasons.append(f"keeps {counted(count, 'GPU')} whole on {name}")
+        reasons.append(f"keeps {pluralise(count, 'GPU')} whole on {name}")
     return " and ".join(reasons) or "leaves the most room for further work"
 
 
@@ -162,7 +162,7 @@ def _size_hint(shortage: Shortage, gpus: Sequence[GpuPool]) -> str:
 def _named_text(shortage: Shortage, number: int | str, allowed: Sequence[GpuPool]) -> str:
     gpu = next((gpu for gpu in shortage.stock.gpus if gpu.number == number), None)
     if gpu is None:
-        return f"there is no GPU {number}: the node has {counted(len(shortage.stock.gpus), 'GPU')}"
+        return f"there is no GPU {number}: the node has {pluralise(len(shortage.stock.gpus), 'GPU')}"
     if gpu not in allowed:
         return f"GPU {number} does not satisfy the requirement"
     if gpu.fault:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable
 
 import attrs
 
-from ...capabilities.requirement.gpu_constraints import with_compute
+from ...capabilities.requirement.gpu_constraints import with_min_compute
 from ...capabilities.requirement.requirement import PlacementRequirement
 from ...capabilities.values.devices import DeviceGroup
 from ..nodes.facts import NodeFacts
@@ -39,6 +39,6 @@ def on_usable_cards(
         if is_asked_for(node, own, situation.now)
     )
     cards = (group for have in records if have is not None for group in have.devices if group.kind == "gpu")
-    if (usable := with_compute(own, cards, read.least_compute)) is None:
+    if (usable := with_min_compute(own, cards, read.least_compute)) is None:
         return attrs.evolve(situation, task=attrs.evolve(task, reading=attrs.evolve(read, has_only_old_cards=True)))
     return situation if usable is own else situation.instead(usable)

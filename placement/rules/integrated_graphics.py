@@ -22,7 +22,7 @@ from itertools import islice
 
 import attrs
 
-from ...capabilities.requirement.gpu_constraints import chooses_hardware, with_real_gpu
+from ...capabilities.requirement.gpu_constraints import selects_nodes_or_gpus, with_real_gpu
 from ...capabilities.requirement.requirement import PlacementRequirement
 from ...capabilities.values.devices import DISPLAY_ONLY
 from ..models.load import Load, Speed
@@ -36,7 +36,7 @@ from .situation import Situation
 
 def is_plain(task: Task) -> bool:
     """Returns True if the task neither names nodes nor has a GPU requirement."""
-    return task.requirement is None or not chooses_hardware(task.requirement)
+    return task.requirement is None or not selects_nodes_or_gpus(task.requirement)
 
 
 def gets_graphics(situation: Situation, node: NodeFacts) -> bool:

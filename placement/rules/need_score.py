@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import attrs
 
-from ...capabilities.values.devices import runs_models
+from ...capabilities.values.devices import can_run_models
 from ..models.load import Load
 from ..models.model import Engine, Model
 from ..models.need import need_of, own_context
@@ -76,7 +76,7 @@ def core_points(record: NodeRecord | None, have: Resources, free_mb: int, policy
 def _scarcity(record: NodeRecord | None) -> int:
     if record is None or record.capabilities is None or not record.capabilities.devices or not record.has_gpus:
         return 0
-    gpus = [group for group in record.capabilities.devices if runs_models(group)]
+    gpus = [group for group in record.capabilities.devices if can_run_models(group)]
     cards = sum(group.count for group in gpus if not group.unified)
     return SCARCE[min(cards, len(SCARCE) - 1)] if gpus else 0
 

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from ...capabilities.language.parser import parse_requirement
 from ...capabilities.requirement.requirement import PlacementRequirement
 from ...capabilities.values.errors import CapabilityError
-from ...capabilities.values.synonyms import known_value
+from ...capabilities.values.synonyms import native_value
 from ..nodes.facts import NodeFacts
 from ..nodes.node_record import NodeRecord
 from ..request.mentions import is_spelled
@@ -88,7 +88,7 @@ def _is_selected(words: str, required: PlacementRequirement, chosen: Chosen) -> 
 
 
 def _means(word: str, key: str, value: str | int) -> bool:
-    return is_spelled(value, word) or known_value(key, word) == value
+    return is_spelled(value, word) or native_value(key, word) == value
 
 
 def _is_number_given(words: str, situation: Situation, chosen: Chosen) -> bool:

@@ -11,8 +11,8 @@ import math
 import operator
 from collections.abc import Callable, Sequence
 
-from ...capabilities.record.node_gpus import node_gpu
-from ...capabilities.requirement.gpu_constraints import names_nodes
+from ...capabilities.record.node_gpus import best_gpu_class
+from ...capabilities.requirement.gpu_constraints import selects_nodes_by_name
 from ...capabilities.values.speeds import SpeedClass
 from ..nodes.facts import NodeFacts
 from ..nodes.matching import preference_points
@@ -28,7 +28,7 @@ def prefers_lasting_node(situation: Situation, node: NodeFacts) -> bool:
         return False
     options, requirement = situation.options, situation.task.requirement
     is_job_or_worker = options.job_user is not None or "publish" in options.features
-    is_named = requirement is not None and names_nodes(requirement)
+    is_named = requirement is not None and selects_nodes_by_name(requirement)
     is_wanted_as_local = node.is_local and options.prefer_local is not None
     return is_job_or_worker and not (is_named or is_wanted_as_local or options.key)
 
@@ -63,7 +63,7 @@ def _speed_class(situation: Situation, node: NodeFacts) -> SpeedClass:
     way = None if situation.sized_load is None else situation.way_on(node)
     if way is None and not gets_gpu(situation, node):
         return SpeedClass.CPU
-    return SpeedClass.of(None if way is None else way.kind.value, node_gpu(node.capabilities))
+    return SpeedClass.from_run_mode(None if way is None else way.kind.value, best_gpu_class(node.capabilities))
 
 
 def _drawbacks(situation: Situation, node: NodeFacts, unknown_time: float) -> tuple[float, ...]:

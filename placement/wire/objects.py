@@ -9,7 +9,7 @@ from collections.abc import Container
 
 import attrs
 
-from ...capabilities.values.checks import by_text, checked, fields
+from ...capabilities.values.checks import as_check, check_str_keyed_map, fields
 from ..models.model import Model
 from ..request.errors import PlacementError
 from ..request.infer_task import Inference, infer_requirements
@@ -70,10 +70,10 @@ def stated_task(inference: Inference) -> Task:
     return attrs.evolve(_NO_TASK, **stated | _changed(task, guessed))
 
 
-@checked({"type": "object"})
+@as_check({"type": "object"})
 def task_with_demand(value: object, path: str) -> Task:
     """Parses the map of a task that may have a `demand`, as the `task` of an agent's decision does."""
-    given = dict(by_text(value, path))
+    given = dict(check_str_keyed_map(value, path))
     amounts = _DEMAND(given.pop("demand", None) or {}, f"{path}.demand")
     return attrs.evolve(task_from_map(given, path), demand=demand_of(amounts))
 

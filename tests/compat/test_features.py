@@ -4,7 +4,7 @@ import pytest
 import scene
 from releases import TODAY
 from shoal.agent.errors import BadArgument, Refused
-from shoal.capabilities.record.release_features import lacks
+from shoal.capabilities.record.release_features import lacks_feature
 
 
 @pytest.mark.parametrize(
@@ -12,7 +12,7 @@ from shoal.capabilities.record.release_features import lacks
     [("0.3.0", True), ("0.3.9+lab", True), ("0.4.0", False), ("0.10.0", False), ("1.0.0", False), ("", False)],
 )
 def test_versions_are_compared_as_numbers(version, is_lacking):
-    assert lacks(version, "extend") is is_lacking
+    assert lacks_feature(version, "extend") is is_lacking
 
 
 def test_jobs_leave_out_a_node_that_is_too_old_for_them(agents, directory):

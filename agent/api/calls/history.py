@@ -12,8 +12,8 @@ from typing import Any
 
 import attrs
 
-from ....capabilities.values.checks import flag, integer, one_of, text, whole_time
-from ....capabilities.values.errors import shown
+from ....capabilities.values.checks import flag, integer, one_of, text, whole_number
+from ....capabilities.values.errors import short_repr
 from ....placement.experience.failures import FailureClass, FailureRecord, FailureScope
 from ....placement.experience.observations import Observation, ObservationScope
 from ....placement.experience.scopes import own_scope, recording_scope
@@ -38,7 +38,7 @@ _RUN = (
     NODE,
     TASK,
     Argument("success", flag, default=True),
-    Argument("wall_ms", whole_time(0, 1 << 40), default=None),
+    Argument("wall_ms", whole_number(0, 1 << 40), default=None),
     Argument("peak_ram_mb", amount_mb, default=None),
     Argument("peak_vram_mb", amount_mb, default=None),
     Argument("samples", integer(1, 1 << 20), default=None),
@@ -185,4 +185,4 @@ def _check_names(scope: ObservationScope | FailureScope) -> None:
         if (size := len(value.encode("utf-8", "replace"))) > _NAME_BYTES:
             raise refuse(name, f"expected at most {_NAME_BYTES} bytes, got {size}", "use a shorter name")
         if not value.isprintable():
-            raise refuse(name, f"expected text without control characters, got {shown(value)}")
+            raise refuse(name, f"expected text without control characters, got {short_repr(value)}")

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 
-from ....capabilities.support.phrases import counted
+from ....capabilities.support.phrases import pluralise
 from ....placement.claim_planning import room_now
 from ....placement.explain.explanation import DEFAULT_CAP
 from ....placement.explain.feasibility import Excluded, Verdict
@@ -82,7 +82,7 @@ def _cut_short(decision: Decision, outcome: ReserveOutcome, what: str) -> str:
         return f"the search for {what} gave up before it had asked every node{outcome.silent_nodes_text}"
     if full := _living_kinds(decision).count([ReasonKind.CLAIM_LIMIT]):
         return (
-            f"no node can give {what} now, with {counted(full, 'node')} at the limit of claims"
+            f"no node can give {what} now, with {pluralise(full, 'node')} at the limit of claims"
             f"{outcome.silent_nodes_text}"
         )
     if outcome.silent:

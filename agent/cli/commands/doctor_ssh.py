@@ -14,7 +14,7 @@ import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from ....capabilities.support.phrases import counted
+from ....capabilities.support.phrases import pluralise
 from ...client.client import Client
 from ...client.values import Node
 from ...errors import ShoalError
@@ -85,7 +85,7 @@ def _try_logins(shoal: Client, nodes: Sequence[Node], refusal: Path) -> Iterator
         yield "ok", "not tried: found no other node that takes jobs", ""
     elif reached or tried < len(nodes):
         rest = f"; {len(nodes) - tried} not tried" if tried < len(nodes) else ""
-        yield "ok" if reached else "warning", f"logged in at {counted(reached, 'node')}{rest}", ""
+        yield "ok" if reached else "warning", f"logged in at {pluralise(reached, 'node')}{rest}", ""
 
 
 def _next_step(node: Node, failure: str) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 from collections.abc import Sequence
 
-from ....capabilities.support.phrases import counted, how_often, short_id
+from ....capabilities.support.phrases import format_times, pluralise, short_id
 from ...errors import NoMatch, UsageError
 from .. import output
 from ..command import FORMATS, ask, command
@@ -66,7 +66,7 @@ def _effect(failure: TableRow | None) -> str:
     effect = f"{work} is not placed on that node" if failure["blocking"] else f"{work} goes to other nodes first"
     if failure["blocking"] and work == _ALL_WORK:
         effect = "no work is placed on that node"
-    cause = f"{failure['failure_class']}, {how_often(failure['count'])}"
+    cause = f"{failure['failure_class']}, {format_times(failure['count'])}"
     return output.printable(f"{failure['name']}: {effect} for {_hours(failure['for_s'])} ({cause})")
 
 
@@ -104,7 +104,7 @@ def _work(row: TableRow) -> str:
 
 
 def _measures(run: TableRow) -> str:
-    runs = counted(run["samples"], "run")
+    runs = pluralise(run["samples"], "run")
     took = f", {run['wall_ms'] / 1000:g} s each" if run["wall_ms"] > 1 else ""
     peaks = [f", up to {output.amount(run[key])} of {what}" for key, what in _PEAKS if run[key]]
     return runs + took + "".join(peaks) + ("" if run["success"] else ", the last one failed")
@@ -115,7 +115,7 @@ def _state(row: TableRow) -> str:
         return _measures(row)
     verb = "blocks" if row["blocking"] else "lowers the score"
     effect = f"{verb} for {_hours(row['for_s'])}" if row["active"] else "overridden"
-    return f"{row['failure_class']}, {how_often(row['count'])}: {effect}"
+    return f"{row['failure_class']}, {format_times(row['count'])}: {effect}"
 
 
 def _recorded(row: TableRow) -> str:

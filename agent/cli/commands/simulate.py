@@ -7,7 +7,7 @@ import contextlib
 import sys
 import time
 
-from ....capabilities.support.phrases import counted
+from ....capabilities.support.phrases import pluralise
 from ...config.profiles import PROFILES, settings_of
 from ...errors import ShoalError, UsageError
 from .. import output
@@ -49,7 +49,7 @@ def simulate(options: argparse.Namespace) -> int:
     if crashes >= options.nodes:
         raise UsageError(f"--crash: at most {options.nodes - 1} of {options.nodes} nodes can crash, got {crashes}")
     seed = time.time_ns() % 1_000_000 if options.seed is None else options.seed
-    print(f"{counted(options.nodes, 'node')}, seed {seed} ...", file=sys.stderr)
+    print(f"{pluralise(options.nodes, 'node')}, seed {seed} ...", file=sys.stderr)
     settings = settings_of(options.profile)
     plan = trial.TrialParameters(nodes=options.nodes, settings=settings, loss=options.loss, crashes=crashes, seed=seed)
     report = None

@@ -6,7 +6,7 @@ import argparse
 import sys
 import time
 
-from ....capabilities.support.phrases import and_more
+from ....capabilities.support.phrases import join_truncated
 from .. import output
 from ..columns import schedule_text
 from ..command import FORMATS, client, command
@@ -95,7 +95,7 @@ def _record(was: TableRow, node: TableRow) -> str:
         return f"{len(new)} labels"
     changes = [f"name {was['name']} -> {node['name']}"] if was["name"] not in ("", node["name"]) else []
     changes += [_label(key, old, new) for key in sorted({**old, **new}) if _differs(old.get(key), new.get(key))]
-    return and_more(changes[:_MAX_LABELS], len(changes))
+    return join_truncated(changes[:_MAX_LABELS], len(changes))
 
 
 def _differs(old: object, new: object) -> bool:

@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Container, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from ....capabilities.record.release_features import lacking, lacks
+from ....capabilities.record.release_features import lacks_feature, upgrade_message
 from ...client.checked_client import CheckedClient
 from ...client.claim import NotReserved
 from ...client.methods.holding import Holding
@@ -50,7 +50,7 @@ def feature_filter_arguments(version: str, features: Sequence[str], time_s: floa
 
     `version`: that of the agent. One before 0.5 cannot do that, so there the start is refused instead.
     """
-    return {} if lacks(version, "serving") else given(features=list(features), time_s=time_s)
+    return {} if lacks_feature(version, "serving") else given(features=list(features), time_s=time_s)
 
 
 def node_requirement(request: Mapping[str, Any]) -> str:
@@ -149,13 +149,13 @@ class JobClient(CheckedClient):
         version = self.version()
         for name in args.get("features", ()):
             # The jobs of release 0.3 ran through older agents too, only without leaving older nodes out.
-            if lacks("0.3.0", name) and lacks(version, name):
-                raise Refused(lacking(version, name, "the agent of this node"))
+            if lacks_feature("0.3.0", name) and lacks_feature(version, name):
+                raise Refused(upgrade_message(version, name, "the agent of this node"))
         return known_to(version, args)
 
     def dry_run_request(self, args: Mapping[str, Any]) -> None:
         """Lets the agent judge a request, and takes nothing. Raises NotReserved unless it would be granted now."""
-        if lacks(self.version(), "check"):  # such an agent can only try
+        if lacks_feature(self.version(), "check"):  # such an agent can only try
             self.wait_for_claims(args)[0].close()
         elif (answer := self.call("reserve", {**self._supported_arguments(args), "check": True}))["verdict"] != "fits":
             raise NotReserved.of(answer)

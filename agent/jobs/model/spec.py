@@ -10,7 +10,7 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from ....capabilities.support.phrases import exact_time
+from ....capabilities.support.phrases import format_duration
 from ...protocol.environment import set_by_claim, without_claim
 from ...protocol.worker_labels import IDLE, REVISION
 from .plain import PlainValue
@@ -111,7 +111,7 @@ class JobTerms(PlainValue):
         return bool(has_labels or self.port or self.health_time_s or self.drain_time_s is not None)
 
     def time_limit_message(self, extended_s: float | None = None) -> str:
-        return f"the job reached its time limit of {exact_time(extended_s or self.time_s or 0)}"
+        return f"the job reached its time limit of {format_duration(extended_s or self.time_s or 0)}"
 
 
 class JobSpec(PlainValue):

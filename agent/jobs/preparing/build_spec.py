@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from ....capabilities.values.checks import Check, check_name, map_of
-from ....capabilities.values.errors import ValueRefused, shown
+from ....capabilities.values.errors import ValueRefused, short_repr
 from ...client import requests
 from ...client.models.engine_jobs import job_task
 from ...errors import BadArgument, UsageError
@@ -98,7 +98,7 @@ def validated_worker_terms(options: JobOptions) -> dict[str, object]:
     except ValueRefused as error:
         raise BadArgument(f"argument {error}", path="publish") from None
     if (port := options.port) is not None and (type(port) is not int or not 0 < port < 1 << 16):
-        raise BadArgument(f"argument port: expected a number from 1 to 65535, got {shown(port)}", path="port")
+        raise BadArgument(f"argument port: expected a number from 1 to 65535, got {short_repr(port)}", path="port")
     return {
         "publish": name,
         "health": validated_health_path(options.health),
@@ -112,7 +112,7 @@ def validated_worker_terms(options: JobOptions) -> dict[str, object]:
 def _validated_duration(seconds: object, name: str, minimum: int) -> float | None:
     if seconds is None or (isinstance(seconds, int | float) and minimum <= seconds <= _LONGEST_LIMIT_SECONDS):
         return seconds
-    raise BadArgument(f"argument {name}: expected a time from {minimum}s to 24h, got {shown(seconds)}", path=name)
+    raise BadArgument(f"argument {name}: expected a time from {minimum}s to 24h, got {short_repr(seconds)}", path=name)
 
 
 def validated_labels(labels: object) -> dict[str, Any]:
@@ -134,7 +134,7 @@ def validated_health_path(health: object) -> str:
         return ""
     if not isinstance(health, str) or not re.fullmatch(_HEALTH_PATH, health):
         raise BadArgument(
-            f"argument health: expected the path of a URL, such as /health, got {shown(health)}",
+            f"argument health: expected the path of a URL, such as /health, got {short_repr(health)}",
             hint="leave out http://, host and port, and write a space or other special character as in a URL: %20",
             path="health",
         )

@@ -10,19 +10,19 @@ from ....capabilities.requirement import gpu_constraints
 from ....capabilities.requirement.requirement import PlacementRequirement
 from ....capabilities.requirement.review import WarningKind, review
 from ....capabilities.requirement.terms import OneOf
-from ....capabilities.values.devices import DeviceGroup, is_of_type
+from ....capabilities.values.devices import DeviceGroup, model_matches_name
 from ....capabilities.values.errors import RequirementError
 from ...client.client import Client
 from ..model.options import JobOptions
 from .closed_nodes import without_closed_nodes
 
-too_old_text = gpu_constraints.too_old_text
+too_old_text = gpu_constraints.gpus_too_old_message
 
 
 def require_compute_capability(agent: Client, options: JobOptions, minimum: int) -> JobOptions | None:
     """Returns the options for cards of this compute capability, or of another vendor. None: all cards are too old."""
     found, own = _candidate_gpus(agent, options), _parsed_requirement(options)
-    if (usable := gpu_constraints.with_compute(own, found, minimum)) is None:
+    if (usable := gpu_constraints.with_min_compute(own, found, minimum)) is None:
         return None
     return options if usable is own else options.replace(require=str(usable))
 
@@ -30,11 +30,19 @@ def require_compute_capability(agent: Client, options: JobOptions, minimum: int)
 def require_gpu_type(agent: Client, options: JobOptions, gpu_type: str) -> JobOptions | None:
     """Returns the options for the cards of a type of Slurm's. None: the job's nodes have no such card."""
     models = sorted(
-        {card.model for card in _candidate_gpus(agent, options) if card.model and is_of_type(card.model, gpu_type)}
+        {
+            card.model
+            for card in _candidate_gpus(agent, options)
+            if card.model and model_matches_name(card.model, gpu_type)
+        }
     )
-    if gpu_constraints.chooses_cards(own := _parsed_requirement(options)):
+    if gpu_constraints.selects_gpu_model(own := _parsed_requirement(options)):
         return options
-    return options.replace(require=str(gpu_constraints.narrowed(own, OneOf("model", models)))) if models else None
+    return (
+        options.replace(require=str(gpu_constraints.with_gpu_condition(own, OneOf("model", models))))
+        if models
+        else None
+    )
 
 
 def requirement_warnings(text: str, *, has_no_gpu: bool) -> list[str]:

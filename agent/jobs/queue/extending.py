@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from ....capabilities.record.release_features import lacking
+from ....capabilities.record.release_features import upgrade_message
 from ...client.claim import NotReserved
 from ...errors import BadArgument, NoMatch, Refused, ShoalError, TryAgain
 from ...protocol.claim_ids import new_id
@@ -20,7 +20,7 @@ _MAX_EXTENSION_SECONDS = 1 << 30
 
 
 def check_agent_can_extend(agent: JobClient) -> None:
-    if why := lacking(agent.version(), "extend", "the agent of this node"):
+    if why := upgrade_message(agent.version(), "extend", "the agent of this node"):
         raise Refused(why)
 
 

@@ -10,7 +10,7 @@ import os
 import time
 from collections.abc import Container
 
-from ....capabilities.record.release_features import is_older, lacking
+from ....capabilities.record.release_features import is_older, upgrade_message
 from ...errors import ShoalError, TryAgain, UnknownNode, Unreachable
 from .. import RUNNER_FLAG
 from ..claiming.agent_client import JobClient, NodeAbsence
@@ -182,7 +182,9 @@ class RunnerLinks:
 
     def _check_runner_features(self, node_id: str, node: _NodeLink, order: PrepareCopy) -> str:
         """Says why the runner would ignore terms of the job, and then keeps trying to replace it."""
-        reasons = (lacking(node.release, name, f"the shoal that ssh started on {node.name}") for name in order.features)
+        reasons = (
+            upgrade_message(node.release, name, f"the shoal that ssh started on {node.name}") for name in order.features
+        )
         why = next(filter(None, reasons), "")
         if why and time.monotonic() > node.urged_at + max(node.pause, _URGED_SECONDS):
             node.urged_at = time.monotonic()

@@ -10,7 +10,7 @@ import enum
 import math
 from typing import Any, NamedTuple, cast
 
-from ....capabilities.values.checks import Check, flag, integer, list_of, maybe, row_of, text
+from ....capabilities.values.checks import Check, flag, integer, list_of, or_null, row_of, text
 from ....placement.request.options import MAX_COUNT
 from ....placement.resources.demand import GPUS
 from ....placement.resources.usage import NAME_BYTES
@@ -146,7 +146,7 @@ def _seconds(microseconds: int | None) -> float:
 _COUNT = integer(0, _LARGE)
 _COPIES = integer(0, MAX_COUNT)
 _SECONDS = _as(_seconds, _COUNT)
-_LIMIT = _as(_seconds, maybe(_COUNT))
+_LIMIT = _as(_seconds, or_null(_COUNT))
 
 summary_from_plain: Check = _row(
     WaitGroupSummary,

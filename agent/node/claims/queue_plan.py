@@ -27,7 +27,7 @@ from typing import NamedTuple
 
 import attrs
 
-from ....capabilities.support.phrases import and_more
+from ....capabilities.support.phrases import join_truncated
 from ....placement.resources.binding import Binding
 from ....placement.resources.demand import GPUS, WHOLE, Demand
 from ....placement.resources.fit import Shortage, copies_that_fit, fit
@@ -439,7 +439,7 @@ class QueuePlan:
         stock = reduce(freed, evictable, position.stock_until(math.inf))
         if (needed := Swap.of(stock, jobs, lambda left: self.fits(left, ticket.request, 1))) is None:
             return ""
-        return and_more([each.text for each in needed.obstacles[:_WORKERS_NAMED]], len(needed.obstacles))
+        return join_truncated([each.text for each in needed.obstacles[:_WORKERS_NAMED]], len(needed.obstacles))
 
     def _reason(self, ticket: Ticket, grantable: int) -> str:
         demand, binding = self._wanted(ticket.request)

@@ -14,7 +14,7 @@ from hashlib import blake2b
 
 import attrs
 
-from ....capabilities.values.checks import Check, bytes_of, integer, list_of, maybe, row_of
+from ....capabilities.values.checks import Check, bytes_of, integer, list_of, or_null, row_of
 from ....capabilities.values.errors import ValueRefused
 from ....gossip.wire.keyring import KEY_BYTES, MAX_KEYS, KeyRing, key_id
 from ..sections import packed, unpacked
@@ -148,6 +148,6 @@ _REPORT = row_of(
         "epoch": integer(0, EPOCH_LIMIT - 1),
         "digest": _or_empty(bytes_of(_DIGEST_BYTES), b""),
         "ids": list_of(_ID, max_items=MAX_KEYS),
-        "document": maybe(Check(Document.from_plain)),
+        "document": or_null(Check(Document.from_plain)),
     }
 )

@@ -24,7 +24,7 @@ from typing import Any, TypeVar
 import attrs
 import trio
 
-from ....capabilities.support.phrases import and_more, short_id
+from ....capabilities.support.phrases import join_truncated, short_id
 from ....gossip.values.errors import KeyRefused
 from ....gossip.values.member import Member
 from ....gossip.wire.keyring import KeyRing, key_id, parse_key
@@ -367,7 +367,7 @@ class KeyManager:
 
     def _refuse(self, nodes: tuple[str, ...], what: str, hint: str) -> None:
         if nodes:
-            names = and_more([*map(self.name_of, nodes[:_MAX_NAMES])], len(nodes))
+            names = join_truncated([*map(self.name_of, nodes[:_MAX_NAMES])], len(nodes))
             raise Refused(f"{len(nodes)} of the nodes {what}: {names}", hint=hint)
 
     def _issued(

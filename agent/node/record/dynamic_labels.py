@@ -14,7 +14,7 @@ from typing import cast
 import attrs
 
 from ....capabilities.record.record import MAX_RECORD_BYTES, NodeCapabilities
-from ....capabilities.values.checks import Check, by_text
+from ....capabilities.values.checks import Check, check_str_keyed_map
 from ....capabilities.values.errors import CapabilityError, RecordError
 from ....capabilities.values.values import CapValue, check_key, check_value
 from ...errors import BadArgument, Refused
@@ -56,7 +56,7 @@ class DynamicLabels:
     @classmethod
     def stored(cls, state: StateDirectory | None) -> DynamicLabels:
         """Returns the stored labels. Labels that are no longer valid are dropped with a warning."""
-        items = dict(load_checked(state, _FILE, Check(by_text)) or {})
+        items = dict(load_checked(state, _FILE, Check(check_str_keyed_map)) or {})
         given: object = items.pop(_USERS, None)
         users = cast("dict[str, object]", given) if isinstance(given, dict) else {}
         labels: dict[str, CapValue] = {}

@@ -16,7 +16,7 @@ from ....capabilities import gpu_check, survey
 from ....capabilities.record.record import NodeCapabilities
 from ....capabilities.survey import DetectWarning
 from ....capabilities.values.errors import RecordError
-from ....capabilities.values.values import CapValue, same
+from ....capabilities.values.values import CapValue, same_type_and_value
 from ....gossip.values.errors import GossipError
 from ....gossip.values.member import MAX_SECTION_BYTES
 from ....gossip.values.vitals import Vitals
@@ -304,7 +304,7 @@ class OwnRecord:
 
     def set_only_for(self, key: str, value: CapValue) -> None:
         """Publishes the setting `node.only_for`. Its label gets this value, unless something else sets the label."""
-        if key != self._layers.only_for or not same(value, self._layers.only_for_value):
+        if key != self._layers.only_for or not same_type_and_value(value, self._layers.only_for_value):
             self._adopt(attrs.evolve(self._layers, only_for=key, only_for_value=value))
 
     def _adopt(self, layers: Layers) -> None:

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
-from ....capabilities.record.release_features import lacks
+from ....capabilities.record.release_features import lacks_feature
 from ...protocol.worker_labels import LEAVES_SMALL_GPUS, MOVES, VERSION, text_label
 
 if TYPE_CHECKING:
@@ -42,4 +42,4 @@ class CommonFeatures(NamedTuple):
 
 def has_feature(supervisor: Worker, feature: str) -> bool:
     release = text_label(supervisor.labels, VERSION)
-    return bool(release) and not lacks(release, feature)
+    return bool(release) and not lacks_feature(release, feature)

@@ -44,7 +44,7 @@ from collections import Counter
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
-from ....capabilities.support.phrases import and_more, exact_time
+from ....capabilities.support.phrases import format_duration, join_truncated
 from ....capabilities.values.speeds import SpeedClass
 from ...protocol.worker_labels import ON_SMALL_GPU, WHY_ON_CPU
 from .events import ActionOutbox
@@ -194,7 +194,7 @@ class GpuMoveController:
             if self._failed_moves_by_node[best]:
                 plan = f"a move to {name} has failed; the next comes"
             self._report_move_status(
-                f"{plan} when a GPU there has been free for {exact_time(self._required_free_seconds(best))}"
+                f"{plan} when a GPU there has been free for {format_duration(self._required_free_seconds(best))}"
             )
             return None
         self._move = _RunningMove(best, workers_before=_gpu_worker_count(best, sets))
@@ -223,7 +223,7 @@ class GpuMoveController:
             return
         if self.needs_fast_gpu:
             nodes = sorted({observed.worker.node for observed in self.slow_workers})
-            text = f"it runs on the small GPU of {and_more(nodes[:2], len(nodes))}: {why}"
+            text = f"it runs on the small GPU of {join_truncated(nodes[:2], len(nodes))}: {why}"
             labels = {ON_SMALL_GPU: text}
         else:
             text = f"the model runs on the CPU: {why}"

@@ -54,7 +54,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from ....capabilities.support.phrases import exact_time
+from ....capabilities.support.phrases import format_duration
 from ...protocol.on_demand import ALONE, LOAD_FAILED, DemandState, Phase, demand_state
 from ...protocol.worker_labels import COUNT, IDLE, MISTAKE
 from .load_attempts import LoadAttempt, LoadAttemptSelector
@@ -328,7 +328,9 @@ class OnDemandController:
         if sets.serving:
             return DemandState(Phase.AWAKE)
         if backoff := self._active_backoff(now):
-            return DemandState(Phase.FAILED, f"its load has failed, so it backs off for {exact_time(backoff.seconds)}")
+            return DemandState(
+                Phase.FAILED, f"its load has failed, so it backs off for {format_duration(backoff.seconds)}"
+            )
         if self._vanished.delays_start(now):  # proxies keep holding their requests until the cause is known
             return DemandState(Phase.WAKING)
         if sets.loading:

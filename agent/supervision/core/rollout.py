@@ -35,7 +35,7 @@ from __future__ import annotations
 import enum
 from collections.abc import Collection
 
-from ....capabilities.support.phrases import counted
+from ....capabilities.support.phrases import pluralise
 from .events import ActionOutbox, SupervisorEvent, warning_event
 from .gpu_affinity import CPU_REFUSED_MESSAGE, CpuFallbackGuard, FastGpuAffinity
 from .roles import SupervisorRole
@@ -179,7 +179,7 @@ class RollingUpdate:
 
     def _record_progress(self, outdated: list[ObservedWorker]) -> None:
         self._phase = _UpdatePhase.REPLACING
-        left = counted(len(outdated), "worker")
+        left = pluralise(len(outdated), "worker")
         progress = f"rolling update to revision {self._role.revision.number}: {left} left to replace"
         self._outbox.log_if_changed("update", SupervisorEvent(progress))
         serving = [observed for observed in outdated if observed.is_serving]

@@ -88,7 +88,7 @@ class ObservedWorker:
     @property
     def speed(self) -> SpeedClass:
         """`GPU` if its request wants nothing faster. The CPU counts as `OFFLOAD`, a step that is not worth a move."""
-        return SpeedClass.of("offload" if ON_CPU in self.worker.labels else None, self.gpu)
+        return SpeedClass.from_run_mode("offload" if ON_CPU in self.worker.labels else None, self.gpu)
 
     def is_busy_actor(self, role: SupervisorRole) -> bool:
         """Returns True for an up-to-date actor that is silent within its `health_time`. All supervisors must agree."""

@@ -14,7 +14,7 @@ from collections.abc import Sequence
 
 import attrs
 
-from ...support.saved_text import encoding_of
+from ...support.saved_text import encoding_from_bom
 from .leftover_processes import kill_pipe_writers
 from .running_programs import SHELL, ProgramInShell, RunningProgram
 
@@ -90,7 +90,7 @@ def _collect_output(program: RunningProgram, deadline: float, limit: int) -> Pro
         for key in selector.get_map().values():
             kill_pipe_writers(key.fd)
         code = _wait_for_exit_code(program, deadline)
-    answer = ProgramAnswer(code, output.decode(encoding_of(output), "replace"), errors.decode("utf-8", "replace"))
+    answer = ProgramAnswer(code, output.decode(encoding_from_bom(output), "replace"), errors.decode("utf-8", "replace"))
     program.raise_if_not_started(answer.errors)
     return answer
 

@@ -6,7 +6,7 @@ import os
 import re
 from typing import Any, Protocol
 
-from ...support.saved_text import encoding_of
+from ...support.saved_text import encoding_from_bom
 
 MIB = 1024 * 1024
 # Limit of a file in bytes, so that an endless file cannot fill the memory. The largest real ones are pci.ids (1.5 MiB)
@@ -47,7 +47,7 @@ class SystemReader:
                     raise OSError(errno.EFBIG, f"the file is larger than the limit of {READ_BYTES} bytes", path)
         finally:
             os.close(handle)
-        return content.decode(encoding_of(content), "replace")
+        return content.decode(encoding_from_bom(content), "replace")
 
     def listdir(self, path: str) -> list[str]:
         return os.listdir(path)  # noqa: PTH208 - paths are strings here, and a survey reads thousands

@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from shoal.agent.config.label_text import format_label_value
 from shoal.capabilities import Equals, RequirementSyntaxError, parse_requirement
-from shoal.capabilities.values.label_text import NoLabelText, label_from_text
+from shoal.capabilities.values.label_text import LabelTextError, label_from_text
 
 NUMBERS = st.integers().map(str) | st.from_regex(r"[-+]?0*[0-9]{1,25}", fullmatch=True)
 QUOTED = st.text("ab\"'\\\\nutU01 ", max_size=8).flatmap(
@@ -33,14 +33,14 @@ def test_set_and_asked_are_the_same_value(text):
         assert isinstance(term, Equals)
         return term.value
 
-    assert found(lambda: label_from_text(text), NoLabelText) == found(asked, RequirementSyntaxError)
+    assert found(lambda: label_from_text(text), LabelTextError) == found(asked, RequirementSyntaxError)
 
 
 @given(st.text(max_size=20))
 def test_any_text_is_a_value_or_refused(text):
     try:
         value = label_from_text(text)
-    except NoLabelText:
+    except LabelTextError:
         return
     assert type(value) in (bool, int, str)
 

@@ -6,7 +6,7 @@ import argparse
 import re
 from collections.abc import Sequence
 
-from .....capabilities.support.phrases import counted, exact_time
+from .....capabilities.support.phrases import format_duration, pluralise
 from .....capabilities.values.durations import lacks_unit
 from ....errors import NoMatch, UsageError
 from ....jobs.claiming.agent_client import JobClient
@@ -44,9 +44,9 @@ def _extend(options: argparse.Namespace) -> None:
     agent = JobClient(options.socket or None, TIMEOUT_S)
     check_agent_can_extend(agent)
     found = _of_job(agent, options.id, options.time) or _of_claim(agent, options.id, options.time)
-    parts = [f"{options.id}: the time limit is now {exact_time(found['time_s'])}"]
+    parts = [f"{options.id}: the time limit is now {format_duration(found['time_s'])}"]
     if found["running"] + found["waiting"] > 1:
-        parts.append(f"for {counted(found['running'] + found['waiting'], 'task')}")
+        parts.append(f"for {pluralise(found['running'] + found['waiting'], 'task')}")
     elif found["left_s"] is not None:
         parts.append(f"{claim_texts.end({'ends_s': found['left_s']})} left")
     output.write_outcome(options.output, {"id": options.id, **found}, output.escaped(", ".join(parts)))

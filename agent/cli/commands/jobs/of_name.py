@@ -9,7 +9,7 @@ import contextlib
 import time
 from collections.abc import Sequence
 
-from .....capabilities.values.errors import nearest
+from .....capabilities.values.errors import closest_match
 from ....client.services import ask_services
 from ....errors import BadArgument, Refused, ShoalError, UnknownCall, Unreachable, UsageError
 from ....jobs.claiming.agent_client import JobClient
@@ -118,7 +118,7 @@ class NamedJobs:
         if named:
             users = listed([each.user or "another user" for each in named])
             return Refused(f"{name} belongs to {users}, and you can read only your own logs")
-        close = nearest(name, sorted({each.name for each in services}))
+        close = closest_match(name, sorted({each.name for each in services}))
         hint = "ids are 17, 17_3 or 17@NODE; shoal jobs lists them, and shoal jobs @NODE those submitted on that node"
         text = f"{name!r} is no id of a job, and no name of your workers or of your jobs here"
         return UsageError(text, hint=f"did you mean {close}?" if close else hint)

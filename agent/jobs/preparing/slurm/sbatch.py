@@ -13,7 +13,7 @@ import signal
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from .....capabilities.values.errors import nearest
+from .....capabilities.values.errors import closest_match
 from ....errors import ShoalError, UsageError
 from ...queue.batch import parse_job_id, split_array_spec
 
@@ -300,7 +300,7 @@ def _suggest_option_name(option: str) -> str | None:
     name = option.removeprefix("--")
     if name == "ntasks-per-core":  # the one option of Slurm's own that is so close to another
         return None
-    return nearest(name, [each for each in _READERS if abs(len(each) - len(name)) <= 1], _SLIP)
+    return closest_match(name, [each for each in _READERS if abs(len(each) - len(name)) <= 1], _SLIP)
 
 
 def convert_log_pattern(pattern: str, *, name: str, user: str, is_array: bool) -> str:

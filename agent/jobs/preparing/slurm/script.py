@@ -222,9 +222,9 @@ def load_job_script(path: str, directory: str = "") -> JobScript | None:
 
 def _decode_script(data: bytes) -> str:
     """Undoes what Windows adds. Other bytes stay, because a script may be in any encoding, or end in an archive."""
-    from .....capabilities.support.saved_text import encoding_of
+    from .....capabilities.support.saved_text import encoding_from_bom
 
-    encoding = encoding_of(data)
+    encoding = encoding_from_bom(data)
     text = data.decode(encoding, "surrogateescape" if encoding == "utf-8" else "replace").removeprefix("\ufeff")
     if "\0" in text:
         return text

@@ -8,7 +8,7 @@ from shoal.agent.client.values import Node
 from shoal.agent.embedding.node_values import node_value
 from shoal.agent.errors import UsageError
 from shoal.capabilities import NodeCapabilities
-from shoal.capabilities.requirement.runtime_keys import runtime_key
+from shoal.capabilities.requirement.runtime_keys import make_runtime_key
 from shoal.placement import NodeRecord, NodeState, NodeVitals, Schedulable, ScheduleNote
 from shoal.placement.nodes.runtimes import Runtime, matching_runtimes
 
@@ -57,7 +57,7 @@ def test_a_node_selects_a_runtime_as_the_requirement_does(name, asked):
         Runtime(name="xoscar", instance="c", handle="3", actors=("V", "W")),
     )
     node = node_value(NodeRecord(node_id="a" * 32, name="n", runtimes=runtimes), 0.0, "")
-    if matching := matching_runtimes(runtimes, str(runtime_key(name, asked.items()))):
+    if matching := matching_runtimes(runtimes, str(make_runtime_key(name, asked.items()))):
         assert node.runtime(name, **asked).handle == matching[0].handle
     else:
         with pytest.raises(UsageError, match="n has no runtime"):

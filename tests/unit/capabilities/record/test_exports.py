@@ -2,7 +2,13 @@ import re
 
 import pytest
 from shoal.capabilities import DeviceGroup, NodeCapabilities
-from shoal.capabilities.record.exports import FEATURE_FILE_BYTES, FORMS, export, kubernetes_name, kubernetes_value
+from shoal.capabilities.record.exports import (
+    FEATURE_FILE_BYTES,
+    FORMS,
+    export_record,
+    kubernetes_label_name,
+    kubernetes_label_value,
+)
 
 RECORD = NodeCapabilities(
     labels={
@@ -29,7 +35,7 @@ LABEL = re.compile(
 
 @pytest.mark.parametrize("form", ["nfd", "k8s-labels"])
 def test_every_line_is_a_label_that_kubernetes_takes(form):
-    exported = export(RECORD, form)
+    exported = export_record(RECORD, form)
     lines = [line for line in exported.text.splitlines() if not line.startswith("#")]
     assert all(LABEL.fullmatch(line) for line in lines)
     assert "shoal/cpu_count=64" in lines
@@ -40,7 +46,7 @@ def test_every_line_is_a_label_that_kubernetes_takes(form):
 
 def test_a_feature_file_is_never_longer_than_is_read():
     many = NodeCapabilities(labels={f"label_{number:04}": "v" * 60 for number in range(2000)})
-    exported = export(many, "nfd")
+    exported = export_record(many, "nfd")
     assert len(exported.text.encode()) <= FEATURE_FILE_BYTES
     assert len(exported.lossy) + exported.text.count("shoal/") == 2000
 
@@ -58,7 +64,7 @@ def test_a_feature_file_is_never_longer_than_is_read():
     ],
 )
 def test_values_of_kubernetes(text, value):
-    assert kubernetes_value(text) == value
+    assert kubernetes_label_value(text) == value
 
 
 @pytest.mark.parametrize(
@@ -72,17 +78,17 @@ def test_values_of_kubernetes(text, value):
     ],
 )
 def test_names_of_kubernetes(key, name):
-    assert kubernetes_name(key) == name
+    assert kubernetes_label_name(key) == name
 
 
 def test_ray_takes_one_line_of_pairs():
-    text = export(RECORD, "ray-labels").text.strip()
+    text = export_record(RECORD, "ray-labels").text.strip()
     assert all(LABEL.fullmatch(pair) for pair in text.split(","))
     assert "\n" not in text
 
 
 def test_nomad_takes_strings_in_hcl():
-    exported = export(RECORD, "nomad-meta")
+    exported = export_record(RECORD, "nomad-meta")
     assert '    shoal_cpu_count = "64"\n' in exported.text
     assert '    shoal_gpu_nvidia = "true"\n' in exported.text
     assert "${" not in exported.text
@@ -91,7 +97,7 @@ def test_nomad_takes_strings_in_hcl():
 
 
 def test_slurm_gets_its_own_fields():
-    text = export(RECORD, "slurm").text
+    text = export_record(RECORD, "slurm").text
     assert text.startswith("NodeName=node7 CPUs=64 Sockets=2 CoresPerSocket=16 ThreadsPerCore=2 RealMemory=515000 ")
     assert " Gres=gpu:a100-sxm4-80gb:8 " in text
     assert "gpu_nvidia" in text
@@ -100,17 +106,17 @@ def test_slurm_gets_its_own_fields():
 
 
 def test_htcondor_gets_typed_attributes():
-    lines = export(RECORD, "htcondor").text.splitlines()
+    lines = export_record(RECORD, "htcondor").text.splitlines()
     assert "Shoal_cpu_count = 64" in lines
     assert "Shoal_gpu_nvidia = true" in lines
     assert 'Shoal_note = "say \\"hi\\" \\\\ ${x} "' in lines
     assert all(re.fullmatch(r"[A-Za-z_][A-Za-z0-9_]* = .+", line) for line in lines)
-    twice = export(NodeCapabilities(labels={"A": 1, "a": 2}), "htcondor")
+    twice = export_record(NodeCapabilities(labels={"A": 1, "a": 2}), "htcondor")
     assert (twice.text, twice.lossy) == ("Shoal_A = 1\n", ("a",))
 
 
 def test_prometheus_text():
-    text = export(RECORD, "prometheus", {"ram_available_mb": 5, "battery": False, "power_source": "ac"}).text
+    text = export_record(RECORD, "prometheus", {"ram_available_mb": 5, "battery": False, "power_source": "ac"}).text
     assert 'shoal_capability{label="gpu_nvidia"} 1\n' in text
     assert 'shoal_capability_info{label="arch",value="amd64"} 1\n' in text
     assert 'value="say \\"hi\\" \\\\ ${x}\\n"' in text
@@ -123,34 +129,36 @@ def test_prometheus_text():
 
 @pytest.mark.parametrize("form", sorted(FORMS))
 def test_an_empty_record_exports(form):
-    assert export(NodeCapabilities(), form).lossy == ()
+    assert export_record(NodeCapabilities(), form).lossy == ()
 
 
 def test_an_unknown_form_is_refused():
     with pytest.raises(KeyError):
-        export(RECORD, "xml")
+        export_record(RECORD, "xml")
 
 
 @pytest.mark.parametrize("form", FORMS)
 def test_devices_are_told_of_or_told_to_be_left_out(form):
-    exported = export(RECORD, form)
+    exported = export_record(RECORD, form)
     assert ("devices" in exported.lossy) is ("a100-sxm4-80gb" not in exported.text)
-    assert "devices" not in export(NodeCapabilities(labels={"arch": "amd64"}), form).lossy
+    assert "devices" not in export_record(NodeCapabilities(labels={"arch": "amd64"}), form).lossy
 
 
 @pytest.mark.parametrize("form", ["nfd", "k8s-labels", "ray-labels", "nomad-meta"])
 def test_of_two_keys_that_become_one_the_second_is_told(form):
-    exported = export(NodeCapabilities(labels={"a_": 1, "a__": 2, "x.y": 1, "x_y": 2}), form)
+    exported = export_record(NodeCapabilities(labels={"a_": 1, "a__": 2, "x.y": 1, "x_y": 2}), form)
     assert "a__" in exported.lossy or "x_y" in exported.lossy
 
 
 def test_slurm_adds_up_gpus_that_differ_only_in_their_node():
     groups = tuple(DeviceGroup(kind="gpu", vendor="nvidia", model="a100", count=4, numa=numa) for numa in (0, 1))
-    assert " Gres=gpu:a100:8 " in export(NodeCapabilities(labels={"arch": "amd64"}, devices=groups), "slurm").text
+    assert (
+        " Gres=gpu:a100:8 " in export_record(NodeCapabilities(labels={"arch": "amd64"}, devices=groups), "slurm").text
+    )
 
 
 def test_ray_reports_the_empty_label_that_it_leaves_out():
-    exported = export(NodeCapabilities(labels={"arch": "amd64", "note": ""}), "ray-labels")
+    exported = export_record(NodeCapabilities(labels={"arch": "amd64", "note": ""}), "ray-labels")
     assert (exported.text, exported.lossy) == ("shoal/arch=amd64\n", ("note",))
 
 
@@ -167,4 +175,4 @@ def test_ray_reports_the_empty_label_that_it_leaves_out():
 )
 def test_slurm_gets_types_that_autodetect_matches_or_none(name, models, gres):
     record = NodeCapabilities({"gpu_name": name}, [DeviceGroup(kind="gpu", model=model) for model in models])
-    assert f" Gres={gres} " in export(record, "slurm").text
+    assert f" Gres={gres} " in export_record(record, "slurm").text

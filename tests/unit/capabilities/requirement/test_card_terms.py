@@ -2,7 +2,7 @@
 
 import pytest
 from shoal.capabilities import DeviceGroup, NodeCapabilities, PlacementRequirement, parse_requirement
-from shoal.capabilities.record.node_gpus import node_gpu
+from shoal.capabilities.record.node_gpus import best_gpu_class
 from shoal.capabilities.requirement import gpu_constraints
 from shoal.capabilities.requirement.terms import IsFalse
 from shoal.capabilities.values.speeds import NodeGpu
@@ -19,7 +19,7 @@ from shoal.capabilities.values.speeds import NodeGpu
     ],
 )
 def test_a_condition_goes_into_each_gpu_term_and_asks_for_no_further_card(text, narrowed):
-    assert gpu_constraints.narrowed(parse_requirement(text), IsFalse("mig")) == parse_requirement(narrowed)
+    assert gpu_constraints.with_gpu_condition(parse_requirement(text), IsFalse("mig")) == parse_requirement(narrowed)
 
 
 @pytest.mark.parametrize(
@@ -35,11 +35,13 @@ def test_a_condition_goes_into_each_gpu_term_and_asks_for_no_further_card(text, 
 )
 def test_cards_that_are_too_old_for_a_program_are_excluded(text, computes, result):
     groups = [DeviceGroup(kind="gpu", compute=compute) for compute in computes]
-    assert gpu_constraints.with_compute(parse_requirement(text), groups, 705) == (result and parse_requirement(result))
+    assert gpu_constraints.with_min_compute(parse_requirement(text), groups, 705) == (
+        result and parse_requirement(result)
+    )
 
 
 def test_the_refusal_names_the_compute_capability():
-    assert gpu_constraints.too_old_text("vLLM", 705).startswith("vLLM needs compute capability 7.5,")
+    assert gpu_constraints.gpus_too_old_message("vLLM", 705).startswith("vLLM needs compute capability 7.5,")
 
 
 @pytest.mark.parametrize(
@@ -79,7 +81,7 @@ def test_a_term_can_be_about_gpus_without_needing_one(text, is_gpu_requirement, 
 )
 def test_the_requirement_for_a_fast_gpu_agrees_with_the_class_of_the_node(device, labels, expected):
     node = NodeCapabilities(labels, [DeviceGroup(**{"kind": "gpu", **device})])
-    assert node_gpu(node) is expected
+    assert best_gpu_class(node) is expected
     assert node.satisfies(gpu_constraints.with_fast_gpu(PlacementRequirement())) is (expected is NodeGpu.FAST)
 
 
@@ -87,4 +89,4 @@ def test_the_requirement_for_a_fast_gpu_agrees_with_the_class_of_the_node(device
     ("text", "chooses"), [("node.name=a*", True), ("gpu_nvidia", True), ("node.name!=a", False), ("rack=a", False)]
 )
 def test_a_user_chooses_the_hardware_by_naming_nodes_or_asking_for_gpus(text, chooses):
-    assert gpu_constraints.chooses_hardware(parse_requirement(text)) is chooses
+    assert gpu_constraints.selects_nodes_or_gpus(parse_requirement(text)) is chooses

@@ -3,7 +3,7 @@
 import pytest
 from shoal.capabilities import DeviceGroup, NodeCapabilities
 from shoal.capabilities.language.parser import parse_requirement
-from shoal.capabilities.requirement.device_matching import eligible
+from shoal.capabilities.requirement.device_matching import group_matches_term
 from shoal.capabilities.requirement.review import review
 
 MODELS = ("tesla-p40", "geforce-rtx-3090", "My Card")
@@ -24,7 +24,7 @@ MODELS = ("tesla-p40", "geforce-rtx-3090", "My Card")
 )
 def test_a_name_selects_its_card(where, selected):
     (term,) = parse_requirement(f"gpu[{where}]").constraints
-    assert [model for model in MODELS if eligible(term, DeviceGroup(kind="gpu", model=model))] == selected
+    assert [model for model in MODELS if group_matches_term(term, DeviceGroup(kind="gpu", model=model))] == selected
 
 
 @pytest.mark.parametrize(

@@ -3,7 +3,7 @@ import re
 import pytest
 from shoal.capabilities import NodeCapabilities, RequirementSyntaxError, parse_requirement
 from shoal.capabilities.requirement.review import review
-from shoal.capabilities.requirement.runtime_keys import RuntimeKey, read_runtime_key
+from shoal.capabilities.requirement.runtime_keys import RuntimeKey, parse_runtime_key
 
 
 @pytest.mark.parametrize(
@@ -18,9 +18,9 @@ from shoal.capabilities.requirement.runtime_keys import RuntimeKey, read_runtime
 def test_a_runtime_is_a_key_that_is_written_and_read_back(text, key):
     requirement = parse_requirement(text)
     assert (requirement.node_keys, requirement.label_keys) == ({key}, set())
-    assert str(requirement) == read_runtime_key(key).text
+    assert str(requirement) == parse_runtime_key(key).text
     assert parse_requirement(str(requirement)) == requirement
-    assert str(read_runtime_key(key)) == key
+    assert str(parse_runtime_key(key)) == key
 
 
 def test_it_stands_in_alternatives_and_is_negated():
@@ -48,7 +48,7 @@ def test_mistakes_are_reported_with_their_place(text, says):
 
 @pytest.mark.parametrize("key", ["runtime", "runtime/", "runtime/a/b", "runtime/a/what/b", "rack", "runtime/a/actor/"])
 def test_other_keys_ask_for_no_runtime(key):
-    assert read_runtime_key(key) is None
+    assert parse_runtime_key(key) is None
 
 
 def test_names_are_sorted():

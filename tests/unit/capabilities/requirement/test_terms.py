@@ -19,9 +19,9 @@ from shoal.capabilities.requirement.terms import (
     NotEquals,
     NotOneOf,
     OneOf,
-    device_terms,
-    negated,
-    weight,
+    count_device_terms,
+    negate_terms,
+    term_weight,
 )
 from shoal.capabilities.requirement.versions import (
     AboveVersion,
@@ -31,7 +31,7 @@ from shoal.capabilities.requirement.versions import (
     version_key,
 )
 from shoal.capabilities.values.errors import RequirementError, ValueRefused
-from shoal.capabilities.values.version_order import parse_version
+from shoal.capabilities.values.version_order import version_numbers
 
 FACTS = {
     "yes": True,
@@ -149,7 +149,7 @@ def test_is_false_is_the_exact_negation_of_is_true():
     ],
 )
 def test_versions(text, numbers):
-    assert parse_version(text) == numbers
+    assert version_numbers(text) == numbers
 
 
 @pytest.mark.parametrize(
@@ -234,7 +234,7 @@ def test_no_pattern_takes_long():
 
 def test_devices_are_not_negated():
     with pytest.raises(RequirementError, match="gpu_count=0"):
-        negated([Devices("gpu")])
+        negate_terms([Devices("gpu")])
     with pytest.raises(RequirementError, match="comparison"):
         Not(IsTrue("a"))
 
@@ -303,9 +303,9 @@ def test_alternatives_nest_only_so_deep():
 def test_weight_and_device_terms_count_what_is_inside():
     gpu = Devices("gpu", 2, [MinInt("vram_mb", 1), OneOf("numa", [0, 1])])
     term = AnyOf([[gpu, IsTrue("a")], [AnyOf([[gpu]])]])
-    assert weight(gpu) == 5
-    assert weight(term) == 1 + 5 + 1 + 1 + 5
-    assert [device_terms(one) for one in (gpu, term, IsTrue("a"))] == [1, 2, 0]
+    assert term_weight(gpu) == 5
+    assert term_weight(term) == 1 + 5 + 1 + 1 + 5
+    assert [count_device_terms(one) for one in (gpu, term, IsTrue("a"))] == [1, 2, 0]
 
 
 def test_kinds_are_plain_text_for_json():

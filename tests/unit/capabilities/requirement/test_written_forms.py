@@ -2,8 +2,8 @@
 
 import pytest
 from shoal.capabilities import PlacementRequirement, parse_requirement
-from shoal.capabilities.requirement.format import write_value
-from shoal.capabilities.requirement.model_keys import ModelTerm, read_model_key, with_plain_keys
+from shoal.capabilities.requirement.format import format_value
+from shoal.capabilities.requirement.model_keys import ModelTerm, model_terms_as_keys, parse_model_key
 from shoal.capabilities.values.errors import RequirementError, ValueRefused
 
 
@@ -74,7 +74,7 @@ def test_the_repr_shows_only_what_was_asked_for():
 
 
 def test_a_value_is_written_in_the_form_of_its_label():
-    assert (write_value("cuda", 1204), write_value("compute", 809, in_device=True)) == ("12.4", "8.9")
+    assert (format_value("cuda", 1204), format_value("compute", 809, in_device=True)) == ("12.4", "8.9")
 
 
 def test_a_device_term_asks_for_one_device_by_default():
@@ -82,7 +82,7 @@ def test_a_device_term_asks_for_one_device_by_default():
 
 
 def test_the_longest_name_of_a_model_still_makes_a_key():
-    assert read_model_key(ModelTerm("m" * 112).key) == ModelTerm("m" * 112, loaded=False)
+    assert parse_model_key(ModelTerm("m" * 112).key) == ModelTerm("m" * 112, loaded=False)
 
 
 @pytest.mark.parametrize("name", ["m" * 113, "two words", "a//b"])
@@ -93,7 +93,7 @@ def test_a_name_that_no_key_can_hold_is_refused(name):
 
 def test_for_older_parsers_only_model_terms_become_plain_keys():
     requirement = parse_requirement("model(qwen3:8b), runtime(ray)")
-    assert with_plain_keys(str(requirement), requirement.node_keys) == "runtime/-model/qwen3//8b, runtime(ray)"
+    assert model_terms_as_keys(str(requirement), requirement.node_keys) == "runtime/-model/qwen3//8b, runtime(ray)"
 
 
 @pytest.mark.parametrize("term", [["equals", "model", "()"], ["glob", "model", "()"]])

@@ -2,7 +2,7 @@
 
 import pytest
 from shoal.capabilities import NodeCapabilities, ValueRefused, parse_requirement
-from shoal.capabilities.values.amounts import label_value, mebibytes, thousandths
+from shoal.capabilities.values.amounts import coerce_label_value, parse_size_mb, parse_thousandths
 
 
 @pytest.mark.parametrize(
@@ -20,20 +20,20 @@ from shoal.capabilities.values.amounts import label_value, mebibytes, thousandth
 )
 def test_a_label_is_found_by_the_text_that_set_it(key, written, value):
     """`shoal labels set ram_mb=64GiB` once stored a text, so the node satisfied no requirement for memory."""
-    assert label_value(key, written, key) == value
-    node = NodeCapabilities({key: label_value(key, written, key)})
+    assert coerce_label_value(key, written, key) == value
+    node = NodeCapabilities({key: coerce_label_value(key, written, key)})
     assert node.satisfies(parse_requirement(f"{key}={written}, {key}>={written}, {key}<={written}"))
 
 
 @pytest.mark.parametrize("value", ["64GiB", "12.4", "007", True, ""])
 @pytest.mark.parametrize("key", ["rack", "hostname", "tool_cache_mb", "accelerator_memory_mb", "cpu_feature_mb"])
 def test_other_labels_stay_as_they_are(key, value):
-    assert label_value(key, value, key) is value
+    assert coerce_label_value(key, value, key) is value
 
 
 @pytest.mark.parametrize("value", ["none", "7", "10.0.0.1", "", True])
 def test_a_label_of_ones_own_may_hold_any_text_but_a_wrong_amount(value):
-    assert label_value("scratch_mb", value, "scratch_mb") is value
+    assert coerce_label_value("scratch_mb", value, "scratch_mb") is value
 
 
 @pytest.mark.parametrize(
@@ -48,7 +48,7 @@ def test_a_label_of_ones_own_may_hold_any_text_but_a_wrong_amount(value):
 )
 def test_a_text_that_is_no_number_of_its_label_is_refused(key, value, hint):
     with pytest.raises(ValueRefused) as refused:
-        label_value(key, value, "labels." + key)
+        coerce_label_value(key, value, "labels." + key)
     assert (refused.value.path, refused.value.got) == ("labels." + key, value)
     assert hint in refused.value.hint
 
@@ -63,7 +63,7 @@ def test_a_text_that_is_no_number_of_its_label_is_refused(key, value, hint):
     ],
 )  # fmt: skip
 def test_a_well_known_label_gets_its_type(key, given, value):
-    stored = label_value(key, given, key)
+    stored = coerce_label_value(key, given, key)
     assert (type(stored), stored) == (type(value), value)
 
 
@@ -72,12 +72,12 @@ def test_a_well_known_label_gets_its_type(key, given, value):
     [(2, 2000), (0.07, 70), (1 / 3, 333), ("0,5", 500), ("0,125", 125), (" 500m ", 500), (".25", 250), (0, 0)],
 )
 def test_thousandths_are_exact(given, milli):
-    assert thousandths(given) == milli
+    assert parse_thousandths(given) == milli
 
 
 def test_n_shares_of_one_nth_are_at_most_one_and_a_floats_error_costs_nothing():
-    assert all(1000 - n < n * thousandths(1 / n) <= 1000 for n in range(1, 1001))
-    assert [thousandths(sum_) for sum_ in (1 - 0.9, 0.1 + 0.2, sum([0.1] * 10), sum([0.1] * 20))] == [
+    assert all(1000 - n < n * parse_thousandths(1 / n) <= 1000 for n in range(1, 1001))
+    assert [parse_thousandths(sum_) for sum_ in (1 - 0.9, 0.1 + 0.2, sum([0.1] * 10), sum([0.1] * 20))] == [
         100,
         300,
         1000,
@@ -90,11 +90,11 @@ def test_n_shares_of_one_nth_are_at_most_one_and_a_floats_error_costs_nothing():
 )
 def test_what_is_no_amount_is_refused(given):
     with pytest.raises(ValueRefused, match="cpus: expected"):
-        thousandths(given, "cpus")
+        parse_thousandths(given, "cpus")
 
 
 @pytest.mark.parametrize(
     ("given", "mb"), [(512, 512), ("8g", 8192), ("8 GiB", 8192), ("24gb", 22888), ("1,5Gi", 1536), ("1,048,576", 2**20)]
 )
 def test_memory_is_read_as_meant(given, mb):
-    assert mebibytes(given) == mb
+    assert parse_size_mb(given) == mb

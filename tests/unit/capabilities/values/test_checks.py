@@ -1,7 +1,7 @@
 """The bounds of lists, maps, texts and bytes."""
 
 import pytest
-from shoal.capabilities.values.checks import bytes_of, flag, list_of, map_of, text, whole_time
+from shoal.capabilities.values.checks import bytes_of, flag, list_of, map_of, text, whole_number
 from shoal.capabilities.values.errors import ValueRefused
 
 
@@ -26,10 +26,10 @@ def test_a_wrong_size_is_reported_in_bytes(check, value):
 
 
 def test_a_time_may_be_a_float_without_a_fraction():
-    assert [repr(whole_time(1, 99)(value)) for value in (60, 60.0)] == ["60", "60"]
+    assert [repr(whole_number(1, 99)(value)) for value in (60, 60.0)] == ["60", "60"]
 
 
 @pytest.mark.parametrize("value", [1.5, 0.0, 1e300, float("inf"), float("nan"), True, "60"])
 def test_any_other_time_is_refused(value):
     with pytest.raises(ValueRefused, match="a whole number from 1 to 99"):
-        whole_time(1, 99)(value)
+        whole_number(1, 99)(value)

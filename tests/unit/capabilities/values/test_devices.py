@@ -2,7 +2,7 @@ import attrs
 import pytest
 from shoal.capabilities.language.parser import parse_requirement
 from shoal.capabilities.record.record import NodeCapabilities
-from shoal.capabilities.requirement.device_matching import serves
+from shoal.capabilities.requirement.device_matching import groups_satisfy_terms
 from shoal.capabilities.values.devices import DeviceGroup, group_devices
 from shoal.capabilities.values.errors import ValueRefused
 
@@ -154,5 +154,5 @@ def test_the_search_is_bounded_and_never_promises_too_much():
         for number in range(7)
     ]
     demands = parse_requirement(text).constraints
-    assert not serves(demands, box)
-    assert serves(demands, [*box, attrs.evolve(box[0], model="m8", vram_mb=8, compute=8, numa=8)])
+    assert not groups_satisfy_terms(demands, box)
+    assert groups_satisfy_terms(demands, [*box, attrs.evolve(box[0], model="m8", vram_mb=8, compute=8, numa=8)])

@@ -1,7 +1,7 @@
 """Durations are read as people type them, or refused with the cause."""
 
 import pytest
-from shoal.capabilities.values.durations import read_seconds
+from shoal.capabilities.values.durations import parse_duration
 from shoal.capabilities.values.errors import ValueRefused
 
 
@@ -14,7 +14,7 @@ from shoal.capabilities.values.errors import ValueRefused
     ],
 )  # fmt: skip
 def test_a_duration_is_read_as_meant(text, seconds):
-    assert read_seconds(text) == seconds
+    assert parse_duration(text) == seconds
 
 
 @pytest.mark.parametrize(
@@ -26,4 +26,4 @@ def test_a_duration_is_read_as_meant(text, seconds):
 )  # fmt: skip
 def test_a_duration_with_no_or_two_meanings_is_refused(text, cause):
     with pytest.raises(ValueRefused, match=cause):
-        read_seconds(text)
+        parse_duration(text)

@@ -1,7 +1,7 @@
 import enum
 
 import pytest
-from shoal.capabilities.values.errors import CapabilityError, ValueRefused, shown
+from shoal.capabilities.values.errors import CapabilityError, ValueRefused, short_repr
 from shoal.capabilities.values.values import (
     INT_MAX,
     INT_MIN,
@@ -11,8 +11,8 @@ from shoal.capabilities.values.values import (
     check_key,
     check_value,
     kind_of,
-    same,
-    typed,
+    same_type_and_value,
+    with_type_tag,
 )
 
 
@@ -60,24 +60,24 @@ def test_what_is_no_key(key):
 
 def test_true_and_one_and_its_text_are_three_values():
     values = [True, 1, "1"]
-    assert [[same(left, right) for left in values] for right in values] == [
+    assert [[same_type_and_value(left, right) for left in values] for right in values] == [
         [True, False, False],
         [False, True, False],
         [False, False, True],
     ]
-    assert len({typed(value) for value in values}) == 3
+    assert len({with_type_tag(value) for value in values}) == 3
     assert [kind_of(value) for value in values] == [Kind.BOOL, Kind.INT, Kind.STR]
 
 
 def test_a_refused_value_is_shown_short():
-    assert len(shown("x" * 10**6)) < 100
-    assert len(shown(list(range(10**4)))) < 100
+    assert len(short_repr("x" * 10**6)) < 100
+    assert len(short_repr(list(range(10**4)))) < 100
 
 
 def test_any_value_can_be_shown():
     deep = []
     for _ in range(5000):
         deep = [deep]
-    assert len(shown(deep)) < 100
-    assert shown(10**5000) == "a number of 16610 bits"
-    assert len(shown("x" * 10**6)) < 100
+    assert len(short_repr(deep)) < 100
+    assert short_repr(10**5000) == "a number of 16610 bits"
+    assert len(short_repr("x" * 10**6)) < 100

@@ -99,7 +99,7 @@ def test_lines_and_names(shoal):
 def test_every_export_is_written_and_what_it_loses_is_told(shoal, form):
     code, out, err = shoal("--as", form)
     record = FOUND.record.with_labels({"rack": 7, "cpu_count": 2})
-    exported = exports.export(record, form, FOUND.vitals)
+    exported = exports.export_record(record, form, FOUND.vitals)
     assert (code, out) == (0, exported.text)
     told = [line for line in err.splitlines() if line.startswith(f"warning: {form} cannot fully represent these")]
     assert bool(told) == bool(exported.lossy)

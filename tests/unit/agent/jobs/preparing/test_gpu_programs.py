@@ -7,7 +7,7 @@ import pytest
 from shoal.agent.cli.requirement_hints import job_hints
 from shoal.agent.jobs.model.options import JobOptions
 from shoal.agent.jobs.preparing.gpu_programs import thread_count_hints
-from shoal.agent.jobs.preparing.gpu_requirement import is_of_type
+from shoal.agent.jobs.preparing.gpu_requirement import model_matches_name
 from shoal.agent.jobs.preparing.submission import build_submission
 from shoal.capabilities import DeviceGroup, NodeCapabilities
 
@@ -193,7 +193,7 @@ def test_the_cards_are_narrowed_unless_the_user_has_chosen(job, text, options, r
     ],
 )
 def test_a_type_of_slurm_matches_whole_words(model, types, others):
-    assert [each for each in f"{types} {others}".split() if is_of_type(model, each)] == types.split()
+    assert [each for each in f"{types} {others}".split() if model_matches_name(model, each)] == types.split()
 
 
 @pytest.mark.parametrize(
