@@ -5,7 +5,8 @@ Each function takes the key, and the definition of its label or device field (No
 
 import re
 
-from ..requirement.form_terms import BOUND_SIGNS, Unquoted, span_selected_by
+from ..requirement.faults import BOUND_SIGNS
+from ..requirement.form_terms import Unquoted, span_selected_by
 from ..requirement.format import FALSE, TRUE, form_of
 from ..values.amounts import AMOUNT, AmountError, parse_int_in_form, rounded_size_range
 from ..values.decimals import fixed_point_or_none

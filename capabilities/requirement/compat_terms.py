@@ -9,18 +9,11 @@ import contextlib
 
 from ..values.errors import ValueRefused
 from .form_terms import FormTerm
-from .terms import Equals, MaxInt, MinInt, NotEquals, NotOneOf, OneOf, SingleKeyTerm
+from .terms import Equals, NotEquals, NotOneOf, OneOf, SingleKeyTerm, int_bound_term
 from .versions import VERSION_BOUNDS
 
 _EQUALITIES = {"=": Equals, "!=": NotEquals}
 _LISTS = {"in": OneOf, "not in": NotOneOf}
-
-
-def int_bound_term(key: str, sign: str, bound: int) -> MinInt | MaxInt:
-    """Returns the term for a bound on an Int. `<8` becomes `<=7`."""
-    if sign in (">=", ">"):
-        return MinInt(key, bound + (sign == ">"))
-    return MaxInt(key, bound - (sign == "<"))
 
 
 def to_legacy_term(term: FormTerm) -> SingleKeyTerm:

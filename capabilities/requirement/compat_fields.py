@@ -1,0 +1,47 @@
+"""Gives a `FormTerm` the fields of the terms that releases before 0.16 parse from the same text.
+
+Those releases return an `Equals`, `MaxInt`, `MinVersion` or similar term where the parser now returns a `FormTerm`.
+Programs written for them read `value`, `bound` and `version`. The field `values` of a list is `FormTerm.values`.
+"""
+
+from typing import Protocol
+
+from ..values.values import CapValue
+from .faults import BOUND_SIGNS
+
+
+class _SignAndValues(Protocol):
+    """The part of `FormTerm` that the fields are computed from. Importing that class would make an import cycle."""
+
+    @property
+    def sign(self) -> str: ...
+
+    @property
+    def values(self) -> tuple[CapValue, ...]: ...
+
+
+class LegacyTermFields:
+    """A mixin of `FormTerm`. Each property raises AttributeError if the older term has no such field."""
+
+    __slots__ = ()
+
+    @property
+    def value(self: _SignAndValues) -> CapValue:
+        if self.sign not in ("=", "!="):
+            raise AttributeError(f"a term with {self.sign} has no single value")
+        return self.values[0]
+
+    @property
+    def bound(self: _SignAndValues) -> int:
+        """For a comparison with a whole number, the equivalent inclusive bound: 7 for `<8`."""
+        number = self.values[0]
+        if self.sign not in BOUND_SIGNS or isinstance(number, str):
+            raise AttributeError("only a comparison with a whole number has a bound")
+        return number + {">": 1, "<": -1}.get(self.sign, 0)
+
+    @property
+    def version(self: _SignAndValues) -> str:
+        text = self.values[0]
+        if self.sign not in BOUND_SIGNS or not isinstance(text, str):
+            raise AttributeError("only a comparison with a decimal has a version")
+        return text
