@@ -1,8 +1,8 @@
-"""`CommonFeatures`: the rules that all supervisors of a service know, whatever their releases.
+"""Determines which newer rules a supervisor may use while the service's other supervisors run older releases.
 
-Supervisors exchange no messages. Two of them can be active at once, for example just after a partition has healed.
-If they ranked the workers by different rules, each would stop another worker as the surplus, and none might be left.
-So a rule that came with a later release applies only while every listed supervisor knows it, even the standbys.
+Supervisors exchange no messages, and two of them can be active at once, for example just after a partition has healed.
+If they ranked the workers by different rules, each would stop a different worker as surplus, and none might be left.
+So a rule from a later release applies only while every listed supervisor supports it, including the standbys.
 """
 
 from __future__ import annotations
@@ -18,20 +18,33 @@ if TYPE_CHECKING:
 
 
 class CommonFeatures(NamedTuple):
-    """The rules that are in force. The defaults hold until the first view."""
+    """The rules for choosing a surplus worker that all supervisors of a service support, whatever their releases.
+
+    The default values apply until the supervisor has read its first view of the cluster.
+    """
 
     node_lacking_moves: str = ""
-    """The node of a supervisor that knows no moves, and would stop a move's new worker as a surplus; or ""."""
+    """The node of a supervisor whose release cannot move workers from CPUs to GPUs; "" if all supervisors can.
+
+    That supervisor would undo a move, by stopping the new worker as surplus.
+    """
     moves_off_small_gpus: bool = False
-    """All stop a worker on a small GPU for one on a fast GPU."""
+    """True if all supervisors stop a worker on a slow, integrated GPU in favour of a worker on a fast GPU."""
     stops_superseded_actors_first: bool = False
-    """All stop a replaced actor first. With two rankings, both that actor and its successor could be stopped."""
+    """True if all supervisors, after a partition, stop an actor that was replaced rather than its replacement.
+
+    If the supervisors disagreed on this, both actors could be stopped.
+    """
     ranks_busy_actors_as_serving: bool = False
-    """All rank a busy actor like one that serves, when they choose a surplus."""
+    """True if all supervisors treat an actor that is too busy to respond as healthy, when choosing a worker to stop."""
 
     @classmethod
     def from_supervisors(cls, supervisors: Sequence[Worker], *, moves_off_small_gpus: bool) -> CommonFeatures:
-        """Reads the supervisors' labels. `moves_off_small_gpus` is the caller's own rule, perhaps not listed yet."""
+        """Finds the rules that all the supervisors support, from their labels.
+
+        `moves_off_small_gpus` is the calling supervisor's own setting. It is needed because the caller may not be
+        listed among the `supervisors` yet.
+        """
         return cls(
             node_lacking_moves=next((each.node for each in supervisors if MOVES not in each.labels), ""),
             moves_off_small_gpus=moves_off_small_gpus and all(LEAVES_SMALL_GPUS in each.labels for each in supervisors),
@@ -41,5 +54,6 @@ class CommonFeatures(NamedTuple):
 
 
 def has_feature(supervisor: Worker, feature: str) -> bool:
+    """Returns True if the supervisor's release of shoal has the feature. An unknown release counts as too old."""
     release = text_label(supervisor.labels, VERSION)
     return bool(release) and not lacks_feature(release, feature)

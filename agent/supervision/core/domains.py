@@ -1,23 +1,25 @@
-"""`DomainFilter`: leaves domains out of a search, for anti-affinity and to keep a spread. No I/O, and no clock.
+"""Excludes failure domains from the search for free nodes, to enforce anti-affinity and to keep workers evenly spread.
 
-A *domain* is the nodes with one value of a rule's label, such as one rack. Only current workers and open starts occupy
-a domain, so a successor may start beside the outdated or retiring worker that it replaces.
+A *domain* is the set of nodes that have the same value for a placement rule's label, such as all nodes in one rack.
+Only up-to-date workers and pending starts occupy a domain. So a replacement may start in the same domain as the
+outdated or retiring worker that it replaces.
 
-Anti-affinity is simple: each occupied domain is *taken*. If two workers meet in a domain all the same, as after a
-partition, `worker_sets` stops one.
+Anti-affinity is simple: each occupied domain is *taken*, and is excluded. If two workers end up in one domain anyway,
+for example after a partition, `worker_sets` picks one of them to stop.
 
-A spread mostly just orders the free nodes (`node_order`). But nothing moves back, so two passing shortages would spoil
-a spread for good: an outdated worker still fills its rack, or the view lacks what a stopped worker has freed. Such a
-domain is *owed* the next worker, and the search leaves out the *crowded* domains, which have more workers than an owed
-one. If that search stays in vain, the debt is dropped, because a spread never refuses work.
+A spread rule mostly just orders the free nodes (see `node_order`). But workers are never rebalanced, so a brief lack of
+capacity in one domain would spoil the spread for good. That happens if an outdated worker still fills its rack, or if
+the view does not yet show the capacity that a stopped worker has freed. The next worker therefore *awaits* such a
+domain: the search excludes the *crowded* domains, which have more workers than the awaited one. If that search keeps
+finding nothing, the wait is abandoned, because a spread rule never prevents a worker from starting.
 
-Example: the count is 2. Rack a has spare capacity, and rack b holds exactly one worker.
+Example: the count is 2. Rack a has spare capacity, and rack b can hold exactly one worker.
 
-    workers             owed  crowded  what happens next
-    a: old      b: old  a, b  none     a new worker starts in a
-    a: old new  b: old  a, b  a        the surplus leaves the fullest domain, which is a
-    a: new      b: old  b     a        no node is free, so the old worker is stopped first
-    a: new      b: -    b     a        the new worker starts in b. If a job was faster, it starts in a after 10 s
+    workers             worth waiting for  crowded  what happens next
+    a: old      b: old  a, b               none     a new worker starts in a
+    a: old new  b: old  a, b               a        the surplus worker is stopped in the fullest domain, which is a
+    a: new      b: old  b                  a        no node is free, so the old worker is stopped first
+    a: new      b: -    b                  a        the new worker starts in b; or in a after 10 s, if a job took b
 """
 
 from __future__ import annotations
@@ -28,26 +30,29 @@ from .node_order import WorkerDistribution
 from .values import GOSSIP_SETTLE_SECONDS, CapacitySearch, FreeNodes, StopCause
 from .worker_sets import ObservedWorker, WorkerSets
 
-# Seconds for which a successor waits for its predecessor's busy domain. A queued start that has got the capacity there
-# looks like a competitor until its worker is listed.
+# Seconds for which a replacement waits for capacity in the old worker's failure domain, while that domain is busy. The
+# capacity may be held by the service's own queued start, which looks like other work until its worker is listed.
 _BUSY_DOMAIN_WAIT_SECONDS = 10.0
 
 
 class DomainFilter:
-    """The owed domains of one supervisor. Without rules, it changes no search."""
+    """Restricts searches for free nodes to the failure domains, such as racks, in which the next worker should start.
+
+    For a service without placement rules, it leaves each search unchanged.
+    """
 
     def __init__(self) -> None:
         self._running_workers: list[ObservedWorker] = []
-        """The workers of the last view that have a spread domain, and were not stopping."""
+        """The workers that were running in the previous view. It is empty unless the service has a `--spread` rule."""
         self._vacated_domains: set[str] = set()
-        """The domains that a worker has left, and that have had no new worker since."""
+        """The failure domains that have lost a worker, and have not got a new worker since."""
         self._unsuitable_domains: set[str] = set()
-        """The domains whose outdated workers cannot be replaced in place."""
+        """The failure domains in which a new worker would not fit, even if the outdated worker there stopped first."""
         self._awaited_domains: set[str] = set()
-        """The emptiest owed domains, if the latest search has left out others for them."""
+        """The failure domains that the next worker is waiting for. The latest search has excluded fuller domains."""
 
     def update_from_workers(self, sets: WorkerSets, count: int, unavailable_nodes: Container[str]) -> None:
-        """Takes the workers of one view. `unavailable_nodes` take no work, so no successor waits for them."""
+        """Records which failure domains have lost a worker, so that its replacement can wait for the same domain."""
         running = [observed for observed in sets.replicas + sets.retiring if observed.topology.spread_domain]
         for observed in set(self._running_workers).difference(running):
             is_closed = observed.worker.node_id in unavailable_nodes or observed.retirement_cause is StopCause.DRAIN
@@ -69,7 +74,11 @@ class DomainFilter:
     def restrict_search(
         self, search: CapacitySearch, sets: WorkerSets, staying: WorkerDistribution, vacancies: int
     ) -> CapacitySearch:
-        """Returns the search for the next start. `vacancies`: the missing workers that have no start on a node."""
+        """Returns the search without the failure domains that would break anti-affinity, or spoil the spread.
+
+        `staying` counts the up-to-date workers and the pending starts. `vacancies` is the number of missing workers for
+        which no node has been chosen yet.
+        """
         owed: set[str] = set()
         if vacancies <= 1:  # further vacancies have no reason to wait
             owed |= self._vacated_domains
@@ -90,7 +99,10 @@ class DomainFilter:
     def widen_search_if_timed_out(
         self, search: CapacitySearch, free: FreeNodes, waited_s: float, *, is_below_count: bool
     ) -> bool:
-        """Takes the answer to a search. Returns True if a debt is dropped, so that the next search is wider."""
+        """Stops waiting for the emptiest failure domains if no node in them has become free in time.
+
+        Returns True if it has stopped waiting. The caller should then search again, and will get more domains.
+        """
         if not search.crowded_domains or free.names_by_id:
             return False
         if free.in_place_nodes and not is_below_count:  # the update will free a node itself
@@ -107,7 +119,11 @@ class DomainFilter:
 
 
 def workers_with_node_for_successor(workers: Sequence[ObservedWorker], free: FreeNodes) -> Sequence[ObservedWorker]:
-    """Returns those of the workers for whose successors anti-affinity leaves a free node, while the others run on."""
+    """Returns the workers whose replacement could use a free node without breaking anti-affinity.
+
+    If some of the workers share an anti-affinity domain with a free node, only those are returned, because the node is
+    usable only once they have stopped. If none does, all the workers are returned.
+    """
     offered = {site.anti_affinity_domain for node, site in free.topology.items() if node in free.names_by_id} - {""}
     beside = [observed for observed in workers if observed.topology.anti_affinity_domain in offered]
     return beside or workers

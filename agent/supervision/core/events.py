@@ -1,4 +1,4 @@
-"""The entries of a supervisor's log, and the outbox in which its parts collect those and their actions."""
+"""Defines a supervisor's log entries, and the outbox that collects log entries and actions during a reconciliation."""
 
 from __future__ import annotations
 
@@ -13,21 +13,21 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class SupervisorEvent:
-    """One entry of a supervisor's log. No decision may depend on it. `is_warning`: the user should act on it.
-
-    `failure`: what the cluster may see of it as the name's last failure. `job`: the one whose log says more of that.
-    `failed_start`: the number of the start whose worker has failed.
-    """
+    """One entry of a supervisor's log. Events only inform the user, so no decision may depend on them."""
 
     text: str
     is_warning: bool = False
+    """True if the user should act on the event."""
     failure: str = ""
+    """The text to publish to the cluster as the service's last failure; "" if the event is not a failure."""
     job: str = ""
+    """The id of the job whose log has the details of the failure, if there is one."""
     failed_start: int | None = None
+    """If a worker has failed, the number of the `StartWorker` action that launched it."""
 
 
 class RevisionPromoted(SupervisorEvent):
-    """An installed command is kept from this event on."""
+    """Reports that a revision's first worker is healthy. From then on, an installed service keeps the new command."""
 
 
 def warning_event(text: str) -> SupervisorEvent:
@@ -35,7 +35,7 @@ def warning_event(text: str) -> SupervisorEvent:
 
 
 def failure_event(text: str, *, is_warning: bool = False) -> SupervisorEvent:
-    """Returns an event that the cluster sees too, as the name's last failure."""
+    """Returns an event that is logged, and also published to the cluster as the service's last failure."""
     return SupervisorEvent(text, is_warning, failure=text)
 
 
@@ -47,12 +47,12 @@ SupervisorAction = StartWorker | WithdrawStart | StopWorker | ProbeWorker | Abor
 
 
 class ActionOutbox:
-    """Collects the actions and events of the parts of one supervisor."""
+    """Collects the actions and log events of all components of the reconciler, until `take_actions` hands them out."""
 
     def __init__(self) -> None:
         self._actions: list[SupervisorAction] = []
         self._last_state_by_topic: dict[str, object] = {}
-        """By topic, the state for which `log_if_changed` has last added an event."""
+        """For each log topic, the state that was logged last. `log_if_changed` uses it to suppress repeated entries."""
 
     def add(self, *actions: SupervisorAction) -> None:
         self._actions += actions
@@ -61,13 +61,16 @@ class ActionOutbox:
         self.add(SupervisorEvent(text))
 
     def log_if_changed(self, topic: str, event: SupervisorEvent, state: object = None) -> None:
-        """Adds the event if the `state` of its topic has changed. By default, that is the event."""
+        """Logs the event, unless it repeats the previous event of the same topic.
+
+        If `state` is given, it is compared instead of the event itself.
+        """
         if self._last_state_by_topic.get(topic) != (state or event):
             self._last_state_by_topic[topic] = state or event
             self.add(event)
 
     def reset_topic(self, topic: str) -> bool:
-        """Lets the next event of a topic be logged. Returns True if one was logged before."""
+        """Forgets the topic's last log entry, so that it can be logged again. Returns True if there was one."""
         return self._last_state_by_topic.pop(topic, None) is not None
 
     def take_actions(self) -> list[SupervisorAction]:

@@ -1,42 +1,42 @@
-"""The rules that keep workers on fast GPUs. No I/O, and no clock.
+"""Finds faster nodes for workers on slow hardware, and keeps rolling updates from ending on slow hardware.
 
-From slow to fast, a worker runs on a CPU (perhaps in part), on a *small* GPU or on a fast GPU. A small GPU is
-integrated graphics, or a small APU (an AMD processor with a stronger GPU inside). A worker is a *fallback* if a fresh
-start would give it a faster class. Three rules follow from that:
+From slow to fast, a worker runs on a CPU (perhaps in part), on a *small* GPU, or on a fast GPU. A small GPU is
+integrated graphics, or a small APU (an AMD processor with a stronger GPU inside). A worker is a *fallback* if it would
+get faster hardware if it were started afresh. This module has three rules:
 
-    faster_free_nodes  names the nodes to which a fallback could move. `gpu_moves` decides when it does.
+    faster_free_nodes  finds the nodes to which a fallback could move. `gpu_moves` decides when it moves.
     FastGpuAffinity    keeps an update from replacing a worker on a fast GPU with a fallback.
-    CpuFallbackGuard   keeps an update that fails on GPUs from passing its trial on a CPU.
+    CpuFallbackGuard   keeps an update that fails on GPUs from being promoted because it works on a CPU.
 
-A request that names nodes or has a GPU requirement accepts any GPU, so no GPU counts as small for it. A worker on a
-small APU is no fallback if leaving would crowd more workers on one node, because availability matters more than speed.
-The same holds if leaving would go against the user's spread or preferences.
+A service that names its nodes or has a GPU requirement accepts any GPU, so no GPU counts as small for it. A worker on a
+small APU is not a fallback if moving it would put more workers on one node, because availability matters more than
+speed. The same holds if the move would go against the user's spread or preferences.
 
 Why an update needs an affinity
 -------------------------------
 
-An update starts the new worker before it stops the old one. The old one still holds the fast GPU then, so the new one
-would land on a small GPU, and stay there. To prevent that, the update counts the workers that the service had on fast
-GPUs. While fewer up-to-date workers are on fast GPUs, it has a *deficit*, and may search for fast GPUs only. If none is
-free, `rollout` stops an old worker to free one.
+An update starts the new worker before it stops the old one. The old worker still holds the fast GPU then, so the new
+worker would land on a small GPU, and stay there. To prevent that, the update counts the workers that the service had on
+fast GPUs. While fewer up-to-date workers are on fast GPUs, the update has a *deficit*, and may search for fast GPUs
+only. If none is free, `rollout` stops an old worker to free one.
 
     PREFERRED --a search could give a fallback--> REQUIRED --no fast GPU will come--> WAIVED
         ^                                             |                                  |
         +-------------- the deficit is gone ----------+                                  |
-        +-------------- a new worker is proven -------+----------------------------------+
+        +-------------- a new worker is stable -------+----------------------------------+
 
-Example: the count is 1. The old worker fills the card of `box`, and `laptop` has free integrated graphics.
+Example: the count is 1. The old worker fills the fast GPU of `box`, and `laptop` has free integrated graphics.
 
     event                                  deficit  affinity   result
     the update searches for a node         box      PREFERRED  finds only laptop, which would make a fallback
     it searches again                      box      REQUIRED   finds nothing; after 2 s, the old worker is stopped
-    the card is free                       box      REQUIRED   the new worker starts on box
+    the fast GPU is free                   box      REQUIRED   the new worker starts on box
     the new worker is listed               none     REQUIRED   nothing searches, so nothing changes
     the new worker has been ready 10 s     none     PREFERRED  the update is done
 
-If another user's job takes the card instead, the affinity is WAIVED after 10 s, and the new worker starts on laptop.
-It is WAIVED at once if no fast GPU could ever hold the new command. A worker that a higher count adds replaces nobody,
-so it may take a small GPU without any wait.
+If another user's job takes the fast GPU instead, the affinity is WAIVED after 10 s, and the new worker starts on
+laptop. It is WAIVED at once if no fast GPU could ever hold the new command. A worker that is added by a higher count
+replaces no other worker, so it may take a small GPU without any wait.
 """
 
 from __future__ import annotations
@@ -52,27 +52,29 @@ from .node_order import CrowdingKey
 from .values import CPU_SPEED, GPU_SPEED, CapacitySearch, FreeNodes, NodeTopology
 from .worker_sets import ObservedWorker, WorkerSets, distribution_of, topology_by_node
 
-# Seconds for which a successor waits for a fast GPU after its predecessor has gone.
+# Seconds for which an update's new worker waits for a fast GPU after the old worker has stopped. Then any GPU will do.
 _FAST_GPU_WAIT_SECONDS = 10.0
 CPU_REFUSED_MESSAGE = "the new command has failed on a GPU; to run it on a node without one, choose that node with --on"
 
 
-def _would_prefer_fast_node(small_gpu: NodeGpu | None, *, others_here: CrowdingKey, on_fast_node: CrowdingKey) -> bool:
-    """Compares a worker on a small GPU with one on a fast node. Each crowding leaves this worker out.
+def _would_prefer_fast_node(
+    small_gpu: NodeGpu | None, *, small_gpu_node_crowding: CrowdingKey, fast_node_crowding: CrowdingKey
+) -> bool:
+    """Returns True if a worker is better placed on a node with a fast GPU than on a node with the given slow GPU.
 
-    A fresh start always prefers the fast node to graphics. It prefers the fast node to a small APU only if the fast
-    node is no more crowded than the APU's node.
+    A fast GPU always beats integrated graphics. It beats a small APU only if the fast node is no more crowded than the
+    APU's node. Neither crowding key may include the worker in question.
     """
-    return small_gpu is NodeGpu.GRAPHICS or on_fast_node <= others_here
+    return small_gpu is NodeGpu.GRAPHICS or fast_node_crowding <= small_gpu_node_crowding
 
 
 def faster_free_nodes(
     slow_workers: Sequence[ObservedWorker], sets: WorkerSets, free: FreeNodes, failed_nodes: Collection[str]
 ) -> list[str]:
-    """Returns those of the free, faster nodes that make one of the slow workers a fallback.
+    """Returns the ids of the free nodes to which at least one of the slow workers should move.
 
-    `failed_nodes`: the nodes on which the service has failed within 30 minutes. Only a worker on a CPU risks a move
-    there.
+    All nodes in `free` have faster hardware than the slow workers. `failed_nodes` are those on which the service has
+    failed within the last 30 minutes.
     """
     if any(observed.speed < SpeedClass.SMALL_GPU for observed in slow_workers):  # any GPU is better than a CPU
         return list(free.names_by_id)
@@ -85,7 +87,9 @@ def faster_free_nodes(
             if node == here and observed.gpu is not NodeGpu.GRAPHICS:  # a second worker would crowd this node
                 continue
             is_fallback = _would_prefer_fast_node(
-                observed.gpu, others_here=others.crowding_key(here), on_fast_node=others.crowding_key(node)
+                observed.gpu,
+                small_gpu_node_crowding=others.crowding_key(here),
+                fast_node_crowding=others.crowding_key(node),
             )
             if is_fallback and not others.anti_affinity_conflicts(node):
                 better.add(node)
@@ -100,34 +104,34 @@ class _AffinityState(enum.Enum):
 
 
 class FastGpuAffinity:
-    """Decides if the next worker of one update must get a fast GPU."""
+    """Decides whether a rolling update's next worker must wait for a fast GPU, because an old worker had one."""
 
     def __init__(self) -> None:
         self._state = _AffinityState.PREFERRED
         self._peak_by_node = Counter[str]()
-        """By node, the workers on fast GPUs at the time when this update saw the most of them."""
+        """The number of workers on fast GPUs per node, at the moment of this update when their total was highest."""
         self._deficit_by_node = Counter[str]()
-        """By node, the part of the peak that the update has yet to restore."""
+        """The number of new workers that each node's fast GPUs still need, to have as many as before the update."""
         self._peak_topology: dict[str, NodeTopology] = {}
-        """The sites of the peak's nodes, which may have no worker any more."""
+        """The failure domains of the nodes in `_peak_by_node`. The view omits a node once its last worker is gone."""
         self._current_workers: Sequence[ObservedWorker] = ()
-        """The up-to-date workers on any hardware."""
+        """The up-to-date workers, on fast or slow hardware."""
         self._is_predecessor_gone = False
-        """An old worker has given up its fast GPU, and no new worker has taken one in its place."""
-        self._vacated_at = -math.inf
-        """When a worker that is not listed last held a claim. Its GPU is not free before that."""
+        """True if an old worker on a fast GPU has stopped, and no new worker has taken a fast GPU in its place."""
+        self._last_unlisted_claim_at = -math.inf
+        """The last time at which a stopping or loading worker held resources. Its GPU cannot have been free earlier."""
 
     @property
     def is_required(self) -> bool:
         return self._state is _AffinityState.REQUIRED
 
-    def update_deficit(
+    def update_fast_gpu_deficit(
         self, sets: WorkerSets, count: int, now: float, *, has_failed: bool, has_unlisted_claims: bool
     ) -> None:
-        """Recomputes the deficit from the workers. The next search acts on it.
+        """Computes how many more new workers need a fast GPU, for the service to keep as many as before the update.
 
-        `has_failed`: a worker of the trial has failed. `has_unlisted_claims`: a worker that is not listed still holds a
-        claim.
+        `count` is the wanted number of workers. `has_failed` is True if the update's first new worker has failed.
+        `has_unlisted_claims` is True if a stopping or loading worker holds resources without being listed.
         """
         proven = [observed for observed in sets.current if observed.is_stable]
         established = _fast_gpu_workers_by_node(sets.outdated + proven)
@@ -150,47 +154,55 @@ class FastGpuAffinity:
         self._is_predecessor_gone = _fast_gpu_workers_by_node(sets.replicas).total() < target
         self._current_workers = sets.current
         if has_unlisted_claims:
-            self._vacated_at = now
+            self._last_unlisted_claim_at = now
 
     def handle_search_result(
         self, search: CapacitySearch, free: FreeNodes, no_capacity_for_s: float, now: float
     ) -> None:
-        """Takes the answer to a search. `no_capacity_for_s`: for how long the searches have found no free node."""
+        """Decides from a search result whether to begin or to stop insisting on a fast GPU for the next worker.
+
+        `no_capacity_for_s` is the time for which the searches have found no free node.
+        """
         if self._state is _AffinityState.WAIVED:
             return
         if not self._deficit_by_node:
             self._state = _AffinityState.PREFERRED
         elif self._state is _AffinityState.PREFERRED:
-            if self._risks_fallback(free):
+            if self._risks_slower_gpu(free):
                 self._state = _AffinityState.REQUIRED
-        elif self._should_stop_waiting(search, free, waited_s=min(no_capacity_for_s, now - self._vacated_at)):
+        elif self._should_stop_waiting(
+            search, free, waited_s=min(no_capacity_for_s, now - self._last_unlisted_claim_at)
+        ):
             self._state = _AffinityState.WAIVED
 
     def handle_queued_start_failure(self) -> None:
-        """Notes that a queued start has failed before it got a node, because not every `start` accepts `node=None`.
+        """Stops insisting on a fast GPU after a start has failed to wait for one in the wait queue.
 
-        Such a service cannot wait for a fast GPU, so it takes a small one, unless its old worker has freed a fast one.
+        Not every user's `start` function can wait, because that needs support for `node=None`. The service then accepts
+        a slow GPU, unless its old worker has already freed a fast one.
         """
         if self.is_required and not self._is_predecessor_gone:
             self._state = _AffinityState.WAIVED
 
     def handle_stable_worker(self) -> None:
-        """Resets the state, because each step of the update decides anew."""
+        """Resets the state after a worker has been replaced, so that the need for a fast GPU is decided anew."""
         self._state = _AffinityState.PREFERRED
 
-    def _risks_fallback(self, free: FreeNodes) -> bool:
-        """Returns True if the next worker could get a small GPU, and would be a fallback on each of them."""
+    def _risks_slower_gpu(self, free: FreeNodes) -> bool:
+        """Returns True if the next worker could land on a slow GPU, although an old worker's node is better."""
         if not free.small_gpus:
             return free.may_get_small_gpu  # from the wait queue
         current = distribution_of(self._current_workers, {**self._peak_topology, **free.topology})
         on_emptiest_fast_node = min(current.crowding_key(node) for node in self._deficit_by_node)
         return all(
-            _would_prefer_fast_node(gpu, others_here=current.crowding_key(node), on_fast_node=on_emptiest_fast_node)
+            _would_prefer_fast_node(
+                gpu, small_gpu_node_crowding=current.crowding_key(node), fast_node_crowding=on_emptiest_fast_node
+            )
             for node, gpu in free.small_gpus.items()
         )
 
     def _should_stop_waiting(self, search: CapacitySearch, free: FreeNodes, waited_s: float) -> bool:
-        """Judges the answer to a search for fast GPUs only."""
+        """Returns True if the result of a search for fast GPUs shows that waiting for one is pointless."""
         could_fit = bool(free.names_by_id) or free.has_busy_node
         runs_at_full_speed = free.speed in (None, GPU_SPEED)
         if (
@@ -205,17 +217,17 @@ class FastGpuAffinity:
 
 
 class CpuFallbackGuard:
-    """Keeps a trial that has failed on a GPU off the nodes without one, where it would pass for healthy.
+    """Keeps a new command that has failed on a GPU from being retried on a CPU, where it might wrongly look healthy.
 
-    It applies only if the update replaces a worker on a GPU, and the new model is known to fit a GPU. A first start, or
-    the update of a sleeping service, may fall back to the CPU, because no working GPU worker is lost by that.
+    The guard applies only if the update replaces a worker on a GPU, and the new model is known to fit a GPU. A first
+    start, or the update of a sleeping service, may fall back to the CPU, because that loses no working GPU worker.
     """
 
     def __init__(self) -> None:
         self._old_gpu_nodes: set[str] = set()
-        """The nodes on which an outdated worker has served without falling back to the CPU."""
+        """The nodes on which an outdated worker has served requests without falling back to the CPU."""
         self._model_fits_gpu = False
-        """Some search has said that the new command's model fits a GPU."""
+        """True if some search for free nodes has reported that the new command's model fits a GPU."""
 
     @property
     def replaces_gpu_worker(self) -> bool:
@@ -231,7 +243,10 @@ class CpuFallbackGuard:
             self._model_fits_gpu = True
 
     def exclude_cpu_only_nodes(self, free: FreeNodes) -> FreeNodes | None:
-        """Returns the answer without the nodes that lack a GPU. Returns None if the model would get only a CPU."""
+        """Returns the search result without the nodes that lack a GPU, or None if the model could get only a CPU.
+
+        It returns the result unchanged if the old workers had no GPU, or the new model is not known to fit a GPU.
+        """
         # Only a model has the label `ON_CPU`, so the nodes of the old workers may turn out to have no GPU.
         had_no_gpu = self._old_gpu_nodes.issubset(free.cpu_only_nodes)
         if had_no_gpu or not self._model_fits_gpu:

@@ -1,39 +1,41 @@
-"""`GpuMoveController`: decides when a worker on slow hardware gets a successor on a faster GPU. No I/O, and no clock.
+"""Decides when a worker on slow hardware is replaced by a worker on a faster GPU. That is called a *move*.
 
 Theory of operation
 -------------------
 
-A worker on a CPU moves to any GPU, and a worker on a small GPU moves to a fast one. `gpu_affinity` names the nodes that
-would be better. A move only starts one worker above the count. Once that worker has proven itself, a slow worker is the
-surplus, and is stopped like any other. That needs no memory, so a standby agrees, and can finish the move.
+A worker on a CPU moves to any GPU. A worker on a *small* GPU, such as integrated graphics, moves to a fast GPU.
+`gpu_affinity` finds the nodes that would be better. A move only starts one worker above the count. Once that worker is
+stable, a slow worker is surplus, and is stopped like any other surplus worker. This needs no stored state, so a standby
+supervisor reaches the same decision, and can finish the move.
 
     no slow worker --one appears--> watching --a GPU has been free for 30 s--> moving
                                        ^                                         |
-                                       +-- the new worker is proven, or is gone -+
+                                       +-- the new worker is stable, or is gone -+
 
-While it watches, the mover searches every 5 s, and notes since when each node has been free. The 30 s leave a GPU to
-jobs that follow each other. A move has succeeded if its node has more workers on GPUs than before. Each failure doubles
-the time for which that node must be free, up to 30 minutes. With `--stop-first` there is no such limit, because each
-failure means downtime. One worker moves at a time, and those on CPUs go first.
+While it watches, the controller searches every 5 s, and records since when each node has been free. The 30 s keep it
+from taking a GPU in the gap between two consecutive jobs. A move has succeeded if its node has more workers on GPUs
+than before. Each failure doubles the time for which that node must be free, up to 30 minutes. With `--stop-first` there
+is no upper limit, because each failure means downtime. One worker moves at a time, and those on CPUs go first.
 
 No move begins:
 
 - during an update, under a standby or an outdated supervisor, or while a worker is missing, loading or suspect;
 - while a supervisor of the service has a release that would undo the move;
 - for an on-demand worker, until it has had a second request, or a minute of use;
-- from a small GPU, with `--stop-first`, for an actor, or while a sleeping on-demand service may need the fast GPU. Only
-  on-demand workers are evicted, so that service would never get the GPU back. The 30 s begin when it is gone.
+- from a small GPU, if the service has `--stop-first`, or consists of actors;
+- from a small GPU, while a sleeping on-demand service may need the fast GPU. Only on-demand workers are evicted, so the
+  sleeping service would never get the GPU back. The 30 s begin when there is no such service any more.
 
-Example: the count is 1. The worker runs on the graphics of `laptop`, because a job has the card of `box`.
+Example: the count is 1. The worker runs on the integrated graphics of `laptop`, because a job has the GPU of `box`.
 
     time   event                                     state
     0 s    a search finds that the job has ended     watching
     30 s   each search since has found box free      moving: a second worker starts on box
     35 s   that worker is ready                      moving
-    45 s   that worker is proven                     watching: the move has succeeded
+    45 s   that worker is stable                     watching: the move has succeeded
     47 s   the worker on laptop is stopped           no slow worker
 
-If the worker on box crashes instead, the worker on laptop stays, and `gpu_affinity` rules box out for 30 minutes. A
+If the worker on box crashes instead, the worker on laptop stays, and `gpu_affinity` excludes box for 30 minutes. A
 worker on a CPU has more to gain, so for it only the doubling applies: it tries again once box has been free for 60 s.
 """
 
@@ -55,44 +57,44 @@ from .roles import SupervisorRole
 from .values import FreeNodes
 from .worker_sets import ObservedWorker, WorkerSets, distribution_of
 
-# Seconds for which a GPU must be free before a model moves there. It doubles with each move that fails on that node.
+# Seconds for which a GPU must be free before a worker moves to it. The time doubles with each failed move to that node.
 _MIN_FREE_SECONDS = 30
-# Seconds between two searches for a GPU. In a cluster without one they never end.
+# Seconds between two searches for a faster GPU. In a cluster that has none, these searches continue for ever.
 _SEARCH_INTERVAL_SECONDS = 5.0
 
 
 class _RunningMove(NamedTuple):
+    """A move of a worker to a faster GPU that is in progress. `node_id` is the target node."""
+
     node_id: str
     workers_before: int
-    """How many workers were on the GPUs of this node when the move began."""
+    """The number of the service's workers that were on the target node's GPUs when the move began."""
 
 
 class GpuMoveController:
-    """The moves of one supervisor."""
+    """Watches for free GPUs while a worker runs on slow hardware, and decides when to move that worker."""
 
     def __init__(self, role: SupervisorRole, outbox: ActionOutbox) -> None:
         self._role = role
         self._outbox = outbox
         self.slow_workers: list[ObservedWorker] = []
-        """The workers that would move next: all of the slowest class."""
+        """The candidates for the next move: the workers on the slowest hardware, unless that is a fast GPU."""
         self.labels: dict[str, str] = {}
-        """Tells the cluster why they have not moved."""
+        """The labels that this supervisor publishes to explain why its workers are still on slow hardware."""
         self._is_searching = False
-        """This supervisor searches for a faster GPU."""
+        """True while this supervisor searches periodically for a faster GPU."""
         self._may_begin_move = False
-        """The service is complete and quiet, so that a move would disturb nothing."""
+        """True if the service has all its workers, and none is starting, stopping or suspected dead."""
         self._next_search_at = -math.inf
-        """When the next search is due."""
         self._free_since: dict[str, float] = {}
-        """By node, since when each search has found it free."""
+        """For each candidate node, the time since which every search has found a free GPU there."""
         self._move: _RunningMove | None = None
-        """The move that is under way."""
         self._failed_moves_by_node = Counter[str]()
-        """By node, the moves that have failed in a row."""
+        """For each node, the number of consecutive failed moves to that node."""
 
     @property
     def needs_fast_gpu(self) -> bool:
-        """True if the slow workers are on small GPUs. Otherwise they are on CPUs, and any GPU will do."""
+        """True if the workers to move have a slow GPU, and so need a fast one. A worker on a CPU can take any GPU."""
         return any(observed.speed is SpeedClass.SMALL_GPU for observed in self.slow_workers)
 
     @property
@@ -106,7 +108,10 @@ class GpuMoveController:
         return math.inf
 
     def update_from_workers(self, sets: WorkerSets, *, has_starts: bool, may_stop: bool, is_on_demand: bool) -> None:
-        """Takes the workers of one view. `may_stop`: no worker is in doubt, so one could be stopped."""
+        """Finds the workers on slow hardware, and decides whether to search for a faster GPU for them.
+
+        `has_starts` is True while a worker is being started. `may_stop` is True if no worker's state is in doubt.
+        """
         role = self._role
         self.slow_workers = _slowest_workers(sets.current)
         is_settled = not has_starts and all(
@@ -141,6 +146,7 @@ class GpuMoveController:
         return all(role.matches_own_revision(observed.revision) for observed in self.slow_workers)
 
     def _record_move_result(self, sets: WorkerSets) -> None:
+        """Ends the move in progress, if any. The move has succeeded if its target node has gained a GPU worker."""
         if self._move is None:
             return
         node = self._move.node_id
@@ -154,9 +160,10 @@ class GpuMoveController:
     def choose_move_target(
         self, free: FreeNodes, sets: WorkerSets, failed_nodes: Collection[str], now: float
     ) -> str | None:
-        """Takes the nodes with a free GPU. Returns the id of the one to move to, if it is time for that.
+        """Returns the id of the node to which a slow worker should move now, and records that move as begun.
 
-        `failed_nodes`: the nodes on which workers of the service have failed within 30 minutes.
+        If no move should begin, it returns None, and tells the user what the workers are waiting for. `free` has the
+        nodes with a free GPU. `failed_nodes` are those on which the service has failed within the last 30 minutes.
         """
         nodes = faster_free_nodes(self.slow_workers, sets, free, failed_nodes)
         if self.needs_fast_gpu and free.sleeping_service:
@@ -202,6 +209,7 @@ class GpuMoveController:
         return best
 
     def _record_free_nodes(self, nodes: Sequence[str], now: float) -> None:
+        """Records since when each given node has been free, forgets all other nodes, and schedules the next search."""
         if (
             now >= self._next_search_at + _SEARCH_INTERVAL_SECONDS
         ):  # a search was skipped, so the nodes may have been busy meanwhile
@@ -210,14 +218,18 @@ class GpuMoveController:
         self._next_search_at = now + _SEARCH_INTERVAL_SECONDS
 
     def _required_free_seconds(self, node: str) -> int:
-        """Returns the seconds for which a node must be free before a move."""
+        """Returns how long a node must be free before a worker moves there. Each failed move doubles that time."""
         seconds = _MIN_FREE_SECONDS * 2 ** self._failed_moves_by_node[node]
-        if self._role.stops_first:  # each failed move means downtime, so there is no limit
+        if self._role.stops_first:
+            # Let the wait grow without limit, because with `--stop-first` each failed move causes downtime.
             return seconds
         return min(seconds, FAILURE_EXPIRY_SECONDS)
 
     def _report_move_status(self, why: str) -> None:
-        """Sets the labels, and logs each new reason."""
+        """Publishes in a label why the workers are still on slow hardware. An empty reason removes the label.
+
+        It also logs the reason if that has changed, except during a move.
+        """
         if not why:
             self.labels = {}
             return
@@ -234,7 +246,7 @@ class GpuMoveController:
 
 
 def _slowest_workers(workers: Sequence[ObservedWorker]) -> list[ObservedWorker]:
-    """Returns the workers of the slowest class; none if all are on fast GPUs."""
+    """Returns the workers on the slowest class of hardware, or an empty list if all workers are on fast GPUs."""
     slowest = min((observed.speed for observed in workers), default=SpeedClass.GPU)
     if slowest is SpeedClass.GPU:
         return []

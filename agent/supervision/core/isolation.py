@@ -1,8 +1,8 @@
-"""`IsolationTracker`: decides how much of its node's view a supervisor may act on. No I/O, and no clock.
+"""Decides what a supervisor may do while its node is cut off from the cluster, or its agent does not respond.
 
-A node that hears no other node cannot tell the death of all others from its own cut cable. In the first case the
-service needs new workers here. In the second, the workers elsewhere still serve, and must be left alone. So an isolated
-supervisor first waits, and then looks after its own node only.
+A node that reaches no other node cannot tell whether all the others have died, or its own cable is cut. In the first
+case, the service needs new workers on this node. In the second, the workers elsewhere still serve, and must be left
+alone. So an isolated supervisor first waits, and then manages only the workers on its own node.
 
   NO_VIEW --a view with other nodes--> LISTENING --0.5 s--> CONNECTED
       |                                 |     ^                 |
@@ -12,9 +12,9 @@ supervisor first waits, and then looks after its own node only.
                                         |
                                         +--10 s--> ALONE --another node--> LISTENING
 
-A supervisor begins in NO_VIEW, and returns there from any state when its agent does not answer. It acts only while it
-is CONNECTED, on the whole view, or ALONE, on the workers and supervisors of its own node. A cluster that has only ever
-had one node is not isolated.
+A supervisor begins in NO_VIEW, and returns there from any state when its agent does not respond. It acts in only two
+states: in CONNECTED on the whole view, and in ALONE on the workers and supervisors of its own node. A cluster that has
+only ever had one node is not isolated.
 
 Example: the count is 2, with a worker on each of `a` and `b`. The supervisor runs on `a`, whose cable is cut. The
 times count from when the agent on `a` has noticed that, which takes a few seconds.
@@ -23,7 +23,7 @@ times count from when the agent on `a` has noticed that, which takes a few secon
     0 s     CUT_OFF    logs that it is paused; `Reconciler` withdraws the starts on other nodes
     10 s    ALONE      counts only the worker on a, and starts a second worker there if a has the capacity
     60 s    LISTENING  sees the three workers, because the cable is back, but does nothing yet
-    60.5 s  CONNECTED  acts on the whole view, and stops one worker as a surplus 2 s later
+    60.5 s  CONNECTED  acts on the whole view, and stops one surplus worker 2 s later
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from collections.abc import Iterable
 from .events import ActionOutbox, warning_event
 from .values import PEER_DISCOVERY_SECONDS, NodeUnavailability, ServiceView
 
-# Seconds of isolation after which a node looks after itself. Most cuts are shorter.
+# Seconds for which a supervisor on an isolated node waits before it manages workers there. Most outages are shorter.
 _ISOLATION_TIMEOUT_SECONDS = 10.0
 
 
@@ -47,27 +47,28 @@ class _ContactState(enum.Enum):
 
 
 class IsolationTracker:
-    """The contact of one supervisor with its cluster."""
+    """Tracks whether a supervisor is in contact with its cluster, and so which workers it may manage."""
 
     def __init__(self, outbox: ActionOutbox) -> None:
         self._outbox = outbox
         self._state = _ContactState.NO_VIEW
         self._isolated_on: str | None = None
-        """The id of the own node while the state is CUT_OFF or ALONE."""
+        """The id of the local node if it was isolated in the latest view; None if it could reach other nodes."""
         self._changed_at = 0.0
-        """When the state last became LISTENING or CUT_OFF."""
+        """The time at which the supervisor last lost or regained contact with the other nodes."""
         self._was_connected = False
-        """The state has been CONNECTED before. This only chooses the words of the log."""
+        """True if the supervisor has been connected to the cluster before. It affects only the wording of the log."""
 
     def handle_view_unavailable(self, reason: str) -> None:
         self._state = _ContactState.NO_VIEW
         self._warn_once(f"is paused: {reason}")
 
     def has_connectivity_changed(self, view: ServiceView) -> bool:
-        """Returns True for the first view after NO_VIEW, and for a view that begins or ends an isolation."""
+        """Returns True if the local node has just lost or regained contact, or its agent has just begun to respond."""
         return self._state is _ContactState.NO_VIEW or view.isolated_node_id != self._isolated_on
 
     def update_from_view(self, view: ServiceView, now: float) -> None:
+        """Sets the state from whether the local node is isolated, and for how long that has been so."""
         if self.has_connectivity_changed(view):
             self._isolated_on = view.isolated_node_id
             self._changed_at = now
@@ -86,7 +87,10 @@ class IsolationTracker:
             self._warn_once("manages only this node's workers until another node is reachable again")
 
     def trusted_view(self, view: ServiceView, worker_nodes: Iterable[str]) -> ServiceView | None:
-        """Returns the part of the view to act on, if any. `worker_nodes`: the nodes of the workers followed so far."""
+        """Returns the part of the view that the supervisor may act on, or None if the supervisor must wait.
+
+        `worker_nodes` has the ids of the nodes on which the supervisor has been tracking workers.
+        """
         if self._state is _ContactState.CONNECTED:
             return view
         if self._state is not _ContactState.ALONE:

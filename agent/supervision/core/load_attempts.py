@@ -1,54 +1,54 @@
-"""`LoadAttemptSelector`: chooses the nodes for the next load of an on-demand model, after loads that have exited.
+"""Chooses the nodes on which an on-demand model is loaded next, taking its earlier failed loads into account.
 
 A failed load says little about the next one. The node may lack the model's file or its engine, or the memory estimate
-may be too low for a shared GPU. So the request stays held, and the model is tried elsewhere. No I/O, and no clock.
+may be too low for a shared GPU. So the proxy keeps holding the request, and the model is tried on another node.
 
-A *try* is one load. It seldom names a node: it leaves nodes out, and the wait queue chooses among the others. A *round*
-is the tries between two backoffs; `on_demand` decides when a round ends. *Neighbours* are the on-demand workers of
-other services. All nodes are named by id.
+An *attempt* is one load. It seldom names a node: it excludes some nodes, and the wait queue chooses among the others. A
+*round* is the series of attempts between two backoffs; `on_demand` decides when a round ends. *Neighbours* are the
+on-demand workers of other services. All nodes are given by id.
 
-Choosing a try
---------------
+Choosing an attempt
+-------------------
 
-`_attempts_by_preference` lists the possible tries, the preferred one first. `best_attempt` is the first of the fastest.
-Only a search can tell if a try has a node, and how fast the model would run there. So the caller searches for
-`best_attempt`, reports the answer to `handle_search_result`, and repeats that until `best_attempt` stays the same.
-During these searches, each try is in one of three states:
+`_attempts_by_preference` lists the possible attempts, the preferred one first. `best_attempt` is the first of those on
+which the model would run fastest. Only a search can tell if an attempt has a node, and how fast the model would run
+there. So the caller searches for `best_attempt`, passes the result to `handle_search_result`, and repeats that until
+`best_attempt` stays the same. During these searches, each attempt is in one of three states:
 
     unsearched --a node fits, now or after a wait--> ranked by its speed
         |                                                |
         +--no node fits--> skipped <--no node fits any more, or a job has blocked its start
 
-An unsearched try counts as fast, so a CPU is chosen only when all GPUs are ruled out. Unlike a neighbour, a batch job
-is never evicted, so a try is skipped after 10 s behind a job, unless the try is *patient*. While no node has failed,
-the try on all nodes is never skipped, so the request then simply waits.
+An unsearched attempt counts as fast, so a CPU is chosen only when all GPUs are ruled out. Unlike a neighbour, a batch
+job is never evicted, so an attempt is skipped after 10 s behind a job, unless it has `waits_behind_jobs`. While no node
+has failed, the attempt on all nodes is never skipped, so the request then simply waits.
 
 Two rules protect the neighbours from a model that cannot load:
 
-- After two tries of a round have evicted a neighbour, the round leaves out all nodes with neighbours.
-- If the model has failed twice in a row on a node, and loads elsewhere, it may only take free capacity there. While
-  that node has none, the tries leave it out (`protected_nodes`).
+- After two attempts of a round have evicted a neighbour, the round excludes all nodes with neighbours.
+- If the model has failed twice in a row on a node, and loads elsewhere, it may only take free capacity on that node.
+  While the node has none, the attempts exclude it (`protected_nodes`).
 
 What is remembered
 ------------------
 
-    what                                until
-    the answers to the searches         the next load has ended, or a new request arrives
-    the evictions and the try alone     the round ends
-    the nodes that have been tried      the model loads, or a later round finds no untried node
-    the failed loads of each node       a worker proves itself there, or 30 minutes after the latest (`node_failures`)
-    where and how the model has loaded  the supervisor exits
+    what                                    until
+    the results of the searches             the next load has ended, or a new request arrives
+    evictions, a failed exclusive attempt   the round ends
+    the nodes that have been tried          the model loads, or a later round finds no untried node
+    the failed loads of each node           a worker is stable there, or 30 minutes after the latest (`node_failures`)
+    where and how the model has loaded      the supervisor exits
 
 Example: `a` has a GPU with a neighbour, `b` has a free GPU, and `c` has only a CPU. The model's file is missing on `b`,
 and its estimate is too low for the shared GPU.
 
-    search for       answer      then
-    any node         a GPU       the load on a exits, and the neighbour is still there
-    any but a        a GPU       the load on b exits
-    any but a and b  only a CPU  no load yet, because an unsearched try may be faster
-    only a, alone    a GPU       the neighbour is evicted, and the model loads
+    search for             result      then
+    any node               a GPU       the load on a exits, and the neighbour is still there
+    any but a              a GPU       the load on b exits
+    any but a and b        only a CPU  no load yet, because an unsearched attempt may be faster
+    only a, exclusive GPU  a GPU       the neighbour is evicted, and the model loads
 
-If the model needs its own GPU at the next request too, all later loads begin alone.
+If the model needs an exclusive GPU at the next request too, all later loads ask for one from the start.
 """
 
 from __future__ import annotations
@@ -60,29 +60,30 @@ from typing import NamedTuple
 from .node_failures import NodeFailureTracker
 from .values import CPU_SPEED, GPU_SPEED, CapacitySearch, FreeNodes
 
-# Limit of the tries in one round that evict. Without it, a wrong command would unload a model on each node.
+# Maximum number of failed loads between two backoffs that may evict another service's model. Without this limit, a
+# broken command would evict a model on every node.
 _MAX_EVICTIONS_PER_ROUND = 2
-# Number of loads with the same outcome that rule out chance.
+# Number of consecutive model loads with the same outcome after which that outcome is no longer put down to chance.
 _CONCLUSIVE_LOAD_COUNT = 2
 
 
 class LoadAttempt(NamedTuple):
-    """The nodes for one load: `only_node`, or any but the `excluded_nodes`."""
+    """The constraints for one attempt to load a model: it may use `only_node`, or else any but the `excluded_nodes`."""
 
     excluded_nodes: frozenset[str] = frozenset()
     only_node: str | None = None
     needs_exclusive_gpu: bool = False
-    """The worker shares its GPU with no neighbour."""
+    """True if the worker must not share its GPU with on-demand workers of other services."""
     waits_behind_jobs: bool = False
-    """The start waits even behind a job."""
+    """True if the attempt keeps waiting while a batch job occupies its nodes. Other attempts give up after 10 s."""
     needs_free_node: bool = False
-    """The try is not worth an eviction or a wait."""
+    """True if the attempt is made only on a node that is free now, without waiting and without evicting a model."""
 
     def allows_node(self, node_id: str) -> bool:
         return node_id not in self.excluded_nodes and self.only_node in (None, node_id)
 
     def restrict_search(self, search: CapacitySearch) -> CapacitySearch:
-        """Returns the search for the nodes that both this try and the search allow."""
+        """Returns a search for the nodes that both this attempt and the given search allow."""
         avoid = self.excluded_nodes.union(search.excluded_nodes)
         # An isolated supervisor searches only its own node. A try for another node must then find nothing.
         if search.only_node and self.only_node not in (None, search.only_node):
@@ -97,50 +98,53 @@ class LoadAttempt(NamedTuple):
 
 @dataclass
 class _SearchResults:
-    """The answers to all searches for the coming load."""
+    """What the searches for free nodes have found out while choosing where to load the model next."""
 
     speeds: dict[LoadAttempt, int] = field(default_factory=dict[LoadAttempt, int])
-    """For each try that has been searched, the model's speed on the best of its nodes."""
+    """For each attempt whose nodes have been searched, how fast the model would run on the best of those nodes."""
     skipped: set[LoadAttempt] = field(default_factory=set[LoadAttempt])
-    """The tries that have no node, or that a job has blocked."""
+    """The attempts that are ruled out, because no node fits or because a batch job has blocked them for too long."""
     neighbours: dict[str, set[str]] = field(default_factory=dict[str, set[str]])
-    """By node, the claim ids of all neighbours that any of the searches has seen."""
+    """The claim ids of other services' on-demand workers that any of the searches has seen, by node id."""
     protected_nodes: set[str] = field(default_factory=set[str])
-    """The nodes without free capacity on which the model keeps failing, while it loads elsewhere."""
+    """The nodes on which the model must not evict other models, because it keeps failing there but loads elsewhere."""
 
 
 class _LatestSearch(NamedTuple):
-    """The latest search. The last one before a load is for the try that is then made, so it describes that load."""
+    """Facts from the latest search for nodes, which describe the conditions under which the latest load was started."""
 
     was_exclusive: bool = False
     was_estimated_for_gpu: bool = False
-    """The model's GPU memory is shoal's estimate, and so may be too low. An amount that the user has stated is not."""
+    """True if the model's GPU memory was estimated by shoal, and not stated by the user. An estimate may be too low."""
     nodes_with_neighbours: frozenset[str] = frozenset()
 
 
 class LoadAttemptSelector:
-    """The tries of one service."""
+    """Chooses the nodes for the next attempt to load one service's model, based on where earlier loads have failed."""
 
     def __init__(self, failures: NodeFailureTracker) -> None:
         self._failures = failures
         self._last_loaded_node: str | None = None
-        """The node on which the model last loaded. None if it never has, or if that node no longer suits."""
+        """The node on which the model last loaded; None if it never has, or if that node no longer fits."""
         self._exclusive_instances: set[str] = set()
-        """The instances of the latest workers, as long as each had its GPU to itself."""
+        """The ids of the latest consecutive workers that had a GPU to themselves. After two, all loads ask for that."""
         self._tried_nodes: set[str] = set()
-        """The nodes that have failed since the model last loaded anywhere, or since `reset_tried_nodes`."""
+        """The nodes on which a load has failed since the model last loaded anywhere, or since `reset_tried_nodes`."""
         self._nodes_to_try_exclusively: list[str] = []
-        """The tried nodes on which the model failed beside neighbours, in the order of their tries."""
+        """The nodes on which the model has failed on a shared GPU, and may be retried with the whole GPU, in order."""
         self._eviction_count = 0
-        """The number of failed tries in this round that have evicted a neighbour."""
+        """The number of failed loads since the last backoff or success that have evicted another service's model."""
         self._has_exclusive_attempt_failed = False
-        """A try of this round has failed although it had the GPU to itself."""
+        """True if, since the last backoff or success, a load has failed although it had a GPU to itself."""
         self._search_results = _SearchResults()
         self._latest_search = _LatestSearch()
 
     @property
     def best_attempt(self) -> LoadAttempt | None:
-        """The first of the fastest tries; None if none is left. A try counts as fast until a search says otherwise."""
+        """The attempt on whose nodes the model would run fastest; None if all attempts are ruled out.
+
+        An attempt is assumed to be fast until a search shows otherwise. A tie goes to the most preferred attempt.
+        """
         searches = self._search_results
         protected = set(searches.protected_nodes)
         if self._eviction_count >= _MAX_EVICTIONS_PER_ROUND:
@@ -158,7 +162,7 @@ class LoadAttemptSelector:
         return self._last_loaded_node is not None and self._last_loaded_node not in self._tried_nodes
 
     def _attempts_by_preference(self) -> Iterator[LoadAttempt]:
-        """Yields the possible tries, the preferred one first."""
+        """Yields the possible choices of nodes for loading the model, the most promising one first."""
         alone = len(self._exclusive_instances) >= _CONCLUSIVE_LOAD_COUNT
         tried = frozenset(self._tried_nodes)
         failed = self._failures.nodes_with_failed_loads() | tried
@@ -187,10 +191,13 @@ class LoadAttemptSelector:
             yield LoadAttempt(only_node=self._last_loaded_node, needs_exclusive_gpu=alone, waits_behind_jobs=True)
 
     def handle_search_result(self, attempt: LoadAttempt, free: FreeNodes, *, is_blocked: bool) -> None:
-        """Takes the answer to the search for a try. `is_blocked`: its start has waited for a job for too long."""
+        """Records the search result for an attempt's nodes, and rules the attempt out if it cannot get a node.
+
+        `is_blocked` is True if the attempt's start has been waiting too long, for example for a batch job to finish.
+        """
         self._record_search_result(attempt, free)
         if self._has_known_good_node:
-            self._protect_failing_nodes(attempt, free)
+            self._protect_neighbours_on_failing_nodes(attempt, free)
 
         is_worth_waiting = free.has_busy_node and not attempt.needs_free_node
         has_node = bool(free.names_by_id) or is_worth_waiting
@@ -214,8 +221,8 @@ class LoadAttemptSelector:
         for node_id, claim_ids in free.neighbours.items():
             self._search_results.neighbours.setdefault(node_id, set()).update(claim_ids)
 
-    def _protect_failing_nodes(self, attempt: LoadAttempt, free: FreeNodes) -> None:
-        """Spares each node of this try on which the model keeps failing, unless it could load there without harm."""
+    def _protect_neighbours_on_failing_nodes(self, attempt: LoadAttempt, free: FreeNodes) -> None:
+        """Excludes each node on which the model keeps failing, unless a load there would evict no other model."""
         harmless = set(free.names_by_id)
         if attempt.needs_exclusive_gpu:  # it would evict the neighbours even where capacity is free
             harmless.difference_update(free.neighbours)
@@ -224,11 +231,14 @@ class LoadAttemptSelector:
                 self._search_results.protected_nodes.add(node_id)
 
     def clear_search_results(self) -> None:
-        """Makes each try unsearched again, because the answers are out of date."""
+        """Discards the stale results of earlier searches, so that each attempt's nodes are searched again."""
         self._search_results = _SearchResults()
 
     def record_failed_load(self, node_id: str, neighbours: frozenset[str]) -> None:
-        """Notes a failed load. `neighbours`: the claim ids of those that the node still has."""
+        """Records that the model has failed to load on a node, so that the next attempt differs from this one.
+
+        `neighbours` has the claim ids of the other services' on-demand workers that still run on the node.
+        """
         # No node reports whom a load has evicted. So a neighbour that has gone since the searches counts as evicted.
         evicted = self._search_results.neighbours.get(node_id, set()) - neighbours
         if evicted:
@@ -249,7 +259,7 @@ class LoadAttemptSelector:
         self.clear_search_results()
 
     def record_successful_load(self, node_id: str, instance: str, *, has_exclusive_gpu: bool) -> None:
-        """Notes a worker that has become ready, whichever supervisor has started it."""
+        """Records that a worker has loaded the model and become ready, whichever supervisor has started it."""
         self._last_loaded_node = node_id
         if not has_exclusive_gpu:
             self._exclusive_instances.clear()
@@ -259,13 +269,16 @@ class LoadAttemptSelector:
         self.end_round()
 
     def end_round(self) -> None:
-        """Renews the limits of a round. The tried nodes stay so, and the next round begins with the others."""
+        """Resets the limits on evictions and on retries with a whole GPU, when a backoff begins or a load succeeds.
+
+        It keeps the list of failed nodes, so that the first attempt after a backoff goes to a different node.
+        """
         self._eviction_count = 0
         self._has_exclusive_attempt_failed = False
         self.clear_search_results()
 
     def reset_tried_nodes(self) -> None:
-        """Gives each node another try."""
+        """Forgets which nodes have just failed to load the model, so that each of them may be tried again."""
         self._tried_nodes.clear()
         self._nodes_to_try_exclusively.clear()
         self.clear_search_results()

@@ -1,50 +1,51 @@
-"""`OnDemandController`: says when a service needs its worker, backs off after failed loads, and names the `Phase`.
+"""Decides when an on-demand service needs its worker, backs off after failed loads, and reports the service's `Phase`.
 
-The supervisor only starts the worker. Its node stops it when it is idle or evicted (`node/claims/eviction`), so that
-needs no supervisor. Such a stop is no failure. No I/O, and no clock.
+An on-demand service has one worker, which runs only while there are requests. The supervisor starts that worker. The
+worker's own node stops it when it is idle or evicted (`node/claims/eviction`), so stopping needs no supervisor. Such a
+stop is not a failure.
 
 Demand
 ------
 
-The active supervisor wants a worker while a proxy holds a request, while an update must try its command, and while a
-worker that is in use must be replaced. A standby wants one only if the active supervisor ignores a held request.
+The active supervisor wants a worker while a proxy holds a request, while an update must test its command, and while a
+worker that is in use must be replaced. A standby wants a worker only if the active supervisor ignores a held request.
 
-The round
----------
+Rounds
+------
 
-A *round* is the loads between two backoffs. `load_attempts` chooses the nodes for each of them.
+A *round* is the series of load attempts between two backoffs. `load_attempts` chooses the nodes for each attempt.
 
-    _FirstTry --a load exits--> _Retrying --no try is left, or nobody waits any more--> _BackedOff
-       ^  ^                         |                                                       |
-       |  +---a worker is ready-----+                                                       |
-       +------a worker has been ready for 10 s, or was ready until its node stopped it------+
+    _FirstAttempt --a load exits--> _Retrying --no attempt is left, or nobody waits any more--> _BackedOff
+       ^  ^                             |                                                           |
+       |  +-----a worker is ready-------+                                                           |
+       +----------a worker has been ready for 10 s, or was ready until its node stopped it----------+
 
 Only a load that exits is retried at once, while the request stays held. Any other failure leads straight to
 `_BackedOff`: a load that hangs, a crash soon after the load, a mistake in the command, or a start that fails before it
-has a node. To repeat those on each node would take too long, or would not help. A start that is merely refused or
-cancelled is no failed load. Neither does a failed move end a round, because the earlier worker still serves.
+has a node. Repeating those on each node would take too long, or would not help. A start that is merely refused or
+cancelled is not a failed load. A failed move to a faster GPU does not end a round, because the old worker still serves.
 
-In `_BackedOff`, requests fail at once until the backoff is over. Each later round has a single try, and each failure
-doubles the backoff, from 10 s to 10 minutes. This backoff is for all nodes together, and much longer than that of
-ordinary workers, because each try may evict a model that works. Each failed round is also reported to the update, if
-there is one, which is given up after two.
+In `_BackedOff`, requests fail at once until the backoff is over. Each later round has a single attempt, and each
+failure doubles the backoff, from 10 s to 10 minutes. This backoff covers all nodes together. It is much longer than
+that of permanent workers, because each attempt may evict a model that works. Each failed round is also reported to the
+rolling update, if there is one, which is aborted after two failed rounds.
 
-Two timers run beside the round. `_VanishedWorker` delays the next start until the cause of a loss is known.
-`_StartProgress` tells a start that makes progress from one that is blocked.
+Two timers run beside the round. `_VanishedWorker` delays the next start until it is known why the last worker vanished.
+`_StartProgress` distinguishes a start that makes progress from one that is blocked.
 
 Each round takes a node that has not been tried since the model last loaded. Once all have been, that list starts over.
 
 Example: the model's file is missing on both `a` and `b`, until it is copied to `b`.
 
-    time  event                                     round       phase    result
-      0   a proxy holds a request                   _FirstTry   waking   a start for any node
-      3   the load on a exits                       _Retrying   waking   a start for any node but a
-      6   the load on b exits, and no try is left   _BackedOff  failed   requests fail for 10 s
-     16   the backoff is over; a request is held    _BackedOff  waking   a start for any node
-     19   the load on a exits                       _BackedOff  failed   requests fail for 20 s; b gets no try
-     39   the backoff is over; a request is held    _BackedOff  waking   a start for any node but a
-     42   the worker on b is ready                  _BackedOff  awake    a crash now would mean 40 s
-     52   the worker has been ready for 10 s        _FirstTry   awake    the label `LOAD_FAILED` goes
+    time  event                                     round          phase    result
+      0   a proxy holds a request                   _FirstAttempt  waking   a start for any node
+      3   the load on a exits                       _Retrying      waking   a start for any node but a
+      6   the load on b exits; no attempt is left   _BackedOff     failed   requests fail for 10 s
+     16   the backoff is over; a request is held    _BackedOff     waking   a start for any node
+     19   the load on a exits                       _BackedOff     failed   requests fail for 20 s; b is not tried
+     39   the backoff is over; a request is held    _BackedOff     waking   a start for any node but a
+     42   the worker on b is ready                  _BackedOff     awake    a crash now would mean a backoff of 40 s
+     52   the worker has been ready for 10 s        _FirstAttempt  awake    the label `LOAD_FAILED` is removed
 """
 
 from __future__ import annotations
@@ -66,45 +67,47 @@ from .worker_sets import ObservedWorker, WorkerSets
 if TYPE_CHECKING:
     from ...client.values import Label, Worker
 
-# Bounds in seconds of the backoff, which doubles with each failed round.
+# The first and the longest backoff, in seconds, after a model has failed to load. Each further failure doubles it.
 _INITIAL_BACKOFF_SECONDS = 10
 _MAX_BACKOFF_SECONDS = 600
-# Seconds for which no worker is started after an unproven one has vanished.
+# Seconds for which the next start is delayed after a new worker has vanished, to learn from its job whether it crashed.
 _JOB_RESULT_WAIT_SECONDS = 2.0
-# Seconds for which a start may wait for something other than an eviction before it counts as blocked. A login and the
-# moment between a grant and its worker look like that too.
+# Seconds after which a waiting start is reported as blocked, unless it waits only for an eviction. Shorter waits are
+# normal, for example during a login on the node, or between the grant of resources and the worker's appearance.
 _BLOCKED_AFTER_SECONDS = 10.0
 
 
-class _FirstTry:
-    """No load has failed since the last success."""
+class _FirstAttempt:
+    """The state in which no attempt to load the model has failed since it last loaded successfully."""
 
 
 @dataclass(frozen=True)
 class _Retrying:
-    """A load of this revision has exited, and the first round goes on with further tries."""
+    """The state in which a worker has exited while loading the model, and the load is retried without a backoff."""
 
     revision: Revision
 
 
 @dataclass(frozen=True)
 class _BackedOff:
-    """A round has failed, and no worker has proven itself since. The latest backoff lasts `seconds`, `until` then."""
+    """The state after the model has failed to load. It lasts until a worker succeeds, even if the backoff is over."""
 
     seconds: int
+    """The length of the latest backoff."""
     until: float
+    """The time at which the latest backoff ends."""
 
 
 class _VanishedWorker:
-    """The last worker, if it has left the view before its proof, and without a reason from its node.
+    """Remembers a worker that has vanished for an unknown reason before it became stable, and delays the next start.
 
-    It has crashed or was cancelled, and only the result of its job tells which. A crashed job reports at once, but a
-    cancelled one much later. So the next start waits a moment for that result, and without one nothing has failed.
+    The worker has either crashed or been cancelled, and only the result of its job tells which. A crashed job reports
+    at once, but a cancelled one much later. So the next start waits a moment. No result by then means no failure.
     """
 
     def __init__(self) -> None:
         self.observed: ObservedWorker | None = None
-        """The worker, for as long as a late result can still count as its failure."""
+        """The vanished worker. It is kept while a late result of its job could still count as a failed load."""
         self._delay_until = -math.inf
 
     def delays_start(self, now: float) -> bool:
@@ -122,13 +125,13 @@ class _VanishedWorker:
 
 
 class _StartProgress:
-    """The wait of the next start for a node. It is *blocked* after 10 s without progress, as behind a job."""
+    """Tracks an on-demand worker's wait for a node. The start counts as blocked after 10 s without progress."""
 
     def __init__(self) -> None:
         self._progress_at = -math.inf
-        """When the wait began, or last made progress."""
+        """The time at which the wait for a node began, or last made progress."""
         self.reason = ""
-        """What the start waits for, in words; "" if that is not known."""
+        """A text for the user that says what the start is waiting for; "" if that is not known."""
 
     def is_blocked(self, now: float) -> bool:
         return now >= self._progress_at + _BLOCKED_AFTER_SECONDS
@@ -141,19 +144,23 @@ class _StartProgress:
         self.reason = reason
 
     def handle_search_result(self, free: FreeNodes, now: float) -> None:
-        if free.pending_eviction:  # only other on-demand workers are in the way, and those will be evicted
+        if free.pending_eviction:
+            # Waiting for other on-demand workers counts as progress, because those workers will be evicted.
             self.restart(now, f"in the wait queue: {free.pending_eviction}")
         elif free.blocking_jobs:
             self.reason = f"the nodes that fit are busy; it waits for {free.blocking_jobs}"
-        elif not self.is_blocked(now):  # afterwards the text stays, because each change of it is gossiped
+        elif not self.is_blocked(now):
+            # Update this text only until the start counts as blocked, because each change is gossiped to all nodes.
             self.reason = free.no_capacity_reason
 
 
 class OnDemandController:
-    """The demand for one service. `on_round_failed` is called with the revision whenever a backoff begins.
+    """Decides when an on-demand service needs its worker, and retries or backs off when the model fails to load.
 
-    Call `update_demand` with each view. While `wants_worker` holds, pass each search through `restrict_search`, and its
-    answer to `accept_search_result`. The other methods that change something report what has become of a worker.
+    Call `update_demand` with each view. While `wants_worker` is True, pass each search for free nodes through
+    `restrict_search`, and its result to `accept_search_result`. Report what becomes of each worker through the
+    `record_` and `handle_` methods. Whenever a backoff begins, `on_round_failed` is called with the revision that
+    failed to load.
     """
 
     def __init__(
@@ -163,24 +170,24 @@ class OnDemandController:
         self._failures = failures
         self._on_round_failed = on_round_failed
         self.is_on_demand: bool = False
-        """True if this supervisor or the active one has an idle time. It is False until the first view."""
+        """True if this supervisor or the active one was started with `--idle`. It is False until the first view."""
         self.wants_worker: bool = False
-        """True while there is demand, and neither a backoff nor a vanished worker delays the start."""
-        self._round: _FirstTry | _Retrying | _BackedOff = _FirstTry()
+        """True if the service needs its worker now, and no backoff or other delay prevents a start."""
+        self._round: _FirstAttempt | _Retrying | _BackedOff = _FirstAttempt()
         self._attempts = LoadAttemptSelector(failures)
         self._searched_attempt = LoadAttempt()
-        """The try for which the latest search was made."""
+        """The load attempt whose nodes the latest search for free capacity has covered."""
         self._start_progress = _StartProgress()
         self._vanished = _VanishedWorker()
         self._has_stable_worker = False
-        """True if a proven, up-to-date worker serves. Any other load is then a move to a faster node."""
+        """True if a stable, up-to-date worker is serving. Any further worker is then a move to a faster node."""
         self._asleep_reason = ""
-        """Why a node has stopped the last worker, in words; "" once there is a worker again."""
+        """A text for the user that says why the last worker was stopped by its node; "" once there is a new worker."""
 
     def update_demand(
         self, view: ServiceView, role: SupervisorRole, sets: WorkerSets, now: float, *, is_updating: bool
     ) -> None:
-        """Takes a view, and sets `is_on_demand` and `wants_worker`."""
+        """Decides from a new view whether the service runs on demand, and whether it needs a worker now."""
         active = demand_state(view.supervisors)
         self.is_on_demand = self._idle_seconds > 0 or active is not None
         self._has_stable_worker = any(observed.is_stable and observed.is_serving for observed in sets.current)
@@ -210,22 +217,25 @@ class OnDemandController:
             self._start_progress.restart(now)
 
     def is_start_delayed(self, now: float) -> bool:
-        """Returns True while no worker may start, whatever the demand."""
+        """Returns True during a backoff, or during the short wait to learn why the last worker has vanished."""
         return self._active_backoff(now) is not None or self._vanished.delays_start(now)
 
     def _active_backoff(self, now: float) -> _BackedOff | None:
-        """Returns the backoff, unless it is over."""
+        """Returns the current backoff, or None if there is none or it has expired."""
         if isinstance(self._round, _BackedOff) and now < self._round.until:
             return self._round
         return None
 
     def restrict_search(self, search: CapacitySearch) -> CapacitySearch:
-        """Returns the search for the next try."""
+        """Returns the search limited to the nodes on which the next attempt to load the model should run."""
         self._searched_attempt = self._attempts.best_attempt or LoadAttempt()
         return self._searched_attempt.restrict_search(search)
 
     def accept_search_result(self, free: FreeNodes, now: float) -> bool:
-        """Takes the answer to that search. Returns False if another try is better, or if no try is left."""
+        """Records the result of a search for nodes. Returns True if the model should be loaded on the searched nodes.
+
+        It returns False if a different set of nodes is now more promising, or if no nodes are left to try.
+        """
         self._start_progress.handle_search_result(free, now)
         self._attempts.handle_search_result(
             self._searched_attempt, free, is_blocked=self._start_progress.is_blocked(now)
@@ -242,13 +252,16 @@ class OnDemandController:
         return False
 
     def handle_vanished_worker(self, observed: ObservedWorker, now: float) -> None:
-        """Notes a worker that has vanished before its proof. It has failed only if `handle_job_failure` says so."""
+        """Records that a new worker has vanished. The worker counts as failed only if its job reports a failure."""
         self._vanished.expect_job_result(observed, now)
 
     def handle_job_failure(
         self, start_number: int, failure: StartFailure, listed: Iterable[ObservedWorker], now: float
     ) -> bool:
-        """Takes the failure of a start whose worker is `listed` or has vanished. Returns True if that was a load."""
+        """Counts a failed job as a failed load, unless the job's worker was stable. Returns True if it was counted.
+
+        The job's worker may still be among the `listed` workers, or may have just vanished.
+        """
         for observed in (*listed, self._vanished.observed):
             if observed is not None and _is_failed_load(observed, start_number, failure):
                 observed.stop_sent_at = now  # it counts as stopped, so that its exit is no second failure
@@ -262,10 +275,9 @@ class OnDemandController:
     def record_failed_load(
         self, node_id: str | None, revision: Revision, now: float, exit_result: StartFailure | None = None
     ) -> None:
-        """Notes a failed load.
+        """Records that the model has failed to load, and either retries at once on another node or begins a backoff.
 
-        `exit_result`: the result of its job, if the load has exited, and so may work elsewhere. Its `neighbours` are
-        the other on-demand workers on that node.
+        Pass the job's failure as `exit_result` if the worker exited while loading. Only such a load is retried at once.
         """
         self._failures.record_failed_load(node_id, now)
         if self._has_stable_worker:  # only a move has failed, and no request with it
@@ -283,7 +295,7 @@ class OnDemandController:
             self._begin_backoff(revision, now)
 
     def _begin_backoff(self, revision: Revision, now: float) -> None:
-        """Ends the round as failed."""
+        """Stops trying to load the model for a while. Each consecutive backoff is twice as long, up to a limit."""
         seconds = _INITIAL_BACKOFF_SECONDS
         if isinstance(self._round, _BackedOff):
             seconds = min(2 * self._round.seconds, _MAX_BACKOFF_SECONDS)
@@ -294,24 +306,24 @@ class OnDemandController:
         self._on_round_failed(revision)
 
     def record_successful_load(self, worker: Worker) -> None:
-        """Notes a worker that has become ready. It may still crash, so a backoff is reset only by `reset_backoff`."""
+        """Records that a worker has become ready. It does not reset the backoff, because the worker may still crash."""
         # The label says that the worker has its GPU to itself.
         self._attempts.record_successful_load(worker.node_id, worker.instance, has_exclusive_gpu=ALONE in worker.labels)
         self._vanished.forget_worker()
         if isinstance(self._round, _Retrying):
-            self._round = _FirstTry()
+            self._round = _FirstAttempt()
 
     def reset_backoff(self) -> None:
-        """Notes a worker that has proven itself, or that was ready until its node stopped it."""
+        """Clears the backoff after a worker has become stable, or was ready until its node stopped it on purpose."""
         if isinstance(self._round, _BackedOff):
-            self._round = _FirstTry()
+            self._round = _FirstAttempt()
 
     def record_stop_by_node(self, observed: ObservedWorker, reason: str) -> None:
-        """Notes a worker that its node has stopped, as for an eviction. That is no failure."""
+        """Remembers why a node has stopped the worker, for example to evict it. Such a stop is not a failure."""
         self._asleep_reason = f"its worker on {observed.worker.node} {reason}"
 
     def phase_labels(self, sets: WorkerSets, now: float) -> dict[str, Label]:
-        """Returns the labels from which proxies and `shoal workers` read the phase."""
+        """Returns the labels that tell proxies and `shoal workers` the service's phase, such as asleep or waking."""
         if not self._idle_seconds:
             return {}
         # A standby of an earlier release goes by the count. So the count is 1 only while there is a worker.
@@ -325,6 +337,7 @@ class OnDemandController:
         return labels
 
     def _demand_state(self, sets: WorkerSets, now: float) -> DemandState:
+        """Returns the phase of the on-demand service, with an explanation for the user where there is one."""
         if sets.serving:
             return DemandState(Phase.AWAKE)
         if backoff := self._active_backoff(now):
@@ -345,8 +358,8 @@ class OnDemandController:
 
 
 def _is_failed_load(observed: ObservedWorker, start_number: int, failure: StartFailure) -> bool:
-    """Returns True if the failure of a start is that of this worker, and has not been counted yet."""
+    """Returns True if this worker came from the failed start, and is neither stable nor already counted as stopped."""
     if observed.is_stable or observed.stop_sent_at is not None:
         return False
-    # The node is compared too, because the worker's start may have been guessed.
+    # Compare the node too, because the worker's `start_number` may be only a guess.
     return observed.start_number == start_number and failure.node_id in (None, observed.worker.node_id)

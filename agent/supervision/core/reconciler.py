@@ -1,43 +1,52 @@
-"""`Reconciler`: decides which workers to start and to stop. A view and the time come in, and actions go out.
+"""Compares a service's workers with its desired state, and decides which workers to start and which to stop.
 
-It does no I/O and reads no clock, so that `loop` and the simulator run the same code. Supervisors exchange no messages.
-Each works from its own node's view, and all choose a surplus by one rule, so an overlap corrects itself.
+`Reconciler` takes a view of the cluster and the current time, and returns actions. It does no I/O and reads no clock,
+so that the real supervisor (`loop`) and the simulator run the same code. Supervisors exchange no messages. Each works
+from its own node's view, and all use the same rule to pick surplus workers. So if two supervisors both start a worker,
+they agree on which one to stop.
 
-A worker is a command, or an *actor* that a user's function starts in a runtime such as Ray. It is *proven* once it has
-been ready for 10 s. An update is *on trial* until its first worker is proven, and can be given up until then.
+Terms
+-----
+
+    worker    A command, or an *actor* that a user's function starts in a runtime such as Ray.
+    claim     A worker's lease on the resources of a node.
+    stable    A worker is stable once it has been ready for 10 s in a row.
+    canary    The revision of an update is a canary until its first worker is stable. Until then it can be aborted.
+    start     One request to launch a worker. It is *pending* until the worker is listed. A *placed* start has a node,
+              and a *queued* start waits for any node in the cluster's wait queue.
 
 Theory of operation
 -------------------
 
-Each call of `reconcile` reconciles the service once, in these steps:
+Each call of `reconcile` takes these steps:
 
 1. Decide if the view can be trusted (`isolation`). Without its agent, a supervisor does nothing. If its node reaches
    no other node, it does nothing for 10 s, and then manages only that node's workers.
-2. Follow the view: which supervisor is active (`roles`), what has become of each worker and start (`worker_tracker`),
-   how far an update is (`rollout`), and if a request needs an on-demand worker (`on_demand`).
-3. Stop the needless and the failed workers (`stopper`).
+2. Update the components from the view: which supervisor is active (`roles`), what has become of each worker and start
+   (`worker_tracker`), how far an update is (`rollout`), and if a request needs an on-demand worker (`on_demand`).
+3. Stop the surplus and the failed workers (`stopper`).
 4. Count the missing workers, and set `pending_search` to ask for free nodes. If none is missing, the search may be for
-   a faster GPU instead (`gpu_moves`). Placement rules leave some racks out of the search (`domains`).
+   a faster GPU instead (`gpu_moves`). Placement rules exclude some racks from the search (`domains`).
 
-The caller then passes the answer to `handle_search_result`, where one of the `planners` starts workers. A standby takes
-steps 1 and 2 only, until the number of workers has been wrong for 30 s.
+The caller runs the search and passes the result to `handle_search_result`, where one of the `planners` starts workers.
+A standby supervisor takes only steps 1 and 2, until the number of workers has been wrong for 30 s.
 
 Each worker is in one of five sets (`worker_sets`):
 
-    set       the worker has                                counts  it is stopped
-    stopping  been told to stop                             no      again after 10 s, unless it is needed by then
-    late      not become ready within the start time        no      at once
-    retiring  a draining node, a faulty GPU, a near time    no      when its replacement serves, or when it has failed
-              limit, or 30 s of silence                             its health check for too long
-    outdated  another revision, during an update            yes     as a surplus, or to free capacity for its successor
-    current   none of these                                 yes     as a surplus
+    set        the worker has                                counts  it is stopped
+    stopping   been told to stop                             no      again after 10 s, unless it is needed by then
+    timed_out  not become ready within the start time        no      at once
+    retiring   a draining node, a faulty GPU, a near time    no      when its replacement serves, or when it has failed
+               limit, or 30 s without a response                     its health check for too long
+    outdated   another revision, during an update            yes     as surplus, or to free capacity for its successor
+    current    none of these                                 yes     as surplus
 
-Workers are started until enough of them count. With `--stop-first`, a worker is stopped where its replacement would
-otherwise be started. An on-demand service misses its worker only while a request needs it.
+Workers are started until enough of them count. With `--stop-first`, a worker is stopped at the point where its
+replacement would normally be started. An on-demand service wants its worker only while a request needs it.
 
-Doubt holds back stops, but not starts. While gossip suspects a worker's node, that worker still counts, and all stops
-in the table wait, because the suspect worker may be dead. An isolated supervisor stops no healthy worker while it knows
-of workers elsewhere. Only a given-up update stops its unproven workers regardless.
+Uncertainty delays stops, but not starts. While gossip suspects that a worker's node is dead, that worker still counts,
+and all stops in the table wait. An isolated supervisor stops no healthy worker while it knows of workers elsewhere. The
+only exception is an aborted update, which always stops those of its workers that are not yet stable.
 
 Example: the count is 2, the workers run on `a` and `b`, and `c` is free.
 
@@ -87,14 +96,14 @@ from .worker_tracker import WorkerTracker
 if TYPE_CHECKING:
     from ...client.values import Label, Worker
 
-# Seconds between two calls of `reconcile` while something is under way, such as a start, a proof or an update.
+# Seconds between two calls of `reconcile` while something is in progress, such as a worker's start or an update.
 RECONCILE_SECONDS = 0.25
-# Limit of the nodes that are watched for a move.
+# Maximum number of candidate nodes that a search returns when a worker should move to a faster GPU.
 _MOVE_SEARCH_LIMIT = 16
 
 
 class _NextReconcile(enum.Enum):
-    """The time at which `reconcile` is due next, if the view stays the same."""
+    """Says when `reconcile` must be called again, if nothing changes in the cluster before then."""
 
     SOON = "a timer runs, or an action is under way"
     AT_SEARCH_FOR_START = "workers are missing, and only free capacity can change that"
@@ -102,11 +111,13 @@ class _NextReconcile(enum.Enum):
 
 
 class Reconciler:
-    """One supervisor, known as `own_instance`. Call `reconcile` at each change, and at `next_reconcile_time`.
+    """Makes all decisions of one supervisor. `own_instance` is the id under which that supervisor is listed.
 
-    If `pending_search` is set afterwards, answer it with `handle_search_result`. The free nodes are a second step,
-    because finding them costs much more than listing the workers. These methods, `handle_start_failure` and
-    `handle_view_unavailable` return the actions to carry out.
+    Call `reconcile` whenever the view of the service changes, and at `next_reconcile_time`. If `pending_search` is set
+    afterwards, run that search and pass the result to `handle_search_result`. The search is a separate step because
+    finding free nodes costs much more than listing the workers.
+
+    `reconcile` and all `handle_` methods return the actions that the caller must carry out.
     """
 
     def __init__(self, own_instance: str, service: ServiceSpec, revision: Revision | None = None) -> None:
@@ -118,7 +129,7 @@ class Reconciler:
         self._starter = WorkerStarter(self._failures, self._outbox)
         self._rollout = RollingUpdate(self.role, self._outbox)
         self._domain_filter = DomainFilter()
-        self._mover = GpuMoveController(self.role, self._outbox)
+        self._gpu_moves = GpuMoveController(self.role, self._outbox)
         self._on_demand = OnDemandController(service.idle_seconds, self._failures, self._rollout.record_worker_failure)
         self._stop_first = StopFirstGate(self.role, self._outbox)
         self._tracker = WorkerTracker(
@@ -131,7 +142,7 @@ class Reconciler:
             service.start_timeout_s,
         )
         self._stopper = WorkerStopper(self.role, self._outbox, self._tracker, service.start_timeout_s)
-        self._planner_parts = PlannerComponents(
+        self._planner_components = PlannerComponents(
             service=service,
             role=self.role,
             outbox=self._outbox,
@@ -143,15 +154,18 @@ class Reconciler:
             on_demand=self._on_demand,
         )
         self.pending_search: CapacitySearch | None = None
-        """The free nodes that the latest `reconcile` asks for, if any."""
+        """The search for free nodes that the caller must run after `reconcile`; None if no search is needed."""
         self._next_reconcile = _NextReconcile.SOON
         self._actors_in_grace = 0
-        """In the latest view, the number of stopped actors that may still keep their claims, to save their state."""
+        """The number of stopped actors that may still hold their resources while they save their state."""
 
     def reconcile(
         self, full_view: ServiceView, now: float, origins: StartOrigins = NO_ORIGINS
     ) -> list[SupervisorAction]:
-        """Reconciles the service with its node's view."""
+        """Compares the service's workers with the desired state, and returns the actions to take now.
+
+        It starts no worker itself. If workers are missing, it sets `pending_search` to ask the caller for free nodes.
+        """
         self.pending_search = None
         self._next_reconcile = _NextReconcile.SOON
 
@@ -181,7 +195,7 @@ class Reconciler:
         # 4. Ask for free nodes.
         sets = self._tracker.worker_sets(now)
         self._domain_filter.update_from_workers(sets, self.role.count, view.unavailable_nodes)
-        self._update_mover(missing, sets, may_stop=all_workers_alive and not view.lingering_claims)
+        self._update_gpu_moves(missing, sets, may_stop=all_workers_alive and not view.lingering_claims)
         self._plan_search(missing, sets, view, now)
 
         actions = self._outbox.take_actions()
@@ -198,7 +212,7 @@ class Reconciler:
         return actions
 
     def handle_search_result(self, free: FreeNodes, now: float) -> list[SupervisorAction]:
-        """Takes the answer to `pending_search`, and starts missing workers or a move."""
+        """Uses the result of `pending_search` to start missing workers, or to move a worker to a faster GPU."""
         if self.pending_search is None:
             return []
         if free.names_by_id:
@@ -210,7 +224,7 @@ class Reconciler:
         return self._outbox.take_actions()
 
     def handle_start_failure(self, start_number: int, failure: StartFailure, now: float) -> list[SupervisorAction]:
-        """Takes the failure of the `StartWorker` with this number."""
+        """Records that the `StartWorker` action with this number has failed, and returns the resulting actions."""
         is_queued = any(start.number == start_number for start in self._starter.queued_starts)
         has_failed_before_a_node = not (failure.is_refusal or failure.job or failure.node_id)
         if is_queued and has_failed_before_a_node:
@@ -219,14 +233,14 @@ class Reconciler:
         return self._outbox.take_actions()
 
     def handle_view_unavailable(self, reason: str) -> list[SupervisorAction]:
-        """Takes the place of `reconcile` while the agent gives no view. Open starts stay open."""
+        """Pauses the supervisor, but not its pending starts. Call it instead of `reconcile` while the agent is down."""
         self._isolation.handle_view_unavailable(reason)
         self.pending_search = None
         self._next_reconcile = _NextReconcile.SOON
         return self._outbox.take_actions()
 
     def next_reconcile_time(self, now: float) -> float:
-        """Returns when `reconcile` is due if the view stays the same. That is never, while all is in order."""
+        """Returns when `reconcile` must be called again if the view stays the same; infinity if nothing is due."""
         soon = now + RECONCILE_SECONDS
         match self._next_reconcile:
             case _NextReconcile.SOON:
@@ -234,10 +248,10 @@ class Reconciler:
             case _NextReconcile.AT_SEARCH_FOR_START:
                 return max(soon, self._starter.next_search_at)
             case _NextReconcile.AT_SEARCH_FOR_MOVE:
-                return max(soon, self._mover.next_search_at)
+                return max(soon, self._gpu_moves.next_search_at)
 
     def labels_to_publish(self, now: float) -> dict[str, Label]:
-        """Returns what this supervisor tells the cluster."""
+        """Returns the labels in which this supervisor reports its state to the cluster."""
         sets = self._tracker.worker_sets(now)
         labels = self.role.labels
         if sets.outdated or (self._rollout.is_in_progress and self.role.revision.is_canary):
@@ -247,11 +261,11 @@ class Reconciler:
             labels[AWAITS_FAST_GPU] = True
         if self._domain_filter.is_waiting_for_vacated_domain:
             labels[AWAITS_DOMAIN] = True
-        return {**labels, **self._mover.labels}
+        return {**labels, **self._gpu_moves.labels}
 
     @property
     def min_ready_workers(self) -> int:
-        """The number of ready workers with which the service is in order."""
+        """The number of ready workers that the service needs to count as healthy. An on-demand service needs none."""
         if self._on_demand.is_on_demand:
             return 0
         return self.role.count
@@ -264,31 +278,37 @@ class Reconciler:
         )
 
     def ready_workers(self, now: float) -> tuple[Worker, ...]:
-        """Returns the ready workers that stay."""
+        """Returns the ready workers, except those that are being stopped or replaced."""
         return tuple(
             observed.worker for observed in self._tracker.worker_sets(now).current if observed.worker.state == "ready"
         )
 
     def worker_nodes_and_penalized_nodes(self, now: float) -> tuple[list[str], list[str]]:
-        """Returns the node of each worker, once all are proven, and the nodes to which no replacement would go."""
+        """Returns the node id of each stable worker, and the ids of the nodes that are avoided after failures.
+
+        The first list is empty unless this supervisor is active, and has exactly the wanted number of stable workers.
+        """
         proven = [observed.worker.node_id for observed in self._tracker.worker_sets(now).current if observed.is_stable]
         if not self.role.is_active or len(proven) != self.role.count:
             proven = []
         return proven, self._failures.penalized_nodes()
 
     def vanished_workers(self, listed_workers: Sequence[Worker]) -> list[Worker]:
-        """Returns the workers of the last view that are not among these."""
+        """Returns the workers that were in the previous view, but are missing from `listed_workers`."""
         listed = {(worker.node_id, worker.instance) for worker in listed_workers}
         return [observed.worker for key, observed in self._tracker.observed_workers.items() if key not in listed]
 
     def nodes_with_start_or_lost_worker(self, workers: Sequence[Worker]) -> set[str]:
-        """Returns the ids of the nodes that have an open start, or that have lost a worker."""
+        """Returns the ids of the nodes that have a pending start, or had a worker that is missing from `workers`."""
         return {
             each.node_id for each in (*self.vanished_workers(workers), *self._starter.placed_starts) if each.node_id
         }
 
     def _trusted_view(self, view: ServiceView, now: float) -> ServiceView | None:
-        """Returns the part of the view to act on, if any. Withdraws the starts that an isolation makes pointless."""
+        """Returns the part of the view that this supervisor may act on, or None if it must wait.
+
+        It also withdraws the pending starts that have become pointless because the local node lost or regained contact.
+        """
         starter = self._starter
         here = view.isolated_node_id
         if self._isolation.has_connectivity_changed(view):
@@ -308,7 +328,7 @@ class Reconciler:
     def _update_components(
         self, view: ServiceView, origins: StartOrigins, now: float, *, all_workers_alive: bool
     ) -> None:
-        """Brings each part up to date with the view. The later parts read what the earlier ones have concluded."""
+        """Passes a new view to each component. The order matters: later components read the state of earlier ones."""
         if users := " and ".join(view.other_users):
             text = f"this name is also used by {users}; their workers are not counted, but clients can find them"
             self._outbox.log_if_changed("users", warning_event(text))
@@ -332,7 +352,7 @@ class Reconciler:
             self._on_demand.update_demand(view, self.role, sets, now, is_updating=self.is_updating(now))
 
     def _has_unlisted_claims(self, view: ServiceView, origins: StartOrigins, now: float) -> bool:
-        """Returns True while a worker stops, or loads before it has published anything."""
+        """Returns True if a worker holds resources without being listed, because it is stopping or still loading."""
         if view.vacating_nodes or view.actors_in_grace or view.lingering_claims:
             return True
         starter = self._starter
@@ -342,7 +362,7 @@ class Reconciler:
         return any(starter.seconds_pending(each, now) < self._service.start_timeout_s for each in loading)
 
     def _clean_up_aborted_update(self, now: float) -> None:
-        """Takes back what a given-up update has begun. Its workers would keep the capacity from the earlier command."""
+        """Withdraws a failed update's starts and stops its unstable workers, to free capacity for the old command."""
         sets = self._tracker.worker_sets(now)
         self._starter.withdraw_starts(*self._starter.placed_starts, *self._starter.queued_starts)
         for observed in sets.timed_out + sets.retiring + sets.current:
@@ -352,7 +372,7 @@ class Reconciler:
     def _workers_to_stop(
         self, sets: WorkerSets, view: ServiceView, now: float, *, all_workers_alive: bool, has_suspects: bool
     ) -> dict[ObservedWorker, StopCause]:
-        """Returns the workers to stop now, each with its cause."""
+        """Returns the surplus and failed workers that should be stopped now, each with the cause."""
         needless: dict[ObservedWorker, StopCause] = {}
         if all_workers_alive:
             needless = sets.surplus_workers(self.role)
@@ -366,7 +386,10 @@ class Reconciler:
         return stops
 
     def _should_manage_workers(self, sets: WorkerSets, now: float, *, has_surplus: bool) -> bool:
-        """Returns True if this supervisor is active, or a standby that has stepped in."""
+        """Returns True if this supervisor should start and stop workers now.
+
+        The active supervisor always should. A standby should only after the worker count has been wrong for too long.
+        """
         missing = self._missing_worker_count(sets)
         # During a load or an update, the active supervisor is evidently at work.
         is_short = missing > 0 and not sets.loading and not sets.outdated
@@ -382,36 +405,38 @@ class Reconciler:
         )
 
     def _missing_worker_count(self, sets: WorkerSets) -> int:
-        """Returns how many more workers the service wants. Open starts are not subtracted."""
+        """Returns how many more workers the service wants. A worker whose start is pending counts as missing."""
         if self._rollout.has_canary_failed_twice:
             return 0
         if self._on_demand.is_on_demand and not self._on_demand.wants_worker:
             return 0
         vacancies = self.role.count - len(sets.replicas)
-        if vacancies == 0 and self._rollout.wants_surge:  # the next step of an update goes above the count
+        if vacancies == 0 and self._rollout.wants_surge:
+            # A rolling update starts one worker above the count before it stops an old worker.
             return 1
         return max(0, vacancies)
 
     def _startable_worker_count(self, sets: WorkerSets) -> int:
-        """Returns how many of the missing workers `--stop-first` lets start now."""
+        """Returns how many missing workers may start now. With `--stop-first`, they must wait for old ones to stop."""
         return self._stop_first.startable_worker_count(self._missing_worker_count(sets), sets)
 
     def _choose_planner(self, sets: WorkerSets) -> Planner:
         if self.role.stops_first and not self._startable_worker_count(sets):
-            return StopFirstPlanner(self._planner_parts)
+            return StopFirstPlanner(self._planner_components)
         if self._on_demand.is_on_demand:
-            return OnDemandPlanner(self._planner_parts)
-        return DefaultPlanner(self._planner_parts)
+            return OnDemandPlanner(self._planner_components)
+        return DefaultPlanner(self._planner_components)
 
-    def _update_mover(self, missing: int, sets: WorkerSets, *, may_stop: bool) -> None:
-        # With --stop-first, a move has neither a worker nor a start for a while.
+    def _update_gpu_moves(self, missing: int, sets: WorkerSets, *, may_stop: bool) -> None:
+        # With `--stop-first`, a move stops the old worker before it starts the new one. Treat the time in between like
+        # a pending start, so that the move is not judged to have failed.
         has_starts = bool(self._starter.placed_starts) or (self.role.stops_first and missing > 0)
-        self._mover.update_from_workers(
+        self._gpu_moves.update_from_workers(
             sets, has_starts=has_starts, may_stop=may_stop, is_on_demand=self._on_demand.is_on_demand
         )
 
     def _plan_search(self, missing: int, sets: WorkerSets, view: ServiceView, now: float) -> None:
-        """Withdraws the starts that are not needed, and sets `pending_search` if free nodes are."""
+        """Withdraws pending starts that are no longer useful, and sets `pending_search` if free nodes are needed."""
         starter = self._starter
         wanted = missing
         if self.role.stops_first:
@@ -422,7 +447,7 @@ class Reconciler:
             if not looks_ahead:
                 wanted = startable
 
-        if not wanted and self._mover.is_moving:  # a move's start is above the count
+        if not wanted and self._gpu_moves.is_moving:  # a move's start is above the count
             starter.withdraw_surplus_starts(1, starter.placed_starts)
         else:
             starter.withdraw_surplus_starts(wanted, starter.placed_starts)
@@ -433,8 +458,8 @@ class Reconciler:
         starter.withdraw_starts_with_stale_domains(sets)
 
         if not wanted:
-            self._stop_searching(sets)
-            if now >= self._mover.next_search_at:
+            self._end_search_for_starts(sets)
+            if now >= self._gpu_moves.next_search_at:
                 self.pending_search = self._build_move_search(sets, view, taken)
         elif wanted > len(starter.placed_starts) and starter.may_search(now):
             search = self._choose_planner(sets).restrict_search(self._build_start_search(sets, view, taken, now))
@@ -450,13 +475,14 @@ class Reconciler:
             self.pending_search = search
 
     def _nodes_with_port_in_use(self, view: ServiceView) -> set[str]:
-        """With a fixed port, returns the nodes on which a worker starts, runs or drains."""
+        """Returns the nodes on which a starting, running or draining worker uses the service's fixed port, if any."""
         if not self._service.one_per_node:
             return set()
         return {*view.vacating_nodes, *(each.node_id or "" for each in (*view.workers, *self._starter.placed_starts))}
 
-    def _stop_searching(self, sets: WorkerSets) -> None:
-        # A queued start keeps its turn while a node gets another try, because that will probably fail again.
+    def _end_search_for_starts(self, sets: WorkerSets) -> None:
+        """Leaves the cluster's wait queue and resets the search timers, because no further node is needed."""
+        # Stay in the wait queue while a worker loads on a node that has failed before, as it will probably fail again.
         is_retrying = any(self._failures.consecutive_failures(observed.worker.node_id) for observed in sets.loading)
         if not is_retrying or self.role.is_outdated:
             self._starter.withdraw_starts(*self._starter.queued_starts)
@@ -464,15 +490,16 @@ class Reconciler:
         self._outbox.reset_topic("capacity")
 
     def _build_move_search(self, sets: WorkerSets, view: ServiceView, port_in_use_on: set[str]) -> CapacitySearch:
+        """Returns a search for nodes with a faster GPU, to which one of the slow workers could move."""
         staying = distribution_of(
-            [observed for observed in sets.current if observed not in self._mover.slow_workers], {}
+            [observed for observed in sets.current if observed not in self._gpu_moves.slow_workers], {}
         )
         return CapacitySearch(
             limit=_MOVE_SEARCH_LIMIT,
             excluded_nodes=tuple(sorted(port_in_use_on)),
             only_node=view.isolated_node_id,
             is_for_move=True,
-            needs_fast_gpu=self._mover.needs_fast_gpu,
+            needs_fast_gpu=self._gpu_moves.needs_fast_gpu,
             taken_domains=frozenset(staying.by_anti_affinity_domain),
             workers_per_domain=tuple(sorted(staying.by_spread_domain.items())),
         )
@@ -480,6 +507,7 @@ class Reconciler:
     def _build_start_search(
         self, sets: WorkerSets, view: ServiceView, port_in_use_on: set[str], now: float
     ) -> CapacitySearch:
+        """Returns a search for nodes that can take a new worker, except nodes in backoff or with the port in use."""
         rollout = self._rollout
         clearable: set[str] = set()
         if (
@@ -500,6 +528,7 @@ class Reconciler:
         )
 
     def _place_missing_workers(self, search: CapacitySearch, free: FreeNodes, now: float) -> None:
+        """Passes a search result to the planner that starts workers, unless the search must first be repeated."""
         sets = self._tracker.worker_sets(now)
         planner = self._choose_planner(sets)
         free = self._rollout.exclude_cpu_fallback(free, self._failures.nodes_with_failed_loads(), now)
@@ -534,26 +563,30 @@ class Reconciler:
         planner.start_or_stop_workers(outcome, now)
 
     def _begin_move_if_due(self, free: FreeNodes, now: float) -> None:
+        """Begins to move a slow worker to a faster GPU, if one of the free nodes has been available for long enough."""
         failed = self._failures.nodes_with_failed_loads().union(self._failures.penalized_nodes())
-        node_id = self._mover.choose_move_target(free, self._tracker.worker_sets(now), failed, now)
+        node_id = self._gpu_moves.choose_move_target(free, self._tracker.worker_sets(now), failed, now)
         if node_id is None:
             return
         node = free.names_by_id[node_id]
         if self.role.stops_first:  # the vacancy is then filled like any other
             movable = workers_with_node_for_successor(
-                self._mover.slow_workers, free._replace(names_by_id={node_id: node})
+                self._gpu_moves.slow_workers, free._replace(names_by_id={node_id: node})
             )
             for observed in self._stop_first.choose_next_to_stop(movable):
                 self._stopper.stop_worker(observed, StopCause.BEFORE_MOVE, now)
             return
         self._starter.begin_start(node_id, node, CapacitySearch(), now)
-        if self._mover.needs_fast_gpu:
+        if self._gpu_moves.needs_fast_gpu:
             self._outbox.log(f"starts a worker on {node}, to move to a faster GPU")
         else:
             self._outbox.log(f"starts a worker on {node}, to move the model from the CPU to a GPU")
 
     def _has_running_timers(self, sets: WorkerSets, view: ServiceView, now: float) -> bool:
-        """Returns True if time alone can change a decision, apart from the searches."""
+        """Returns True if a decision could change merely because time passes, so that the caller must keep polling.
+
+        It ignores the timers for searches, which `next_reconcile_time` handles separately.
+        """
         if self._starter.placed_starts or view.vacating_nodes or view.lingering_claims:
             return True
         if self.is_updating(now) or self._on_demand.is_start_delayed(now):

@@ -1,33 +1,34 @@
-"""`RollingUpdate`: paces a rolling update, and decides if its revision is proven or given up. No I/O, and no clock.
+"""Paces a rolling update, and decides whether the new revision is promoted or aborted.
 
 Theory of operation
 -------------------
 
-An update replaces the outdated workers one *step* at a time. A step begins when every new worker is proven, which it
-is after 10 s of being ready. There are two kinds of step:
+An update replaces the outdated workers one *step* at a time. A step begins when every new worker is *stable*, which
+means that it has been ready for 10 s. There are two kinds of step:
 
-    surge      Start one worker above the count. Once that is proven, an outdated worker is stopped as a surplus.
-    in place   No node is free for the surge, so an outdated worker is stopped first. That opens a `_VacancyTimer`.
-               The agent must first have confirmed that the new worker would fit that node once it is free.
+    surge      Start one worker above the count. Once it is stable, an outdated worker is stopped as surplus.
+    in place   No node is free for a surge, so an outdated worker is stopped first. That starts the `_VacancyTimer`.
+               The agent must first have confirmed that the new worker would fit on that node once it is free.
 
 So an update takes at most one serving worker away. Four things change independently, and each has its own state:
 
-    the phase       IDLE --an outdated worker--> REPLACING --all replaced and proven--> IDLE; or ABORTED, from either
-    the trial       The first new worker is a canary. Its proof ends the trial. Two failed workers, or a gap that no
-                    worker fills for 60 s, give the update up. After the trial, nothing gives it up.
-    the gap         Open from an in-place stop until the next proof. It also opens when only CPUs are left to try.
+    the phase       IDLE --an outdated worker--> REPLACING --all replaced and stable--> IDLE; or ABORTED, from either
+    the canary      The revision is a canary until its first worker is stable. Two failed workers, or a vacancy that no
+                    worker fills for 60 s, abort a canary. Once the revision is promoted, nothing aborts the update.
+    the vacancy     It is open from an in-place stop until the next worker is stable. It also opens when only nodes
+                    without a GPU are left to try.
     the hardware    `FastGpuAffinity` and `CpuFallbackGuard` in `gpu_affinity` narrow the nodes for the next worker.
 
 Example: the count is 2, and the cluster has the capacity for exactly two workers.
 
-    workers           phase      gap     what happens next
-    old old           REPLACING  closed  the surge finds no node for 2 s, so one old worker is stopped
-    old               REPLACING  open    a new worker starts in its place. If none can for 60 s, the trial fails
-    old new(loading)  REPLACING  open    no step begins. If this worker and the next one crash, the trial fails
-    old new           REPLACING  closed  the trial is over, so failures no longer give the update up; the second step
-    new new           IDLE       closed  "the update is done"
+    workers           phase      vacancy  what happens next
+    old old           REPLACING  closed   the surge finds no node for 2 s, so one old worker is stopped
+    old               REPLACING  open     a new worker starts in its place. If none can for 60 s, the update is aborted
+    old new(loading)  REPLACING  open     no step begins. If this worker and the next one crash, the update is aborted
+    old new           REPLACING  closed   the revision is promoted, so failures no longer abort it; the second step
+    new new           IDLE       closed   "the update is done"
 
-Only the active supervisor runs an update. One that gives its update up exits, and does not restart the old workers.
+Only the active supervisor runs an update. If it aborts the update, it exits, and does not restart the old workers.
 """
 
 from __future__ import annotations
@@ -42,12 +43,13 @@ from .roles import SupervisorRole
 from .values import GOSSIP_SETTLE_SECONDS, AbortUpdate, FreeNodes, Revision
 from .worker_sets import ObservedWorker, WorkerSets, choose_workers_to_stop
 
-# Number of failed workers that end a trial. One failure may be the fault of a node.
+# Number of failed new workers after which an update is aborted. A single failure may be the fault of its node.
 _FAILURES_TO_ABORT = 2
-# Seconds in which a new worker must take the place of one that was stopped first. The new command may be too large.
+# Seconds within which an update's first new worker must start, after an old worker was stopped to free capacity for it.
+# After that the update is aborted, because the new command may be too large to ever fit.
 _VACANCY_TIMEOUT_SECONDS = 60.0
-# Seconds without a free node after which a worker is stopped first although others are missing. Another supervisor may
-# just have stopped a worker, whose capacity is free only after its drain and its grace period.
+# Seconds for which an update waits for a free node before it stops a serving worker, if workers are already missing.
+# Another supervisor may just have stopped a worker, whose capacity becomes free only after its drain and grace period.
 _BELOW_COUNT_WAIT_SECONDS = 180.0
 
 
@@ -58,18 +60,18 @@ class _UpdatePhase(enum.Enum):
 
 
 class _VacancyTimer:
-    """The capacity that a new worker should fill, and for how long nothing has used it."""
+    """Measures for how long an update has failed to start a new worker, typically after stopping an old one for it."""
 
     def __init__(self) -> None:
         self._unused_since: float | None = None
-        """None while the gap is closed."""
+        """The time since which the capacity for the new worker has been unused; None while the timer is stopped."""
 
     @property
     def is_running(self) -> bool:
         return self._unused_since is not None
 
     def restart(self, now: float) -> None:
-        """Opens the gap, or restarts the clock of an open one."""
+        """Starts the timer from zero, whether or not it is already running."""
         self._unused_since = now
 
     def stop(self) -> None:
@@ -80,7 +82,7 @@ class _VacancyTimer:
 
 
 class RollingUpdate:
-    """The update of one supervisor. Without outdated workers it does nothing."""
+    """Tracks one supervisor's rolling update: when the next worker may be replaced, and whether it has failed."""
 
     def __init__(self, role: SupervisorRole, outbox: ActionOutbox) -> None:
         self._role = role
@@ -89,19 +91,19 @@ class RollingUpdate:
         self._vacancy_timer = _VacancyTimer()
         self._cpu_guard = CpuFallbackGuard()
         self._has_refused_cpu = False
-        """The guard has turned down a start, which the user is told if the trial fails."""
+        """True if a new worker was kept from falling back to a CPU. If the update fails, its error message says so."""
         self._failure_count = 0
-        """The workers of this revision that have failed before their proof."""
+        """The number of workers of the new revision that have failed before they became stable."""
         self._stopped_in_place_count = 0
-        """The outdated workers that were stopped before their successors."""
+        """The number of outdated workers that were stopped before their replacements had started."""
         self._last_claim_at = 0.0
-        """When a worker of this update last had a claim, or might still get one."""
+        """The last time at which the update's workers held resources, or another worker could still be started."""
         self._old_worker_nodes: dict[str, str] = {}
-        """By id, the names of the nodes on which outdated workers have served."""
+        """The names of the nodes on which outdated workers have served requests, by node id."""
         self.gpu_affinity: FastGpuAffinity = FastGpuAffinity()
-        """Each update gets a new one."""
+        """Decides whether the next new worker must wait for a fast GPU. It is reset while no update is in progress."""
         self.wants_surge: bool = False
-        """The next step may begin, with one worker above the count."""
+        """True if the update is ready to replace the next outdated worker, by starting one worker above the count."""
 
     @property
     def has_canary_failed_twice(self) -> bool:
@@ -113,27 +115,27 @@ class RollingUpdate:
 
     @property
     def needs_speed_estimate(self) -> bool:
-        """True if the rules of `gpu_affinity` need `FreeNodes.speed` in the next answer."""
+        """True if the next search for free nodes must also estimate how fast the model would run on them."""
         return self.gpu_affinity.is_required or (self._role.revision.is_canary and self._cpu_guard.replaces_gpu_worker)
 
     def record_worker_failure(self, revision: Revision) -> None:
-        """Notes that a worker has failed before its proof."""
-        # A standby cannot tell a failure from a stop by the active supervisor.
+        """Counts a worker that has failed before it became stable, if the worker belongs to this update."""
+        # A standby counts no failures, because it cannot tell a crash from a stop by the active supervisor.
         if self._role.is_active and self._role.matches_own_revision(revision):
             self._failure_count += 1
 
     def handle_stable_worker(self) -> None:
-        """Notes that a worker of this revision has proven itself."""
+        """Records that a new worker has become stable. After the first one, the update cannot be aborted."""
         self._vacancy_timer.stop()
         self.gpu_affinity.handle_stable_worker()
         if self._role.revision.is_canary and not self._role.is_aborted:
             self._role.promote_revision()
 
     def update_from_workers(self, sets: WorkerSets, now: float, *, has_unlisted_claims: bool, may_stop: bool) -> None:
-        """Takes the workers of one view.
+        """Advances the update from the latest state of the workers: aborts it, finishes it, or allows its next step.
 
-        `has_unlisted_claims`: a worker that is not listed still holds a claim. `may_stop`: no worker is suspect or
-        unreachable.
+        `has_unlisted_claims` is True if a stopping or loading worker holds resources without being listed. `may_stop`
+        is True if no worker is suspected dead or unreachable.
         """
         all_are_proven = all(observed.is_stable for observed in sets.current)
         may_step = self._role.is_active and may_stop and all_are_proven
@@ -152,32 +154,38 @@ class RollingUpdate:
             if all_are_proven:
                 self._finish_if_complete()
         elif self._role.is_active:
-            self._record_progress(sets.outdated)
+            self._track_outdated_workers(sets.outdated)
 
         if self.is_in_progress:
             has_failed = self._role.revision.is_canary and self._failure_count > 0
-            self.gpu_affinity.update_deficit(
+            self.gpu_affinity.update_fast_gpu_deficit(
                 sets, self._role.count, now, has_failed=has_failed, has_unlisted_claims=has_unlisted_claims
             )
         else:
             self.gpu_affinity = FastGpuAffinity()
 
     def _canary_failure_reason(self, now: float) -> str:
-        """Returns the end of a sentence about the first new worker; "" unless the trial has failed."""
+        """Returns why the update must be aborted now, or "" if it need not be.
+
+        The text completes the sentence "its first worker ...".
+        """
         if not self._role.revision.is_canary:
             return ""
         if self._vacancy_timer.has_expired(now):
             return "could not be started in place of an old worker"
-        if self._role.is_aborted:  # in an earlier view, or by another supervisor
+        if self._role.is_aborted:
+            # The update was already aborted, in an earlier reconciliation or by another supervisor.
             return "failed twice"
-        # The earlier command must find the fast GPU free, or the rollback would take a small one.
+        # Delay the abort until the failed worker's fast GPU is seen as free. Otherwise the rollback would start the
+        # previous command on a slow GPU.
         if self.gpu_affinity.is_required and now < self._last_claim_at + GOSSIP_SETTLE_SECONDS:
             return ""
         if self.has_canary_failed_twice:
             return "failed twice"
         return ""
 
-    def _record_progress(self, outdated: list[ObservedWorker]) -> None:
+    def _track_outdated_workers(self, outdated: list[ObservedWorker]) -> None:
+        """Marks the update as in progress, logs how many workers are left, and records where the old workers serve."""
         self._phase = _UpdatePhase.REPLACING
         left = pluralise(len(outdated), "worker")
         progress = f"rolling update to revision {self._role.revision.number}: {left} left to replace"
@@ -189,9 +197,8 @@ class RollingUpdate:
     def _finish_if_complete(self) -> None:
         if self._phase is not _UpdatePhase.REPLACING:
             return
-        if (
-            self._role.revision.is_canary or self._vacancy_timer.is_running
-        ):  # the last old worker has no proven successor yet
+        if self._role.revision.is_canary or self._vacancy_timer.is_running:
+            # The update is not complete, because the last old worker has no stable replacement yet.
             return
         self._phase = _UpdatePhase.IDLE
         self._outbox.reset_topic("update")
@@ -210,7 +217,11 @@ class RollingUpdate:
         self._outbox.add(AbortUpdate(number, self._stopped_in_place_count))
 
     def exclude_cpu_fallback(self, free: FreeNodes, failed_nodes: Collection[str], now: float) -> FreeNodes:
-        """Applies the `CpuFallbackGuard` to the answer of a search, once the trial has failed on some node."""
+        """Returns the search result without CPU-only nodes, if the update's first worker has already failed on a node.
+
+        A command that is broken on GPUs might work on a CPU, and the update would then wrongly count as healthy.
+        `CpuFallbackGuard` decides whether this risk applies to the service.
+        """
         self._cpu_guard.handle_search_result(free)
         if not (self._role.revision.is_canary and failed_nodes):
             return free
@@ -227,7 +238,10 @@ class RollingUpdate:
         )
 
     def is_blocked_by_failing_nodes(self, failing_nodes: Collection[str]) -> bool:
-        """Returns True if new workers fail where an old one served. They would probably fail on the next node too."""
+        """Returns True, and warns, if the update must pause because new workers fail on a node where an old one worked.
+
+        New workers would probably fail on the next node too, so stopping another old worker would only lose capacity.
+        """
         nodes = " and ".join(name for node_id, name in self._old_worker_nodes.items() if node_id in failing_nodes)
         if not nodes or self._role.revision.is_canary:  # a trial goes on to its second failure
             return False
@@ -239,9 +253,10 @@ class RollingUpdate:
     def begin_in_place_replacement(
         self, sets: WorkerSets, nodes: Collection[str], waited_s: float, now: float
     ) -> ObservedWorker | None:
-        """Begins an in-place step, if it is time for that. Returns the outdated worker on these nodes to stop.
+        """Picks an outdated worker on one of the `nodes`, which the caller must stop before its replacement starts.
 
-        `waited_s`: for how long the searches have given the same kind of answer.
+        Returns None if there is no such worker, or if it is too early to stop one. `waited_s` is the time for which the
+        searches for free nodes have had the same outcome.
         """
         candidates = [observed for observed in sets.outdated if observed.worker.node_id in nodes]
         if not candidates:

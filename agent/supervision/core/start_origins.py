@@ -1,17 +1,19 @@
-"""`StartOrigins`: tells from a worker's claim which start the worker came from.
+"""Records which resource claim belongs to which start, so that a new worker can be matched to the start that made it.
 
-Order and node cannot tell that: starts overtake each other, and workers return from a partition or come from another
-supervisor. An *identified* start is one whose worker will have a known claim, so other workers do not end it.
+A *start* is one request to launch a worker. The order and the node of new workers are not enough for the match: starts
+overtake each other, and a worker may also return from a partition, or come from another supervisor.
+
+A start is *identified* if its worker will have a known claim. A worker with any other claim does not complete it.
 
     the start                                      its claim is known from    it is identified
     submits a job that publishes the service       the job queue              yes
     waits for its first claim, or hands one over   the client's call          presumably
-    submits another job, or keeps its claim        the same two               no: the worker may have another claim
+    submits another job, or keeps its claim        the queue, or the call     no: the worker may have another claim
     submits to a queue before release 0.14         nowhere                    no
     runs a process that claims for itself          nowhere                    no
 
-`WorkerStarter._guess_start_number` matches the workers with unknown claims to the starts that are not identified. If
-there is none, a new worker ends a presumably identified start on its own node, but never a queued start.
+`WorkerStarter._guess_start_number` matches workers with unknown claims to the starts that are not identified. If there
+is no such start, a new worker completes a presumably identified start on its own node, but never a queued start.
 """
 
 from __future__ import annotations
@@ -23,27 +25,35 @@ if TYPE_CHECKING:
     from ...client.values import Worker
 
 ClaimKey = tuple[str | None, str]
-"""A node's id and a claim's id. Users may choose the same claim id on each node. A job's is unique, and has no node."""
+"""Identifies a resource claim by node id and claim id, because users may choose the same claim id on several nodes.
+
+The claim id of a job is unique in the cluster, so its node id is None.
+"""
 
 
 class StartOrigins(NamedTuple):
-    """The claims of a supervisor's open and recent starts. Each start is given by its number."""
+    """Maps resource claims to the worker starts that made them. It covers a supervisor's pending and recent starts."""
 
     start_number_by_claim: Mapping[ClaimKey, int] = {}
     identified_starts: Collection[int] = ()
+    """The numbers of the starts whose worker can be recognised, because it will run under a known claim."""
     granted_starts: Collection[int] = ()
-    """The starts whose function has itself been granted a claim."""
+    """The numbers of the starts in which the user's `start` function has reserved resources directly, not via a job."""
     presumed_starts: Collection[int] = ()
-    """The identified starts whose known claim could also be that of a helper, such as a cache."""
+    """The numbers of the starts whose known claim is probably the worker's, but may be for a helper such as a cache.
+
+    They are a subset of `identified_starts`.
+    """
 
     def start_number_of(self, worker: Worker) -> int | None:
+        """Returns the number of the start that made the worker's claim, or None if the claim is unknown."""
         claim_id = worker.claim_id or ""
         return self.start_number_by_claim.get((worker.node_id, claim_id)) or self.start_number_by_claim.get(
             (None, claim_id)
         )
 
     def starts_with_claim_id(self, claim_id: str | None) -> list[int]:
-        """Returns the starts that have a claim with this id on any node, oldest first."""
+        """Returns the numbers of the starts that have a claim with this id on any node, oldest first."""
         return sorted(number for (_, each), number in self.start_number_by_claim.items() if each == claim_id)
 
 

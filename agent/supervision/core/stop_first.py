@@ -1,11 +1,12 @@
-"""`StopFirstGate`: keeps a successor from starting while its predecessor has a claim. No I/O, and no clock.
+"""Implements `--stop-first`: a replacement must not start until the old worker has stopped and released its resources.
 
-There is one rule: workers and old claims together never exceed the count. Where a supervisor would otherwise start a
-worker above the count, it stops the predecessor instead. The end of that claim leaves a vacancy, which is filled like
-any other. That needs no memory, so a standby can finish the replacement.
+There is one rule: the workers, plus the resource claims of former workers, never exceed the service's count. So where a
+supervisor would normally start a worker above the count, it stops the old worker instead. When that worker's claim has
+ended, there is a vacancy, which is filled like any other. The rule needs no stored state, so a standby supervisor can
+finish a replacement that the active supervisor began.
 
-A worker outlives its agent, and then nobody can say if its claim has ended. `MachineLiveness` decides how long it
-counts.
+A worker keeps running when its agent is gone, and then nobody can report whether its claim has ended. `MachineLiveness`
+decides for how long such a claim still counts.
 """
 
 from __future__ import annotations
@@ -18,47 +19,48 @@ from .roles import SupervisorRole
 from .values import ServiceView, WorkerClaim
 from .worker_sets import ObservedWorker, WorkerSets, choose_workers_to_stop
 
-# Seconds between two dials. Each stays in the backlog of a hung agent, and a full backlog looks like silence.
+# Seconds between two TCP probes of an unresponsive agent's port. Each probe stays in the listen backlog of a hung
+# agent, and a full backlog would make the machine look as if it were down.
 _PROBE_INTERVAL_SECONDS = 4.0
-# Seconds for which a machine that has answered during the wait must be silent. Lost packets must not end the wait.
+# Seconds without a reply after which a machine that had replied counts as down. A few lost packets must not be enough.
 _DOWN_AFTER_SECONDS = 10.0
 
 
 class MachineLiveness:
-    """Tells a stopped agent from a stopped machine, for one node with old claims."""
+    """Judges whether a node's machine is down, or only its agent. If only the agent is down, workers may still run."""
 
     def __init__(self, now: float) -> None:
         self._agent_seen_at = now
         self._answered_at = self._next_probe_at = -math.inf
         self.is_up: bool | None = None
-        """The result of the latest dial; None if there was none since the agent went away."""
+        """Whether the machine replied to the latest TCP probe; None if there was no probe since its agent stopped."""
 
     def record_agent_alive(self, now: float) -> None:
-        """Notes that the node is a living member, and within reach."""
+        """Records that the node's agent is a live and reachable member of the cluster."""
         self._agent_seen_at = self._answered_at = now
         self.is_up = None
 
     def begin_probe_if_due(self, now: float) -> bool:
-        """Returns True if the caller should now dial the absent agent's port, and then call `record_probe_result`."""
+        """Returns True if the caller should now try to connect to the agent's port, and call `record_probe_result`."""
         if now < self._next_probe_at:
             return False
         self._next_probe_at = now + _PROBE_INTERVAL_SECONDS
         return True
 
     def record_probe_result(self, now: float, *, is_up: bool) -> None:
-        """`is_up`: the port has refused or accepted the connection."""
+        """Records the result of a TCP probe. The machine is up if it has either accepted or refused the connection."""
         self.is_up = is_up
         if is_up:
             self._answered_at = now
 
     def may_worker_still_run(self, survival_seconds: float, now: float) -> bool:
-        """Returns True if a worker that survives so long without its agent must still be awaited."""
+        """Returns False once the machine is down, or its agent has been gone for longer than a worker survives."""
         is_off = self.is_up is False and now >= self._answered_at + _DOWN_AFTER_SECONDS
         return not is_off and now < self._agent_seen_at + survival_seconds
 
 
 class StopFirstGate:
-    """Limits nothing unless the role `stops_first`."""
+    """Holds back new workers until the old ones have stopped. It has no effect without `--stop-first`."""
 
     def __init__(self, role: SupervisorRole, outbox: ActionOutbox) -> None:
         self._role, self._outbox = role, outbox
@@ -74,18 +76,18 @@ class StopFirstGate:
         self._lingering_claims, self._may_stop = view.lingering_claims, may_stop
 
     def startable_worker_count(self, missing_count: int, sets: WorkerSets) -> int:
-        """Returns how many of the missing workers may start now."""
+        """Returns how many of the missing workers may start now, without running beside a worker that they replace."""
         if not self._role.stops_first:
             return missing_count
         vacancies = self._role.count - sum(map(len, sets)) - len(self._lingering_claims)
         return max(0, min(missing_count, vacancies))
 
     def is_predecessor_stopping(self, sets: WorkerSets) -> bool:
-        """Returns True while a predecessor is stopping."""
+        """Returns True if the service has `--stop-first`, and an old worker has not finished stopping."""
         return self._role.stops_first and bool(sets.stopping or self._lingering_claims)
 
     def may_stop_next_worker(self, sets: WorkerSets) -> bool:
-        """Returns True if the previous replacement is complete."""
+        """Returns True if the previous worker's replacement is complete, and no worker is suspected dead."""
         return (
             self._may_stop
             and not self.is_predecessor_stopping(sets)
@@ -93,7 +95,10 @@ class StopFirstGate:
         )
 
     def choose_next_to_stop(self, workers: Sequence[ObservedWorker]) -> list[ObservedWorker]:
-        """Returns the worker to stop next, if any. An older command must not take the place of a newer one."""
+        """Returns a list with the one worker to replace next, or an empty list.
+
+        It never picks a worker of a newer revision, because this supervisor would replace it with an older command.
+        """
         return choose_workers_to_stop(
             [observed for observed in workers if not self._role.is_newer_than_own(observed.revision)], self._role, 1
         )

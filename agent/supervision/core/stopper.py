@@ -1,28 +1,28 @@
-"""`WorkerStopper`: chooses the workers that must stop, and stops them. No I/O, and no clock.
+"""Decides when surplus and failed workers are stopped, and issues the actions that stop them.
 
-Loading a model takes minutes, so a worker that may still serve is worth more than a tidy count. Unless an update or a
-move needs its place, a worker is stopped for one of these reasons:
+Loading a model takes minutes, so keeping a worker that may still serve matters more than having the exact count. Apart
+from updates and moves that need a worker's capacity, a worker is stopped for one of these reasons:
 
-    the worker    which means                                       is stopped
-    is needless   the count is met without it                       when that has been so for 2 s
-    is late       it has not become ready within `--start-time`     at once
-    is overdue    it has failed its health check for too long       at once, if another worker serves
+    the worker is  which means                                       it is stopped
+    surplus        the count is met without it                       when it has been surplus for 2 s
+    timed out      it has not become ready within `--start-time`     at once
+    overdue        it has failed its health check for too long       at once, if another worker serves
 
-A worker with a draining node, a faulty GPU or a recent silence is only replaced. It is needless once its replacement
-serves, and is then stopped with that cause.
+A worker with a draining node or a faulty GPU, or one that has recently stopped responding, first gets a replacement. It
+becomes surplus once the replacement serves, and is then stopped.
 
-If no worker serves, the cause is probably shared, and stopping all would gain nothing. Then one overdue worker is
-stopped. The next follows after `--start-time`, and only while no replacement is starting.
+If no worker serves, the failures probably have a common cause, and stopping all workers would gain nothing. Only one
+overdue worker is stopped then. The next follows after `--start-time`, and only while no replacement is starting.
 
 A stop is a request to the worker's node, and can get lost:
 
     running --`stop_worker`--> stopping --it leaves the view--> gone
 
-If the worker is still listed 10 s later, it is stopped again. But if it still serves then, and too few others do, the
-stop is taken back, and the worker is running again.
+If the worker is still listed 10 s later, the request is repeated. But if the worker still serves then, and too few
+others do, the stop is revoked, and the worker counts as running again.
 
-Example: the count is 1, and a second worker is ready at 0 s. The younger one is needless, and is stopped at 2 s. Its
-node does not get the request, and the older worker dies at 5 s. At 12 s the stop is taken back, so the younger worker
+Example: the count is 1, and a second worker is ready at 0 s. The younger worker is surplus, and is stopped at 2 s. Its
+node does not get the request, and the older worker dies at 5 s. At 12 s the stop is revoked, so the younger worker
 counts again.
 """
 
@@ -37,14 +37,14 @@ from .values import GOSSIP_SETTLE_SECONDS, StopCause, StopWorker
 from .worker_sets import ObservedWorker, WorkerSets, choose_workers_to_stop
 from .worker_tracker import WorkerTracker
 
-# Seconds after which a worker that is still listed is stopped again.
+# Seconds after which a stop request counts as lost if the worker is still listed. The request is then sent again.
 _STOP_RETRY_SECONDS = 10.0
-# A stop for one of these causes counts against the node, unless the worker had proven itself.
+# The stop causes that count as a failure of the worker's node, unless the worker had already become stable.
 _FAILURE_CAUSES = StopCause.START_TIMEOUT, StopCause.HEALTH_TIMEOUT, StopCause.UNHEALTHY
 
 
 class WorkerStopper:
-    """The stops of one supervisor. The timers of each worker are fields of its `ObservedWorker`."""
+    """Decides when surplus and failed workers are due to be stopped, and emits the actions that stop them."""
 
     def __init__(
         self, role: SupervisorRole, outbox: ActionOutbox, tracker: WorkerTracker, start_timeout_s: float
@@ -54,10 +54,10 @@ class WorkerStopper:
         self._tracker = tracker
         self._start_timeout_s = start_timeout_s
         self._next_overdue_stop_at = -math.inf
-        """While no worker serves, the earliest time at which another overdue worker may be stopped."""
+        """The earliest time at which another unhealthy worker may be stopped. It applies only if none serves."""
 
     def revoke_lost_stops(self, now: float) -> None:
-        """Lets a worker count again if its stop has not reached it, and too few others serve by now."""
+        """Keeps a worker after all if its stop request was lost, it still serves, and too few other workers serve."""
         for observed in self._tracker.observed_workers.values():
             if not _is_stop_lost(observed, now) or not observed.is_serving or observed.worker.state == "suspect":
                 continue
@@ -65,12 +65,12 @@ class WorkerStopper:
                 observed.stop_sent_at = None
 
     def reset_surplus_timers(self) -> None:
-        """Forgets since when each worker has been needless, because the view was in doubt meanwhile."""
+        """Restarts the delay after which surplus workers are stopped, because the view was unreliable for a while."""
         for observed in self._tracker.observed_workers.values():
             observed.surplus_since = None
 
     def debounce_surplus(self, surplus: dict[ObservedWorker, StopCause], now: float) -> dict[ObservedWorker, StopCause]:
-        """Takes the workers that are needless now. Returns those that have been needless in each view for 2 s."""
+        """Returns those of the `surplus` workers that have been surplus for 2 s without interruption."""
         steady: dict[ObservedWorker, StopCause] = {}
         for observed in self._tracker.observed_workers.values():
             if observed not in surplus:
@@ -84,7 +84,10 @@ class WorkerStopper:
     def failed_workers_to_stop(
         self, sets: WorkerSets, now: float, *, has_starts: bool
     ) -> dict[ObservedWorker, StopCause]:
-        """Returns the workers to stop whatever the count."""
+        """Returns the workers that must be stopped even if the service then has too few, each with the cause.
+
+        A worker must be stopped if its stop request was lost, it never became ready, or it was unhealthy for too long.
+        """
         overdue = [observed for observed in sets.retiring if observed.health_problem == OVERDUE]
         if sets.serving:
             self._next_overdue_stop_at = -math.inf
@@ -99,6 +102,7 @@ class WorkerStopper:
         }
 
     def stop_worker(self, observed: ObservedWorker, cause: StopCause, now: float) -> None:
+        """Emits the action that stops a worker, and logs why. An early failure also penalizes the worker's node."""
         if cause in _FAILURE_CAUSES and not observed.is_stable:
             self._tracker.record_failure(observed.worker.node_id, observed.revision, now)
         if cause is StopCause.HEALTH_TIMEOUT:
@@ -120,7 +124,7 @@ def _is_stop_lost(observed: ObservedWorker, now: float) -> bool:
 
 
 def _stop_reason_text(observed: ObservedWorker, cause: StopCause) -> str:
-    """Returns the cause of a stop in the words of the log."""
+    """Returns the text for the log that explains why the worker is stopped."""
     if cause is StopCause.OUTDATED and observed.worker.state == "starting":
         return "it is outdated and not ready"
     finding = text_label(observed.worker.labels, ADVICE) or text_label(observed.worker.labels, SYMPTOM)

@@ -1,4 +1,4 @@
-"""Follows each worker over time, and sorts the workers into the sets on which `reconciler` acts."""
+"""Tracks each worker's state over time, groups the workers by what must happen to them, and picks those to stop."""
 
 from __future__ import annotations
 
@@ -35,70 +35,86 @@ from .values import NO_TOPOLOGY, NodeTopology, ProbeWorker, Revision, StopCause
 if TYPE_CHECKING:
     from ...client.values import Worker
 
-# Seconds for which a worker must stay ready to prove itself. A server that crashes at its first request does not.
+# Seconds for which a worker must stay ready to count as stable. That rules out a crash on the first request.
 MIN_READY_SECONDS = 10.0
-# Seconds after which a worker that is shown as silent gets a replacement. Its keeper has waited 10 s before that.
+# Seconds after which a worker that is reported as unresponsive gets a replacement. The report itself comes only after
+# the worker has not responded to its health check for 10 s.
 _REPLACE_SILENT_AFTER_SECONDS = 20.0
-# Seconds after which uninterrupted use counts as several requests. The notes of proxies do not count requests.
+# Seconds of uninterrupted use after which an on-demand worker is assumed to have had more than one request. Proxies
+# report only whether a service is in use, and not how many requests it gets.
 _FIRST_REQUEST_SECONDS = 60.0
 _CAUSE_BY_TROUBLE_LABEL = {FAULTY_GPU: StopCause.FAULTY_GPU, NEAR_LIMIT: StopCause.TIME_LIMIT}
 
 
 @dataclass(eq=False)
 class ObservedWorker:
-    """A worker, with what this supervisor has observed of its past."""
+    """A listed worker, together with the history and the timers that this supervisor keeps for it."""
 
     worker: Worker
-    """Its row in the latest view."""
+    """The worker as it is listed in the latest view of the cluster."""
     revision: Revision
     state_since: float
-    """When it appeared, or last began or ceased to serve."""
+    """The time at which the worker was first listed, or at which `is_serving` last changed."""
     is_serving: bool = False
-    """It was ready or draining when its node last responded."""
+    """True if the worker was ready or draining when its node last responded."""
     has_served: bool = False
+    """True if the worker has ever been ready."""
     is_stable: bool = False
-    """It has once been ready for 10 s in a row."""
+    """True once the worker has been ready for 10 s in a row. It stays True if the worker becomes unhealthy later."""
     retirement_cause: StopCause | None = None
-    """Why it must be replaced, if it must."""
+    """The reason why the worker needs a replacement, such as a draining node; None if it needs none."""
     logged_advice: str = ""
-    """The advice of its keeper that was logged last."""
+    """The last logged hint about why the worker does not become ready. It is kept to avoid logging the hint twice."""
     logged_symptom: str = ""
-    """The symptom that was logged last."""
+    """The last logged finding of the starting worker's health check. It is kept to avoid logging the finding twice."""
     surplus_since: float | None = None
-    """Since when the count has been met without it."""
+    """The time since which the service has had enough workers without this one; None while the worker is needed."""
     stop_sent_at: float | None = None
-    """When this supervisor last stopped it, or learned that its job had failed."""
+    """The time at which this supervisor last told the worker to stop, or learned that the worker's job had failed."""
     is_handed_over: bool = False
-    """True if an own start has passed the claim to another process, so that no exception or job reports a failure."""
+    """True if this supervisor reserved the worker's resources, and handed them to another process, such as an actor.
+
+    If such a worker fails, neither an exception nor a failed job reports that.
+    """
     start_number: int | None = None
-    """The number of the start that it came from; None for a worker of another supervisor or command."""
+    """The number of the `StartWorker` action that launched the worker; None for another supervisor's or command's."""
     was_idle: bool = False
-    """True if an on-demand worker has been ready without a request."""
+    """True if this on-demand worker has at some time been ready while it had no request."""
     has_repeat_use: bool = False
-    """True if an on-demand worker has had a request after the one that woke it."""
+    """True if this on-demand worker has had a further request after the one for which it was started."""
     gpu: NodeGpu | None = None
-    """The kind of its GPU, if its request prefers fast GPUs."""
+    """The kind of GPU on the worker's node. It is set only if the service prefers fast GPUs."""
     topology: NodeTopology = NO_TOPOLOGY
-    """That of its node in the latest view."""
+    """The failure domains and the preference score of the worker's node, as of the latest view."""
 
     @property
     def health_problem(self) -> str:
+        """The way in which the worker fails its health check: `SILENT`, `FAILING` or `OVERDUE`; "" if it does not."""
         return "" if self.is_serving else text_label(self.worker.labels, HEALTH)
 
     @property
     def speed(self) -> SpeedClass:
-        """`GPU` if its request wants nothing faster. The CPU counts as `OFFLOAD`, a step that is not worth a move."""
+        """The class of the worker's hardware. It is `GPU` for any worker that would not prefer faster hardware.
+
+        A worker that runs entirely on the CPU counts as `OFFLOAD`, because partial GPU offload is not worth a move.
+        """
         return SpeedClass.from_run_mode("offload" if ON_CPU in self.worker.labels else None, self.gpu)
 
     def is_busy_actor(self, role: SupervisorRole) -> bool:
-        """Returns True for an up-to-date actor that is silent within its `health_time`. All supervisors must agree."""
+        """Returns True for an up-to-date actor that does not respond, but is still within its own `health_time`.
+
+        It always returns False while some supervisor's release lacks this rule, so that all rank the workers alike.
+        """
         is_patient = self.health_problem == SILENT and PATIENT in self.worker.labels
         return (
             is_patient and role.common_features.ranks_busy_actors_as_serving and not role.should_replace(self.revision)
         )
 
     def slowness_rank(self, role: SupervisorRole) -> int:
-        """Returns the number of faster classes to whose workers it gives way. All supervisors must agree on that."""
+        """Returns how many speed classes the worker's hardware is below a fast GPU. Slower workers are stopped first.
+
+        It returns 0 for an outdated worker, and if some supervisor of the service would not rank this worker by speed.
+        """
         if self.speed is SpeedClass.SMALL_GPU:
             is_agreed = role.common_features.moves_off_small_gpus
         else:
@@ -106,7 +122,7 @@ class ObservedWorker:
         return SpeedClass.GPU - self.speed if is_agreed and not role.should_replace(self.revision) else 0
 
     def update_from_listing(self, worker: Worker, now: float, *, is_outdated: bool) -> Iterator[SupervisorAction]:
-        """Takes the worker's latest row, and yields what has changed."""
+        """Updates this record from the worker's latest listing, and yields log events and actions for the changes."""
         was_suspect, is_suspect, self.worker = self.worker.state == "suspect", worker.state == "suspect", worker
         if is_suspect:
             if not was_suspect:
@@ -134,8 +150,9 @@ class ObservedWorker:
         if self.retirement_cause is not None and before is None:
             yield SupervisorEvent(f"{describe_worker(worker)} will be replaced: {self.retirement_cause.value}")
 
-    def record_usage(self, now: float, *, is_used: bool) -> None:
-        if self.is_serving and not is_used:
+    def record_usage(self, now: float, *, has_requests: bool) -> None:
+        """Detects whether an on-demand worker is used again after the request for which it was started."""
+        if self.is_serving and not has_requests:
             self.was_idle = True
         elif self.is_serving and (self.was_idle or now >= self.state_since + _FIRST_REQUEST_SECONDS):
             self.has_repeat_use = True
@@ -150,18 +167,24 @@ class ObservedWorker:
 
 
 class WorkerSets(NamedTuple):
-    """Each worker is in exactly one set. `reconciler` says what happens to each set."""
+    """A service's workers, grouped by what the supervisor must do with them. Each worker is in exactly one list."""
 
     stopping: list[ObservedWorker]
+    """The workers that have been told to stop, but are still listed."""
     timed_out: list[ObservedWorker]
+    """The workers that have not become ready within the start timeout."""
     retiring: list[ObservedWorker]
+    """The workers that need a replacement, for example because their node is draining or they are unhealthy."""
     outdated: list[ObservedWorker]
+    """The workers of another revision, which a rolling update will replace."""
     current: list[ObservedWorker]
+    """The up-to-date workers that belong to no other set. They may be ready, or still loading."""
 
     @classmethod
     def classify(
         cls, workers: Iterable[ObservedWorker], role: SupervisorRole, start_timeout_s: float, now: float
     ) -> WorkerSets:
+        """Puts each worker into the first set whose condition it meets."""
         sets = cls([], [], [], [], [])
         for observed in workers:
             if observed.stop_sent_at is not None:
@@ -182,18 +205,21 @@ class WorkerSets(NamedTuple):
 
     @property
     def replicas(self) -> list[ObservedWorker]:
+        """The workers that count towards the wanted number of workers: the outdated and the current ones."""
         return self.outdated + self.current
 
     @property
     def serving(self) -> list[ObservedWorker]:
+        """The workers that can handle requests, and have not been told to stop."""
         return [observed for observed in self.retiring + self.replicas if observed.is_serving]
 
     @property
     def loading(self) -> list[ObservedWorker]:
+        """The outdated and current workers that are still starting up, and have never been ready."""
         return [observed for observed in self.replicas if not observed.has_served]
 
     def surplus_workers(self, role: SupervisorRole) -> dict[ObservedWorker, StopCause]:
-        """Returns the workers without which the count is still met, and those that break anti-affinity."""
+        """Returns the workers that the service does not need, or that break anti-affinity, each with the stop cause."""
         counted = self.replicas
         if (extra := self._surge_worker(role)) is not None:
             counted.remove(extra)
@@ -217,7 +243,10 @@ class WorkerSets(NamedTuple):
     def _anti_affinity_violators(
         self, replicas: Sequence[ObservedWorker], role: SupervisorRole
     ) -> list[ObservedWorker]:
-        """Returns all but the best worker of each anti-affinity domain. Those of other commands await an update."""
+        """Returns the workers to stop so that each anti-affinity domain, such as a rack, keeps only its best worker.
+
+        It ignores replicas that run another command, because replacing those is the task of a rolling update.
+        """
         if not role.all_share_placement_rules:
             return []
         by_domain = defaultdict[str, list[ObservedWorker]](list)
@@ -235,6 +264,7 @@ class WorkerSets(NamedTuple):
         return conflicting
 
     def _stop_cause(self, observed: ObservedWorker, role: SupervisorRole) -> StopCause:
+        """Returns the most specific reason why a surplus worker is stopped."""
         if observed in self.outdated:
             return StopCause.OUTDATED
         slow = StopCause.ON_SMALL_GPU if observed.speed is SpeedClass.SMALL_GPU else StopCause.ON_CPU
@@ -243,7 +273,10 @@ class WorkerSets(NamedTuple):
         )
 
     def _surge_worker(self, role: SupervisorRole) -> ObservedWorker | None:
-        """Returns an update's worker above the count. It is no surplus, and makes none until it has proven itself."""
+        """Returns the extra worker that a rolling update has started above the count, unless that worker is stable.
+
+        If several workers qualify, it returns the most valuable one. If none does, it returns None.
+        """
         oldest = min((role.effective_rank(observed.revision) for observed in self.outdated), default=role.revision.rank)
         new = [observed for observed in self.current if self.outdated or role.is_newer_than_own(observed.revision)]
         overtaken = [
@@ -262,7 +295,10 @@ def topology_by_node(workers: Iterable[ObservedWorker]) -> dict[str, NodeTopolog
 def distribution_of(
     workers: Sequence[ObservedWorker], other_topology: Mapping[str, NodeTopology]
 ) -> WorkerDistribution:
-    """Counts these workers. The result can also judge the nodes of `other_topology`."""
+    """Counts the workers per node and per failure domain.
+
+    `other_topology` gives the failure domains of further nodes, so that the result can rank those nodes too.
+    """
     return WorkerDistribution(
         (observed.worker.node_id for observed in workers), {**other_topology, **topology_by_node(workers)}
     )
@@ -271,13 +307,9 @@ def distribution_of(
 def choose_workers_to_stop(
     workers: Sequence[ObservedWorker], role: SupervisorRole, count: int, other_workers: Sequence[ObservedWorker] = ()
 ) -> list[ObservedWorker]:
-    """Returns the `count` workers that are worth least. All supervisors must choose the same ones within a revision.
+    """Returns the `count` least valuable workers, the least valuable first. `_stop_priority` defines the order.
 
-    First come those that do not serve, then older revisions, then fallbacks, then actors that give way after a
-    partition, then those in the fullest domain, on the least preferred node and on the fullest node, and then the
-    youngest. Under placement rules, the workers `other_workers` them count towards how full a place is.
-
-    `started` is stamped once, by the worker's agent, so wrong clocks cannot make two supervisors disagree.
+    `other_workers` are never chosen, but under placement rules they add to how crowded a node or rack is.
     """
     left, chosen = list(workers), list[ObservedWorker]()
     if role.all_share_placement_rules:
@@ -307,10 +339,9 @@ def choose_workers_to_stop(
 
 
 def _rank_superseded_actors(workers: Sequence[ObservedWorker]) -> dict[ObservedWorker, float]:
-    """Ranks the actors whose state is probably not the one that callers have seen. The highest stops first.
+    """Ranks the actors whose state is probably stale after a network partition. The highest rank is stopped first.
 
-    Those with a serving successor come first. Then come those that began on the smaller side of a partition, youngest
-    first, because an older one may have served everybody since an earlier partition.
+    Actors that are not in the result have no sign of stale state.
     """
     replaced_until: dict[str, int] = {}
     for word in (

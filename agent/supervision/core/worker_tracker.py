@@ -1,6 +1,6 @@
-"""`WorkerTracker`: follows workers and starts, and judges if each has succeeded, failed or merely stopped.
+"""Tracks a service's workers and pending starts, and judges whether each has succeeded, failed, or merely stopped.
 
-It reports that outcome to the other parts of `reconciler`, and never starts or stops a worker. No I/O, and no clock.
+It reports these outcomes to the other components of the reconciler. It never starts or stops a worker itself.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ from .worker_sets import ObservedWorker, WorkerSets
 if TYPE_CHECKING:
     from ...client.values import Worker
 
-# Limit of the vanished workers that are remembered. A forgotten worker that returns is taken for a new one.
+# Maximum number of vanished workers to remember. If a forgotten worker reappears, it is mistaken for a new worker.
 _MAX_VANISHED_WORKERS = 1024
 
 
 @dataclass
 class WorkerTracker:
-    """`observed_workers`: the workers of the last view, by node id and instance."""
+    """Compares each list of workers with the previous list, and reports the workers that have succeeded or failed."""
 
     _role: SupervisorRole
     _outbox: ActionOutbox
@@ -42,13 +42,15 @@ class WorkerTracker:
     observed_workers: dict[tuple[str, str], ObservedWorker] = field(
         default_factory=dict[tuple[str, str], ObservedWorker]
     )
+    """The workers in the latest view, by node id and instance id."""
     _vanished_incarnations: deque[object] = field(default_factory=lambda: deque(maxlen=_MAX_VANISHED_WORKERS))
-    """The `_incarnation_key` the workers that have left the view. Those behind a partition may return."""
+    """Identifies the workers that have disappeared, so that one that returns after a partition is not taken for new."""
 
     def worker_sets(self, now: float) -> WorkerSets:
         return WorkerSets.classify(self.observed_workers.values(), self._role, self._start_timeout_s, now)
 
     def update_workers(self, view: ServiceView, origins: StartOrigins, now: float) -> None:
+        """Updates `observed_workers` from a new view, and handles workers that have vanished, appeared or changed."""
         listed = {(worker.node_id, worker.instance): worker for worker in view.workers}
         for key in [key for key in self.observed_workers if key not in listed]:
             self._vanished_incarnations.append(_incarnation_key(self.observed_workers[key].worker))
@@ -68,7 +70,7 @@ class WorkerTracker:
             self._outbox.add(
                 *observed.update_from_listing(worker, now, is_outdated=self._role.should_replace(observed.revision))
             )
-            observed.record_usage(now, is_used=view.has_requests)
+            observed.record_usage(now, has_requests=view.has_requests)
             if observed.has_served and not had_served:
                 self._on_demand.record_successful_load(worker)
             if observed.retirement_cause is StopCause.UNHEALTHY and not was_unhealthy:
@@ -80,6 +82,7 @@ class WorkerTracker:
                     self._rollout.handle_stable_worker()
 
     def _track_new_worker(self, worker: Worker, view: ServiceView, origins: StartOrigins, now: float) -> ObservedWorker:
+        """Returns a record for a newly listed worker. If a pending start launched the worker, completes that start."""
         observed = ObservedWorker(worker, Revision.from_labels(worker), now)
         number = self._starter.match_worker_to_start(
             worker, origins, has_returned=_incarnation_key(worker) in self._vanished_incarnations
@@ -96,15 +99,22 @@ class WorkerTracker:
         return observed
 
     def _record_success(self, observed: ObservedWorker, now: float) -> None:
-        if observed.has_served and not self._role.should_replace(
-            observed.revision
-        ):  # an old worker says nothing of a new command
+        """Resets the backoffs after a worker has run successfully.
+
+        An outdated worker resets nothing, because its success does not show that the new command works.
+        """
+        if observed.has_served and not self._role.should_replace(observed.revision):
             self._failures.record_success(observed.worker.node_id, now)
             self._on_demand.reset_backoff()
 
     def _handle_vanished_worker(
         self, observed: ObservedWorker, unavailability: NodeUnavailability | None, stop_reason: str, now: float
     ) -> None:
+        """Works out why a worker is no longer listed, logs that, and records a failure if it was one.
+
+        `unavailability` is set if the worker's node is down or draining. `stop_reason` is set if the node has stopped
+        an on-demand worker on purpose, for example because the worker was idle.
+        """
         worker = observed.worker
         self._starter.reset_search_timers()
         if observed.stop_sent_at is not None:
@@ -150,6 +160,7 @@ class WorkerTracker:
                 self._outbox.add(failure_event(f"an actor did not finish loading on {worker.node}; see its log there"))
 
     def record_failure(self, node_id: str | None, revision: Revision, now: float, *, has_served: bool = False) -> None:
+        """Records that a worker has failed before it became stable. That causes a backoff, and may abort an update."""
         if self._on_demand.is_on_demand:
             self._on_demand.record_failed_load(node_id, revision, now)
         else:
@@ -157,6 +168,7 @@ class WorkerTracker:
             self._rollout.record_worker_failure(revision)
 
     def withdraw_stale_starts(self, view: ServiceView, now: float) -> None:
+        """Withdraws each start whose node has become unavailable, or whose worker has not appeared in time."""
         for start in self._starter.placed_starts:
             if closure := view.unavailable_nodes.get(start.node_id or ""):
                 self._starter.withdraw_starts(start, unavailability=closure)
@@ -165,6 +177,7 @@ class WorkerTracker:
                 self.record_failure(start.node_id, self._role.revision, now)
 
     def handle_start_failure(self, start_number: int, failure: StartFailure, now: float) -> None:
+        """Records and logs that a worker's start has failed, so that the next start backs off or avoids the node."""
         if (
             start := self._starter.pop_start(start_number)
         ) is None:  # its worker's end has counted, but only the start knows why
@@ -191,13 +204,14 @@ class WorkerTracker:
 
 
 def _incarnation_key(worker: Worker) -> object:
-    """Returns a value that differs for a worker that was started again under the same instance."""
+    """Returns a key for one run of a worker. A worker that restarts with the same instance id gets a new key."""
     return worker.node_id, worker.instance, worker.started
 
 
 def _start_failure_event(
     text: str, start_number: int, failure: StartFailure, *, is_warning: bool = False
 ) -> SupervisorEvent:
-    if failure.is_refusal:  # no worker has run
+    if failure.is_refusal:
+        # Omit `failed_start`, because a start that was refused its resources has run no worker.
         return SupervisorEvent(text, is_warning, failure.reason, failure.job)
     return SupervisorEvent(text, is_warning, failure.reason, failure.job, failed_start=start_number)
