@@ -45,11 +45,13 @@ class CommonFeatures(NamedTuple):
         `moves_off_small_gpus` is the calling supervisor's own setting. It is needed because the caller may not be
         listed among the `supervisors` yet.
         """
+        nodes_lacking_moves = (supervisor.node for supervisor in supervisors if MOVES not in supervisor.labels)
+        all_leave_small_gpus = all(LEAVES_SMALL_GPUS in supervisor.labels for supervisor in supervisors)
         return cls(
-            node_lacking_moves=next((each.node for each in supervisors if MOVES not in each.labels), ""),
-            moves_off_small_gpus=moves_off_small_gpus and all(LEAVES_SMALL_GPUS in each.labels for each in supervisors),
-            stops_superseded_actors_first=all(has_feature(each, "succession") for each in supervisors),
-            ranks_busy_actors_as_serving=all(has_feature(each, "patience") for each in supervisors),
+            node_lacking_moves=next(nodes_lacking_moves, ""),
+            moves_off_small_gpus=moves_off_small_gpus and all_leave_small_gpus,
+            stops_superseded_actors_first=all(has_feature(supervisor, "succession") for supervisor in supervisors),
+            ranks_busy_actors_as_serving=all(has_feature(supervisor, "patience") for supervisor in supervisors),
         )
 
 

@@ -54,14 +54,20 @@ class DomainFilter:
     def update_from_workers(self, sets: WorkerSets, count: int, unavailable_nodes: Container[str]) -> None:
         """Records which failure domains have lost a worker, so that its replacement can wait for the same domain."""
         running = [observed for observed in sets.replicas + sets.retiring if observed.topology.spread_domain]
-        for observed in set(self._running_workers).difference(running):
-            is_closed = observed.worker.node_id in unavailable_nodes or observed.retirement_cause is StopCause.DRAIN
-            if observed.has_served and not is_closed:
-                self._vacated_domains.add(observed.topology.spread_domain)
-        self._vacated_domains -= {
-            observed.topology.spread_domain for observed in set(running).difference(self._running_workers)
-        }
+        departed = set(self._running_workers).difference(running)
+        arrived = set(running).difference(self._running_workers)
         self._running_workers = running
+
+        for observed in departed:
+            # A dead or draining node takes no new worker, so there is no point in waiting for its capacity.
+            is_node_unavailable = (
+                observed.worker.node_id in unavailable_nodes or observed.retirement_cause is StopCause.DRAIN
+            )
+            if observed.has_served and not is_node_unavailable:
+                self._vacated_domains.add(observed.topology.spread_domain)
+        self._vacated_domains -= {observed.topology.spread_domain for observed in arrived}
+
+        # Forget the recorded domains once there is no worker left to replace.
         if not sets.outdated:
             self._unsuitable_domains.clear()
             if len(sets.current) >= count:
@@ -79,21 +85,29 @@ class DomainFilter:
         `staying` counts the up-to-date workers and the pending starts. `vacancies` is the number of missing workers for
         which no node has been chosen yet.
         """
-        owed: set[str] = set()
-        if vacancies <= 1:  # further vacancies have no reason to wait
-            owed |= self._vacated_domains
-        if vacancies <= 0:  # only an update's extra worker can wait until a worker is stopped for it
-            owed |= {
-                observed.topology.spread_domain for observed in sets.outdated if observed.topology.spread_domain
-            } - self._unsuitable_domains
-        load = staying.by_spread_domain
-        fewest = min((load[domain] for domain in owed), default=load.total())
-        crowded = frozenset(domain for domain in load if load[domain] > fewest)
-        self._awaited_domains = {domain for domain in owed if crowded and load[domain] == fewest}
+        # 1. Find the domains that are worth waiting for. If several workers are missing, they start without waiting.
+        preferred_domains: set[str] = set()
+        if vacancies <= 1:
+            preferred_domains |= self._vacated_domains
+        if vacancies <= 0:
+            # No worker is missing, so this is an update's extra worker. It can wait until an old worker is stopped.
+            domains_of_outdated = {observed.topology.spread_domain for observed in sets.outdated} - {""}
+            preferred_domains |= domains_of_outdated - self._unsuitable_domains
+
+        # 2. Exclude each domain that has more workers than the emptiest preferred domain. Without a preferred domain,
+        #    exclude none.
+        worker_counts = staying.by_spread_domain
+        fewest = min((worker_counts[domain] for domain in preferred_domains), default=worker_counts.total())
+        crowded_domains = frozenset(domain for domain in worker_counts if worker_counts[domain] > fewest)
+        if crowded_domains:
+            self._awaited_domains = {domain for domain in preferred_domains if worker_counts[domain] == fewest}
+        else:
+            self._awaited_domains = set()
+
         return search._replace(
             taken_domains=frozenset(staying.by_anti_affinity_domain),
-            crowded_domains=crowded,
-            workers_per_domain=tuple(sorted(load.items())),
+            crowded_domains=crowded_domains,
+            workers_per_domain=tuple(sorted(worker_counts.items())),
         )
 
     def widen_search_if_timed_out(
@@ -103,15 +117,20 @@ class DomainFilter:
 
         Returns True if it has stopped waiting. The caller should then search again, and will get more domains.
         """
-        if not search.crowded_domains or free.names_by_id:
+        is_waiting = bool(search.crowded_domains) and not free.names_by_id
+        if not is_waiting:
             return False
-        if free.in_place_nodes and not is_below_count:  # the update will free a node itself
+        if free.in_place_nodes and not is_below_count:
+            # Keep waiting, because the update is about to free a node by stopping an outdated worker.
             return False
-        patience = GOSSIP_SETTLE_SECONDS
+
         if free.has_busy_node and self.is_waiting_for_vacated_domain:
-            patience = _BUSY_DOMAIN_WAIT_SECONDS
-        if waited_s < patience:
+            timeout_s = _BUSY_DOMAIN_WAIT_SECONDS
+        else:
+            timeout_s = GOSSIP_SETTLE_SECONDS
+        if waited_s < timeout_s:
             return False
+
         self._vacated_domains -= self._awaited_domains
         if not is_below_count:
             self._unsuitable_domains |= self._awaited_domains
@@ -124,9 +143,10 @@ def workers_with_node_for_successor(workers: Sequence[ObservedWorker], free: Fre
     If some of the workers share an anti-affinity domain with a free node, only those are returned, because the node is
     usable only once they have stopped. If none does, all the workers are returned.
     """
-    offered = {site.anti_affinity_domain for node, site in free.topology.items() if node in free.names_by_id} - {""}
-    beside = [observed for observed in workers if observed.topology.anti_affinity_domain in offered]
-    return beside or workers
+    free_topologies = [topology for node, topology in free.topology.items() if node in free.names_by_id]
+    free_domains = {topology.anti_affinity_domain for topology in free_topologies} - {""}
+    in_free_domain = [observed for observed in workers if observed.topology.anti_affinity_domain in free_domains]
+    return in_free_domain or workers
 
 
 def outdated_workers_sharing_domain(sets: WorkerSets) -> list[ObservedWorker]:

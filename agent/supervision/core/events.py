@@ -65,8 +65,9 @@ class ActionOutbox:
 
         If `state` is given, it is compared instead of the event itself.
         """
-        if self._last_state_by_topic.get(topic) != (state or event):
-            self._last_state_by_topic[topic] = state or event
+        new_state = state or event
+        if self._last_state_by_topic.get(topic) != new_state:
+            self._last_state_by_topic[topic] = new_state
             self.add(event)
 
     def reset_topic(self, topic: str) -> bool:

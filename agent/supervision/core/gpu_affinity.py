@@ -76,25 +76,30 @@ def faster_free_nodes(
     All nodes in `free` have faster hardware than the slow workers. `failed_nodes` are those on which the service has
     failed within the last 30 minutes.
     """
-    if any(observed.speed < SpeedClass.SMALL_GPU for observed in slow_workers):  # any GPU is better than a CPU
+    is_any_on_cpu = any(observed.speed < SpeedClass.SMALL_GPU for observed in slow_workers)
+    if is_any_on_cpu:
+        # Any GPU is better than a CPU, even on a node where the service has failed before.
         return list(free.names_by_id)
-    others = distribution_of(sets.current, free.topology)
-    better: set[str] = set()
+
+    # The workers are on slow GPUs. Compare each worker's node with each free node, without counting that worker itself.
+    distribution = distribution_of(sets.current, free.topology)
+    better_nodes: set[str] = set()
     for observed in slow_workers:
-        here = observed.worker.node_id
-        others.add_workers(here, -1)
+        current_node = observed.worker.node_id
+        distribution.add_workers(current_node, -1)
         for node in free.names_by_id:
-            if node == here and observed.gpu is not NodeGpu.GRAPHICS:  # a second worker would crowd this node
+            # A second worker would crowd the node, so move within one node only to leave integrated graphics.
+            if node == current_node and observed.gpu is not NodeGpu.GRAPHICS:
                 continue
-            is_fallback = _would_prefer_fast_node(
+            is_better = _would_prefer_fast_node(
                 observed.gpu,
-                small_gpu_node_crowding=others.crowding_key(here),
-                fast_node_crowding=others.crowding_key(node),
+                small_gpu_node_crowding=distribution.crowding_key(current_node),
+                fast_node_crowding=distribution.crowding_key(node),
             )
-            if is_fallback and not others.anti_affinity_conflicts(node):
-                better.add(node)
-        others.add_workers(here)
-    return [node for node in free.names_by_id if node in better and node not in failed_nodes]
+            if is_better and not distribution.anti_affinity_conflicts(node):
+                better_nodes.add(node)
+        distribution.add_workers(current_node)
+    return [node for node in free.names_by_id if node in better_nodes and node not in failed_nodes]
 
 
 class _AffinityState(enum.Enum):
@@ -133,21 +138,25 @@ class FastGpuAffinity:
         `count` is the wanted number of workers. `has_failed` is True if the update's first new worker has failed.
         `has_unlisted_claims` is True if a stopping or loading worker holds resources without being listed.
         """
-        proven = [observed for observed in sets.current if observed.is_stable]
-        established = _fast_gpu_workers_by_node(sets.outdated + proven)
-        if established.total() > self._peak_by_node.total():
-            self._peak_by_node = established
+        # 1. The target is the highest number of old or stable new workers that have been on fast GPUs at once.
+        stable_new_workers = [observed for observed in sets.current if observed.is_stable]
+        established_by_node = _fast_gpu_workers_by_node(sets.outdated + stable_new_workers)
+        if established_by_node.total() > self._peak_by_node.total():
+            self._peak_by_node = established_by_node
             self._peak_topology = topology_by_node(sets.replicas)
         target = min(count, self._peak_by_node.total())
 
-        # A worker that fills a vacancy, as after a higher count, replaces nobody. So the old workers still count.
+        # 2. Count the workers that will stay on fast GPUs. Include the old workers if the next worker replaces none of
+        #    them, but only fills a vacancy, for example after the count was raised.
         fills_vacancy = len(sets.replicas) < count and not has_failed
         if fills_vacancy:
-            staying = _fast_gpu_workers_by_node(sets.replicas)
+            staying_by_node = _fast_gpu_workers_by_node(sets.replicas)
         else:
-            staying = _fast_gpu_workers_by_node(sets.current)
-        if staying.total() < target:
-            self._deficit_by_node = self._peak_by_node - staying
+            staying_by_node = _fast_gpu_workers_by_node(sets.current)
+
+        # 3. If too few workers will stay on fast GPUs, record on which nodes they are missing.
+        if staying_by_node.total() < target:
+            self._deficit_by_node = self._peak_by_node - staying_by_node
         else:
             self._deficit_by_node = Counter[str]()
 
@@ -165,15 +174,17 @@ class FastGpuAffinity:
         """
         if self._state is _AffinityState.WAIVED:
             return
-        if not self._deficit_by_node:
+        needs_more_fast_gpus = bool(self._deficit_by_node)
+        if not needs_more_fast_gpus:
             self._state = _AffinityState.PREFERRED
         elif self._state is _AffinityState.PREFERRED:
             if self._risks_slower_gpu(free):
                 self._state = _AffinityState.REQUIRED
-        elif self._should_stop_waiting(
-            search, free, waited_s=min(no_capacity_for_s, now - self._last_unlisted_claim_at)
-        ):
-            self._state = _AffinityState.WAIVED
+        else:
+            # Count the wait for a fast GPU only from the time when the old worker released its resources.
+            waited_s = min(no_capacity_for_s, now - self._last_unlisted_claim_at)
+            if self._should_stop_waiting(search, free, waited_s):
+                self._state = _AffinityState.WAIVED
 
     def handle_queued_start_failure(self) -> None:
         """Stops insisting on a fast GPU after a start has failed to wait for one in the wait queue.
@@ -191,27 +202,32 @@ class FastGpuAffinity:
     def _risks_slower_gpu(self, free: FreeNodes) -> bool:
         """Returns True if the next worker could land on a slow GPU, although an old worker's node is better."""
         if not free.small_gpus:
-            return free.may_get_small_gpu  # from the wait queue
-        current = distribution_of(self._current_workers, {**self._peak_topology, **free.topology})
-        on_emptiest_fast_node = min(current.crowding_key(node) for node in self._deficit_by_node)
+            # No slow GPU is free now, but a start in the wait queue might get one later.
+            return free.may_get_small_gpu
+        distribution = distribution_of(self._current_workers, {**self._peak_topology, **free.topology})
+        least_fast_node_crowding = min(distribution.crowding_key(node) for node in self._deficit_by_node)
         return all(
             _would_prefer_fast_node(
-                gpu, small_gpu_node_crowding=current.crowding_key(node), fast_node_crowding=on_emptiest_fast_node
+                small_gpu,
+                small_gpu_node_crowding=distribution.crowding_key(node),
+                fast_node_crowding=least_fast_node_crowding,
             )
-            for node, gpu in free.small_gpus.items()
+            for node, small_gpu in free.small_gpus.items()
         )
 
     def _should_stop_waiting(self, search: CapacitySearch, free: FreeNodes, waited_s: float) -> bool:
         """Returns True if the result of a search for fast GPUs shows that waiting for one is pointless."""
-        could_fit = bool(free.names_by_id) or free.has_busy_node
+        fits_some_node = bool(free.names_by_id) or free.has_busy_node
         runs_at_full_speed = free.speed in (None, GPU_SPEED)
-        if (
-            not (could_fit and runs_at_full_speed) and not search.excluded_nodes
-        ):  # a node that is avoided for now may suit
+        has_suitable_gpu = fits_some_node and runs_at_full_speed
+        # Give up at once if no fast GPU is suitable, unless the search has skipped nodes that might be.
+        if not has_suitable_gpu and not search.excluded_nodes:
             return True
-        if free.names_by_id or free.pending_eviction:  # a fast GPU is free, or an eviction is about to free one
+        # Keep waiting if a fast GPU is free, or an eviction is about to free one.
+        if free.names_by_id or free.pending_eviction:
             return False
-        if free.in_place_nodes and not self._is_predecessor_gone:  # the update can still free one itself
+        # Keep waiting if the update can still free a fast GPU by stopping an old worker.
+        if free.in_place_nodes and not self._is_predecessor_gone:
             return False
         return waited_s >= _FAST_GPU_WAIT_SECONDS
 
@@ -247,15 +263,17 @@ class CpuFallbackGuard:
 
         It returns the result unchanged if the old workers had no GPU, or the new model is not known to fit a GPU.
         """
-        # Only a model has the label `ON_CPU`, so the nodes of the old workers may turn out to have no GPU.
-        had_no_gpu = self._old_gpu_nodes.issubset(free.cpu_only_nodes)
-        if had_no_gpu or not self._model_fits_gpu:
+        # Only a worker with a model reports that it uses a CPU. So a node in `_old_gpu_nodes` may have no GPU at all.
+        old_workers_had_no_gpu = self._old_gpu_nodes.issubset(free.cpu_only_nodes)
+        if old_workers_had_no_gpu or not self._model_fits_gpu:
             return free
-        if free.speed == CPU_SPEED and (free.names_by_id or free.has_busy_node):
+        fits_some_node = bool(free.names_by_id) or free.has_busy_node
+        if fits_some_node and free.speed == CPU_SPEED:
             return None
         with_gpu = {node_id: name for node_id, name in free.names_by_id.items() if node_id not in free.cpu_only_nodes}
         return free._replace(names_by_id=with_gpu)
 
 
 def _fast_gpu_workers_by_node(workers: Iterable[ObservedWorker]) -> Counter[str]:
-    return Counter(each.worker.node_id for each in workers if each.gpu and each.speed is SpeedClass.GPU)
+    on_fast_gpus = [observed for observed in workers if observed.gpu and observed.speed is SpeedClass.GPU]
+    return Counter(observed.worker.node_id for observed in on_fast_gpus)

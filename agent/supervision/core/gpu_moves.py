@@ -114,35 +114,43 @@ class GpuMoveController:
         """
         role = self._role
         self.slow_workers = _slowest_workers(sets.current)
-        is_settled = not has_starts and all(
-            observed.is_stable or observed in self.slow_workers for observed in sets.current
-        )
+
+        # 1. Once no new worker is starting up, record the result of the previous move, and allow the next move.
+        faster_workers = [observed for observed in sets.current if observed not in self.slow_workers]
+        is_settled = not has_starts and all(observed.is_stable for observed in faster_workers)
         if is_settled:
             self._record_move_result(sets)
-        is_complete = len(sets.current) == role.count and not sets.stopping
-        self._may_begin_move = is_settled and is_complete and may_stop
+        has_exact_count = len(sets.current) == role.count and not sets.stopping
+        self._may_begin_move = is_settled and has_exact_count and may_stop
 
-        if is_on_demand:  # its next wake tries a GPU anyway, so a move is not worth downtime, or a load for nobody
+        # 2. Move an on-demand worker only if it is used repeatedly, and the move causes no downtime. Such a worker
+        #    tries for a faster GPU anyway the next time it starts.
+        if is_on_demand:
             self.slow_workers = [
                 observed for observed in self.slow_workers if observed.has_repeat_use and not role.stops_first
             ]
-        older_node = role.common_features.node_lacking_moves
+
+        # 3. Search for a faster GPU if there is a worker to move.
+        old_release_node = role.common_features.node_lacking_moves
         if not self.slow_workers or not self._may_move_workers(sets):
             self._is_searching = False
             self.labels = {}
-        elif older_node and not self.needs_fast_gpu:
+        elif old_release_node and not self.needs_fast_gpu:
             self._is_searching = False
-            self._report_move_status(f"the supervisor on {older_node} has an earlier release, and would undo a move")
-        else:  # from a small GPU, `choose_move_target` holds the move back for such a release, but names the free card
+            reason = f"the supervisor on {old_release_node} has an earlier release, and would undo a move"
+            self._report_move_status(reason)
+        else:
+            # Search even if an older supervisor prevents a move off a slow GPU, so that the user learns of a free GPU.
             self._is_searching = True
 
     def _may_move_workers(self, sets: WorkerSets) -> bool:
         role = self._role
         if not role.is_active or role.is_outdated:
             return False
-        if role.revision.is_canary or sets.outdated:  # an update comes first
+        is_updating = role.revision.is_canary or bool(sets.outdated)
+        if is_updating:
             return False
-        # Without --update, this supervisor's command must not replace another one.
+        # Move only workers that run this supervisor's command. Replacing a different command requires `--update`.
         return all(role.matches_own_revision(observed.revision) for observed in self.slow_workers)
 
     def _record_move_result(self, sets: WorkerSets) -> None:
@@ -165,54 +173,73 @@ class GpuMoveController:
         If no move should begin, it returns None, and tells the user what the workers are waiting for. `free` has the
         nodes with a free GPU. `failed_nodes` are those on which the service has failed within the last 30 minutes.
         """
-        nodes = faster_free_nodes(self.slow_workers, sets, free, failed_nodes)
+        # 1. Find the faster nodes, and track for how long each has been free.
+        candidates = faster_free_nodes(self.slow_workers, sets, free, failed_nodes)
         if self.needs_fast_gpu and free.sleeping_service:
-            # The GPU does not count as free. That service is unlisted for a moment whenever its supervisor restarts.
+            # Restart the timers while a sleeping on-demand service may need the GPU. That service is unlisted for a
+            # moment whenever its supervisor restarts, and a move must not begin in that moment.
             self._free_since = {}
-        self._record_free_nodes(nodes, now)
-        if self.is_moving or len(sets.current) > self._role.count:
+        self._record_free_nodes(candidates, now)
+
+        is_previous_move_unfinished = self.is_moving or len(sets.current) > self._role.count
+        if is_previous_move_unfinished:
             return None
-        if not nodes and self.needs_fast_gpu:  # a small GPU may be the best that there is, which needs no remark
-            self.labels = {}
+        if not candidates:
+            if self.needs_fast_gpu:
+                # Report nothing, because the worker's slow GPU may simply be the best one in the cluster.
+                self.labels = {}
+            else:
+                self._report_move_status(free.no_capacity_reason)
             return None
-        if not nodes:
-            self._report_move_status(free.no_capacity_reason)
+
+        # 2. Pick the best node, preferably among those that have been free for long enough.
+        due_nodes = [node for node in candidates if now >= self._free_since[node] + self._required_free_seconds(node)]
+        target = self._best_target(due_nodes or candidates, free, sets)
+
+        # 3. Begin the move, unless there is a reason to wait.
+        reason_to_wait = self._reason_to_postpone_move(target, free, is_due=bool(due_nodes))
+        if reason_to_wait:
+            self._report_move_status(reason_to_wait)
             return None
-        due = [node for node in nodes if now >= self._free_since[node] + self._required_free_seconds(node)]
-        on_gpus = distribution_of([each for each in sets.current if each.speed > SpeedClass.OFFLOAD], free.topology)
+        self._move = _RunningMove(target, workers_before=_gpu_worker_count(target, sets))
+        self._report_move_status(f"it is moving to a GPU of {free.names_by_id[target]}")
+        return target
+
+    def _best_target(self, nodes: Sequence[str], free: FreeNodes, sets: WorkerSets) -> str:
+        """Returns the best node for a move: the one with the fewest failed moves, and then the least crowded one."""
+        gpu_workers = [observed for observed in sets.current if observed.speed > SpeedClass.OFFLOAD]
+        distribution = distribution_of(gpu_workers, free.topology)
 
         def rank_by_rules(node: str) -> tuple[float, ...]:
-            in_domain, dislike, _ = on_gpus.crowding_key(node)
-            return self._required_free_seconds(node), in_domain, dislike
+            workers_in_domain, negated_preference, _ = distribution.crowding_key(node)
+            return self._required_free_seconds(node), workers_in_domain, negated_preference
 
-        best = min(best_nodes_preferring_permanent(due or nodes, rank_by_rules, free), key=on_gpus.crowding_key)
-        name = free.names_by_id[best]
+        return min(best_nodes_preferring_permanent(nodes, rank_by_rules, free), key=distribution.crowding_key)
+
+    def _reason_to_postpone_move(self, target: str, free: FreeNodes, *, is_due: bool) -> str:
+        """Returns a text for the user on why no worker may move to the target node now, or "" if one may.
+
+        `is_due` is True if the node's GPU has been free for long enough.
+        """
+        name = free.names_by_id[target]
         advice = "to move there, restart the service (--restart)"
         if self.needs_fast_gpu and free.sleeping_service:
-            self._report_move_status(
-                f"a faster GPU is free on {name}, but {free.sleeping_service} may need it when it wakes; {advice}"
-            )
-            return None
+            return f"a faster GPU is free on {name}, but {free.sleeping_service} may need it when it wakes; {advice}"
         if self.needs_fast_gpu and not self._role.common_features.moves_off_small_gpus:
-            self._report_move_status(f"a faster GPU is free on {name}; {advice}")
-            return None
-        if not due or not self._may_begin_move:
-            plan = f"it moves to {name}"
-            if self._failed_moves_by_node[best]:
-                plan = f"a move to {name} has failed; the next comes"
-            self._report_move_status(
-                f"{plan} when a GPU there has been free for {format_duration(self._required_free_seconds(best))}"
-            )
-            return None
-        self._move = _RunningMove(best, workers_before=_gpu_worker_count(best, sets))
-        self._report_move_status(f"it is moving to a GPU of {name}")
-        return best
+            return f"a faster GPU is free on {name}; {advice}"
+        if is_due and self._may_begin_move:
+            return ""
+
+        condition = f"when a GPU there has been free for {format_duration(self._required_free_seconds(target))}"
+        if self._failed_moves_by_node[target]:
+            return f"a move to {name} has failed; the next comes {condition}"
+        return f"it moves to {name} {condition}"
 
     def _record_free_nodes(self, nodes: Sequence[str], now: float) -> None:
         """Records since when each given node has been free, forgets all other nodes, and schedules the next search."""
-        if (
-            now >= self._next_search_at + _SEARCH_INTERVAL_SECONDS
-        ):  # a search was skipped, so the nodes may have been busy meanwhile
+        has_skipped_search = now >= self._next_search_at + _SEARCH_INTERVAL_SECONDS
+        if has_skipped_search:
+            # Restart all timers, because the nodes may have been busy while no search was watching them.
             self._free_since = {}
         self._free_since = {node: self._free_since.get(node, now) for node in nodes}
         self._next_search_at = now + _SEARCH_INTERVAL_SECONDS
@@ -225,21 +252,21 @@ class GpuMoveController:
             return seconds
         return min(seconds, FAILURE_EXPIRY_SECONDS)
 
-    def _report_move_status(self, why: str) -> None:
+    def _report_move_status(self, reason: str) -> None:
         """Publishes in a label why the workers are still on slow hardware. An empty reason removes the label.
 
         It also logs the reason if that has changed, except during a move.
         """
-        if not why:
+        if not reason:
             self.labels = {}
             return
         if self.needs_fast_gpu:
-            nodes = sorted({observed.worker.node for observed in self.slow_workers})
-            text = f"it runs on the small GPU of {join_truncated(nodes[:2], len(nodes))}: {why}"
+            node_names = sorted({observed.worker.node for observed in self.slow_workers})
+            text = f"it runs on the small GPU of {join_truncated(node_names[:2], len(node_names))}: {reason}"
             labels = {ON_SMALL_GPU: text}
         else:
-            text = f"the model runs on the CPU: {why}"
-            labels = {WHY_ON_CPU: why}
+            text = f"the model runs on the CPU: {reason}"
+            labels = {WHY_ON_CPU: reason}
         if labels != self.labels and not self.is_moving:
             self._outbox.log(text)
         self.labels = labels

@@ -72,14 +72,15 @@ class IsolationTracker:
         if self.has_connectivity_changed(view):
             self._isolated_on = view.isolated_node_id
             self._changed_at = now
-        unchanged_s = now - self._changed_at
+        seconds_since_change = now - self._changed_at
 
-        if view.isolated_node_id is None:
-            if unchanged_s < PEER_DISCOVERY_SECONDS:
+        reaches_other_nodes = view.isolated_node_id is None
+        if reaches_other_nodes:
+            if seconds_since_change < PEER_DISCOVERY_SECONDS:
                 self._state = _ContactState.LISTENING
             else:
                 self._become_connected()
-        elif unchanged_s < _ISOLATION_TIMEOUT_SECONDS:
+        elif seconds_since_change < _ISOLATION_TIMEOUT_SECONDS:
             self._state = _ContactState.CUT_OFF
             self._warn_once("is paused: this node cannot reach any other node")
         else:
@@ -95,13 +96,14 @@ class IsolationTracker:
             return view
         if self._state is not _ContactState.ALONE:
             return None
-        here = self._isolated_on
-        # `unavailable_nodes` gives the reason why a node takes no work. Without it, a lost worker would count as a
-        # crash.
-        unreachable = {node: NodeUnavailability.UNREACHABLE for node in worker_nodes if node != here}
+
+        # The node has been isolated for long, so keep only its own workers and supervisors. Mark the other nodes as
+        # unreachable, so that the disappearance of their workers does not count as a crash.
+        local_node = self._isolated_on
+        unreachable = {node: NodeUnavailability.UNREACHABLE for node in worker_nodes if node != local_node}
         return view._replace(
-            workers=[each for each in view.workers if each.node_id == here],
-            supervisors=[each for each in view.supervisors if each.node_id == here],
+            workers=[worker for worker in view.workers if worker.node_id == local_node],
+            supervisors=[supervisor for supervisor in view.supervisors if supervisor.node_id == local_node],
             unavailable_nodes={**view.unavailable_nodes, **unreachable},
         )
 

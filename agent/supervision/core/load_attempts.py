@@ -84,12 +84,13 @@ class LoadAttempt(NamedTuple):
 
     def restrict_search(self, search: CapacitySearch) -> CapacitySearch:
         """Returns a search for the nodes that both this attempt and the given search allow."""
-        avoid = self.excluded_nodes.union(search.excluded_nodes)
-        # An isolated supervisor searches only its own node. A try for another node must then find nothing.
+        excluded_nodes = self.excluded_nodes.union(search.excluded_nodes)
+        # A supervisor on an isolated node searches only that node. If this attempt needs a different node, exclude the
+        # isolated node too, so that the search finds nothing.
         if search.only_node and self.only_node not in (None, search.only_node):
-            avoid |= {search.only_node}
+            excluded_nodes |= {search.only_node}
         return search._replace(
-            excluded_nodes=tuple(sorted(avoid)),
+            excluded_nodes=tuple(sorted(excluded_nodes)),
             only_node=search.only_node or self.only_node,
             in_place_candidates=tuple(filter(self.allows_node, search.in_place_candidates)),
             needs_exclusive_gpu=self.needs_exclusive_gpu,
@@ -145,16 +146,18 @@ class LoadAttemptSelector:
 
         An attempt is assumed to be fast until a search shows otherwise. A tie goes to the most preferred attempt.
         """
-        searches = self._search_results
-        protected = set(searches.protected_nodes)
+        results = self._search_results
+        protected_nodes = set(results.protected_nodes)
         if self._eviction_count >= _MAX_EVICTIONS_PER_ROUND:
-            protected |= self._latest_search.nodes_with_neighbours
-        # A try that leaves out a further node is another try, and so gets a search of its own.
-        tries = [
-            each._replace(excluded_nodes=each.excluded_nodes | protected) for each in self._attempts_by_preference()
+            protected_nodes |= self._latest_search.nodes_with_neighbours
+
+        # Exclude the nodes on which no model may be evicted. That changes an attempt, so it will be searched again.
+        attempts = [
+            attempt._replace(excluded_nodes=attempt.excluded_nodes | protected_nodes)
+            for attempt in self._attempts_by_preference()
         ]
-        left = [each for each in tries if each not in searches.skipped]
-        return max(left, key=lambda each: searches.speeds.get(each, GPU_SPEED), default=None)
+        remaining = [attempt for attempt in attempts if attempt not in results.skipped]
+        return max(remaining, key=lambda attempt: results.speeds.get(attempt, GPU_SPEED), default=None)
 
     @property
     def _has_known_good_node(self) -> bool:
@@ -163,32 +166,33 @@ class LoadAttemptSelector:
 
     def _attempts_by_preference(self) -> Iterator[LoadAttempt]:
         """Yields the possible choices of nodes for loading the model, the most promising one first."""
-        alone = len(self._exclusive_instances) >= _CONCLUSIVE_LOAD_COUNT
-        tried = frozenset(self._tried_nodes)
-        failed = self._failures.nodes_with_failed_loads() | tried
+        exclusive = len(self._exclusive_instances) >= _CONCLUSIVE_LOAD_COUNT
+        just_failed = frozenset(self._tried_nodes)
+        all_failed = self._failures.nodes_with_failed_loads() | just_failed
         crashed = frozenset(self._failures.penalized_nodes())
-        may_return = bool(tried) and self._has_known_good_node
+        may_return_to_good_node = bool(just_failed) and self._has_known_good_node
 
-        # 1. After a failure elsewhere, the node on which the model last loaded.
-        if may_return:
-            yield LoadAttempt(only_node=self._last_loaded_node, needs_exclusive_gpu=alone)
-        # 2. A node on which no worker has recently crashed after its load. The node must be free, because a user's
-        #    cancel looks like such a crash.
+        # 1. After a failed load, go back to the node on which the model last loaded successfully.
+        if may_return_to_good_node:
+            yield LoadAttempt(only_node=self._last_loaded_node, needs_exclusive_gpu=exclusive)
+        # 2. Avoid the nodes on which a loaded worker has recently crashed, but only if another node is free. The
+        #    apparent crash may just have been a user's cancel, so avoiding the node is not worth a wait.
         if crashed:
-            yield LoadAttempt(excluded_nodes=crashed | failed, needs_exclusive_gpu=alone, needs_free_node=True)
-            yield LoadAttempt(excluded_nodes=crashed | tried, needs_exclusive_gpu=alone, needs_free_node=True)
-        # 3. A node on which no failed load is remembered.
-        if failed != tried:
-            yield LoadAttempt(excluded_nodes=failed, needs_exclusive_gpu=alone)
-        # 4. Any node that has not been tried. After a failure, a wait behind a job would hide that failure.
-        yield LoadAttempt(excluded_nodes=tried, needs_exclusive_gpu=alone, waits_behind_jobs=not tried)
-        # 5. A node on which the model failed beside neighbours, now with the GPU to itself. A round has one such try.
+            yield LoadAttempt(excluded_nodes=crashed | all_failed, needs_exclusive_gpu=exclusive, needs_free_node=True)
+            yield LoadAttempt(excluded_nodes=crashed | just_failed, needs_exclusive_gpu=exclusive, needs_free_node=True)
+        # 3. Avoid all nodes on which a failed load is remembered, even one from before the last successful load.
+        if all_failed != just_failed:
+            yield LoadAttempt(excluded_nodes=all_failed, needs_exclusive_gpu=exclusive)
+        # 4. Avoid only the nodes that have failed since the last successful load. If some have, do not wait for a batch
+        #    job to finish, because the long wait would hide the failure from the user.
+        yield LoadAttempt(excluded_nodes=just_failed, needs_exclusive_gpu=exclusive, waits_behind_jobs=not just_failed)
+        # 5. Where the model failed on a shared GPU, retry with the whole GPU, but only once between two backoffs.
         if not self._has_exclusive_attempt_failed:
             for node_id in self._nodes_to_try_exclusively:
                 yield LoadAttempt(only_node=node_id, needs_exclusive_gpu=True)
-        # 6. The node of step 1, even behind a job. The model loads there, so a wait is better than a backoff.
-        if may_return:
-            yield LoadAttempt(only_node=self._last_loaded_node, needs_exclusive_gpu=alone, waits_behind_jobs=True)
+        # 6. Wait for the node on which the model last loaded, even behind a batch job. That is better than a backoff.
+        if may_return_to_good_node:
+            yield LoadAttempt(only_node=self._last_loaded_node, needs_exclusive_gpu=exclusive, waits_behind_jobs=True)
 
     def handle_search_result(self, attempt: LoadAttempt, free: FreeNodes, *, is_blocked: bool) -> None:
         """Records the search result for an attempt's nodes, and rules the attempt out if it cannot get a node.
@@ -199,15 +203,19 @@ class LoadAttemptSelector:
         if self._has_known_good_node:
             self._protect_neighbours_on_failing_nodes(attempt, free)
 
-        is_worth_waiting = free.has_busy_node and not attempt.needs_free_node
-        has_node = bool(free.names_by_id) or is_worth_waiting
-        if has_node and (attempt.waits_behind_jobs or not is_blocked):
+        can_wait_for_busy_node = free.has_busy_node and not attempt.needs_free_node
+        has_node = bool(free.names_by_id) or can_wait_for_busy_node
+        has_waited_too_long = is_blocked and not attempt.waits_behind_jobs
+        if has_node and not has_waited_too_long:
             return
-        is_first_try_on_all_nodes = attempt.waits_behind_jobs and not self._tried_nodes
-        if not is_first_try_on_all_nodes:
+
+        # Rule the attempt out. The exception is the first attempt on all nodes, for which the request keeps waiting.
+        is_first_attempt_on_all_nodes = attempt.waits_behind_jobs and not self._tried_nodes
+        if not is_first_attempt_on_all_nodes:
             self._search_results.skipped.add(attempt)
         elif self._search_results.protected_nodes:
-            # Only spared nodes are left. So the model no longer loads elsewhere, and may evict there again.
+            # Only the nodes on which the model keeps failing are left. Allow it to evict other models there again,
+            # because it can no longer load anywhere else.
             self._last_loaded_node = None
             self._search_results.protected_nodes.clear()
 
@@ -223,11 +231,13 @@ class LoadAttemptSelector:
 
     def _protect_neighbours_on_failing_nodes(self, attempt: LoadAttempt, free: FreeNodes) -> None:
         """Excludes each node on which the model keeps failing, unless a load there would evict no other model."""
-        harmless = set(free.names_by_id)
-        if attempt.needs_exclusive_gpu:  # it would evict the neighbours even where capacity is free
-            harmless.difference_update(free.neighbours)
+        nodes_without_eviction = set(free.names_by_id)
+        if attempt.needs_exclusive_gpu:
+            # A worker that needs the whole GPU evicts other models even on a node that has free capacity.
+            nodes_without_eviction.difference_update(free.neighbours)
         for node_id in self._failures.nodes_with_failed_loads(at_least=_CONCLUSIVE_LOAD_COUNT):
-            if attempt.allows_node(node_id) and node_id != self._last_loaded_node and node_id not in harmless:
+            may_evict = attempt.allows_node(node_id) and node_id not in nodes_without_eviction
+            if may_evict and node_id != self._last_loaded_node:
                 self._search_results.protected_nodes.add(node_id)
 
     def clear_search_results(self) -> None:
@@ -239,18 +249,19 @@ class LoadAttemptSelector:
 
         `neighbours` has the claim ids of the other services' on-demand workers that still run on the node.
         """
-        # No node reports whom a load has evicted. So a neighbour that has gone since the searches counts as evicted.
+        # Nodes do not report evictions, so assume that this load evicted each worker that has left since the search.
         evicted = self._search_results.neighbours.get(node_id, set()) - neighbours
         if evicted:
             self._eviction_count += 1
 
-        load = self._latest_search
+        # If the model shared its GPU and may have run out of memory, plan a retry on this node with the whole GPU.
         if node_id in self._nodes_to_try_exclusively:
             self._nodes_to_try_exclusively.remove(node_id)
-        if load.was_exclusive:
+        if self._latest_search.was_exclusive:
             self._has_exclusive_attempt_failed = True
-        elif neighbours and load.was_estimated_for_gpu:
-            if node_id == self._last_loaded_node:  # that node is known to have the model's file and its engine
+        elif neighbours and self._latest_search.was_estimated_for_gpu:
+            if node_id == self._last_loaded_node:
+                # Retry this node first. The model has loaded there before, so the node has its file and its engine.
                 self._nodes_to_try_exclusively.insert(0, node_id)
             else:
                 self._nodes_to_try_exclusively.append(node_id)

@@ -36,7 +36,10 @@ class _NodeFailureRecord(NamedTuple):
 
 
 def _backoff_seconds(failures: int) -> int:
-    return 0 if failures < 1 else min(_MAX_BACKOFF_SECONDS, 1 << min(failures - 1, 16))
+    if failures < 1:
+        return 0
+    doublings = min(failures - 1, 16)
+    return min(_MAX_BACKOFF_SECONDS, 2**doublings)
 
 
 class NodeFailureTracker:
@@ -62,19 +65,21 @@ class NodeFailureTracker:
         return int(self._record_of(node_id).penalty)
 
     def penalized_nodes(self) -> list[str]:
-        return [key for key in self._records if key is not None and self.penalty(key)]
+        return [node_id for node_id in self._records if node_id is not None and self.penalty(node_id)]
 
     def nodes_with_failed_loads(self, at_least: int = 1) -> frozenset[str]:
         """Returns the nodes on which `at_least` workers in a row have failed to start up, with no success since."""
         return frozenset(
-            key for key, each in self._records.items() if key is not None and each.failed_loads >= at_least
+            node_id
+            for node_id, record in self._records.items()
+            if node_id is not None and record.failed_loads >= at_least
         )
 
     def is_in_backoff(self, node_id: str | None, now: float) -> bool:
         return now < self._record_of(node_id).backoff_until
 
     def nodes_in_backoff(self, now: float) -> tuple[str, ...]:
-        return tuple(key for key in self._records if key is not None and self.is_in_backoff(key, now))
+        return tuple(node_id for node_id in self._records if node_id is not None and self.is_in_backoff(node_id, now))
 
     def is_in_cluster_backoff(self, now: float) -> bool:
         return now < self._cluster_record.backoff_until
@@ -84,29 +89,44 @@ class NodeFailureTracker:
 
         The node gets no penalty, because another job may simply have taken the resources first.
         """
-        streak = self.consecutive_failures(node_id) + 1
+        failures = self.consecutive_failures(node_id) + 1
         self._records[node_id] = self._record_of(node_id)._replace(
-            consecutive_failures=streak, backoff_until=now + _backoff_seconds(streak)
+            consecutive_failures=failures, backoff_until=now + _backoff_seconds(failures)
         )
 
     def record_failed_load(self, node_id: str | None, now: float) -> None:
         """Counts a worker that failed to load on the node. This causes neither a backoff nor a penalty."""
-        known = self._record_of(node_id)
-        self._records[node_id] = known._replace(
-            backoff_until=max(known.backoff_until, now), failed_loads=known.failed_loads + 1
+        record = self._record_of(node_id)
+        self._records[node_id] = record._replace(
+            backoff_until=max(record.backoff_until, now), failed_loads=record.failed_loads + 1
         )
 
     def record_failed_worker(self, node_id: str | None, now: float, *, has_served: bool = False) -> None:
         """Gives a node a backoff and a penalty, because a worker there has failed before it became stable."""
-        streak, _, blame, loads = self._record_of(node_id)
-        pause = _backoff_seconds(streak if has_served else streak + 1)
-        self._records[node_id] = _NodeFailureRecord(streak + 1, now + pause, blame, loads + 1)
+        previous = self._record_of(node_id)
+        failures = previous.consecutive_failures + 1
+        if has_served:
+            # The worker had been ready, so back off one step less. After a first failure, that means no backoff.
+            backoff_s = _backoff_seconds(failures - 1)
+        else:
+            backoff_s = _backoff_seconds(failures)
+        self._records[node_id] = previous._replace(
+            consecutive_failures=failures, backoff_until=now + backoff_s, failed_loads=previous.failed_loads + 1
+        )
         self.penalize(node_id, now, is_crash=has_served)
-        if (
-            not streak
-        ):  # beyond `worker_count` failed nodes all starts pause, or a bad command would race over the cluster
-            failed = self._cluster_record.consecutive_failures
-            self._cluster_record = _NodeFailureRecord(failed + 1, now + _backoff_seconds(failed // self._worker_count))
+
+        is_newly_failing_node = not previous.consecutive_failures
+        if is_newly_failing_node:
+            self._extend_cluster_backoff(now)
+
+    def _extend_cluster_backoff(self, now: float) -> None:
+        """Counts one more failing node. If more nodes have failed than the service wants workers, delays all starts.
+
+        Without this delay, a broken command would be tried on every node of the cluster in quick succession.
+        """
+        earlier_failed_nodes = self._cluster_record.consecutive_failures
+        backoff_s = _backoff_seconds(earlier_failed_nodes // self._worker_count)
+        self._cluster_record = _NodeFailureRecord(earlier_failed_nodes + 1, backoff_until=now + backoff_s)
 
     def penalize(self, node_id: str | None, now: float, *, is_crash: bool = False) -> None:
         """Makes a node less preferred for new workers.
@@ -114,20 +134,25 @@ class NodeFailureTracker:
         A crash gets only half a penalty, so a single crash has no effect. The worker may merely have been cancelled by
         a user, and avoiding its node would leave the workers unevenly spread, which is never corrected.
         """
-        streak, until, blame, loads = self._record_of(node_id)
-        self._records[node_id] = _NodeFailureRecord(streak, max(until, now), blame + (0.5 if is_crash else 1), loads)
+        record = self._record_of(node_id)
+        added_penalty = 0.5 if is_crash else 1
+        self._records[node_id] = record._replace(
+            backoff_until=max(record.backoff_until, now), penalty=record.penalty + added_penalty
+        )
 
     def record_success(self, node_id: str | None, now: float) -> None:
         """Ends the node's backoff and resets its failure counters. The node keeps its penalty."""
         if node_id in self._records:
-            self._records[node_id] = _NodeFailureRecord(0, now, self._records[node_id].penalty)
+            self._records[node_id] = _NodeFailureRecord(backoff_until=now, penalty=self._records[node_id].penalty)
 
     def reset_cluster_backoff(self) -> None:
         self._cluster_record = _NodeFailureRecord()
 
     def drop_expired_records(self, now: float) -> None:
         self._records = {
-            key: each for key, each in self._records.items() if now < each.backoff_until + FAILURE_EXPIRY_SECONDS
+            node_id: record
+            for node_id, record in self._records.items()
+            if now < record.backoff_until + FAILURE_EXPIRY_SECONDS
         }
 
     def _record_of(self, node_id: str | None) -> _NodeFailureRecord:

@@ -188,32 +188,36 @@ class OnDemandController:
         self, view: ServiceView, role: SupervisorRole, sets: WorkerSets, now: float, *, is_updating: bool
     ) -> None:
         """Decides from a new view whether the service runs on demand, and whether it needs a worker now."""
-        active = demand_state(view.supervisors)
-        self.is_on_demand = self._idle_seconds > 0 or active is not None
+        state_of_active = demand_state(view.supervisors)
+        self.is_on_demand = self._idle_seconds > 0 or state_of_active is not None
         self._has_stable_worker = any(observed.is_stable and observed.is_serving for observed in sets.current)
         if sets.replicas:
             self._asleep_reason = ""
 
+        # 1. There is demand if a request waits, an update must test its command, or a worker in use must be replaced.
         if role.is_active:
-            # An update loads its command once, to try it. A worker in use is replaced before its node drains.
-            needs_successor = view.has_requests and bool(sets.retiring)
-            has_demand = view.has_held_requests or is_updating or needs_successor
+            needs_replacement = view.has_requests and bool(sets.retiring)
+            has_demand = view.has_held_requests or is_updating or needs_replacement
         else:
-            is_ignored = active is not None and active.phase is Phase.ASLEEP
-            has_demand = view.has_held_requests and is_ignored
+            # A standby supervisor reacts only to a waiting request that the active supervisor is ignoring.
+            is_active_asleep = state_of_active is not None and state_of_active.phase is Phase.ASLEEP
+            has_demand = view.has_held_requests and is_active_asleep
 
-        # The client has left in the middle of the round. The round counts as failed, or nobody would see the failure.
+        # 2. If the client has given up while a failed load was being retried, back off, so that the failure is visible.
         if isinstance(self._round, _Retrying) and not has_demand and not sets.loading:
             self._begin_backoff(self._round.revision, now)
 
-        was_wanted = self.wants_worker
+        # 3. Want a worker unless a backoff or another delay prevents the start.
+        wanted_before = self.wants_worker
         self.wants_worker = has_demand and not self.is_start_delayed(now)
-        if self.wants_worker and not was_wanted and not sets.loading:  # the answers are from an earlier request
+        if self.wants_worker and not wanted_before and not sets.loading:
+            # The demand is new, so the stored search results are from an earlier request and may be stale.
             self._attempts.clear_search_results()
 
+        # 4. Reset the timer that reports a start as blocked, unless a start has really been waiting for a node.
         if view.lingering_claims:
             self._start_progress.restart(now, "its previous worker is still stopping")
-        elif sets.replicas or not was_wanted:  # no start has been waiting
+        elif sets.replicas or not wanted_before:
             self._start_progress.restart(now)
 
     def is_start_delayed(self, now: float) -> bool:
@@ -237,17 +241,19 @@ class OnDemandController:
         It returns False if a different set of nodes is now more promising, or if no nodes are left to try.
         """
         self._start_progress.handle_search_result(free, now)
-        self._attempts.handle_search_result(
-            self._searched_attempt, free, is_blocked=self._start_progress.is_blocked(now)
-        )
-        best = self._attempts.best_attempt
-        if best == self._searched_attempt:
+        is_blocked = self._start_progress.is_blocked(now)
+        self._attempts.handle_search_result(self._searched_attempt, free, is_blocked=is_blocked)
+        best_attempt = self._attempts.best_attempt
+        if best_attempt == self._searched_attempt:
             return True
+
         self._start_progress.restart(now)
-        if best is None:
+        if best_attempt is None:
             if isinstance(self._round, _Retrying):
+                # The retries after a failed load have run out of nodes, so back off.
                 self._begin_backoff(self._round.revision, now)
-            else:  # a later round has found no untried node, and has yet to make its try
+            else:
+                # No untried node is left, but the current request has had no attempt yet. So allow all nodes again.
                 self._attempts.reset_tried_nodes()
         return False
 
@@ -263,13 +269,17 @@ class OnDemandController:
         The job's worker may still be among the `listed` workers, or may have just vanished.
         """
         for observed in (*listed, self._vanished.observed):
-            if observed is not None and _is_failed_load(observed, start_number, failure):
-                observed.stop_sent_at = now  # it counts as stopped, so that its exit is no second failure
-                if observed.has_served or MISTAKE in observed.worker.labels:
-                    self.record_failed_load(observed.worker.node_id, observed.revision, now)
-                else:
-                    self.record_failed_load(observed.worker.node_id, observed.revision, now, exit_result=failure)
-                return True
+            if observed is None or not _is_failed_load(observed, start_number, failure):
+                continue
+            # Mark the worker as stopped, so that its disappearance is not counted as a second failure.
+            observed.stop_sent_at = now
+            is_misconfigured = MISTAKE in observed.worker.labels
+            if observed.has_served or is_misconfigured:
+                # Pass no `exit_result`, so that the load is not retried on another node before a backoff.
+                self.record_failed_load(observed.worker.node_id, observed.revision, now)
+            else:
+                self.record_failed_load(observed.worker.node_id, observed.revision, now, exit_result=failure)
+            return True
         return False
 
     def record_failed_load(
@@ -280,16 +290,20 @@ class OnDemandController:
         Pass the job's failure as `exit_result` if the worker exited while loading. Only such a load is retried at once.
         """
         self._failures.record_failed_load(node_id, now)
-        if self._has_stable_worker:  # only a move has failed, and no request with it
+        if self._has_stable_worker:
+            # Only a move to a faster node has failed. The old worker still serves, so no retry or backoff is needed.
             return
         if node_id is not None:
-            self._attempts.record_failed_load(node_id, exit_result.neighbours if exit_result else frozenset())
+            other_workers_on_node = exit_result.neighbours if exit_result else frozenset[str]()
+            self._attempts.record_failed_load(node_id, other_workers_on_node)
 
         may_work_elsewhere = node_id is not None and exit_result is not None
-        if may_work_elsewhere and not isinstance(self._round, _BackedOff):
+        has_backed_off_before = isinstance(self._round, _BackedOff)
+        if may_work_elsewhere and not has_backed_off_before:
             self._round = _Retrying(revision)
+            # It is now known why the worker has vanished, so the next attempt need not wait for its job's result.
             self._vanished.forget_worker()
-            self._vanished.end_start_delay()  # the cause is known, so the next try starts at once
+            self._vanished.end_start_delay()
             self._start_progress.record_progress(now)
         else:
             self._begin_backoff(revision, now)
@@ -307,8 +321,8 @@ class OnDemandController:
 
     def record_successful_load(self, worker: Worker) -> None:
         """Records that a worker has become ready. It does not reset the backoff, because the worker may still crash."""
-        # The label says that the worker has its GPU to itself.
-        self._attempts.record_successful_load(worker.node_id, worker.instance, has_exclusive_gpu=ALONE in worker.labels)
+        has_exclusive_gpu = ALONE in worker.labels
+        self._attempts.record_successful_load(worker.node_id, worker.instance, has_exclusive_gpu=has_exclusive_gpu)
         self._vanished.forget_worker()
         if isinstance(self._round, _Retrying):
             self._round = _FirstAttempt()
@@ -326,10 +340,11 @@ class OnDemandController:
         """Returns the labels that tell proxies and `shoal workers` the service's phase, such as asleep or waking."""
         if not self._idle_seconds:
             return {}
-        # A standby of an earlier release goes by the count. So the count is 1 only while there is a worker.
+        has_worker = any(sets)
         labels: dict[str, Label] = {
             IDLE: self._idle_seconds,
-            COUNT: int(any(sets)),
+            # Publish a count of 0 while there is no worker, or a standby of an earlier release would start one.
+            COUNT: 1 if has_worker else 0,
             **self._demand_state(sets, now).labels,
         }
         if isinstance(self._round, _BackedOff):
@@ -340,15 +355,17 @@ class OnDemandController:
         """Returns the phase of the on-demand service, with an explanation for the user where there is one."""
         if sets.serving:
             return DemandState(Phase.AWAKE)
-        if backoff := self._active_backoff(now):
-            return DemandState(
-                Phase.FAILED, f"its load has failed, so it backs off for {format_duration(backoff.seconds)}"
-            )
-        if self._vanished.delays_start(now):  # proxies keep holding their requests until the cause is known
+        backoff = self._active_backoff(now)
+        if backoff:
+            duration = format_duration(backoff.seconds)
+            return DemandState(Phase.FAILED, f"its load has failed, so it backs off for {duration}")
+        if self._vanished.delays_start(now):
+            # Report "waking" until it is known why the worker vanished, so that proxies keep holding their requests.
             return DemandState(Phase.WAKING)
         if sets.loading:
             return DemandState(Phase.WAKING, f"it is loading on {sets.loading[0].worker.node}")
-        if sets.replicas:  # the worker has loaded, but fails its health check now
+        if sets.replicas:
+            # The worker has loaded its model, but is failing its health check at the moment.
             return DemandState(Phase.AWAKE)
         if not self.wants_worker:
             return DemandState(Phase.ASLEEP, self._asleep_reason)

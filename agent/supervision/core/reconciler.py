@@ -169,7 +169,7 @@ class Reconciler:
         self.pending_search = None
         self._next_reconcile = _NextReconcile.SOON
 
-        # 1. Decide how far the view can be trusted. A worker is needless only if all the others surely live.
+        # 1. Decide how much of the view can be trusted. A supervisor on an isolated node must wait or act only locally.
         view = self._trusted_view(full_view, now)
         if view is None:
             return self._outbox.take_actions()
@@ -177,13 +177,13 @@ class Reconciler:
         has_unreachable = len(view.workers) < len(full_view.workers)
         all_workers_alive = not has_suspects and not has_unreachable
 
-        # 2. Follow the view.
+        # 2. Update the state of workers, starts, leadership and the rolling update from the view.
         self._update_components(view, origins, now, all_workers_alive=all_workers_alive)
         if self.role.is_aborted:
             self._clean_up_aborted_update(now)
             return self._outbox.take_actions()
 
-        # 3. Stop workers.
+        # 3. Count the missing workers, and stop the surplus and failed ones. A passive standby supervisor does neither.
         sets = self._tracker.worker_sets(now)
         stops = self._workers_to_stop(sets, view, now, all_workers_alive=all_workers_alive, has_suspects=has_suspects)
         missing = 0
@@ -192,24 +192,31 @@ class Reconciler:
             for observed, cause in stops.items():
                 self._stopper.stop_worker(observed, cause, now)
 
-        # 4. Ask for free nodes.
+        # 4. Request a search for free nodes, either for the missing workers or for a move to a faster GPU.
         sets = self._tracker.worker_sets(now)
         self._domain_filter.update_from_workers(sets, self.role.count, view.unavailable_nodes)
         self._update_gpu_moves(missing, sets, may_stop=all_workers_alive and not view.lingering_claims)
         self._plan_search(missing, sets, view, now)
 
+        # 5. If nothing is in progress, let the caller sleep until the next search is due.
         actions = self._outbox.take_actions()
-        # A standby that leaves missing workers to the active supervisor has a timer too.
-        is_quiet = (
-            not actions
-            and missing == self._missing_worker_count(sets)
-            and not self._has_running_timers(sets, full_view, now)
-        )
-        if is_quiet and missing:
-            self._next_reconcile = _NextReconcile.AT_SEARCH_FOR_START
-        elif is_quiet:
-            self._next_reconcile = _NextReconcile.AT_SEARCH_FOR_MOVE
+        if not actions:
+            self._postpone_reconcile_if_idle(missing, sets, full_view, now)
         return actions
+
+    def _postpone_reconcile_if_idle(self, missing: int, sets: WorkerSets, view: ServiceView, now: float) -> None:
+        """Postpones the next reconciliation until a search is due, unless a timer needs attention before then.
+
+        `missing` is the number of missing workers that this supervisor is trying to start.
+        """
+        # A standby supervisor leaves missing workers to the active one, but must notice when it has waited too long.
+        has_unhandled_vacancies = missing != self._missing_worker_count(sets)
+        if has_unhandled_vacancies or self._has_running_timers(sets, view, now):
+            return
+        if missing:
+            self._next_reconcile = _NextReconcile.AT_SEARCH_FOR_START
+        else:
+            self._next_reconcile = _NextReconcile.AT_SEARCH_FOR_MOVE
 
     def handle_search_result(self, free: FreeNodes, now: float) -> list[SupervisorAction]:
         """Uses the result of `pending_search` to start missing workers, or to move a worker to a faster GPU."""
@@ -226,8 +233,8 @@ class Reconciler:
     def handle_start_failure(self, start_number: int, failure: StartFailure, now: float) -> list[SupervisorAction]:
         """Records that the `StartWorker` action with this number has failed, and returns the resulting actions."""
         is_queued = any(start.number == start_number for start in self._starter.queued_starts)
-        has_failed_before_a_node = not (failure.is_refusal or failure.job or failure.node_id)
-        if is_queued and has_failed_before_a_node:
+        has_failed_before_placement = not (failure.is_refusal or failure.job or failure.node_id)
+        if is_queued and has_failed_before_placement:
             self._rollout.gpu_affinity.handle_queued_start_failure()
         self._tracker.handle_start_failure(start_number, failure, now)
         return self._outbox.take_actions()
@@ -279,19 +286,19 @@ class Reconciler:
 
     def ready_workers(self, now: float) -> tuple[Worker, ...]:
         """Returns the ready workers, except those that are being stopped or replaced."""
-        return tuple(
-            observed.worker for observed in self._tracker.worker_sets(now).current if observed.worker.state == "ready"
-        )
+        current = self._tracker.worker_sets(now).current
+        return tuple(observed.worker for observed in current if observed.worker.state == "ready")
 
     def worker_nodes_and_penalized_nodes(self, now: float) -> tuple[list[str], list[str]]:
         """Returns the node id of each stable worker, and the ids of the nodes that are avoided after failures.
 
         The first list is empty unless this supervisor is active, and has exactly the wanted number of stable workers.
         """
-        proven = [observed.worker.node_id for observed in self._tracker.worker_sets(now).current if observed.is_stable]
-        if not self.role.is_active or len(proven) != self.role.count:
-            proven = []
-        return proven, self._failures.penalized_nodes()
+        current = self._tracker.worker_sets(now).current
+        worker_nodes = [observed.worker.node_id for observed in current if observed.is_stable]
+        if not self.role.is_active or len(worker_nodes) != self.role.count:
+            worker_nodes = []
+        return worker_nodes, self._failures.penalized_nodes()
 
     def vanished_workers(self, listed_workers: Sequence[Worker]) -> list[Worker]:
         """Returns the workers that were in the previous view, but are missing from `listed_workers`."""
@@ -300,9 +307,9 @@ class Reconciler:
 
     def nodes_with_start_or_lost_worker(self, workers: Sequence[Worker]) -> set[str]:
         """Returns the ids of the nodes that have a pending start, or had a worker that is missing from `workers`."""
-        return {
-            each.node_id for each in (*self.vanished_workers(workers), *self._starter.placed_starts) if each.node_id
-        }
+        nodes_with_lost_worker = [worker.node_id for worker in self.vanished_workers(workers)]
+        nodes_with_start = [start.node_id for start in self._starter.placed_starts]
+        return {node_id for node_id in (*nodes_with_lost_worker, *nodes_with_start) if node_id}
 
     def _trusted_view(self, view: ServiceView, now: float) -> ServiceView | None:
         """Returns the part of the view that this supervisor may act on, or None if it must wait.
@@ -310,32 +317,40 @@ class Reconciler:
         It also withdraws the pending starts that have become pointless because the local node lost or regained contact.
         """
         starter = self._starter
-        here = view.isolated_node_id
+        isolated_node = view.isolated_node_id
         if self._isolation.has_connectivity_changed(view):
-            # The time before the change must count for no timer, and a queued start waits for the wrong nodes now.
+            # Restart all timers, because they measured time under a view that no longer applies.
             self.role.reset_assist_timer()
             self._stopper.reset_surplus_timers()
             starter.reset_search_timers()
-            starter.withdraw_starts(*(start for start in starter.queued_starts if start.search.only_node != here))
+            # A queued start must wait for the local node alone during an isolation, and for any node at other times.
+            for_wrong_nodes = [start for start in starter.queued_starts if start.search.only_node != isolated_node]
+            starter.withdraw_starts(*for_wrong_nodes)
         self._isolation.update_from_view(view, now)
-        if here is not None:
-            elsewhere = [start for start in starter.placed_starts if start.node_id != here]
-            starter.withdraw_starts(*elsewhere, unavailability=NodeUnavailability.UNREACHABLE)
-        return self._isolation.trusted_view(
-            view, worker_nodes=(node_id for node_id, _ in self._tracker.observed_workers)
-        )
+
+        if isolated_node is not None:
+            on_other_nodes = [start for start in starter.placed_starts if start.node_id != isolated_node]
+            starter.withdraw_starts(*on_other_nodes, unavailability=NodeUnavailability.UNREACHABLE)
+
+        worker_nodes = (node_id for node_id, _ in self._tracker.observed_workers)
+        return self._isolation.trusted_view(view, worker_nodes)
 
     def _update_components(
         self, view: ServiceView, origins: StartOrigins, now: float, *, all_workers_alive: bool
     ) -> None:
         """Passes a new view to each component. The order matters: later components read the state of earlier ones."""
-        if users := " and ".join(view.other_users):
-            text = f"this name is also used by {users}; their workers are not counted, but clients can find them"
+        other_users = " and ".join(view.other_users)
+        if other_users:
+            text = f"this name is also used by {other_users}; their workers are not counted, but clients can find them"
             self._outbox.log_if_changed("users", warning_event(text))
         self._failures.drop_expired_records(now)
+
+        # 1. Determine the active supervisor, the current revision and the wanted number of workers.
         self.role.update_from_view(view)
 
-        if view.actors_in_grace < self._actors_in_grace:  # an actor's capacity has just become free
+        # 2. Track what has become of each worker, and of each pending start and stop.
+        has_actor_freed_capacity = view.actors_in_grace < self._actors_in_grace
+        if has_actor_freed_capacity:
             self._starter.reset_search_timers()
         self._actors_in_grace = view.actors_in_grace
         self._starter.update_from_view(view.handovers, view.topology, now)
@@ -343,10 +358,12 @@ class Reconciler:
         self._tracker.withdraw_stale_starts(view, now)
         self._stopper.revoke_lost_stops(now)
 
+        # 3. Advance the rolling update, and decide whether an on-demand service needs its worker.
         sets = self._tracker.worker_sets(now)
         self._stop_first.update_from_view(view, may_stop=all_workers_alive)
+        has_unlisted_claims = self._has_unlisted_claims(view, origins, now)
         self._rollout.update_from_workers(
-            sets, now, has_unlisted_claims=self._has_unlisted_claims(view, origins, now), may_stop=all_workers_alive
+            sets, now, has_unlisted_claims=has_unlisted_claims, may_stop=all_workers_alive
         )
         if not self.role.is_aborted:
             self._on_demand.update_demand(view, self.role, sets, now, is_updating=self.is_updating(now))
@@ -356,10 +373,9 @@ class Reconciler:
         if view.vacating_nodes or view.actors_in_grace or view.lingering_claims:
             return True
         starter = self._starter
-        loading = [
-            each for each in starter.placed_starts + starter.queued_starts if each.number in origins.granted_starts
-        ]
-        return any(starter.seconds_pending(each, now) < self._service.start_timeout_s for each in loading)
+        pending_starts = starter.placed_starts + starter.queued_starts
+        granted_starts = [start for start in pending_starts if start.number in origins.granted_starts]
+        return any(starter.seconds_pending(start, now) < self._service.start_timeout_s for start in granted_starts)
 
     def _clean_up_aborted_update(self, now: float) -> None:
         """Withdraws a failed update's starts and stops its unstable workers, to free capacity for the old command."""
@@ -373,14 +389,17 @@ class Reconciler:
         self, sets: WorkerSets, view: ServiceView, now: float, *, all_workers_alive: bool, has_suspects: bool
     ) -> dict[ObservedWorker, StopCause]:
         """Returns the surplus and failed workers that should be stopped now, each with the cause."""
-        needless: dict[ObservedWorker, StopCause] = {}
+        surplus: dict[ObservedWorker, StopCause] = {}
+        # A worker is surplus only if all the other workers are known to be alive.
         if all_workers_alive:
-            needless = sets.surplus_workers(self.role)
-            if self._on_demand.is_on_demand and not view.has_requests:  # the next request starts a worker elsewhere
-                needless |= {
-                    observed: observed.retirement_cause for observed in sets.retiring if observed.retirement_cause
-                }
-        stops = self._stopper.debounce_surplus(needless, now)
+            surplus = sets.surplus_workers(self.role)
+            if self._on_demand.is_on_demand and not view.has_requests:
+                # If an idle on-demand worker must be replaced, just stop it. The next request starts a new worker.
+                for observed in sets.retiring:
+                    if observed.retirement_cause:
+                        surplus[observed] = observed.retirement_cause
+
+        stops = self._stopper.debounce_surplus(surplus, now)
         if not has_suspects:
             stops |= self._stopper.failed_workers_to_stop(sets, now, has_starts=bool(self._starter.placed_starts))
         return stops
@@ -391,17 +410,23 @@ class Reconciler:
         The active supervisor always should. A standby should only after the worker count has been wrong for too long.
         """
         missing = self._missing_worker_count(sets)
-        # During a load or an update, the active supervisor is evidently at work.
-        is_short = missing > 0 and not sets.loading and not sets.outdated
-        is_complete = not missing and not sets.loading and len(self._tracker.observed_workers) <= self.role.count
-        # With --stop-first, a vacancy is in order until the old claim ends. Otherwise both would start a successor.
-        awaits_old_claim = (
+        # A standby ignores missing workers while a worker loads or an update runs, because those show that the active
+        # supervisor is working.
+        is_below_count = missing > 0 and not sets.loading and not sets.outdated
+
+        has_extra_workers = len(self._tracker.observed_workers) > self.role.count
+        has_exact_count = not missing and not sets.loading and not has_extra_workers
+        # With `--stop-first`, a worker is rightly missing until the old one has stopped. If a standby treated that as a
+        # fault, both supervisors would start a replacement.
+        is_waiting_for_old_worker = (
             self._stop_first.is_predecessor_stopping(sets)
             and not has_surplus
             and not self._startable_worker_count(sets)
         )
+        is_converged = has_exact_count or is_waiting_for_old_worker
+
         return self.role.should_manage_workers(
-            now, is_below_count=is_short, has_surplus=has_surplus, is_converged=is_complete or awaits_old_claim
+            now, is_below_count=is_below_count, has_surplus=has_surplus, is_converged=is_converged
         )
 
     def _missing_worker_count(self, sets: WorkerSets) -> int:
@@ -438,47 +463,64 @@ class Reconciler:
     def _plan_search(self, missing: int, sets: WorkerSets, view: ServiceView, now: float) -> None:
         """Withdraws pending starts that are no longer useful, and sets `pending_search` if free nodes are needed."""
         starter = self._starter
-        wanted = missing
-        if self.role.stops_first:
-            startable = self._stop_first.startable_worker_count(missing, sets)
-            starter.withdraw_surplus_starts(startable, starter.placed_starts + starter.queued_starts)
-            # Before the next old worker is stopped, a search must show that its successor has a node.
-            looks_ahead = not startable and self._stop_first.may_stop_next_worker(sets)
-            if not looks_ahead:
-                wanted = startable
 
-        if not wanted and self._gpu_moves.is_moving:  # a move's start is above the count
+        # 1. Decide how many nodes are needed, and withdraw the pending starts beyond that number.
+        nodes_needed = missing
+        if self.role.stops_first:
+            nodes_needed = self._limit_starts_for_stop_first(missing, sets)
+        if not nodes_needed and self._gpu_moves.is_moving:
+            # Keep one start although no worker is missing, because that start moves a worker to a faster GPU.
             starter.withdraw_surplus_starts(1, starter.placed_starts)
         else:
-            starter.withdraw_surplus_starts(wanted, starter.placed_starts)
-        taken = self._nodes_with_port_in_use(view)
-        starter.withdraw_starts(
-            *(start for start in starter.queued_starts if not taken.issubset(start.search.excluded_nodes))
-        )
+            starter.withdraw_surplus_starts(nodes_needed, starter.placed_starts)
+
+        # 2. Withdraw a queued start that could get a node with the port in use, or a rack that anti-affinity forbids.
+        port_in_use_on = self._nodes_with_port_in_use(view)
+        for start in starter.queued_starts:
+            if not port_in_use_on.issubset(start.search.excluded_nodes):
+                starter.withdraw_starts(start)
         starter.withdraw_starts_with_stale_domains(sets)
 
-        if not wanted:
+        # 3. Search for nodes for the missing workers. If no node is needed, search for a faster GPU when that is due.
+        if not nodes_needed:
             self._end_search_for_starts(sets)
             if now >= self._gpu_moves.next_search_at:
-                self.pending_search = self._build_move_search(sets, view, taken)
-        elif wanted > len(starter.placed_starts) and starter.may_search(now):
-            search = self._choose_planner(sets).restrict_search(self._build_start_search(sets, view, taken, now))
-            vacancies = self.role.count - len(sets.replicas) - len(starter.placed_starts)
-            search = self._domain_filter.restrict_search(search, sets, starter.planned_distribution(sets), vacancies)
-            starter.withdraw_starts(
-                *(
-                    start
-                    for start in starter.queued_starts
-                    if not start.search.crowded_domains <= search.crowded_domains
-                )
-            )
-            self.pending_search = search
+                self.pending_search = self._build_move_search(sets, view, port_in_use_on)
+        elif nodes_needed > len(starter.placed_starts) and starter.may_search(now):
+            self._request_start_search(sets, view, port_in_use_on, now)
+
+    def _limit_starts_for_stop_first(self, missing: int, sets: WorkerSets) -> int:
+        """Withdraws the starts that `--stop-first` does not allow yet. Returns the number of nodes to search for."""
+        starter = self._starter
+        startable = self._stop_first.startable_worker_count(missing, sets)
+        starter.withdraw_surplus_starts(startable, starter.placed_starts + starter.queued_starts)
+        if not startable and self._stop_first.may_stop_next_worker(sets):
+            # Search although no worker may start yet. An old worker is stopped only if its replacement has a node.
+            return missing
+        return startable
+
+    def _request_start_search(self, sets: WorkerSets, view: ServiceView, port_in_use_on: set[str], now: float) -> None:
+        """Sets `pending_search` to a search for nodes on which the missing workers can start."""
+        starter = self._starter
+        planner = self._choose_planner(sets)
+        search = self._build_start_search(sets, view, port_in_use_on, now)
+        search = planner.restrict_search(search)
+        vacancies = self.role.count - len(sets.replicas) - len(starter.placed_starts)
+        search = self._domain_filter.restrict_search(search, sets, starter.planned_distribution(sets), vacancies)
+
+        # Withdraw a queued start that still excludes a failure domain which the new search allows.
+        for start in starter.queued_starts:
+            if not start.search.crowded_domains.issubset(search.crowded_domains):
+                starter.withdraw_starts(start)
+        self.pending_search = search
 
     def _nodes_with_port_in_use(self, view: ServiceView) -> set[str]:
         """Returns the nodes on which a starting, running or draining worker uses the service's fixed port, if any."""
         if not self._service.one_per_node:
             return set()
-        return {*view.vacating_nodes, *(each.node_id or "" for each in (*view.workers, *self._starter.placed_starts))}
+        nodes_with_worker = {worker.node_id or "" for worker in view.workers}
+        nodes_with_start = {start.node_id or "" for start in self._starter.placed_starts}
+        return {*view.vacating_nodes, *nodes_with_worker, *nodes_with_start}
 
     def _end_search_for_starts(self, sets: WorkerSets) -> None:
         """Leaves the cluster's wait queue and resets the search timers, because no further node is needed."""
@@ -491,9 +533,8 @@ class Reconciler:
 
     def _build_move_search(self, sets: WorkerSets, view: ServiceView, port_in_use_on: set[str]) -> CapacitySearch:
         """Returns a search for nodes with a faster GPU, to which one of the slow workers could move."""
-        staying = distribution_of(
-            [observed for observed in sets.current if observed not in self._gpu_moves.slow_workers], {}
-        )
+        staying_workers = [observed for observed in sets.current if observed not in self._gpu_moves.slow_workers]
+        staying = distribution_of(staying_workers, {})
         return CapacitySearch(
             limit=_MOVE_SEARCH_LIMIT,
             excluded_nodes=tuple(sorted(port_in_use_on)),
@@ -509,19 +550,20 @@ class Reconciler:
     ) -> CapacitySearch:
         """Returns a search for nodes that can take a new worker, except nodes in backoff or with the port in use."""
         rollout = self._rollout
-        clearable: set[str] = set()
-        if (
-            view.vacating_nodes or view.actors_in_grace or view.lingering_claims or sets.stopping
-        ):  # capacity is about to become free
+        in_place_candidates: set[str] = set()
+        is_capacity_being_freed = view.vacating_nodes or view.actors_in_grace or view.lingering_claims or sets.stopping
+        if is_capacity_being_freed:
             self._starter.reset_no_capacity_timer()
-        elif rollout.wants_surge and not self._starter.placed_starts:  # without capacity, the step may be done in place
-            clearable = {observed.worker.node_id for observed in sets.outdated}
+        elif rollout.wants_surge and not self._starter.placed_starts:
+            # If no node is free for the update's extra worker, the update may stop an outdated worker to free its node.
+            in_place_candidates = {observed.worker.node_id for observed in sets.outdated}
+
         return CapacitySearch(
-            # So many surely include enough nodes without a worker, a start or a failure.
+            # Ask for enough nodes that the result includes some without a worker, a pending start or a recent failure.
             limit=2 * self.role.count + len(self._failures),
             excluded_nodes=tuple(sorted({*self._failures.nodes_in_backoff(now), *port_in_use_on})),
             only_node=view.isolated_node_id,
-            in_place_candidates=tuple(sorted(clearable)),
+            in_place_candidates=tuple(sorted(in_place_candidates)),
             needs_speed_estimate=rollout.needs_speed_estimate and not self._on_demand.is_on_demand,
             needs_fast_gpu=rollout.gpu_affinity.is_required,
             is_for_update=rollout.is_in_progress,
@@ -529,13 +571,14 @@ class Reconciler:
 
     def _place_missing_workers(self, search: CapacitySearch, free: FreeNodes, now: float) -> None:
         """Passes a search result to the planner that starts workers, unless the search must first be repeated."""
+        # 1. Drop the free nodes that must not be used, and measure for how long the result has been the same.
         sets = self._tracker.worker_sets(now)
         planner = self._choose_planner(sets)
         free = self._rollout.exclude_cpu_fallback(free, self._failures.nodes_with_failed_loads(), now)
         free = planner.filter_free_nodes(free, sets)
         unchanged_s = self._starter.record_search_result(free, now)
 
-        # The answer can show that an update must search for fast GPUs only, or may cease to. It then searches again.
+        # 2. Search again if the result makes the update insist on a fast GPU, or stop insisting on one.
         affinity = self._rollout.gpu_affinity
         affinity.handle_search_result(search, free, unchanged_s, now)
         if affinity.is_required != search.needs_fast_gpu:
@@ -543,13 +586,14 @@ class Reconciler:
             self._starter.reset_search_timers()
             return
 
-        if self._domain_filter.widen_search_if_timed_out(
-            search, free, unchanged_s, is_below_count=len(sets.replicas) < self.role.count
-        ):
+        # 3. Search again in more failure domains if the preferred domains have had no free node for too long.
+        is_below_count = len(sets.replicas) < self.role.count
+        if self._domain_filter.widen_search_if_timed_out(search, free, unchanged_s, is_below_count=is_below_count):
             self._starter.reset_search_timers()
             self._next_reconcile = _NextReconcile.SOON
             return
 
+        # 4. Let the planner start workers on the free nodes, or stop an old worker to free capacity.
         outcome = SearchOutcome(
             search=search,
             free=free,
@@ -564,40 +608,47 @@ class Reconciler:
 
     def _begin_move_if_due(self, free: FreeNodes, now: float) -> None:
         """Begins to move a slow worker to a faster GPU, if one of the free nodes has been available for long enough."""
-        failed = self._failures.nodes_with_failed_loads().union(self._failures.penalized_nodes())
-        node_id = self._gpu_moves.choose_move_target(free, self._tracker.worker_sets(now), failed, now)
+        failed_nodes = self._failures.nodes_with_failed_loads().union(self._failures.penalized_nodes())
+        node_id = self._gpu_moves.choose_move_target(free, self._tracker.worker_sets(now), failed_nodes, now)
         if node_id is None:
             return
-        node = free.names_by_id[node_id]
-        if self.role.stops_first:  # the vacancy is then filled like any other
-            movable = workers_with_node_for_successor(
-                self._gpu_moves.slow_workers, free._replace(names_by_id={node_id: node})
-            )
+        node_name = free.names_by_id[node_id]
+
+        if self.role.stops_first:
+            # Only stop the slow worker now. A later reconciliation will find a worker missing, and start a new one.
+            only_target = free._replace(names_by_id={node_id: node_name})
+            movable = workers_with_node_for_successor(self._gpu_moves.slow_workers, only_target)
             for observed in self._stop_first.choose_next_to_stop(movable):
                 self._stopper.stop_worker(observed, StopCause.BEFORE_MOVE, now)
             return
-        self._starter.begin_start(node_id, node, CapacitySearch(), now)
+
+        # Start an extra worker on the faster GPU. The slow worker is stopped as surplus once the new one is stable.
+        self._starter.begin_start(node_id, node_name, CapacitySearch(), now)
         if self._gpu_moves.needs_fast_gpu:
-            self._outbox.log(f"starts a worker on {node}, to move to a faster GPU")
+            self._outbox.log(f"starts a worker on {node_name}, to move to a faster GPU")
         else:
-            self._outbox.log(f"starts a worker on {node}, to move the model from the CPU to a GPU")
+            self._outbox.log(f"starts a worker on {node_name}, to move the model from the CPU to a GPU")
 
     def _has_running_timers(self, sets: WorkerSets, view: ServiceView, now: float) -> bool:
         """Returns True if a decision could change merely because time passes, so that the caller must keep polling.
 
         It ignores the timers for searches, which `next_reconcile_time` handles separately.
         """
-        if self._starter.placed_starts or view.vacating_nodes or view.lingering_claims:
+        is_starting_or_stopping = self._starter.placed_starts or view.vacating_nodes or view.lingering_claims
+        if is_starting_or_stopping:
             return True
         if self.is_updating(now) or self._on_demand.is_start_delayed(now):
             return True
-        # A suspect row is left out of the view after some time, without an event.
-        if any(each.state == "suspect" for each in (*view.workers, *view.supervisors)):
+
+        # A worker or supervisor that is suspected dead drops out of the view after a while, and no event reports that.
+        if any(listed.state == "suspect" for listed in (*view.workers, *view.supervisors)):
             return True
-        # An on-demand worker on slow hardware earns its move after a minute of use.
-        if view.has_requests and any(
-            observed.speed < SpeedClass.GPU and not observed.has_repeat_use for observed in sets.current
-        ):
+
+        # An on-demand worker on slow hardware qualifies for a move to a faster GPU after a minute of continuous use.
+        slow_workers = [observed for observed in sets.current if observed.speed < SpeedClass.GPU]
+        if view.has_requests and any(not observed.has_repeat_use for observed in slow_workers):
             return True
-        steady = sum(observed.is_serving and observed.is_stable for observed in sets.current)
-        return steady < len(self._tracker.observed_workers) or steady > self.role.count
+
+        # Timers also run for each worker that is not yet stable, is unhealthy, is being replaced, or is surplus.
+        healthy = [observed for observed in sets.current if observed.is_serving and observed.is_stable]
+        return len(healthy) < len(self._tracker.observed_workers) or len(healthy) > self.role.count

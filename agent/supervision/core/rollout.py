@@ -137,29 +137,34 @@ class RollingUpdate:
         `has_unlisted_claims` is True if a stopping or loading worker holds resources without being listed. `may_stop`
         is True if no worker is suspected dead or unreachable.
         """
-        all_are_proven = all(observed.is_stable for observed in sets.current)
-        may_step = self._role.is_active and may_stop and all_are_proven
-        # The gap's clock runs only while its capacity is free, and this supervisor is trying to fill it.
-        if self._vacancy_timer.is_running and (has_unlisted_claims or not may_step):
+        are_new_workers_stable = all(observed.is_stable for observed in sets.current)
+        may_begin_step = self._role.is_active and may_stop and are_new_workers_stable
+
+        # 1. Update the timers. The wait for a new worker counts only while capacity is free and a start is allowed.
+        if self._vacancy_timer.is_running and (has_unlisted_claims or not may_begin_step):
             self._vacancy_timer.restart(now)
-        # After its second failure, the update waits until its claims have ended; see `_canary_failure_reason`.
         if has_unlisted_claims or sets.stopping or not self.has_canary_failed_twice:
             self._last_claim_at = now
 
-        if why := self._canary_failure_reason(now):
-            self._abort(why)
+        # 2. Abort the update if its first new worker has failed twice, or could not start.
+        failure_reason = self._canary_failure_reason(now)
+        if failure_reason:
+            self._abort(failure_reason)
             return
-        self.wants_surge = bool(sets.outdated) and may_step
-        if not sets.outdated:
-            if all_are_proven:
-                self._finish_if_complete()
-        elif self._role.is_active:
-            self._track_outdated_workers(sets.outdated)
 
+        # 3. Continue the update while outdated workers remain, and finish it once all new workers are stable.
+        self.wants_surge = bool(sets.outdated) and may_begin_step
+        if sets.outdated:
+            if self._role.is_active:
+                self._track_outdated_workers(sets.outdated)
+        elif are_new_workers_stable:
+            self._finish_if_complete()
+
+        # 4. Work out whether the next new worker should get a fast GPU, because an old worker had one.
         if self.is_in_progress:
-            has_failed = self._role.revision.is_canary and self._failure_count > 0
+            has_canary_failed = self._role.revision.is_canary and self._failure_count > 0
             self.gpu_affinity.update_fast_gpu_deficit(
-                sets, self._role.count, now, has_failed=has_failed, has_unlisted_claims=has_unlisted_claims
+                sets, self._role.count, now, has_failed=has_canary_failed, has_unlisted_claims=has_unlisted_claims
             )
         else:
             self.gpu_affinity = FastGpuAffinity()
@@ -187,8 +192,8 @@ class RollingUpdate:
     def _track_outdated_workers(self, outdated: list[ObservedWorker]) -> None:
         """Marks the update as in progress, logs how many workers are left, and records where the old workers serve."""
         self._phase = _UpdatePhase.REPLACING
-        left = pluralise(len(outdated), "worker")
-        progress = f"rolling update to revision {self._role.revision.number}: {left} left to replace"
+        remaining = pluralise(len(outdated), "worker")
+        progress = f"rolling update to revision {self._role.revision.number}: {remaining} left to replace"
         self._outbox.log_if_changed("update", SupervisorEvent(progress))
         serving = [observed for observed in outdated if observed.is_serving]
         self._old_worker_nodes |= {observed.worker.node_id: observed.worker.node for observed in serving}
@@ -223,15 +228,17 @@ class RollingUpdate:
         `CpuFallbackGuard` decides whether this risk applies to the service.
         """
         self._cpu_guard.handle_search_result(free)
-        if not (self._role.revision.is_canary and failed_nodes):
+        has_canary_failed = self._role.revision.is_canary and bool(failed_nodes)
+        if not has_canary_failed:
             return free
-        allowed = self._cpu_guard.exclude_cpu_only_nodes(free)
-        if allowed is not None:
-            return allowed
+        nodes_with_gpu = self._cpu_guard.exclude_cpu_only_nodes(free)
+        if nodes_with_gpu is not None:
+            return nodes_with_gpu
+
+        # Only CPUs are left, so report no capacity. The second failure that would abort the update may then never
+        # happen, so start the timer that aborts the update instead.
         self._has_refused_cpu = True
-        if (
-            not self._vacancy_timer.is_running
-        ):  # no GPU may be left for a second failure, so the gap's clock must end the trial
+        if not self._vacancy_timer.is_running:
             self._vacancy_timer.restart(now)
         return free._replace(
             names_by_id={}, no_capacity_reason=CPU_REFUSED_MESSAGE, has_busy_node=False, in_place_nodes=()
@@ -242,11 +249,12 @@ class RollingUpdate:
 
         New workers would probably fail on the next node too, so stopping another old worker would only lose capacity.
         """
-        nodes = " and ".join(name for node_id, name in self._old_worker_nodes.items() if node_id in failing_nodes)
-        if not nodes or self._role.revision.is_canary:  # a trial goes on to its second failure
+        node_names = " and ".join(name for node_id, name in self._old_worker_nodes.items() if node_id in failing_nodes)
+        # An update without any stable worker is not paused. It continues until a second failure aborts it.
+        if not node_names or self._role.revision.is_canary:
             return False
         advice = "fix the cause, or exclude the node with --avoid"
-        text = f"new workers fail on {nodes}, so the remaining old workers keep running; {advice}"
+        text = f"new workers fail on {node_names}, so the remaining old workers keep running; {advice}"
         self._outbox.log_if_changed("held", warning_event(text))
         return True
 
@@ -261,20 +269,26 @@ class RollingUpdate:
         candidates = [observed for observed in sets.outdated if observed.worker.node_id in nodes]
         if not candidates:
             return None
-        is_short = len(sets.serving) < self._role.count
-        if is_short and self._vacancy_timer.is_running:  # the previous step has not brought its worker back yet
+        is_below_count = len(sets.serving) < self._role.count
+        if is_below_count and self._vacancy_timer.is_running:
+            # The worker that the update stopped last has not been replaced yet, so do not stop a second one.
             return None
-        others = [observed for observed in sets.replicas if observed not in candidates]
-        (observed,) = choose_workers_to_stop(candidates, self._role, 1, other_workers=others)
-        patience = GOSSIP_SETTLE_SECONDS
-        if is_short and observed.is_serving:
-            patience = _BELOW_COUNT_WAIT_SECONDS
-        if waited_s < patience:
+
+        other_workers = [observed for observed in sets.replicas if observed not in candidates]
+        (chosen,) = choose_workers_to_stop(candidates, self._role, 1, other_workers=other_workers)
+
+        # Wait much longer before stopping a serving worker if the service already has too few.
+        if is_below_count and chosen.is_serving:
+            required_wait_s = _BELOW_COUNT_WAIT_SECONDS
+        else:
+            required_wait_s = GOSSIP_SETTLE_SECONDS
+        if waited_s < required_wait_s:
             return None
-        if sets.serving == [observed] and not self._role.stops_first:
-            self._outbox.add(
-                warning_event("has no room for a second worker, so callers will wait until the new one is ready")
-            )
+
+        is_only_serving_worker = sets.serving == [chosen]
+        if is_only_serving_worker and not self._role.stops_first:
+            text = "has no room for a second worker, so callers will wait until the new one is ready"
+            self._outbox.add(warning_event(text))
         self._vacancy_timer.restart(now)
         self._stopped_in_place_count += 1
-        return observed
+        return chosen

@@ -48,13 +48,13 @@ class StartOrigins(NamedTuple):
     def start_number_of(self, worker: Worker) -> int | None:
         """Returns the number of the start that made the worker's claim, or None if the claim is unknown."""
         claim_id = worker.claim_id or ""
-        return self.start_number_by_claim.get((worker.node_id, claim_id)) or self.start_number_by_claim.get(
-            (None, claim_id)
-        )
+        key_of_direct_claim = worker.node_id, claim_id
+        key_of_job_claim = None, claim_id
+        return self.start_number_by_claim.get(key_of_direct_claim) or self.start_number_by_claim.get(key_of_job_claim)
 
     def starts_with_claim_id(self, claim_id: str | None) -> list[int]:
         """Returns the numbers of the starts that have a claim with this id on any node, oldest first."""
-        return sorted(number for (_, each), number in self.start_number_by_claim.items() if each == claim_id)
+        return sorted(number for (_, known_id), number in self.start_number_by_claim.items() if known_id == claim_id)
 
 
 NO_ORIGINS = StartOrigins()

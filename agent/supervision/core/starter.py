@@ -37,19 +37,21 @@ class WorkerStarter:
     """Issues the actions that start workers, tracks the pending starts, and paces the searches for free nodes."""
 
     def __init__(self, failures: NodeFailureTracker, outbox: ActionOutbox) -> None:
-        self._failures, self._outbox = failures, outbox
+        self._failures = failures
+        self._outbox = outbox
         self._pending_since: dict[StartWorker, float] = {}
-        """Oldest first, each with its time."""
+        """The starts whose worker has not appeared yet, oldest first, each with the time at which it began."""
         self._last_start_number = 0
-        """The number of the latest start."""
         self._handovers: Mapping[int, WorkerClaim] = {}
-        """By the number of a start, the claim that it has made for an actor that is loading."""
+        """The resource claims that pending starts have handed to actors that are still loading, by start number."""
         self._topology: Mapping[str, NodeTopology] = {}
-        """Those of the latest view."""
+        """The failure domains of the nodes that have a worker or a start, by node id, as of the latest view."""
         self._result_streak: tuple[bool, float] | None = None
-        """True if the searches have found a free node, False if none; and since when. None after a change."""
+        """Whether the latest search found a free node, and the time since which all searches have had that outcome.
+
+        It is None if there has been no search since the timers were reset.
+        """
         self.next_search_at: float = -math.inf
-        """The earliest time for the next search."""
 
     @property
     def placed_starts(self) -> list[StartWorker]:
@@ -69,63 +71,80 @@ class WorkerStarter:
 
     def reset_search_timers(self) -> None:
         """Makes the next search for free nodes due at once, and forgets the outcome of earlier searches."""
-        self._result_streak, self.next_search_at = None, -math.inf
+        self._result_streak = None
+        self.next_search_at = -math.inf
 
     def reset_no_capacity_timer(self) -> None:
         """Forgets for how long the searches have found no free node. Call it when capacity is about to become free."""
-        if self._result_streak is not None and not self._result_streak[0]:
+        if self._result_streak is None:
+            return
+        has_found_node, _ = self._result_streak
+        if not has_found_node:
             self._result_streak = None
 
     def record_search_result(self, free: FreeNodes, now: float) -> float:
         """Records whether a search has found a free node. Returns the seconds since that outcome last changed."""
-        if self._result_streak is None or self._result_streak[0] != bool(free.names_by_id):
-            self._result_streak = bool(free.names_by_id), now
-        if not free.names_by_id:
+        has_found_node = bool(free.names_by_id)
+        previous_outcome, unchanged_since = self._result_streak or (None, now)
+        if previous_outcome != has_found_node:
+            unchanged_since = now
+        self._result_streak = has_found_node, unchanged_since
+        if not has_found_node:
             self.next_search_at = now + _SEARCH_INTERVAL_SECONDS
-        return now - self._result_streak[1]
+        return now - unchanged_since
 
     def planned_distribution(self, sets: WorkerSets, free: FreeNodes | None = None) -> WorkerDistribution:
         """Counts the up-to-date workers and the pending starts, per node and per failure domain.
 
         If `free` is given, the result also knows the failure domains of the free nodes, and so can rank those nodes.
         """
-        sites = dict(self._topology)
+        topology = dict(self._topology)
         if free is not None:
-            sites |= free.topology
-        return WorkerDistribution(self._planned_worker_nodes(sets), sites)
+            topology |= free.topology
+        return WorkerDistribution(self._planned_worker_nodes(sets), topology)
 
     def _planned_worker_nodes(self, sets: WorkerSets) -> list[str]:
         """Returns one node id for each up-to-date worker, and one for each pending start that has a node."""
-        return [each.node_id or "" for each in (*(observed.worker for observed in sets.current), *self.placed_starts)]
+        nodes_of_workers = [observed.worker.node_id or "" for observed in sets.current]
+        nodes_of_starts = [start.node_id or "" for start in self.placed_starts]
+        return nodes_of_workers + nodes_of_starts
 
     def start_on_best_nodes(self, free: FreeNodes, sets: WorkerSets, max_workers: int, now: float) -> list[str]:
         """Starts up to `max_workers` workers on the best free nodes, and returns the names of those nodes.
 
         It starts fewer workers if a later search may find a better node for the next one.
         """
-        names: list[str] = []
-        staying = self.planned_distribution(sets, free)
+        planned = self.planned_distribution(sets, free)
         outdated = distribution_of(sets.outdated, free.topology)
-        # The free capacity of a node that has just got a start may be gone. Another node would spoil the spread.
-        recent = {
+        recently_chosen = {
             start.node_id for start in self.placed_starts if self.seconds_pending(start, now) < GOSSIP_SETTLE_SECONDS
         }
-        # For a moment, the view lacks the real GPU of a worker that has just stopped.
-        is_early = self.record_search_result(free, now) < GOSSIP_SETTLE_SECONDS
+        is_result_new = self.record_search_result(free, now) < GOSSIP_SETTLE_SECONDS
 
-        fewest = math.inf
+        node_names: list[str] = []
+        previous_domain_size = math.inf
         for _ in range(max_workers):
-            best = best_node_for_worker(free, staying, outdated, self._failures, recent)
-            if best is None or best in recent or (is_early and best in free.integrated_gpu_nodes):
+            best = best_node_for_worker(free, planned, outdated, self._failures, recently_chosen)
+            if best is None:
                 break
-            if staying.count_in_spread_domain(best) > fewest:  # the answer may lack other domains that are as empty
+            # Wait if the best node has just got a start, because its free capacity may be gone. Taking the second-best
+            # node instead would spoil the spread.
+            if best in recently_chosen:
                 break
-            fewest = staying.count_in_spread_domain(best)
-            staying.add_workers(best)
-            recent.add(best)
-            names.append(free.names_by_id[best])
+            # Wait a moment before using integrated graphics. A real GPU that was just freed may not be visible yet.
+            if is_result_new and best in free.integrated_gpu_nodes:
+                break
+            # Search again before using a fuller rack than the previous one. This result may omit other empty racks.
+            domain_size = planned.count_in_spread_domain(best)
+            if domain_size > previous_domain_size:
+                break
+
+            previous_domain_size = domain_size
+            planned.add_workers(best)
+            recently_chosen.add(best)
+            node_names.append(free.names_by_id[best])
             self.begin_start(best, free.names_by_id[best], CapacitySearch(), now)
-        return names
+        return node_names
 
     def enqueue_start(self, search: CapacitySearch, now: float) -> bool:
         """Puts a start into the cluster's wait queue, and returns True if it did so.
@@ -145,9 +164,11 @@ class WorkerStarter:
         self._handovers = handovers
         self._topology = topology
         for start in self.queued_starts:
-            if (claim := handovers.get(start.number)) is not None:
+            claim = handovers.get(start.number)
+            if claim is not None:
                 del self._pending_since[start]
-                self._pending_since[start._replace(node_id=claim.node_id, node=claim.node)] = now
+                placed_start = start._replace(node_id=claim.node_id, node=claim.node)
+                self._pending_since[placed_start] = now
 
     def withdraw_surplus_starts(self, needed: int, starts: Sequence[StartWorker]) -> None:
         """Withdraws the newest of the `starts`, so that only `needed` remain.
@@ -155,8 +176,9 @@ class WorkerStarter:
         A start whose actor is already loading is never withdrawn, because that actor will appear as a worker anyway.
         """
         revocable = [start for start in starts if start.number not in self._handovers]
-        loading = len(starts) - len(revocable)
-        self.withdraw_starts(*revocable[max(0, needed - loading) :])
+        loading_count = len(starts) - len(revocable)
+        keep_count = max(0, needed - loading_count)
+        self.withdraw_starts(*revocable[keep_count:])
 
     def withdraw_starts_with_stale_domains(self, sets: WorkerSets) -> None:
         """Withdraws each queued start whose list of failure domains to avoid, for anti-affinity, is out of date.
@@ -164,13 +186,16 @@ class WorkerStarter:
         The list is out of date if it lacks a domain that has a worker, or includes a domain that has none.
         """
         for start in self.queued_starts:
-            # Another try on a failing node must not cost the queued start its turn each time.
-            lasting = (
-                node for node in self._planned_worker_nodes(sets) if not self._failures.consecutive_failures(node)
-            )
-            must_be_taken = set(WorkerDistribution(lasting, self._topology).by_anti_affinity_domain)
-            may_be_taken = set(self.planned_distribution(sets).by_anti_affinity_domain)
-            if not must_be_taken <= start.search.taken_domains <= may_be_taken:
+            # Ignore workers on nodes with recent failures. Otherwise each retry on such a node would make the queued
+            # start lose its place in the wait queue.
+            planned_nodes = self._planned_worker_nodes(sets)
+            reliable_nodes = [node for node in planned_nodes if not self._failures.consecutive_failures(node)]
+            must_avoid = set(WorkerDistribution(reliable_nodes, self._topology).by_anti_affinity_domain)
+            may_avoid = set(self.planned_distribution(sets).by_anti_affinity_domain)
+
+            avoided = start.search.taken_domains
+            is_up_to_date = must_avoid.issubset(avoided) and avoided.issubset(may_avoid)
+            if not is_up_to_date:
                 self.withdraw_starts(start)
 
     def match_worker_to_start(self, worker: Worker, origins: StartOrigins, *, has_returned: bool) -> int | None:
@@ -179,16 +204,23 @@ class WorkerStarter:
         That start may have been withdrawn already. `has_returned` is True if the worker is not really new, but was
         listed before, for example until a network partition.
         """
-        known = origins.start_number_of(worker)
-        is_unknown = known is None and not has_returned
-        if is_unknown:
-            known = self._match_start_by_claim_id(worker, origins)
-        guessed = self._guess_start_number(worker, origins, may_have_own_claim=is_unknown)
-        # A function may keep a claim for a later start: in a pool, or to restart an actor on the same claim.
-        is_passed_on = known in origins.granted_starts and not self._is_pending(known) and not has_returned
-        if known is None or (is_passed_on and self._is_pending(guessed)):
-            return guessed
-        return known
+        # Prefer the start that made the worker's resource claim. If there is none, guess the start.
+        start_by_claim = origins.start_number_of(worker)
+        is_new_with_unknown_claim = start_by_claim is None and not has_returned
+        if is_new_with_unknown_claim:
+            start_by_claim = self._match_start_by_claim_id(worker, origins)
+        guessed_start = self._guess_start_number(worker, origins, may_have_own_claim=is_new_with_unknown_claim)
+        if start_by_claim is None:
+            return guessed_start
+
+        # A user's `start` function may reuse the claim of an earlier start, for example from a pool or to restart an
+        # actor. So if the claim's start is already over, a pending start is the more likely origin.
+        may_be_reused_claim = (
+            start_by_claim in origins.granted_starts and not self._is_pending(start_by_claim) and not has_returned
+        )
+        if may_be_reused_claim and self._is_pending(guessed_start):
+            return guessed_start
+        return start_by_claim
 
     def _match_start_by_claim_id(self, worker: Worker, origins: StartOrigins) -> int | None:
         """Finds a worker's start by the id of its resource claim alone, whichever node has granted the claim.
@@ -196,9 +228,9 @@ class WorkerStarter:
         A worker on an embedded agent needs this, because another agent on the same machine owns the GPUs and grants the
         claim. If several starts have used the same claim id, a pending start wins, preferably one on the worker's node.
         """
-        on_node = [start.number for start in self.placed_starts if start.node_id == worker.node_id]
-        numbers = origins.starts_with_claim_id(worker.claim_id)
-        return max(numbers, key=lambda number: (number in on_node, self._is_pending(number)), default=None)
+        starts_on_node = [start.number for start in self.placed_starts if start.node_id == worker.node_id]
+        candidates = origins.starts_with_claim_id(worker.claim_id)
+        return max(candidates, key=lambda number: (number in starts_on_node, self._is_pending(number)), default=None)
 
     def _is_pending(self, start_number: int | None) -> bool:
         return any(start.number == start_number for start in self._pending_since)
@@ -211,17 +243,21 @@ class WorkerStarter:
         A wrong guess usually just causes a surplus worker. But if the worker really came from a later job, the guessed
         job is cancelled, and a worker is missing until the later start times out.
         """
-        on_node = [start.number for start in self.placed_starts if start.node_id == worker.node_id]
-        # 1. Among the starts that are not identified: the oldest on the worker's node, or else the queued one.
-        for number in (*on_node, *(start.number for start in self.queued_starts)):
+        starts_on_node = [start.number for start in self.placed_starts if start.node_id == worker.node_id]
+        queued_starts = [start.number for start in self.queued_starts]
+
+        # 1. Take the oldest start on the worker's node, or else the queued start. Skip starts whose claim is known.
+        for number in starts_on_node + queued_starts:
             if number not in origins.identified_starts:
                 return number
-        # 2. A start on that node whose own claim may be a helper's, while its worker has claimed for itself.
+
+        # 2. Take a start on the worker's node whose known claim may be for a helper process, and not for the worker.
         if may_have_own_claim:
-            for number in on_node:
+            for number in starts_on_node:
                 if number in origins.presumed_starts:
                     return number
-        # 3. The latest start, if it is closed. It may have had its claim when it was withdrawn.
+
+        # 3. Take the latest start if it is no longer pending. Its withdrawal may have come too late to stop it.
         latest = self._last_start_number
         if latest and not self._is_pending(latest) and latest not in origins.identified_starts:
             return latest
@@ -238,7 +274,7 @@ class WorkerStarter:
 
     def pop_start(self, start_number: int) -> StartWorker | None:
         """Removes the pending start with this number, and returns it. Returns None if there is no such start."""
-        start = next((each for each in self._pending_since if each.number == start_number), None)
+        start = next((pending for pending in self._pending_since if pending.number == start_number), None)
         if start is not None:
             del self._pending_since[start]
         return start
@@ -247,12 +283,16 @@ class WorkerStarter:
         self, *starts: StartWorker, unavailability: NodeUnavailability | None = None, has_timed_out: bool = False
     ) -> None:
         """Cancels pending starts, and logs the reason. A timeout is also published as the service's last failure."""
-        why = "it is no longer needed" if unavailability is None else f"that node {unavailability.value}"
+        if has_timed_out:
+            reason = "no worker appeared within the start time"
+        elif unavailability is not None:
+            reason = f"that node {unavailability.value}"
+        else:
+            reason = "it is no longer needed"
+
         for start in starts:
             del self._pending_since[start]
-            text = (
-                f"cancels {start.description}: {'no worker appeared within the start time' if has_timed_out else why}"
-            )
+            text = f"cancels {start.description}: {reason}"
             if has_timed_out:
                 self._outbox.add(SupervisorEvent(text, failure=text, failed_start=start.number))
             else:

@@ -55,31 +55,34 @@ class MachineLiveness:
 
     def may_worker_still_run(self, survival_seconds: float, now: float) -> bool:
         """Returns False once the machine is down, or its agent has been gone for longer than a worker survives."""
-        is_off = self.is_up is False and now >= self._answered_at + _DOWN_AFTER_SECONDS
-        return not is_off and now < self._agent_seen_at + survival_seconds
+        is_machine_down = self.is_up is False and now >= self._answered_at + _DOWN_AFTER_SECONDS
+        return not is_machine_down and now < self._agent_seen_at + survival_seconds
 
 
 class StopFirstGate:
     """Holds back new workers until the old ones have stopped. It has no effect without `--stop-first`."""
 
     def __init__(self, role: SupervisorRole, outbox: ActionOutbox) -> None:
-        self._role, self._outbox = role, outbox
+        self._role = role
+        self._outbox = outbox
         self._lingering_claims: Sequence[WorkerClaim] = ()
-        """The claims of unlisted workers that may not have ended."""
+        """The resource claims of workers that are no longer listed, but may still be running."""
         self._may_stop = False
-        """In the latest view, no worker is suspect or unreachable."""
+        """True if it is safe to stop a worker, because no worker is suspected dead or unreachable."""
 
     def update_from_view(self, view: ServiceView, *, may_stop: bool) -> None:
         for claim in view.lingering_claims:
             if claim not in self._lingering_claims:
                 self._outbox.log(f"waits for the claim {claim.claim_id} on {claim.node} to end before any successor")
-        self._lingering_claims, self._may_stop = view.lingering_claims, may_stop
+        self._lingering_claims = view.lingering_claims
+        self._may_stop = may_stop
 
     def startable_worker_count(self, missing_count: int, sets: WorkerSets) -> int:
         """Returns how many of the missing workers may start now, without running beside a worker that they replace."""
         if not self._role.stops_first:
             return missing_count
-        vacancies = self._role.count - sum(map(len, sets)) - len(self._lingering_claims)
+        listed_count = sum(len(workers) for workers in sets)
+        vacancies = self._role.count - listed_count - len(self._lingering_claims)
         return max(0, min(missing_count, vacancies))
 
     def is_predecessor_stopping(self, sets: WorkerSets) -> bool:
@@ -99,6 +102,5 @@ class StopFirstGate:
 
         It never picks a worker of a newer revision, because this supervisor would replace it with an older command.
         """
-        return choose_workers_to_stop(
-            [observed for observed in workers if not self._role.is_newer_than_own(observed.revision)], self._role, 1
-        )
+        replaceable = [observed for observed in workers if not self._role.is_newer_than_own(observed.revision)]
+        return choose_workers_to_stop(replaceable, self._role, 1)

@@ -59,7 +59,8 @@ class WorkerStopper:
     def revoke_lost_stops(self, now: float) -> None:
         """Keeps a worker after all if its stop request was lost, it still serves, and too few other workers serve."""
         for observed in self._tracker.observed_workers.values():
-            if not _is_stop_lost(observed, now) or not observed.is_serving or observed.worker.state == "suspect":
+            still_serves = observed.is_serving and observed.worker.state != "suspect"
+            if not (_is_stop_lost(observed, now) and still_serves):
                 continue
             if len(self._tracker.worker_sets(now).serving) < self._role.count:
                 observed.stop_sent_at = None
@@ -71,15 +72,15 @@ class WorkerStopper:
 
     def debounce_surplus(self, surplus: dict[ObservedWorker, StopCause], now: float) -> dict[ObservedWorker, StopCause]:
         """Returns those of the `surplus` workers that have been surplus for 2 s without interruption."""
-        steady: dict[ObservedWorker, StopCause] = {}
+        due: dict[ObservedWorker, StopCause] = {}
         for observed in self._tracker.observed_workers.values():
             if observed not in surplus:
                 observed.surplus_since = None
             elif observed.surplus_since is None:
                 observed.surplus_since = now
             elif now >= observed.surplus_since + GOSSIP_SETTLE_SECONDS:
-                steady[observed] = surplus[observed]
-        return steady
+                due[observed] = surplus[observed]
+        return due
 
     def failed_workers_to_stop(
         self, sets: WorkerSets, now: float, *, has_starts: bool
@@ -88,31 +89,36 @@ class WorkerStopper:
 
         A worker must be stopped if its stop request was lost, it never became ready, or it was unhealthy for too long.
         """
-        overdue = [observed for observed in sets.retiring if observed.health_problem == OVERDUE]
+        unhealthy = [observed for observed in sets.retiring if observed.health_problem == OVERDUE]
         if sets.serving:
             self._next_overdue_stop_at = -math.inf
+            unhealthy_to_stop = unhealthy
         elif sets.loading or has_starts or now < self._next_overdue_stop_at:
-            overdue = []  # first see what becomes of one replacement
+            # No worker serves, and one is already being replaced. See how that turns out before stopping another.
+            unhealthy_to_stop = []
         else:
-            overdue = choose_workers_to_stop(overdue, self._role, 1)
+            # No worker serves, so the failures probably have a common cause. Replace only one worker, as a test.
+            unhealthy_to_stop = choose_workers_to_stop(unhealthy, self._role, 1)
+
+        with_lost_stop = [observed for observed in sets.stopping if _is_stop_lost(observed, now)]
         return {
-            **{observed: StopCause.STOP_REPEATED for observed in sets.stopping if _is_stop_lost(observed, now)},
+            **dict.fromkeys(with_lost_stop, StopCause.STOP_REPEATED),
             **dict.fromkeys(sets.timed_out, StopCause.START_TIMEOUT),
-            **dict.fromkeys(overdue, StopCause.HEALTH_TIMEOUT),
+            **dict.fromkeys(unhealthy_to_stop, StopCause.HEALTH_TIMEOUT),
         }
 
     def stop_worker(self, observed: ObservedWorker, cause: StopCause, now: float) -> None:
         """Emits the action that stops a worker, and logs why. An early failure also penalizes the worker's node."""
-        if cause in _FAILURE_CAUSES and not observed.is_stable:
+        has_failed = cause in _FAILURE_CAUSES
+        if has_failed and not observed.is_stable:
             self._tracker.record_failure(observed.worker.node_id, observed.revision, now)
         if cause is StopCause.HEALTH_TIMEOUT:
             self._next_overdue_stop_at = now + self._start_timeout_s
         observed.stop_sent_at = now
 
         text = f"{describe_worker(observed.worker)}: {_stop_reason_text(observed, cause)}"
-        if (
-            cause in _FAILURE_CAUSES or cause is StopCause.FAULTY_GPU
-        ):  # the cluster sees this as the service's last failure
+        if has_failed or cause is StopCause.FAULTY_GPU:
+            # Besides logging the stop, publish it to the cluster as the service's last failure.
             self._outbox.add(SupervisorEvent(f"stops {text}", failure=text, failed_start=observed.start_number))
         else:
             self._outbox.log(f"stops {text}")
@@ -127,7 +133,7 @@ def _stop_reason_text(observed: ObservedWorker, cause: StopCause) -> str:
     """Returns the text for the log that explains why the worker is stopped."""
     if cause is StopCause.OUTDATED and observed.worker.state == "starting":
         return "it is outdated and not ready"
-    finding = text_label(observed.worker.labels, ADVICE) or text_label(observed.worker.labels, SYMPTOM)
-    if cause is StopCause.START_TIMEOUT and finding:
-        return f"{cause.value}; it {finding}"
+    diagnosis = text_label(observed.worker.labels, ADVICE) or text_label(observed.worker.labels, SYMPTOM)
+    if cause is StopCause.START_TIMEOUT and diagnosis:
+        return f"{cause.value}; it {diagnosis}"
     return cause.value

@@ -98,16 +98,19 @@ class ObservedWorker:
 
         A worker that runs entirely on the CPU counts as `OFFLOAD`, because partial GPU offload is not worth a move.
         """
-        return SpeedClass.from_run_mode("offload" if ON_CPU in self.worker.labels else None, self.gpu)
+        run_mode = "offload" if ON_CPU in self.worker.labels else None
+        return SpeedClass.from_run_mode(run_mode, self.gpu)
 
     def is_busy_actor(self, role: SupervisorRole) -> bool:
         """Returns True for an up-to-date actor that does not respond, but is still within its own `health_time`.
 
         It always returns False while some supervisor's release lacks this rule, so that all rank the workers alike.
         """
-        is_patient = self.health_problem == SILENT and PATIENT in self.worker.labels
+        is_within_health_time = self.health_problem == SILENT and PATIENT in self.worker.labels
         return (
-            is_patient and role.common_features.ranks_busy_actors_as_serving and not role.should_replace(self.revision)
+            is_within_health_time
+            and role.common_features.ranks_busy_actors_as_serving
+            and not role.should_replace(self.revision)
         )
 
     def slowness_rank(self, role: SupervisorRole) -> int:
@@ -116,52 +119,81 @@ class ObservedWorker:
         It returns 0 for an outdated worker, and if some supervisor of the service would not rank this worker by speed.
         """
         if self.speed is SpeedClass.SMALL_GPU:
-            is_agreed = role.common_features.moves_off_small_gpus
+            all_rank_by_speed = role.common_features.moves_off_small_gpus
         else:
-            is_agreed = not role.common_features.node_lacking_moves
-        return SpeedClass.GPU - self.speed if is_agreed and not role.should_replace(self.revision) else 0
+            all_rank_by_speed = not role.common_features.node_lacking_moves
+        if not all_rank_by_speed or role.should_replace(self.revision):
+            return 0
+        return SpeedClass.GPU - self.speed
 
     def update_from_listing(self, worker: Worker, now: float, *, is_outdated: bool) -> Iterator[SupervisorAction]:
         """Updates this record from the worker's latest listing, and yields log events and actions for the changes."""
-        was_suspect, is_suspect, self.worker = self.worker.state == "suspect", worker.state == "suspect", worker
+        was_suspect = self.worker.state == "suspect"
+        self.worker = worker
+        yield from self._update_readiness(now, was_suspect=was_suspect)
+
+        # Do not log an outdated worker's problems. The user would think that the corrected command has them too.
+        if not is_outdated:
+            yield from self._report_new_diagnoses()
+
+        previous_cause = self.retirement_cause
+        self.retirement_cause = self._find_retirement_cause(now)
+        if self.retirement_cause is not None and previous_cause is None:
+            yield SupervisorEvent(f"{describe_worker(worker)} will be replaced: {self.retirement_cause.value}")
+
+    def _update_readiness(self, now: float, *, was_suspect: bool) -> Iterator[SupervisorAction]:
+        """Updates whether the worker serves and is stable. Yields a log event if its state has changed."""
+        worker = self.worker
+        is_suspect = worker.state == "suspect"
+        is_listed_as_serving = worker.state != "starting"
         if is_suspect:
+            # Leave `is_serving` unchanged, because the worker's real state is unknown while its node does not respond.
             if not was_suspect:
-                yield SupervisorEvent(
-                    f"{describe_worker(worker)} is suspect; it is replaced if its node is declared dead"
-                )
-        elif self.is_serving != (worker.state != "starting"):
-            self.is_serving, self.state_since = not self.is_serving, now
-            yield SupervisorEvent(f"{describe_worker(worker)} is {'ready' if self.is_serving else 'no longer ready'}")
+                text = f"{describe_worker(worker)} is suspect; it is replaced if its node is declared dead"
+                yield SupervisorEvent(text)
+        elif self.is_serving != is_listed_as_serving:
+            self.is_serving = is_listed_as_serving
+            self.state_since = now
             if self.is_serving:
+                yield SupervisorEvent(f"{describe_worker(worker)} is ready")
                 yield ProbeWorker(worker)
+            else:
+                yield SupervisorEvent(f"{describe_worker(worker)} is no longer ready")
         elif self.is_serving and was_suspect:
             yield SupervisorEvent(f"{describe_worker(worker)} is back")
-        self.has_served = self.has_served or self.is_serving or worker.labels.get(SERVED) is True
+
+        if self.is_serving or worker.labels.get(SERVED) is True:
+            self.has_served = True
         is_healthy = self.is_serving and not is_suspect and UNCHECKED not in worker.labels
-        self.is_stable = self.is_stable or (is_healthy and now >= self.state_since + MIN_READY_SECONDS)
-        # Advice on an earlier command would read as if the corrected one had the same mistake.
-        if not is_outdated and (advice := text_label(worker.labels, ADVICE)) not in ("", self.logged_advice):
+        if is_healthy and now >= self.state_since + MIN_READY_SECONDS:
+            self.is_stable = True
+
+    def _report_new_diagnoses(self) -> Iterator[SupervisorAction]:
+        """Yields a log event for each new explanation, in the worker's labels, of why the worker is not ready."""
+        advice = text_label(self.worker.labels, ADVICE)
+        if advice and advice != self.logged_advice:
             self.logged_advice = advice
-            yield failure_event(f"{describe_worker(worker)} {advice}", is_warning=True)
-        if not is_outdated and (symptom := text_label(worker.labels, SYMPTOM)) not in ("", self.logged_symptom):
+            yield failure_event(f"{describe_worker(self.worker)} {advice}", is_warning=True)
+        symptom = text_label(self.worker.labels, SYMPTOM)
+        if symptom and symptom != self.logged_symptom:
             self.logged_symptom = symptom
-            yield SupervisorEvent(f"{describe_worker(worker)} {symptom}")
-        before, self.retirement_cause = self.retirement_cause, self._find_retirement_cause(now)
-        if self.retirement_cause is not None and before is None:
-            yield SupervisorEvent(f"{describe_worker(worker)} will be replaced: {self.retirement_cause.value}")
+            yield SupervisorEvent(f"{describe_worker(self.worker)} {symptom}")
 
     def record_usage(self, now: float, *, has_requests: bool) -> None:
         """Detects whether an on-demand worker is used again after the request for which it was started."""
-        if self.is_serving and not has_requests:
+        if not self.is_serving:
+            return
+        if not has_requests:
             self.was_idle = True
-        elif self.is_serving and (self.was_idle or now >= self.state_since + _FIRST_REQUEST_SECONDS):
+        elif self.was_idle or now >= self.state_since + _FIRST_REQUEST_SECONDS:
             self.has_repeat_use = True
 
     def _find_retirement_cause(self, now: float) -> StopCause | None:
         if self.worker.draining:
             return StopCause.DRAIN
         is_long_silent = self.health_problem == SILENT and now >= self.state_since + _REPLACE_SILENT_AFTER_SECONDS
-        if self.health_problem == OVERDUE or (is_long_silent and PATIENT not in self.worker.labels):
+        has_own_health_time = PATIENT in self.worker.labels
+        if self.health_problem == OVERDUE or (is_long_silent and not has_own_health_time):
             return StopCause.UNHEALTHY
         return _CAUSE_BY_TROUBLE_LABEL.get(text_label(self.worker.labels, TROUBLE))
 
@@ -185,15 +217,13 @@ class WorkerSets(NamedTuple):
         cls, workers: Iterable[ObservedWorker], role: SupervisorRole, start_timeout_s: float, now: float
     ) -> WorkerSets:
         """Puts each worker into the first set whose condition it meets."""
-        sets = cls([], [], [], [], [])
+        sets = cls(stopping=[], timed_out=[], retiring=[], outdated=[], current=[])
         for observed in workers:
+            # An unhealthy worker is also listed as "starting", but the start timeout does not apply to it.
+            is_starting_up = observed.worker.state == "starting" and not observed.health_problem
             if observed.stop_sent_at is not None:
                 sets.stopping.append(observed)
-            elif (
-                observed.worker.state == "starting"
-                and not observed.health_problem
-                and now >= observed.state_since + start_timeout_s
-            ):
+            elif is_starting_up and now >= observed.state_since + start_timeout_s:
                 sets.timed_out.append(observed)
             elif observed.retirement_cause is not None:
                 sets.retiring.append(observed)
@@ -220,25 +250,44 @@ class WorkerSets(NamedTuple):
 
     def surplus_workers(self, role: SupervisorRole) -> dict[ObservedWorker, StopCause]:
         """Returns the workers that the service does not need, or that break anti-affinity, each with the stop cause."""
-        counted = self.replicas
-        if (extra := self._surge_worker(role)) is not None:
-            counted.remove(extra)
-        if not self.outdated:  # the same holds for a move's worker
-            slowest = max((observed.slowness_rank(role) for observed in counted), default=0)
-            counted = [
-                observed for observed in counted if observed.is_stable or observed.slowness_rank(role) == slowest
-            ]
-        conflicting = self._anti_affinity_violators(counted, role)
-        counted = [observed for observed in counted if observed not in conflicting]
-        retiring = [observed for observed in self.retiring if observed not in conflicting]
-        surplus = choose_workers_to_stop(counted, role, len(counted) - role.count)
-        leaving = {*surplus, *conflicting}
+        replicas = self._replicas_without_unstable_replacements(role)
+
+        # 1. Workers that break anti-affinity must stop, even if too few workers are left.
+        violators = self._anti_affinity_violators(replicas, role)
+        replicas = [observed for observed in replicas if observed not in violators]
+        retiring = [observed for observed in self.retiring if observed not in violators]
+
+        # 2. If there are more workers than the service wants, the least valuable ones must stop.
+        above_count = choose_workers_to_stop(replicas, role, len(replicas) - role.count)
+
+        # 3. Workers that are being replaced must stop, except for as many as are still needed to serve requests.
+        leaving = {*above_count, *violators}
         staying = [observed for observed in self.replicas if observed.is_serving and observed not in leaving]
-        lacking = max(0, role.count - len(staying))
-        replaced = choose_workers_to_stop(retiring, role, len(retiring) - lacking, other_workers=staying)
-        causes = {observed: self._stop_cause(observed, role) for observed in surplus + replaced}
-        causes |= {observed: observed.retirement_cause or StopCause.SHARES_DOMAIN for observed in conflicting}
+        still_needed = max(0, role.count - len(staying))
+        replaced = choose_workers_to_stop(retiring, role, len(retiring) - still_needed, other_workers=staying)
+
+        causes = {observed: self._stop_cause(observed, role) for observed in above_count + replaced}
+        causes |= {observed: observed.retirement_cause or StopCause.SHARES_DOMAIN for observed in violators}
+        # A supervisor never stops a surplus worker whose revision is newer than the supervisor's own.
         return {observed: cause for observed, cause in causes.items() if not role.is_newer_than_own(observed.revision)}
+
+    def _replicas_without_unstable_replacements(self, role: SupervisorRole) -> list[ObservedWorker]:
+        """Returns the outdated and current workers, except a new worker that is meant to replace one but is not stable.
+
+        Omitting the new worker keeps both it and the old worker from being stopped as surplus too early.
+        """
+        replicas = self.replicas
+
+        # Omit the extra worker that a rolling update has started.
+        surge_worker = self._surge_worker(role)
+        if surge_worker is not None:
+            replicas.remove(surge_worker)
+        if self.outdated:
+            return replicas
+
+        # Omit unstable workers on faster hardware than the slowest worker. A move to a faster GPU starts such a worker.
+        slowest_rank = max((observed.slowness_rank(role) for observed in replicas), default=0)
+        return [observed for observed in replicas if observed.is_stable or observed.slowness_rank(role) == slowest_rank]
 
     def _anti_affinity_violators(
         self, replicas: Sequence[ObservedWorker], role: SupervisorRole
@@ -249,43 +298,56 @@ class WorkerSets(NamedTuple):
         """
         if not role.all_share_placement_rules:
             return []
-        by_domain = defaultdict[str, list[ObservedWorker]](list)
+        workers_by_domain = defaultdict[str, list[ObservedWorker]](list)
         for observed in replicas:
             if observed.topology.anti_affinity_domain and role.matches_own_revision(observed.revision):
-                by_domain[observed.topology.anti_affinity_domain].append(observed)
-        conflicting: list[ObservedWorker] = []
-        for domain, workers in by_domain.items():
-            *others, best = choose_workers_to_stop(workers, role, len(workers))
-            conflicting += others
+                workers_by_domain[observed.topology.anti_affinity_domain].append(observed)
+
+        violators: list[ObservedWorker] = []
+        for domain, workers in workers_by_domain.items():
+            worst_first = choose_workers_to_stop(workers, role, len(workers))
+            *others, best = worst_first
+            violators += others
+            # A worker that is being replaced may share the domain with its replacement until the replacement serves.
             if best.is_serving:
-                conflicting += (
-                    observed for observed in self.retiring if observed.topology.anti_affinity_domain == domain
-                )
-        return conflicting
+                violators += (old for old in self.retiring if old.topology.anti_affinity_domain == domain)
+        return violators
 
     def _stop_cause(self, observed: ObservedWorker, role: SupervisorRole) -> StopCause:
         """Returns the most specific reason why a surplus worker is stopped."""
         if observed in self.outdated:
             return StopCause.OUTDATED
-        slow = StopCause.ON_SMALL_GPU if observed.speed is SpeedClass.SMALL_GPU else StopCause.ON_CPU
-        return observed.retirement_cause or (
-            slow if observed.is_serving and observed.slowness_rank(role) else StopCause.SURPLUS
-        )
+        if observed.retirement_cause:
+            return observed.retirement_cause
+        if observed.is_serving and observed.slowness_rank(role):
+            return StopCause.ON_SMALL_GPU if observed.speed is SpeedClass.SMALL_GPU else StopCause.ON_CPU
+        return StopCause.SURPLUS
 
     def _surge_worker(self, role: SupervisorRole) -> ObservedWorker | None:
         """Returns the extra worker that a rolling update has started above the count, unless that worker is stable.
 
         If several workers qualify, it returns the most valuable one. If none does, it returns None.
         """
-        oldest = min((role.effective_rank(observed.revision) for observed in self.outdated), default=role.revision.rank)
-        new = [observed for observed in self.current if self.outdated or role.is_newer_than_own(observed.revision)]
-        overtaken = [
+        # The extra worker may belong to this supervisor's update, or to the update of a newer supervisor.
+        if self.outdated:
+            new_workers = self.current
+        else:
+            new_workers = [observed for observed in self.current if role.is_newer_than_own(observed.revision)]
+
+        # The extra worker may also be left over from an unfinished update that this supervisor's update has overtaken.
+        outdated_ranks = [role.effective_rank(observed.revision) for observed in self.outdated]
+        oldest_rank = min(outdated_ranks, default=role.revision.rank)
+        overtaken_workers = [
             observed
             for observed in self.outdated
-            if observed.is_serving and role.effective_rank(observed.revision) > oldest
+            if observed.is_serving and role.effective_rank(observed.revision) > oldest_rank
         ]
-        unproven = [observed for observed in new + overtaken if not observed.is_stable]
-        return choose_workers_to_stop(unproven, role, len(unproven))[-1] if unproven else None
+
+        candidates = [observed for observed in new_workers + overtaken_workers if not observed.is_stable]
+        if not candidates:
+            return None
+        worst_first = choose_workers_to_stop(candidates, role, len(candidates))
+        return worst_first[-1]
 
 
 def topology_by_node(workers: Iterable[ObservedWorker]) -> dict[str, NodeTopology]:
@@ -299,9 +361,8 @@ def distribution_of(
 
     `other_topology` gives the failure domains of further nodes, so that the result can rank those nodes too.
     """
-    return WorkerDistribution(
-        (observed.worker.node_id for observed in workers), {**other_topology, **topology_by_node(workers)}
-    )
+    worker_nodes = (observed.worker.node_id for observed in workers)
+    return WorkerDistribution(worker_nodes, {**other_topology, **topology_by_node(workers)})
 
 
 def choose_workers_to_stop(
@@ -311,31 +372,66 @@ def choose_workers_to_stop(
 
     `other_workers` are never chosen, but under placement rules they add to how crowded a node or rack is.
     """
-    left, chosen = list(workers), list[ObservedWorker]()
     if role.all_share_placement_rules:
-        occupancy = distribution_of([*workers, *other_workers], {})
+        distribution = distribution_of([*workers, *other_workers], {})
     else:
-        occupancy = WorkerDistribution((observed.worker.node_id for observed in workers), {})
-    giving_way = _rank_superseded_actors(workers) if role.common_features.stops_superseded_actors_first else {}
+        distribution = WorkerDistribution((observed.worker.node_id for observed in workers), {})
+    superseded_ranks = _rank_superseded_actors(workers) if role.common_features.stops_superseded_actors_first else {}
 
-    def order(observed: ObservedWorker) -> tuple[bool, bool, int, int, float, int, CrowdingKey, int, int, str, str]:
-        worker = observed.worker
-        # A changed count is a new revision too, but that must not spoil the spread of equal workers.
-        is_own = role.matches_own_revision(observed.revision) and not role.is_newer_than_own(observed.revision)
-        revision, _ = role.effective_rank(role.revision if is_own else observed.revision)
-        age = worker.started or 0, worker.node_id, worker.instance
-        is_useful = observed.is_serving or observed.is_busy_actor(role)
-        slowness = observed.slowness_rank(role)
-        is_spread_first = observed.gpu is NodeGpu.SMALL_APU and observed.speed is SpeedClass.SMALL_GPU
-        worth = not is_useful, role.should_replace(observed.revision), -revision, 0 if is_spread_first else slowness
-        place = occupancy.anti_affinity_conflicts(worker.node_id), occupancy.crowding_key(worker.node_id)
-        return *worth, giving_way.get(observed, -math.inf), *place, slowness, *age
-
-    while left and len(chosen) < count:
-        chosen.append(max(left, key=order))
-        left.remove(chosen[-1])
-        occupancy.add_workers(chosen[-1].worker.node_id, -1)
+    # Choose one worker at a time, because each choice makes its node and its rack less crowded.
+    remaining = list(workers)
+    chosen: list[ObservedWorker] = []
+    while remaining and len(chosen) < count:
+        worst = max(remaining, key=lambda observed: _stop_priority(observed, role, distribution, superseded_ranks))
+        chosen.append(worst)
+        remaining.remove(worst)
+        distribution.add_workers(worst.worker.node_id, -1)
     return chosen
+
+
+def _stop_priority(
+    observed: ObservedWorker,
+    role: SupervisorRole,
+    distribution: WorkerDistribution,
+    superseded_ranks: Mapping[ObservedWorker, float],
+) -> tuple[bool, bool, int, int, float, int, CrowdingKey, int, int, str, str]:
+    """Returns a sort key for stopping workers. The highest key is stopped first, and earlier items weigh more.
+
+    All supervisors with the same revision must compute the same order, or they would stop different workers.
+    """
+    worker = observed.worker
+    is_useful = observed.is_serving or observed.is_busy_actor(role)
+
+    # Rank earlier revisions of the same command like the current revision. Even a changed worker count makes a new
+    # revision, and stopping the earlier workers first could spoil the spread.
+    is_own_command = role.matches_own_revision(observed.revision) and not role.is_newer_than_own(observed.revision)
+    revision_number, _ = role.effective_rank(role.revision if is_own_command else observed.revision)
+
+    # For a worker on a small APU, an even spread matters more than speed. So its slowness only breaks later ties.
+    slowness = observed.slowness_rank(role)
+    is_on_small_apu = observed.gpu is NodeGpu.SMALL_APU and observed.speed is SpeedClass.SMALL_GPU
+    slowness_before_spread = 0 if is_on_small_apu else slowness
+
+    return (
+        # 1. First stop the workers that do not serve requests.
+        not is_useful,
+        # 2. Then stop outdated workers, beginning with the oldest revision.
+        role.should_replace(observed.revision),
+        -revision_number,
+        # 3. Then stop the workers on the slowest hardware.
+        slowness_before_spread,
+        # 4. Then stop the actors that were superseded by another actor during a network partition.
+        superseded_ranks.get(observed, -math.inf),
+        # 5. Then stop the workers in the fullest failure domain, on the least preferred node, and on the fullest node.
+        distribution.anti_affinity_conflicts(worker.node_id),
+        distribution.crowding_key(worker.node_id),
+        slowness,
+        # 6. Finally stop the youngest worker. Its start time is stamped once, by its own agent, so wrong clocks cannot
+        #    make two supervisors disagree.
+        worker.started or 0,
+        worker.node_id,
+        worker.instance,
+    )
 
 
 def _rank_superseded_actors(workers: Sequence[ObservedWorker]) -> dict[ObservedWorker, float]:
@@ -343,21 +439,33 @@ def _rank_superseded_actors(workers: Sequence[ObservedWorker]) -> dict[ObservedW
 
     Actors that are not in the result have no sign of stale state.
     """
-    replaced_until: dict[str, int] = {}
-    for word in (
-        word
-        for observed in workers
-        if observed.is_serving
-        for word in text_label(observed.worker.labels, FOLLOWS).split()
-    ):
-        node, _, started = word.partition(":")
-        if started.isdecimal():
-            replaced_until[node] = max(int(started), replaced_until.get(node, 0))
+    replaced_until = _latest_replaced_start_by_node(workers)
     ranks: dict[ObservedWorker, float] = {}
     for observed in workers:
         started = observed.worker.started or 0
-        if started <= replaced_until.get(observed.worker.node_id[:NODE_DIGITS], -math.inf):
+        node_id_prefix = observed.worker.node_id[:NODE_DIGITS]
+        has_serving_replacement = started <= replaced_until.get(node_id_prefix, -math.inf)
+        began_in_minority_partition = observed.worker.labels.get(FOLLOWS) == IN_MINORITY
+        if has_serving_replacement:
             ranks[observed] = math.inf
-        elif observed.worker.labels.get(FOLLOWS) == IN_MINORITY:
+        elif began_in_minority_partition:
+            # Stop the youngest such actor first. An older one may have served all clients since an earlier partition.
             ranks[observed] = started
     return ranks
+
+
+def _latest_replaced_start_by_node(workers: Sequence[ObservedWorker]) -> dict[str, int]:
+    """Returns, for each node, the start time of the youngest actor there that a serving worker has replaced.
+
+    A worker's label `FOLLOWS` lists the actors that it has replaced, as "NODE:STARTED NODE:STARTED ...". Each NODE is a
+    prefix of a node id, and so are the keys of the result.
+    """
+    latest_start: dict[str, int] = {}
+    for observed in workers:
+        if not observed.is_serving:
+            continue
+        for entry in text_label(observed.worker.labels, FOLLOWS).split():
+            node_id_prefix, _, started = entry.partition(":")
+            if started.isdecimal():
+                latest_start[node_id_prefix] = max(int(started), latest_start.get(node_id_prefix, 0))
+    return latest_start

@@ -52,50 +52,58 @@ class WorkerTracker:
     def update_workers(self, view: ServiceView, origins: StartOrigins, now: float) -> None:
         """Updates `observed_workers` from a new view, and handles workers that have vanished, appeared or changed."""
         listed = {(worker.node_id, worker.instance): worker for worker in view.workers}
-        for key in [key for key in self.observed_workers if key not in listed]:
-            self._vanished_incarnations.append(_incarnation_key(self.observed_workers[key].worker))
-            self._handle_vanished_worker(
-                self.observed_workers.pop(key),
-                view.unavailable_nodes.get(key[0]),
-                view.stop_reasons.get(key[1], ""),
-                now,
-            )
+
+        vanished_keys = [key for key in self.observed_workers if key not in listed]
+        for node_id, instance in vanished_keys:
+            vanished = self.observed_workers.pop((node_id, instance))
+            self._vanished_incarnations.append(_incarnation_key(vanished.worker))
+            unavailability = view.unavailable_nodes.get(node_id)
+            stop_reason = view.stop_reasons.get(instance, "")
+            self._handle_vanished_worker(vanished, unavailability, stop_reason, now)
+
         for key, worker in listed.items():
-            if (observed := self.observed_workers.get(key)) is None:
-                observed = self._track_new_worker(worker, view, origins, now)
-                self.observed_workers[key] = observed
-            was_proven, was_unhealthy = observed.is_stable, observed.retirement_cause is StopCause.UNHEALTHY
-            had_served, observed.gpu = observed.has_served, view.gpu_by_worker.get(key)
-            observed.topology = view.topology.get(worker.node_id, NO_TOPOLOGY)
-            self._outbox.add(
-                *observed.update_from_listing(worker, now, is_outdated=self._role.should_replace(observed.revision))
-            )
-            observed.record_usage(now, has_requests=view.has_requests)
-            if observed.has_served and not had_served:
-                self._on_demand.record_successful_load(worker)
-            if observed.retirement_cause is StopCause.UNHEALTHY and not was_unhealthy:
-                self._failures.penalize(worker.node_id, now)
-            if observed.is_stable and not was_proven:
-                self._record_success(observed, now)
-                self._failures.reset_cluster_backoff()
-                if self._role.matches_own_revision(observed.revision):
-                    self._rollout.handle_stable_worker()
+            if key not in self.observed_workers:
+                self.observed_workers[key] = self._track_new_worker(worker, view, origins, now)
+            self._update_listed_worker(self.observed_workers[key], worker, view, now)
+
+    def _update_listed_worker(self, observed: ObservedWorker, worker: Worker, view: ServiceView, now: float) -> None:
+        """Updates one worker's record from its latest listing, and reports if it became ready, unhealthy or stable."""
+        had_served = observed.has_served
+        was_unhealthy = observed.retirement_cause is StopCause.UNHEALTHY
+        was_stable = observed.is_stable
+
+        observed.gpu = view.gpu_by_worker.get((worker.node_id, worker.instance))
+        observed.topology = view.topology.get(worker.node_id, NO_TOPOLOGY)
+        is_outdated = self._role.should_replace(observed.revision)
+        self._outbox.add(*observed.update_from_listing(worker, now, is_outdated=is_outdated))
+        observed.record_usage(now, has_requests=view.has_requests)
+
+        if observed.has_served and not had_served:
+            self._on_demand.record_successful_load(worker)
+        if observed.retirement_cause is StopCause.UNHEALTHY and not was_unhealthy:
+            self._failures.penalize(worker.node_id, now)
+        if observed.is_stable and not was_stable:
+            self._record_success(observed, now)
+            self._failures.reset_cluster_backoff()
+            if self._role.matches_own_revision(observed.revision):
+                self._rollout.handle_stable_worker()
 
     def _track_new_worker(self, worker: Worker, view: ServiceView, origins: StartOrigins, now: float) -> ObservedWorker:
         """Returns a record for a newly listed worker. If a pending start launched the worker, completes that start."""
-        observed = ObservedWorker(worker, Revision.from_labels(worker), now)
-        number = self._starter.match_worker_to_start(
-            worker, origins, has_returned=_incarnation_key(worker) in self._vanished_incarnations
-        )
-        if number is None:
+        observed = ObservedWorker(worker, Revision.from_labels(worker), state_since=now)
+        has_returned = _incarnation_key(worker) in self._vanished_incarnations
+        start_number = self._starter.match_worker_to_start(worker, origins, has_returned=has_returned)
+        if start_number is None:
             return observed
-        was_open = self._starter.complete_start(number, now)
-        # A `start` of the user's may drop the labels. Its workers must not be replaced for ever.
-        if was_open and REVISION not in worker.labels:
+
+        was_pending = self._starter.complete_start(start_number, now)
+        if was_pending and REVISION not in worker.labels:
+            # A user's `start` function may fail to pass the revision label on to the worker. Assume the supervisor's
+            # own revision, or each new worker would look outdated and be replaced endlessly.
             observed.revision = self._role.revision
-        observed.is_handed_over = number in view.handovers
+        observed.is_handed_over = start_number in view.handovers
         if self._role.matches_own_revision(observed.revision):
-            observed.start_number = number
+            observed.start_number = start_number
         return observed
 
     def _record_success(self, observed: ObservedWorker, now: float) -> None:
@@ -115,40 +123,56 @@ class WorkerTracker:
         `unavailability` is set if the worker's node is down or draining. `stop_reason` is set if the node has stopped
         an on-demand worker on purpose, for example because the worker was idle.
         """
-        worker = observed.worker
         self._starter.reset_search_timers()
-        if observed.stop_sent_at is not None:
+        was_told_to_stop = observed.stop_sent_at is not None
+        if was_told_to_stop:
             return
         if unavailability or observed.is_stable:
-            self._failures.reset_cluster_backoff()  # failures of other starts must not delay this replacement
+            # The worker was lost with its node, or had worked well. Failed starts must not delay its replacement.
+            self._failures.reset_cluster_backoff()
+
+        worker = observed.worker
         if unavailability:
-            text = f"{describe_worker(worker)} is gone: its node {unavailability.value}"
-            is_drained = unavailability is NodeUnavailability.DRAINING or (
-                unavailability is NodeUnavailability.LEFT and worker.draining
-            )
-            self._outbox.add(SupervisorEvent(text) if is_drained else failure_event(text))
-            return
-        # A node evicts a loading worker only for a mistake, and may do so before gossip has spread that label.
-        has_mistake = MISTAKE in worker.labels or (ADVICE in worker.labels and stop_reason.startswith(EVICTED))
-        if self._on_demand.is_on_demand and has_mistake and not self._role.should_replace(observed.revision):
+            self._report_worker_lost_with_node(worker, unavailability)
+        elif self._is_misconfigured_on_demand_worker(observed, stop_reason):
             self._outbox.add(failure_event(f"{describe_worker(worker)} {observed.logged_advice}"))
             self.record_failure(worker.node_id, observed.revision, now)
-            return
-        if stop_reason:
+        elif stop_reason:
             self._outbox.log(f"{describe_worker(worker)} {stop_reason}")
             self._on_demand.record_stop_by_node(observed, stop_reason)
             self._record_success(observed, now)
-            return
-        when = "" if observed.is_stable else f" {'soon after' if observed.has_served else 'before'} it was ready"
-        self._outbox.log(f"{describe_worker(worker)} has ended{when}")
-        is_expected = observed.surplus_since is not None or (
-            observed.is_serving and observed.retirement_cause is StopCause.TIME_LIMIT
-        )
-        is_of_other_revision = self._role.is_newer_than_own(observed.revision) or self._role.should_replace(
-            observed.revision
-        )
-        may_be_updated = self._role.is_outdated and not self._role.is_active  # by the active supervisor
-        if is_expected or is_of_other_revision or may_be_updated:
+        else:
+            self._handle_exited_worker(observed, now)
+
+    def _report_worker_lost_with_node(self, worker: Worker, unavailability: NodeUnavailability) -> None:
+        """Logs that a worker is gone because its node is unavailable. That is a failure, except after a drain."""
+        text = f"{describe_worker(worker)} is gone: its node {unavailability.value}"
+        has_left_after_drain = unavailability is NodeUnavailability.LEFT and worker.draining
+        if unavailability is NodeUnavailability.DRAINING or has_left_after_drain:
+            self._outbox.add(SupervisorEvent(text))
+        else:
+            self._outbox.add(failure_event(text))
+
+    def _is_misconfigured_on_demand_worker(self, observed: ObservedWorker, stop_reason: str) -> bool:
+        """Returns True if a vanished, up-to-date on-demand worker was misconfigured, for example with a wrong port."""
+        labels = observed.worker.labels
+        # A node evicts a loading worker only if the worker is misconfigured. The eviction may be known here before
+        # gossip has delivered the label `MISTAKE`.
+        was_evicted_while_loading = ADVICE in labels and stop_reason.startswith(EVICTED)
+        is_misconfigured = MISTAKE in labels or was_evicted_while_loading
+        return self._on_demand.is_on_demand and is_misconfigured and not self._role.should_replace(observed.revision)
+
+    def _handle_exited_worker(self, observed: ObservedWorker, now: float) -> None:
+        """Logs a worker that has exited for an unknown reason, and records a failure unless the exit is expected."""
+        worker = observed.worker
+        if observed.is_stable:
+            self._outbox.log(f"{describe_worker(worker)} has ended")
+        elif observed.has_served:
+            self._outbox.log(f"{describe_worker(worker)} has ended soon after it was ready")
+        else:
+            self._outbox.log(f"{describe_worker(worker)} has ended before it was ready")
+
+        if self._is_exit_expected(observed):
             return
         if observed.is_stable:
             self._failures.penalize(worker.node_id, now, is_crash=not observed.health_problem)
@@ -157,7 +181,17 @@ class WorkerTracker:
         else:
             self.record_failure(worker.node_id, observed.revision, now, has_served=observed.has_served)
             if observed.is_handed_over and not observed.has_served:
+                # Report the failure here, because an actor has no job or exception that would report it.
                 self._outbox.add(failure_event(f"an actor did not finish loading on {worker.node}; see its log there"))
+
+    def _is_exit_expected(self, observed: ObservedWorker) -> bool:
+        """Returns True if the worker has reached its time limit, or if another supervisor may have stopped it."""
+        role = self._role
+        was_surplus = observed.surplus_since is not None
+        has_reached_time_limit = observed.is_serving and observed.retirement_cause is StopCause.TIME_LIMIT
+        has_other_revision = role.is_newer_than_own(observed.revision) or role.should_replace(observed.revision)
+        is_newer_supervisor_active = role.is_outdated and not role.is_active
+        return was_surplus or has_reached_time_limit or has_other_revision or is_newer_supervisor_active
 
     def record_failure(self, node_id: str | None, revision: Revision, now: float, *, has_served: bool = False) -> None:
         """Records that a worker has failed before it became stable. That causes a backoff, and may abort an update."""
@@ -170,26 +204,20 @@ class WorkerTracker:
     def withdraw_stale_starts(self, view: ServiceView, now: float) -> None:
         """Withdraws each start whose node has become unavailable, or whose worker has not appeared in time."""
         for start in self._starter.placed_starts:
-            if closure := view.unavailable_nodes.get(start.node_id or ""):
-                self._starter.withdraw_starts(start, unavailability=closure)
+            unavailability = view.unavailable_nodes.get(start.node_id or "")
+            if unavailability:
+                self._starter.withdraw_starts(start, unavailability=unavailability)
             elif self._starter.seconds_pending(start, now) >= self._start_timeout_s:
                 self._starter.withdraw_starts(start, has_timed_out=True)
                 self.record_failure(start.node_id, self._role.revision, now)
 
     def handle_start_failure(self, start_number: int, failure: StartFailure, now: float) -> None:
         """Records and logs that a worker's start has failed, so that the next start backs off or avoids the node."""
-        if (
-            start := self._starter.pop_start(start_number)
-        ) is None:  # its worker's end has counted, but only the start knows why
-            if not failure.is_refusal:
-                self._outbox.add(_start_failure_event(failure.text, start_number, failure))
-                if self._on_demand.is_on_demand and self._on_demand.handle_job_failure(
-                    start_number, failure, self.observed_workers.values(), now
-                ):
-                    self._starter.withdraw_starts(
-                        *self._starter.queued_starts
-                    )  # its nodes were chosen before this failure
+        start = self._starter.pop_start(start_number)
+        if start is None:
+            self._handle_failure_of_closed_start(start_number, failure, now)
             return
+
         if failure.is_refusal:
             self._failures.record_refused_start(start.node_id, now)
         elif self._on_demand.is_on_demand:
@@ -197,10 +225,26 @@ class WorkerTracker:
             self._starter.reset_search_timers()
         else:
             self.record_failure(start.node_id, self._role.revision, now)
-            if start.node_id is None:  # the wait queue chose the node
+            if start.node_id is None:
+                # The start named no node, so also record the failure for the node that the wait queue gave it.
                 self._failures.record_failed_load(failure.node_id, now)
         text = f"{start.description} has failed: {failure.text}"
         self._outbox.add(_start_failure_event(text, start_number, failure, is_warning=True))
+
+    def _handle_failure_of_closed_start(self, start_number: int, failure: StartFailure, now: float) -> None:
+        """Handles the failure of a start that is no longer pending, because it was withdrawn or its worker appeared.
+
+        The exit of a permanent worker is counted when the worker vanishes, so here its cause is only logged.
+        """
+        if failure.is_refusal:
+            return
+        self._outbox.add(_start_failure_event(failure.text, start_number, failure))
+        if not self._on_demand.is_on_demand:
+            return
+        is_failed_load = self._on_demand.handle_job_failure(start_number, failure, self.observed_workers.values(), now)
+        if is_failed_load:
+            # Withdraw any queued start, because its candidate nodes were chosen before this failure was known.
+            self._starter.withdraw_starts(*self._starter.queued_starts)
 
 
 def _incarnation_key(worker: Worker) -> object:
