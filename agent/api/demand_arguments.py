@@ -12,16 +12,16 @@ from ...placement.index.view import View
 from ...placement.nodes.node_record import NodeRecord
 from ...placement.request.task import Task
 from ...placement.resources.demand import Demand
-from ...placement.wire.demands import TYPED, demand_of
+from ...placement.wire.demands import DEMAND_ARGUMENT_CHECKS, demand_from_arguments
 from ..cluster.view_uncertainty import UNKNOWN_RESOURCE
 from .arguments import Argument, refuse
 
-DEMAND = tuple(Argument(name, check, default=None) for name, check in TYPED.items())
+DEMAND = tuple(Argument(name, check, default=None) for name, check in DEMAND_ARGUMENT_CHECKS.items())
 
 
 def demand_in(arguments: Mapping[str, Any], view: View) -> Demand | None:
     """Returns the demand of a call; None if it has none. Raises BadArgument for a counter that no node has."""
-    demand = demand_of(arguments)
+    demand = demand_from_arguments(arguments)
     if demand:
         check_counters(demand, view)
     return demand or None
@@ -34,7 +34,11 @@ def _counters(record: NodeRecord) -> tuple[str, ...]:
 def check_counters(demand: Demand, view: View) -> None:
     if not demand.counters:
         return
-    known = {name for names in view.index.grouped(view.index.facets.everyone, "counters", _counters) for name in names}
+    known = {
+        name
+        for names in view.index.group_cached(view.index.capability_index.nodes_with_record, "counters", _counters)
+        for name in names
+    }
     for name, _ in demand.counters:
         if name not in known:
             others = f"the cluster has {', '.join(sorted(known))}" if known else "a node declares one under [resources]"

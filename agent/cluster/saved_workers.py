@@ -15,7 +15,7 @@ import trio
 
 from ...gossip.values.member import Member, SectionKind
 from ...placement.index.view import View
-from ...placement.index.workers import WorkerListing, listing_of, workers_of
+from ...placement.index.workers import WorkerListing, build_worker_listing, list_workers
 from ...placement.nodes.node_record import NodeRecord, NodeState
 from ..errors import StateUnusable
 from ..node.clock import Clock
@@ -39,10 +39,10 @@ class SavedWorkers:
     def list_workers(self, view: View, name: str | None, now: float) -> WorkerListing:
         """Returns the workers of the view, and those of the nodes that it does not know well enough yet."""
         unheard = [record for key, record in self._nodes.items() if not self._has_gossiped_runtimes(key)]
-        if not listing_of(unheard, None, now).workers:
+        if not build_worker_listing(unheard, None, now).workers:
             self._nodes = {}
-            return workers_of(view, name, now)
-        return listing_of((*view, *unheard), name, now)
+            return list_workers(view, name, now)
+        return build_worker_listing((*view, *unheard), name, now)
 
     def _has_gossiped_runtimes(self, node_id: bytes) -> bool:
         member = self._member(node_id)
@@ -51,7 +51,7 @@ class SavedWorkers:
     def save(self, view: View, now: float) -> None:
         if self._state is None:
             return
-        listed = {worker.node_id for worker in workers_of(view, None, now).workers} - {view.here}
+        listed = {worker.node_id for worker in list_workers(view, None, now).workers} - {view.here}
         rows = [
             [node.node_id, node.name, RuntimesPayload(node.runtimes, node.starting).encode().hex()]
             for node in filter(None, map(view.get, sorted(listed)[:_MAX_NODES]))

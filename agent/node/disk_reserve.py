@@ -10,7 +10,7 @@ import enum
 from collections.abc import Mapping
 
 from ...capabilities.support.phrases import FOR_DISK_RESERVE
-from ...placement.resources.demand import gib
+from ...placement.resources.demand import format_memory
 from .disks import DiskSpace
 
 # Seconds between two measurements.
@@ -70,4 +70,6 @@ class DiskReserve:
             path = "..." + path[-_PATH_CHARACTERS:]
         if lack is _Lack.INODES:
             return f"{path} has run out of inodes; delete files that are no longer needed {FOR_DISK_RESERVE}"
-        return f"{path} is too full; free up space until {gib(self._reopen_mb)} are available {FOR_DISK_RESERVE}"
+        return (
+            f"{path} is too full; free up space until {format_memory(self._reopen_mb)} are available {FOR_DISK_RESERVE}"
+        )

@@ -19,7 +19,7 @@ from bisect import bisect_left
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from ...placement.groups.copies_on_node import Part
+from ...placement.groups.copies_on_node import CopiesOnNode
 from ...placement.groups.shape import GroupShape
 from ..node.claims.queue_messages import Start
 
@@ -44,7 +44,7 @@ class NodeForecast(NamedTuple):
     long they have been idle. It is infinity if the node has free capacity.
     """
 
-    part: Part
+    part: CopiesOnNode
     starts: Sequence[Start]
     reserves: int
     unused_s: float = 0.0
@@ -52,7 +52,7 @@ class NodeForecast(NamedTuple):
     def start_for_copies(self, copies: int) -> Start | None:
         return next((start for start in self.starts if start.copies >= copies), None)
 
-    def capacity_at(self, time: float) -> Part:
+    def capacity_at(self, time: float) -> CopiesOnNode:
         return self.part._replace(copies=max((start.copies for start in self.starts if start.at <= time), default=0))
 
 
@@ -106,7 +106,9 @@ class BackfillReservation:
 
         The rules refer to node labels, such as the rack, and a label can change while the request waits.
         """
-        return self._shape.holds([forecasts[node].part._replace(copies=copies) for node, copies in self.layout.items()])
+        return self._shape.fits_in(
+            [forecasts[node].part._replace(copies=copies) for node, copies in self.layout.items()]
+        )
 
     def _is_worth_moving(self, new: Start | None, old: Start, now: float) -> bool:
         if new is None:
@@ -126,7 +128,7 @@ class BackfillReservation:
         times = sorted({max(now, start.at) for node in nodes for start in node.starts})
 
         def fits(time: float) -> bool:
-            return self._shape.holds([node.capacity_at(time) for node in nodes])
+            return self._shape.fits_in([node.capacity_at(time) for node in nodes])
 
         if (first := bisect_left(times, True, key=fits)) == len(times):
             return {}

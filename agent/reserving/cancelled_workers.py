@@ -19,11 +19,11 @@ import attrs
 import trio
 
 from ...capabilities.requirement.requirement import PlacementRequirement
-from ...placement.groups.copies_on_node import Part
+from ...placement.groups.copies_on_node import CopiesOnNode
 from ...placement.groups.shape import ONE_COPY, GroupShape
-from ...placement.nodes.node_stock import stock_of
-from ...placement.resources.demand import CPUS, MEMORY, WHOLE
-from ...placement.resources.fit import copies_that_fit
+from ...placement.nodes.node_stock import resource_stock_of
+from ...placement.resources.demand import CPUS, MEMORY, MILLI_PER_UNIT
+from ...placement.resources.fit import allocate_copies
 from ...placement.resources.stock import Allocation, Stock
 from ..callers.caller import Caller
 from ..errors import ShoalError
@@ -62,7 +62,7 @@ class NeededCapacity(NamedTuple):
     `parts` describes the nodes that could serve the request if they were idle.
     """
 
-    parts: Sequence[Part]
+    parts: Sequence[CopiesOnNode]
     requirement: PlacementRequirement | None
     shape: GroupShape = ONE_COPY
 
@@ -71,16 +71,16 @@ class NeededCapacity(NamedTuple):
 
         Returns [] if the request would not fit even after all of those workers have stopped.
         """
-        capacity, blockers = list[Part](), list[StoppingWorker]()
+        capacity, blockers = list[CopiesOnNode](), list[StoppingWorker]()
         for part in self.parts:
             here = [stop for stop in stops if stop.claim["node_id"] == part.node.node_id]
-            stock = _stock_after_release(stock_of(part.node), (stop.claim for stop in here))
-            binding = part.binding(self.requirement)
-            copies, _ = copies_that_fit(stock, part.demand, binding, self.shape.copies)
+            stock = _stock_after_release(resource_stock_of(part.node), (stop.claim for stop in here))
+            binding = part.gpu_constraints(self.requirement)
+            copies, _ = allocate_copies(stock, part.demand, binding, self.shape.copies)
             if copies:
                 capacity.append(part._replace(copies=copies))
                 blockers += here
-        return blockers if self.shape.holds(capacity) else []
+        return blockers if self.shape.fits_in(capacity) else []
 
 
 class CancelledWorkers:
@@ -160,8 +160,10 @@ def _stock_after_release(stock: Stock, claims: Iterable[Answer]) -> Stock:
     `stock` comes from the local view of the cluster, which may already show some of the claims as ended.
     """
     for claim in claims:
-        sums = {**claim["resources"], CPUS: round(claim["cpus"] * WHOLE), MEMORY: claim["memory_mb"]}
+        sums = {**claim["resources"], CPUS: round(claim["cpus"] * MILLI_PER_UNIT), MEMORY: claim["memory_mb"]}
         gpus = tuple(claim["gpus"])
         returned = tuple((pool, -amount) for pool, amount in sums.items())
-        stock = stock.after(Allocation(returned, gpus, -round(claim["gpu_share"] * WHOLE), -claim["gpu_memory_mb"]))
+        stock = stock.with_allocation(
+            Allocation(returned, gpus, -round(claim["gpu_share"] * MILLI_PER_UNIT), -claim["gpu_memory_mb"])
+        )
     return stock._replace(gpus=tuple(gpu._replace(claimed_milli=max(0, gpu.claimed_milli)) for gpu in stock.gpus))

@@ -16,9 +16,9 @@ from weakref import WeakValueDictionary
 import attrs
 import trio
 
-from ...placement.explain.feasibility import Verdict, verdict_of
-from ...placement.groups.copies_on_node import Part
-from ...placement.index.gpu_owners import awaits_handover
+from ...placement.explain.feasibility import Verdict, overall_verdict
+from ...placement.groups.copies_on_node import CopiesOnNode
+from ...placement.index.gpu_owners import is_gpu_handover_pending
 from ...placement.rules.select import Decision
 from ..cluster.view_uncertainty import STARTING_SECONDS
 from ..errors import ShoalError, TryAgain
@@ -87,7 +87,7 @@ class _GrantRecord(NamedTuple):
     amounts: Hashable
     claim_ids: list[str]
     parts: list[tuple[str, tuple[Any, ...]]]
-    """One pair for each `Part` (one node's share of the grant): the node's id, and the other fields of the `Part`."""
+    """One pair for each `CopiesOnNode` (one node's share of the grant): the node's id, and its other fields."""
 
 
 class ClaimCoordinator:
@@ -372,7 +372,9 @@ class ClaimCoordinator:
         if key not in self._grants:
             return None
         earlier, request, view = self._grants[key], search.request, self._agent.view
-        parts = tuple(Part(node, *rest) for node_id, rest in earlier.parts if (node := view.get(node_id)) is not None)
+        parts = tuple(
+            CopiesOnNode(node, *rest) for node_id, rest in earlier.parts if (node := view.get(node_id)) is not None
+        )
         held: set[str] = set()
         for part in parts:
             if part.node.state.is_gone:
@@ -401,7 +403,7 @@ class ClaimCoordinator:
             or await search.place_task(lambda decision, _: refusal_verdict(decision)) is not Verdict.INFEASIBLE
         ):
             return True
-        return request.is_named_node_outdated(self._agent.view) or awaits_handover(
+        return request.is_named_node_outdated(self._agent.view) or is_gpu_handover_pending(
             self._agent.view, request.task, self._agent.now()
         )
 
@@ -436,5 +438,5 @@ def refusal_verdict(decision: Decision) -> Verdict:
     must then have refused the request, so the verdict in that case is BUSY.
     """
     filtered = decision.filtered
-    found = verdict_of(decision.chosen, filtered.eligible, filtered.excluded, decision.situation)
+    found = overall_verdict(decision.chosen, filtered.eligible, filtered.excluded, decision.situation)
     return Verdict.BUSY if found is Verdict.FITS else found

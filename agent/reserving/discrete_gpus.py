@@ -7,12 +7,18 @@ from functools import partial
 
 import attrs
 
-from ...placement.claim_planning import fallback_of, room_if_idle
-from ...placement.fallbacks import to_wait_for, with_each_requirement
+from ...placement.claim_planning import capacity_if_idle, chosen_fallback
+from ...placement.fallbacks import change_task_and_fallbacks, choose_decision_to_wait_for
 from ...placement.nodes.node_record import NodeRecord
-from ...placement.nodes.node_stock import stock_of
-from ...placement.placing import with_graphics_decided
-from ...placement.real_gpu_wait import fits_beside_workers, idle_room, may_get_graphics, on_real_gpus, worker_claims
+from ...placement.nodes.node_stock import resource_stock_of
+from ...placement.placing import with_graphics_avoidance_decided
+from ...placement.real_gpu_wait import (
+    fits_beside_workers,
+    idle_capacity,
+    may_get_integrated_graphics,
+    require_real_gpus,
+    worker_claim_ids,
+)
 from ..callers.caller import Caller
 from ..errors import ShoalError
 from .owner_client import OwnerClient, run_concurrently
@@ -29,7 +35,7 @@ async def allow_integrated_if_too_few_gpus(owners: OwnerClient, request: Reserve
     if shape.copies == 1 or not any(avoids):
         return request
     fits = await ClaimSearch(owners, request).place_each_requirement(
-        lambda decisions, view: [shape.holds(room_if_idle(each, view, shape.copies)) for each in decisions]
+        lambda decisions, view: [shape.fits_in(capacity_if_idle(each, view, shape.copies)) for each in decisions]
     )
     own, *others = (avoided and is_enough for avoided, is_enough in zip(avoids, fits, strict=True))
     task = attrs.evolve(request.task, avoids_graphics=own)
@@ -50,13 +56,13 @@ async def restrict_to_discrete_gpus(
 
 
 def _may_get_integrated_gpu(owners: OwnerClient, request: ReserveRequest) -> bool:
-    return may_get_graphics(owners.agent.view, request.task, request.options.fallbacks)
+    return may_get_integrated_graphics(owners.agent.view, request.task, request.options.fallbacks)
 
 
 def _without_integrated_gpus(request: ReserveRequest) -> ReserveRequest:
     if request.excludes_integrated_gpus:
         return request
-    task, options = with_each_requirement(request.task, request.options, on_real_gpus)
+    task, options = change_task_and_fallbacks(request.task, request.options, require_real_gpus)
     return attrs.evolve(request, task=task, options=options, excludes_integrated_gpus=True)
 
 
@@ -67,7 +73,9 @@ async def is_gpu_choice_outdated(owners: OwnerClient, request: ReserveRequest) -
     discrete GPUs could serve it. That can change: a node with such GPUs may be closed to new work (cordoned), or a
     long-running worker may take the last such GPU.
     """
-    task = with_graphics_decided(owners.agent.view, request.task, request.policy, request.options, owners.agent.now())
+    task = with_graphics_avoidance_decided(
+        owners.agent.view, request.task, request.policy, request.options, owners.agent.now()
+    )
     anew = await allow_integrated_if_too_few_gpus(owners, attrs.evolve(request, task=task))
     if anew.task != request.task and not request.excludes_integrated_gpus:
         return True
@@ -81,16 +89,18 @@ async def _should_exclude_integrated_gpus(owners: OwnerClient, request: ReserveR
     # its requirements, so check only that one. Otherwise, discrete GPUs that match a less preferred requirement could
     # make the request skip a more preferred one.
     if request.options.fallbacks:
-        awaited = await ClaimSearch(owners, request).place_each_requirement(partial(to_wait_for, shape=request.shape))
-        request = request.with_single_requirement(fallback_of(awaited))
+        awaited = await ClaimSearch(owners, request).place_each_requirement(
+            partial(choose_decision_to_wait_for, shape=request.shape)
+        )
+        request = request.with_single_requirement(chosen_fallback(awaited))
     copies = request.copies
     idle = await ClaimSearch(owners, _without_integrated_gpus(request)).place_task(
-        lambda decision, view: idle_room(decision, view, copies)
+        lambda decision, view: idle_capacity(decision, view, copies)
     )
     # Long-running workers keep their GPUs, but gossip does not say which GPUs those are. First assume the worst: on a
     # node with workers, they hold every GPU. Ask the nodes for details only if the request then does not fit.
-    serving = [part.node for part in idle if worker_claims(part.node)]
-    held = {node.node_id: [gpu.number for gpu in stock_of(node).gpus] for node in serving}
+    serving = [part.node for part in idle if worker_claim_ids(part.node)]
+    held = {node.node_id: [gpu.number for gpu in resource_stock_of(node).gpus] for node in serving}
     if fits_beside_workers(idle, held, request.shape):
         return True
     asked = serving[:NODES_PER_REFRESH_ROUND]
@@ -102,6 +112,9 @@ async def _should_exclude_integrated_gpus(owners: OwnerClient, request: ReserveR
 async def _gpus_held_by_workers(owners: OwnerClient, node: NodeRecord, caller: Caller) -> list[int]:
     """Returns the numbers of the GPUs that workers hold on a node. Cached until the node's record changes."""
     if _HELD not in node.derived:
-        rows, of_workers = (await owners.call_node(node.node_id, "claims", {}, caller))["claims"], worker_claims(node)
+        rows, of_workers = (
+            (await owners.call_node(node.node_id, "claims", {}, caller))["claims"],
+            worker_claim_ids(node),
+        )
         node.derived[_HELD] = [number for row in rows if row["claim_id"] in of_workers for number in row["gpus"]]
     return node.derived[_HELD]

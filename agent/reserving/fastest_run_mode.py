@@ -13,7 +13,7 @@ from itertools import islice
 
 import attrs
 
-from ...placement.claim_planning import fallback_of, looking_full, room_if_idle, room_now
+from ...placement.claim_planning import capacity_if_idle, capacity_now, chosen_fallback, temporarily_full_nodes
 from ...placement.index.view import View
 from ...placement.models.ways import Speed
 from ...placement.nodes.node_record import NodeRecord
@@ -41,14 +41,20 @@ async def restrict_to_fastest_run_mode(owners: OwnerClient, request: ReserveRequ
 
     def fits(decision: Decision, view: View) -> bool:
         if request.copies == 1:
-            return decision.ok or (waits and any(looking_full(decision, view)))
-        capacity = room_if_idle(decision, view, request.copies) if waits else room_now(decision, request.copies, {})
-        return request.shape.holds(capacity)
+            return decision.ok or (waits and any(temporarily_full_nodes(decision, view)))
+        capacity = (
+            capacity_if_idle(decision, view, request.copies) if waits else capacity_now(decision, request.copies, {})
+        )
+        return request.shape.fits_in(capacity)
 
     asked: set[str] = set()
 
     def nodes_to_refresh(decision: Decision, view: View) -> list[NodeRecord]:
-        parts = looking_full(decision, view) if request.copies == 1 else room_if_idle(decision, view, request.copies)
+        parts = (
+            temporarily_full_nodes(decision, view)
+            if request.copies == 1
+            else capacity_if_idle(decision, view, request.copies)
+        )
         return [part.node for part in islice(parts, NODES_PER_REFRESH_ROUND) if part.node.node_id not in asked]
 
     async def fits_after_refresh(search: ClaimSearch) -> bool:
@@ -62,7 +68,7 @@ async def restrict_to_fastest_run_mode(owners: OwnerClient, request: ReserveRequ
     # more than speed. So choose the requirement first, and then the fastest `Speed` among the nodes that meet it.
     fallback = None
     if request.options.fallbacks:
-        fallback = await ClaimSearch(owners, request).place_task(lambda decision, _: fallback_of(decision))
+        fallback = await ClaimSearch(owners, request).place_task(lambda decision, _: chosen_fallback(decision))
     for speed in (Speed.GPU, Speed.OFFLOAD):
         faster = attrs.evolve(request, task=attrs.evolve(request.task, least_speed=speed))
         search = ClaimSearch(owners, faster.with_single_requirement(fallback))

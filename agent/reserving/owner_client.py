@@ -18,11 +18,11 @@ import trio
 
 from ...capabilities.requirement.model_keys import model_terms_as_keys
 from ...capabilities.values.errors import ValueRefused
-from ...placement.groups.copies_on_node import Part
+from ...placement.groups.copies_on_node import CopiesOnNode
 from ...placement.nodes.node_record import NodeRecord, NodeState
 from ...placement.resources.demand import Demand
-from ...placement.rules.resource_keys import amounts_taken
-from ...placement.wire.demands import demand_map
+from ...placement.rules.resource_keys import amounts_by_pool
+from ...placement.wire.demands import demand_to_map
 from ..callers.caller import Caller, Level
 from ..errors import BadFrame, ShoalError, TryAgain
 from ..node.claims.queue_messages import Blocker, Standing, Start, WaitGroupSummary, standing_from_plain
@@ -163,7 +163,7 @@ class OwnerClient:
     async def request_claims(
         self,
         request: ReserveRequest,
-        part: Part,
+        part: CopiesOnNode,
         ids: Sequence[str],
         *,
         hold: bool = False,
@@ -193,7 +193,7 @@ class OwnerClient:
             if summary := request.summaries.get(part.node.node_id):
                 arguments["place"] = summary.to_plain()
             arguments |= {"more_ids": list(ids[1:])} if len(ids) > 1 else {}
-        node_id, amounts = part.node.node_id, amounts_taken(with_default_memory(request, part.demand), len(ids))
+        node_id, amounts = part.node.node_id, amounts_by_pool(with_default_memory(request, part.demand), len(ids))
         caller = attrs.evolve(request.caller, is_placed=True, skips_suspect=skips_suspect)
         self.in_flight[node_id] += amounts
         if caller.watch is not None:
@@ -225,7 +225,9 @@ class OwnerClient:
             return True
         return False
 
-    async def update_ticket(self, request: ReserveRequest, part: Part, summary: WaitGroupSummary | None) -> Standing:
+    async def update_ticket(
+        self, request: ReserveRequest, part: CopiesOnNode, summary: WaitGroupSummary | None
+    ) -> Standing:
         """Creates or renews a ticket: the entry for a group of identical requests in a node's wait queue.
 
         If `summary` is None, withdraws the ticket instead. Returns the ticket's `Standing`, which includes its position
@@ -249,12 +251,12 @@ class OwnerClient:
         except ValueRefused as error:
             raise BadFrame(f"the answer of {node.name} to a ticket is invalid: {error}") from None
 
-    def demand_arguments(self, request: ReserveRequest, part: Part) -> dict[str, Any]:
+    def demand_arguments(self, request: ReserveRequest, part: CopiesOnNode) -> dict[str, Any]:
         """Returns the call arguments that say which resources the request needs, and what it requires of the node.
 
         If the request needs only memory and whole GPUs, even a node of release 0.1 understands these arguments.
         """
-        arguments = demand_map(with_default_memory(request, part.demand))
+        arguments = demand_to_map(with_default_memory(request, part.demand))
         if "memory" in arguments:
             arguments["memory_mb"] = arguments.pop("memory")
         # Send the GPU memory with a unit such as MiB, because the node refuses a small number that has no unit.
@@ -263,7 +265,7 @@ class OwnerClient:
         if request.named_gpus:
             arguments["gpus"] = list(request.named_gpus)
             part = part._replace(spares_minor=False)
-        wanted = part.narrowed(request.task.requirement)
+        wanted = part.requirement_to_send(request.task.requirement)
         return {
             **arguments,
             "requirement": "" if wanted is None else model_terms_as_keys(str(wanted), wanted.node_keys),

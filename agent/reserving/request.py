@@ -11,12 +11,12 @@ from typing import Any, NamedTuple
 import attrs
 
 from ...capabilities.support.phrases import join_truncated
-from ...placement.groups.copies_on_node import Fallback, Part
+from ...placement.groups.copies_on_node import ChosenFallback, CopiesOnNode
 from ...placement.groups.shape import ONE_COPY, GroupShape
-from ...placement.index.gpu_owners import granting_node_of_task
+from ...placement.index.gpu_owners import node_to_ask_for_task
 from ...placement.index.view import View
 from ...placement.nodes.node_record import NodeRecord
-from ...placement.nodes.only_for import is_asked_for
+from ...placement.nodes.only_for import passes_only_for
 from ...placement.request.options import Options
 from ...placement.request.policy import Policy
 from ...placement.request.task import Task
@@ -101,7 +101,7 @@ class ReserveRequest:
         """The longest that the claim can last, in seconds: the requested time limit plus the grace period."""
         return self.terms.get("time_s", math.inf) + self.terms.get("grace_s", 0.0)
 
-    def with_single_requirement(self, fallback: Fallback | None) -> ReserveRequest:
+    def with_single_requirement(self, fallback: ChosenFallback | None) -> ReserveRequest:
         """Returns this request without its alternative requirements (fallbacks).
 
         If `fallback` is given, its requirement replaces the task's own requirement.
@@ -121,8 +121,8 @@ class ReserveRequest:
         """
         if self.named_node is None or len(meant := view.meant(self.named_node[0])) != 1:
             return False
-        node = granting_node_of_task(view, meant[0], self.task)
-        if node.name and not is_asked_for(node, self.task.requirement, 0.0):
+        node = node_to_ask_for_task(view, meant[0], self.task)
+        if node.name and not passes_only_for(node, self.task.requirement, 0.0):
             return True
         return node.node_id != self.named_node[1]
 
@@ -151,7 +151,7 @@ class ReserveOutcome(NamedTuple):
     """
 
     claims: tuple[Answer, ...] = ()
-    parts: tuple[Part, ...] = ()
+    parts: tuple[CopiesOnNode, ...] = ()
     refusals: tuple[NodeRefusal, ...] = ()
     decision: Decision | None = None
     reason: str = ""

@@ -18,7 +18,7 @@ import attrs
 import trio
 
 from ...capabilities.support.phrases import join_truncated
-from ...placement.claim_planning import avoiding
+from ...placement.claim_planning import with_nodes_avoided
 from ...placement.index.view import View
 from ...placement.rules.select import Decision
 from ..callers.claim_watch import ClaimWatch
@@ -95,7 +95,7 @@ class StalledSearchWatchdog:
             watched = attrs.evolve(
                 request,
                 caller=attrs.evolve(request.caller, watch=watch),
-                options=avoiding(request.options, avoided),
+                options=with_nodes_avoided(request.options, avoided),
             )
             self._searches.append(search := _WatchedSearch(request, left, watch))
             try:

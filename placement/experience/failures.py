@@ -15,7 +15,7 @@ from functools import cached_property
 
 import attrs
 
-from ..request.normalising import folded
+from ..request.normalising import strip_and_lowercase
 
 _DAY = 24 * 3600.0
 _MAX_BACKOFF = 7 * _DAY
@@ -43,14 +43,16 @@ class FailureClass(enum.StrEnum):
     UNKNOWN = "unknown"
 
 
-BLOCKING = frozenset((FailureClass.EXEC_CRASH, FailureClass.THERMAL, FailureClass.BATTERY, FailureClass.BACKEND_MISFIT))
+BLOCKING_FAILURES = frozenset(
+    (FailureClass.EXEC_CRASH, FailureClass.THERMAL, FailureClass.BATTERY, FailureClass.BACKEND_MISFIT)
+)
 _SEVERE = 100
 _MODERATE = 50
 _MILD = 10
 
 
-def severity(failure_class: str) -> int:
-    if failure_class in BLOCKING:
+def failure_severity(failure_class: str) -> int:
+    if failure_class in BLOCKING_FAILURES:
         return _SEVERE
     return _MODERATE if failure_class in (FailureClass.TIMEOUT, FailureClass.NETWORK) else _MILD
 
@@ -80,7 +82,7 @@ class FailureScope:
         return sum(1 for field in self.fields if field)
 
     def normalised(self) -> FailureScope:
-        node, workload_class, tool, backend, surface = map(folded, self.fields)
+        node, workload_class, tool, backend, surface = map(strip_and_lowercase, self.fields)
         return FailureScope(node=node, workload_class=workload_class, tool=tool, backend=backend, surface=surface)
 
     def may_be_about(self, workload_class: str) -> bool:
@@ -111,7 +113,7 @@ class FailureRecord:
 
     @property
     def is_blocking(self) -> bool:
-        return self.failure_class in BLOCKING
+        return self.failure_class in BLOCKING_FAILURES
 
     def is_active(self, now: float) -> bool:
         return not self.overridden and self.expires_at > now
@@ -140,7 +142,7 @@ class FailureRecord:
 
     def order(self) -> tuple[int, int, int, tuple[str, ...]]:
         """Returns the sort key for precedence: narrowest scope first, then highest severity, then highest count."""
-        return -self.scope.narrowness, -severity(self.failure_class), -self.count, self.scope.fields
+        return -self.scope.narrowness, -failure_severity(self.failure_class), -self.count, self.scope.fields
 
 
 class Failures:
@@ -168,7 +170,9 @@ class Failures:
         if earlier is not None:
             count = earlier.count + 1
             worst = (
-                failure_class if severity(failure_class) >= severity(earlier.failure_class) else earlier.failure_class
+                failure_class
+                if failure_severity(failure_class) >= failure_severity(earlier.failure_class)
+                else earlier.failure_class
             )
         record = FailureRecord(
             scope=scope.normalised(),
@@ -177,18 +181,18 @@ class Failures:
             expires_at=now + backoff_seconds(count),
             uid=uid,
         )
-        return Failures((*self._without(scope), record))
+        return Failures((*self._records_except(scope), record))
 
     def succeeded(self, scope: FailureScope) -> Failures:
         """Returns the failures without the record of this scope, after a successful run."""
-        return Failures(self._without(scope))
+        return Failures(self._records_except(scope))
 
     def overridden(self, scope: FailureScope, now: float) -> Failures:
         """Returns a copy in which the record of this scope is overridden. The record stays listed until `pruned`."""
         earlier = self.get(scope)
         if earlier is None:
             return self
-        return Failures((*self._without(scope), attrs.evolve(earlier, overridden=True, expires_at=now)))
+        return Failures((*self._records_except(scope), attrs.evolve(earlier, overridden=True, expires_at=now)))
 
     def pruned(self, now: float) -> Failures:
         """Drops the expired records. Overridden ones stay until they expire, to cancel the records of other nodes."""
@@ -212,7 +216,7 @@ class Failures:
         for record in other:
             key = record.scope.normalised()
             earlier = by_scope.get(key)
-            if earlier is None or _merge_order(record) > _merge_order(earlier):
+            if earlier is None or _merge_precedence(record) > _merge_precedence(earlier):
                 by_scope[key] = record
         return Failures(by_scope.values())
 
@@ -223,13 +227,19 @@ class Failures:
             by_scope.setdefault(record.scope.normalised(), record)
         return by_scope
 
-    def _without(self, scope: FailureScope) -> tuple[FailureRecord, ...]:
+    def _records_except(self, scope: FailureScope) -> tuple[FailureRecord, ...]:
         key = scope.normalised()
         return tuple(record for record in self._records if record.scope.normalised() != key)
 
 
-def _merge_order(record: FailureRecord) -> tuple[float, bool, int, int, str]:
-    return (record.expires_at, record.overridden, record.count, severity(record.failure_class), record.failure_class)
+def _merge_precedence(record: FailureRecord) -> tuple[float, bool, int, int, str]:
+    return (
+        record.expires_at,
+        record.overridden,
+        record.count,
+        failure_severity(record.failure_class),
+        record.failure_class,
+    )
 
 
 class DecidingFailures:
@@ -250,7 +260,7 @@ class DecidingFailures:
     def __bool__(self) -> bool:
         return bool(self.by_node) or self.anywhere is not None
 
-    def of(self, node: str) -> FailureRecord | None:
+    def record_for_node(self, node: str) -> FailureRecord | None:
         named = self.by_node.get(node.lower())
         if named is None or self.anywhere is None:
             return named or self.anywhere

@@ -9,64 +9,72 @@ from typing import NamedTuple
 from ..nodes.facts import NodeFacts, Status
 from ..rules.filter import Reason, ReasonKind
 from ..rules.situation import Situation
-from .feasibility import Excluded, is_lasting, lasting_first, missed_by, would_fit
+from .feasibility import (
+    ExcludedNode,
+    gone_nodes_that_would_fit,
+    is_permanent_reason,
+    shortfall_fraction,
+    with_permanent_reasons_first,
+)
 
 # The reasons which mean that the caller's own request excludes a node. Suggesting such a node would not help, even if
 # it fits in every other way.
 _UNWANTED = frozenset((ReasonKind.CONSTRAINT, ReasonKind.AVOIDED, ReasonKind.ANTI_AFFINITY, ReasonKind.LABEL_NEEDED))
 
 
-def nearest_miss(excluded: Sequence[Excluded], situation: Situation) -> Excluded | None:
+def closest_excluded_node(excluded: Sequence[ExcludedNode], situation: Situation) -> ExcludedNode | None:
     """Returns the excluded node that comes closest to fitting, and the reasons for its exclusion.
 
     The most important reason comes first. Returns None if there is no node to suggest.
     """
-    living = [(_distance(pair, situation), pair) for pair in excluded if not pair[0].state.is_gone]
+    living = [(_distance_from_fit(pair, situation), pair) for pair in excluded if not pair[0].state.is_gone]
     distance, nearest = min(living, key=itemgetter(0), default=(None, None))
     # If no living node is known to be able to fit, prefer a node that is down but would fit after a restart.
-    if (distance is None or distance.may_never_fit) and (gone := would_fit(excluded, situation)):
+    if (distance is None or distance.may_never_fit) and (gone := gone_nodes_that_would_fit(excluded, situation)):
         return gone[0].node, (gone[0].reason,)
-    return None if nearest is None else lasting_first(nearest)
+    return None if nearest is None else with_permanent_reasons_first(nearest)
 
 
-class _Distance(NamedTuple):
+class _DistanceFromFit(NamedTuple):
     """How far an excluded node is from fitting the request. The node with the smallest value comes closest."""
 
     may_never_fit: bool
     details: tuple[object, ...]
 
 
-def _distance(pair: Excluded, situation: Situation) -> _Distance:
+def _distance_from_fit(excluded: ExcludedNode, situation: Situation) -> _DistanceFromFit:
     """Returns the sort key that says how far an excluded node is from fitting the request.
 
     A node sorts later if the request itself rules it out, or if the task needs GPUs and the node has none. After that,
     nodes are compared by what they lack permanently, and then by what they lack only until resources are released.
     """
-    node, reasons = pair
+    node, reasons = excluded
     demand = situation.task.demand
     kinds = {reason.kind for reason in reasons}
     lasting: list[Reason] = []
     passing: list[Reason] = []
     for reason in reasons:
-        (lasting if is_lasting(node, reason) else passing).append(reason)
+        (lasting if is_permanent_reason(node, reason) else passing).append(reason)
     is_unknown = node.status != Status.COMPLETE
     details = (
         not _UNWANTED.isdisjoint(kinds),
         ReasonKind.AVOIDED in kinds,
         bool(demand and demand.gpu_count) and not (node.record and node.record.has_gpus),
         is_unknown,
-        _missed(node, lasting),
-        _missed(node, passing),
+        _count_and_shortfall(node, lasting),
+        _count_and_shortfall(node, passing),
         # In a tie, a node that only needs a newer agent ranks before a node that lacks the hardware.
         ReasonKind.AGENT_VERSION not in kinds,
         node.name,
     )
-    return _Distance(may_never_fit=bool(lasting) or is_unknown, details=details)
+    return _DistanceFromFit(may_never_fit=bool(lasting) or is_unknown, details=details)
 
 
-def _missed(node: NodeFacts, reasons: Sequence[Reason]) -> tuple[int, float]:
+def _count_and_shortfall(node: NodeFacts, reasons: Sequence[Reason]) -> tuple[int, float]:
     """Returns how many conditions the node fails, and the sum of the fractions by which it misses them.
 
     Each failed term of the requirement counts as a separate condition.
     """
-    return sum(len(reason.terms) or 1 for reason in reasons), sum(missed_by(node, reason) for reason in reasons)
+    return sum(len(reason.terms) or 1 for reason in reasons), sum(
+        shortfall_fraction(node, reason) for reason in reasons
+    )

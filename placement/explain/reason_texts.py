@@ -10,9 +10,9 @@ from ...capabilities.support.phrases import format_duration, pluralise
 from ...capabilities.values.labels import LABELS, form_of_key, tool_label
 from ..experience.failures import FailureRecord
 from ..nodes.facts import Status
-from ..resources.demand import gib
+from ..resources.demand import format_memory
 from ..resources.fit_texts import claim_limit_text, shortage_text
-from ..rules.apple_turboquant import REFUSALS
+from ..rules.apple_turboquant import APPLE_EXCLUSION_TEXTS
 from ..rules.filter import Reason, ReasonKind
 
 # Texts for dead and left nodes: without and with a duration.
@@ -28,37 +28,40 @@ def reason_text(reason: Reason) -> str:
     return _TEXTS[reason.kind](reason) if reason.shortage is None else shortage_text(reason.shortage)
 
 
-def _fixed(text: str) -> Callable[[Reason], str]:
+def _constant_formatter(text: str) -> Callable[[Reason], str]:
     return lambda _: text
 
 
-def _amount(what: str) -> Callable[[Reason], str]:
+def _memory_formatter(what: str) -> Callable[[Reason], str]:
     def text(reason: Reason) -> str:
-        wanted, actual = _int(reason.wanted), _int(reason.actual)
-        return f"{what}: needs {gib(wanted)}, has {gib(actual)}, {gib(wanted - actual)} short"
+        wanted, actual = _int_or_zero(reason.wanted), _int_or_zero(reason.actual)
+        return (
+            f"{what}: needs {format_memory(wanted)}, has {format_memory(actual)}, "
+            f"{format_memory(wanted - actual)} short"
+        )
 
     return text
 
 
-def _waited(who: str) -> Callable[[Reason], str]:
+def _stall_formatter(who: str) -> Callable[[Reason], str]:
     return lambda reason: f"{who} waited for memory {reason.actual} % of the time; the limit is {reason.wanted} %"
 
 
-def _int(value: object) -> int:
+def _int_or_zero(value: object) -> int:
     return value if isinstance(value, int) else 0
 
 
-def _constraint(reason: Reason) -> str:
-    return "requirement not met: " + ", ".join(term_text(term) for term in reason.terms)
+def _constraint_text(reason: Reason) -> str:
+    return "requirement not met: " + ", ".join(failing_term_text(term) for term in reason.terms)
 
 
-def _anti_affinity(reason: Reason) -> str:
+def _anti_affinity_text(reason: Reason) -> str:
     label, value = str(reason.wanted), reason.actual
     shown = form_of_key(label).format_value(value) if isinstance(value, int) else value
     return f"anti-affinity: another node already has {label}={shown}"
 
 
-def term_text(term: FailingTerm) -> str:
+def failing_term_text(term: FailingTerm) -> str:
     """Returns a failing term with the actual value: `gpu_vram_mb>=22888 (has 16384)`."""
     if type(term.actual) is bool:
         return f"{term.text} (is {'true' if term.actual else 'false'})"
@@ -66,7 +69,7 @@ def term_text(term: FailingTerm) -> str:
     return f"{term.text} ({actual})"
 
 
-def _failure(reason: Reason) -> str:
+def _recent_failure_text(reason: Reason) -> str:
     record = reason.actual
     if not isinstance(record, FailureRecord):
         return "failed recently"
@@ -77,7 +80,7 @@ def status_text(status: str) -> str:
     return _INCOMPLETE.get(status, f"its status is {status}")
 
 
-def _status(reason: Reason) -> str:
+def _status_reason_text(reason: Reason) -> str:
     if reason.actual not in _GONE:
         return status_text(str(reason.actual))
     alone, dated = _GONE[str(reason.actual)]
@@ -92,7 +95,7 @@ def duration_text(seconds: float) -> str:
     return f"{seconds:.0f} s" if seconds >= 1 else "less than 1 s"
 
 
-def _schedule(what: str, aim: str) -> Callable[[Reason], str]:
+def _cordon_or_drain_formatter(what: str, aim: str) -> Callable[[Reason], str]:
     """Returns the formatter for a cordon or drain: `draining for 5 min, to be empty in 9 min: disk`."""
 
     def text(reason: Reason) -> str:
@@ -105,13 +108,13 @@ def _schedule(what: str, aim: str) -> Callable[[Reason], str]:
     return text
 
 
-def _only_for(reason: Reason) -> str:
+def _only_for_text(reason: Reason) -> str:
     if not reason.wanted:
         return "takes only work that names the node, until its label of only_for is known"
     return f"takes only work that requires {reason.wanted}, or that names the node"
 
 
-def _tools(reason: Reason) -> str:
+def _missing_tools_text(reason: Reason) -> str:
     missing = reason.wanted
     return "lacks " + ", ".join(missing) if isinstance(missing, tuple) else "lacks a tool"
 
@@ -127,53 +130,60 @@ def undetected_tools_advice(reason: Reason) -> str:
     return f"shoal does not detect {', '.join(tools)}; where it is installed, run sudo shoal labels set {labels}"
 
 
-def _no_room(reason: Reason) -> str:
+def _model_shortfall_text(reason: Reason) -> str:
     room = reason.no_room
     if room is None:
         return "the model does not fit"
     where = " on GPUs" if room.needs_gpus else ""
     if room.needs_gpus and not room.gpu_mb:
-        return f"needs {gib(room.need_mb)} on GPUs, has no GPU for it"
-    parts = f" ({gib(room.gpu_mb)} on GPUs, {gib(room.memory_mb)} of memory)" if room.gpu_mb and room.memory_mb else ""
+        return f"needs {format_memory(room.need_mb)} on GPUs, has no GPU for it"
+    parts = (
+        f" ({format_memory(room.gpu_mb)} on GPUs, {format_memory(room.memory_mb)} of memory)"
+        if room.gpu_mb and room.memory_mb
+        else ""
+    )
     short = room.need_mb - room.has_mb
-    outcome = f"{gib(short)} short" if short > 0 else "but cannot be divided to fit"
-    return f"needs {gib(room.need_mb)}{where}, has {'at most ' * room.is_lasting}{gib(room.has_mb)}{parts}, {outcome}"
+    outcome = f"{format_memory(short)} short" if short > 0 else "but cannot be divided to fit"
+    return (
+        f"needs {format_memory(room.need_mb)}{where}, "
+        f"has {'at most ' * room.is_lasting}{format_memory(room.has_mb)}{parts}, {outcome}"
+    )
 
 
 _TEXTS: dict[ReasonKind, Callable[[Reason], str]] = {
-    **{ReasonKind(kind): _fixed(refusal.text) for kind, refusal in REFUSALS.items()},
-    ReasonKind.STATUS: _status,
-    ReasonKind.UNREACHABLE: _fixed("reports that other nodes cannot reach it at its address"),
-    ReasonKind.CORDONED: _schedule("cordoned", "to be lifted"),
-    ReasonKind.DRAINING: _schedule("draining", "to be empty"),
-    ReasonKind.WEIGHT_ZERO: _schedule("has weight 0", ""),
-    ReasonKind.SUSPECT: _fixed("suspected to be down, and the `strict` option is set"),
-    ReasonKind.CONSTRAINT: _constraint,
-    ReasonKind.ONLY_FOR: _only_for,
-    ReasonKind.AVOIDED: _fixed("named in the `avoid` option"),
-    ReasonKind.ANTI_AFFINITY: _anti_affinity,
+    **{ReasonKind(kind): _constant_formatter(refusal.text) for kind, refusal in APPLE_EXCLUSION_TEXTS.items()},
+    ReasonKind.STATUS: _status_reason_text,
+    ReasonKind.UNREACHABLE: _constant_formatter("reports that other nodes cannot reach it at its address"),
+    ReasonKind.CORDONED: _cordon_or_drain_formatter("cordoned", "to be lifted"),
+    ReasonKind.DRAINING: _cordon_or_drain_formatter("draining", "to be empty"),
+    ReasonKind.WEIGHT_ZERO: _cordon_or_drain_formatter("has weight 0", ""),
+    ReasonKind.SUSPECT: _constant_formatter("suspected to be down, and the `strict` option is set"),
+    ReasonKind.CONSTRAINT: _constraint_text,
+    ReasonKind.ONLY_FOR: _only_for_text,
+    ReasonKind.AVOIDED: _constant_formatter("named in the `avoid` option"),
+    ReasonKind.ANTI_AFFINITY: _anti_affinity_text,
     ReasonKind.LABEL_NEEDED: lambda reason: (
         f"has no label {reason.wanted}, which {reason.actual or 'spread or anti-affinity'} needs"
     ),
-    ReasonKind.PRESSURE_PSI_FULL: _waited("all processes"),
-    ReasonKind.PRESSURE_LINUX_STALL: _waited("some processes"),
+    ReasonKind.PRESSURE_PSI_FULL: _stall_formatter("all processes"),
+    ReasonKind.PRESSURE_LINUX_STALL: _stall_formatter("some processes"),
     ReasonKind.PRESSURE_DARWIN_HIGH: lambda reason: f"memory pressure is {reason.actual}",
     ReasonKind.PRESSURE_OTHER: lambda reason: f"memory pressure is {reason.actual}",
     ReasonKind.BATTERY_LOW: lambda reason: f"battery at {reason.actual} %; the minimum is {reason.wanted} %",
     ReasonKind.THERMAL: lambda reason: f"thermal state is {reason.actual}",
-    ReasonKind.FAILURE_MEMORY: _failure,
-    ReasonKind.MEMORY_REQUEST: _amount("memory request"),
-    ReasonKind.MIN_FREE_RAM: _amount("free memory"),
-    ReasonKind.EMPIRICAL_PEAK_RAM: _amount("peak memory of earlier runs"),
-    ReasonKind.MISSING_TOOLS: _tools,
+    ReasonKind.FAILURE_MEMORY: _recent_failure_text,
+    ReasonKind.MEMORY_REQUEST: _memory_formatter("memory request"),
+    ReasonKind.MIN_FREE_RAM: _memory_formatter("free memory"),
+    ReasonKind.EMPIRICAL_PEAK_RAM: _memory_formatter("peak memory of earlier runs"),
+    ReasonKind.MISSING_TOOLS: _missing_tools_text,
     ReasonKind.AGENT_VERSION: lambda reason: upgrade_message(str(reason.actual), str(reason.wanted)),
     ReasonKind.MAX_TIME: lambda reason: (
-        f"takes only work with a --time of at most {format_duration(_int(reason.actual))}"
+        f"takes only work with a --time of at most {format_duration(_int_or_zero(reason.actual))}"
     ),
     ReasonKind.NO_JOBS: lambda reason: (
         f"is a program that runs only jobs of {reason.actual}" if reason.actual else "is a program that runs no jobs"
     ),
-    ReasonKind.CLAIM_LIMIT: lambda reason: claim_limit_text(_int(reason.actual), _int(reason.wanted)),
-    ReasonKind.MODEL: _no_room,
+    ReasonKind.CLAIM_LIMIT: lambda reason: claim_limit_text(_int_or_zero(reason.actual), _int_or_zero(reason.wanted)),
+    ReasonKind.MODEL: _model_shortfall_text,
     ReasonKind.MODEL_UNKNOWN: lambda reason: f"the size of the model {reason.wanted} is unknown",
 }

@@ -20,7 +20,7 @@ from ...capabilities.values.forms import Form
 from ...capabilities.values.labels import form_of_key, key_suggests_version
 from ...capabilities.values.values import CapValue
 from ..index.capability_index import CachedWarnings
-from ..index.label_index import Facet
+from ..index.label_index import LabelIndex
 from ..index.view import View
 from ..request.options import NO_OPTIONS, Options
 
@@ -39,9 +39,9 @@ class _LabelValues(NamedTuple):
     texts: frozenset[str]
 
     @classmethod
-    def of(cls, view: View, key: str) -> _LabelValues:
-        facet = _facet(view, key)
-        return cls(facet.distinct(bool), facet.distinct(int), facet.distinct(str))
+    def from_view(cls, view: View, key: str) -> _LabelValues:
+        facet = _label_index(view, key)
+        return cls(facet.distinct_values(bool), facet.distinct_values(int), facet.distinct_values(str))
 
     def sample(self) -> list[CapValue]:
         """Returns the values. Of a type with more than `_MAX_VALUES`, it returns an evenly spaced selection."""
@@ -55,36 +55,40 @@ class _LabelValues(NamedTuple):
 def value_warnings(view: View, requirement: PlacementRequirement | None, options: Options) -> tuple[str, ...]:
     """Returns the warnings that every entry point gives for a request, without duplicates.
 
-    `likely_mistakes` returns them too, along with hints that a sound request can also get.
+    `likely_mistake_warnings` returns them too, along with hints that a sound request can also get.
     """
     warnings = () if requirement is None else _requirement_warnings(view, requirement)
     if options is NO_OPTIONS:
         return warnings
     for other in (*options.fallbacks, *(preference.requirement for preference in options.prefer)):
         warnings += _requirement_warnings(view, other)
-    return tuple(dict.fromkeys((*warnings, *misread_preferences(view, options), *split_domains(view, options))))
+    return tuple(
+        dict.fromkeys(
+            (*warnings, *ineffective_preference_warnings(view, options), *mixed_label_type_warnings(view, options))
+        )
+    )
 
 
 def _requirement_warnings(view: View, requirement: PlacementRequirement) -> tuple[str, ...]:
-    facets = view.index.facets
+    facets = view.index.capability_index
     cached = facets.warnings.get(requirement)
     if cached is not None and cached.requirement is requirement:
         return cached.texts
     spelling = spelling_cache_key(requirement)
     if cached is not None and cached.spelling == spelling:
         return cached.texts
-    labels = tuple((key, _LabelValues.of(view, key)) for key in requirement.label_keys)
-    device_lists = tuple(facets.by_devices()) if requirement.joint else ()
-    warnings = _reviewed(requirement, spelling, labels, device_lists)
+    labels = tuple((key, _LabelValues.from_view(view, key)) for key in requirement.label_keys)
+    device_lists = tuple(facets.masks_by_devices()) if requirement.joint else ()
+    warnings = _review_requirement(requirement, spelling, labels, device_lists)
     if len(facets.warnings) >= _CACHED:
         facets.warnings.clear()
     facets.warnings[requirement] = CachedWarnings(requirement, spelling, warnings)
     return warnings
 
 
-# Unlike the cache in `Facets`, this one survives changes of other labels.
+# Unlike the cache in `CapabilityIndex`, this one survives changes of other labels.
 @functools.lru_cache(_CACHED)
-def _reviewed(
+def _review_requirement(
     requirement: PlacementRequirement,
     _spelling: Hashable,
     labels: tuple[tuple[str, _LabelValues], ...],
@@ -95,14 +99,14 @@ def _reviewed(
     return tuple(map(str, review_without_hints(requirement, values, devices)))
 
 
-def misread_preferences(view: View, options: Options) -> Iterator[str]:
+def ineffective_preference_warnings(view: View, options: Options) -> Iterator[str]:
     """Yields a warning for each preference that seems to rank nodes by a size, or to name a node, but does not."""
     for preference in options.prefer:
         terms = preference.requirement.constraints
         if len(terms) == 1 and isinstance(terms[0], IsTrue):
             key = terms[0].key
-            label = _LabelValues.of(view, key)
-            if _has_several_sizes(key, label):
+            label = _LabelValues.from_view(view, key)
+            if _has_several_numeric_values(key, label):
                 yield f"the preference {key} holds for every value but 0, so it does not rank nodes; add a bound"
             elif not any(label) and _is_node_name(view, key):
                 yield f"no known node has {key}; did you mean node.name={key}?"
@@ -114,7 +118,7 @@ def misread_preferences(view: View, options: Options) -> Iterator[str]:
 
 
 @functools.lru_cache(_CACHED)
-def _has_several_sizes(key: str, label: _LabelValues) -> bool:
+def _has_several_numeric_values(key: str, label: _LabelValues) -> bool:
     """Returns True if the label has different numbers other than 0. A version is no size: `cuda` means "has CUDA"."""
     if key_suggests_version(key) or form_of_key(key) in (Form.VERSION, Form.HUNDREDS):
         return False
@@ -125,18 +129,18 @@ def _is_node_name(view: View, name: str) -> bool:
     return any(node.name == name for node in view.matching(name))
 
 
-def split_domains(view: View, options: Options) -> Iterator[str]:
+def mixed_label_type_warnings(view: View, options: Options) -> Iterator[str]:
     """Yields a warning if a label's value has different types on two nodes, such as the integer 7 and the string "7".
 
     Placement rules such as `spread` treat those as different values, for example as two different racks.
     """
     for label in options.labels_needed:
-        facet = _facet(view, label)
-        texts = facet.distinct(str)
-        if texts and (twins := [number for number in facet.distinct(int) if str(number) in texts]):
+        facet = _label_index(view, label)
+        texts = facet.distinct_values(str)
+        if texts and (twins := [number for number in facet.distinct_values(int) if str(number) in texts]):
             both = f'{label}={min(twins)} and {label}="{min(twins)}"'
             yield f"placement rules take {both} for different values; use one type on all nodes"
 
 
-def _facet(view: View, label: str) -> Facet:
-    return view.index.facets.of(label, Facet.of)
+def _label_index(view: View, label: str) -> LabelIndex:
+    return view.index.capability_index.index_for_label(label, LabelIndex.build)

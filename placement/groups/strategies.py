@@ -9,7 +9,7 @@ from itertools import islice
 
 from ...capabilities.record.node_gpus import best_gpu_class
 from ...capabilities.values.speeds import SpeedClass
-from .copies_on_node import Part
+from .copies_on_node import CopiesOnNode
 
 
 class Strategy(enum.StrEnum):
@@ -25,13 +25,13 @@ class Strategy(enum.StrEnum):
     """Put each claim of the group on a different node."""
 
 
-def laid_out(available: Sequence[Part], copies: int, strategy: Strategy) -> list[Part]:
+def lay_out_by_strategy(available: Sequence[CopiesOnNode], copies: int, strategy: Strategy) -> list[CopiesOnNode]:
     if strategy in (Strategy.PACK, Strategy.STRICT_PACK):
-        return list(_packed(available, copies))
-    return list(_spread(available, copies))
+        return list(_pack_copies(available, copies))
+    return list(_spread_copies(available, copies))
 
 
-def capacity(available: Sequence[Part], strategy: Strategy) -> int:
+def max_copies_for_strategy(available: Sequence[CopiesOnNode], strategy: Strategy) -> int:
     """Returns the largest number of equal claims that the strategy can place on the available nodes."""
     sizes = [part.copies for part in available if part.copies]
     if strategy is Strategy.STRICT_PACK:
@@ -39,7 +39,7 @@ def capacity(available: Sequence[Part], strategy: Strategy) -> int:
     return len(sizes) if strategy is Strategy.STRICT_SPREAD else sum(sizes)
 
 
-def _packed(available: Sequence[Part], copies: int) -> Iterator[Part]:
+def _pack_copies(available: Sequence[CopiesOnNode], copies: int) -> Iterator[CopiesOnNode]:
     """Packs `copies` equal claims onto few nodes, and yields each node that is used with its number of claims.
 
     If the remaining claims fit on one node, they go on the best-ranked such node. Otherwise the node with the most room
@@ -57,7 +57,7 @@ def _packed(available: Sequence[Part], copies: int) -> Iterator[Part]:
         copies -= min(copies, part.copies)
 
 
-def speed_class(part: Part) -> SpeedClass:
+def speed_class(part: CopiesOnNode) -> SpeedClass:
     if part.way is None and not part.demand.gpu_count:
         return SpeedClass.CPU
     return SpeedClass.from_run_mode(
@@ -65,6 +65,6 @@ def speed_class(part: Part) -> SpeedClass:
     )
 
 
-def _spread(available: Sequence[Part], copies: int) -> Iterator[Part]:
+def _spread_copies(available: Sequence[CopiesOnNode], copies: int) -> Iterator[CopiesOnNode]:
     rounds = (at for turn in range(copies) for at, part in enumerate(available) if part.copies > turn)
     return (available[at]._replace(copies=taken) for at, taken in Counter(islice(rounds, copies)).items())

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from ..nodes.node_stock import stock_of
-from .copies_on_node import Part
+from ..nodes.node_stock import resource_stock_of
+from .copies_on_node import CopiesOnNode
 
 
-def with_one_vendor(
-    parts: list[Part], available: Sequence[Part], lay_out: Callable[[list[Part]], list[Part]]
-) -> list[Part]:
+def prefer_single_gpu_vendor(
+    parts: list[CopiesOnNode],
+    available: Sequence[CopiesOnNode],
+    lay_out: Callable[[list[CopiesOnNode]], list[CopiesOnNode]],
+) -> list[CopiesOnNode]:
     """Moves a group's claims to GPUs of one vendor, if the chosen nodes (`parts`) mix vendors needlessly.
 
     Claims for whole GPUs may belong to one distributed training run, which cannot mix vendors. But the claims may also
@@ -22,28 +24,32 @@ def with_one_vendor(
 
     `lay_out` distributes the claims over a subset of the `available` nodes, and returns [] if they do not fit there.
     """
-    vendors = set(map(_vendor, parts))
-    if len(vendors) == 1 or None in vendors or not any(part.node.has_small_apu and _vendor(part) for part in available):
+    vendors = set(map(_gpu_vendor, parts))
+    if (
+        len(vendors) == 1
+        or None in vendors
+        or not any(part.node.has_small_apu and _gpu_vendor(part) for part in available)
+    ):
         return parts
-    cards = {part.node.node_id for part in parts if not stock_of(part.node).gpus[0].group.unified}
-    for vendor in dict.fromkeys(filter(None, map(_vendor, available))):
-        alike = lay_out([part for part in available if _vendor(part) == vendor])
+    cards = {part.node.node_id for part in parts if not resource_stock_of(part.node).gpus[0].group.unified}
+    for vendor in dict.fromkeys(filter(None, map(_gpu_vendor, available))):
+        alike = lay_out([part for part in available if _gpu_vendor(part) == vendor])
         keeps_cards = cards <= {part.node.node_id for part in alike}
-        if keeps_cards and len(alike) == len(parts) and _points(alike) >= _points(parts):
+        if keeps_cards and len(alike) == len(parts) and _preference_points(alike) >= _preference_points(parts):
             return alike
     return parts
 
 
-def _points(parts: Sequence[Part]) -> int:
+def _preference_points(parts: Sequence[CopiesOnNode]) -> int:
     return sum(part.preference * part.copies for part in parts)
 
 
-def _vendor(part: Part) -> str | None:
+def _gpu_vendor(part: CopiesOnNode) -> str | None:
     """Returns the vendor of the GPUs on the part's node.
 
     Returns None unless the node's GPUs have a single vendor and the part takes whole GPUs that are meant for computing.
     """
-    if not part.demand.gpu_count or part.demand.is_share or part.gets_graphics:
+    if not part.demand.gpu_count or part.demand.is_share or part.gets_integrated_graphics:
         return None
-    vendors = {gpu.group.vendor for gpu in stock_of(part.node).gpus}
+    vendors = {gpu.group.vendor for gpu in resource_stock_of(part.node).gpus}
     return vendors.pop() if len(vendors) == 1 else None

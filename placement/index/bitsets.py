@@ -19,7 +19,7 @@ _AS_FLAGS = bytes.maketrans(b"01", b"\0\1")
 _AS_DIGITS = bytes.maketrans(b"\0\1", b"01")
 
 
-def mask_of(slots: Iterable[int]) -> int:
+def mask_from_slots(slots: Iterable[int]) -> int:
     """Returns the bitset of these slots."""
     slots = list(slots)
     if not slots:
@@ -33,19 +33,19 @@ def mask_of(slots: Iterable[int]) -> int:
     return int.from_bytes(data, "little")
 
 
-def grouped(keyed_slots: Iterable[tuple[Key, int]]) -> dict[Key, int]:
+def masks_by_key(keyed_slots: Iterable[tuple[Key, int]]) -> dict[Key, int]:
     """Returns the bitset of each key's slots."""
     groups: defaultdict[Key, list[int]] = defaultdict(list)
     for key, slot in keyed_slots:
         groups[key].append(slot)
-    return {key: mask_of(slots) for key, slots in groups.items()}
+    return {key: mask_from_slots(slots) for key, slots in groups.items()}
 
 
-def union(masks: Iterable[int]) -> int:
+def union_of_masks(masks: Iterable[int]) -> int:
     return functools.reduce(int.__or__, masks, 0)
 
 
-def mask_where(flags: Iterable[bool]) -> int:
+def mask_from_flags(flags: Iterable[bool]) -> int:
     """Returns the bitset in which bit `i` is set if the `i`-th flag is true."""
     return int(bytes(flags).translate(_AS_DIGITS)[::-1] or b"0", 2)
 
@@ -56,11 +56,11 @@ def with_bit(mask: int, slot: int, *, on: bool) -> int:
     return mask | bit if on else mask & ~bit
 
 
-def regrouped(sets: Mapping[Key, int], slot: int, old: Key | None, new: Key | None) -> Mapping[Key, int]:
+def move_slot_between_masks(masks: Mapping[Key, int], slot: int, old: Key | None, new: Key | None) -> Mapping[Key, int]:
     """Returns the sets with the slot moved from the key `old` to the key `new`; None is no key. Drops empty sets."""
     if old == new:
-        return sets
-    changed, bit = dict(sets), 1 << slot
+        return masks
+    changed, bit = dict(masks), 1 << slot
     if old is not None:
         changed[old] &= ~bit
         if not changed[old]:
@@ -70,7 +70,7 @@ def regrouped(sets: Mapping[Key, int], slot: int, old: Key | None, new: Key | No
     return changed
 
 
-def slots_of(mask: int) -> list[int]:
+def slots_in_mask(mask: int) -> list[int]:
     """Returns the slots of the set, ascending."""
     slots: list[int] = []
     while mask:
@@ -79,15 +79,15 @@ def slots_of(mask: int) -> list[int]:
     return slots[::-1]
 
 
-def sampled(mask: int, size: int, draw: Callable[[int], int]) -> int:
+def sample_mask(mask: int, size: int, draw: Callable[[int], int]) -> int:
     """Returns a random subset of at most `size` slots. `draw(n)` returns the n-th random number."""
     if mask.bit_count() <= size:
         return mask
-    slots = list(compress(count(), selectors(mask)))
+    slots = list(compress(count(), mask_to_flags(mask)))
     for turn in range(size):
         other = turn + draw(turn) % (len(slots) - turn)
         slots[turn], slots[other] = slots[other], slots[turn]
-    return mask_of(slots[:size])
+    return mask_from_slots(slots[:size])
 
 
 def is_sparse(mask: int, size: int) -> bool:
@@ -95,6 +95,6 @@ def is_sparse(mask: int, size: int) -> bool:
     return mask.bit_count() * _DENSE < size
 
 
-def selectors(mask: int) -> bytes:
+def mask_to_flags(mask: int) -> bytes:
     """Returns a byte of 0 or 1 for each slot up to the highest in the set, for `itertools.compress`."""
     return bin(mask)[:1:-1].encode().translate(_AS_FLAGS)

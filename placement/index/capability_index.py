@@ -12,13 +12,13 @@ import attrs
 
 from ...capabilities.record.record import NodeCapabilities
 from ...capabilities.values.devices import DeviceGroup
-from .bitsets import grouped, regrouped, with_bit
+from .bitsets import masks_by_key, move_slot_between_masks, with_bit
 from .node_orders import IndexedNode
-from .slots import Slots
+from .slots import SlotArray
 
 if TYPE_CHECKING:
     from ...capabilities.requirement.requirement import PlacementRequirement
-    from .label_index import Facet
+    from .label_index import LabelIndex
 
 # Limit of remembered labels. Programs repeat the same queries. Without the limit, a client that always asks for new
 # labels would fill the memory.
@@ -31,7 +31,7 @@ class Preselection:
 
     mask: int
     is_exact: bool
-    judged: int = 0
+    verified_mask: int = 0
     """The nodes of `mask` that the evaluator has accepted so far."""
 
 
@@ -44,13 +44,13 @@ class CachedWarnings(NamedTuple):
 
 
 @attrs.define(eq=False)
-class Facets:
+class CapabilityIndex:
     """The inverted indexes (facets) for labels and devices. Each is built at its first query, then kept up to date."""
 
-    _nodes: Slots[IndexedNode]
-    everyone: int
+    _nodes: SlotArray[IndexedNode]
+    nodes_with_record: int
     """The slots of nodes with a record."""
-    _by_key: dict[str, Facet] = attrs.field(factory=dict[str, "Facet"])
+    _by_key: dict[str, LabelIndex] = attrs.field(factory=dict[str, "LabelIndex"])
     _by_devices: Mapping[tuple[DeviceGroup, ...], int] | None = None
     """Bitsets of nodes by their list of devices. Clusters have few different lists, and each is checked once."""
     answers: dict[Hashable, Preselection] = attrs.field(factory=dict[Hashable, Preselection])
@@ -60,38 +60,44 @@ class Facets:
     )
     """The value warnings of recent requirements. They are valid as long as `answers`."""
 
-    def moved(
-        self, nodes: Slots[IndexedNode], slot: int, old: NodeCapabilities | None, new: NodeCapabilities | None
-    ) -> Facets:
+    def with_record_changed(
+        self, nodes: SlotArray[IndexedNode], slot: int, old: NodeCapabilities | None, new: NodeCapabilities | None
+    ) -> CapabilityIndex:
         """Returns the facets after the record of one node changed. `nodes`: the nodes of the new view."""
         if old is new:
-            return Facets(nodes, self.everyone, self._by_key, self._by_devices, self.answers, self.warnings)
-        by_key: dict[str, Facet] = {}
+            return CapabilityIndex(
+                nodes, self.nodes_with_record, self._by_key, self._by_devices, self.answers, self.warnings
+            )
+        by_key: dict[str, LabelIndex] = {}
         for key, facet in tuple(self._by_key.items()):
-            moved = facet.moved(slot, None if old is None else old.get(key), None if new is None else new.get(key))
-            if not moved.is_crowded:
+            moved = facet.with_value_changed(
+                slot, None if old is None else old.get(key), None if new is None else new.get(key)
+            )
+            if not moved.has_too_many_values:
                 by_key[key] = moved
         by_devices = self._by_devices
         if by_devices is not None:
             before, after = None if old is None else old.devices, None if new is None else new.devices
-            by_devices = regrouped(by_devices, slot, before, after)
-        return Facets(nodes, with_bit(self.everyone, slot, on=new is not None), by_key, by_devices)
+            by_devices = move_slot_between_masks(by_devices, slot, before, after)
+        return CapabilityIndex(nodes, with_bit(self.nodes_with_record, slot, on=new is not None), by_key, by_devices)
 
-    def by_devices(self) -> Mapping[tuple[DeviceGroup, ...], int]:
+    def masks_by_devices(self) -> Mapping[tuple[DeviceGroup, ...], int]:
         if self._by_devices is None:
-            self._by_devices = grouped((record.devices, slot) for slot, record in self._records())
+            self._by_devices = masks_by_key((record.devices, slot) for slot, record in self._slots_and_records())
         return self._by_devices
 
-    def of(self, key: str, build: Callable[[str, Iterator[tuple[int, NodeCapabilities]]], Facet]) -> Facet:
+    def index_for_label(
+        self, key: str, build: Callable[[str, Iterator[tuple[int, NodeCapabilities]]], LabelIndex]
+    ) -> LabelIndex:
         """Returns the facet of a label. At its first use, `build` makes it of the slots and records of all nodes."""
         facet = self._by_key.get(key)
         if facet is None:
-            facet = build(key, self._records())
+            facet = build(key, self._slots_and_records())
             if len(self._by_key) < _MAX_FACETS:
                 self._by_key[key] = facet
         return facet
 
-    def _records(self) -> Iterator[tuple[int, NodeCapabilities]]:
+    def _slots_and_records(self) -> Iterator[tuple[int, NodeCapabilities]]:
         for node in self._nodes:
             if node is not None and node.record.capabilities is not None:
                 yield node.slot, node.record.capabilities

@@ -6,50 +6,52 @@ from collections import Counter
 from typing import NamedTuple
 
 from ..nodes.node_record import NodeRecord
-from ..nodes.node_stock import room_of
-from ..resources.packing import NO_WORKLOAD, Packer, Tally, tally_of
+from ..nodes.node_stock import free_capacity_of
+from ..resources.packing import EMPTY_CLUSTER_PACKER, ClusterTally, PackingScorer, node_tally_entries
 from .node_orders import IndexedNode
-from .slots import Slots
+from .slots import SlotArray
 
 
-class Workload(NamedTuple):
+class ClusterClaimMix(NamedTuple):
     """The claims on `nodes`, and the packer for them."""
 
-    nodes: Slots[IndexedNode]
-    tally: Tally
-    packer: Packer
+    nodes: SlotArray[IndexedNode]
+    tally: ClusterTally
+    packer: PackingScorer
 
     @classmethod
-    def none(cls) -> Workload:
-        return cls(Slots(), Counter(), NO_WORKLOAD)
+    def empty(cls) -> ClusterClaimMix:
+        return cls(SlotArray(), Counter(), EMPTY_CLUSTER_PACKER)
 
-    def on(self, nodes: Slots[IndexedNode]) -> Workload:
+    def updated_to(self, nodes: SlotArray[IndexedNode]) -> ClusterClaimMix:
         """Returns the workload of another version of the nodes. It looks only at those that differ."""
         if nodes is self.nodes:
             return self
-        change: Tally = Counter()
-        for slot in nodes.changed_since(self.nodes):
-            old, new = _counted(self.nodes.get(slot)), _counted(nodes.get(slot))
-            if old is None or new is None or _stock_parts(old) != _stock_parts(new):
-                _add(change, old, -1)
-                _add(change, new, 1)
+        change: ClusterTally = Counter()
+        for slot in nodes.slots_changed_since(self.nodes):
+            old, new = _record_if_living(self.nodes.get(slot)), _record_if_living(nodes.get(slot))
+            if old is None or new is None or _tally_inputs(old) != _tally_inputs(new):
+                _add_to_tally(change, old, -1)
+                _add_to_tally(change, new, 1)
         if not any(change.values()):
-            return Workload(nodes, self.tally, self.packer)
+            return ClusterClaimMix(nodes, self.tally, self.packer)
         tally = self.tally.copy()
         tally += change
-        return Workload(nodes, tally, Packer(tally))
+        return ClusterClaimMix(nodes, tally, PackingScorer(tally))
 
 
-def _counted(node: IndexedNode | None) -> NodeRecord | None:
+def _record_if_living(node: IndexedNode | None) -> NodeRecord | None:
     return node.record if node is not None and node.record.state.is_living else None
 
 
-def _stock_parts(record: NodeRecord) -> tuple[int, int, tuple[int, ...]]:
+def _tally_inputs(record: NodeRecord) -> tuple[int, int, tuple[int, ...]]:
     """Returns what the tally of a node depends on. Most changes of a record are new vitals, which do not matter."""
     return id(record.usage), id(record.capabilities), record.gpus_taken
 
 
-def _add(tally: Tally, record: NodeRecord | None, sign: int) -> None:
+def _add_to_tally(tally: ClusterTally, record: NodeRecord | None, sign: int) -> None:
     if record is not None:
-        for key, amount in tally_of(room_of(record), () if record.usage is None else record.usage.shapes):
+        for key, amount in node_tally_entries(
+            free_capacity_of(record), () if record.usage is None else record.usage.shapes
+        ):
             tally[key] += sign * amount

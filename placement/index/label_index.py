@@ -26,16 +26,17 @@ from ...capabilities.values.forms import Form
 from ...capabilities.values.labels import form_of_key
 from ...capabilities.values.values import CapValue
 from ...capabilities.values.version_order import version_key
-from .bitsets import grouped, mask_of, regrouped, union, with_bit
-from .sorted_blocks import Order, SortEntry
+from .bitsets import mask_from_slots, masks_by_key, move_slot_between_masks, union_of_masks, with_bit
+from .sorted_blocks import SortedSlots, SortEntry
 
-Typed: TypeAlias = tuple[int, CapValue]
+TaggedValue: TypeAlias = tuple[int, CapValue]
 _Value = TypeVar("_Value", int, str)
 
 # Up to this many distinct values, a label has one bitset per value. With more, a sorted sequence is cheaper.
 _FEW = 64
 # Limit of cached terms per label, so that a client that varies its terms cannot fill the memory. Unlike the cache in
-# `Facets`, this cache survives changes of other labels. That matters: a pattern over 10 000 names takes over 1 ms.
+# `CapabilityIndex`, this cache survives changes of other labels. That matters: a pattern over 10 000 names takes over 1
+# ms.
 _MAX_MEMO = 64
 
 # Values are sorted by type first.
@@ -43,188 +44,198 @@ _BOOL, _INT, _STR = range(3)
 _RANKS = {bool: _BOOL, int: _INT, str: _STR}
 _LAST_CHARACTER = "\U0010ffff"
 _LAST_VERSION: SortEntry = ((float("inf"),),)
-_NO_ORDER = Order()
+_NO_ORDER = SortedSlots()
 _FALSY: tuple[CapValue, ...] = (False, 0, "")
 
 
-def _typed(value: CapValue) -> Typed:
+def _tag_with_type(value: CapValue) -> TaggedValue:
     return _RANKS[type(value)], value
 
 
 @attrs.define(eq=False)
-class Facet:
+class LabelIndex:
     """The values of one label over all nodes. Immutable except for a cache of earlier answers."""
 
     key: str
-    has: int
+    nodes_with_label: int
     """The slots of nodes that have the label."""
-    _values: Mapping[Typed, int] | None
+    _values: Mapping[TaggedValue, int] | None
     """The slots by value, if there are few values. Otherwise None, and the values are in `_order`."""
-    _order: Order = _NO_ORDER
-    _versions: Order | None = None
+    _order: SortedSlots = _NO_ORDER
+    _versions: SortedSlots | None = None
     """The string values that parse as versions, in version order.
 
     Built at the first version term, and updated from then on.
     """
-    _numbers: Order | None = None
+    _numbers: SortedSlots | None = None
     """The values that are numbers, in numeric order. Built and updated like `_versions`."""
     _memo: dict[SingleKeyTerm, int] = attrs.field(factory=dict[SingleKeyTerm, int], init=False)
     _distinct: dict[type, frozenset[Any]] = attrs.field(factory=dict[type, frozenset[Any]], init=False)
-    """The cached answers of `distinct`, by type."""
+    """The cached answers of `distinct_values`, by type."""
 
     @classmethod
-    def of(cls, key: str, nodes: Iterable[tuple[int, NodeCapabilities]]) -> Facet:
+    def build(cls, key: str, nodes: Iterable[tuple[int, NodeCapabilities]]) -> LabelIndex:
         """Builds the facet of a label from the slot and the capabilities of each node."""
-        entries = [(_typed(value), slot) for slot, record in nodes if (value := record.labels.get(key)) is not None]
-        has = mask_of(slot for _, slot in entries)
+        entries = [
+            (_tag_with_type(value), slot) for slot, record in nodes if (value := record.labels.get(key)) is not None
+        ]
+        has = mask_from_slots(slot for _, slot in entries)
         if len({value for value, _ in entries}) <= _FEW:
-            return cls(key, has, grouped(entries))
-        return cls(key, has, None, Order.of((*value, slot) for value, slot in entries))
+            return cls(key, has, masks_by_key(entries))
+        return cls(key, has, None, SortedSlots.from_entries((*value, slot) for value, slot in entries))
 
-    def moved(self, slot: int, old: CapValue | None, new: CapValue | None) -> Facet:
+    def with_value_changed(self, slot: int, old: CapValue | None, new: CapValue | None) -> LabelIndex:
         """Returns the facet after the label changed on one node; None: the node does not have the label."""
         if old is new or (type(old) is type(new) and old == new):
             return self
-        has = with_bit(self.has, slot, on=new is not None)
-        before = None if old is None else _typed(old)
-        after = None if new is None else _typed(new)
+        has = with_bit(self.nodes_with_label, slot, on=new is not None)
+        before = None if old is None else _tag_with_type(old)
+        after = None if new is None else _tag_with_type(new)
         if self._values is not None:
             # The bitsets stay until there are twice `_FEW` values, so that the form does not switch back and forth.
-            return Facet(self.key, has, regrouped(self._values, slot, before, after))
-        order = self._order.moved(
+            return LabelIndex(self.key, has, move_slot_between_masks(self._values, slot, before, after))
+        order = self._order.with_entry_replaced(
             None if before is None else (*before, slot), None if after is None else (*after, slot)
         )
         versions = self._versions
         if versions is not None:
-            versions = versions.moved(_version_entry(old, slot), _version_entry(new, slot))
+            versions = versions.with_entry_replaced(_version_entry(old, slot), _version_entry(new, slot))
         numbers = self._numbers
         if numbers is not None:
-            numbers = numbers.moved(self._number_entry(old, slot), self._number_entry(new, slot))
-        return Facet(self.key, has, None, order, versions, numbers)
+            numbers = numbers.with_entry_replaced(self._number_entry(old, slot), self._number_entry(new, slot))
+        return LabelIndex(self.key, has, None, order, versions, numbers)
 
     @property
-    def is_crowded(self) -> bool:
+    def has_too_many_values(self) -> bool:
         """True if the facet has too many values for one bitset each, and should be rebuilt as a sorted sequence."""
         return self._values is not None and len(self._values) > 2 * _FEW
 
-    def distinct(self, kind: type[_Value]) -> frozenset[_Value]:
+    def distinct_values(self, kind: type[_Value]) -> frozenset[_Value]:
         """Returns the distinct values of type `kind` that this label has on any node."""
         if kind not in self._distinct:
             entries: Iterable[SortEntry] = self._order if self._values is None else self._values
             self._distinct[kind] = frozenset(entry[1] for entry in entries if entry[0] == _RANKS[kind])
         return self._distinct[kind]
 
-    def satisfying(self, term: SingleKeyTerm, everyone: int) -> int:
-        """Returns the bitset of nodes that satisfy the term. `everyone`: the bitset of all nodes with a record."""
+    def mask_satisfying(self, term: SingleKeyTerm, nodes_with_record: int) -> int:
+        """Returns the bitset of nodes that satisfy the term. `nodes_with_record` is a bitset too."""
         known = self._memo.get(term)
         if known is None:
-            known = self._many(term) if self._values is None else self._few(term, self._values)
+            known = (
+                self._match_in_sorted_values(term)
+                if self._values is None
+                else self._match_in_value_masks(term, self._values)
+            )
             if len(self._memo) < _MAX_MEMO:
                 self._memo[term] = known
         # A node without the label is checked like an empty record.
-        return known | (everyone & ~self.has) if term.fault({}) is None else known
+        return known | (nodes_with_record & ~self.nodes_with_label) if term.fault({}) is None else known
 
-    def _few(self, term: SingleKeyTerm, values: Mapping[Typed, int]) -> int:
-        return union(slots for (_, value), slots in values.items() if term.fault({self.key: value}) is None)
+    def _match_in_value_masks(self, term: SingleKeyTerm, values: Mapping[TaggedValue, int]) -> int:
+        return union_of_masks(slots for (_, value), slots in values.items() if term.fault({self.key: value}) is None)
 
-    def _many(self, term: SingleKeyTerm) -> int:
+    def _match_in_sorted_values(self, term: SingleKeyTerm) -> int:
         match term:
             case terms.MinInt() | terms.MaxInt():  # the most frequent terms first
-                return self._compared(term)
+                return self._match_comparison(term)
             case terms.HasLabel():
-                return self.has
+                return self.nodes_with_label
             case terms.LacksLabel():
                 return 0
             case terms.IsTrue():
-                return self.has & ~self._any(_FALSY)
+                return self.nodes_with_label & ~self._match_any_value(_FALSY)
             case terms.IsFalse():
-                return self._any(_FALSY)
+                return self._match_any_value(_FALSY)
             case terms.Equals():
-                return self._equal(term.value)
+                return self._match_value(term.value)
             case terms.OneOf():
-                return self._any(term.values)
+                return self._match_any_value(term.values)
             case terms.NotOneOf():
-                return self.has & ~self._any(term.values)
+                return self.nodes_with_label & ~self._match_any_value(term.values)
             case terms.Not():
-                return self.has & ~self._compared(term.term)
+                return self.nodes_with_label & ~self._match_comparison(term.term)
             case _:
-                return self._compared(term)
+                return self._match_comparison(term)
 
-    def _compared(self, term: NegatableTerm) -> int:
+    def _match_comparison(self, term: NegatableTerm) -> int:
         order = self._order
         match term:
             case terms.MinInt():
-                return order.between((_INT, term.bound), (_INT + 1,))
+                return order.mask_between((_INT, term.bound), (_INT + 1,))
             case terms.MaxInt():
-                return order.between((_INT,), (_INT, term.bound + 1))
+                return order.mask_between((_INT,), (_INT, term.bound + 1))
             case terms.NotEquals():
-                rank, _ = _typed(term.value)
-                return order.between((rank,), (rank + 1,)) & ~self._equal(term.value)
+                rank, _ = _tag_with_type(term.value)
+                return order.mask_between((rank,), (rank + 1,)) & ~self._match_value(term.value)
             case Glob():
-                return self._matching(term)
+                return self._match_glob(term)
             case VersionBound():
-                return self._bounded(term)
+                return self._match_version_bound(term)
             case NumberTerm():
-                return self._numeric(term)
+                return self._match_number_term(term)
             case FormTerm():
-                return self._by_form(term)
+                return self._match_form_term(term)
 
-    def _equal(self, value: CapValue) -> int:
-        entry = _typed(value)
+    def _match_value(self, value: CapValue) -> int:
+        entry = _tag_with_type(value)
         # Entries end with their slot, so this range covers the value in every slot.
-        return self._order.between(entry, (*entry, float("inf")))
+        return self._order.mask_between(entry, (*entry, float("inf")))
 
-    def _any(self, values: Iterable[CapValue]) -> int:
-        return union(map(self._equal, values))
+    def _match_any_value(self, values: Iterable[CapValue]) -> int:
+        return union_of_masks(map(self._match_value, values))
 
-    def _matching(self, term: Glob) -> int:
+    def _match_glob(self, term: Glob) -> int:
         """Returns the bitset of nodes whose value matches the glob pattern.
 
         Only values that start with the pattern's literal prefix are checked; `gpu-*` needs no check.
         """
         order = self._order
-        low, high = (_STR, term.prefix), _after_prefix(term.prefix)
+        low, high = (_STR, term.prefix), _first_key_after_prefix(term.prefix)
         if term.is_prefix:
-            return order.between(low, high)
+            return order.mask_between(low, high)
         # Most texts lack the literal part. Searching for it takes a tenth of the time of a pattern match.
         literal = term.literal
-        likely = [entry for entry in order.entries(low, high) if literal in entry[1]]
-        return mask_of(slot for _, text, slot in likely if term.fault({self.key: text}) is None)
+        likely = [entry for entry in order.entries_between(low, high) if literal in entry[1]]
+        return mask_from_slots(slot for _, text, slot in likely if term.fault({self.key: text}) is None)
 
-    def _bounded(self, term: VersionBound) -> int:
+    def _match_version_bound(self, term: VersionBound) -> int:
         if term.upward:
-            return self._version_order().between(term.edge, _LAST_VERSION)
-        return self._version_order().before(term.edge)
+            return self._sorted_versions().mask_between(term.edge, _LAST_VERSION)
+        return self._sorted_versions().mask_before(term.edge)
 
-    def _numeric(self, term: NumberTerm) -> int:
+    def _match_number_term(self, term: NumberTerm) -> int:
         at, above = (term.edge,), (term.edge + 1,)
         ranges = {-1: ((-math.inf,), at), 0: (at, above), 1: (above, (math.inf,))}
-        return union(self._number_order().between(*ranges[side]) for side in term.sides)
+        return union_of_masks(self._sorted_numbers().mask_between(*ranges[side]) for side in term.sides)
 
-    def _by_form(self, term: FormTerm) -> int:
+    def _match_form_term(self, term: FormTerm) -> int:
         # The sorted list of numbers has no units. So if the unit matters, test each node's value.
         if term.only_unit or term.billings:
-            return mask_of(slot for _, value, slot in self._order if term.fault({self.key: value}) is None)
+            return mask_from_slots(slot for _, value, slot in self._order if term.fault({self.key: value}) is None)
         is_measure = term.form is Form.DECIMAL
-        ranked = self._number_order() if is_measure else self._version_order()
-        named = union(ranked.between(*span) for span in term.spans) | self._any(term.exact)
+        ranked = self._sorted_numbers() if is_measure else self._sorted_versions()
+        named = union_of_masks(ranked.mask_between(*span) for span in term.spans) | self._match_any_value(term.exact)
         if not term.excludes:
             return named
         if term.sign == "not in":
-            return self.has & ~named
-        comparable = self._order.between((_INT if is_measure else _STR,), (_STR + 1,))
+            return self.nodes_with_label & ~named
+        comparable = self._order.mask_between((_INT if is_measure else _STR,), (_STR + 1,))
         return comparable & ~named
 
-    def _version_order(self) -> Order:
+    def _sorted_versions(self) -> SortedSlots:
         if self._versions is None:
-            texts = self._order.entries((_STR,), (_STR + 1,))
-            self._versions = Order.of(filter(None, (_version_entry(text, slot) for _, text, slot in texts)))
+            texts = self._order.entries_between((_STR,), (_STR + 1,))
+            self._versions = SortedSlots.from_entries(
+                filter(None, (_version_entry(text, slot) for _, text, slot in texts))
+            )
         return self._versions
 
-    def _number_order(self) -> Order:
+    def _sorted_numbers(self) -> SortedSlots:
         if self._numbers is None:
-            values = self._order.entries((_INT,), (_STR + 1,))
-            self._numbers = Order.of(filter(None, (self._number_entry(value, slot) for _, value, slot in values)))
+            values = self._order.entries_between((_INT,), (_STR + 1,))
+            self._numbers = SortedSlots.from_entries(
+                filter(None, (self._number_entry(value, slot) for _, value, slot in values))
+            )
         return self._numbers
 
     def _number_entry(self, value: CapValue | None, slot: int) -> SortEntry | None:
@@ -232,7 +243,7 @@ class Facet:
         return None if number is None else (number, slot)
 
 
-def _after_prefix(prefix: str) -> SortEntry:
+def _first_key_after_prefix(prefix: str) -> SortEntry:
     """Returns the first key after all texts with this prefix."""
     stem = prefix.rstrip(_LAST_CHARACTER)
     return (_STR, stem[:-1] + chr(ord(stem[-1]) + 1)) if stem else (_STR + 1,)

@@ -2,30 +2,34 @@
 
 from __future__ import annotations
 
-from ..nodes.mentions import has_label
+from ..nodes.mentions import label_value_matches
 from ..nodes.node_record import NodeRecord
-from ..request.mentions import cluster_words
+from ..request.mentions import find_label_and_node_mentions
 from .view import View
 
 
-def words_of_view(view: View, rest: str) -> tuple[str, ...]:
-    """Returns the phrases in `rest` that name a label value (`rack a`) or a node (`on box`) of the view.
+def mentions_in_view(view: View, unparsed: str) -> tuple[str, ...]:
+    """Returns the phrases in `unparsed` that name a label value (`rack a`) or a node (`on box`) of the view.
 
-    `rest` is the part of a task's description that the parser did not use. The lookups are cached.
+    `unparsed` is the part of a task's description that the parser did not use. The lookups are cached.
     """
     index = view.index
 
     def any_has_label(key: str, word: str) -> bool:
         # Return early if no node has the label `key`. That saves a scan of all nodes and an entry in the index's cache.
-        key_sets = index.grouped(index.present, "label_keys", _label_keys)
+        key_sets = index.group_cached(index.living, "label_keys", _label_keys)
         if not any(key in keys for keys in key_sets):
             return False
-        return bool(index.where(index.present, ("spelled", key, word), lambda node: has_label(node, key, word)))
+        return bool(
+            index.filter_cached(index.living, ("spelled", key, word), lambda node: label_value_matches(node, key, word))
+        )
 
-    words: tuple[str, ...] | None = view.derived.get((cluster_words, rest))
+    words: tuple[str, ...] | None = view.derived.get((find_label_and_node_mentions, unparsed))
     if words is None:
-        words = cluster_words(rest, any_has_label, lambda name: index.names.has_lower(name, index.records))
-        view.remember((cluster_words, rest), words)
+        words = find_label_and_node_mentions(
+            unparsed, any_has_label, lambda name: index.names.has_lowercase_name(name, index.records)
+        )
+        view.remember((find_label_and_node_mentions, unparsed), words)
     return words
 
 

@@ -18,26 +18,26 @@ from collections.abc import Iterator, Sequence
 
 import attrs
 
-from ..nodes.cpu_load import idle_part, load_centi
-from ..nodes.facts import allocatable
+from ..nodes.cpu_load import cpu_load_centi, idle_cpu_fraction
+from ..nodes.facts import allocatable_memory_mb
 from ..nodes.inventory import inventory_of
-from ..nodes.node_record import USUAL_WEIGHT, NodeRecord
-from ..resources.demand import CPUS, WHOLE
-from ..rules.hashing import node_hash, rendezvous, rendezvous_of_all, text_hash
-from .slots import Slots
+from ..nodes.node_record import DEFAULT_WEIGHT, NodeRecord
+from ..resources.demand import CPUS, MILLI_PER_UNIT
+from ..rules.hashing import node_hash, rendezvous_score, rendezvous_scores, text_hash
+from .slots import SlotArray
 from .sorted_blocks import SortEntry
 
 # Greater than every known load: a node with unknown load comes last in its tier.
 UNKNOWN_LOAD = 1 << 62
 _MIB_PER_GIB = 1024
 
-# Limit of `KeyOrders` in bytes, because callers can send any number of keys. A full cache is cleared.
+# Limit of `RendezvousOrderCache` in bytes, because callers can send any number of keys. A full cache is cleared.
 _MAX_BYTES = 1 << 20
 # Overhead of one cached order in bytes: the dictionary entry, a tuple, two numbers and the array's header.
 _BYTES_EACH = 256
 
 
-def _cpus(record: NodeRecord) -> tuple[int, int]:
+def _offered_and_claimed_cpus(record: NodeRecord) -> tuple[int, int]:
     """Returns the thousandths of CPUs that claims may take, and those that the claims on the machine have taken."""
     usable, usage = inventory_of(record.capabilities).usable_milli, record.usage
     if usage is None:
@@ -46,50 +46,53 @@ def _cpus(record: NodeRecord) -> tuple[int, int]:
     return usable - dict(usage.reserved).get(CPUS, 0), claimed
 
 
-def load_order(record: NodeRecord) -> tuple[int, int, int, int, str, str]:
+def load_sort_key(record: NodeRecord) -> tuple[int, int, int, int, str, str]:
     """Returns the sort key within a tier: least loaded, greatest weight, most unclaimed CPUs, most GiB, name, id.
 
     The load is the greater of the measured load and the claimed CPUs, in eighths of the node's CPUs, rounded down. A
     node with half the default weight counts as twice as loaded. Without a measured load, `UNKNOWN_LOAD` is added.
     """
     inventory, vitals, weight = inventory_of(record.capabilities), record.vitals, max(1, record.weight)
-    offered, claimed = _cpus(record)
-    eighths = 8 * claimed * USUAL_WEIGHT // (offered * weight) if offered > 0 else 0
-    load = load_centi(vitals, inventory)
+    offered, claimed = _offered_and_claimed_cpus(record)
+    eighths = 8 * claimed * DEFAULT_WEIGHT // (offered * weight) if offered > 0 else 0
+    load = cpu_load_centi(vitals, inventory)
     if load is None or inventory.usable_milli <= 0:
         eighths += UNKNOWN_LOAD
     else:  # 8 x (centi / 100) / (milli / 1000), in whole numbers
-        eighths = max(eighths, 80 * load * USUAL_WEIGHT // (inventory.usable_milli * weight))
+        eighths = max(eighths, 80 * load * DEFAULT_WEIGHT // (inventory.usable_milli * weight))
     free = None if vitals is None else vitals.ram_available_mb
-    for_work = allocatable(inventory.total_mb, free or 0, record.reserved)
+    for_work = allocatable_memory_mb(inventory.total_mb, free or 0, record.reserved)
     return eighths, -record.weight, claimed - offered, -(for_work // _MIB_PER_GIB), record.name, record.node_id
 
 
-def drawn(nodes: Sequence[IndexedNode], seed: int) -> Iterator[IndexedNode]:
+def weighted_shuffle(nodes: Sequence[IndexedNode], seed: int) -> Iterator[IndexedNode]:
     """Yields the nodes in a random order, in which the chance to be first follows free CPUs times weight."""
-    scores = rendezvous_of_all(seed, [node.record.derived.get(_lot) or _lot(node.record) for node in nodes])
+    scores = rendezvous_scores(
+        seed,
+        [node.record.derived.get(_hash_and_shuffle_weight) or _hash_and_shuffle_weight(node.record) for node in nodes],
+    )
     if nodes:
         yield nodes[scores.index(max(scores))]  # most callers read only the first node, which needs no sort
         for at in sorted(range(len(nodes)), key=scores.__getitem__, reverse=True)[1:]:
             yield nodes[at]
 
 
-def is_fully_claimed(record: NodeRecord) -> bool:
-    offered, claimed = _cpus(record)
+def has_all_cpus_claimed(record: NodeRecord) -> bool:
+    offered, claimed = _offered_and_claimed_cpus(record)
     return claimed >= offered and inventory_of(record.capabilities).usable_milli > 0
 
 
-def _lot(record: NodeRecord) -> tuple[int, int]:
-    """Computes and caches a node's hash and its weight in `drawn`."""
+def _hash_and_shuffle_weight(record: NodeRecord) -> tuple[int, int]:
+    """Computes and caches a node's hash and its weight in `weighted_shuffle`."""
     usable = inventory_of(record.capabilities).usable_milli
-    offered, claimed = _cpus(record)
+    offered, claimed = _offered_and_claimed_cpus(record)
     if usable <= 0:  # a node of unknown size
-        cpus = WHOLE
+        cpus = MILLI_PER_UNIT
     elif claimed >= offered:  # such nodes are drawn after all others, by their size
         cpus = max(1, offered)
     else:
-        cpus = min(offered - claimed, math.ceil(usable * idle_part(record)))
-    lot = record.derived[_lot] = node_hash(record.node_id), cpus * record.weight
+        cpus = min(offered - claimed, math.ceil(usable * idle_cpu_fraction(record)))
+    lot = record.derived[_hash_and_shuffle_weight] = node_hash(record.node_id), cpus * record.weight
     return lot
 
 
@@ -103,26 +106,26 @@ class IndexedNode:
     age: SortEntry | None
 
 
-def indexed(record: NodeRecord, slot: int) -> IndexedNode:
+def make_indexed_node(record: NodeRecord, slot: int) -> IndexedNode:
     age = None if record.vitals_at is None else (record.vitals_at, slot)
-    return IndexedNode(record, slot, (*load_order(record), slot), age)
+    return IndexedNode(record, slot, (*load_sort_key(record), slot), age)
 
 
-class KeyOrders:
+class RendezvousOrderCache:
     """A cache of orders, up to `_MAX_BYTES`. It can be used from any thread."""
 
     def __init__(self) -> None:
         self._orders: dict[tuple[int, int], Sequence[int]] = {}
         self._bytes = 0
 
-    def slots(self, key: str, mask: int, indexed_nodes: Slots[IndexedNode]) -> Sequence[int]:
+    def ordered_slots(self, key: str, mask: int, indexed_nodes: SlotArray[IndexedNode]) -> Sequence[int]:
         """Returns the slots in `mask` in rendezvous-hash order for `key`. `indexed_nodes` must be up to date."""
         number = text_hash(key)
         order = self._orders.get((number, mask))
         if order is None:
             ranked = sorted(
-                (-rendezvous(number, node.record.node_id, node.record.weight), node.record.node_id, node.slot)
-                for node in indexed_nodes.chosen(mask)
+                (-rendezvous_score(number, node.record.node_id, node.record.weight), node.record.node_id, node.slot)
+                for node in indexed_nodes.items_in_mask(mask)
             )
             order = array("I", [slot for _, _, slot in ranked])
             size = _BYTES_EACH + len(order) * order.itemsize + mask.bit_length() // 8

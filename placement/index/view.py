@@ -14,7 +14,7 @@ import attrs
 
 from ...capabilities.record.record import NodeCapabilities
 from ...capabilities.support.pickling import picklable
-from ..nodes.naming import NodeNames, nearest_name
+from ..nodes.naming import NodeNames, closest_node_name
 from ..nodes.node_record import STALE_AFTER_SECONDS, NodeRecord
 from ..request.errors import UnknownNode
 from .index import Index
@@ -56,11 +56,11 @@ class View:
 
         Pass the same `capabilities` object while the capabilities have not changed. Then the facets need no update.
         """
-        return View(self.index.replaced(record), self.here, self.isolated)
+        return View(self.index.with_record(record), self.here, self.isolated)
 
     def remove(self, node_id: str) -> View:
         """Returns a view without the node."""
-        return View(self.index.removed(node_id), self.here, self.isolated)
+        return View(self.index.without_node(node_id), self.here, self.isolated)
 
     def only(self, node_id: str) -> View:
         """Returns a view of this node alone; an empty one if the node is unknown."""
@@ -92,7 +92,7 @@ class View:
         matches = self.meant(node)
         if len(matches) == 1:
             return matches[0]
-        raise UnknownNode(node, nearest_name(node, (record.name for record in self)), len(matches))
+        raise UnknownNode(node, closest_node_name(node, (record.name for record in self)), len(matches))
 
     def capabilities_of(self, node: str) -> NodeCapabilities | None:
         """Returns the capabilities of the node with this id, name or id prefix; None unless exactly one matches."""
@@ -127,23 +127,23 @@ class Ages(NamedTuple):
 
 def ages_of(view: View, now: float) -> Ages:
     """Returns the ages at `now`, a time of the same clock as `NodeRecord.vitals_at`."""
-    youngest, oldest, timed, unknown = view.derived.get(Ages) or _times(view)
+    youngest, oldest, timed, unknown = view.derived.get(Ages) or _vitals_time_summary(view)
     if not timed:
         return Ages(None, None, 0, unknown)
-    stale = 0 if oldest >= now - STALE_AFTER_SECONDS else (timed & ~view.index.fresh(now)).bit_count()
+    stale = 0 if oldest >= now - STALE_AFTER_SECONDS else (timed & ~view.index.fresh_mask(now)).bit_count()
     return Ages(now - youngest if now > youngest else 0.0, now - oldest if now > oldest else 0.0, stale, unknown)
 
 
-def _times(view: View) -> tuple[float, float, int, int]:
+def _vitals_time_summary(view: View) -> tuple[float, float, int, int]:
     """Returns the latest and earliest `vitals_at`, the bitset of living nodes with vitals, and how many have none."""
     index = view.index
-    timed, blocks = index.present & index.timed, index.by_age.blocks
-    latest = _first_time((block[::-1] for block in reversed(blocks)), timed)
-    times = latest, _first_time(blocks, timed), timed, (index.present & ~timed).bit_count()
+    timed, blocks = index.living & index.with_vitals, index.by_age.blocks
+    latest = _first_time_in_mask((block[::-1] for block in reversed(blocks)), timed)
+    times = latest, _first_time_in_mask(blocks, timed), timed, (index.living & ~timed).bit_count()
     view.remember(Ages, times)
     return times
 
 
-def _first_time(blocks: Iterable[Block], slots: int) -> float:
+def _first_time_in_mask(blocks: Iterable[Block], slots: int) -> float:
     """Returns the time of the first entry whose slot is in the set; 0 when there is none."""
     return next((entry[0] for block in blocks for entry in block if slots >> entry[-1] & 1), 0.0)

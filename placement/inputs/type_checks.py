@@ -37,7 +37,7 @@ _TYPICAL_ATTRIBUTES: dict[type, tuple[str, ...]] = {
 }
 
 
-def acts_as(value: object, kind: type[_Kind]) -> TypeGuard[_Kind]:
+def is_or_imitates(value: object, kind: type[_Kind]) -> TypeGuard[_Kind]:
     """Returns True if the value is an instance of `kind`, or an object of another class that imitates `kind`."""
     if isinstance(value, kind):
         return True
@@ -46,14 +46,14 @@ def acts_as(value: object, kind: type[_Kind]) -> TypeGuard[_Kind]:
     return any(hasattr(value, name) for name in _TYPICAL_ATTRIBUTES[kind])
 
 
-def expect(value: object, kind: type[_Kind], argument: str) -> _Kind:
+def check_argument_type(value: object, kind: type[_Kind], argument: str) -> _Kind:
     """Returns `value` if it is a `kind` or imitates one. Otherwise raises a TypeError that names the `argument`."""
-    if isinstance(value, kind) or acts_as(value, kind):
+    if isinstance(value, kind) or is_or_imitates(value, kind):
         return value
-    raise wrong_kind(argument, f"shoal.placement.{kind.__name__}", value)
+    raise argument_type_error(argument, f"shoal.placement.{kind.__name__}", value)
 
 
-def wrong_kind(argument: str, expected: str, value: object) -> TypeError:
+def argument_type_error(argument: str, expected: str, value: object) -> TypeError:
     got = type(value).__name__
     # Add the module if both classes have the same name. For example, the client has its own `Decision` class.
     if expected.endswith(f".{got}"):

@@ -11,14 +11,14 @@ from collections.abc import Iterable
 import attrs
 
 from ...capabilities.values.devices import can_run_models
-from ..resources.fit import share_order
+from ..resources.fit import gpu_share_sort_key
 from ..resources.stock import GpuPool, Stock
 
 # Step in MiB of the least memory of unequal GPUs. An exact figure would be refused after any change of the measurement.
 _STEP_MB = 256
 # Step in MiB to which foreign use of a GPU is rounded up, so that many nodes have the same state.
 _FOREIGN_STEP_MB = 128
-MAX_STATES = 4096
+MAX_CACHED_STATES = 4096
 """Limit of cached states."""
 
 
@@ -38,7 +38,7 @@ class GpuState:
         object.__setattr__(self, "usable", tuple(gpu for gpu in self.gpus if can_run_models(gpu.group)))
 
     @functools.cached_property
-    def is_plain(self) -> bool:
+    def has_shareable_gpus_of_one_vendor(self) -> bool:
         """True for several cards of one vendor that can be shared."""
         kinds = {(gpu.group.vendor, bool(gpu.group.unified or gpu.group.mig)) for gpu in self.usable}
         return len(self.usable) > 1 and not self.is_basic and len(kinds) == 1 and not kinds.pop()[1]
@@ -53,32 +53,36 @@ class GpuState:
         return max(map(_free_mb, self.usable), default=0)
 
     @functools.cached_property
-    def singles(self) -> tuple[tuple[int, GpuState], ...]:
-        """The free MiB of each GPU and the state of it alone, in the order in which `fit` tries them for a share."""
-        gpus = dict.fromkeys(gpu._replace(number=0) for gpu in sorted(self.usable, key=share_order))
-        return tuple((_free_mb(gpu), _shared_state((gpu,), self.is_basic)) for gpu in gpus)
+    def single_gpu_states(self) -> tuple[tuple[int, GpuState], ...]:
+        """The free MiB of each GPU and its state alone, in the order in which `try_allocate` tries them for a share."""
+        gpus = dict.fromkeys(gpu._replace(number=0) for gpu in sorted(self.usable, key=gpu_share_sort_key))
+        return tuple((_free_mb(gpu), _interned_state((gpu,), self.is_basic)) for gpu in gpus)
 
     @functools.cached_property
-    def roomiest(self) -> GpuState:
+    def state_of_freest_gpus(self) -> GpuState:
         """The state of the GPUs that a model gets if none holds it alone: the free ones, or that with most room."""
-        least = stepped(self.most_free_mb)
-        return _numbered((gpu for gpu in self.usable if gpu.is_free or _free_mb(gpu) >= least > 0), self.is_basic)
+        least = round_down_to_step(self.most_free_mb)
+        return _renumbered_state(
+            (gpu for gpu in self.usable if gpu.is_free or _free_mb(gpu) >= least > 0), self.is_basic
+        )
 
 
-_shared_state = functools.lru_cache(MAX_STATES)(GpuState)
-_free_mb = Stock({}).free_mb
+_interned_state = functools.lru_cache(MAX_CACHED_STATES)(GpuState)
+_free_mb = Stock({}).gpu_free_mb
 
 
-def state_of(stock: Stock) -> GpuState:
+def gpu_state_of_stock(stock: Stock) -> GpuState:
     """Returns the state of a stock's GPUs. It forgets their numbers, and never has more free than they have."""
-    return _numbered(sorted(map(_coarse, stock.gpus), key=lambda gpu: (gpu.memory_mb, gpu[2:])), stock.is_basic)
+    return _renumbered_state(
+        sorted(map(_with_rounded_use, stock.gpus), key=lambda gpu: (gpu.memory_mb, gpu[2:])), stock.is_basic
+    )
 
 
-def _numbered(gpus: Iterable[GpuPool], is_basic: bool) -> GpuState:  # noqa: FBT001
-    return _shared_state(tuple(gpu._replace(number=at) for at, gpu in enumerate(gpus)), is_basic)
+def _renumbered_state(gpus: Iterable[GpuPool], is_basic: bool) -> GpuState:  # noqa: FBT001
+    return _interned_state(tuple(gpu._replace(number=at) for at, gpu in enumerate(gpus)), is_basic)
 
 
-def _coarse(gpu: GpuPool) -> GpuPool:
+def _with_rounded_use(gpu: GpuPool) -> GpuPool:
     if not gpu.free_milli:
         return GpuPool(0, gpu.group, is_reserved=True, name=gpu.name)
     rounded = gpu._replace(
@@ -88,5 +92,5 @@ def _coarse(gpu: GpuPool) -> GpuPool:
     return rounded if rounded.is_busy == gpu.is_busy else gpu
 
 
-def stepped(mb: int) -> int:
+def round_down_to_step(mb: int) -> int:
     return mb - mb % _STEP_MB

@@ -10,10 +10,10 @@ import attrs
 from ...capabilities.values.devices import can_run_models
 from ..resources.demand import Demand
 from ..resources.stock import GpuPool
-from .engine_defaults import depends_on_node, ollama_context
+from .engine_defaults import context_depends_on_memory, ollama_default_context
 from .gpu_state import GpuState
 from .model import Engine, Model
-from .need import Need, need_of
+from .need import Need, estimate_model_memory
 
 _CACHED = 4096
 
@@ -48,7 +48,7 @@ class Load:
     model: Model | None = None
     avoids_graphics: bool = False
 
-    def can_use(self, gpu: GpuPool) -> bool:
+    def can_use_gpu(self, gpu: GpuPool) -> bool:
         return can_run_models(gpu.group) and not (self.avoids_graphics and gpu.is_graphics)
 
     @property
@@ -63,21 +63,21 @@ class Load:
         return not self.may_use_gpus or not (self.trains or self.own.gpu_count or self.gpu_part)
 
     @property
-    def open_model(self) -> Model | None:
+    def model_with_adaptive_context(self) -> Model | None:
         """The model, if its engine chooses the context by a node's memory. `need` then is the least."""
-        return self.model if self.model is not None and depends_on_node(self.model) else None
+        return self.model if self.model is not None and context_depends_on_memory(self.model) else None
 
-    def of(self, model: Model) -> Load:
-        return attrs.evolve(self, need=need_of(model), model=model)
+    def with_model(self, model: Model) -> Load:
+        return attrs.evolve(self, need=estimate_model_memory(model), model=model)
 
-    def on(self, state: GpuState) -> Load:
+    def with_ollama_context(self, state: GpuState) -> Load:
         """Returns the load with the context that ollama takes on a node with these GPUs. Other loads stay."""
-        model = self.open_model
+        model = self.model_with_adaptive_context
         if model is None or model.engine is not Engine.OLLAMA:
             return self
-        return with_context(self, ollama_context(model, state.memory_mb))
+        return with_context_length(self, ollama_default_context(model, state.memory_mb))
 
 
 @functools.lru_cache(_CACHED)
-def with_context(load: Load, context: int) -> Load:
-    return load if load.model is None else load.of(attrs.evolve(load.model, context=context))
+def with_context_length(load: Load, context: int) -> Load:
+    return load if load.model is None else load.with_model(attrs.evolve(load.model, context=context))

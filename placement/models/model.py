@@ -94,7 +94,7 @@ class Model:
     """True if `parameters` was estimated from files of an unknown type."""
 
     @property
-    def has_count(self) -> bool:
+    def has_parameter_count(self) -> bool:
         """False if the number of parameters is a guess. Without a quantisation, the files' size does not tell it."""
         return not self.is_count_guessed and bool(self.parameters or self.quantisation or not self.weights_mb)
 
@@ -102,14 +102,14 @@ class Model:
     def has_size(self) -> bool:
         return self.parameters > 0 or self.weights_mb > 0
 
-    def as_stored(self, stored: StoredModel) -> Model:
+    def with_stored_metadata(self, stored: StoredModel) -> Model:
         """Returns the model with the figures that an engine reports of it."""
         dimensions = (stored.layers, stored.heads, stored.kv_heads, stored.key_length, stored.value_length)
         shaped = attrs.evolve(
             self,
             parameters=stored.parameters or self.parameters,
             is_count_guessed=self.is_count_guessed and not stored.parameters,
-            attention=attention_of(*dimensions),
+            attention=attention_from_dimensions(*dimensions),
             shape=stored.shape,
             max_context=stored.context or 0,
         )
@@ -120,7 +120,7 @@ class Model:
         )
 
 
-def attention_of(*dimensions: int | None) -> Attention | None:
+def attention_from_dimensions(*dimensions: int | None) -> Attention | None:
     """Returns the attention with these fields; None if layers, heads or KV heads are unknown."""
     layers, heads, kv_heads, key_length, value_length = dimensions
     if not (layers and heads and kv_heads):
@@ -129,6 +129,6 @@ def attention_of(*dimensions: int | None) -> Attention | None:
     return usual._replace(key_length=key_length, value_length=value_length or key_length) if key_length else usual
 
 
-def model_key(name: str) -> str:
+def normalise_model_name(name: str) -> str:
     """Returns the form in which names are compared: `meta/Llama-3.3-70B` and `llama3.3:70b` are the same model."""
     return _NOT_IN_KEY.sub("", name.lower())

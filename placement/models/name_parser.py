@@ -7,17 +7,17 @@ from __future__ import annotations
 
 import re
 
-from .families import family_of
+from .families import find_model_family
 from .model import Model
-from .need import BILLION, BITS
+from .need import BILLION, BITS_PER_WEIGHT
 
-NUMBER = r"[0-9]{1,4}(?:\.[0-9]{1,3})?"
+NUMBER_PATTERN = r"[0-9]{1,4}(?:\.[0-9]{1,3})?"
 _END = r"(?![a-z0-9])"
 # A size stands alone or behind a family's name (`mistral7b`), so that the end of a commit's hash is not one.
-SIZE = re.compile(
-    rf"(?:(?<![a-z0-9.])e?|(?<=[a-z]{{2}}[g-z])|(?<=[g-z][a-z]{{2}}))(?:([0-9]{{1,3}})x)?({NUMBER})([mbt]){_END}"
+MODEL_SIZE = re.compile(
+    rf"(?:(?<![a-z0-9.])e?|(?<=[a-z]{{2}}[g-z])|(?<=[g-z][a-z]{{2}}))(?:([0-9]{{1,3}})x)?({NUMBER_PATTERN})([mbt]){_END}"
 )
-_ACTIVE = re.compile(rf"[-_:]a({NUMBER})b{_END}")
+_ACTIVE = re.compile(rf"[-_:]a({NUMBER_PATTERN})b{_END}")
 _EXPERTS = re.compile(rf"b-([0-9]{{1,3}})e{_END}")
 _SCALES = {"m": 10**6, "b": BILLION, "t": 1000 * BILLION}
 # Experts share their attention, so 8x7b has 47 billion parameters, and 8x22b has 141.
@@ -40,25 +40,25 @@ _OTHER_SPELLINGS = {
     "MXFP8": "FP8", "NVFP8": "FP8", **{f"W{bits}": f"{bits}BIT" for bits in (2, 3, 4, 5, 6, 8)},
 }  # fmt: skip
 
-TOKENS = r"([0-9]{1,3}(?:,[0-9]{3}){1,2}|[0-9]{1,9}) ?([km]?)"
+CONTEXT_LENGTH = r"([0-9]{1,3}(?:,[0-9]{3}){1,2}|[0-9]{1,9}) ?([km]?)"
 _TOKEN_SCALES = {"": 1, "k": 1 << 10, "m": 1 << 20}
 
 
-def model_named(name: str, *, is_gguf: bool = False) -> Model:
+def model_from_name(name: str, *, is_gguf: bool = False) -> Model:
     """Returns what a name says of its model. It may give no size, as `mistral:latest` does."""
     # Folders above a file say nothing of it.
     text = name.lower().rstrip("/").rpartition("/")[2]
-    parameters, active = _size(text)
+    parameters, active = _parse_parameter_counts(text)
     # A repository of Hugging Face has 16-bit weights unless its name says otherwise. A tag or GGUF file has not.
     is_repository = "/" in name and ":" not in name and "gguf" not in name.lower() and not is_gguf
-    family = family_of(name, parameters / BILLION)
-    quantisation = quantisation_in(text) or family.quantisation or ("BF16" if is_repository else "")
+    family = find_model_family(name, parameters / BILLION)
+    quantisation = parse_quantisation(text) or family.quantisation or ("BF16" if is_repository else "")
     return Model(name=name, parameters=parameters, active_parameters=active, quantisation=quantisation)
 
 
-def _size(name: str) -> tuple[int, int]:
+def _parse_parameter_counts(name: str) -> tuple[int, int]:
     """Returns the parameters and the active parameters in a name; 0 where it gives none."""
-    sizes = list(SIZE.finditer(name))
+    sizes = list(MODEL_SIZE.finditer(name))
     # In `qwen2.5-7b-instruct-1m`, the million is the context.
     size = next((size for size in sizes if size[3] == "b"), sizes[0] if sizes else None)
     if size is None:
@@ -73,20 +73,24 @@ def _size(name: str) -> tuple[int, int]:
     return parameters, round(float(active[1]) * BILLION) if active else 0
 
 
-def quantisation_in(text: str) -> str:
-    """Returns the quantisation that a lower-case text names, as a key of `BITS`; the last if there are several."""
+def parse_quantisation(text: str) -> str:
+    """Returns the quantisation that a lower-case text names, as a key of `BITS_PER_WEIGHT`; the last of several."""
     # In `nvfp4-w4a4`, the format says more than the width.
     words = sorted(_QUANTISATION.findall(text), key=lambda word: not word.startswith("w"))
     for word in reversed(words):
         name = re.sub(r"[- ]|S$(?<=BITS)", "", word.upper())
         # A variant that is not listed, such as Q4_K_XL, counts as the usual one of its width.
-        known = name if name in BITS else _OTHER_SPELLINGS.get(name) or _OTHER_SPELLINGS.get(name.lstrip("I")[:2])
+        known = (
+            name
+            if name in BITS_PER_WEIGHT
+            else _OTHER_SPELLINGS.get(name) or _OTHER_SPELLINGS.get(name.lstrip("I")[:2])
+        )
         if known:
             return known
     return ""
 
 
-def read_tokens(text: str) -> int | None:
+def parse_token_count(text: str) -> int | None:
     """Returns the tokens of `8192`, `32k` or `1M`, where k is 1024; None for other text."""
-    match = re.fullmatch(TOKENS, text.strip().lower())
+    match = re.fullmatch(CONTEXT_LENGTH, text.strip().lower())
     return None if match is None else int(match[1].replace(",", "")) * _TOKEN_SCALES[match[2]]

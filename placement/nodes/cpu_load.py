@@ -4,7 +4,7 @@ from .inventory import Inventory, inventory_of
 from .node_record import NodeRecord, NodeVitals
 
 
-def load_centi(vitals: NodeVitals | None, inventory: Inventory) -> int | None:
+def cpu_load_centi(vitals: NodeVitals | None, inventory: Inventory) -> int | None:
     """Returns the load by which all orders judge a node, in hundredths of a CPU; None if it is unknown.
 
     The busy share shows new work within 10 s, where the load average needs a minute. But the share omits tasks that
@@ -17,14 +17,14 @@ def load_centi(vitals: NodeVitals | None, inventory: Inventory) -> int | None:
     return max(vitals.load1_centi, inventory.usable_milli * vitals.cpu_busy_permille // 10_000)
 
 
-def idle_part(record: NodeRecord) -> float:
+def idle_cpu_fraction(record: NodeRecord) -> float:
     """Returns the part of a node's CPUs that `spread` counts as idle; 1 if the load is unknown.
 
     The part is rounded up to eighths, so that noise changes no seeded choice. It is at least one eighth, or a burst on
     a busy cluster would all go to the last idle CPU.
     """
     inventory = inventory_of(record.capabilities)
-    load = load_centi(record.vitals, inventory)
+    load = cpu_load_centi(record.vitals, inventory)
     if load is None or inventory.usable_milli <= 0:
         return 1.0
     return max(1, 8 - 80 * load // inventory.usable_milli) / 8

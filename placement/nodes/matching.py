@@ -17,12 +17,12 @@ from ..request.options import Preference
 from .facts import NodeFacts
 from .node_record import NodeRecord
 from .runtimes import matching_runtimes
-from .served_models import has_model
+from .served_models import meets_model_term
 
 _NO_LABELS = NodeCapabilities()
 
 
-def capabilities_for(
+def capabilities_to_check(
     node: NodeRecord | NodeFacts, requirement: PlacementRequirement, now: float
 ) -> NodeCapabilities | None:
     """Returns the record to check the requirement against, or None for a node without a record.
@@ -35,20 +35,20 @@ def capabilities_for(
         return record
     if record is None and requirement.label_keys:
         return None
-    return (record or _NO_LABELS).beside(_node_facts(node, requirement.node_keys, now))
+    return (record or _NO_LABELS).beside(_node_facts_as_labels(node, requirement.node_keys, now))
 
 
-def meets(node: NodeRecord | NodeFacts, requirement: PlacementRequirement, now: float) -> bool:
+def meets_requirement(node: NodeRecord | NodeFacts, requirement: PlacementRequirement, now: float) -> bool:
     """Returns True if the node satisfies all terms."""
-    return requirement.satisfied_by(capabilities_for(node, requirement, now))
+    return requirement.satisfied_by(capabilities_to_check(node, requirement, now))
 
 
 def preference_points(node: NodeRecord | NodeFacts, preferences: Iterable[Preference], now: float) -> int:
     """Returns the sum of the weights of the preferences that the node satisfies."""
-    return sum(preference.weight for preference in preferences if meets(node, preference.requirement, now))
+    return sum(preference.weight for preference in preferences if meets_requirement(node, preference.requirement, now))
 
 
-def _node_facts(node: NodeRecord | NodeFacts, keys: Iterable[str], now: float) -> dict[str, CapValue]:
+def _node_facts_as_labels(node: NodeRecord | NodeFacts, keys: Iterable[str], now: float) -> dict[str, CapValue]:
     """Returns the known node facts (see `capabilities.values.labels.NODE_FACTS`), and the `keys` that hold."""
     record = node if isinstance(node, NodeRecord) else node.record
     facts: dict[str, CapValue] = {
@@ -62,5 +62,5 @@ def _node_facts(node: NodeRecord | NodeFacts, keys: Iterable[str], now: float) -
     if record is not None and record.runtimes:
         facts |= {key: True for key in keys if matching_runtimes(record.runtimes, key)}
     if record is not None and record.engines is not None:
-        facts |= {key: True for key in keys if has_model(record, key)}
+        facts |= {key: True for key in keys if meets_model_term(record, key)}
     return facts

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from ..request.mentions import cluster_words, is_spelled
+from ..request.mentions import find_label_and_node_mentions, word_matches_value
 from .facts import NodeFacts
 from .node_record import NodeRecord
 
 
-def has_label(node: NodeRecord | NodeFacts, key: str, word: str) -> bool:
+def label_value_matches(node: NodeRecord | NodeFacts, key: str, word: str) -> bool:
     """Returns True if `word`, taken from a task's description, spells the value of the node's label `key`."""
-    return node.capabilities is not None and is_spelled(node.capabilities.get(key), word)
+    return node.capabilities is not None and word_matches_value(node.capabilities.get(key), word)
 
 
-def words_of_nodes(nodes: Sequence[NodeFacts], rest: str) -> tuple[str, ...]:
+def mentions_among_nodes(nodes: Sequence[NodeFacts], rest: str) -> tuple[str, ...]:
     """Returns the phrases in `rest` that name a label value (`rack a`) or a node (`on box`) among `nodes`.
 
     `rest` is the part of a task's description that the parser did not use.
@@ -23,6 +23,8 @@ def words_of_nodes(nodes: Sequence[NodeFacts], rest: str) -> tuple[str, ...]:
     records = [record.labels for record in living if record is not None]
 
     def any_has_label(key: str, word: str) -> bool:
-        return any(is_spelled(labels[key], word) for labels in records if key in labels)
+        return any(word_matches_value(labels[key], word) for labels in records if key in labels)
 
-    return cluster_words(rest, any_has_label, lambda name: any(str(node.name).lower() == name for node in nodes))
+    return find_label_and_node_mentions(
+        rest, any_has_label, lambda name: any(str(node.name).lower() == name for node in nodes)
+    )

@@ -11,11 +11,11 @@ from ...capabilities.record.node_gpus import gpu_classes, has_small_apu
 from ...capabilities.record.record import NodeCapabilities
 from ...capabilities.requirement.requirement import PlacementRequirement
 from ...capabilities.values.devices import DeviceGroup, GpuClass
-from ..resources.binding import binding_of, gpus_implied
-from ..resources.demand import CPUS, MEMORY, WHOLE, Demand
-from ..resources.fit import Shortage, fit, fits, suitable
-from ..resources.packing import Room
-from ..resources.stock import Allocation, GpuPool, Pool, Stock, foreign_use
+from ..resources.binding import gpu_constraints_of, implied_gpu_count
+from ..resources.demand import CPUS, MEMORY, MILLI_PER_UNIT, Demand
+from ..resources.fit import Shortage, allowed_gpus, demand_fits, try_allocate
+from ..resources.packing import FreeCapacity
+from ..resources.stock import Allocation, GpuPool, Pool, Stock, unclaimed_use_mb
 from ..resources.usage import MAX_GPUS, NO_USAGE, Usage
 from .facts import SYSTEM_RESERVE_MB
 from .inventory import inventory_of
@@ -24,67 +24,77 @@ from .node_record import NodeRecord
 _LOST = DeviceGroup(kind="gpu")
 
 
-def stock_of(record: NodeRecord) -> Stock:
+def resource_stock_of(record: NodeRecord) -> Stock:
     """Returns the stock of a node as the view knows it."""
     stock: Stock | None = record.derived.get(Stock)
     if stock is None:
         free_mb = None if record.vitals is None else record.vitals.ram_available_mb
         usage = record.usage
         stock = record.derived[Stock] = (
-            _without_usage(record, free_mb) if usage is None else stock_from(record.capabilities, free_mb, usage)
+            _stock_without_usage(record, free_mb)
+            if usage is None
+            else build_resource_stock(record.capabilities, free_mb, usage)
         )
     return stock
 
 
-def room_of(record: NodeRecord) -> Room:
-    room: Room | None = record.derived.get(Room)
+def free_capacity_of(record: NodeRecord) -> FreeCapacity:
+    room: FreeCapacity | None = record.derived.get(FreeCapacity)
     if room is None:
-        room = record.derived[Room] = Room.of(stock_of(record))
+        room = record.derived[FreeCapacity] = FreeCapacity.from_stock(resource_stock_of(record))
     return room
 
 
-def fit_on(record: NodeRecord, demand: Demand, requirement: PlacementRequirement | None) -> Allocation | Shortage:
+def try_allocate_on_node(
+    record: NodeRecord, demand: Demand, requirement: PlacementRequirement | None
+) -> Allocation | Shortage:
     """Fits a demand into a node that satisfies the requirement. Ranking and filter ask in turn, so it is kept."""
     last: tuple[Demand, object, Allocation | Shortage] | None = record.derived.get(Allocation)
     if last is not None and last[0] == demand and last[1] is requirement:
         return last[2]
-    binding = binding_of(requirement, record.capabilities) if requirement is not None and demand.gpu_count else None
-    taken = fit(stock_of(record), demand, binding)
+    binding = (
+        gpu_constraints_of(requirement, record.capabilities) if requirement is not None and demand.gpu_count else None
+    )
+    taken = try_allocate(resource_stock_of(record), demand, binding)
     record.derived[Allocation] = demand, requirement, taken
     return taken
 
 
-def fits_on(demand: Demand, requirement: PlacementRequirement | None, record: NodeRecord) -> bool:
-    return fits(stock_of(record), demand, None if requirement is None else binding_of(requirement, record.capabilities))
+def demand_fits_node(demand: Demand, requirement: PlacementRequirement | None, record: NodeRecord) -> bool:
+    return demand_fits(
+        resource_stock_of(record),
+        demand,
+        None if requirement is None else gpu_constraints_of(requirement, record.capabilities),
+    )
 
 
-def takes_minor_card(record: NodeRecord, demand: Demand, requirement: PlacementRequirement | None) -> bool:
+def would_get_minor_gpu(record: NodeRecord, demand: Demand, requirement: PlacementRequirement | None) -> bool:
     """Returns True if the demand states no size, and would get a minor card on this node now."""
-    if not can_take_minor_card(record, demand):
+    if not could_get_minor_gpu(record, demand):
         return False
-    taken = fit_on(record, demand, requirement)
+    taken = try_allocate_on_node(record, demand, requirement)
     numbers = taken.gpus if isinstance(taken, Allocation) else ()
-    return any(gpu.is_minor and gpu.number in numbers for gpu in stock_of(record).gpus)
+    return any(gpu.is_minor and gpu.number in numbers for gpu in resource_stock_of(record).gpus)
 
 
-def can_take_minor_card(record: NodeRecord, demand: Demand) -> bool:
+def could_get_minor_gpu(record: NodeRecord, demand: Demand) -> bool:
     """Returns True if the demand states no size, and the node has a minor card, free or not."""
     return demand.is_unsized and bool(inventory_of(record.capabilities).minor_cards)
 
 
-def has_gpus_free(record: NodeRecord, requirement: PlacementRequirement) -> bool:
+def has_matching_gpus_free(record: NodeRecord, requirement: PlacementRequirement) -> bool:
     """Returns False if claims or other work leave fewer matching GPUs free than the requirement speaks of."""
-    wanted = gpus_implied(requirement)
+    wanted = implied_gpu_count(requirement)
     if not wanted or not record.has_gpus_in_use:
         return True
-    stock = stock_of(record)
-    gpus = suitable(stock, Demand(gpu_milli=WHOLE), binding_of(requirement, record.capabilities))
+    stock = resource_stock_of(record)
+    gpus = allowed_gpus(stock, Demand(gpu_milli=MILLI_PER_UNIT), gpu_constraints_of(requirement, record.capabilities))
     return sum(gpu.is_free for gpu in gpus) >= min(wanted, len(gpus))
 
 
-def stock_from(have: NodeCapabilities | None, free_mb: int | None, usage: Usage) -> Stock:
+def build_resource_stock(capabilities: NodeCapabilities | None, free_mb: int | None, usage: Usage) -> Stock:
     """Returns the stock of a node with these capabilities, `free_mb` of measured memory, and these books."""
-    inventory, claimed, reserved = inventory_of(have), dict(usage.claimed), dict(usage.reserved)
+    inventory, claimed, reserved = inventory_of(capabilities), dict(usage.claimed), dict(usage.reserved)
     pools = {name: Pool(total, 0, claimed.get(name, 0)) for name, total in usage.counters}
     beside = dict(usage.beside)
     if inventory.usable_milli > 0:
@@ -92,14 +102,14 @@ def stock_from(have: NodeCapabilities | None, free_mb: int | None, usage: Usage)
     if (total := inventory.total_mb) > 0:
         system = inventory.system_reserve_mb if inventory.system_reserve_mb > 0 else SYSTEM_RESERVE_MB
         own_mb, beside_mb = claimed.get(MEMORY, 0), beside.get(MEMORY, 0)
-        foreign = foreign_use(used_mb(have, free_mb), own_mb + beside_mb, usage.foreign_mb)
+        foreign = unclaimed_use_mb(used_memory_mb(capabilities, free_mb), own_mb + beside_mb, usage.foreign_mb)
         # The system's reserve is meant for the first part of the foreign use, so that part is not taken off again.
         pools[MEMORY] = Pool(total, system + reserved.get(MEMORY, 0), own_mb, max(0, foreign - system) + beside_mb)
     elif free_mb is not None:
         pools[MEMORY] = Pool(free_mb, reserved.get(MEMORY, 0), claimed.get(MEMORY, 0))
-    groups = () if have is None else have.devices
+    groups = () if capabilities is None else capabilities.devices
     if usage.gpus is None:
-        gpus = [GpuPool(*gpu) for gpu in enumerate(_counted(groups))]
+        gpus = [GpuPool(*gpu) for gpu in enumerate(_expand_gpu_groups(groups))]
     else:
         # The record and the usage travel apart, so for a moment one may name devices that the other lacks. A GPU that
         # is lost has left the record for good, and is still shown.
@@ -110,37 +120,37 @@ def stock_from(have: NodeCapabilities | None, free_mb: int | None, usage: Usage)
         ]
     if inventory.minor_cards:
         gpus = [gpu._replace(is_minor=gpu.group in inventory.minor_cards) for gpu in gpus]
-    if gpu_classes(have) == {GpuClass.GRAPHICS}:
+    if gpu_classes(capabilities) == {GpuClass.GRAPHICS}:
         gpus = [gpu._replace(is_graphics=True) for gpu in gpus]
-    if has_small_apu(have):
+    if has_small_apu(capabilities):
         gpus = [gpu._replace(is_small_apu=True) for gpu in gpus]
     if usage.named_only:
         gpus = [gpu._replace(is_reserved=True) if gpu.number in usage.named_only else gpu for gpu in gpus]
     return Stock(pools, tuple(gpus), usage.holders, beside=usage.beside)
 
 
-def used_mb(have: NodeCapabilities | None, free_mb: int | None) -> int:
+def used_memory_mb(capabilities: NodeCapabilities | None, free_mb: int | None) -> int:
     """Returns the main memory that is in use; 0 if unknown."""
-    return 0 if free_mb is None else max(0, inventory_of(have).total_mb - free_mb)
+    return 0 if free_mb is None else max(0, inventory_of(capabilities).total_mb - free_mb)
 
 
-def _without_usage(record: NodeRecord, free_mb: int | None) -> Stock:
+def _stock_without_usage(record: NodeRecord, free_mb: int | None) -> Stock:
     """Returns the stock of a node that has nothing to tell, or whose agent tells only `reserved` and `gpus_taken`."""
     usage = NO_USAGE
     if record.reserved > 0:  # such an agent takes its claims off the measured memory
-        usage = Usage(claimed=((MEMORY, record.reserved),), foreign_mb=used_mb(record.capabilities, free_mb))
-    stock = stock_from(record.capabilities, free_mb, usage)
+        usage = Usage(claimed=((MEMORY, record.reserved),), foreign_mb=used_memory_mb(record.capabilities, free_mb))
+    stock = build_resource_stock(record.capabilities, free_mb, usage)
     numbers = {gpu.number for gpu in stock.gpus}
     # Its numbers can have gaps. Then only their count is known.
     taken = record.gpus_taken if numbers.issuperset(record.gpus_taken) else range(len(record.gpus_taken))
     gpus = [
-        gpu._replace(claimed_milli=WHOLE, claimed_mb=gpu.memory_mb) if gpu.number in taken else gpu
+        gpu._replace(claimed_milli=MILLI_PER_UNIT, claimed_mb=gpu.memory_mb) if gpu.number in taken else gpu
         for gpu in stock.gpus
     ]
     return Stock(stock.pools, tuple(gpus), (), record.is_basic)
 
 
-def _counted(groups: tuple[DeviceGroup, ...]) -> Iterator[DeviceGroup]:
+def _expand_gpu_groups(groups: tuple[DeviceGroup, ...]) -> Iterator[DeviceGroup]:
     """Yields the hardware of each GPU that `gpu_count` counts: a processor's graphics only if there is no card."""
     gpus = [group for group in groups if group.kind == "gpu"]
     left = MAX_GPUS

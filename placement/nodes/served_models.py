@@ -11,43 +11,45 @@ import attrs
 from ...capabilities.engines.commands import OLLAMA
 from ...capabilities.engines.state import LLAMA_CPP, LLAMA_SERVER, SERVER_URL, Engines, ServedModel
 from ...capabilities.requirement.model_keys import parse_model_key
-from ..models.model import model_key
+from ..models.model import normalise_model_name
 from .node_record import NodeRecord
 
 
 class ModelOffer(NamedTuple):
     """A model in one engine of a node.
 
-    `listens`: the URL to which its server is bound; None if the node has not said it, as with an agent of release 0.2.
-    `max_context`: the longest context that the model allows. `keys`: the `model_key` of each of its names.
+    `listen_url`: the URL to which its server is bound; None if the node has not said it, as with an agent of release
+    0.2.
+    `max_context`: the longest context that the model allows. `name_keys`: the `normalise_model_name` of each of its
+    names.
     """
 
     model: ServedModel
     engine: str
-    listens: str | None
+    listen_url: str | None
     max_context: int | None
-    keys: frozenset[str]
+    name_keys: frozenset[str]
 
     @property
     def is_loopback_only(self) -> bool:
-        found = SERVER_URL.fullmatch(self.listens or "")
+        found = SERVER_URL.fullmatch(self.listen_url or "")
         return found is not None and _is_loopback(found[2])
 
-    def url(self, node: NodeRecord, client: str) -> str | None:
+    def url_for_client(self, node: NodeRecord, client: str) -> str | None:
         """Returns the URL for a program on the node with the id `client`; None if it has none."""
-        found, host = SERVER_URL.fullmatch(self.listens or ""), node.addr.rpartition(":")[0]
-        if found is None or (bound := _address(found[2])) is None:
+        found, host = SERVER_URL.fullmatch(self.listen_url or ""), node.addr.rpartition(":")[0]
+        if found is None or (bound := _parse_ip_address(found[2])) is None:
             return None
         if not bound.is_unspecified:
             # If a node itself is reached at loopback, then the whole cluster is on one machine.
-            return self.listens if not bound.is_loopback or client == node.node_id or _is_loopback(host) else None
-        own = _address(host)
+            return self.listen_url if not bound.is_loopback or client == node.node_id or _is_loopback(host) else None
+        own = _parse_ip_address(host)
         if own is None or own.version > bound.version:  # `::` also takes IPv4, but `0.0.0.0` no IPv6
             host = "127.0.0.1" if client == node.node_id else node.name
         return f"{found[1]}{host}{found[3]}"
 
 
-def _address(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
+def _parse_ip_address(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
     try:
         return ipaddress.ip_address(host.strip("[]"))
     except ValueError:
@@ -55,19 +57,19 @@ def _address(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
 
 
 def _is_loopback(host: str) -> bool:
-    return (address := _address(host)) is not None and address.is_loopback
+    return (address := _parse_ip_address(host)) is not None and address.is_loopback
 
 
-def offers_of(node: NodeRecord) -> tuple[ModelOffer, ...]:
+def model_offers_of(node: NodeRecord) -> tuple[ModelOffer, ...]:
     if node.engines is None:
         return ()
     offers: tuple[ModelOffer, ...] | None = node.derived.get(ModelOffer)
     if offers is None:
-        offers = node.derived[ModelOffer] = tuple(_offers(node.engines))
+        offers = node.derived[ModelOffer] = tuple(_list_model_offers(node.engines))
     return offers
 
 
-def _offers(engines: Engines) -> Iterator[ModelOffer]:
+def _list_model_offers(engines: Engines) -> Iterator[ModelOffer]:
     stored = {model.name: model for model in engines.stored}
     rows: list[tuple[ServedModel, str, str | None]]
     rows = [(model, server.engine, server.url) for server in engines.servers for model in server.models]
@@ -79,15 +81,17 @@ def _offers(engines: Engines) -> Iterator[ModelOffer]:
     for model, engine, url in rows:
         on_disk = stored.get(model.name) if engine == OLLAMA else None
         sized = model if on_disk is None else attrs.evolve(model, size_mb=on_disk.size_mb)
-        yield ModelOffer(sized, engine, url, on_disk and on_disk.context, frozenset(map(model_key, model.names)))
+        yield ModelOffer(
+            sized, engine, url, on_disk and on_disk.context, frozenset(map(normalise_model_name, model.names))
+        )
 
 
 def offers_model(node: NodeRecord, key: str, *, loaded: bool) -> bool:
-    """Returns True if the node has the model with this `model_key`: loaded, or else at least on disk."""
-    return any(key in offer.keys and (offer.model.loaded or not loaded) for offer in offers_of(node))
+    """Returns True if the node has the model with this `normalise_model_name`: loaded, or else at least on disk."""
+    return any(key in offer.name_keys and (offer.model.loaded or not loaded) for offer in model_offers_of(node))
 
 
-def has_model(node: NodeRecord, key: str) -> bool:
+def meets_model_term(node: NodeRecord, key: str) -> bool:
     """Returns True if this key of a requirement asks for a model that the node has."""
     term = parse_model_key(key)
-    return term is not None and offers_model(node, model_key(term.name), loaded=term.loaded)
+    return term is not None and offers_model(node, normalise_model_name(term.name), loaded=term.loaded)

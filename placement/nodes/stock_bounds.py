@@ -1,7 +1,7 @@
 """The stock that a record shows, for records that no agent has completed.
 
 A hand-written record may say `gpu_nvidia` and nothing else, and a client's node lacks its claims. So there are two
-stocks. `stock_at_best` fills each gap in the node's favour, and `stock_for_sure` against the node.
+stocks. `optimistic_stock` fills each gap in the node's favour, and `pessimistic_stock` against the node.
 """
 
 from __future__ import annotations
@@ -14,13 +14,13 @@ import attrs
 from ...capabilities.record.record import NodeCapabilities
 from ...capabilities.values.devices import DeviceGroup, model_slug
 from ...capabilities.values.values import CapValue
-from ..resources.demand import CPUS, MEMORY, WHOLE
+from ..resources.demand import CPUS, MEMORY, MILLI_PER_UNIT
 from ..resources.stock import GpuPool, Pool, Stock
 from ..resources.usage import MAX_GPUS
-from .facts import MACHINE_KINDS
+from .facts import MAX_HARDWARE_KINDS
 from .inventory import inventory_of
 from .node_record import NodeRecord
-from .node_stock import stock_of
+from .node_stock import resource_stock_of
 
 # At best, a GPU of unknown size has this many MiB, and a node with an unknown number of GPUs has at least so many.
 _LARGEST_GPU_MB = 1 << 22
@@ -32,45 +32,50 @@ _SIZES = ("gpu_vram_max_mb", "gpu_vram_mb", "gpu_memory_mb", "gpu_shared_memory_
 _OF_UNUSABLE_GPUS = frozenset(("gpu_error", "gpu_failed_count", "gpu_missing_count", "gpu_pci_count"))
 
 
-def stock_at_best(record: NodeRecord, wanted_gpus: int) -> Stock:
+def optimistic_stock(record: NodeRecord, wanted_gpus: int) -> Stock:
     """Returns the most that the node can have free. A pool of unknown size is left out, and so sets no limit."""
     unknown_count = max(wanted_gpus, _USUAL_MOST_GPUS) + len(record.gpus_taken)
-    gpus = (gpu if gpu.memory_mb else gpu._replace(group=_largest(gpu.group)) for gpu in _gpus(record, unknown_count))
-    return Stock(_pools(record, used_by_claims_mb=record.reserved), tuple(gpus))
+    gpus = (
+        gpu if gpu.memory_mb else gpu._replace(group=_with_largest_memory(gpu.group))
+        for gpu in _gpu_pools(record, unknown_count)
+    )
+    return Stock(_cpu_and_memory_pools(record, used_by_claims_mb=record.reserved), tuple(gpus))
 
 
-def may_have_memory(record: NodeRecord, wanted_mb: int) -> bool:
-    """Returns True if `stock_at_best` has this much main memory. It is far quicker, because it reads no GPU."""
-    pool = _pools(record, used_by_claims_mb=record.reserved).get(MEMORY)
+def may_have_free_memory(record: NodeRecord, wanted_mb: int) -> bool:
+    """Returns True if `optimistic_stock` has this much main memory. It is far quicker, because it reads no GPU."""
+    pool = _cpu_and_memory_pools(record, used_by_claims_mb=record.reserved).get(MEMORY)
     return pool is None or pool.available >= wanted_mb
 
 
-def stock_for_sure(record: NodeRecord) -> Stock:
+def pessimistic_stock(record: NodeRecord) -> Stock:
     """Returns the least that the node has free."""
-    pools = {CPUS: Pool(0), MEMORY: Pool(0)} | _pools(record, used_by_claims_mb=0)
-    return Stock(pools, _gpus(record, unknown_count=1))
+    pools = {CPUS: Pool(0), MEMORY: Pool(0)} | _cpu_and_memory_pools(record, used_by_claims_mb=0)
+    return Stock(pools, _gpu_pools(record, unknown_count=1))
 
 
-def gpus_shown(have: NodeCapabilities | None) -> tuple[DeviceGroup, ...]:
+def reported_gpu_groups(capabilities: NodeCapabilities | None) -> tuple[DeviceGroup, ...]:
     """Returns the kinds of GPUs that a node lists, or else the kind that its labels describe."""
-    if have is None:
+    if capabilities is None:
         return ()
-    groups: tuple[DeviceGroup, ...] | None = have.derived.get(gpus_shown)
+    groups: tuple[DeviceGroup, ...] | None = capabilities.derived.get(reported_gpu_groups)
     if groups is None:
-        groups = tuple(group for group in have.devices if group.kind == "gpu") or _labelled_gpus(have.labels)
-        have.derived[gpus_shown] = groups
+        groups = tuple(group for group in capabilities.devices if group.kind == "gpu") or _gpu_groups_from_labels(
+            capabilities.labels
+        )
+        capabilities.derived[reported_gpu_groups] = groups
     return groups
 
 
-def _pools(record: NodeRecord, used_by_claims_mb: int) -> dict[str, Pool]:
+def _cpu_and_memory_pools(record: NodeRecord, used_by_claims_mb: int) -> dict[str, Pool]:
     """Returns all CPUs, claimed or not, and the free memory. `used_by_claims_mb`: the claimed memory that is in use."""
     inventory = inventory_of(record.capabilities)
     pools: dict[str, Pool] = {}
     if inventory.usable_milli > 0:
         pools[CPUS] = Pool(inventory.usable_milli)
     free_mb = None if record.vitals is None else record.vitals.ram_available_mb
-    if record.usage is not None and MEMORY in stock_of(record).pools:
-        pools[MEMORY] = stock_of(record).pools[MEMORY]
+    if record.usage is not None and MEMORY in resource_stock_of(record).pools:
+        pools[MEMORY] = resource_stock_of(record).pools[MEMORY]
     elif inventory.total_mb > 0:
         used_mb = 0 if free_mb is None else inventory.total_mb - free_mb
         pools[MEMORY] = Pool(inventory.total_mb, claimed=record.reserved, foreign=max(0, used_mb - used_by_claims_mb))
@@ -79,40 +84,42 @@ def _pools(record: NodeRecord, used_by_claims_mb: int) -> dict[str, Pool]:
     return pools
 
 
-def _gpus(record: NodeRecord, unknown_count: int) -> tuple[GpuPool, ...]:
+def _gpu_pools(record: NodeRecord, unknown_count: int) -> tuple[GpuPool, ...]:
     have = record.capabilities
-    groups = gpus_shown(have)
+    groups = reported_gpu_groups(have)
     if have is None or not groups:
         return ()
     if groups[0] in have.devices:
-        return stock_of(record).gpus
+        return resource_stock_of(record).gpus
     group = groups[0]
-    count = min(_first_int(have.labels, _COUNTS) or unknown_count, MAX_GPUS)
+    count = min(_first_int_label(have.labels, _COUNTS) or unknown_count, MAX_GPUS)
     taken = len(record.gpus_taken)
-    return tuple(GpuPool(number, group, claimed_milli=WHOLE if number < taken else 0) for number in range(count))
+    return tuple(
+        GpuPool(number, group, claimed_milli=MILLI_PER_UNIT if number < taken else 0) for number in range(count)
+    )
 
 
-def _labelled_gpus(labels: Mapping[str, CapValue]) -> tuple[DeviceGroup, ...]:
-    count = _first_int(labels, _COUNTS)
+def _gpu_groups_from_labels(labels: Mapping[str, CapValue]) -> tuple[DeviceGroup, ...]:
+    count = _first_int_label(labels, _COUNTS)
     keys = (key for key in labels if key in ("gpu", "gpus", "cuda") or key.startswith("gpu_"))
     if count == 0 or not any(labels[key] for key in keys if key not in _OF_UNUSABLE_GPUS):
         return ()
     is_unified = labels.get("gpu_memory_unified") is True
-    size_mb = _first_int(labels, _SIZES)
+    size_mb = _first_int_label(labels, _SIZES)
     if not size_mb and is_unified:
-        size_mb = _first_int(labels, ("ram_mb",))
+        size_mb = _first_int_label(labels, ("ram_mb",))
     elif not size_mb and count:
-        size_mb = (_first_int(labels, ("gpu_vram_total_mb",)) or 0) // count
+        size_mb = (_first_int_label(labels, ("gpu_vram_total_mb",)) or 0) // count
     # The slug of several models has the words of each, so that each of their names finds the node.
     name = labels.get("gpu_models") or labels.get("gpu_name") or ""
     model = model_slug(str(name)) or None
     return (DeviceGroup(kind="gpu", model=model, memory_mb=size_mb or None, unified=is_unified or None),)
 
 
-def _first_int(labels: Mapping[str, CapValue], keys: tuple[str, ...]) -> int | None:
+def _first_int_label(labels: Mapping[str, CapValue], keys: tuple[str, ...]) -> int | None:
     return next((value for value in map(labels.get, keys) if type(value) is int and value >= 0), None)
 
 
-@functools.lru_cache(MACHINE_KINDS)
-def _largest(group: DeviceGroup) -> DeviceGroup:
+@functools.lru_cache(MAX_HARDWARE_KINDS)
+def _with_largest_memory(group: DeviceGroup) -> DeviceGroup:
     return attrs.evolve(group, memory_mb=_LARGEST_GPU_MB)

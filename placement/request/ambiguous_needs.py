@@ -13,11 +13,11 @@ import re
 import attrs
 
 from ...capabilities.values.errors import CapabilityError
-from .description import described, task_of_text
-from .needs_parser import MAX_READ
-from .numerals import with_digits
+from .description import task_from_description, with_description_parsed
+from .needs_parser import MAX_PARSED_CHARACTERS
+from .numerals import numerals_to_digits
 from .task import Reading, Task
-from .unparsed_hardware import OTHER_THING
+from .unparsed_hardware import NON_HARDWARE_NOUN
 
 # Limit of cached texts. Programs repeat a few.
 _MAX_CACHED = 256
@@ -44,7 +44,7 @@ _NO_NEEDS = (
     rf"\b(?:nodes|machines|servers) with {_COUNTED} (?:in )?total\b",
     # An amount of something else.
     rf"{_BYTES}(?: of)?(?: free)? (?:scratch|hdd|drive|raid|swap|network|ethernet|infiniband|nic|(?:up)?link)s?\b",
-    rf"(?:{_BYTES} memory|\b(?:[0-9]+|a) (?:core|cpu|gpu))[ -]{OTHER_THING}",
+    rf"(?:{_BYTES} memory|\b(?:[0-9]+|a) (?:core|cpu|gpu))[ -]{NON_HARDWARE_NOUN}",
     rf"{_BYTES} memory cards?\b|\bbuild a gpu (?:docker )?image\b",
     # The value of a flag: `--epochs 100 cpu`.
     r"(?<!\S)--[\w-]+ [0-9]+ [cg]pu\b",
@@ -76,20 +76,21 @@ _CALLS_SERVER = re.compile(
 _SIZED_NAME = re.compile(r"(?<![\w./:-])[\w./:-]*[0-9]b\b[\w.-]*")
 
 
-def doubted_words(task: Task) -> tuple[str, ...]:
+def ambiguous_phrases(task: Task) -> tuple[str, ...]:
     """Returns the words of the description that the order by need doubts, whether or not they were read as needs."""
-    return _split(task.description[:MAX_READ], doubts_peaks=False)[1]
+    return _split_off_ambiguous_phrases(task.description[:MAX_PARSED_CHARACTERS], include_memory_limits=False)[1]
 
 
-def with_doubts_noted(task: Task) -> Task:
+def with_ambiguities_recorded(task: Task) -> Task:
     """Sets `Reading.doubted` if `Task.as_read` would take a model or an amount from doubtful words."""
     read = task.reading
-    if read is None or read.doubted or not read.prose or not doubted_words(task):
+    if read is None or read.doubted or not read.prose or not ambiguous_phrases(task):
         return task
-    # `with_named_gpus` may have added GPUs to the demand. It notes its own doubts, so compare without those GPUs.
-    of_text = task_of_text(task.description).reading or read
+    # `with_gpu_names_resolved` may have added GPUs to the demand. It notes its own doubts, so compare without those
+    # GPUs.
+    of_text = task_from_description(task.description).reading or read
     whole = attrs.evolve(read, demand=of_text.demand)
-    certain, doubtful = certain_reading(task, whole, doubts_peaks=False)
+    certain, doubtful = without_ambiguous_needs(task, whole, include_memory_limits=False)
     with_words = attrs.evolve(task, reading=whole).as_read()
     without_words = attrs.evolve(task, reading=certain).as_read()
     # The words have no effect if, for example, the caller's own demand overrides the doubtful amount.
@@ -98,30 +99,36 @@ def with_doubts_noted(task: Task) -> Task:
     return attrs.evolve(task, reading=attrs.evolve(read, doubted=doubtful))
 
 
-def certain_reading(task: Task, read: Reading, *, doubts_peaks: bool = True) -> tuple[Reading, tuple[str, ...]]:
+def without_ambiguous_needs(
+    task: Task, reading: Reading, *, include_memory_limits: bool = True
+) -> tuple[Reading, tuple[str, ...]]:
     """Returns the task's reading without the needs in doubtful words, and those words if they were read as needs."""
-    if read.starts_server or not read.prose:  # an engine's command is read by its table
-        return read, ()
-    rest, doubtful = _split(task.description[:MAX_READ], doubts_peaks=doubts_peaks)
+    if reading.starts_server or not reading.prose:  # an engine's command is read by its table
+        return reading, ()
+    rest, doubtful = _split_off_ambiguous_phrases(
+        task.description[:MAX_PARSED_CHARACTERS], include_memory_limits=include_memory_limits
+    )
     if not doubtful:
-        return read, ()
-    certain = attrs.evolve(read, demand=rest.demand)
-    if read.may_name_gpus:
+        return reading, ()
+    certain = attrs.evolve(reading, demand=rest.demand)
+    if reading.may_name_gpus:
         certain = attrs.evolve(certain, prose=rest.prose)
-    has_same_model = rest.model is not None and read.model is not None and rest.model.name == read.model.name.lower()
+    has_same_model = (
+        rest.model is not None and reading.model is not None and rest.model.name == reading.model.name.lower()
+    )
     if not (has_same_model or task.command or task.model):
         certain = attrs.evolve(certain, model=rest.model)
-    if certain == read:
-        return read, ()
+    if certain == reading:
+        return reading, ()
     return certain, doubtful
 
 
 @functools.lru_cache(_MAX_CACHED)
-def _split(description: str, *, doubts_peaks: bool) -> tuple[Reading, tuple[str, ...]]:
+def _split_off_ambiguous_phrases(description: str, *, include_memory_limits: bool) -> tuple[Reading, tuple[str, ...]]:
     """Returns the reading of a text without its doubtful words, and those words. Without any, nothing is read."""
-    text = with_digits(" ".join(description.lower().split()))
+    text = numerals_to_digits(" ".join(description.lower().split()))
     no_needs = _NO_NEEDS
-    if doubts_peaks:
+    if include_memory_limits:
         no_needs = (_PEAK, *no_needs)
     patterns = [re.compile("|".join(no_needs))]  # compiled late, because only a task with a description needs it
     if not _ABOUT_CPUS.search(text):
@@ -140,7 +147,7 @@ def _split(description: str, *, doubts_peaks: bool) -> tuple[Reading, tuple[str,
     if not doubtful:
         return Reading(), ()
     try:
-        rest = described(Task(description=text), infer=True).reading
+        rest = with_description_parsed(Task(description=text), infer=True).reading
     except CapabilityError:  # what is left only looks like a requirement
         rest = None
     return rest or Reading(), tuple(doubtful)

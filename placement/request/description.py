@@ -22,20 +22,28 @@ from ...capabilities.engines.commands import (
 )
 from ...capabilities.requirement.requirement import PlacementRequirement
 from ...capabilities.requirement.spelling import spelling_cache_key
-from ..models.engine_defaults import VLLM_FRACTION
+from ..models.engine_defaults import VLLM_WHOLE_GPU_FRACTION
 from ..models.model import Engine, Model
-from ..models.name_parser import model_named
-from ..resources.demand import WHOLE, Demand
+from ..models.name_parser import model_from_name
+from ..resources.demand import MILLI_PER_UNIT, Demand
 from . import task as tasks
-from .engine_commands import ENGINES, use_of
+from .engine_commands import ENGINE_OF_PROGRAM, parse_engine_settings
 from .infer_task import infer_requirements
-from .model_parser import model_in, quantised_as_in, used_as_in
-from .needs_parser import GPU_NAME, MAX_READ, Stated, as_bare_range, as_requirement, bounded_labels, stated_in
+from .model_parser import parse_model, with_stated_quantisation, with_stated_tuning_and_engine
+from .needs_parser import (
+    GPU_NAME,
+    MAX_PARSED_CHARACTERS,
+    ParsedNeeds,
+    labels_with_range,
+    parse_if_range_requirement,
+    parse_if_requirement,
+    parse_needs,
+)
 from .negation import split_negations
-from .normalising import short_name
-from .task import Reading, Task, plain_task, task_with
+from .normalising import to_history_name
+from .task import Reading, Task, copy_task, to_plain_task
 
-_MODEL_CLASSES = (tasks.LOCAL_LLM, tasks.LONG_CONTEXT, tasks.LLAMA_CLASS)
+_MODEL_CLASSES = (tasks.LOCAL_LLM, tasks.LONG_CONTEXT, tasks.LLAMA_SERVER_CLASS)
 # Limit of cached tasks. Programs repeat a few, and reading one costs about as much as placing it.
 _MAX_CACHED = 256
 # The only negations that are read, each as a whole clause.
@@ -43,7 +51,7 @@ _NO_GPU = frozenset(f"{no} gpu{s}" for no in ("no", "without", "without a") for 
 _NO_FLASH = frozenset(f"{no} flash{gap}attention" for no in ("no", "without") for gap in " -")
 
 
-class _Parts(NamedTuple):
+class _SplitDescription(NamedTuple):
     """A description in parts. `text`: its words without the negated clauses, and without the command's flags."""
 
     text: str
@@ -51,7 +59,7 @@ class _Parts(NamedTuple):
     command: EngineCommand | None = None
 
 
-def described(task: Task, *, infer: bool) -> Task:
+def with_description_parsed(task: Task, *, infer: bool) -> Task:
     """Returns the task with what follows from its description, unless `infer` is off.
 
     Raises:
@@ -61,17 +69,17 @@ def described(task: Task, *, infer: bool) -> Task:
         task = attrs.evolve(task, model=attrs.evolve(task.model, context=task.context_tokens))
     if task.command or (infer and task.description.strip()):
         spelling = spelling_cache_key(task.requirement) if isinstance(task.requirement, PlacementRequirement) else ()
-        return _inferred(task, task.description if infer else "", spelling)
-    return _with_work(task) if task.description or task.model is not None else task
+        return _with_inferred_needs(task, task.description if infer else "", spelling)
+    return _with_history_name(task) if task.description or task.model is not None else task
 
 
 @functools.lru_cache(_MAX_CACHED)
-def task_of_text(text: str) -> Task:
+def task_from_description(text: str) -> Task:
     """Returns the task that a text alone describes. A text is much cheaper to look up than a `Task`."""
-    return described(Task(description=text), infer=True)
+    return with_description_parsed(Task(description=text), infer=True)
 
 
-def with_command_read(task: Task) -> Task:
+def with_command_parsed(task: Task) -> Task:
     """Parses the task's command if it starts an inference engine, and returns a copy with the result in `reading`.
 
     No other field changes. Returns the task itself if it has no such command, or already has a `reading`.
@@ -81,98 +89,102 @@ def with_command_read(task: Task) -> Task:
     words = tuple(map(str, task.command))  # a command for `subprocess` may have paths
     if parse_engine_command(words) is None:
         return task
-    # `described` needs a hashable task, and a subclass of `Task` may not be hashable.
-    plain = plain_task(task)
-    read = described(attrs.evolve(plain, command=words), infer=False).reading
+    # `with_description_parsed` needs a hashable task, and a subclass of `Task` may not be hashable.
+    plain = to_plain_task(task)
+    read = with_description_parsed(attrs.evolve(plain, command=words), infer=False).reading
     if read is not None and task.wants_gpu is not None:
         read = attrs.evolve(read, wants_gpu=task.wants_gpu)
-    return task_with(task, reading=read)
+    return copy_task(task, reading=read)
 
 
-def with_meant_range(task: Task, is_label: Callable[[str], bool]) -> Task:
+def with_label_range_required(task: Task, is_label: Callable[[str], bool]) -> Task:
     """Makes a bare range the task's requirement if some node has its label: `slots 4..8`, but not `frames 1..100`."""
     possible: PlacementRequirement | None = getattr(task, "possible_requirement", None)  # a stand-in may lack it
-    if possible is None or not any(map(is_label, bounded_labels(possible))):
+    if possible is None or not any(map(is_label, labels_with_range(possible))):
         return task
     requirement = (task.requirement or PlacementRequirement()).with_terms(*possible.constraints)
     return attrs.evolve(task, requirement=requirement, possible_requirement=None)
 
 
-def _with_work(task: Task) -> Task:
+def _with_history_name(task: Task) -> Task:
     """Names work without a known class by its words. Otherwise one failure would bar all such work from a node."""
     if task.workload_class not in ("", tasks.UNKNOWN_CLASS):
         return task
     model = "" if task.model is None else task.model.name or "a model"
-    return attrs.evolve(task, work=short_name(task.description) or short_name(model))
+    return attrs.evolve(task, work=to_history_name(task.description) or to_history_name(model))
 
 
 @functools.lru_cache(_MAX_CACHED)
-def _inferred(given: Task, description: str, _spelling: Hashable) -> Task:
+def _with_inferred_needs(given_task: Task, description: str, _spelling: Hashable) -> Task:
     """Returns the task with the needs that its words state. `_spelling` keeps equal requirements apart in the cache."""
-    whole = as_requirement(description.strip())
-    parts = _parts("" if whole is not None else description, given.command)
-    guess = infer_requirements(parts.text, lambda _: given.workload_class).task
-    stated = stated_in(parts.text, runs_a_model=guess.workload_class in _MODEL_CLASSES and given.model is None)
-    stated = stated if whole is None else Stated(requirement=whole)
-    requirement = stated.requirement or given.requirement
-    if stated.requirement is not None and given.requirement is not None:
-        requirement = given.requirement.with_terms(*stated.requirement.constraints)
+    whole = parse_if_requirement(description.strip())
+    parts = _split_description("" if whole is not None else description, given_task.command)
+    guess = infer_requirements(parts.text, lambda _: given_task.workload_class).task
+    stated = parse_needs(parts.text, runs_a_model=guess.workload_class in _MODEL_CLASSES and given_task.model is None)
+    stated = stated if whole is None else ParsedNeeds(requirement=whole)
+    requirement = stated.requirement or given_task.requirement
+    if stated.requirement is not None and given_task.requirement is not None:
+        requirement = given_task.requirement.with_terms(*stated.requirement.constraints)
     if stated.requirement is not None and requirement is not None:
         requirement.validate()
     task = attrs.evolve(
-        given,
+        given_task,
         workload_class=guess.workload_class,
-        required_tools=_union(given.required_tools, guess.required_tools),
-        min_free_ram_mb=max(given.min_free_ram_mb, guess.min_free_ram_mb),
-        context_tokens=max(given.context_tokens, guess.context_tokens),
-        prefers_turboquant=given.prefers_turboquant or guess.prefers_turboquant,
-        preferred_backends=_union(given.preferred_backends, guess.preferred_backends),
+        required_tools=_ordered_union(given_task.required_tools, guess.required_tools),
+        min_free_ram_mb=max(given_task.min_free_ram_mb, guess.min_free_ram_mb),
+        context_tokens=max(given_task.context_tokens, guess.context_tokens),
+        prefers_turboquant=given_task.prefers_turboquant or guess.prefers_turboquant,
+        preferred_backends=_ordered_union(given_task.preferred_backends, guess.preferred_backends),
         requirement=requirement,
-        possible_requirement=as_bare_range(description) if whole is None else None,
+        possible_requirement=parse_if_range_requirement(description) if whole is None else None,
     )
     if whole is None and stated.requirement is not None:
         task = attrs.evolve(task, implied_terms=stated.requirement.constraints)
-    reading = _reading(given, task, stated, parts)
+    reading = _build_reading(given_task, task, stated, parts)
     if parts.command is not None:
-        reading = _with_command(reading, given, parts.command)
+        reading = _apply_engine_command(reading, given_task, parts.command)
     serves = reading.model is not None and reading.model.engine is Engine.VLLM and reading.model.tuning is None
     if serves or (parts.command is not None and parts.command.engine == VLLM):
         reading = attrs.evolve(reading, least_compute=VLLM_MIN_COMPUTE)
-    return _with_work(attrs.evolve(task, reading=reading))
+    return _with_history_name(attrs.evolve(task, reading=reading))
 
 
-def _parts(description: str, words: tuple[str, ...]) -> _Parts:
-    text = " ".join(description[:MAX_READ].split())
+def _split_description(description: str, words: tuple[str, ...]) -> _SplitDescription:
+    text = " ".join(description[:MAX_PARSED_CHARACTERS].split())
     if (command := find_engine_command(text)) is not None:
         text = " ".join((*command.before, *command.beginning, command.model.rpartition(" ")[2], *command.rest))
     text, negated = split_negations(text)
-    return _Parts(
+    return _SplitDescription(
         text, negated, parse_engine_command(words) or (command if command and command.beginning[0] in text else None)
     )
 
 
-def _reading(given: Task, guessed: Task, stated: Stated, parts: _Parts) -> Reading:
+def _build_reading(given_task: Task, guessed: Task, stated: ParsedNeeds, parts: _SplitDescription) -> Reading:
     """Returns the reading. A model replaces the guesses that stand for one: free memory, and ollama as its engine."""
     if stated.compiles and stated.model is None and guessed.workload_class in _MODEL_CLASSES:
-        guessed = given  # `compile llama.cpp` runs no model
-    context = given.context_tokens or stated.context or _guessed_context(guessed, stated, parts.text)
-    model = None if guessed.is_apple else given.model or _model(stated, parts)
-    possible = model_named(stated.possible_model) if stated.possible_model and not guessed.is_apple else None
+        guessed = given_task  # `compile llama.cpp` runs no model
+    context = given_task.context_tokens or stated.context or _context_from_keywords(guessed, stated, parts.text)
+    model = None if guessed.is_apple else given_task.model or _choose_model(stated, parts)
+    possible = model_from_name(stated.possible_model) if stated.possible_model and not guessed.is_apple else None
     tools = guessed.required_tools
     if model is not None:
-        tools = tuple(tool for tool in tools if tool != tasks.OLLAMA or tool in (*given.required_tools, *stated.tools))
+        tools = tuple(
+            tool for tool in tools if tool != tasks.OLLAMA or tool in (*given_task.required_tools, *stated.tools)
+        )
     is_llm = guessed.workload_class in _MODEL_CLASSES and not guessed.is_apple
-    says_more = attrs.evolve(given, description="") != Task() or bool(guessed.preferred_backends or tools or context)
+    says_more = attrs.evolve(given_task, description="") != Task() or bool(
+        guessed.preferred_backends or tools or context
+    )
     wants_gpu = (is_llm or None) if stated.wants_gpu is None else stated.wants_gpu
     refuses_gpus = not _NO_GPU.isdisjoint(parts.negated)
     unread = tuple(clause for clause in parts.negated if clause not in _NO_GPU | _NO_FLASH)
     return Reading(
-        model=model and _used(model, given, context, parts),
-        possible_model=possible and _used(possible, given, context, parts),
+        model=model and _model_with_usage(model, given_task, context, parts),
+        possible_model=possible and _model_with_usage(possible, given_task, context, parts),
         wants_gpu=False if refuses_gpus else wants_gpu,
-        required_tools=_union(tools, stated.tools),
-        preferred_backends=_union(guessed.preferred_backends, stated.backends),
-        min_free_ram_mb=(guessed if model is None else given).min_free_ram_mb,
+        required_tools=_ordered_union(tools, stated.tools),
+        preferred_backends=_ordered_union(guessed.preferred_backends, stated.backends),
+        min_free_ram_mb=(guessed if model is None else given_task).min_free_ram_mb,
         context_tokens=context,
         demand=stated.demand,
         may_name_gpus=any(map(GPU_NAME.search, (stated.prose, *unread))),
@@ -185,63 +197,65 @@ def _reading(given: Task, guessed: Task, stated: Stated, parts: _Parts) -> Readi
     )
 
 
-def _model(stated: Stated, parts: _Parts) -> Model | None:
+def _choose_model(stated: ParsedNeeds, parts: _SplitDescription) -> Model | None:
     """Returns the model of the command, unless only the words have a size: `vllm serve a 70b model`."""
     if parts.command is None or not parts.command.model:
         return stated.model
-    model = model_named(parts.command.model, is_gguf=ENGINES[parts.command.engine] is not Engine.VLLM)
-    if model.has_size or model_in(_beside(parts)) is None:
-        return quantised_as_in(model, _beside(parts))
+    model = model_from_name(parts.command.model, is_gguf=ENGINE_OF_PROGRAM[parts.command.engine] is not Engine.VLLM)
+    if model.has_size or parse_model(_text_without_command_model(parts)) is None:
+        return with_stated_quantisation(model, _text_without_command_model(parts))
     return stated.model
 
 
-def _beside(parts: _Parts) -> str:
+def _text_without_command_model(parts: _SplitDescription) -> str:
     """Returns the text in lower case, without the model of its command."""
     model = "" if parts.command is None else parts.command.model
     return " ".join(word for word in parts.text.split() if not model.endswith(word)).lower()
 
 
-def _with_command(read: Reading, given: Task, command: EngineCommand) -> Reading:
+def _apply_engine_command(reading: Reading, given_task: Task, command: EngineCommand) -> Reading:
     """Returns the reading with the settings of the command. Flags of shoal win over them, and they over other words."""
-    use = use_of(command)
-    context = given.context_tokens or use.context or read.context_tokens
-    model = read.model and attrs.evolve(use.applied_to(read.model), context=context, tuning=None)
+    use = parse_engine_settings(command)
+    context = given_task.context_tokens or use.context or reading.context_tokens
+    model = reading.model and attrs.evolve(use.apply_to_model(reading.model), context=context, tuning=None)
     # vLLM takes one GPU unless it is told otherwise. A job must fit that; a question is told how many it needs.
-    milli = WHOLE * (use.gpus or int(bool(given.command) and use.engine is Engine.VLLM))
-    if model is not None and milli <= WHOLE and 0 < model.gpu_fraction < VLLM_FRACTION:
+    milli = MILLI_PER_UNIT * (use.gpu_count or int(bool(given_task.command) and use.engine is Engine.VLLM))
+    if model is not None and milli <= MILLI_PER_UNIT and 0 < model.gpu_fraction < VLLM_WHOLE_GPU_FRACTION:
         model = attrs.evolve(model, may_split=not milli)
         # Without a size there is no way to choose, but the part that vLLM takes is known.
-        milli = 0 if model.has_size else math.ceil(round(WHOLE * model.gpu_fraction, 3))
+        milli = 0 if model.has_size else math.ceil(round(MILLI_PER_UNIT * model.gpu_fraction, 3))
     return attrs.evolve(
-        read,
+        reading,
         model=model,
         context_tokens=context,
-        wants_gpu=False if use.is_on_cpu else read.wants_gpu is not False,
-        demand=attrs.evolve(read.demand or Demand(), gpu_milli=milli) if milli else read.demand,
+        wants_gpu=False if use.is_on_cpu else reading.wants_gpu is not False,
+        demand=attrs.evolve(reading.demand or Demand(), gpu_milli=milli) if milli else reading.demand,
         starts_server=use.engine is not Engine.OLLAMA,
-        unread=(*use.unread_for(model), *(word for word in read.unread if word != command.model)),
+        unread=(*use.ignored_flags_for(model), *(word for word in reading.unread if word != command.model)),
         is_empty=False,
     )
 
 
-def _guessed_context(guessed: Task, stated: Stated, text: str) -> int:
+def _context_from_keywords(guessed: Task, stated: ParsedNeeds, text: str) -> int:
     """Returns the context of phrases such as `long context`. The 128k in a model's name is only its maximum."""
     if stated.model is None or not guessed.context_tokens:
         return guessed.context_tokens
     return infer_requirements(text.replace(stated.model.name, " ")).task.context_tokens
 
 
-def _used(model: Model, given: Task, context: int, parts: _Parts) -> Model:
-    sentence, is_given = parts.text.lower(), model is given.model
+def _model_with_usage(model: Model, given_task: Task, context: int, parts: _SplitDescription) -> Model:
+    sentence, is_given = parts.text.lower(), model is given_task.model
     if is_given:
-        model = quantised_as_in(model, _beside(parts))
+        model = with_stated_quantisation(model, _text_without_command_model(parts))
         if parts.command is not None and not (model.quantisation or model.weights_mb):
             # `--model qwen2.5:14b` leaves open which files run, and `vllm serve Qwen/Qwen2.5-14B-AWQ` says it.
-            model = quantised_as_in(model, parts.command.model.lower().rstrip("/").rpartition("/")[2])
+            model = with_stated_quantisation(model, parts.command.model.lower().rstrip("/").rpartition("/")[2])
     has_flash = model.flash_attention and _NO_FLASH.isdisjoint(parts.negated)
-    model = used_as_in(sentence, model, None if parts.command is None else ENGINES[parts.command.engine])
+    model = with_stated_tuning_and_engine(
+        sentence, model, None if parts.command is None else ENGINE_OF_PROGRAM[parts.command.engine]
+    )
     return attrs.evolve(model, context=context, is_given=is_given, flash_attention=has_flash)
 
 
-def _union(first: tuple[str, ...], then: tuple[str, ...]) -> tuple[str, ...]:
+def _ordered_union(first: tuple[str, ...], then: tuple[str, ...]) -> tuple[str, ...]:
     return tuple(dict.fromkeys((*first, *then)))

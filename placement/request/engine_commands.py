@@ -14,10 +14,10 @@ import attrs
 
 from ...capabilities.engines.commands import FLAG_TABLES, LLAMA_SERVER, OLLAMA, VLLM, EngineCommand
 from ..models.model import CACHE_BITS, Engine, Model
-from ..models.name_parser import quantisation_in
-from ..models.need import BITS
+from ..models.name_parser import parse_quantisation
+from ..models.need import BITS_PER_WEIGHT
 
-ENGINES = {OLLAMA: Engine.OLLAMA, LLAMA_SERVER: Engine.LLAMA_CPP, VLLM: Engine.VLLM}
+ENGINE_OF_PROGRAM = {OLLAMA: Engine.OLLAMA, LLAMA_SERVER: Engine.LLAMA_CPP, VLLM: Engine.VLLM}
 
 _MAX_COUNT = 4096
 # vLLM takes `32k` for 32 000 and `32K` for 32 768.
@@ -40,7 +40,7 @@ _OFFLOADING = frozenset(
 )
 
 
-def _tokens(text: str) -> int:
+def _parse_context(text: str) -> int:
     if text in ("auto", "-1"):
         return _LEAST_CONTEXT
     found = re.fullmatch(r"([0-9]{1,9}(?:\.[0-9]{1,3})?)([kKmM]?)", text)
@@ -49,20 +49,20 @@ def _tokens(text: str) -> int:
     return tokens
 
 
-def _count(text: str) -> int:
+def _parse_count(text: str) -> int:
     """Returns 0 for -1, with which llama-server chooses the number itself."""
     if not -1 <= (count := int(text)) <= _MAX_COUNT:
         raise ValueError(text)
     return max(0, count)
 
 
-def _fraction(text: str) -> float:
+def _parse_fraction(text: str) -> float:
     if not 0 < (fraction := float(text)) <= 1:
         raise ValueError(text)
     return fraction
 
 
-def _cache_type(text: str) -> str:
+def _parse_cache_type(text: str) -> str:
     text = text.lower()
     name = text if text in CACHE_BITS else _CACHE_TYPES.get(text, text.partition("_")[0])
     if name and name not in CACHE_BITS:
@@ -71,33 +71,33 @@ def _cache_type(text: str) -> str:
 
 
 _MEANINGS: Mapping[str, Callable[[str], Any]] = {
-    "context": _tokens,
-    **dict.fromkeys(("cache_type", "key_type", "value_type"), _cache_type),
+    "context": _parse_context,
+    **dict.fromkeys(("cache_type", "key_type", "value_type"), _parse_cache_type),
     **dict.fromkeys(("flash_attention", "expert_parallel"), lambda text: _SWITCH[text.lower()]),
-    **dict.fromkeys(("parallel", "tensor_parallel", "pipeline_parallel", "data_parallel"), _count),
-    "gpu_fraction": _fraction,
-    "gpu_layers": lambda text: _ALL_LAYERS if text == "all" else None if text in ("auto", "-1") else _count(text),
+    **dict.fromkeys(("parallel", "tensor_parallel", "pipeline_parallel", "data_parallel"), _parse_count),
+    "gpu_fraction": _parse_fraction,
+    "gpu_layers": lambda text: _ALL_LAYERS if text == "all" else None if text in ("auto", "-1") else _parse_count(text),
     "devices": lambda text: 0 if text == "none" else len(text.split(",")),
     "split": lambda text: sum(float(part) > 0 for part in re.split("[,/]", text)),
-    "quantisation": lambda text: "4BIT" if text == "bitsandbytes" else quantisation_in(text.lower()),
+    "quantisation": lambda text: "4BIT" if text == "bitsandbytes" else parse_quantisation(text.lower()),
     "dtype": _DTYPES.__getitem__,
 }
 _OF_MODEL = ("key_type", "value_type", "flash_attention", "parallel", "gpu_fraction")
 
 
-class Use(NamedTuple):
-    """The meaning of a command. `values`: its settings. `unread`: the flags and values that have no meaning here."""
+class EngineSettings(NamedTuple):
+    """The meaning of a command. `values`: its settings. `ignored_flags`: flags and values without a meaning here."""
 
     engine: Engine
     values: Mapping[str, Any]
-    unread: tuple[str, ...]
+    ignored_flags: tuple[str, ...]
 
     @property
     def context(self) -> int:
         return self.values.get("context", 0)
 
     @property
-    def gpus(self) -> int:
+    def gpu_count(self) -> int:
         """The number of GPUs that the command asks for; 0 if it does not say."""
         sizes = [self.values.get(f"{kind}_parallel") for kind in ("tensor", "pipeline", "data")]
         if any(sizes):
@@ -108,7 +108,7 @@ class Use(NamedTuple):
     def is_on_cpu(self) -> bool:
         return 0 in (self.values.get("gpu_layers"), self.values.get("devices"))
 
-    def applied_to(self, model: Model) -> Model:
+    def apply_to_model(self, model: Model) -> Model:
         fields = dict.fromkeys(("key_type", "value_type"), self.values.get("cache_type", ""))
         fields |= {name: self.values[name] for name in _OF_MODEL if name in self.values}
         model = attrs.evolve(
@@ -117,36 +117,40 @@ class Use(NamedTuple):
             # Experts are nearly all of the weights.
             replicas=1 if self.values.get("expert_parallel") else self.values.get("data_parallel") or 1,
             keeps_context=self.engine is Engine.LLAMA_CPP and self.values.get("context") == 0,
-            pins_layers=self._gpu_layers >= _layers_of(model) and _OFFLOADING.isdisjoint(self.unread),
+            pins_layers=self._gpu_layers >= _layer_count(model) and _OFFLOADING.isdisjoint(self.ignored_flags),
             **fields,
         )
         # vLLM converts weights while it loads them, unless they are quantised already.
         converted = self.values.get("quantisation") or self.values.get("dtype")
         if not converted or (model.quantisation or "BF16") not in _UNQUANTISED:
             return model
-        bits = BITS.get(model.quantisation) or model.bits or BITS["BF16"]
-        if bits < BITS["BF16"]:  # quantised, to a type without a name
+        bits = BITS_PER_WEIGHT.get(model.quantisation) or model.bits or BITS_PER_WEIGHT["BF16"]
+        if bits < BITS_PER_WEIGHT["BF16"]:  # quantised, to a type without a name
             return model
-        ratio = BITS[converted] / bits
-        model = attrs.evolve(model, bits=BITS[converted], weights_mb=math.ceil(model.weights_mb * ratio))
-        if model.has_count or model.quantisation:
+        ratio = BITS_PER_WEIGHT[converted] / bits
+        model = attrs.evolve(model, bits=BITS_PER_WEIGHT[converted], weights_mb=math.ceil(model.weights_mb * ratio))
+        if model.has_parameter_count or model.quantisation:
             return attrs.evolve(model, quantisation=converted, bits=0)
         return model
 
-    def unread_for(self, model: Model | None) -> tuple[str, ...]:
-        """Returns `unread`, and a number of layers that leaves a part of this model in main memory."""
-        return (*self.unread, f"-ngl {self._gpu_layers}") if 0 < self._gpu_layers < _layers_of(model) else self.unread
+    def ignored_flags_for(self, model: Model | None) -> tuple[str, ...]:
+        """Returns `ignored_flags`, and a number of layers that leaves a part of this model in main memory."""
+        return (
+            (*self.ignored_flags, f"-ngl {self._gpu_layers}")
+            if 0 < self._gpu_layers < _layer_count(model)
+            else self.ignored_flags
+        )
 
     @property
     def _gpu_layers(self) -> int:
         return self.values.get("gpu_layers") or 0
 
 
-def _layers_of(model: Model | None) -> int:
+def _layer_count(model: Model | None) -> int:
     return _ALL_LAYERS if model is None or model.attention is None else min(_ALL_LAYERS, model.attention.layers)
 
 
-def use_of(command: EngineCommand) -> Use:
+def parse_engine_settings(command: EngineCommand) -> EngineSettings:
     values, unread = dict[str, Any](), list(command.unread)
     for setting, text in command.settings.items():
         try:
@@ -154,4 +158,4 @@ def use_of(command: EngineCommand) -> Use:
                 values[setting] = _MEANINGS[setting](text)
         except (ValueError, KeyError):
             unread.append(f"{FLAG_TABLES[command.engine].settings[setting].split()[0]} {text}")
-    return Use(ENGINES[command.engine], values, tuple(unread))
+    return EngineSettings(ENGINE_OF_PROGRAM[command.engine], values, tuple(unread))

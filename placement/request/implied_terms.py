@@ -10,13 +10,13 @@ from ...capabilities.requirement.terms import Constraint
 from .task import Task
 
 
-def implying(task: Task, *terms: Constraint) -> Task:
+def add_implied_terms(task: Task, *terms: Constraint) -> Task:
     """Adds terms to the task's requirement, and notes that the caller has not put them there."""
     requirement = (task.requirement or PlacementRequirement()).with_terms(*terms)
     return attrs.evolve(task, requirement=requirement, implied_terms=(*task.implied_terms, *terms))
 
 
-def with_implied_terms(fallback: PlacementRequirement, task: Task) -> PlacementRequirement:
+def fallback_with_implied_terms(fallback: PlacementRequirement, task: Task) -> PlacementRequirement:
     """Returns the requirement that the task has with this fallback.
 
     A fallback replaces the caller's own terms. It replaces an implied term only if it says something new on the same
@@ -26,10 +26,10 @@ def with_implied_terms(fallback: PlacementRequirement, task: Task) -> PlacementR
     implied = [term for term in terms if term in task.implied_terms]
     if not implied or len(implied) == len(terms):
         return fallback
-    changed = {_subject(term) for term in all_terms(each for each in fallback.constraints if each not in terms)}
-    kept = (term for term in implied if _subject(term) not in changed and term not in fallback.constraints)
+    changed = {_term_subject(term) for term in all_terms(each for each in fallback.constraints if each not in terms)}
+    kept = (term for term in implied if _term_subject(term) not in changed and term not in fallback.constraints)
     return fallback.with_terms(*kept)
 
 
-def _subject(term: Constraint) -> str:
+def _term_subject(term: Constraint) -> str:
     return "gpu" if has_gpu_requirement(PlacementRequirement((term,))) else term.key

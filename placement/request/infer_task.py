@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable
 import attrs
 
 from . import task as tasks
-from .normalising import words_of
+from .normalising import normalise_words
 from .task import Task
 
 _RUNTIME_LLAMA = ("llama cpp", "llama cli", "llama server")
@@ -57,7 +57,7 @@ _BACKENDS = (
 
 
 @attrs.frozen
-class Profile:
+class WorkloadProfile:
     """The needs of a class of work: tools, minimum and typical peak memory in MiB, backends."""
 
     tools: tuple[str, ...] = ()
@@ -68,17 +68,17 @@ class Profile:
 
 
 PROFILES = {
-    tasks.APPLE_CLASS: Profile(tools=(tasks.APPLE_TOOL,), backends=(tasks.APPLE_TOOL,)),
-    tasks.LLAMA_CLASS: Profile((tasks.LLAMA_SERVER,), 6144, 8192, (tasks.LLAMA_CPP,)),
-    tasks.LONG_CONTEXT: Profile(floor_mb=6144, peak_hint_mb=10240, turboquant=True),
-    tasks.LOCAL_LLM: Profile(peak_hint_mb=6144),
-    "repo-analysis": Profile(("git",), 0, 1024),
-    "go-build": Profile(("go", "git"), 0, 2048),
-    "docker-build": Profile(("docker",), 0, 4096),
-    "indexing-io": Profile(floor_mb=2048, peak_hint_mb=2048),
-    "batch-script": Profile(peak_hint_mb=512),
+    tasks.APPLE_CLASS: WorkloadProfile(tools=(tasks.APPLE_TOOL,), backends=(tasks.APPLE_TOOL,)),
+    tasks.LLAMA_SERVER_CLASS: WorkloadProfile((tasks.LLAMA_SERVER,), 6144, 8192, (tasks.LLAMA_CPP,)),
+    tasks.LONG_CONTEXT: WorkloadProfile(floor_mb=6144, peak_hint_mb=10240, turboquant=True),
+    tasks.LOCAL_LLM: WorkloadProfile(peak_hint_mb=6144),
+    "repo-analysis": WorkloadProfile(("git",), 0, 1024),
+    "go-build": WorkloadProfile(("go", "git"), 0, 2048),
+    "docker-build": WorkloadProfile(("docker",), 0, 4096),
+    "indexing-io": WorkloadProfile(floor_mb=2048, peak_hint_mb=2048),
+    "batch-script": WorkloadProfile(peak_hint_mb=512),
 }
-_NO_PROFILE = Profile()
+_NO_PROFILE = WorkloadProfile()
 
 
 @attrs.frozen
@@ -89,7 +89,7 @@ class Inference:
     also_matched: tuple[str, ...] = ()
 
 
-def peak_hint(workload_class: str) -> int:
+def typical_peak_memory_mb(workload_class: str) -> int:
     """Returns the typical peak memory of a class of work in MiB; 0 when unknown."""
     return PROFILES.get(workload_class, _NO_PROFILE).peak_hint_mb
 
@@ -102,14 +102,14 @@ def infer_requirements(description: str, classifier: Callable[[str], str] | None
         classifier: Takes the description and returns a class of work. If it raises or returns no text, keywords
             decide.
     """
-    words = _Words(description)
-    given_class = _ask(classifier, description)
-    matched: tuple[str, ...] = () if given_class else _matching_classes(words)
+    words = _KeywordMatcher(description)
+    given_class = _run_classifier(classifier, description)
+    matched: tuple[str, ...] = () if given_class else _matching_workload_classes(words)
     workload_class = given_class or (matched[0] if matched else tasks.UNKNOWN_CLASS)
-    return Inference(_task_of(description, words, workload_class), matched[1:])
+    return Inference(_build_task(description, words, workload_class), matched[1:])
 
 
-def _ask(classifier: Callable[[str], str] | None, description: str) -> str:
+def _run_classifier(classifier: Callable[[str], str] | None, description: str) -> str:
     if classifier is None:
         return ""
     try:
@@ -119,29 +119,32 @@ def _ask(classifier: Callable[[str], str] | None, description: str) -> str:
     return answer if type(answer) is str else ""
 
 
-class _Words:
+class _KeywordMatcher:
     """The canonical text of a description, to search for words and phrases."""
 
     def __init__(self, description: str) -> None:
-        self._text = f" {words_of(description)} "
+        self._text = f" {normalise_words(description)} "
 
-    def any(self, *phrases: str) -> bool:
+    def contains_any(self, *phrases: str) -> bool:
         return any(f" {phrase} " in self._text for phrase in phrases)
 
 
-def _matching_classes(words: _Words) -> tuple[str, ...]:
+def _matching_workload_classes(words: _KeywordMatcher) -> tuple[str, ...]:
     """Returns all classes of work whose keywords match, by priority."""
-    long = words.any(*_LONG)
-    llm = _is_llm(words, long=long)
+    long = words.contains_any(*_LONG)
+    llm = _is_llm_inference(words, long=long)
     signals = (
-        (words.any(*_APPLE), tasks.APPLE_CLASS),
-        (words.any(*_RUNTIME_LLAMA), tasks.LLAMA_CLASS),
+        (words.contains_any(*_APPLE), tasks.APPLE_CLASS),
+        (words.contains_any(*_RUNTIME_LLAMA), tasks.LLAMA_SERVER_CLASS),
         (llm, tasks.LOCAL_LLM),
-        (_is_repo(words), "repo-analysis"),
-        (_is_go(words), "go-build"),
-        (_is_docker(words), "docker-build"),
-        (words.any(*_INDEX) or (words.any("index") and _is_corpus(words)), "indexing-io"),
-        (words.any(*_BATCH) or (words.any("batch") and words.any("script", "job")), "batch-script"),
+        (_is_repo_analysis(words), "repo-analysis"),
+        (_is_go_build(words), "go-build"),
+        (_is_docker_build(words), "docker-build"),
+        (words.contains_any(*_INDEX) or (words.contains_any("index") and _mentions_corpus(words)), "indexing-io"),
+        (
+            words.contains_any(*_BATCH) or (words.contains_any("batch") and words.contains_any("script", "job")),
+            "batch-script",
+        ),
         (long, tasks.LONG_CONTEXT),
     )
     matched = [name for hit, name in signals if hit]
@@ -150,57 +153,63 @@ def _matching_classes(words: _Words) -> tuple[str, ...]:
     return tuple(matched)
 
 
-def _is_llm(words: _Words, *, long: bool) -> bool:
-    action, size, runtime = words.any(*_ACTION), words.any(*_SIZE), words.any(*_RUNTIME)
-    model, local = words.any("model"), words.any("local")
+def _is_llm_inference(words: _KeywordMatcher, *, long: bool) -> bool:
+    action, size, runtime = words.contains_any(*_ACTION), words.contains_any(*_SIZE), words.contains_any(*_RUNTIME)
+    model, local = words.contains_any("model"), words.contains_any("local")
     return (
-        words.any(*_LLM)
+        words.contains_any(*_LLM)
         or (action and ((local and model) or size))
-        or (words.any("inference") and (model or size or runtime or long))
+        or (words.contains_any("inference") and (model or size or runtime or long))
         or (action and runtime and (model or size or local or long))
     )
 
 
-def _is_repo(words: _Words) -> bool:
-    verb = words.any("analyze", "review", "scan", "inspect", "clone")
+def _is_repo_analysis(words: _KeywordMatcher) -> bool:
+    verb = words.contains_any("analyze", "review", "scan", "inspect", "clone")
     return (
-        words.any(*_REPO)
-        or (verb and words.any("repo", "repository", "codebase"))
-        or (words.any("commit") and words.any("repo", "repository", "history"))
+        words.contains_any(*_REPO)
+        or (verb and words.contains_any("repo", "repository", "codebase"))
+        or (words.contains_any("commit") and words.contains_any("repo", "repository", "history"))
     )
 
 
-def _is_go(words: _Words) -> bool:
-    return words.any(*_GO) or (words.any("go") and words.any("build", "compile", "test"))
+def _is_go_build(words: _KeywordMatcher) -> bool:
+    return words.contains_any(*_GO) or (words.contains_any("go") and words.contains_any("build", "compile", "test"))
 
 
-def _is_docker(words: _Words) -> bool:
-    return words.any(*_DOCKER) or (words.any("docker") and words.any("build", "container", "image", "spin up"))
+def _is_docker_build(words: _KeywordMatcher) -> bool:
+    return words.contains_any(*_DOCKER) or (
+        words.contains_any("docker") and words.contains_any("build", "container", "image", "spin up")
+    )
 
 
-def _is_corpus(words: _Words) -> bool:
-    return words.any("filesystem", "files", "documents", "corpus")
+def _mentions_corpus(words: _KeywordMatcher) -> bool:
+    return words.contains_any("filesystem", "files", "documents", "corpus")
 
 
-def _task_of(description: str, words: _Words, workload_class: str) -> Task:
+def _build_task(description: str, words: _KeywordMatcher, workload_class: str) -> Task:
     profile = PROFILES.get(workload_class, _NO_PROFILE)
-    names_ollama, other_backend = words.any("ollama"), words.any(*_OTHER_BACKENDS)
+    names_ollama, other_backend = words.contains_any("ollama"), words.contains_any(*_OTHER_BACKENDS)
     tools, floor = [*profile.tools], profile.floor_mb
     if workload_class in (tasks.LOCAL_LLM, tasks.LONG_CONTEXT):
-        floor = max(floor, _first(words, _FLOORS))
-        sized = words.any("llm", "13b", "14b", "32b", "34b", "70b", "inference")
+        floor = max(floor, _first_matching_amount(words, _FLOORS))
+        sized = words.contains_any("llm", "13b", "14b", "32b", "34b", "70b", "inference")
         if names_ollama or (sized and not other_backend):
             tools.append(tasks.OLLAMA)
     # The description can imply more tools, whichever class of work was chosen for it.
-    for implied, name in ((_is_repo, "repo-analysis"), (_is_go, "go-build"), (_is_docker, "docker-build")):
+    for implied, name in (
+        (_is_repo_analysis, "repo-analysis"),
+        (_is_go_build, "go-build"),
+        (_is_docker_build, "docker-build"),
+    ):
         if implied(words):
             tools += PROFILES[name].tools
     if names_ollama and not other_backend:
         tools.append(tasks.OLLAMA)
-    tokens = _first(words, _CONTEXTS)
+    tokens = _first_matching_amount(words, _CONTEXTS)
     if tokens > 0:
         floor = max(floor, next((mb for least, mb in _CONTEXT_FLOORS if tokens >= least), 0))
-    named = [backend for phrases, backend in _BACKENDS if words.any(*phrases)]
+    named = [backend for phrases, backend in _BACKENDS if words.contains_any(*phrases)]
     return Task(
         description=description,
         workload_class=workload_class,
@@ -212,8 +221,8 @@ def _task_of(description: str, words: _Words, workload_class: str) -> Task:
     )
 
 
-def _first(words: _Words, table: Iterable[tuple[tuple[str, ...], int]]) -> int:
-    return next((amount for phrases, amount in table if words.any(*phrases)), 0)
+def _first_matching_amount(words: _KeywordMatcher, table: Iterable[tuple[tuple[str, ...], int]]) -> int:
+    return next((amount for phrases, amount in table if words.contains_any(*phrases)), 0)
 
 
 def _unique(names: Iterable[str]) -> tuple[str, ...]:

@@ -15,7 +15,7 @@ from collections.abc import Callable
 import attrs
 
 from ...capabilities.values.values import CapValue
-from .numerals import with_digits
+from .numerals import numerals_to_digits
 from .task import Task
 
 # Size of the cache of descriptions, which helps because programs tend to repeat a few descriptions.
@@ -26,7 +26,7 @@ _PAIR = re.compile(rf"(?<![\w./:=-])(?=(({_WORD}):? ({_WORD})))")
 _ON_NAME = re.compile(rf"(?<!\S)on (?:(?:node|host|machine) |(?!(?:an?|the|gpus?)(?![\w-])))({_WORD})")
 
 
-def is_spelled(value: CapValue | None, word: str) -> bool:
+def word_matches_value(value: CapValue | None, word: str) -> bool:
     """Returns True if a word from a task's description names this label value.
 
     The word must be in lower case, with spelled-out numbers already converted to digits.
@@ -34,15 +34,17 @@ def is_spelled(value: CapValue | None, word: str) -> bool:
     if value is None:
         return False
     text = str(value).lower()
-    return word == text or (word[-1].isdecimal() and word == with_digits(text))
+    return word == text or (word[-1].isdecimal() and word == numerals_to_digits(text))
 
 
-def cluster_words(rest: str, is_label: Callable[[str, str], bool], is_node: Callable[[str], bool]) -> tuple[str, ...]:
-    """Returns the phrases in `rest` that name a label and its value (`rack a`), or a node (`on box`).
+def find_label_and_node_mentions(
+    unparsed: str, is_label: Callable[[str, str], bool], is_node: Callable[[str], bool]
+) -> tuple[str, ...]:
+    """Returns the phrases in `unparsed` that name a label and its value (`rack a`), or a node (`on box`).
 
-    `rest`: the part of the description that the parser did not use (`Reading.rest`).
+    `unparsed`: the part of the description that the parser did not use (`Reading.rest`).
     """
-    labels, nodes = _candidates(rest)
+    labels, nodes = _possible_mentions(unparsed)
     return (
         *(words for words, key, value in labels if is_label(key, value)),
         *(words for words, name in nodes if is_node(name)),
@@ -50,20 +52,21 @@ def cluster_words(rest: str, is_label: Callable[[str, str], bool], is_node: Call
 
 
 @functools.lru_cache(_MAX_CACHED)
-def _candidates(rest: str) -> tuple[list[tuple[str, str, str]], list[tuple[str, str]]]:
+def _possible_mentions(unparsed: str) -> tuple[list[tuple[str, str, str]], list[tuple[str, str]]]:
     """Returns two lists of phrases: possible labels as (phrase, key, value), and possible nodes as (phrase, name)."""
-    return _PAIR.findall(rest), [(found[0], found[1]) for found in _ON_NAME.finditer(rest)]
+    return _PAIR.findall(unparsed), [(found[0], found[1]) for found in _ON_NAME.finditer(unparsed)]
 
 
-def with_cluster_words(task: Task, find: Callable[[str], tuple[str, ...]]) -> Task:
+def with_mentions_recorded(task: Task, find_mentions: Callable[[str], tuple[str, ...]]) -> Task:
     """Returns the task with the unparsed phrases that name a label or a node added to `reading.left_over`.
 
-    `find` takes the unparsed text and returns those phrases, usually by calling `cluster_words`.
+    `find_mentions` takes the unparsed text and returns those phrases, usually by calling
+    `find_label_and_node_mentions`.
     """
     read = getattr(task, "reading", None)  # a mock or another duck-typed task may lack `reading`
     if read is None or not read.rest:
         return task
-    words = find(read.rest)
+    words = find_mentions(read.rest)
     if not words:
         return task
     left_over = tuple(dict.fromkeys((*read.left_over, *words)))

@@ -18,14 +18,20 @@ from ...capabilities.values.amounts import MEBIBYTE, UNITS
 from ...capabilities.values.errors import CapabilityError
 from ...capabilities.values.labels import LABELS, lookup_label, tool_label
 from ..models.model import Model
-from ..resources.demand import WHOLE, Demand
-from .model_parser import context_in, model_in, other_models_in, possible_model_in
-from .numerals import COUNT, count_of, with_digits
-from .unparsed_hardware import Span, hardware_words, lost_comparisons, without, without_commands
-from .unparsed_terms import AT_MOST, terms_in, unread_in
+from ..resources.demand import MILLI_PER_UNIT, Demand
+from .model_parser import find_additional_models, find_possible_model_name, parse_context_length, parse_model
+from .numerals import COUNT_PATTERN, numerals_to_digits, parse_count
+from .unparsed_hardware import (
+    Span,
+    blank_out_command_line,
+    blank_out_spans,
+    ignored_comparisons,
+    unparsed_hardware_phrases,
+)
+from .unparsed_terms import UPPER_BOUND_PHRASE, find_requirement_terms, find_unparsed_phrases
 
 # Limit of the characters that are read. A longer description is a command line or a prompt, which begins with its work.
-MAX_READ = 1024
+MAX_PARSED_CHARACTERS = 1024
 
 _TERM = re.compile(r"(?<![^\s,])[!(]?(?:([a-z][\w./-]*) ?(?:[<>!=~]=?) ?[^\s,]+|gpu\[[^\]]*\][^\s,]*)")
 # The settings of a command, such as `train.py arch=resnet50`, are no terms.
@@ -38,14 +44,16 @@ _NUMBER = re.compile(r"[<>=]\s*number\(")
 _GPU = r"(?:gpus?|graphics cards?|vram|video memory)\b"
 _AMOUNT = re.compile(r"(?:(?<![\w.])|(?<=[0-9]x))([0-9]{1,7}(?:[.,][0-9]{1,2})?) ?([mgt])(ib|b|igs?)?\b")
 # Up to three words may describe a GPU: `two free 24 GB GPUs`.
-_GPUS = re.compile(rf"{COUNT}(?: ?x ?|[ -])(?:(?:[0-9.]+ ?[gt]i?b?|[a-z]+[0-9]*) ){{0,3}}?(?:gpus?|graphics cards?)\b")
+_GPUS = re.compile(
+    rf"{COUNT_PATTERN}(?: ?x ?|[ -])(?:(?:[0-9.]+ ?[gt]i?b?|[a-z]+[0-9]*) ){{0,3}}?(?:gpus?|graphics cards?)\b"
+)
 _HALF_A_GPU = re.compile(r"\bhalf (?:of )?an? gpu\b")
 GPU_NAME = re.compile(
     r"(?:(?<![^\s(])|(?<=[0-9]x)(?<![0-9]{3}x))(?:[a-z]{1,3}[0-9]{1,4}[a-z]{0,2}|[0-9]{3,4}s?)(?=[\s,)]|\.?$)"
 )
 """Finds words that have the form of a GPU's name."""
 _JOINING = re.compile(r"\b(?:on|with|for|and|of|using|in|that|model)\b")
-_CORES = re.compile(rf"(?!multi|several){COUNT}(?: free| cpu)?[ -](?:cores?|v?cpus?|threads)\b")
+_CORES = re.compile(rf"(?!multi|several){COUNT_PATTERN}(?: free| cpu)?[ -](?:cores?|v?cpus?|threads)\b")
 _OF = r"(?: (?:of|free|unified|system|main|with|having|at least|more than|over|each|[0-9a-z]+ cores and)|:| ?>=?)*"
 _GPU_AFTER = re.compile(rf"\+?{_OF}(?: nvidia| amd)? (?:{_GPU}|cards?\b)")
 _RAM_AFTER = re.compile(rf"\+?{_OF} (ram|memory)\b")
@@ -67,17 +75,17 @@ _CPU_WORK = re.compile(r"\b(?:compil|(?:re)?build|transcod|encod|compress|render
 _VENDOR = re.compile(r"\b(nvidia|amd|intel) (?:[0-9.]+ ?gi?b )?gpus?\b")
 
 
-def _platform(names: str) -> str:
+def _platform_pattern(names: str) -> str:
     """Returns the pattern of a platform where it names the machine, and not the target of a build."""
     where = r"\bon (?:an? |the )?(?:(?:arm64|amd64|linux) )?"
     return rf"{where}(?:{names})(?![\w.-]*\w)|\b(?:{names}) (?:machine|node|box|server)\b"
 
 
 _IMPLIED_TERMS = {
-    "arch=arm64": re.compile(_platform("arm64|aarch64|arm")),
-    "arch=amd64": re.compile(_platform("amd64|x86[-_]64|x86")),
-    "os=darwin": re.compile(rf"{_platform('macos|mac')}|\bxcodebuild\b|_videotoolbox\b"),
-    "os=linux": re.compile(_platform("linux")),
+    "arch=arm64": re.compile(_platform_pattern("arm64|aarch64|arm")),
+    "arch=amd64": re.compile(_platform_pattern("amd64|x86[-_]64|x86")),
+    "os=darwin": re.compile(rf"{_platform_pattern('macos|mac')}|\bxcodebuild\b|_videotoolbox\b"),
+    "os=linux": re.compile(_platform_pattern("linux")),
     "gpu[vendor=nvidia]": re.compile(r"_nvenc\b|\boptix\b"),
 }
 _BACKEND = re.compile(r"\b(?:cuda|rocm)\b")
@@ -89,7 +97,7 @@ _ARGUMENT = re.compile(r" (?:-\w|(?:all|build|check|install|test)\b|[\w/]+\.[a-z
 
 
 @attrs.frozen(kw_only=True)
-class Stated:
+class ParsedNeeds:
     """The needs that a description states.
 
     `possible_model`: a word that is a model if an engine has it. `wants_gpu`: None if the words do not say.
@@ -117,47 +125,53 @@ class Stated:
         return not (any(needs) or self.is_cpu_work) and self.wants_gpu is None
 
 
-def stated_in(text: str, *, runs_a_model: bool) -> Stated:
+def parse_needs(text: str, *, runs_a_model: bool) -> ParsedNeeds:
     """Reads one line. `runs_a_model`: its keywords say so. Raises CapabilityError for an invalid term in it."""
     found = () if _COMMAND_LINE.search(text) else _TERM.finditer(text)
     terms = [match[0] for match in found if match[1] is None or lookup_label(match[1]) is not None]
     for term in terms:
         text = text.replace(term, "")
-    lower, model = text.lower(), model_in(text)
+    lower, model = text.lower(), parse_model(text)
     terms += [f"gpu[vendor={vendor}]" for vendor in _VENDOR.findall(lower)[:1]]
     terms += [term for term, pattern in _IMPLIED_TERMS.items() if pattern.search(lower)]
     running = _COMPILED.sub("", lower)
     is_for_gpus = _GPU_ITSELF.search(lower) or _GPU_WORK.search(running)
     wants_gpu = False if _ON_CPU.search(lower) else True if is_for_gpus else None
-    (context, of_context), prose = context_in(lower), prose_of(text)
+    (context, of_context), prose = parse_context_length(lower), text_before_command_line(text)
     flags = [found[0] for found in _PARALLEL.finditer(lower)] + ["--model"] * (model is not None)
     # The pattern of a context matches only the end of a flag such as `--max-model-len`.
     flags += [word for word in lower.split() if of_context and of_context.split()[0] in word]
-    unread = unread_in(text, prose, " ".join((of_context, *flags)), model, runs_a_model=runs_a_model)
-    taken = _taken_from(lower, of_context)
-    as_terms = terms_in(text, is_command=_COMMAND_LINE.search(text) is not None)
-    unread += (term for term in as_terms if not taken.obeys(term))
-    unread = [*other_models_in(text), *unread, *_amounts(with_digits(lower).replace(of_context or "\0", " "))[1]]
+    unread = find_unparsed_phrases(text, prose, " ".join((of_context, *flags)), model, runs_a_model=runs_a_model)
+    taken = _find_parsed_spans(lower, of_context)
+    as_terms = find_requirement_terms(text, is_command=_COMMAND_LINE.search(text) is not None)
+    unread += (term for term in as_terms if not taken.covers_term(term))
+    unread = [
+        *find_additional_models(text),
+        *unread,
+        *_parse_memory_amounts(numerals_to_digits(lower).replace(of_context or "\0", " "))[1],
+    ]
     quoted = "\n".join(unread).lower()
-    return Stated(
+    return ParsedNeeds(
         requirement=parse_requirement(", ".join(dict.fromkeys(terms))) if terms else None,
         model=model,
-        possible_model=possible_model_in(text),
+        possible_model=find_possible_model_name(text),
         context=context,
-        demand=demand_in(_ON_CPU.sub("", lower)) or None,
-        tools=_tools(running),
+        demand=parse_demand(_ON_CPU.sub("", lower)) or None,
+        tools=_find_tools(running),
         backends=tuple(_BACKEND.findall(lower)),
         wants_gpu=wants_gpu,
         is_cpu_work=_CPU_WORK.search(lower) is not None,
         compiles=running != lower,
         prose=prose,
         unread=tuple(unread),
-        left_over=tuple(dict.fromkeys(words for words in taken.left_over() if not _is_quoted(words, quoted))),
+        left_over=tuple(
+            dict.fromkeys(words for words in taken.unparsed_phrases() if not _is_already_reported(words, quoted))
+        ),
         rest=taken.rest,
     )
 
 
-class _Taken(NamedTuple):
+class _ParsedSpans(NamedTuple):
     """Records which parts of a task's description the parser used.
 
     `counts` holds the positions of GPU and CPU counts in `text`, and `amounts` holds the positions of memory sizes.
@@ -169,61 +183,64 @@ class _Taken(NamedTuple):
     amounts: list[Span]
     rest: str
 
-    def left_over(self) -> list[str]:
-        return [*lost_comparisons(self.text, self.counts, self.amounts), *hardware_words(self.text, self.rest)]
+    def unparsed_phrases(self) -> list[str]:
+        return [
+            *ignored_comparisons(self.text, self.counts, self.amounts),
+            *unparsed_hardware_phrases(self.text, self.rest),
+        ]
 
-    def obeys(self, term: str) -> bool:
+    def covers_term(self, term: str) -> bool:
         """Returns True if the parser has already used `term`, such as `with >= 40GB`, as a minimum size or count."""
         key, operator, _ = re.split(r"(>=? ?|$)", term.lower(), maxsplit=1)
         spans = (*self.amounts, *self.counts) if "=" in operator else self.amounts
         return bool(operator) and any(self.text.endswith(key + operator, 0, start) for start, _ in spans)
 
 
-def _taken_from(lower: str, of_context: str) -> _Taken:
-    """Locates the parts of a lower-case text that `stated_in` parses.
+def _find_parsed_spans(lower: str, context_phrase: str) -> _ParsedSpans:
+    """Locates the parts of a lower-case text that `parse_needs` parses.
 
-    `of_context`: the words that state a model's context length.
+    `context_phrase`: the words that state a model's context length.
     """
-    text = AT_MOST.sub("", with_digits(_ON_CPU.sub("", lower)))
-    counts = [*_counts_like_first(_gpu_counts(text)), *_counts_like_first(list(_CORES.finditer(text)))]
+    text = UPPER_BOUND_PHRASE.sub("", numerals_to_digits(_ON_CPU.sub("", lower)))
+    counts = [*_spans_with_first_count(_find_gpu_counts(text)), *_spans_with_first_count(list(_CORES.finditer(text)))]
     memory = list(_AMOUNT.finditer(text))
-    amounts = [each.span() for each in memory if _kind_of_memory(text[: each.start()], text[each.end() :])]
+    amounts = [each.span() for each in memory if _classify_memory_amount(text[: each.start()], text[each.end() :])]
     # Blank out every memory size in the unparsed text. Sizes that the parser did not use already get their own warning.
     others = [
         *memory,
         *(each for pattern in (_HALF_A_GPU, *_IMPLIED_TERMS.values()) for each in pattern.finditer(text)),
     ]
-    if of_context:
-        others += re.finditer(re.escape(of_context), text)
+    if context_phrase:
+        others += re.finditer(re.escape(context_phrase), text)
     if command := _COMMAND_LINE.search(text):
-        text = without_commands(text, command.start())
-    return _Taken(text, counts, amounts, without(text, [*counts, *(each.span() for each in others)]))
+        text = blank_out_command_line(text, command.start())
+    return _ParsedSpans(text, counts, amounts, blank_out_spans(text, [*counts, *(each.span() for each in others)]))
 
 
-def _counts_like_first(matches: list[re.Match[str]]) -> list[Span]:
+def _spans_with_first_count(matches: list[re.Match[str]]) -> list[Span]:
     """Returns the positions of all matches with the same number as the first match, the only one that is parsed."""
-    return [each.span() for each in matches if count_of(each[1]) == count_of(matches[0][1])]
+    return [each.span() for each in matches if parse_count(each[1]) == parse_count(matches[0][1])]
 
 
-def _is_quoted(words: str, quoted: str) -> bool:
-    """Returns True if `words` already occur in `quoted`.
+def _is_already_reported(phrase: str, quoted: str) -> bool:
+    """Returns True if `phrase` already occur in `quoted`.
 
-    If `words` start with a comparison, as `<= 8 cores` does, only the comparison (`<= 8`) has to occur.
+    If `phrase` start with a comparison, as `<= 8 cores` does, only the comparison (`<= 8`) has to occur.
     """
-    comparison = re.match(r"[<>]=? ?[0-9]+", words)
-    return (words if comparison is None else comparison[0]) in quoted
+    comparison = re.match(r"[<>]=? ?[0-9]+", phrase)
+    return (phrase if comparison is None else comparison[0]) in quoted
 
 
-def _gpu_counts(text: str) -> list[re.Match[str]]:
+def _find_gpu_counts(text: str) -> list[re.Match[str]]:
     return [match for match in _GPUS.finditer(text) if not _JOINING.search(match[0], len(match[1]))]
 
 
-def prose_of(text: str) -> str:
+def text_before_command_line(text: str) -> str:
     """Returns the words in lower case, up to the first option or script of a command line."""
-    return with_digits(_COMMAND_LINE.split(text.lower(), maxsplit=1)[0])
+    return numerals_to_digits(_COMMAND_LINE.split(text.lower(), maxsplit=1)[0])
 
 
-def as_requirement(text: str) -> PlacementRequirement | None:
+def parse_if_requirement(text: str) -> PlacementRequirement | None:
     """Returns the requirement if the whole text is one. A bare word parses too, so it must be a well-known label.
 
     Raises:
@@ -246,7 +263,7 @@ def as_requirement(text: str) -> PlacementRequirement | None:
     return requirement if is_meant else None
 
 
-def as_bare_range(text: str) -> PlacementRequirement | None:
+def parse_if_range_requirement(text: str) -> PlacementRequirement | None:
     """Returns the requirement if the whole text parses as one with a range, such as `slots 4..8`. It may be prose."""
     if ".." not in text:
         return None
@@ -256,35 +273,35 @@ def as_bare_range(text: str) -> PlacementRequirement | None:
         return None
 
 
-def bounded_labels(bare_range: PlacementRequirement) -> list[str]:
+def labels_with_range(bare_range: PlacementRequirement) -> list[str]:
     """Returns the labels that have a range. The other words of the text parse as flags."""
     return [term.key for term in all_terms(bare_range.constraints) if not isinstance(term, AnyOf | IsTrue)]
 
 
-def demand_in(text: str) -> Demand:
+def parse_demand(text: str) -> Demand:
     """Returns the amounts in a lower-case text."""
-    text = AT_MOST.sub("", with_digits(text))
-    memory = {"ram": 0, "gpu": 0} | _amounts(text)[0]
-    counts = [match[1] for match in _gpu_counts(text)]
-    gpus = next(map(count_of, counts + _PARALLEL.findall(text)), 0)
+    text = UPPER_BOUND_PHRASE.sub("", numerals_to_digits(text))
+    memory = {"ram": 0, "gpu": 0} | _parse_memory_amounts(text)[0]
+    counts = [match[1] for match in _find_gpu_counts(text)]
+    gpus = next(map(parse_count, counts + _PARALLEL.findall(text)), 0)
     cores = _CORES.search(text)
     return Demand(
-        cpus_milli=count_of(cores[1]) * WHOLE if cores else 0,
+        cpus_milli=parse_count(cores[1]) * MILLI_PER_UNIT if cores else 0,
         memory_mb=memory["ram"],
-        gpu_milli=WHOLE // 2 if _HALF_A_GPU.search(text) else gpus * WHOLE,
+        gpu_milli=MILLI_PER_UNIT // 2 if _HALF_A_GPU.search(text) else gpus * MILLI_PER_UNIT,
         gpu_memory_mb=-(-memory["gpu"] // gpus)
         if gpus and re.search(r"\b(?:total|together)\b", text)
         else memory["gpu"],
     )
 
 
-def _amounts(text: str) -> tuple[dict[str, int], list[str]]:
+def _parse_memory_amounts(text: str) -> tuple[dict[str, int], list[str]]:
     """Returns the MiB of each kind of memory, the largest if there are several, and the amounts that are not used."""
-    text, found = AT_MOST.sub("", text), list[tuple[int, str, str]]()
+    text, found = UPPER_BOUND_PHRASE.sub("", text), list[tuple[int, str, str]]()
     for match in _AMOUNT.finditer(text):
         unit = match[2].upper() + {"b": "B"}.get(match[3], "iB")
         mb = int(float(match[1].replace(",", ".")) * UNITS[unit] / MEBIBYTE)
-        kind = _kind_of_memory(text[: match.start()], text[match.end() :])
+        kind = _classify_memory_amount(text[: match.start()], text[match.end() :])
         # `30m` is more often a time, and `1t` the size of a model. `A100 80GB` is read with the names of GPUs.
         if kind or (
             (match[3] or match[2] == "g") and not GPU_NAME.search(" ".join(text[: match.start()].split()[-2:]))
@@ -294,7 +311,7 @@ def _amounts(text: str) -> tuple[dict[str, int], list[str]]:
     return memory, [words for mb, kind, words in found if memory.get(kind) != mb]
 
 
-def _kind_of_memory(before: str, after: str) -> str:
+def _classify_memory_amount(before: str, after: str) -> str:
     """Returns `gpu` or `ram` for the amount between these texts; "" if it is something else, such as a file's size."""
     ram = _RAM_AFTER.match(after)
     if _GPU_AFTER.match(after):
@@ -306,7 +323,7 @@ def _kind_of_memory(before: str, after: str) -> str:
     return "ram" if ram or _RAM_BEFORE.search(before) else ""
 
 
-def _tools(text: str) -> tuple[str, ...]:
+def _find_tools(text: str) -> tuple[str, ...]:
     """Returns the programs in the text that nodes detect."""
     tools = (
         match[0]

@@ -14,16 +14,16 @@ _SPACE = "\t\n\v\f\r \x85\xa0\u1680\u2028\u2029\u202f\u205f\u3000" + "".join(map
 _NAME_BYTES = 96
 
 
-def trimmed(text: str) -> str:
+def strip_whitespace(text: str) -> str:
     return text.strip(_SPACE)
 
 
-def folded(text: str) -> str:
+def strip_and_lowercase(text: str) -> str:
     """Returns the text trimmed and in lower case."""
-    return trimmed(text).lower()
+    return strip_whitespace(text).lower()
 
 
-def short_name(text: str) -> str:
+def to_history_name(text: str) -> str:
     """Returns the text as a name for the history: one line in lower case. A long one is cut, and ends with its hash."""
     name = " ".join("".join(each if each.isprintable() else " " for each in text.lower()).split())
     data = name.encode()
@@ -32,7 +32,7 @@ def short_name(text: str) -> str:
     return f"{data[: _NAME_BYTES - 9].decode(errors='ignore')}~{hashlib.blake2b(data, digest_size=4).hexdigest()}"
 
 
-def words_of(text: str) -> str:
+def normalise_words(text: str) -> str:
     """Returns the words of a text: letters and digits in lower case, separated by one space.
 
     Each character is converted separately, so the result does not depend on its neighbours (a final sigma stays a
@@ -41,11 +41,11 @@ def words_of(text: str) -> str:
     if text.isascii():
         characters = [character if character.isalnum() else " " for character in text.lower()]
     else:
-        characters = [_simple(character) for character in text]
+        characters = [_lowercase_or_space(character) for character in text]
     return " ".join("".join(characters).split())
 
 
-def _simple(character: str) -> str:
+def _lowercase_or_space(character: str) -> str:
     lower = character.lower()[0]
     category = unicodedata.category(lower)
     return lower if category[0] == "L" or category == "Nd" else " "

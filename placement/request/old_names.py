@@ -27,7 +27,7 @@ class StickyPick(NamedTuple):
     way: PickWay = PickWay.STICKY
 
 
-class TakesWay(enum.EnumType):
+class LegacyPickMeta(enum.EnumType):
     """The metaclass of `Pick`, which was a class with the arguments `way` and `key`."""
 
     def __call__(cls, value: Any = None, *, way: str = PickWay.BEST, key: str = "") -> Any:  # pyright: ignore[reportIncompatibleMethodOverride]
@@ -36,7 +36,7 @@ class TakesWay(enum.EnumType):
         return StickyPick(key) if key else super().__call__(way if value is None else value)
 
 
-def sticky_pick(text: object) -> StickyPick | None:
+def parse_sticky_pick(text: object) -> StickyPick | None:
     """Returns the pick for `sticky:KEY`; None for any other value."""
     way, _, key = text.partition(":") if isinstance(text, str) else ("", "", "")
     return StickyPick(key) if way == PickWay.STICKY and key else None

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator, Sequence
 GAP = ";"
 """The character that overwrites the parsed parts and the commands in a description. No pattern matches across it."""
 
-OTHER_THING = r"(?:dump|file|module|driver|usage|report|profile|snapshot|leak|stick|mapped|hour|dashboard)s?\b"
+NON_HARDWARE_NOUN = r"(?:dump|file|module|driver|usage|report|profile|snapshot|leak|stick|mapped|hour|dashboard)s?\b"
 """Matches nouns after which a hardware word no longer means hardware, such as `dumps` in `core dumps`."""
 
 # The start of a word that is not inside a path, a tag or a setting, such as `linux/arm64`, `app:cuda12` or
@@ -39,7 +39,7 @@ _SUPERLATIVE = (
 _PHRASE_END = (
     r"(?=$|[,.;)!?]| [;(]| (?:and|or|available|free|possible|for|in|on|at|of|to|with|that|which|having|you|we|i)\b)"
 )
-_NO_OTHER_THING = rf"{_END}(?! {OTHER_THING})"
+_NO_OTHER_THING = rf"{_END}(?! {NON_HARDWARE_NOUN})"
 _BEFORE_VALUE = r"(?::? x ?| ?(?::|[<>]=?|=) ?| )"
 _NO_UNIT = r"(?! ?%| (?:times|seconds|minutes|hours|days)\b)"
 
@@ -107,36 +107,36 @@ _CERTAIN = rf"(?:cuda|rocm|compute capability) [0-9.+]+|[0-9]+ {_MACHINES}|(?:{_
 Span = tuple[int, int]
 
 
-def without(text: str, spans: Iterable[Span]) -> str:
+def blank_out_spans(text: str, spans: Iterable[Span]) -> str:
     """Returns the text with `GAP` in place of these spans. All other words keep their positions."""
     for start, end in spans:
         text = text[:start] + GAP * (end - start) + text[end:]
     return text
 
 
-def without_commands(text: str, start: int) -> str:
+def blank_out_command_line(text: str, start: int) -> str:
     """Overwrites the flags, quoted strings and `name=value` settings of a command line with `GAP`.
 
     `start` is the position in `text` at which the command line begins.
     """
-    return without(text, (found.span() for found in re.finditer(_OF_COMMAND, text) if found.end() > start))
+    return blank_out_spans(text, (found.span() for found in re.finditer(_OF_COMMAND, text) if found.end() > start))
 
 
-def hardware_words(text: str, rest: str) -> list[str]:
+def unparsed_hardware_phrases(text: str, unparsed: str) -> list[str]:
     """Returns the phrases about hardware that the parser did not use.
 
     These are numbers (`cuda 12.8`, `2 nodes`), architectures (`arm64`) and superlatives (`cheapest node`). `text` is
-    the whole description, and `rest` is the description with its parsed parts blanked out.
+    the whole description, and `unparsed` is the description with its parsed parts blanked out.
     """
     never_read = list(re.finditer(_NEVER_READ, text))
-    rest = without(rest, (each.span() for each in never_read))
-    found: list[str] = [*(each[0] for each in never_read), *re.findall("|".join(_COUNTS), rest)]
+    unparsed = blank_out_spans(unparsed, (each.span() for each in never_read))
+    found: list[str] = [*(each[0] for each in never_read), *re.findall("|".join(_COUNTS), unparsed)]
     if not re.search(_CROSS_COMPILING, text):
-        found += re.findall(_PROCESSORS, rest)
+        found += re.findall(_PROCESSORS, unparsed)
     return found
 
 
-def lost_comparisons(text: str, counts: Sequence[Span], amounts: Sequence[Span]) -> Iterator[str]:
+def ignored_comparisons(text: str, counts: Sequence[Span], amounts: Sequence[Span]) -> Iterator[str]:
     """Yields each count or amount of memory whose comparison the parser ignored, as in `more than 2 gpus`.
 
     A lower bound on memory is not reported, because `more than 40gb` and `40gb` mean practically the same.
@@ -152,14 +152,14 @@ def lost_comparisons(text: str, counts: Sequence[Span], amounts: Sequence[Span])
             yield text[start:end]
 
 
-def is_upper_bound(words: str) -> bool:
-    return re.search(f"{_UPPER_BOUND}|{_BOUND_AFTER}", words) is not None
+def is_upper_bound(phrase: str) -> bool:
+    return re.search(f"{_UPPER_BOUND}|{_BOUND_AFTER}", phrase) is not None
 
 
-def is_lower_bound(words: str) -> bool:
+def is_lower_bound(phrase: str) -> bool:
     """Returns True if the words ask for more than the number in them, as `more than 2 gpus` does."""
-    return re.search(r"^(?:more|greater|above|over)\b|>(?!=)", words) is not None
+    return re.search(r"^(?:more|greater|above|over)\b|>(?!=)", phrase) is not None
 
 
-def is_certain_need(words: str) -> bool:
-    return re.fullmatch(_CERTAIN, words) is not None
+def is_definite_hardware_need(phrase: str) -> bool:
+    return re.fullmatch(_CERTAIN, phrase) is not None

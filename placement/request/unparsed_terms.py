@@ -10,11 +10,13 @@ import re
 
 from ..models.model import Model
 
-AT_MOST = re.compile(r"\b(?:at most|(?:less|fewer) than|under) [0-9][0-9.]* ?(?:[mgt]i?b|cores?|v?cpus?|gpus?)\b")
+UPPER_BOUND_PHRASE = re.compile(
+    r"\b(?:at most|(?:less|fewer) than|under) [0-9][0-9.]* ?(?:[mgt]i?b|cores?|v?cpus?|gpus?)\b"
+)
 _CACHE = (
     r"\b[a-z]{0,5}[0-9][\w-]{0,8} (?:kv|(?:kv[- ])?cache)\b|\b(?:kv|cache) (?:(?:in|at|as|of|type) )?[a-z]{0,5}[0-9]\w*"
 )
-NOT_OF_WEIGHTS = re.compile(rf"{_CACHE}|(?<!\S)-[\w-]+[ =]\S+")
+NON_WEIGHT_TYPE_PHRASE = re.compile(rf"{_CACHE}|(?<!\S)-[\w-]+[ =]\S+")
 """Finds words in which a type such as `fp8` is not that of the weights: those about the cache, and a flag's value."""
 _OF_A_MODEL = re.compile(rf"{_CACHE}|(?<!\S)[0-9]+ ?k\b")
 _FLAG = re.compile(r"(?<!\S)--?[a-zA-Z][\w.-]*")
@@ -32,7 +34,7 @@ _AS_PLACE = re.compile(rf"(?<!\S)(?:on|in|at|where|needs?|requires?) ({_TERM}|{_
 _PROGRAM = re.compile(r"[.~]*/|(?:python[0-9.]*|make|dd|env) ")
 
 
-def terms_in(text: str, *, is_command: bool) -> list[str]:
+def find_requirement_terms(text: str, *, is_command: bool) -> list[str]:
     """Returns the words that look like terms of a requirement. In a command, they must follow a word such as `on`."""
     terms: list[str] = _AS_PLACE.findall(text)
     if not (is_command or _PROGRAM.match(text)):
@@ -40,22 +42,24 @@ def terms_in(text: str, *, is_command: bool) -> list[str]:
     return terms
 
 
-def is_term(words: str) -> bool:
-    return re.fullmatch(f"{_TERM}|{_LOOSE_TERM}", words) is not None
+def looks_like_requirement_term(phrase: str) -> bool:
+    return re.fullmatch(f"{_TERM}|{_LOOSE_TERM}", phrase) is not None
 
 
-def unread_in(text: str, prose: str, read: str, model: Model | None, *, runs_a_model: bool) -> list[str]:
+def find_unparsed_phrases(
+    text: str, prose: str, parsed_words: str, model: Model | None, *, runs_a_model: bool
+) -> list[str]:
     """Returns the upper bounds, model names and flags in a task's description that the parser did not use.
 
-    `text` is the whole description, and `prose` is the part before any command line. `read` holds the words that the
-    parser used, in lower case. `model` is the model that the parser found, if any. `runs_a_model` is True if keywords
-    in the description suggest that the task runs a model.
+    `text` is the whole description, and `prose` is the part before any command line. `parsed_words` holds the words
+    that the parser used, in lower case. `model` is the model that the parser found, if any. `runs_a_model` is True if
+    keywords in the description suggest that the task runs a model.
     """
     name, is_sought = "" if model is None else model.name.lower(), runs_a_model and model is None
     models = [found[0].rstrip(".") for found in _MODEL.finditer(text) if is_sought or not found["versioned"]]
     return [
-        *AT_MOST.findall(prose),
+        *UPPER_BOUND_PHRASE.findall(prose),
         *(word for word in models if word.lower() not in name),
-        *(words for words in _OF_A_MODEL.findall(prose) if name and words not in read),
-        *(flag for flag in _FLAG.findall(text) if flag.lower() not in read.replace("=", " ").split()),
+        *(words for words in _OF_A_MODEL.findall(prose) if name and words not in parsed_words),
+        *(flag for flag in _FLAG.findall(text) if flag.lower() not in parsed_words.replace("=", " ").split()),
     ]

@@ -9,13 +9,21 @@ from itertools import combinations
 import attrs
 
 from ...capabilities.support.phrases import pluralise
-from .demand import CPUS, GPUS, MEMORY, WHOLE, Demand, gib, units
-from .fit import VERSION, Shortage, can_take_whole, fits, free_mb_for, share_of, suitable
-from .gpu_links import NVLINK, score
+from .demand import CPUS, GPUS, MEMORY, MILLI_PER_UNIT, Demand, format_memory, milli_to_units
+from .fit import (
+    AGENT_TOO_OLD,
+    Shortage,
+    allowed_gpus,
+    can_grant_whole_gpu,
+    demand_fits,
+    free_gpu_memory_mb,
+    gpu_share_amounts,
+)
+from .gpu_links import NVLINK_SCORE, link_score
 from .stock import Allocation, GpuPool, Stock
 from .usage import MAX_CLAIMS
 
-TOO_OLD = "its agent has an older version, which grants only memory and whole GPUs"
+AGENT_TOO_OLD_TEXT = "its agent has an older version, which grants only memory and whole GPUs"
 _STATES = {
     "claimed": "claimed",
     "shared": "partly claimed",
@@ -25,43 +33,47 @@ _STATES = {
 }
 
 
-def allocation_text(demand: Demand, taken: Allocation, stock: Stock) -> str:
-    if not taken.gpus:
+def allocation_text(demand: Demand, allocation: Allocation, stock: Stock) -> str:
+    if not allocation.gpus:
         return f"has {demand} free"
-    why = "; ".join(_why_these(demand, taken, stock))
-    return f"has {demand} free, on GPU {_listed(taken.gpus)}" + (f" ({why})" if why else "")
+    why = "; ".join(_gpu_choice_reasons(demand, allocation, stock))
+    return f"has {demand} free, on GPU {_join_numbers(allocation.gpus)}" + (f" ({why})" if why else "")
 
 
-def _why_these(demand: Demand, taken: Allocation, stock: Stock) -> Iterator[str]:
-    chosen = [gpu for gpu in stock.gpus if gpu.number in taken.gpus]
-    others = [gpu for gpu in stock.gpus if gpu.is_free and gpu.number not in taken.gpus]
+def _gpu_choice_reasons(demand: Demand, allocation: Allocation, stock: Stock) -> Iterator[str]:
+    chosen = [gpu for gpu in stock.gpus if gpu.number in allocation.gpus]
+    others = [gpu for gpu in stock.gpus if gpu.is_free and gpu.number not in allocation.gpus]
     links = chosen[0].links
     if demand.is_share and chosen[0].is_exclusive:
         yield "all of it, because it admits one process only"
     if demand.named_gpus or chosen[0].claimed_milli:
         return
     if len(chosen) > 1 and links:
-        is_linked = all(score(links, *pair) >= NVLINK for pair in combinations(taken.gpus, 2))
+        is_linked = all(link_score(links, *pair) >= NVLINK_SCORE for pair in combinations(allocation.gpus, 2))
         yield "linked by NVLink" if is_linked else "the best-linked set that is free"
     elif links:
-        idle = [gpu.number for gpu in others if not gpu.use[0]]
-        kept = sorted({number for pair in combinations(idle, 2) if score(links, *pair) >= NVLINK for number in pair})
-        if kept and all(score(links, taken.gpus[0], number) < NVLINK for number in idle):
-            yield f"keeps the linked GPUs {_listed(kept)} together"
-    if used := [gpu.number for gpu in others if gpu.use[0] > max(own.use[0] for own in chosen)]:
-        yield f"somebody uses GPU {_listed(used)}"
+        idle = [gpu.number for gpu in others if not gpu.unclaimed_use_rank[0]]
+        kept = sorted(
+            {number for pair in combinations(idle, 2) if link_score(links, *pair) >= NVLINK_SCORE for number in pair}
+        )
+        if kept and all(link_score(links, allocation.gpus[0], number) < NVLINK_SCORE for number in idle):
+            yield f"keeps the linked GPUs {_join_numbers(kept)} together"
+    if used := [
+        gpu.number for gpu in others if gpu.unclaimed_use_rank[0] > max(own.unclaimed_use_rank[0] for own in chosen)
+    ]:
+        yield f"somebody uses GPU {_join_numbers(used)}"
 
 
-def _listed(numbers: Iterable[int]) -> str:
+def _join_numbers(numbers: Iterable[int]) -> str:
     return ", ".join(map(str, numbers))
 
 
-def packing_text(stock: Stock, taken: Allocation, others: Iterable[tuple[str, Stock]]) -> str:
+def packing_benefit_text(stock: Stock, allocation: Allocation, others: Iterable[tuple[str, Stock]]) -> str:
     """Says what the choice of this node saves. `others`: the other nodes that fit, with their names."""
     whole = [(sum(gpu.is_free for gpu in other.gpus), name) for name, other in others]
     count, name = max(whole, default=(0, ""))
     reasons = [
-        f"fills GPU {gpu.number} further" for gpu in stock.gpus if gpu.number in taken.gpus and gpu.claimed_milli
+        f"fills GPU {gpu.number} further" for gpu in stock.gpus if gpu.number in allocation.gpus and gpu.claimed_milli
     ]
     if count and not stock.gpus:
         reasons.append("has no GPU that this work would block")
@@ -70,12 +82,12 @@ def packing_text(stock: Stock, taken: Allocation, others: Iterable[tuple[str, St
     return " and ".join(reasons) or "leaves the most room for further work"
 
 
-def claim_limit_text(own: int, total: int) -> str:
-    """Says why a user with `own` of a node's `total` claims gets no more."""
-    if total >= MAX_CLAIMS:
+def claim_limit_text(user_claims: int, total_claims: int) -> str:
+    """Says why a user with `user_claims` of a node's `total_claims` claims gets no more."""
+    if total_claims >= MAX_CLAIMS:
         return f"the node already holds {MAX_CLAIMS} claims, which is the limit"
-    rest = f"the remaining {MAX_CLAIMS - total} are left for other users"
-    return f"this user holds {own} claims on the node; {rest} (a node's limit is {MAX_CLAIMS} claims)"
+    rest = f"the remaining {MAX_CLAIMS - total_claims} are left for other users"
+    return f"this user holds {user_claims} claims on the node; {rest} (a node's limit is {MAX_CLAIMS} claims)"
 
 
 def shortage_text(shortage: Shortage) -> str:
@@ -83,83 +95,83 @@ def shortage_text(shortage: Shortage) -> str:
     singles = [shortage._replace(pools=(name,)) for name in shortage.pools]
     if len(singles) > 1:
         singles.sort(key=lambda single: not single.is_lasting)
-    return "; ".join(_text(single, single.pools[0]) for single in singles)
+    return "; ".join(_pool_shortage_text(single, single.pools[0]) for single in singles)
 
 
-def amounts_short(shortage: Shortage, pool: str) -> tuple[int, int]:
+def wanted_and_available(shortage: Shortage, pool: str) -> tuple[int, int]:
     """Returns the wanted and the available amount of a pool, in its units; GPU memory if only that was asked for."""
     stock, demand = shortage.stock, shortage.demand
     if pool != GPUS:
         return dict(demand.sums).get(pool, 0), stock.pools[pool].available if pool in stock.pools else 0
-    gpus = suitable(stock, demand, shortage.binding)
+    gpus = allowed_gpus(stock, demand, shortage.binding)
     if not demand.is_share:
-        return demand.gpu_milli, WHOLE * sum(can_take_whole(stock, demand, gpu) for gpu in gpus)
+        return demand.gpu_milli, MILLI_PER_UNIT * sum(can_grant_whole_gpu(stock, demand, gpu) for gpu in gpus)
     if demand.gpu_milli:
         return demand.gpu_milli, max((gpu.free_milli for gpu in gpus), default=0)
-    return demand.gpu_memory_mb, max((free_mb_for(stock, demand, gpu) for gpu in gpus), default=0)
+    return demand.gpu_memory_mb, max((free_gpu_memory_mb(stock, demand, gpu) for gpu in gpus), default=0)
 
 
-def _text(shortage: Shortage, pool: str) -> str:
-    if pool == VERSION:
-        return TOO_OLD
-    text = _gpus_text(shortage) if pool == GPUS else _sum_text(shortage, pool)
+def _pool_shortage_text(shortage: Shortage, pool: str) -> str:
+    if pool == AGENT_TOO_OLD:
+        return AGENT_TOO_OLD_TEXT
+    text = _gpu_shortage_text(shortage) if pool == GPUS else _scalar_shortage_text(shortage, pool)
     if pool == GPUS and shortage.is_lasting:  # the claims of the moment are not the cause
-        idle = _gpus_text(shortage._replace(stock=shortage.stock.idle()))
+        idle = _gpu_shortage_text(shortage._replace(stock=shortage.stock.when_idle()))
         return text if idle == text else f"even when idle, {idle}"
     holders = shortage.stock.holders_of(pool)
     return f"{text}, held by {', '.join(holders)}" if holders and not shortage.is_lasting else text
 
 
-def _sum_text(shortage: Shortage, name: str) -> str:
+def _scalar_shortage_text(shortage: Shortage, name: str) -> str:
     pool = shortage.stock.pools.get(name)
     if pool is None:
         return f"has no resource {name}"
-    show = {CPUS: units, MEMORY: gib}.get(name, int)
-    wanted, available = amounts_short(shortage, name)
+    show = {CPUS: milli_to_units, MEMORY: format_memory}.get(name, int)
+    wanted, available = wanted_and_available(shortage, name)
     beside = dict(shortage.stock.beside).get(name, 0)
     parts = {"claimed": pool.claimed, "granted by other agents of its machine": beside}
     parts |= {"in use without a claim": max(0, pool.foreign - beside), "reserved": pool.reserved}
     rest = ", ".join(f"{show(amount)} {what}" for what, amount in parts.items() if amount)
     title = {CPUS: "CPUs", MEMORY: "memory request"}.get(name, name)
-    needs, has = _apart(wanted, available) if name == MEMORY else (show(wanted), show(available))
+    needs, has = _format_distinctly(wanted, available) if name == MEMORY else (show(wanted), show(available))
     text = f"{title}: needs {needs}, has {has}, {show(wanted - available)} short"
     return f"{text} (of {show(pool.total)}: {rest})" if rest else text
 
 
-def _gpus_text(shortage: Shortage) -> str:
+def _gpu_shortage_text(shortage: Shortage) -> str:
     stock, demand = shortage.stock, shortage.demand
-    gpus = suitable(stock, demand, shortage.binding)
+    gpus = allowed_gpus(stock, demand, shortage.binding)
     if not stock.gpus:
         return "leaves its GPUs to another agent on its machine" if shortage.has_gpu_owners else "the node has no GPUs"
     for number in demand.named_gpus:
-        if problem := _named_text(shortage, number, gpus):
+        if problem := _named_gpu_problem_text(shortage, number, gpus):
             return problem
     if not gpus:
         return "no GPU that can be claimed satisfies the requirement"
     if demand.gpu_memory_mb and not any(gpu.memory_mb or gpu.fault for gpu in gpus):
         return "GPU memory: its size is unknown; ask only for GPUs, or give the node the label gpu_vram_mb"
-    text = _share_text(shortage, gpus) if demand.is_share else _whole_text(shortage, gpus)
-    text += _size_hint(shortage, gpus)
+    text = _gpu_share_shortage_text(shortage, gpus) if demand.is_share else _whole_gpu_shortage_text(shortage, gpus)
+    text += _nominal_size_hint(shortage, gpus)
     states = Counter(gpu.state for gpu in gpus)
     rest = ", ".join(f"{states[state]} {words}" for state, words in _STATES.items() if states[state])
     fault = next((f"; GPU {gpu.number} {gpu.fault}" for gpu in gpus if gpu.fault), "")
     return f"{text} ({rest}{fault})" if rest else text
 
 
-def _size_hint(shortage: Shortage, gpus: Sequence[GpuPool]) -> str:
+def _nominal_size_hint(shortage: Shortage, gpus: Sequence[GpuPool]) -> str:
     """Returns the spelling that fits, for a caller who has asked for exactly the size of a card, as with `24GiB`."""
     demand = shortage.demand
     whole_gib, rest = divmod(demand.gpu_memory_mb, 1024)
     if rest or demand.gpu_memory_shown:
         return ""
     shown = attrs.evolve(demand, gpu_memory_shown=f"{whole_gib}G")
-    is_meant = any(gpu.memory_mb < demand.gpu_memory_mb for gpu in gpus) and fits(
+    is_meant = any(gpu.memory_mb < demand.gpu_memory_mb for gpu in gpus) and demand_fits(
         shortage.stock, shown, shortage.binding
     )
     return f"; for a GPU of that size, write {shown.gpu_memory_shown}" if is_meant else ""
 
 
-def _named_text(shortage: Shortage, number: int | str, allowed: Sequence[GpuPool]) -> str:
+def _named_gpu_problem_text(shortage: Shortage, number: int | str, allowed: Sequence[GpuPool]) -> str:
     gpu = next((gpu for gpu in shortage.stock.gpus if gpu.number == number), None)
     if gpu is None:
         return f"there is no GPU {number}: the node has {pluralise(len(shortage.stock.gpus), 'GPU')}"
@@ -172,9 +184,9 @@ def _named_text(shortage: Shortage, number: int | str, allowed: Sequence[GpuPool
     return f"GPU {number} is held by another claim" if gpu.claimed_milli and not shortage.demand.is_share else ""
 
 
-def _whole_text(shortage: Shortage, gpus: Sequence[GpuPool]) -> str:
+def _whole_gpu_shortage_text(shortage: Shortage, gpus: Sequence[GpuPool]) -> str:
     stock, demand = shortage.stock, shortage.demand
-    usable = [gpu for gpu in gpus if can_take_whole(stock, demand, gpu)]
+    usable = [gpu for gpu in gpus if can_grant_whole_gpu(stock, demand, gpu)]
     free = [gpu for gpu in gpus if gpu.is_free]
     if len(usable) >= demand.gpu_count:
         return (
@@ -184,36 +196,47 @@ def _whole_text(shortage: Shortage, gpus: Sequence[GpuPool]) -> str:
             else "no free GPU satisfies the requirement by itself"
         )
     if len(free) >= demand.gpu_count:
-        best = sorted((free_mb_for(stock, demand, gpu) for gpu in free), reverse=True)[demand.gpu_count - 1]
-        return _memory_text(demand.gpu_memory_mb, best, demand.gpu_count)
+        best = sorted((free_gpu_memory_mb(stock, demand, gpu) for gpu in free), reverse=True)[demand.gpu_count - 1]
+        return _gpu_memory_shortage_text(demand.gpu_memory_mb, best, demand.gpu_count)
     which = " suitable" if len(gpus) < len(stock.gpus) else ""
     short = demand.gpu_count - len(free)
     return f"not enough GPUs: {demand.gpu_count} requested, {len(free)} of {len(gpus)}{which} free, {short} short"
 
 
-def _share_text(shortage: Shortage, gpus: Sequence[GpuPool]) -> str:
+def _gpu_share_shortage_text(shortage: Shortage, gpus: Sequence[GpuPool]) -> str:
     stock, demand = shortage.stock, shortage.demand
-    wanted, available = amounts_short(shortage, GPUS)
+    wanted, available = wanted_and_available(shortage, GPUS)
     if not demand.gpu_milli and available < wanted:
-        return _memory_text(wanted, available, 1)
-    roomy = [gpu for gpu in gpus if gpu.free_milli >= share_of(demand, gpu)[0]]
+        return _gpu_memory_shortage_text(wanted, available, 1)
+    roomy = [gpu for gpu in gpus if gpu.free_milli >= gpu_share_amounts(demand, gpu)[0]]
     if not roomy:
-        best = max(gpus, key=lambda gpu: gpu.free_milli - share_of(demand, gpu)[0])
-        milli, free = share_of(demand, best)[0], best.free_milli
-        return f"share of a GPU: needs {units(milli)}, has {units(free)}, {units(milli - free)} short"
+        best = max(gpus, key=lambda gpu: gpu.free_milli - gpu_share_amounts(demand, gpu)[0])
+        milli, free = gpu_share_amounts(demand, best)[0], best.free_milli
+        return (
+            f"share of a GPU: needs {milli_to_units(milli)}, has {milli_to_units(free)}, "
+            f"{milli_to_units(milli - free)} short"
+        )
     if all(gpu.is_exclusive and not gpu.is_free for gpu in roomy):
-        return f"GPU {_listed(gpu.number for gpu in roomy)} cannot be shared: the compute mode is exclusive"
-    best = max(roomy, key=lambda gpu: free_mb_for(stock, demand, gpu) - share_of(demand, gpu)[1])
-    needed, free = share_of(demand, best)[1], free_mb_for(stock, demand, best)
-    return _memory_text(needed, free, 1) if free < needed else "no GPU with room satisfies the requirement by itself"
+        return f"GPU {_join_numbers(gpu.number for gpu in roomy)} cannot be shared: the compute mode is exclusive"
+    best = max(roomy, key=lambda gpu: free_gpu_memory_mb(stock, demand, gpu) - gpu_share_amounts(demand, gpu)[1])
+    needed, free = gpu_share_amounts(demand, best)[1], free_gpu_memory_mb(stock, demand, best)
+    return (
+        _gpu_memory_shortage_text(needed, free, 1)
+        if free < needed
+        else "no GPU with room satisfies the requirement by itself"
+    )
 
 
-def _memory_text(wanted: int, available: int, count: int) -> str:
+def _gpu_memory_shortage_text(wanted: int, available: int, count: int) -> str:
     where = "on one GPU" if count == 1 else f"on each of {count} GPUs"
-    needs, has = _apart(wanted, available)
-    return f"GPU memory: needs {needs} {where}, has {has}, {gib(wanted - available)} short"
+    needs, has = _format_distinctly(wanted, available)
+    return f"GPU memory: needs {needs} {where}, has {has}, {format_memory(wanted - available)} short"
 
 
-def _apart(wanted: int, available: int) -> tuple[str, str]:
+def _format_distinctly(wanted: int, available: int) -> tuple[str, str]:
     """Returns two amounts of memory as texts, in MiB if rounding would make them look equal."""
-    return (f"{wanted}MiB", f"{available}MiB") if gib(wanted) == gib(available) else (gib(wanted), gib(available))
+    return (
+        (f"{wanted}MiB", f"{available}MiB")
+        if format_memory(wanted) == format_memory(available)
+        else (format_memory(wanted), format_memory(available))
+    )

@@ -13,9 +13,9 @@ from itertools import accumulate, compress
 
 from .stock import GpuPool
 
-NVLINK = 6
+NVLINK_SCORE = 6
 # Limit of the numbers of linked GPUs, so that the text stays below 500 bytes.
-MAX_LINKED = 32
+MAX_LINKED_GPUS = 32
 _ZERO, _HIGHEST = ord("0"), ord("~")
 # Limit of cached choices. A cluster has few kinds of machines, and each has a few hundred states.
 _MAX_CACHED = 4096
@@ -25,34 +25,37 @@ _USED, _LINK, _TOUCHED = 1 << 42, 1 << 24, 1 << 17
 _MAX_STEPS = 400
 
 
-def links_text(scores: Mapping[tuple[int, int], int]) -> str:
+def encode_link_scores(scores: Mapping[tuple[int, int], int]) -> str:
     """Returns the text for these scores, by the higher and the lower number of each pair."""
-    scores = {pair: score for pair, score in scores.items() if pair[0] < MAX_LINKED}
+    scores = {pair: score for pair, score in scores.items() if pair[0] < MAX_LINKED_GPUS}
     if len(set(scores.values())) < 2:
         return ""
     pairs = ((high, low) for high in range(max(scores)[0] + 1) for low in range(high))
     return "".join(chr(min(_ZERO + scores.get(pair, 0), _HIGHEST)) for pair in pairs)
 
 
-def score(links: str, one: int, other: int) -> int:
-    high, low = max(one, other), min(one, other)
+def link_score(links: str, gpu_number: int, other_number: int) -> int:
+    high, low = max(gpu_number, other_number), min(gpu_number, other_number)
     at = high * (high - 1) // 2 + low
     return ord(links[at]) - _ZERO if high != low and at < len(links) else 0
 
 
-def best_of(gpus: Sequence[GpuPool], count: int) -> list[GpuPool]:
+def choose_best_gpus(gpus: Sequence[GpuPool], count: int) -> list[GpuPool]:
     """Returns the best `count` of these free GPUs. Among equals, earlier ones win."""
     links = gpus[0].links
-    if not links or len(gpus) > MAX_LINKED:
-        return sorted(gpus, key=lambda gpu: gpu.use)[:count]
-    return [gpus[at] for at in _best(links, tuple([(gpu.number, gpu.use) for gpu in gpus]), count)]
+    if not links or len(gpus) > MAX_LINKED_GPUS:
+        return sorted(gpus, key=lambda gpu: gpu.unclaimed_use_rank)[:count]
+    return [
+        gpus[at]
+        for at in _search_best_linked_set(links, tuple([(gpu.number, gpu.unclaimed_use_rank) for gpu in gpus]), count)
+    ]
 
 
 @functools.lru_cache(_MAX_CACHED)
-def _best(links: str, gpus: tuple[tuple[int, tuple[int, int]], ...], count: int) -> tuple[int, ...]:
+def _search_best_linked_set(links: str, gpus: tuple[tuple[int, tuple[int, int]], ...], count: int) -> tuple[int, ...]:
     """Returns the places of the best set, by branch and bound. Trying all sets would take 12 870 steps for 8 of 16."""
-    table = _table(links)
-    numbers = [min(number, MAX_LINKED) for number, _ in gpus]
+    table = _link_score_matrix(links)
+    numbers = [min(number, MAX_LINKED_GPUS) for number, _ in gpus]
     rows = [[table[one][other] for other in numbers] for one in numbers]
     idle = [not used for _, (used, _) in gpus]
     # What a GPU costs by itself: somebody's use of it, and the links that the idle GPUs lose with it.
@@ -85,5 +88,7 @@ def _best(links: str, gpus: tuple[tuple[int, tuple[int, int]], ...], count: int)
 
 
 @functools.lru_cache(64)
-def _table(links: str) -> list[list[int]]:
-    return [[score(links, one, other) for other in range(MAX_LINKED + 1)] for one in range(MAX_LINKED + 1)]
+def _link_score_matrix(links: str) -> list[list[int]]:
+    return [
+        [link_score(links, one, other) for other in range(MAX_LINKED_GPUS + 1)] for one in range(MAX_LINKED_GPUS + 1)
+    ]

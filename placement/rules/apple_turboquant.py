@@ -22,27 +22,29 @@ _SHARE = 6
 # With TurboQuant, a task's minimum of free memory is still at least this many MiB.
 _FLOOR_MB = 1024
 # Each row: minimum context tokens, points for verified TurboQuant, points for unverified TurboQuant.
-POINTS = ((1_000_000, 25, 10), (256_000, 20, 8), (0, 15, 5))
+TURBOQUANT_POINTS = ((1_000_000, 25, 10), (256_000, 20, 8), (0, 15, 5))
 # More points for verified TurboQuant on unified memory.
 UNIFIED_POINTS = 2
 
 
-class RefusalWords(NamedTuple):
+class ExclusionTexts(NamedTuple):
     """The words for one `ReasonKind`: as a reason against a node, and as a condition that could be dropped."""
 
     text: str
     condition: str
 
 
-REFUSALS = {
-    "apple_fm_not_local": RefusalWords(
+APPLE_EXCLUSION_TEXTS = {
+    "apple_fm_not_local": ExclusionTexts(
         "Apple's on-device model can only be used on the local node", "the need for Apple's on-device model"
     ),
-    "apple_fm_not_ready": RefusalWords("Apple's on-device model is not ready", "the need for a ready on-device model"),
+    "apple_fm_not_ready": ExclusionTexts(
+        "Apple's on-device model is not ready", "the need for a ready on-device model"
+    ),
 }
 
 
-def refusal(node: NodeFacts, task: Task) -> str:
+def apple_model_exclusion(node: NodeFacts, task: Task) -> str:
     """Returns the `ReasonKind` for which the node cannot run a task for Apple's model, or ""."""
     if not task.is_apple:
         return ""
@@ -51,63 +53,65 @@ def refusal(node: NodeFacts, task: Task) -> str:
     return "" if node.apple_ready else "apple_fm_not_ready"
 
 
-def _apple_rating(node: NodeFacts) -> int:
+def _apple_backend_rating(node: NodeFacts) -> int:
     """Rates the node for the preferred backend `apple-foundation-models`, above any other backend."""
     return 4 if node.is_local and node.apple_ready else 0
 
 
-def compresses(node: NodeFacts, task: Task) -> bool:
+def uses_turboquant(node: NodeFacts, task: Task) -> bool:
     return task.prefers_turboquant and node.turboquant_verified
 
 
-def reduced_floor(floor_mb: int) -> int:
+def min_memory_with_turboquant(floor_mb: int) -> int:
     """Returns the MiB that are needed with verified TurboQuant instead of `floor_mb`, and never more."""
     return min(floor_mb, max(_FLOOR_MB, -(-floor_mb // _SHARE)))
 
 
-def load_on(node: NodeFacts, task: Task, load: Load) -> Load:
+def with_compressed_cache(node: NodeFacts, task: Task, load: Load) -> Load:
     """Returns the work as it would run on this node: with a smaller cache if the node compresses it."""
-    if load.need is None or not compresses(node, task):
+    if load.need is None or not uses_turboquant(node, task):
         return load
     return attrs.evolve(load, need=load.need._replace(cache_mb=-(-load.need.cache_mb // _SHARE)))
 
 
-def points(hardware_kind: HardwareKind, task: Task, policy: ScorePolicy) -> int:
+def turboquant_points(hardware_kind: HardwareKind, task: Task, policy: ScorePolicy) -> int:
     """Returns the points for TurboQuant. Unverified support gets fewer, except with `ScorePolicy.documented`."""
     support = hardware_kind.turboquant
     if not task.prefers_turboquant or support is None or not support.supported:
         return 0
     full = support.verified or not policy.weighted_turboquant
-    return next((most if full else lesser) for tokens, most, lesser in POINTS if task.context_tokens >= tokens)
+    return next(
+        (most if full else lesser) for tokens, most, lesser in TURBOQUANT_POINTS if task.context_tokens >= tokens
+    )
 
 
-def unified_points(hardware_kind: HardwareKind, policy: ScorePolicy) -> int:
+def unified_memory_bonus(hardware_kind: HardwareKind, policy: ScorePolicy) -> int:
     support = hardware_kind.turboquant
     verified = support is not None and support.supported and support.verified
     return UNIFIED_POINTS if policy.verified_unified_bonus and verified else 0
 
 
-def rating(node: NodeFacts) -> int:
+def turboquant_rating(node: NodeFacts) -> int:
     """Returns 2 for verified TurboQuant, 1 for announced, otherwise 0."""
     return node.turboquant_verified + node.turboquant_supported
 
 
-def _lists(node: NodeFacts, backend: str) -> bool:
+def _lists_turboquant_backend(node: NodeFacts, backend: str) -> bool:
     """Returns True if the node's TurboQuant list names the backend, even where TurboQuant is not supported."""
     return node.turboquant is not None and any(name.lower() == backend for name in node.turboquant.backends)
 
 
-def _llama_rating(node: NodeFacts) -> int:
-    served, listed = node.has_tool(LLAMA_SERVER), _lists(node, LLAMA_CPP)
+def _llama_cpp_backend_rating(node: NodeFacts) -> int:
+    served, listed = node.has_tool(LLAMA_SERVER), _lists_turboquant_backend(node, LLAMA_CPP)
     return 2 + listed if served else int(listed)
 
 
-def _mlx_rating(node: NodeFacts) -> int:
-    listed, unified = _lists(node, MLX), node.unified_memory
+def _mlx_backend_rating(node: NodeFacts) -> int:
+    listed, unified = _lists_turboquant_backend(node, MLX), node.unified_memory
     return 2 + unified if listed else int(unified)
 
 
-_RATINGS = {APPLE_TOOL: _apple_rating, LLAMA_CPP: _llama_rating, MLX: _mlx_rating}
+_RATINGS = {APPLE_TOOL: _apple_backend_rating, LLAMA_CPP: _llama_cpp_backend_rating, MLX: _mlx_backend_rating}
 
 
 def backend_rating(node: NodeFacts, task: Task) -> int:
@@ -115,18 +119,18 @@ def backend_rating(node: NodeFacts, task: Task) -> int:
     return max((_RATINGS[backend](node) for backend in task.lower_backends if backend in _RATINGS), default=0)
 
 
-def apple_lines(node: NodeFacts, task: Task) -> Iterator[tuple[str, str]]:
+def apple_explanation_lines(node: NodeFacts, task: Task) -> Iterator[tuple[str, str]]:
     """Yields the kind and the text of what an explanation says about the chosen node."""
     if node.is_local and task.is_apple:
         yield "apple_fm_local", "Apple's on-device model on the local node runs the task"
 
 
-def turboquant_lines(node: NodeFacts, task: Task) -> Iterator[tuple[str, str]]:
+def turboquant_explanation_lines(node: NodeFacts, task: Task) -> Iterator[tuple[str, str]]:
     if task.prefers_turboquant and node.turboquant is not None and node.turboquant_supported:
         proof = "verified" if node.turboquant_verified else "detected"
         yield "turboquant_backend", f"TurboQuant {proof} for {', '.join(node.turboquant.backends) or 'no backend'}"
 
 
-def hints(task: Task) -> Iterator[tuple[str, str]]:
+def turboquant_hints(task: Task) -> Iterator[tuple[str, str]]:
     if task.model is None and (task.prefers_turboquant or task.context_tokens > 0):
         yield "hint_turboquant", "with verified TurboQuant, a long context needs only a sixth of the memory"

@@ -10,13 +10,13 @@ from ...capabilities.requirement.gpu_constraints import with_min_compute
 from ...capabilities.requirement.requirement import PlacementRequirement
 from ...capabilities.values.devices import DeviceGroup
 from ..nodes.facts import NodeFacts
-from ..nodes.matching import meets
+from ..nodes.matching import meets_requirement
 from ..nodes.node_record import NodeRecord, NodeState
-from ..nodes.only_for import is_asked_for
+from ..nodes.only_for import passes_only_for
 from .situation import Situation
 
 
-def on_usable_cards(
+def require_min_compute_capability(
     situation: Situation,
     devices: Callable[[], Iterable[DeviceGroup]],
     nodes: Callable[[], Iterable[NodeRecord | NodeFacts]],
@@ -35,8 +35,10 @@ def on_usable_cards(
     records = (
         node.capabilities
         for node in nodes()
-        if node.state is not NodeState.LEFT and not situation.avoids(node) and meets(node, own, situation.now)
-        if is_asked_for(node, own, situation.now)
+        if node.state is not NodeState.LEFT
+        and not situation.avoids(node)
+        and meets_requirement(node, own, situation.now)
+        if passes_only_for(node, own, situation.now)
     )
     cards = (group for have in records if have is not None for group in have.devices if group.kind == "gpu")
     if (usable := with_min_compute(own, cards, read.least_compute)) is None:

@@ -24,7 +24,7 @@ def text_hash(text: str) -> int:
 node_hash: Callable[[str], int] = functools.lru_cache(maxsize=1 << 14)(text_hash)
 
 
-def mix(seed: int, number: int) -> int:
+def mix_hash(seed: int, number: int) -> int:
     """Mixes two numbers so that all 64 bits depend on all bits of both (the finaliser of splitmix64)."""
     x = (seed * 0x9E3779B97F4A7C15 + number) & _MASK
     x = ((x ^ (x >> 30)) * 0xBF58476D1CE4E5B9) & _MASK
@@ -37,19 +37,19 @@ def request_seed(here: str, counter: int) -> int:
     return text_hash(f"{here}:{counter}")
 
 
-def rendezvous(key: int, node_id: str, weight: float) -> float:
+def rendezvous_score(key: int, node_id: str, weight: float) -> float:
     """Returns the node's rendezvous-hash score for the key. The node with the highest score gets the key.
 
     A node with twice the weight gets twice as many keys.
     """
-    share = (mix(key, node_hash(node_id)) + 0.5) / (1 << 64)
+    share = (mix_hash(key, node_hash(node_id)) + 0.5) / (1 << 64)
     return weight / -math.log(share) if weight > 0 else 0.0
 
 
-def rendezvous_of_all(key: int, nodes: Iterable[tuple[int, int]]) -> list[float]:
-    """Returns `rendezvous` for each pair of a `node_hash` and a positive weight.
+def rendezvous_scores(key: int, nodes: Iterable[tuple[int, int]]) -> list[float]:
+    """Returns `rendezvous_score` for each pair of a `node_hash` and a positive weight.
 
-    `mix` is written out, because each `find` with `spread` scores all matching nodes.
+    `mix_hash` is written out, because each `find` with `spread` scores all matching nodes.
     """
     start, scores = key * 0x9E3779B97F4A7C15 & _MASK, list[float]()
     for id_hash, weight in nodes:

@@ -29,17 +29,17 @@ from ..models.load import Load, Speed
 from ..nodes.facts import NodeFacts
 from ..nodes.node_record import NodeRecord
 from ..request.task import Task
-from .filter import can_pass, reasons_against
-from .running import way_when_idle
+from .filter import is_temporary_shortage, reasons_against
+from .running import run_mode_if_idle
 from .situation import Situation
 
 
-def is_plain(task: Task) -> bool:
+def accepts_any_hardware(task: Task) -> bool:
     """Returns True if the task neither names nodes nor has a GPU requirement."""
     return task.requirement is None or not selects_nodes_or_gpus(task.requirement)
 
 
-def gets_graphics(situation: Situation, node: NodeFacts) -> bool:
+def gets_integrated_graphics(situation: Situation, node: NodeFacts) -> bool:
     return node.record is not None and node.record.has_only_graphics and gets_gpu(situation, node)
 
 
@@ -51,29 +51,29 @@ def gets_small_apu(situation: Situation, node: NodeFacts) -> bool:
     return node.record is not None and node.record.has_small_apu and gets_gpu(situation, node)
 
 
-def gets_gpu(situation: Situation, eligible: NodeFacts) -> bool:
+def gets_gpu(situation: Situation, node: NodeFacts) -> bool:
     if situation.task.demand and situation.task.demand.gpu_count:
         return True
-    way = situation.way_on(eligible)
+    way = situation.way_on(node)
     return way is not None and way.kind.speed is Speed.GPU
 
 
-def takes_graphics_last(situation: Situation) -> bool:
+def uses_graphics_as_last_resort(situation: Situation) -> bool:
     """Returns True if a real GPU also outranks the spread and random picks. A caller's own order of nodes wins."""
-    return is_plain(situation.task) and not (situation.options.prefer or situation.options.key)
+    return accepts_any_hardware(situation.task) and not (situation.options.prefer or situation.options.key)
 
 
-def is_display_only(node: NodeRecord | NodeFacts) -> bool:
+def has_display_only_gpu(node: NodeRecord | NodeFacts) -> bool:
     """Returns True for the only graphics that can run a model."""
     return node.capabilities is not None and bool(node.capabilities.get(DISPLAY_ONLY))
 
 
-def sparing_graphics(situation: Situation, nodes: Iterable[NodeFacts]) -> Situation:
+def decide_graphics_avoidance(situation: Situation, nodes: Iterable[NodeFacts]) -> Situation:
     """Returns the situation with `Task.avoids_graphics` decided, by those of the nodes that take work now."""
     task, load = situation.task, situation.load
     # A worker of vLLM takes graphics last instead, or a second replica would wait for the first one's GPU for ever.
     is_vllm_job = task.is_plain_vllm and "publish" not in situation.options.features
-    if load is None or (load.own.gpu_count and not is_vllm_job) or not is_plain(task):
+    if load is None or (load.own.gpu_count and not is_vllm_job) or not accepts_any_hardware(task):
         return situation
     if task.avoids_graphics is None:
         task = attrs.evolve(task, avoids_graphics=_could_run_on_real_gpus(situation, load, nodes))
@@ -88,8 +88,8 @@ def _could_run_on_real_gpus(situation: Situation, load: Load, nodes: Iterable[No
     capable = (
         node
         for node in nodes
-        if node.record is not None and node.record.has_real_gpu and way_when_idle(node, on_gpus.task, load)
-        if all(can_pass(node, reason) for reason in reasons_against(node, on_gpus))
+        if node.record is not None and node.record.has_real_gpu and run_mode_if_idle(node, on_gpus.task, load)
+        if all(is_temporary_shortage(node, reason) for reason in reasons_against(node, on_gpus))
     )
     # Work that cannot fall back on a CPU needs a GPU on each of its nodes.
     needed = 1 if load.may_use_cpu else situation.options.count

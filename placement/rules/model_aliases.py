@@ -13,29 +13,29 @@ from ...capabilities.requirement.terms import IsTrue
 from ...capabilities.values.errors import ValueRefused
 from ..nodes.facts import NodeFacts
 from ..nodes.served_models import offers_model
-from ..request.implied_terms import implying
+from ..request.implied_terms import add_implied_terms
 from ..request.task import Task
-from .running import served_key, stored_among
+from .running import model_lookup_key, stored_among
 
 
-def with_served_model(task: Task, is_only_served: Callable[[str], bool]) -> Task:
-    """Returns the task with a requirement for its model, if the test holds for the model's `served_key`."""
+def require_node_serving_model(task: Task, is_only_served: Callable[[str], bool]) -> Task:
+    """Returns the task with a requirement for its model, if the test holds for the model's `model_lookup_key`."""
     read = task.reading
     model = task.model if read is None else read.model or read.possible_model
     if model is None or model.has_size or (read is not None and read.starts_server):
         return task
-    key, requirement = served_key(model), task.requirement or PlacementRequirement()
+    key, requirement = model_lookup_key(model), task.requirement or PlacementRequirement()
     if (task.demand and task.demand.gpu_count) or not is_only_served(key):
         return task
     with contextlib.suppress(ValueRefused):
         if (term := ModelTerm(model.name).key) not in requirement.node_keys:
             model = attrs.evolve(model, is_given=False)
             read = read and attrs.evolve(read, model=model)
-            return attrs.evolve(implying(task, IsTrue(term)), model=task.model and model, reading=read)
+            return attrs.evolve(add_implied_terms(task, IsTrue(term)), model=task.model and model, reading=read)
     return task
 
 
-def is_only_served_among(nodes: Sequence[NodeFacts], key: str) -> bool:
-    """Like `index.model_servers.is_only_served`, for a list of nodes."""
+def is_model_only_served_among(nodes: Sequence[NodeFacts], key: str) -> bool:
+    """Like `index.model_servers.is_model_only_served`, for a list of nodes."""
     records = (node.record for node in nodes if node.state.is_living and node.record is not None)
     return not any(stored_among(nodes, key)) and any(offers_model(record, key, loaded=False) for record in records)

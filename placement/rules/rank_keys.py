@@ -23,13 +23,13 @@ from ...capabilities.values.vital_levels import PRESSURES
 from ..experience.observations import Observation
 from ..nodes.facts import NodeFacts
 from ..nodes.matching import preference_points
-from ..nodes.node_record import tier_of
+from ..nodes.node_record import freshness_tier
 from . import apple_turboquant
-from .hashing import mix, node_hash, rendezvous, text_hash
+from .hashing import mix_hash, node_hash, rendezvous_score, text_hash
 from .headroom import headroom
-from .need_score import NeedScorer
-from .resource_keys import avoids_taken_gpus, demand_key, gpus_taken, is_sampled
-from .score import Scorer
+from .need_score import NeedBasedScorer
+from .resource_keys import compares_node_sample, lacks_free_matching_gpus, pack_or_spread_key, prefers_free_gpus
+from .score import FitScorer
 from .situation import Situation
 
 _PRESSURE = {level: rank for rank, level in enumerate(PRESSURES)}
@@ -43,67 +43,67 @@ class RankKey:
     """One key of the order; smaller is better."""
 
     name: str
-    of: Callable[[NodeFacts], int | float | str | tuple[float, ...]]
+    value_of: Callable[[NodeFacts], int | float | str | tuple[float, ...]]
 
 
-def rank_keys(situation: Situation, scorer: Scorer, reserved_total_mb: Callable[[], int]) -> Iterator[RankKey]:
+def rank_keys(situation: Situation, scorer: FitScorer, reserved_total_mb: Callable[[], int]) -> Iterator[RankKey]:
     """Yields the keys for this situation. `reserved_total_mb` returns the MiB reserved on all candidates."""
     options, now, by_score = situation.options, situation.now, situation.policy.rank.by_score
     if options.key:
         key_hash = text_hash(options.key)
-        yield RankKey("key", lambda node: -rendezvous(key_hash, node.key, node.weight))
+        yield RankKey("key", lambda node: -rendezvous_score(key_hash, node.key, node.weight))
     else:
-        yield RankKey("tier", lambda node: tier_of(node.state, node.vitals_at, now))
+        yield RankKey("tier", lambda node: freshness_tier(node.state, node.vitals_at, now))
         if options.prefer:
             yield RankKey("prefer", lambda node: -preference_points(node, options.prefer, now))
-        if is_sampled(situation):
-            yield from _recorded_keys(situation, scorer)
-            yield RankKey(*demand_key(situation))
-        elif avoids_taken_gpus(situation):
-            yield RankKey("gpus_free", partial(gpus_taken, situation))
-        if isinstance(scorer, NeedScorer):
-            yield from _need_keys(situation, scorer)
+        if compares_node_sample(situation):
+            yield from _run_history_keys(situation, scorer)
+            yield RankKey(*pack_or_spread_key(situation))
+        elif prefers_free_gpus(situation):
+            yield RankKey("gpus_free", partial(lacks_free_matching_gpus, situation))
+        if isinstance(scorer, NeedBasedScorer):
+            yield from _need_based_keys(situation, scorer)
         else:
-            yield from _shared_keys(situation, scorer, reserved_total_mb)
+            yield from _banded_and_exact_keys(situation, scorer, reserved_total_mb)
         if by_score:
-            yield RankKey("hash", lambda node: mix(options.seed, node_hash(node.key)))
+            yield RankKey("hash", lambda node: mix_hash(options.seed, node_hash(node.key)))
         else:
             yield RankKey("name", lambda node: node.name)
     yield RankKey("node_id", lambda node: node.node_id)
 
 
-def _need_keys(situation: Situation, scorer: NeedScorer) -> Iterator[RankKey]:
+def _need_based_keys(situation: Situation, scorer: NeedBasedScorer) -> Iterator[RankKey]:
     """Yields the keys of the order by need. Only the last depends on the node that asks, so it breaks only ties."""
     task, band = situation.task, situation.policy.rank.band_mb
-    yield RankKey("fit_score", lambda node: -scorer.points(node))
+    yield RankKey("fit_score", lambda node: -scorer.unclamped_points(node))
     if situation.observed:
-        yield RankKey("run_time", lambda node: scorer.wall_ms(node) or _UNKNOWN_PEAK)
+        yield RankKey("run_time", lambda node: scorer.mean_run_time_ms(node) or _UNKNOWN_PEAK)
     if situation.load is not None:
-        yield RankKey("gpu_room", lambda node: scorer.room(situation.way_on(node)))
-    yield RankKey("free_cores", lambda node: -scorer.cores(node))
+        yield RankKey("gpu_room", lambda node: scorer.gpu_memory_key(situation.way_on(node)))
+    yield RankKey("free_cores", lambda node: -scorer.core_points(node))
     if task.preferred_backends:
         yield RankKey("backend", lambda node: -apple_turboquant.backend_rating(node, task))
     if task.model is None and (runtime := task.wanted_runtime):
-        yield RankKey("resident_models", lambda node: -len(resident(node, runtime)))
+        yield RankKey("resident_models", lambda node: -len(loaded_models(node, runtime)))
     yield RankKey("allocatable_ram", lambda node: -(node.allocatable_mb // band))
-    yield RankKey("locality", _distance)
+    yield RankKey("locality", _network_distance)
 
 
-def _distance(node: NodeFacts) -> int:
+def _network_distance(node: NodeFacts) -> int:
     if node.is_local:
         return 0
     return 1 if node.fast_link else 2 if node.network_class in ("", "direct-lan") else 3
 
 
-def _recorded_keys(situation: Situation, scorer: Scorer) -> Iterator[RankKey]:
+def _run_history_keys(situation: Situation, scorer: FitScorer) -> Iterator[RankKey]:
     """Yields the keys for earlier runs that come before packing. Times within 7 % of each other are about equal."""
-    if not isinstance(scorer, NeedScorer):
+    if not isinstance(scorer, NeedBasedScorer):
         yield from observation_keys(situation)
     elif situation.observed:
-        yield RankKey("run_time", scorer.time_class)
+        yield RankKey("run_time", scorer.run_history_key)
 
 
-def _shared_keys(situation: Situation, scorer: Scorer, total_mb: Callable[[], int]) -> Iterator[RankKey]:
+def _banded_and_exact_keys(situation: Situation, scorer: FitScorer, total_mb: Callable[[], int]) -> Iterator[RankKey]:
     """Yields the keys of `banded` and `exact`, from the score to reservations."""
     task, policy = situation.task, situation.policy.rank
     runtime, band = task.wanted_runtime, policy.band_mb
@@ -112,18 +112,18 @@ def _shared_keys(situation: Situation, scorer: Scorer, total_mb: Callable[[], in
     yield RankKey("allocatable_ram", lambda node: -(node.allocatable_mb // band))
     yield from observation_keys(situation)
     if runtime:
-        yield RankKey("resident_models", lambda node: -len(resident(node, runtime)))
+        yield RankKey("resident_models", lambda node: -len(loaded_models(node, runtime)))
     if task.preferred_backends:
         yield RankKey("backend", lambda node: -apple_turboquant.backend_rating(node, task))
     yield RankKey("gpu", lambda node: -scorer.gpu_points(node.hardware_kind))
     yield RankKey("headroom", lambda node: -(headroom(node, task, total_mb()) // band))
     if task.prefers_turboquant:
-        yield RankKey("turboquant", lambda node: -apple_turboquant.rating(node))
+        yield RankKey("turboquant", lambda node: -apple_turboquant.turboquant_rating(node))
     if task.wants_unified_memory:
-        yield RankKey("unified_memory", _unified)
-    yield RankKey("pressure", _pressure)
+        yield RankKey("unified_memory", _unified_memory_key)
+    yield RankKey("pressure", _memory_pressure_key)
     if runtime and policy.warmth:
-        yield RankKey("warmth", lambda node: -warmth(node, runtime, situation.now))
+        yield RankKey("warmth", lambda node: -keep_alive_rating(node, runtime, situation.now))
     yield RankKey("reservation_ratio", _reservation_ratio)
     yield RankKey("reservation_share", lambda node: node.reserved_mb / total_mb() if node.reserved_mb > 0 else 0.0)
 
@@ -150,13 +150,13 @@ def observation_keys(situation: Situation) -> list[RankKey]:
     ]
 
 
-def _unified(node: NodeFacts) -> int:
+def _unified_memory_key(node: NodeFacts) -> int:
     if node.resources is None or not node.unified_memory:
         return 0
     return -(1 + max(0, node.resources.memory_class) + int(node.turboquant_verified))
 
 
-def _pressure(node: NodeFacts) -> int:
+def _memory_pressure_key(node: NodeFacts) -> int:
     if node.resources is None:
         return _PRESSURE["high"]
     return _PRESSURE.get(node.resources.pressure.lower(), _UNKNOWN_PRESSURE)
@@ -170,12 +170,12 @@ def _reservation_ratio(node: NodeFacts) -> float:
     return node.reserved_mb / reservable if reservable > 0 else 1.0
 
 
-def resident(node: NodeFacts, runtime: str) -> list[ResidentModel]:
+def loaded_models(node: NodeFacts, runtime: str) -> list[ResidentModel]:
     """Returns the models that the node has in memory for this engine; none if `runtime` is empty."""
     return [model for model in node.resident_models if runtime and model.engine.lower() == runtime]
 
 
-def warmth(node: NodeFacts, runtime: str, now: float) -> int:
+def keep_alive_rating(node: NodeFacts, runtime: str, now: float) -> int:
     """Returns 2 if a model of this engine has over 90 % of its keep-alive time left, 1 if over 50 %, otherwise 0."""
-    warmest = max((model.warmth_at(now) for model in resident(node, runtime)), default=0.0)
+    warmest = max((model.warmth_at(now) for model in loaded_models(node, runtime)), default=0.0)
     return 2 if warmest > _HOT else int(warmest > _WARM)

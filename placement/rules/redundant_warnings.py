@@ -15,13 +15,13 @@ from ...capabilities.values.errors import CapabilityError
 from ...capabilities.values.synonyms import native_value
 from ..nodes.facts import NodeFacts
 from ..nodes.node_record import NodeRecord
-from ..request.mentions import is_spelled
+from ..request.mentions import word_matches_value
 from ..request.unparsed_hardware import is_lower_bound, is_upper_bound
-from ..request.unparsed_terms import is_term
-from ..resources.demand import WHOLE
+from ..request.unparsed_terms import looks_like_requirement_term
+from ..resources.demand import MILLI_PER_UNIT
 from .situation import Situation
 
-Chosen = Sequence[NodeFacts | NodeRecord]
+ChosenNodes = Sequence[NodeFacts | NodeRecord]
 
 _NAMING_KEYS = frozenset(("node.name", "node.id", "hostname"))
 _NUMBER = re.compile(r"(?<![\w.])x?([0-9]+(?:\.[0-9]+)*)")
@@ -40,98 +40,102 @@ _SUBJECTS = {
 }
 
 
-def is_obeyed(words: str, situation: Situation, chosen: Chosen) -> bool:
+def request_covers_phrase(phrase: str, situation: Situation, chosen: ChosenNodes) -> bool:
     """Returns True if the placement request already asks for what these ignored words of its description say.
 
     `chosen` holds the nodes that were selected. It is empty if the request was refused.
     """
     required = situation.task.requirement or PlacementRequirement()
-    if is_term(words) and _is_required(words, required, chosen):
+    if looks_like_requirement_term(phrase) and _requirement_covers_term(phrase, required, chosen):
         return True
-    return _is_selected(words, required, chosen) or _is_number_given(words, situation, chosen)
+    return _requirement_covers_mention(phrase, required, chosen) or _request_covers_number(phrase, situation, chosen)
 
 
-def _is_required(term: str, required: PlacementRequirement, chosen: Chosen) -> bool:
-    """Returns True if `required` contains `term`, or selects nodes by name and all chosen nodes satisfy `term`."""
-    if required.is_empty():
+def _requirement_covers_term(term: str, requirement: PlacementRequirement, chosen: ChosenNodes) -> bool:
+    """Returns True if `requirement` contains `term`, or selects nodes by name and all chosen nodes satisfy `term`."""
+    if requirement.is_empty():
         return False
     try:
         said = parse_requirement(term)
     except CapabilityError:
         return False
-    if all(each in required.constraints for each in said.constraints):
+    if all(each in requirement.constraints for each in said.constraints):
         return True
-    return bool(chosen) and _names_nodes(required) and all(said.satisfied_by(node.capabilities) for node in chosen)
+    return (
+        bool(chosen)
+        and _selects_nodes_by_name(requirement)
+        and all(said.satisfied_by(node.capabilities) for node in chosen)
+    )
 
 
-def _names_nodes(required: PlacementRequirement) -> bool:
-    return not _NAMING_KEYS.isdisjoint(required.node_keys | required.label_keys)
+def _selects_nodes_by_name(requirement: PlacementRequirement) -> bool:
+    return not _NAMING_KEYS.isdisjoint(requirement.node_keys | requirement.label_keys)
 
 
-def _is_selected(words: str, required: PlacementRequirement, chosen: Chosen) -> bool:
-    """Returns True if the words name a node, a label value or an architecture that `required` already selects."""
-    first, *others = words.replace(": ", " ").split()
+def _requirement_covers_mention(phrase: str, requirement: PlacementRequirement, chosen: ChosenNodes) -> bool:
+    """Returns True if the words name a node, a label value or an architecture that `requirement` already selects."""
+    first, *others = phrase.replace(": ", " ").split()
     last = others[-1] if others else first
-    names_nodes = _names_nodes(required)
+    names_nodes = _selects_nodes_by_name(requirement)
     # No node was chosen, so there are no labels to check. Check only that the requirement mentions the last word.
     if not chosen:
-        return last in re.split(r"[^\w.-]+", str(required).lower()) and not _NUMBER.search(words)
+        return last in re.split(r"[^\w.-]+", str(requirement).lower()) and not _NUMBER.search(phrase)
     if names_nodes and (first == "on" or not others) and all(str(node.name).lower() == last for node in chosen):
         return True
     if len(others) > 1:
         return False
     key = first if others else "arch"
-    if not (names_nodes or key in required.label_keys):
+    if not (names_nodes or key in requirement.label_keys):
         return False
     values = (node.capabilities and node.capabilities.get(key) for node in chosen)
-    return all(isinstance(value, str | int) and _means(last, key, value) for value in values)
+    return all(isinstance(value, str | int) and _word_means_value(last, key, value) for value in values)
 
 
-def _means(word: str, key: str, value: str | int) -> bool:
-    return is_spelled(value, word) or native_value(key, word) == value
+def _word_means_value(word: str, key: str, value: str | int) -> bool:
+    return word_matches_value(value, word) or native_value(key, word) == value
 
 
-def _is_number_given(words: str, situation: Situation, chosen: Chosen) -> bool:
+def _request_covers_number(phrase: str, situation: Situation, chosen: ChosenNodes) -> bool:
     """Returns True if the request already states the number in these words.
 
     The number may be the request's node count, its amount of GPUs or CPUs, or a value in its requirement.
     """
-    numbers: list[str] = _NUMBER.findall(words)
-    if len(numbers) != 1 or re.search(r"[0-9] ?[mgt]i?b?\b", words):
+    numbers: list[str] = _NUMBER.findall(phrase)
+    if len(numbers) != 1 or re.search(r"[0-9] ?[mgt]i?b?\b", phrase):
         return False
     number = numbers[0]
-    if number.isdecimal() and is_lower_bound(words):
+    if number.isdecimal() and is_lower_bound(phrase):
         number = str(int(number) + 1)
-    amount = _amount_given(words, situation, chosen)
-    if amount is not None and f"{amount:g}" == number and not is_upper_bound(words):
+    amount = _requested_amount(phrase, situation, chosen)
+    if amount is not None and f"{amount:g}" == number and not is_upper_bound(phrase):
         return True
     required = situation.task.requirement or PlacementRequirement()
-    start = next((start for subject, start in _SUBJECTS.items() if re.search(subject, words)), None)
+    start = next((start for subject, start in _SUBJECTS.items() if re.search(subject, phrase)), None)
     if start is None:
         return False
     terms = (str(PlacementRequirement((term,))) for term in required.constraints)
     return any(
-        re.match(start, term) and number in _NUMBER.findall(term) and ("<" in term) == is_upper_bound(words)
+        re.match(start, term) and number in _NUMBER.findall(term) and ("<" in term) == is_upper_bound(phrase)
         for term in terms
     )
 
 
-def _amount_given(words: str, situation: Situation, chosen: Chosen) -> float | None:
-    """Returns how many nodes, GPUs or CPUs the request asks for, depending on which of the three `words` mention.
+def _requested_amount(phrase: str, situation: Situation, chosen: ChosenNodes) -> float | None:
+    """Returns how many nodes, GPUs or CPUs the request asks for, depending on which of the three `phrase` mention.
 
     Returns None if the words mention none of the three, or if the request states no such amount.
     """
     demand = situation.task.demand
     # The number is not a count if it is the value of a flag, or the index of a device as in `gpu 0`.
-    if re.match(r"-|[cg]pu [0-9]", words):
+    if re.match(r"-|[cg]pu [0-9]", phrase):
         return None
-    nouns = set(re.split(r"[ :=<>-]+", words))
+    nouns = set(re.split(r"[ :=<>-]+", phrase))
     if nouns & _MACHINES:
         count = max(situation.options.count, len(chosen))
         # Ignore a count of 1, because words such as `node:1` are more likely an address than a count.
         return count if count > 1 else None
     if demand and nouns & _GPUS:
-        return demand.gpu_milli / WHOLE
+        return demand.gpu_milli / MILLI_PER_UNIT
     if demand and nouns & _CPUS:
-        return demand.cpus_milli / WHOLE
+        return demand.cpus_milli / MILLI_PER_UNIT
     return None

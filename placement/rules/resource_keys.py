@@ -5,14 +5,20 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Mapping
 
-from ..nodes.cpu_load import idle_part
+from ..nodes.cpu_load import idle_cpu_fraction
 from ..nodes.facts import NodeFacts
-from ..nodes.node_record import USUAL_WEIGHT, NodeRecord
-from ..nodes.node_stock import fit_on, has_gpus_free, room_of, stock_of, takes_minor_card
+from ..nodes.node_record import DEFAULT_WEIGHT, NodeRecord
+from ..nodes.node_stock import (
+    free_capacity_of,
+    has_matching_gpus_free,
+    resource_stock_of,
+    try_allocate_on_node,
+    would_get_minor_gpu,
+)
 from ..request.options import Pick
-from ..resources.binding import gpus_implied
-from ..resources.demand import CPUS, GPUS, WHOLE, Demand
-from ..resources.packing import Packer
+from ..resources.binding import implied_gpu_count
+from ..resources.demand import CPUS, GPUS, MILLI_PER_UNIT, Demand
+from ..resources.packing import PackingScorer
 from ..resources.stock import Allocation, GpuPool, Stock
 from .situation import Situation
 
@@ -20,29 +26,29 @@ _Key = tuple[float, ...]
 _WORST: _Key = (float("inf"),)
 
 
-def is_sampled(situation: Situation) -> bool:
+def compares_node_sample(situation: Situation) -> bool:
     """Returns True if the task has a demand that is packed or spread. Then only a sample of the nodes is compared."""
     is_plain = bool(situation.task.demand) and situation.task.model is None
     return is_plain and situation.options.pick in (Pick.PACK, Pick.SPREAD)
 
 
-def avoids_taken_gpus(situation: Situation) -> bool:
+def prefers_free_gpus(situation: Situation) -> bool:
     """Returns True if the task speaks of GPUs without a demand, so that nodes with free ones must come first."""
     task = situation.task
-    speaks_of_gpus = task.requirement is not None and gpus_implied(task.requirement) > 0
+    speaks_of_gpus = task.requirement is not None and implied_gpu_count(task.requirement) > 0
     return speaks_of_gpus and not task.demand and situation.sized_load is None and situation.policy.rank.by_score
 
 
-def gpus_taken(situation: Situation, node: NodeFacts) -> bool:
+def lacks_free_matching_gpus(situation: Situation, node: NodeFacts) -> bool:
     requirement = situation.task.requirement
-    return node.record is not None and requirement is not None and not has_gpus_free(node.record, requirement)
+    return node.record is not None and requirement is not None and not has_matching_gpus_free(node.record, requirement)
 
 
-def gets_minor_card(situation: Situation, node: NodeFacts) -> bool:
+def gets_minor_gpu(situation: Situation, node: NodeFacts) -> bool:
     demand, record = situation.task.demand, node.record
     if not demand or record is None or situation.sized_load is not None:
         return False
-    return takes_minor_card(record, demand, situation.task.requirement)
+    return would_get_minor_gpu(record, demand, situation.task.requirement)
 
 
 def gets_busy_gpu(situation: Situation, node: NodeFacts) -> bool:
@@ -50,15 +56,15 @@ def gets_busy_gpu(situation: Situation, node: NodeFacts) -> bool:
     demand, record = situation.task.demand, node.record
     if not demand or record is None:
         return False
-    taken = fit_on(record, demand, situation.task.requirement)
-    return isinstance(taken, Allocation) and bool(taken.gpus) and _first_gpu(record, taken).is_busy
+    taken = try_allocate_on_node(record, demand, situation.task.requirement)
+    return isinstance(taken, Allocation) and bool(taken.gpus) and _first_allocated_gpu(record, taken).is_busy
 
 
-def _first_gpu(record: NodeRecord, taken: Allocation) -> GpuPool:
-    return stock_of(record).gpus[room_of(record).gpus[taken.gpus[0]][0]]
+def _first_allocated_gpu(record: NodeRecord, allocation: Allocation) -> GpuPool:
+    return resource_stock_of(record).gpus[free_capacity_of(record).gpus[allocation.gpus[0]][0]]
 
 
-def demand_key(situation: Situation) -> tuple[str, Callable[[NodeFacts], _Key]]:
+def pack_or_spread_key(situation: Situation) -> tuple[str, Callable[[NodeFacts], _Key]]:
     """Returns the name and the function of the key that packs or spreads; smaller is better."""
     is_packed = situation.options.pick is Pick.PACK
     packer = situation.packer() if is_packed else None
@@ -67,21 +73,21 @@ def demand_key(situation: Situation) -> tuple[str, Callable[[NodeFacts], _Key]]:
         record, demand = node.record, situation.demand_on(node)
         if record is None or demand is None:
             return _WORST
-        stock, taken = stock_of(record), fit_on(record, demand, situation.task.requirement)
+        stock, taken = resource_stock_of(record), try_allocate_on_node(record, demand, situation.task.requirement)
         if not isinstance(taken, Allocation):
             return _WORST
-        misuse = _misuse(_first_gpu(record, taken)) if taken.gpus else record.has_gpus
-        is_loaded = _is_loaded(node, stock, demand.cpus_milli)
+        misuse = _gpu_penalty(_first_allocated_gpu(record, taken)) if taken.gpus else record.has_gpus
+        is_loaded = _lacks_idle_cpus(node, stock, demand.cpus_milli)
         if packer is None:
-            part = _claimed_part_with(stock.after(taken), situation.in_flight.get(node.node_id, {}))
+            part = _claimed_fraction_with(stock.with_allocation(taken), situation.in_flight.get(node.node_id, {}))
             if not (demand.cpus_milli or taken.gpus):  # such work needs CPUs too, but does not say how many
-                part /= idle_part(record)
-            return misuse, is_loaded, part * USUAL_WEIGHT / max(1, node.weight)
-        fullness = 0.0 if taken.gpus else stock.claimed_part
+                part /= idle_cpu_fraction(record)
+            return misuse, is_loaded, part * DEFAULT_WEIGHT / max(1, node.weight)
+        fullness = 0.0 if taken.gpus else stock.claimed_fraction
         return (
             misuse,
             is_loaded,
-            -min(node.weight, USUAL_WEIGHT),
+            -min(node.weight, DEFAULT_WEIGHT),
             _packing_loss(packer, record, taken),
             -fullness,
         )
@@ -89,31 +95,35 @@ def demand_key(situation: Situation) -> tuple[str, Callable[[NodeFacts], _Key]]:
     return "packing" if is_packed else "spreading", key
 
 
-def _packing_loss(packer: Packer, record: NodeRecord, taken: Allocation) -> float:
-    """Returns `Packer.loss` for a node, rounded to one decimal.
+def _packing_loss(packer: PackingScorer, record: NodeRecord, allocation: Allocation) -> float:
+    """Returns `PackingScorer.fragmentation_loss` for a node, rounded to one decimal.
 
     The result is cached in the node's record, because most nodes do not change between two placements.
     """
-    room = room_of(record)
-    inputs = taken, packer.terms_for(room)
-    last: tuple[object, float] | None = record.derived.get(Packer)
+    room = free_capacity_of(record)
+    inputs = allocation, packer.loss_cache_key(room)
+    last: tuple[object, float] | None = record.derived.get(PackingScorer)
     if last is None or last[0] != inputs:
-        last = record.derived[Packer] = inputs, round(packer.loss(room, taken), 1)
+        last = record.derived[PackingScorer] = inputs, round(packer.fragmentation_loss(room, allocation), 1)
     return last[1]
 
 
-def amounts_taken(demand: Demand, copies: int) -> Counter[str]:
+def amounts_by_pool(demand: Demand, copies: int) -> Counter[str]:
     """Returns what these copies of a demand take from each pool. All GPUs count as one pool."""
     return Counter({pool: copies * amount for pool, amount in (*demand.sums, (GPUS, demand.gpu_milli))})
 
 
-def _claimed_part_with(stock: Stock, more: Mapping[str, int]) -> float:
-    """Returns `claimed_part` with more claims. It is a sum over the GPUs, so the first GPU can stand for all."""
+def _claimed_fraction_with(stock: Stock, in_flight: Mapping[str, int]) -> float:
+    """Returns `claimed_fraction` with more claims. It is a sum over the GPUs, so the first GPU can stand for all."""
     first = tuple(gpu.number for gpu in stock.gpus[:1])
-    return (stock.after(Allocation(tuple(more.items()), first, more.get(GPUS, 0))) if more else stock).claimed_part
+    return (
+        stock.with_allocation(Allocation(tuple(in_flight.items()), first, in_flight.get(GPUS, 0)))
+        if in_flight
+        else stock
+    ).claimed_fraction
 
 
-def _misuse(gpu: GpuPool) -> int:
+def _gpu_penalty(gpu: GpuPool) -> int:
     """Rates the work's GPU: an idle card is best, then a busy one, unified memory, a small APU, and graphics."""
     if gpu.is_graphics:
         return 4
@@ -126,13 +136,13 @@ def is_overloaded(situation: Situation, node: NodeFacts) -> bool:
     """Returns True if the node's load leaves too few CPUs idle for the task, or none for a task that asks for none."""
     demand = situation.demand_on(node)
     cpus_milli = max(1, demand.cpus_milli if demand else 0)
-    return node.record is not None and _is_loaded(node, stock_of(node.record), cpus_milli)
+    return node.record is not None and _lacks_idle_cpus(node, resource_stock_of(node.record), cpus_milli)
 
 
-def _is_loaded(node: NodeFacts, stock: Stock, cpus_milli: int) -> bool:
+def _lacks_idle_cpus(node: NodeFacts, stock: Stock, cpus_milli: int) -> bool:
     """Returns True if work without claims leaves fewer CPUs idle than the demand needs."""
     pool = stock.pools.get(CPUS)
     if pool is None or node.resources is None or not cpus_milli:
         return False
     # Half a CPU is allowed for, because no machine has a load of 0.
-    return node.resources.load_1m * WHOLE + cpus_milli > pool.total + WHOLE // 2
+    return node.resources.load_1m * MILLI_PER_UNIT + cpus_milli > pool.total + MILLI_PER_UNIT // 2

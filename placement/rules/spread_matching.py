@@ -14,7 +14,7 @@ import heapq
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
-from ..nodes.domains import Value
+from ..nodes.domains import TypedValue
 
 
 class Zone(NamedTuple):
@@ -25,17 +25,17 @@ class Zone(NamedTuple):
     """
 
     size: int
-    racks: Sequence[Value]
+    racks: Sequence[TypedValue]
 
 
-def even_matching(
-    zones: Mapping[Value, Zone], used_racks: Collection[Value], count: int, max_skew: int
-) -> dict[Value, Value] | None:
+def match_racks_to_zones(
+    zones: Mapping[TypedValue, Zone], used_racks: Collection[TypedValue], count: int, max_skew: int
+) -> dict[TypedValue, TypedValue] | None:
     """Chooses `count` unused racks, and maps each rack to the zone from which to take its node.
 
     Returns None if no choice keeps the sizes of the zones within `max_skew` of each other.
     """
-    matching = _Matching(zones, used_racks)
+    matching = _RackMatching(zones, used_racks)
     # In the heap, `position` breaks ties between zones of equal size. The label values cannot break ties, because
     # values of different types are not comparable.
     growing = [(zone.size, position, value) for position, (value, zone) in enumerate(zones.items())]
@@ -55,27 +55,27 @@ def even_matching(
     return matching.zone_of
 
 
-class _Matching:
+class _RackMatching:
     """Racks that are assigned to zones. An assigned rack can move to another zone, but never becomes free again."""
 
-    def __init__(self, zones: Mapping[Value, Zone], used_racks: Collection[Value]) -> None:
+    def __init__(self, zones: Mapping[TypedValue, Zone], used_racks: Collection[TypedValue]) -> None:
         self._zones = zones
         self._used_racks = used_racks
         self._unseen_racks = {value: iter(zone.racks) for value, zone in zones.items()}
-        """For each zone, the racks that `_free_rack` has not looked at yet."""
-        self.zone_of: dict[Value, Value] = {}
+        """For each zone, the racks that `_next_free_rack` has not looked at yet."""
+        self.zone_of: dict[TypedValue, TypedValue] = {}
         """The zone of each assigned rack."""
 
-    def add_rack_to(self, zone: Value) -> bool:
+    def add_rack_to(self, zone: TypedValue) -> bool:
         """Assigns one more rack to the zone without reducing any other zone's count. Returns False if impossible."""
         # Search breadth-first for a zone that has a free rack. `gives` maps each zone reached to the rack that it would
         # give up and the zone that would receive that rack.
-        gives: dict[Value, tuple[Value, Value]] = {}
+        gives: dict[TypedValue, tuple[TypedValue, TypedValue]] = {}
         reached = [zone]
         for taker in reached:
-            rack = self._free_rack(taker)
+            rack = self._next_free_rack(taker)
             if rack is not None:
-                self._move_racks(rack, taker, gives)
+                self._apply_augmenting_path(rack, taker, gives)
                 return True
             for rack in self._zones[taker].racks:
                 giver = self.zone_of.get(rack)
@@ -84,13 +84,15 @@ class _Matching:
                     reached.append(giver)
         return False
 
-    def _free_rack(self, zone: Value) -> Value | None:
+    def _next_free_rack(self, zone: TypedValue) -> TypedValue | None:
         for rack in self._unseen_racks[zone]:
             if rack not in self.zone_of and rack not in self._used_racks:
                 return rack
         return None
 
-    def _move_racks(self, free_rack: Value, zone: Value, gives: Mapping[Value, tuple[Value, Value]]) -> None:
+    def _apply_augmenting_path(
+        self, free_rack: TypedValue, zone: TypedValue, gives: Mapping[TypedValue, tuple[TypedValue, TypedValue]]
+    ) -> None:
         """Applies an augmenting path: assigns `free_rack` to `zone`, which passes one of its racks to another zone.
 
         `gives` maps each zone on the path to the rack that it gives up and the zone that receives that rack.

@@ -17,12 +17,12 @@ from ...capabilities.values.speeds import SpeedClass
 from ..nodes.facts import NodeFacts
 from ..nodes.matching import preference_points
 from .integrated_graphics import gets_gpu
-from .need_score import DOUBLING
-from .resource_keys import gets_busy_gpu, gets_minor_card, is_overloaded
+from .need_score import POINTS_PER_DOUBLING
+from .resource_keys import gets_busy_gpu, gets_minor_gpu, is_overloaded
 from .situation import Situation
 
 
-def prefers_lasting_node(situation: Situation, node: NodeFacts) -> bool:
+def should_avoid_transient_node(situation: Situation, node: NodeFacts) -> bool:
     """Returns True if the node is transient, and the work would leave it for a substitute."""
     if not _is_transient(node):
         return False
@@ -33,23 +33,23 @@ def prefers_lasting_node(situation: Situation, node: NodeFacts) -> bool:
     return is_job_or_worker and not (is_named or is_wanted_as_local or options.key)
 
 
-def with_substitute(situation: Situation, eligible: Sequence[NodeFacts]) -> list[NodeFacts]:
+def replaceable_transient_nodes(situation: Situation, eligible: Sequence[NodeFacts]) -> list[NodeFacts]:
     """Returns the transient nodes for which `eligible` has a substitute."""
-    transient = [node for node in eligible if prefers_lasting_node(situation, node)]
+    transient = [node for node in eligible if should_avoid_transient_node(situation, node)]
     if not transient:
         return []
     # A node on which the work has never run is not known to be slower, nor to be faster.
-    lasting = {_drawbacks(situation, node, unknown_time=0) for node in eligible if not _is_transient(node)}
+    lasting = {_comparison_costs(situation, node, unknown_time=0) for node in eligible if not _is_transient(node)}
 
     def has_substitute(node: NodeFacts) -> bool:
-        own = _drawbacks(situation, node, unknown_time=math.inf)
+        own = _comparison_costs(situation, node, unknown_time=math.inf)
         return any(all(map(operator.le, other, own)) for other in lasting)
 
     return list(filter(has_substitute, transient))
 
 
-def transient_key(situation: Situation, replaceable: Sequence[NodeFacts]) -> Callable[[NodeFacts], bool]:
-    """Returns the rank key that puts the nodes of `with_substitute` later. Slower nodes stay behind them."""
+def transient_rank_key(situation: Situation, replaceable: Sequence[NodeFacts]) -> Callable[[NodeFacts], bool]:
+    """Returns the rank key that puts the `replaceable_transient_nodes` later. Slower nodes stay behind them."""
     node_ids = {node.node_id for node in replaceable}
     fastest = max(_speed_class(situation, node) for node in replaceable)
     return lambda node: node.node_id in node_ids or _speed_class(situation, node) < fastest
@@ -66,19 +66,19 @@ def _speed_class(situation: Situation, node: NodeFacts) -> SpeedClass:
     return SpeedClass.from_run_mode(None if way is None else way.kind.value, best_gpu_class(node.capabilities))
 
 
-def _drawbacks(situation: Situation, node: NodeFacts, unknown_time: float) -> tuple[float, ...]:
+def _comparison_costs(situation: Situation, node: NodeFacts, unknown_time: float) -> tuple[float, ...]:
     """Returns the measures in which a substitute must be no worse than the transient node. Smaller is better."""
     run = situation.observation(node)
     has_failed = situation.failure(node) is not None or (run is not None and not run.success)
     time_class = unknown_time
     if run is not None and run.success and run.wall_ms > 1:
-        time_class = round(DOUBLING * math.log2(run.wall_ms))
+        time_class = round(POINTS_PER_DOUBLING * math.log2(run.wall_ms))
     return (
         node.tier(situation.now),
         -preference_points(node, situation.options.prefer, situation.now),
         -node.weight,
         -_speed_class(situation, node),
-        gets_minor_card(situation, node),
+        gets_minor_gpu(situation, node),
         gets_busy_gpu(situation, node),
         is_overloaded(situation, node),
         has_failed,

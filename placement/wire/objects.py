@@ -17,13 +17,13 @@ from ..request.options import NO_OPTIONS, AntiAffinity, Options, Preference, Spr
 from ..request.policy import Policy, RankPolicy
 from ..request.task import Task
 from ..resources.demand import Demand
-from .demands import FIELDS, demand_map, demand_of
-from .model_fields import model_from_plain, model_map
+from .demands import DEMAND_FIELDS, demand_from_arguments, demand_to_map
+from .model_fields import model_from_plain, model_to_map
 from .requests import options_from_map, task_from_map
 
 _NO_TASK = Task()
 _TASK_FIELDS = frozenset((*task_from_map.schema["properties"], "demand"))
-_DEMAND = fields({name: check for name, (_, check) in FIELDS.items()})
+_DEMAND = fields({name: check for name, (_, check) in DEMAND_FIELDS.items()})
 # These two have every switch on that their band allows, so that `without` can make any other policy of them.
 _RANK_OF_BAND = {RankPolicy.exact.band_mb: "exact", RankPolicy.need.band_mb: "need"}
 
@@ -36,27 +36,27 @@ class UnsendableField(PlacementError):
         self.path = path
 
 
-def argument_map(name: str, value: object) -> dict[str, object] | None:
+def argument_to_map(name: str, value: object) -> dict[str, object] | None:
     """Returns the map for the argument `task`, `options` or `policy`; None if the value is of another kind."""
     if name == "task" and isinstance(value, Inference):
-        return _task_map(stated_task(value))
+        return _task_to_map(task_without_guesses(value))
     if name == "task" and isinstance(value, Task):
-        return _task_map(value) | {"infer": False}
+        return _task_to_map(value) | {"infer": False}
     if name == "options" and isinstance(value, Options):
-        return _options_map(value)
+        return _options_to_map(value)
     if name == "policy" and isinstance(value, Policy):
-        return _policy_map(value)
+        return _policy_to_map(value)
     return None
 
 
-def option_map(value: object) -> object:
+def option_to_map(value: object) -> object:
     """Returns the map for the value of one option, such as a `Spread`. Any other value stays as it is."""
     if isinstance(value, (AntiAffinity, Preference, Spread)):
         return attrs.asdict(value, recurse=False)
     return value
 
 
-def stated_task(inference: Inference) -> Task:
+def task_without_guesses(inference: Inference) -> Task:
     """Returns the task without the guesses of `infer_requirements`: its text, and what the caller has changed.
 
     An agent reads more from the text, such as the size of a model. It would take a guess for the caller's own demand.
@@ -67,73 +67,75 @@ def stated_task(inference: Inference) -> Task:
     if guessed.workload_class != task.workload_class:  # a classifier has chosen the class
         guessed = infer_requirements(task.description, lambda _: task.workload_class).task
         stated["workload_class"] = task.workload_class
-    return attrs.evolve(_NO_TASK, **stated | _changed(task, guessed))
+    return attrs.evolve(_NO_TASK, **stated | _changed_fields(task, guessed))
 
 
 @as_check({"type": "object"})
-def task_with_demand(value: object, path: str) -> Task:
+def task_and_demand_from_map(value: object, path: str) -> Task:
     """Parses the map of a task that may have a `demand`, as the `task` of an agent's decision does."""
     given = dict(check_str_keyed_map(value, path))
     amounts = _DEMAND(given.pop("demand", None) or {}, f"{path}.demand")
-    return attrs.evolve(task_from_map(given, path), demand=demand_of(amounts))
+    return attrs.evolve(task_from_map(given, path), demand=demand_from_arguments(amounts))
 
 
-def _changed(value: object, usual: attrs.AttrsInstance) -> dict[str, object]:
+def _changed_fields(value: object, default: attrs.AttrsInstance) -> dict[str, object]:
     """Returns the fields in which the value differs from the usual one. The fields of a subclass do not count."""
-    names = attrs.fields_dict(type(usual))
-    return {name: getattr(value, name) for name in names if getattr(value, name) != getattr(usual, name)}
+    names = attrs.fields_dict(type(default))
+    return {name: getattr(value, name) for name in names if getattr(value, name) != getattr(default, name)}
 
 
-def _sendable_fields(value: object, usual: attrs.AttrsInstance, known: Container[str], path: str) -> dict[str, object]:
-    changed = _changed(value, usual)
+def _sendable_fields(
+    value: object, default: attrs.AttrsInstance, known: Container[str], path: str
+) -> dict[str, object]:
+    changed = _changed_fields(value, default)
     for name in changed:
         if name not in known:
             raise UnsendableField(f"{path}.{name}")
     return changed
 
 
-def _task_map(task: Task) -> dict[str, object]:
+def _task_to_map(task: Task) -> dict[str, object]:
     sent = _sendable_fields(task, _NO_TASK, _TASK_FIELDS, "task")
     # The agent checks a value of any other kind.
     if isinstance(task.model, Model):
-        sent["model"] = _model_map(task.model, task.context_tokens)
+        sent["model"] = _sendable_model_map(task.model, task.context_tokens)
     if isinstance(task.demand, Demand):
-        sent["demand"] = _demand_map(task.demand)
+        sent["demand"] = _sendable_demand_map(task.demand)
     return sent
 
 
-def _model_map(model: Model, context: int) -> dict[str, object]:
-    sent = model_map(model)
+def _sendable_model_map(model: Model, context: int) -> dict[str, object]:
+    sent = model_to_map(model)
     received: Model = attrs.evolve(model_from_plain(sent, "task.model"), context=context)
     _sendable_fields(model, received, (), "task.model")
     return sent
 
 
-def _demand_map(demand: Demand) -> dict[str, object]:
+def _sendable_demand_map(demand: Demand) -> dict[str, object]:
     if demand.named_gpus:
         raise UnsendableField("task.demand.named_gpus")
-    sent = demand_map(demand)
+    sent = demand_to_map(demand)
     if demand.gpu_memory_shown:
         sent["gpu_memory"] = demand.gpu_memory_shown
     return sent
 
 
-def _options_map(options: Options) -> dict[str, object]:
+def _options_to_map(options: Options) -> dict[str, object]:
     sent = _sendable_fields(options, NO_OPTIONS, options_from_map.schema["properties"], "options")
     if options.spread is not None:
-        sent["spread"] = option_map(options.spread)
+        sent["spread"] = option_to_map(options.spread)
     if options.anti_affinity is not None:
-        sent["anti_affinity"] = option_map(options.anti_affinity)
+        sent["anti_affinity"] = option_to_map(options.anti_affinity)
     if options.prefer:
-        sent["prefer"] = [option_map(preference) for preference in options.prefer]
+        sent["prefer"] = [option_to_map(preference) for preference in options.prefer]
     return sent
 
 
-def _policy_map(policy: Policy) -> dict[str, object]:
+def _policy_to_map(policy: Policy) -> dict[str, object]:
     rank = _RANK_OF_BAND.get(policy.rank.band_mb)
     if rank is None or (rank == "exact" and policy.rank.by_score):
         raise UnsendableField("policy.rank.band_mb")
     usual = Policy.contract if rank == "exact" else Policy.agent
-    changed = _changed(policy.filter, usual.filter) | _changed(policy.score, usual.score)
-    changed |= _changed(policy.rank, usual.rank)
+    changed = _changed_fields(policy.filter, usual.filter) | _changed_fields(policy.score, usual.score)
+    changed |= _changed_fields(policy.rank, usual.rank)
     return {"rank": rank, "without": [name for name, is_on in changed.items() if not is_on]}

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from typing import Any
 
-from ..index.model_servers import best_offer
+from ..index.model_servers import best_model_server
 from ..index.view import View
 from ..models.model import Model
 from ..nodes.node_record import NodeRecord
 from ..nodes.served_models import ModelOffer
-from ..rules.running import served_key
+from ..rules.running import model_lookup_key
 from ..rules.select import Decision
 
 
-def offer_map(node: NodeRecord, offer: ModelOffer, client: str) -> dict[str, Any]:
+def model_offer_to_map(node: NodeRecord, offer: ModelOffer, client: str) -> dict[str, Any]:
     """Returns a row of `models`, with the URL for a program on the node with the id `client`."""
     model = offer.model
     return {
@@ -26,18 +26,20 @@ def offer_map(node: NodeRecord, offer: ModelOffer, client: str) -> dict[str, Any
         "size_mb": model.size_mb,
         "context": model.context,
         "max_context": offer.max_context,
-        "url": offer.url(node, client),
-        "listens": offer.listens,
+        "url": offer.url_for_client(node, client),
+        "listens": offer.listen_url,
         "loopback_only": offer.is_loopback_only,
     }
 
 
-def served_map(view: View, decision: Decision) -> dict[str, Any] | None:
+def server_map_for_decision(view: View, decision: Decision) -> dict[str, Any] | None:
     """Returns the row of the best server that has the model of a placement, for a program on this node; or None."""
     chosen = None if decision.node is None else decision.node.record
-    return server_map(view, decision.situation.task.model, chosen, view.here)
+    return server_map_for_model(view, decision.situation.task.model, chosen, view.here)
 
 
-def server_map(view: View, model: Model | None, chosen: NodeRecord | None, client: str) -> dict[str, Any] | None:
-    found = (key := served_key(model)) and best_offer(view, key, chosen, client)
-    return offer_map(*found, client) if found else None
+def server_map_for_model(
+    view: View, model: Model | None, chosen: NodeRecord | None, client: str
+) -> dict[str, Any] | None:
+    found = (key := model_lookup_key(model)) and best_model_server(view, key, chosen, client)
+    return model_offer_to_map(*found, client) if found else None

@@ -90,15 +90,15 @@ class Group:
 
     def layout(self):
         decision = self.place()
-        room = claiming.with_fewest_minor(decision, claiming.room_now(decision, self.copies, {}), *self.shape)
+        room = claiming.limit_weak_gpus(decision, claiming.capacity_now(decision, self.copies, {}), *self.shape)
         parts = self.shape[0].lay_out(room, NOW) if GroupShape else claiming.lay_out(room, *self.shape, NOW)
         return [(part.node.name, part.copies, part.spares_minor) for part in parts]
 
     def recheck(self):
         """Chooses the nodes at which to wait, and among them those that hold their capacity back."""
         decision = self.place()
-        nodes = claiming.candidates_for(decision, self.view, *self.shape, ())
-        nodes = claiming.sparing_candidates(decision, nodes, *self.shape, {})
+        nodes = claiming.choose_wait_candidates(decision, self.view, *self.shape, ())
+        nodes = claiming.limit_weak_gpus_of_candidates(decision, nodes, *self.shape, {})
         outlooks = {}
         for part, _, _ in nodes:
             start = Start(NOW + int(part.node.node_id, 16) * 37 % 101, part.copies, is_certain=True)

@@ -31,7 +31,7 @@ from shoal.agent.node.claims.ledger import Ledger
 from shoal.agent.node.gpus import devices_in
 from shoal.capabilities import DeviceGroup, NodeCapabilities, parse_requirement
 from shoal.placement import Demand, NodeRecord, NodeVitals, Options, Pick, Policy, Task, View, place
-from shoal.placement.claim_planning import TRIES, after_refusals
+from shoal.placement.claim_planning import MAX_NODES_TO_ASK, options_after_refusals
 from shoal.placement.nodes.facts import SYSTEM_RESERVE_MB
 
 NOW = 0.0
@@ -106,8 +106,8 @@ def replay(nodes, rows, lag, seed):
 
 def ask_in_turn(view, owners, row, options):
     asked = []
-    while len(asked) < TRIES:
-        decision = place(view, row.task, policy=Policy.agent, now=NOW, options=after_refusals(options, asked))
+    while len(asked) < MAX_NODES_TO_ASK:
+        decision = place(view, row.task, policy=Policy.agent, now=NOW, options=options_after_refusals(options, asked))
         if decision.node is None:
             break
         asked.append(decision.node.node_id)

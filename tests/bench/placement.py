@@ -267,7 +267,7 @@ def need_figures(chance, records):
                     changed, vitals=vitals(chance), usage=changed.usage and in_use(chance, changed).usage
                 )
             view = view.replace(attrs.evolve(changed, vitals_at=NOW))
-            view.index.candidates("")
+            view.index.candidate_index("")
             # The first call after a change pays for caches that both use.
             for policy, spent in chance.sample(list(times.items()), 2):
                 start = time.thread_time()
@@ -352,7 +352,7 @@ def serve(count):
     def timed(state, words):
         changed = attrs.evolve(chance.choice(records[state]), vitals=vitals(chance), vitals_at=NOW)
         view = views[state] = views[state].replace(changed)
-        view.index.candidates("")
+        view.index.candidate_index("")
         task, start = task_from_map({"description": words}), time.thread_time()
         without_gc(lambda: place(view, task, policy=Policy.agent, now=NOW))
         return time.thread_time() - start

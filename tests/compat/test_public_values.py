@@ -5,7 +5,7 @@ If a check fails:
 - JSON: give the tuple field a converter, because JSON restores a list.
 - stored pickle: decorate the class with `picklable` or `fills_new_fields`, so that a new field gets its default.
 - subclass with a constructor: `attrs.evolve` calls that constructor, so do not use it on the caller's value
-  (for a task, there is `task_with`).
+  (for a task, there is `copy_task`).
 - array: give the field the converter `array_as_tuple`.
 - a new class lacks arguments: add a sample to `value_samples.py`.
 """

@@ -7,7 +7,7 @@ from pages import table
 
 def reasons() -> str:
     """Lists the reasons that exclude a node, in the order in which they are reported."""
-    from shoal.placement.rules.filter import BATTERY_FLOOR, PSI_FULL_LIMIT, STALL_LIMIT, ReasonKind
+    from shoal.placement.rules.filter import MIN_BATTERY_PERCENT, PSI_FULL_LIMIT, STALL_LIMIT, ReasonKind
 
     meanings = {
         "apple_fm_not_local": "the task wants Apple's model, which runs on the local node only",
@@ -27,7 +27,7 @@ def reasons() -> str:
         "pressure_linux_stall": f"memory stalls some work at least {STALL_LIMIT:g} % of the time, for heavy tasks",
         "pressure_darwin_high": "macOS reports high memory pressure, for heavy tasks",
         "pressure_other": "high memory pressure from another source, for heavy tasks",
-        "battery_low": f"on battery below {BATTERY_FLOOR:g} %, for heavy tasks",
+        "battery_low": f"on battery below {MIN_BATTERY_PERCENT:g} %, for heavy tasks",
         "thermal": "thermal state serious or critical, for heavy tasks",
         "failure_memory": "it has an unexpired record of a blocking failure for this class of work",
         "memory_request": "the requested memory is more than the machine may use",
@@ -100,9 +100,9 @@ def _keys(policy, scorer) -> list[str]:
 
 def rank_keys() -> str:
     from shoal.placement import Policy
-    from shoal.placement.rules.need_score import NeedScorer
+    from shoal.placement.rules.need_score import NeedBasedScorer
 
-    names = _keys(Policy.agent, Mock(spec=NeedScorer))
+    names = _keys(Policy.agent, Mock(spec=NeedBasedScorer))
     names[2:2] = "packing", "spreading", "gpus_free"  # these exclude each other
     names.insert(2, "transient")
     names[:0] = "real_gpu", "minor_card"
@@ -124,7 +124,7 @@ def score_terms() -> str:
     def each(points: dict[str, int]) -> str:
         return ", ".join(f"{name} {number}" for name, number in points.items())
 
-    (_, most_verified, most_announced), *_, (_, least_verified, least_announced) = apple_turboquant.POINTS
+    (_, most_verified, most_announced), *_, (_, least_verified, least_announced) = apple_turboquant.TURBOQUANT_POINTS
     gpu = (
         f"best GPU: {s._GPU_BASE}, {s._GPU_PER_BACKEND} for each preferred backend, 1 for each GiB up to "
         f"{s._GPU_MAX_VRAM_POINTS}; half for an Intel GPU without a backend; at most {s._MAX_GPU}"
@@ -148,7 +148,7 @@ def score_terms() -> str:
         ("memory stalls", f"-{s._PSI_SHARE} for each percent, at most -{s._MAX_PSI}", "none"),
         ("load", f"-{s._LOAD_SCALE} for each unit per core above {s._FREE_LOAD}, at most -{s._MAX_LOAD}", "none"),
         ("storage", f"-{s._HDD} for a heavy task on a hard disk", "none"),
-        ("failures", f"-{s.SOFT_FAILURE} for each recent failure that does not block", "none"),
+        ("failures", f"-{s.SOFT_FAILURE_PENALTY} for each recent failure that does not block", "none"),
         ("skew", f"-{s._SKEW_MIN} to -{s._SKEW_MAX} if the task makes `ClusterState.reservations` less even", "none"),
     ]
     return table(("term", "points by `weighted`", "by `documented`"), rows)

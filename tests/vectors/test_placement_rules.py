@@ -22,13 +22,13 @@ from shoal.placement.experience.observations import (
     extract_model_name,
     observation_scope_for_requirements,
 )
-from shoal.placement.explain.report import decision_lines
-from shoal.placement.nodes.facts import AppleModel, Gpu, NodeFacts, Ollama, Resources, TurboQuant, allocatable
+from shoal.placement.explain.report import explanation_lines
+from shoal.placement.nodes.facts import AppleModel, Gpu, NodeFacts, Ollama, Resources, TurboQuant, allocatable_memory_mb
 from shoal.placement.request.infer_task import infer_requirements
 from shoal.placement.request.policy import Policy, ScorePolicy
 from shoal.placement.request.task import Task
 from shoal.placement.rules.filter import filter_candidates
-from shoal.placement.rules.headroom import headroom, min_free_ram_for_node, reserved_by_all
+from shoal.placement.rules.headroom import headroom, min_free_ram_for_node, total_reserved_mb
 from shoal.placement.rules.rank import Ranking, rank_candidates
 from shoal.placement.rules.score import compute_task_fit_score
 from shoal.placement.rules.select import select_best_node
@@ -174,7 +174,7 @@ def test_min_free_ram(case):
 def test_headroom(case):
     nodes = [node(given) for given in case["input"]["nodes"]]
     held = nodes[case["input"]["node_index"]]
-    assert headroom(held, task(case["input"]["task"]), reserved_by_all(nodes)) == case["expected"]["headroom_mb"]
+    assert headroom(held, task(case["input"]["task"]), total_reserved_mb(nodes)) == case["expected"]["headroom_mb"]
 
 
 @cases("fit_score")
@@ -202,9 +202,9 @@ def test_rank(case):
     ranked = rank_candidates(nodes, asked)
     ranking = Ranking(nodes, asked)
     assert [held.name for held in ranked] == case["expected"]["order"]
-    deciding = [ranking.deciding_key(better, worse) for better, worse in itertools.pairwise(ranked)]
+    deciding = [ranking.deciding_key_name(better, worse) for better, worse in itertools.pairwise(ranked)]
     assert deciding == case["expected"]["deciding_keys"]
-    assert not ranked or ranking.best(nodes) is ranked[0]
+    assert not ranked or ranking.best_node(nodes) is ranked[0]
 
 
 @cases("select")
@@ -228,7 +228,7 @@ def test_select(case):
         for held in decision.eligible
     ] == expected["eligible"]
     assert kinds(decision.filtered.excluded) == expected["excluded"]
-    told = [_original_kind(line.kind) for line in decision_lines(decision)]
+    told = [_original_kind(line.kind) for line in explanation_lines(decision)]
     if expected["ok"]:
         assert told == expected["reason_kinds"]
     else:
@@ -247,9 +247,9 @@ def test_memory_model(case):
     total, free, override = given["ram_total_mb"], given["ram_free_mb"], given["system_reserve_mb"]
     facts = NodeFacts("a", resources=Resources(ram_total_mb=total, ram_free_mb=free), system_reserve_mb=override)
     assert {
-        "system_reserve_mb": max(0, total) - allocatable(total, total, 0, override),
+        "system_reserve_mb": max(0, total) - allocatable_memory_mb(total, total, 0, override),
         "reservable_mb": facts.reservable_mb,
-        "allocatable_mb": allocatable(total, free, given["reserved_mb"], override),
+        "allocatable_mb": allocatable_memory_mb(total, free, given["reserved_mb"], override),
     } == case["expected"]
 
 
@@ -293,7 +293,7 @@ def _check_narrowest(given, expected):
     if record is not None:
         assert (record.failure_class, record.count) == (expected["failure_class"], expected["count"])
     if not (target.tool or target.backend or target.surface):
-        assert failures.deciding(target.workload_class, NOW).of(target.node) == record
+        assert failures.deciding(target.workload_class, NOW).record_for_node(target.node) == record
 
 
 @cases("observation_merge")

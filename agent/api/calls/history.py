@@ -16,12 +16,12 @@ from ....capabilities.values.checks import flag, integer, one_of, text, whole_nu
 from ....capabilities.values.errors import short_repr
 from ....placement.experience.failures import FailureClass, FailureRecord, FailureScope
 from ....placement.experience.observations import Observation, ObservationScope
-from ....placement.experience.scopes import own_scope, recording_scope
+from ....placement.experience.scopes import per_user_scope, recording_scope
 from ....placement.index.view import View
-from ....placement.request.normalising import folded
-from ....placement.request.task import Task, user_of
-from ....placement.wire.replies import failure_map, observation_map
-from ....placement.wire.requests import amount_mb
+from ....placement.request.normalising import strip_and_lowercase
+from ....placement.request.task import Task, user_name_for_uid
+from ....placement.wire.replies import failure_to_map, observation_to_map
+from ....placement.wire.requests import check_memory_mb
 from ...callers.caller import Level
 from ..agent_handle import AgentHandle
 from ..answer_forms import in_pages
@@ -39,8 +39,8 @@ _RUN = (
     TASK,
     Argument("success", flag, default=True),
     Argument("wall_ms", whole_number(0, 1 << 40), default=None),
-    Argument("peak_ram_mb", amount_mb, default=None),
-    Argument("peak_vram_mb", amount_mb, default=None),
+    Argument("peak_ram_mb", check_memory_mb, default=None),
+    Argument("peak_vram_mb", check_memory_mb, default=None),
     Argument("samples", integer(1, 1 << 20), default=None),
 )
 
@@ -67,7 +67,7 @@ def _record_run(request: Request, *, is_own: bool) -> Answer:
     scope = recording_scope(node.node_id, arguments["task"])
     _check_names(scope)
     if is_own:
-        scope = own_scope(scope, user_of(request.caller.uid))
+        scope = per_user_scope(scope, user_name_for_uid(request.caller.uid))
     run = Observation(scope=scope, observed_at=agent.unix(), uid=request.caller.uid, **measures)
     agent.histories.observe(run, lifts_failures=not is_own)
     merged = agent.histories.state(agent.now(), agent.unix()).observations.get(run.scope)
@@ -112,7 +112,8 @@ async def override(request: Request) -> Answer:
     lifted = [
         record
         for record in failures
-        if record.is_active(unix) and (task is None or folded(task.recorded_class) == record.scope.workload_class)
+        if record.is_active(unix)
+        and (task is None or strip_and_lowercase(task.recorded_class) == record.scope.workload_class)
     ]
     for record in lifted:
         agent.histories.lift(record.scope, request.caller.uid)
@@ -144,7 +145,7 @@ def history(request: Request) -> Pages:
 def _failure_map(record: FailureRecord, agent: AgentHandle) -> dict[str, Any]:
     unix = agent.unix()
     return {
-        **failure_map(record),
+        **failure_to_map(record),
         "expires_at": int(record.expires_at + agent.wall_step),
         "name": _node_name(agent.view, record.scope.node),
         "active": record.is_active(unix),
@@ -156,7 +157,7 @@ def _failure_map(record: FailureRecord, agent: AgentHandle) -> dict[str, Any]:
 
 def _run_map(run: Observation, agent: AgentHandle) -> dict[str, Any]:
     return {
-        **observation_map(run),
+        **observation_to_map(run),
         "observed_at": int(run.observed_at + agent.wall_step),
         "name": _node_name(agent.view, run.scope.node),
         "age_s": max(0, int(agent.unix() - run.observed_at)),

@@ -9,7 +9,7 @@ import attrs
 import trio
 
 from ....placement.nodes.node_record import NodeRecord
-from ....placement.nodes.node_stock import stock_of
+from ....placement.nodes.node_stock import resource_stock_of
 from ...cluster.doctor_facts import DoctorFacts
 from ...errors import ShoalError
 from ...reserving.owner_client import NODE_TIMEOUT_SECONDS, run_concurrently
@@ -40,7 +40,9 @@ async def with_gpus_offered_twice(request: Request, examine: Callable[[], Awaita
 
 async def _offered_twice(request: Request) -> dict[str, list[str]]:
     """Returns the names of the nodes for each uuid that several offer. Silent nodes are left out."""
-    nodes = [node for node in request.agent.view if node.state.is_living and node.has_gpus and stock_of(node).gpus]
+    nodes = [
+        node for node in request.agent.view if node.state.is_living and node.has_gpus and resource_stock_of(node).gpus
+    ]
     hosts = Counter(map(_host, nodes))
     nodes.sort(key=lambda node: -hosts[_host(node)])
     names: defaultdict[str, list[str]] = defaultdict(list)

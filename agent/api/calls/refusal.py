@@ -9,15 +9,15 @@ from __future__ import annotations
 from collections import defaultdict
 
 from ....capabilities.support.phrases import pluralise
-from ....placement.claim_planning import room_now
+from ....placement.claim_planning import capacity_now
 from ....placement.explain.explanation import DEFAULT_CAP
-from ....placement.explain.feasibility import Excluded, Verdict
-from ....placement.explain.nearest_miss import nearest_miss
+from ....placement.explain.feasibility import ExcludedNode, Verdict
+from ....placement.explain.nearest_miss import closest_excluded_node
 from ....placement.explain.reason_texts import reason_text
-from ....placement.groups.copies_on_node import Part
+from ....placement.groups.copies_on_node import CopiesOnNode
 from ....placement.groups.shape import GroupShape
 from ....placement.index.view import View
-from ....placement.nodes.domains import Value
+from ....placement.nodes.domains import TypedValue
 from ....placement.nodes.node_record import NodeState
 from ....placement.rules.filter import ReasonKind
 from ....placement.rules.select import Decision
@@ -58,7 +58,7 @@ def first_line(
     cause = next(
         (f"{node.name}: {why}" for node, why in outcome.refusals if named or node.name not in outcome.silent), ""
     )
-    if not cause and (nearest := nearest_miss(decision.filtered.excluded, decision.situation)):
+    if not cause and (nearest := closest_excluded_node(decision.filtered.excluded, decision.situation)):
         cause = f"{nearest[0].name}: {reason_text(nearest[1][0])}"
     if named is not None and cause:
         return cause
@@ -90,7 +90,7 @@ def _cut_short(decision: Decision, outcome: ReserveOutcome, what: str) -> str:
     return ""
 
 
-def _summary(decision: Decision, found: Verdict, nearest: Excluded | None, what: str) -> str:
+def _summary(decision: Decision, found: Verdict, nearest: ExcludedNode | None, what: str) -> str:
     """Returns a summary of the refusal, such as "no node fits".
 
     `what` describes the requested resources. The summary omits it if the nodes fail for a reason other than capacity.
@@ -118,13 +118,13 @@ def with_free_copies(places: Answer, decision: Decision, shape: GroupShape) -> A
     """
     if shape.copies == 1 or not shape.same:
         return places
-    domains: dict[str, defaultdict[Value, list[Part]]] = {label: defaultdict(list) for label in shape.same}
-    for part in room_now(decision, shape.copies, {}):
+    domains: dict[str, defaultdict[TypedValue, list[CopiesOnNode]]] = {label: defaultdict(list) for label in shape.same}
+    for part in capacity_now(decision, shape.copies, {}):
         for label, value in part.domains.same:
             domains[label][value].append(part)
     counted_places = dict(places)
     for label, by_value in domains.items():
-        rows = [(shape.most_copies(parts), len(parts), value) for (_, value), parts in by_value.items()]
+        rows = [(shape.max_copies_that_fit(parts), len(parts), value) for (_, value), parts in by_value.items()]
         rows.sort(key=lambda row: (-row[0], str(row[2])))
         counted_places[label] = [
             {"value": value, "nodes": nodes, "copies": copies} for copies, nodes, value in rows[:DEFAULT_CAP]

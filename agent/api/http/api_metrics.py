@@ -9,7 +9,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING
 
-from ....placement.resources.demand import units
+from ....placement.resources.demand import milli_to_units
 from ...errors import ShoalError
 from ..metrics.metric import Metric, MetricKind, Reading, by_key, one
 from ..registry import Api
@@ -57,7 +57,7 @@ METRICS: tuple[Metric[Api], ...] = (
         kind=MetricKind.GAUGE,
         help="Total GPUs that the waiting tasks request. A request for GPU memory alone counts as 0.",
         labels=("user",),
-        read=lambda api: _waiting(api, lambda waiter: waiter.copies * units(waiter.demand.gpu_milli)),
+        read=lambda api: _waiting(api, lambda waiter: waiter.copies * milli_to_units(waiter.demand.gpu_milli)),
     ),
     Metric(
         name="shoal_api_calls_total",

@@ -13,9 +13,9 @@ from typing import NamedTuple
 
 from ....placement.index.view import View
 from ....placement.nodes.node_record import NodeRecord
-from ....placement.nodes.node_stock import stock_of
-from ....placement.resources.demand import CPUS, GPUS, MEMORY, WHOLE, Amounts, Demand, amounts_of
-from ....placement.resources.usage import MAX_USERS, NAME_BYTES
+from ....placement.nodes.node_stock import resource_stock_of
+from ....placement.resources.demand import CPUS, GPUS, MEMORY, MILLI_PER_UNIT, Demand, PoolAmounts, amounts_of
+from ....placement.resources.usage import MAX_NAME_BYTES, MAX_USERS
 from .queue_messages import UserShare
 from .table import ClaimTable
 
@@ -31,7 +31,9 @@ def user_key(holder: str, uid: int, name: str, *, by_name: bool) -> str:
 
     `by_name` is True if the cluster has a secret key. Only then can user names from other nodes be trusted.
     """
-    return name.encode()[:NAME_BYTES].decode(errors="ignore") if by_name and name else f"{uid}@{holder[:_ID_DIGITS]}"
+    return (
+        name.encode()[:MAX_NAME_BYTES].decode(errors="ignore") if by_name and name else f"{uid}@{holder[:_ID_DIGITS]}"
+    )
 
 
 def held_by(claims: ClaimTable, *, by_name: bool) -> Held:
@@ -47,7 +49,7 @@ def held_by(claims: ClaimTable, *, by_name: bool) -> Held:
     return held
 
 
-def as_gossiped(held: Held) -> tuple[tuple[str, Amounts], ...]:
+def as_gossiped(held: Held) -> tuple[tuple[str, PoolAmounts], ...]:
     """Converts `held` to the form that is gossiped (`Usage.held`).
 
     Only the `MAX_USERS` users who hold the most GPUs are included. Ties are broken by the number of CPUs held.
@@ -91,8 +93,10 @@ def share_in(view: View, user: str, demand: Demand) -> ClusterShare:
     totals = {pool: max(1, _total(view, pool)) for pool in asked}
     pool = max(asked, key=lambda pool: asked[pool] / totals[pool])
     if (share := view.derived.get((ClusterShare, user, pool))) is None:
-        holders = view.index.where(view.index.present, ("held by", user), lambda node: bool(_held_on(node, user)))
-        nodes = (node.record for node in view.index.indexed_nodes.chosen(holders))
+        holders = view.index.filter_cached(
+            view.index.living, ("held by", user), lambda node: bool(_held_on(node, user))
+        )
+        nodes = (node.record for node in view.index.indexed_nodes.items_in_mask(holders))
         by_node = {node.node_id: _held_on(node, user).get(pool, 0) for node in nodes}
         share = ClusterShare(pool, by_node, sum(by_node.values()), totals[pool])
         view.remember((ClusterShare, user, pool), share)
@@ -108,11 +112,11 @@ def _total(view: View, pool: str) -> int:
 
     This is called often, so it uses `view.index`, which caches its results and rereads only nodes that have changed.
     """
-    living = view.index.present
-    by_size = view.index.grouped(living, ("size of", pool), lambda node: _size(node, pool))
+    living = view.index.living
+    by_size = view.index.group_cached(living, ("size of", pool), lambda node: _size(node, pool))
     return sum(size * (nodes & living).bit_count() for size, nodes in by_size.items())
 
 
 def _size(node: NodeRecord, pool: str) -> int:
-    stock = stock_of(node)
-    return WHOLE * len(stock.gpus) if pool == GPUS else stock.pools[pool].total if pool in stock.pools else 0
+    stock = resource_stock_of(node)
+    return MILLI_PER_UNIT * len(stock.gpus) if pool == GPUS else stock.pools[pool].total if pool in stock.pools else 0

@@ -18,8 +18,8 @@ from collections.abc import Container, Iterable, Mapping, Sequence
 from typing import NamedTuple, TypeVar
 
 from ....capabilities.gpu_check import GpuUser
-from ....placement.resources.demand import WHOLE
-from ....placement.resources.stock import foreign_use
+from ....placement.resources.demand import MILLI_PER_UNIT
+from ....placement.resources.stock import unclaimed_use_mb
 from ..gpus import Device
 from .claim import Claim
 from .unclaimed_compute import ForeignWork
@@ -126,12 +126,14 @@ class MemoryOwners:
             return ForeignUse(
                 before_mb, is_computing=work.observe(condition, foreign_processes, 0, now, is_claimed=bool(claims))
             )
-        # Some used memory may belong to none of the processes that the driver lists. `foreign_use` estimates how much
-        # of that memory is unclaimed, just as it does when a driver lists no processes at all.
+        # Some used memory may belong to none of the processes that the driver lists. `unclaimed_use_mb` estimates how
+        # much of that memory is unclaimed, just as it does when a driver lists no processes at all.
         unlisted = max(0, used_mb - sum(process.memory_mb or 0 for process in processes))
         known = sum(process.memory_mb or 0 for process in foreign_processes)
         excess = sum(max(0, size - sizes[fence]) for fence, size in taken.items())
-        foreign_mb = max(used_mb - sum(sizes.values()), known + excess + foreign_use(unlisted, unlisted, before_mb))
+        foreign_mb = max(
+            used_mb - sum(sizes.values()), known + excess + unclaimed_use_mb(unlisted, unlisted, before_mb)
+        )
         foreign_mb = min(used_mb, foreign_mb)
         most_mb = _IDLE_APU_DESKTOP_MB if device.group.unified and not _is_working(device) else _DESKTOP_MB
         # If an unclaimed process of unknown size is computing, the unlisted memory may belong to that process, so none
@@ -224,8 +226,8 @@ def _user(claim: Claim) -> int:
 
 def _size_mb(claim: Claim, device: Device) -> int:
     """Returns the MiB of a GPU that a claim may use: the stated amount, or else its fraction of the GPU's memory."""
-    if claim.gpu_milli == WHOLE or not claim.gpu_memory_mb:
-        return (device.group.memory_mb or 0) * claim.gpu_milli // WHOLE
+    if claim.gpu_milli == MILLI_PER_UNIT or not claim.gpu_memory_mb:
+        return (device.group.memory_mb or 0) * claim.gpu_milli // MILLI_PER_UNIT
     return claim.gpu_memory_mb
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ....placement.resources.demand import GPUS, WHOLE
+from ....placement.resources.demand import GPUS, MILLI_PER_UNIT
 from .table import ClaimTable
 
 # The maximum number of users whose GPU time is reported separately in the metrics; all further users are summed under
@@ -29,7 +29,9 @@ class GpuTime:
             self.seconds[user] += gpus * max(0.0, now - self._at)
         self._at = now
         taken = claims.taken.items()
-        self._held = [(self._user(account.name), milli / WHOLE) for (account, pool), milli in taken if pool == GPUS]
+        self._held = [
+            (self._user(account.name), milli / MILLI_PER_UNIT) for (account, pool), milli in taken if pool == GPUS
+        ]
 
     def _user(self, user: str) -> str:
         if user not in self.seconds and len(self.seconds) >= _MAX_USERS:

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple, cast
 from ....capabilities.values.checks import Check, flag, integer, list_of, or_null, row_of, text
 from ....placement.request.options import MAX_COUNT
 from ....placement.resources.demand import GPUS
-from ....placement.resources.usage import NAME_BYTES
+from ....placement.resources.usage import MAX_NAME_BYTES
 
 # Seconds for which a ticket (a wait queue entry) stays in the queue without being renewed, unless it asks for a longer
 # lease. Release 0.2 always uses this duration.
@@ -159,7 +159,7 @@ summary_from_plain: Check = _row(
     reserves=_COPIES,
     limit=_LIMIT,
     others_start=_SECONDS,
-    share=_row(UserShare, pool=text(NAME_BYTES), elsewhere=_COUNT, total=integer(1, _LARGE)),
+    share=_row(UserShare, pool=text(MAX_NAME_BYTES), elsewhere=_COUNT, total=integer(1, _LARGE)),
     lease=_as(_seconds, integer(0, int(1e6 * LONGEST_TICKET_SECONDS))),
 )
 standing_from_plain: Check = _row(

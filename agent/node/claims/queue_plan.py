@@ -29,14 +29,23 @@ import attrs
 
 from ....capabilities.support.phrases import join_truncated
 from ....placement.resources.binding import Binding
-from ....placement.resources.demand import GPUS, WHOLE, Demand
-from ....placement.resources.fit import Shortage, copies_that_fit, fit
+from ....placement.resources.demand import GPUS, MILLI_PER_UNIT, Demand
+from ....placement.resources.fit import Shortage, allocate_copies, try_allocate
 from ....placement.resources.fit_texts import shortage_text
 from ....placement.resources.stock import Allocation, Stock
 from .accounting import Accounting, pools_of
 from .claim import Claim, ClaimRequest
 from .eviction import Obstacle, Swap, patience_text
-from .forecast import RunTimes, TimedAmounts, allocation_of, end_of, forecast, freed, with_kept, without_foreign_use
+from .forecast import (
+    RunTimes,
+    TimedAmounts,
+    allocation_of,
+    end_of,
+    forecast,
+    release_allocation,
+    with_kept,
+    without_foreign_use,
+)
 from .ledger import wanted_by
 from .queue_messages import MAX_TURNS, Blocker, Standing, Start, WaitGroupSummary
 from .services import Services, Vacancy
@@ -134,7 +143,7 @@ class Position(NamedTuple):
         A reservation that starts before `end` would overlap with the work, so its resources do not count as free.
         """
         copies = (taken for held in self.reservations if held.start < end for taken in held.copies)
-        return reduce(Stock.after, copies, self.stock)
+        return reduce(Stock.with_allocation, copies, self.stock)
 
 
 class _Fitting(NamedTuple):
@@ -173,7 +182,7 @@ class QueuePlan:
         self._positions: dict[Ticket, Position] = {}
         self._accounting, self._services = accounting, services
         self._kept = {vacancy: allocation_of(vacancy.claim, self._node.devices) for vacancy in services.kept}
-        self._unkept = reduce(Stock.after, self._kept.values(), self._stock)
+        self._unkept = reduce(Stock.with_allocation, self._kept.values(), self._stock)
         self._last = Position(self._unkept)
         self._given: Counter[tuple[str, str]] = Counter()
         """The amounts that this plan has offered to waiting requests so far, by user and kind of resource."""
@@ -262,7 +271,7 @@ class QueuePlan:
             TimedAmounts(self.now + min(limit, _TURN_GUESS_SECONDS), is_certain=False, amounts=its) for its in copies
         )
         turns = (*last.turns, *((ticket, end) for end in ends))
-        self._last = last._replace(stock=reduce(Stock.after, copies, last.stock), turns=turns)
+        self._last = last._replace(stock=reduce(Stock.with_allocation, copies, last.stock), turns=turns)
         self.grantable[ticket] += len(copies)
         for taken in copies:
             for pool, amount in (*taken.sums, (GPUS, taken.gpu_milli * len(taken.gpus))):
@@ -436,7 +445,7 @@ class QueuePlan:
             end, text = end_of(claim, self._node.devices, self.now), f"{name} of {claim.user or claim.uid}"
             jobs.append(Obstacle(end.at, self.now, end.amounts, text, is_evictable=False))
         evictable = (each.amounts for each in self._obstacles(ticket, position))
-        stock = reduce(freed, evictable, position.stock_until(math.inf))
+        stock = reduce(release_allocation, evictable, position.stock_until(math.inf))
         if (needed := Swap.of(stock, jobs, lambda left: self.fits(left, ticket.request, 1))) is None:
             return ""
         return join_truncated([each.text for each in needed.obstacles[:_WORKERS_NAMED]], len(needed.obstacles))
@@ -444,8 +453,8 @@ class QueuePlan:
     def _reason(self, ticket: Ticket, grantable: int) -> str:
         demand, binding = self._wanted(ticket.request)
         needed = ticket.size if ticket.is_old else max(grantable + 1, ticket.summary.reserves)
-        fitting, left = copies_that_fit(self._stock, demand, binding, needed)
-        if fitting < needed and isinstance(shortage := fit(left, demand, binding), Shortage):
+        fitting, left = allocate_copies(self._stock, demand, binding, needed)
+        if fitting < needed and isinstance(shortage := try_allocate(left, demand, binding), Shortage):
             return self._blocked_text(ticket.request, needed) or shortage_text(shortage)
         return self.reserved_text(ticket.request, ticket, needed)
 
@@ -455,11 +464,11 @@ class QueuePlan:
         These are supervised workers without a time limit, which are not expected to release their resources.
         """
         lasting = list(filter(self._services.is_lasting, self._occupants))
-        if not lasting or not self.fits(idle := self._stock.idle(), request, copies):
+        if not lasting or not self.fits(idle := self._stock.when_idle(), request, copies):
             return ""
-        at_best = reduce(Stock.after, (allocation_of(claim, self._node.devices) for claim in lasting), idle)
-        _, left = copies_that_fit(at_best, *self._wanted(request), copies - 1)
-        if not isinstance(shortage := fit(left, *self._wanted(request)), Shortage):
+        at_best = reduce(Stock.with_allocation, (allocation_of(claim, self._node.devices) for claim in lasting), idle)
+        _, left = allocate_copies(at_best, *self._wanted(request), copies - 1)
+        if not isinstance(shortage := try_allocate(left, *self._wanted(request)), Shortage):
             return ""
         names = [_named(claim) for claim in lasting if not set(shortage.pools).isdisjoint(pools_of(claim))]
         if len(names) > _WORKERS_NAMED:
@@ -492,19 +501,19 @@ class QueuePlan:
         )
         if not others:
             return Blocker.NONE
-        if copies_that_fit(self._stock, *self._wanted(ticket.request), ticket.size)[0] <= self.grantable[ticket]:
+        if allocate_copies(self._stock, *self._wanted(ticket.request), ticket.size)[0] <= self.grantable[ticket]:
             return Blocker.NONE
         return Blocker.OLD_TICKET if any(other.is_old for other in others) else Blocker.GROUP
 
     def fits(self, stock: Stock, request: ClaimRequest, copies: int) -> bool:
-        return copies_that_fit(stock, *self._wanted(request), copies)[0] == copies
+        return allocate_copies(stock, *self._wanted(request), copies)[0] == copies
 
     def kept_gpus(self) -> dict[int, Ticket]:
         """Returns the GPUs that have free capacity but are reserved. Listings show these GPUs as `kept`.
 
         The result maps each GPU's number to the first ticket (wait queue entry) for which the GPU is reserved.
         """
-        free = {gpu.number for gpu in self._stock.gpus if gpu.claimed_milli < WHOLE}
+        free = {gpu.number for gpu in self._stock.gpus if gpu.claimed_milli < MILLI_PER_UNIT}
         kept = {
             number: held.ticket
             for held in reversed(self._last.reservations)

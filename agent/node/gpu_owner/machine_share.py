@@ -9,7 +9,7 @@ from typing import NamedTuple
 from ....capabilities.record.release_features import is_older
 from ....placement.nodes.inventory import inventory_of
 from ....placement.nodes.node_record import NodeRecord
-from ....placement.resources.demand import CPUS, MEMORY, WHOLE, Amounts, amounts_of
+from ....placement.resources.demand import CPUS, MEMORY, MILLI_PER_UNIT, PoolAmounts, amounts_of
 from ..sections import LabelSource
 from .neighbours import Neighbour
 
@@ -25,7 +25,7 @@ class MachineShare(NamedTuple):
     a claim, as those with claims know it. `named_only`: the numbers of the GPUs that the service reserves.
     """
 
-    granted: Amounts = ()
+    granted: PoolAmounts = ()
     foreign_mb: int | None = None
     named_only: tuple[int, ...] = ()
 
@@ -91,7 +91,7 @@ def share_of(me: Resident, sharers: Sequence[Resident]) -> MachineShare:
             (inside if is_inside else outside).update(claimed := dict(usage.claimed))
             if is_inside and claimed.get(MEMORY):
                 foreign.append(usage.foreign_mb)
-    whole = {CPUS: WHOLE * _number(me.node, "cpu_count"), MEMORY: _number(me.node, "ram_mb")}
+    whole = {CPUS: MILLI_PER_UNIT * _number(me.node, "cpu_count"), MEMORY: _number(me.node, "ram_mb")}
     rest = {pool: max(0, whole[pool] - size) for pool, size in me.sizes.items()}
     granted = {pool: min(size, inside[pool] + max(0, outside[pool] - rest[pool])) for pool, size in me.sizes.items()}
     return MachineShare(amounts_of(granted), min(foreign, default=None))

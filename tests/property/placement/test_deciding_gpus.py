@@ -6,11 +6,11 @@ import attrs
 import pytest
 from shoal.capabilities.values.devices import DeviceGroup
 from shoal.placement import Demand
-from shoal.placement.models.gpu_state import state_of
+from shoal.placement.models.gpu_state import gpu_state_of_stock
 from shoal.placement.models.load import Speed
-from shoal.placement.models.ways import WayKind, WayTable, _ways
+from shoal.placement.models.ways import RunModeCache, WayKind, _compute_run_modes
 from shoal.placement.resources.stock import GpuPool, Stock
-from shoal.placement.rules.running import load_of
+from shoal.placement.rules.running import gpu_workload_of
 from shoal.placement.wire.requests import task_from_map
 
 GROUPS = [DeviceGroup(kind="gpu", vendor="nvidia", vram_mb=size) for size in (8192, 24564, 81920)]
@@ -32,12 +32,12 @@ def test_the_deciding_gpus_have_the_ways_of_all(seed, words):
     for billions in (1, 8, 14, 32, 70, 235):
         task = task_from_map({"description": f"{words} llama3.1:{billions}b"}).as_read()
         own, speed = Demand(memory_mb=chance.choice((0, 9000))), chance.choice((Speed.CPU, *Speed))
-        load = load_of(attrs.evolve(task, demand=own, least_speed=speed))
-        table = WayTable(load)
+        load = gpu_workload_of(attrs.evolve(task, demand=own, least_speed=speed))
+        table = RunModeCache(load)
         for _ in range(200):
             groups = chance.sample(GROUPS, chance.choice((1, 1, 2))) + RARE * (chance.random() < 0.1)
             gpus = tuple(gpu(chance, number, groups) for number in range(chance.choice((2, 3, 8))))
-            state = state_of(Stock({}, gpus))
-            assert table[state] == _ways(load, state, None), state
+            state = gpu_state_of_stock(Stock({}, gpus))
+            assert table[state] == _compute_run_modes(load, state, None), state
             kinds |= {way.kind for way in table[state]}
     assert kinds == set(WayKind) - {WayKind.UNIFIED}

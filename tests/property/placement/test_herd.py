@@ -12,7 +12,7 @@ from shoal.agent.node.claims.claim import ClaimRequest, Denied
 from shoal.agent.node.claims.ledger import Ledger
 from shoal.capabilities import NodeCapabilities
 from shoal.placement import Demand, NodeRecord, NodeState, NodeVitals, Options, Pick, Policy, Task, View, place
-from shoal.placement.nodes.node_stock import stock_of
+from shoal.placement.nodes.node_stock import resource_stock_of
 
 CLIENTS, ACTORS, NODES, LOAD = 20, 200, 50, 0.7
 NODE_MB, ACTOR_MB, RESERVE_MB = 64 * 1024, 8 * 1024, 1024
@@ -39,7 +39,9 @@ class Cluster:
             claim_id=str(ledger.fence), holder=holder, uid=0, demand=Demand(memory_mb=ACTOR_MB), ttl=60.0
         )
         try:
-            (claim,) = ledger.grant([asked], stock_of(record(node_id, ledger.claimed_mb, now)), Measured(MACHINE), now)
+            (claim,) = ledger.grant(
+                [asked], resource_stock_of(record(node_id, ledger.claimed_mb, now)), Measured(MACHINE), now
+            )
         except Denied:
             return False
         self.actors.append((ledger, claim.claim_id))

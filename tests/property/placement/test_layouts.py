@@ -17,7 +17,7 @@ from shoal.placement import (
     place,
     select_best_node,
 )
-from shoal.placement.claim_planning import room_now
+from shoal.placement.claim_planning import capacity_now
 from shoal.placement.groups.shape import GroupShape
 from shoal.placement.groups.skew import skew_warning
 from shoal.placement.groups.strategies import Strategy
@@ -102,13 +102,13 @@ def test_a_group_gets_the_best_valid_layout_whenever_there_is_one(strategy):
         case = Case(seed)
         options = options_from_map(case.rules, "")
         shape = GroupShape.of(case.copies, strategy, options)
-        room = room_now(place(case.view, TASK, policy=Policy.agent, now=0, options=options), case.copies, {})
+        room = capacity_now(place(case.view, TASK, policy=Policy.agent, now=0, options=options), case.copies, {})
         parts = shape.lay_out(room, 0)
         valid = case.valid(case.copies, strategy)
-        assert bool(parts) == shape.holds(room) == bool(valid), seed
+        assert bool(parts) == shape.fits_in(room) == bool(valid), seed
         if not valid:
             sizes = [copies for copies in range(1, case.copies) if case.valid(copies, strategy)]
-            assert shape.most_copies(room) == max(sizes, default=0), seed
+            assert shape.max_copies_that_fit(room) == max(sizes, default=0), seed
             continue
 
         granted += 1

@@ -25,7 +25,7 @@ from shoal.placement import (
     recording_scope,
     select_best_node,
 )
-from shoal.placement.nodes.node_stock import fit_on
+from shoal.placement.nodes.node_stock import try_allocate_on_node
 from shoal.placement.resources.demand import Demand
 from shoal.placement.resources.stock import Allocation
 from shoal.placement.resources.usage import GpuUsage, Usage
@@ -108,4 +108,4 @@ def test_the_index_agrees_with_the_rules_and_each_way_can_be_claimed(seed):
         assert all(0 <= score <= 100 for score in scores)
         for each in slow.eligible:
             if demand := slow.demand_on(each):
-                assert isinstance(fit_on(each.record, demand, task.requirement), Allocation)
+                assert isinstance(try_allocate_on_node(each.record, demand, task.requirement), Allocation)

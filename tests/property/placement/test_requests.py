@@ -21,8 +21,8 @@ from shoal.placement import (
     history_to_plain,
     infer_requirements,
 )
-from shoal.placement.request.normalising import words_of
-from shoal.placement.resources.demand import gib
+from shoal.placement.request.normalising import normalise_words
+from shoal.placement.resources.demand import format_memory
 from shoal.placement.wire.requests import options_from_map, policy_from_map, task_from_map
 
 FIELDS = (
@@ -92,11 +92,11 @@ def test_histories_round_trip_and_keep_to_their_budget(observations, failures, b
 def test_inference_takes_any_text(text):
     task = infer_requirements(text).task
     assert task.description == text
-    assert words_of(words_of(text)) == words_of(text)
+    assert normalise_words(normalise_words(text)) == normalise_words(text)
     assert extract_model_name(text) == "" or extract_model_name(text) in text
     assert isinstance(task, Task)
 
 
 @given(st.integers(-(1 << 40), 1 << 40))
 def test_amounts_are_always_written(amount):
-    assert gib(amount).endswith(("MiB", "GiB"))
+    assert format_memory(amount).endswith(("MiB", "GiB"))

@@ -1,7 +1,7 @@
 """Services for `sim_line`: a plain supervisor that hears of each end late, and asks for a replacement in line."""
 
 from shoal.placement import NodeRecord
-from shoal.placement.index.workers import listing_of
+from shoal.placement.index.workers import build_worker_listing
 from shoal.placement.nodes.runtimes import Runtime
 from sim_line import Job
 
@@ -41,5 +41,7 @@ class Service:
         about = {"name": self.name, "handle": "-", "user": "ann"}
         workers = tuple(Runtime(**about, instance=job.name, claim_id=job.claims[0][1].claim_id) for job in self.running)
         supervisor = Runtime(**about, instance="s", labels={"count": self.count})
-        listing = listing_of([NodeRecord(node_id="", runtimes=workers, supervisors=(supervisor,))], self.name, 0.0)
+        listing = build_worker_listing(
+            [NodeRecord(node_id="", runtimes=workers, supervisors=(supervisor,))], self.name, 0.0
+        )
         self.lab.after(self.lab.gossip, self.lab.listings.__setitem__, self.name, listing)

@@ -5,7 +5,7 @@ import random
 from collections import Counter
 
 import pytest
-from shoal.placement.claim_planning import MAX_LINES
+from shoal.placement.claim_planning import MAX_WAIT_QUEUES
 from shoal.placement.groups.strategies import Strategy
 from sim_line import Job, Lab
 from sim_services import Service
@@ -171,7 +171,7 @@ def test_a_sweep_that_is_older_does_not_leave_a_node_idle_for_a_large_job():
 
 
 def test_tickets_follow_the_room_among_more_nodes_than_a_place_has_tickets():
-    lab = Lab([1] * (MAX_LINES + 6))
+    lab = Lab([1] * (MAX_WAIT_QUEUES + 6))
     running = {node: Job("others", 1e9) for node in lab.nodes}
     for node, other in running.items():
         lab.occupy(node, other)

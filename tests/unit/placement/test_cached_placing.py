@@ -6,7 +6,7 @@ import attrs
 import pytest
 from shoal.capabilities import DeviceGroup, parse_requirement
 from shoal.placement import Demand, Options, Pick, Policy, Task, View, place
-from shoal.placement.resources.packing import Packer
+from shoal.placement.resources.packing import PackingScorer
 from shoal.placement.resources.usage import GpuUsage, Shape, Usage
 
 PACK = Options(pick=Pick.PACK)
@@ -47,8 +47,8 @@ def test_a_claim_on_one_node_does_not_rate_the_others_again(view, now, monkeypat
     shape, task = Shape(100, 0, 0, False), Task(demand=SHARE)
     view = view.replace(with_claims(view.records[0], 4, shape))
     assert len(order(view, task, now)) == 6
-    rated, loss = [], Packer.loss
-    monkeypatch.setattr(Packer, "loss", lambda *given: rated.append(given) or loss(*given))
+    rated, loss = [], PackingScorer.fragmentation_loss
+    monkeypatch.setattr(PackingScorer, "fragmentation_loss", lambda *given: rated.append(given) or loss(*given))
     order(view.replace(with_claims(view.records[0], 5, shape)), task, now)
     assert len(rated) == 1
 

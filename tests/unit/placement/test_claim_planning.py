@@ -4,21 +4,23 @@ import itertools
 
 import pytest
 from shoal.placement import Demand
-from shoal.placement.claim_planning import after_refusals
-from shoal.placement.groups.copies_on_node import Part
+from shoal.placement.claim_planning import options_after_refusals
+from shoal.placement.groups.copies_on_node import CopiesOnNode
 from shoal.placement.groups.shape import GroupShape
 from shoal.placement.groups.strategies import Strategy
-from shoal.placement.request.options import MAX_NAMED, Options
+from shoal.placement.request.options import MAX_NAMED_NODES, Options
 
 
 @pytest.fixture
 def laid_out(node, now):
     def laid_out(strategy, copies, old="", **sizes):
         demand = Demand(cpus_milli=1000)
-        room = [Part(node(name, {}, age=9999 if name == old else 1), demand, size) for name, size in sizes.items()]
+        room = [
+            CopiesOnNode(node(name, {}, age=9999 if name == old else 1), demand, size) for name, size in sizes.items()
+        ]
         shape = GroupShape(copies, Strategy(strategy))
         parts = shape.lay_out(room, now)
-        assert bool(parts) == shape.holds(room)
+        assert bool(parts) == shape.fits_in(room)
         return {part.node.name: part.copies for part in parts}
 
     return laid_out
@@ -56,5 +58,8 @@ def test_a_node_with_old_vitals_is_the_last_choice(laid_out):
 
 
 def test_refusals_are_avoided_within_the_limit_of_the_option():
-    assert after_refusals(Options(avoid=("a",)), ["b"]).avoid == ("a", "b")
-    assert len(after_refusals(Options(avoid=tuple(map(str, range(MAX_NAMED)))), ["b"]).avoid) == MAX_NAMED
+    assert options_after_refusals(Options(avoid=("a",)), ["b"]).avoid == ("a", "b")
+    assert (
+        len(options_after_refusals(Options(avoid=tuple(map(str, range(MAX_NAMED_NODES)))), ["b"]).avoid)
+        == MAX_NAMED_NODES
+    )

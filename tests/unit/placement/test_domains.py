@@ -17,7 +17,7 @@ from shoal.placement import (
     find_suitable_nodes,
     place,
 )
-from shoal.placement.claim_planning import MAX_LINES, candidates_for, room_now, with_fewest_minor
+from shoal.placement.claim_planning import MAX_WAIT_QUEUES, capacity_now, choose_wait_candidates, limit_weak_gpus
 from shoal.placement.groups.shape import GroupShape
 from shoal.placement.groups.strategies import Strategy
 from shoal.placement.request.errors import OptionRefused
@@ -46,7 +46,7 @@ def decided(view, options, now, gpus=1):
 
 def layout(nodes, copies, options, now):
     decision, shape = decided(View.of(nodes), options, now), GroupShape.of(copies, Strategy.PACK, options)
-    parts = shape.lay_out(with_fewest_minor(decision, room_now(decision, copies, {}), shape), now)
+    parts = shape.lay_out(limit_weak_gpus(decision, capacity_now(decision, copies, {}), shape), now)
     return {part.node.name: part.copies for part in parts}
 
 
@@ -61,8 +61,8 @@ def test_a_label_of_cards_binds_each_card(racked, now):
 
 @pytest.mark.parametrize("rack", ["7", 7, -1, "true", False, "", "a*", 'row "1", left | up', "1..3", "4GiB"])
 def test_the_granting_node_reads_the_domain_as_it_was_sent(racked, now, rack):
-    (part,) = room_now(decided(View.of([racked("a1", rack=rack)]), SAME, now), 1, {})
-    received = parse_requirement(str(part.narrowed(None)))
+    (part,) = capacity_now(decided(View.of([racked("a1", rack=rack)]), SAME, now), 1, {})
+    received = parse_requirement(str(part.requirement_to_send(None)))
     assert received.satisfied_by(part.node.capabilities)
     assert not received.satisfied_by(racked("a2").capabilities)
 
@@ -83,9 +83,9 @@ def test_a_spread_takes_a_node_with_old_vitals_but_no_needless_suspect(racked, n
 def test_a_group_waits_at_whole_racks_and_at_the_rack_that_is_free(racked, now):
     names = [(f"r{rack}{at}", at or rack == 77) for rack in range(100) for at in range(4)]
     view = View.of(racked(name, gpus_taken=() if is_free else (0,)) for name, is_free in names)
-    nodes = candidates_for(decided(view, SAME, now), view, GroupShape.of(4, Strategy.PACK, SAME), ())
-    assert len(nodes) == MAX_LINES == 4 * len({each.part.domains for each in nodes})
-    assert [each.room for each in nodes if each.part.node.name[:-1] == "r77"] == [1] * 4
+    nodes = choose_wait_candidates(decided(view, SAME, now), view, GroupShape.of(4, Strategy.PACK, SAME), ())
+    assert len(nodes) == MAX_WAIT_QUEUES == 4 * len({each.part.domains for each in nodes})
+    assert [each.free_copies for each in nodes if each.part.node.name[:-1] == "r77"] == [1] * 4
 
 
 def test_a_list_of_nodes_stays_in_one_domain(racked, now):

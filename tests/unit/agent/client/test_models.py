@@ -15,7 +15,7 @@ import pytest
 from shoal.agent.client.models import model_task
 from shoal.agent.client.models.engine_jobs import described_files
 from shoal.agent.errors import BadArgument, BadConfiguration
-from shoal.placement.models.need import need_of
+from shoal.placement.models.need import estimate_model_memory
 from shoal.placement.wire.requests import task_from_map
 
 GIB = 1 << 30
@@ -287,7 +287,7 @@ def test_no_value_in_a_configuration_gives_another_error(tmp_path):
         except BadArgument:
             outcomes.add("refused")
         else:
-            outcomes.add(need_of(task_from_map(task).model).total_mb > 0)
+            outcomes.add(estimate_model_memory(task_from_map(task).model).total_mb > 0)
     assert outcomes == {True, "refused"}
 
 

@@ -9,5 +9,5 @@ def test_equally_narrow_failures_are_decided_by_severity_then_count():
     failures = failures.recorded(FailureScope(workload_class="x"), FailureClass.EXEC_CRASH, 0.0)
     target = FailureScope(node="a", workload_class="x")
     assert failures.narrowest(target, 1.0).failure_class == FailureClass.EXEC_CRASH
-    assert failures.deciding("x", 1.0).of("a").failure_class == FailureClass.EXEC_CRASH
+    assert failures.deciding("x", 1.0).record_for_node("a").failure_class == FailureClass.EXEC_CRASH
     assert Failures(reversed(list(failures))).narrowest(target, 1.0).failure_class == FailureClass.EXEC_CRASH

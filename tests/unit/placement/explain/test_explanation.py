@@ -26,9 +26,9 @@ from shoal.placement import (
     place,
     recording_scope,
 )
-from shoal.placement.explain.report import decision_lines
+from shoal.placement.explain.report import explanation_lines
 from shoal.placement.resources.demand import Demand
-from shoal.placement.wire.replies import decision_map, explanation_map
+from shoal.placement.wire.replies import decision_to_map, explanation_to_map
 from shoal.placement.wire.requests import task_from_map
 
 GPU = parse_requirement("gpu_nvidia, gpu_vram_mb>=22888")
@@ -168,7 +168,7 @@ def test_the_choice_is_explained_against_the_runner_up(node, now):
     task = Task(workload_class="repo-analysis", required_tools=("git",))
     runs = Observation(scope=recording_scope(view.named("a").node_id, task), observed_at=now, wall_ms=700)
     decision = place(view, task, ClusterState(observations=Observations([runs])), now=now)
-    texts = {line.kind: line.text for line in decision_lines(decision)}
+    texts = {line.kind: line.text for line in explanation_lines(decision)}
     assert list(texts) == [
         *("workload_class", "observation_summary", "fit_score", "locality", "ram_plain", "pressure", "cpu", "tools"),
         *("eligible_count", "versus_runner_up_observation", "runner_up"),
@@ -180,7 +180,7 @@ def test_the_choice_is_explained_against_the_runner_up(node, now):
 def test_a_failed_placement_reports_every_reason_of_every_node(node, now):
     view = View.of([node("a", {}, free=100), node("b")])
     task = Task(min_free_ram_mb=5000, memory_request_mb=6000, required_tools=("docker",))
-    lines = [(line.kind, line.text) for line in decision_lines(place(view, task, now=now))]
+    lines = [(line.kind, line.text) for line in explanation_lines(place(view, task, now=now))]
     assert [kind for kind, _ in lines] == [
         "none_qualify",
         *("node:missing_tools", "node:memory_request", "node:min_free_ram"),
@@ -188,7 +188,7 @@ def test_a_failed_placement_reports_every_reason_of_every_node(node, now):
         "hint_small_models",
     ]
     assert ("node:memory_request", "a: memory request: needs 5.9GiB, has 100MiB, 5.8GiB short") in lines
-    assert decision_lines(place(View.of(), task, now=now))[0].kind == "no_nodes"
+    assert explanation_lines(place(View.of(), task, now=now))[0].kind == "no_nodes"
 
 
 def test_nothing_is_explained_that_nobody_asks_for(cluster, now):
@@ -205,7 +205,7 @@ def test_an_eligible_node_tells_a_supervisor_its_size_and_if_it_is_overloaded_or
         node("program", {}, is_transient=True),
     ]
     task = Task(demand=Demand(cpus_milli=1000 * cpus))
-    rows = explanation_map(explain_placement(View.of(nodes), task, policy=Policy.agent, now=now))["eligible"]
+    rows = explanation_to_map(explain_placement(View.of(nodes), task, policy=Policy.agent, now=now))["eligible"]
     assert {row["name"]: row["cpus"] for row in rows} == {"server": 32, "busy": 4, "swamped": 4, "program": 4}
     assert {row["name"] for row in rows if row["is_overloaded"]} == overloaded
     assert [row["name"] for row in rows if row["is_embedded"]] == ["program"]
@@ -214,15 +214,15 @@ def test_an_eligible_node_tells_a_supervisor_its_size_and_if_it_is_overloaded_or
 def test_answers_are_plain_maps(cluster, now, node):
     view = cluster.replace(node("dev", {}, devices=[DeviceGroup(kind="gpu", vram_mb=8192)]))
     task = Task(requirement=parse_requirement("gpu[vram_mb>=24GB]*2, (zone=a | zone=b)"), required_tools=("git",))
-    told = explanation_map(explain_placement(view, task, now=now, node="dev"))
+    told = explanation_to_map(explain_placement(view, task, now=now, node="dev"))
     assert json.loads(json.dumps(told)) == told
     assert told["node"]["reasons"][0]["terms"][0]["kind"] == "device_count"
     decision = place(view, Task(), now=now)
-    plain = decision_map(decision)
+    plain = decision_to_map(decision)
     assert json.loads(json.dumps(plain)) == plain
     assert plain["nodes"][0]["name"] == decision.node.name
     assert plain["eligible"] == 4
-    assert decision_map(place(View.of(), Task(), now=now)) == {
+    assert decision_to_map(place(View.of(), Task(), now=now)) == {
         "ok": False,
         "nodes": [],
         "eligible": 0,
@@ -239,7 +239,7 @@ def test_answers_are_plain_maps(cluster, now, node):
 
 def test_a_stale_or_suspect_choice_says_so(node, now):
     def first(record):
-        return decision_lines(place(View.of([record]), Task(), now=now))[0].text
+        return explanation_lines(place(View.of([record]), Task(), now=now))[0].text
 
     assert first(node("a", {}, age=200)) == "sent its load 200 s ago; no node with newer data fits"
     assert first(node("a", {}, free=None)) == "has not sent its load yet; no node with newer data fits"
@@ -250,7 +250,7 @@ def test_a_stale_or_suspect_choice_says_so(node, now):
 def test_a_stale_node_that_a_key_chose_is_not_called_the_newest(node, now):
     view = View.of([node("stale", {}, age=200), node("fresh", {})])
     decisions = (place(view, Task(), now=now, options=Options(key=f"actor-{number}")) for number in range(20))
-    texts = {decision_lines(decision)[0].text for decision in decisions if decision.node.name == "stale"}
+    texts = {explanation_lines(decision)[0].text for decision in decisions if decision.node.name == "stale"}
     assert texts == {"sent its load 200 s ago"}
 
 
@@ -259,14 +259,14 @@ def test_lost_points_for_failures_are_named_only_if_the_policy_takes_them(node, 
     record, task = node("a", {}), Task(workload_class="go-build")
     failures = Failures().recorded(FailureScope(node=record.node_id, workload_class="go-build"), "timeout", now)
     policy = Policy(score=ScorePolicy(soft_failures=counts))
-    lines = decision_lines(place(View.of([record]), task, ClusterState(failures=failures), policy, now=now))
+    lines = explanation_lines(place(View.of([record]), task, ClusterState(failures=failures), policy, now=now))
     assert ("soft_failure_penalty" in {line.kind for line in lines}) is counts
 
 
 def test_a_dead_node_that_would_fit_is_named(cluster, now):
     told = explain_find(cluster.remove("off"), GPU, now=now)
     assert (told.verdict, [gone.node.name for gone in told.would_fit]) == (Verdict.GONE, ["gone"])
-    assert explanation_map(told)["would_fit"][0]["text"] == "dead"
+    assert explanation_to_map(told)["would_fit"][0]["text"] == "dead"
     assert explain_find(cluster, parse_requirement("gpu_vram_mb>=80000"), now=now).would_fit == ()
 
 
@@ -310,7 +310,7 @@ def test_the_places_of_a_set_are_counted(node, now):
     view = View.of([node("a", {"zone": "x"}), node("b", {"zone": "x"}), node("c", {"zone": True}), node("d", {})])
     told = explain_placement(view, Task(), now=now, options=Options(count=4, spread=Spread(label="zone")))
     assert dict(told.places) == {"zone": (("x", 2), (True, 1))}
-    assert explanation_map(told)["places"] == {"zone": [{"value": "x", "nodes": 2}, {"value": True, "nodes": 1}]}
+    assert explanation_to_map(told)["places"] == {"zone": [{"value": "x", "nodes": 2}, {"value": True, "nodes": 1}]}
 
 
 def test_a_well_known_key_that_no_node_has_is_no_slip(node, now):

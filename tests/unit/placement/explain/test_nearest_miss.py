@@ -3,7 +3,7 @@
 import pytest
 from shoal.capabilities import DeviceGroup, parse_requirement
 from shoal.placement import Demand, NodeState, Options, Task, View, explain_decision, place
-from shoal.placement.explain.nearest_miss import nearest_miss
+from shoal.placement.explain.nearest_miss import closest_excluded_node
 from shoal.placement.nodes.node_record import Schedulable
 
 GIB = 1024
@@ -23,7 +23,9 @@ def refuse(now):
     def refuse(nodes, requirement="", options=None, **amounts):
         view, task = View.of(nodes), Task(requirement=parse_requirement(requirement), demand=Demand(**amounts))
         decision = place(view, task, now=now, options=options or Options())
-        return nearest_miss(decision.filtered.excluded, decision.situation)[0].name, explain_decision(decision, view)
+        return closest_excluded_node(decision.filtered.excluded, decision.situation)[0].name, explain_decision(
+            decision, view
+        )
 
     return refuse
 

@@ -7,7 +7,7 @@ from shoal.placement.rules.filter import ReasonKind
 
 def test_an_encoded_version_is_printed_as_a_user_writes_it():
     (failing,) = parse_requirement("cuda>=13").check(NodeCapabilities({"cuda": 1210}))
-    assert reason_texts.term_text(failing) == "cuda>=13.0 (has 12.10)"
+    assert reason_texts.failing_term_text(failing) == "cuda>=13.0 (has 12.10)"
 
 
 def test_every_reason_has_its_words():

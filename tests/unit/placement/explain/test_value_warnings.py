@@ -8,7 +8,7 @@ from shoal.capabilities.language.selector import parse_selector
 from shoal.placement import AntiAffinity, Options, Preference, Spread, View
 from shoal.placement.explain import value_warnings as module
 from shoal.placement.explain.value_warnings import value_warnings
-from shoal.placement.explain.warnings import likely_mistakes
+from shoal.placement.explain.warnings import likely_mistake_warnings
 from shoal.placement.find import nodes_that_satisfy
 
 ANY = PlacementRequirement()
@@ -38,7 +38,7 @@ def view(node):
 def test_a_plain_mistake_gets_the_warning_that_find_gives(view, wanted, said):
     (warning,) = value_warnings(view, wanted, Options())
     assert said in warning
-    assert warning in likely_mistakes(view, wanted)
+    assert warning in likely_mistake_warnings(view, wanted)
     assert value_warnings(view, wanted, Options(fallbacks=(wanted,))) == (warning,)
     assert value_warnings(view, None, Options(prefer=(Preference(requirement=wanted),))) == (warning,)
 
@@ -66,7 +66,7 @@ def test_a_sound_requirement_stays_quiet_also_as_a_parsed_object(view, text):
 def test_a_rule_names_a_value_with_two_types_until_it_is_fixed(view, options):
     (warning,) = value_warnings(view, None, options)
     assert 'rack=7 and rack="7"' in warning
-    assert likely_mistakes(view, None, options) == (warning,)
+    assert likely_mistake_warnings(view, None, options) == (warning,)
     assert value_warnings(view.remove(view.named("b").node_id), None, options) == ()
 
 
@@ -79,7 +79,7 @@ def test_a_rule_names_a_value_with_two_types_until_it_is_fixed(view, options):
     ],
 )
 def test_a_version_key_of_nvidia_gets_a_hint_to_the_own_label(view, key, label):
-    (warning,) = likely_mistakes(view, parse_selector(f"nvidia.com/{key}>5"))
+    (warning,) = likely_mistake_warnings(view, parse_selector(f"nvidia.com/{key}>5"))
     assert warning.endswith(f"did you mean {label}?")
 
 
@@ -94,7 +94,7 @@ def test_every_call_warns_of_a_unit_that_cannot_be_converted(priced, text):
     wanted = parse_requirement(text)
     (warning,) = value_warnings(priced, wanted, Options())
     assert "cannot be converted" in warning
-    assert likely_mistakes(priced, wanted) == (warning,)
+    assert likely_mistake_warnings(priced, wanted) == (warning,)
 
 
 @pytest.mark.parametrize(
@@ -110,7 +110,7 @@ def test_every_call_warns_of_a_unit_that_cannot_be_converted(priced, text):
 def test_every_call_warns_of_a_value_that_is_judged_unexpectedly(priced, wanted, said):
     (warning,) = value_warnings(priced, wanted, Options())
     assert said in warning
-    assert warning in likely_mistakes(priced, wanted)
+    assert warning in likely_mistake_warnings(priced, wanted)
 
 
 def test_every_call_is_quiet_for_sound_values(priced):
@@ -156,7 +156,7 @@ def test_a_term_that_misjudges_a_node_or_cannot_be_meant_gets_a_warning(node, te
     view = view_with(node, key, *values)
     (warning,) = warnings_of(view, text)
     assert said in warning
-    assert warning in likely_mistakes(view, parse_requirement(text))
+    assert warning in likely_mistake_warnings(view, parse_requirement(text))
 
 
 @pytest.mark.parametrize(
@@ -174,7 +174,7 @@ def test_a_term_that_misjudges_a_node_or_cannot_be_meant_gets_a_warning(node, te
 def test_a_hint_comes_only_with_a_review(node, text, key, values):
     view = view_with(node, key, *values)
     assert warnings_of(view, text) == ()
-    assert likely_mistakes(view, parse_requirement(text))
+    assert likely_mistake_warnings(view, parse_requirement(text))
 
 
 @pytest.mark.parametrize("label", ["web,db", "db,web", "db, web, cache"])
@@ -216,7 +216,7 @@ def test_a_repeated_request_is_reviewed_again_only_after_its_label_has_changed(n
 def test_one_misjudged_node_among_many_gets_a_warning_also_from_a_limited_review(node):
     view = view_with(node, "score", *(f"{at}.5" for at in range(1, 200)), "0.25")
     (warning,) = warnings_of(view, "score>=0.3")
-    assert warning in likely_mistakes(view, parse_requirement("score>=0.3"), max_records=0)
+    assert warning in likely_mistake_warnings(view, parse_requirement("score>=0.3"), max_records=0)
 
 
 @pytest.mark.parametrize(
@@ -236,7 +236,7 @@ def test_a_preference_for_a_size_or_an_unknown_node_gets_a_warning(node, text, s
     if said is None:
         assert warnings == ()
     else:
-        assert likely_mistakes(view, None, options) == warnings
+        assert likely_mistake_warnings(view, None, options) == warnings
         assert said in warnings[0]
 
 

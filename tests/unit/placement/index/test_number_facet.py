@@ -2,16 +2,16 @@
 
 from shoal.capabilities import NodeCapabilities, Not
 from shoal.capabilities.requirement.numbers import NUMBER_TERMS
-from shoal.placement.index.label_index import Facet
+from shoal.placement.index.label_index import LabelIndex
 
 
 def test_it_finds_the_same_nodes_also_after_changes():
     prices = [*(f"{cents / 100}" for cents in range(-50, 250)), 0, 1, 2, "1.00", "free", True]
-    facet = Facet.of("price", ((slot, NodeCapabilities({"price": price})) for slot, price in enumerate(prices)))
+    facet = LabelIndex.build("price", ((slot, NodeCapabilities({"price": price})) for slot, price in enumerate(prices)))
     terms = [kind("price", number) for kind in NUMBER_TERMS.values() for number in (-1, 0.455, 1)]
     for changed, new in enumerate([1, "none", "0.4550", "-7"]):
-        facet = facet.moved(changed, prices[changed], new)
+        facet = facet.with_value_changed(changed, prices[changed], new)
         prices[changed] = new
         for term in (*terms, *map(Not, terms)):
             expected = sum(1 << slot for slot, price in enumerate(prices) if term.fault({"price": price}) is None)
-            assert facet.satisfying(term, facet.has) == expected
+            assert facet.mask_satisfying(term, facet.nodes_with_label) == expected

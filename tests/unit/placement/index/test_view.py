@@ -1,8 +1,8 @@
 import attrs
 import pytest
 from shoal.placement import NodeState, NodeVitals, Task, Tier, UnknownNode, View, place
-from shoal.placement.index.bitsets import mask_of, selectors, slots_of
-from shoal.placement.index.slots import in_slots
+from shoal.placement.index.bitsets import mask_from_slots, mask_to_flags, slots_in_mask
+from shoal.placement.index.slots import make_slot_array
 
 
 def test_a_view_is_replaced_never_changed(node):
@@ -71,20 +71,20 @@ def test_reserved_is_what_the_leases_say_or_the_vitals(node):
 
 @pytest.mark.parametrize("slots", [[], [0], [63, 64, 65], [5, 700, 9999], list(range(0, 300, 2))])
 def test_sets_of_slots(slots):
-    mask = mask_of(slots)
+    mask = mask_from_slots(slots)
     assert mask == sum(1 << slot for slot in slots)
-    assert slots_of(mask) == slots
-    assert [slot for slot, there in enumerate(selectors(mask)) if there] == slots
-    assert in_slots(range(10_000)).chosen(mask) == slots
+    assert slots_in_mask(mask) == slots
+    assert [slot for slot, there in enumerate(mask_to_flags(mask)) if there] == slots
+    assert make_slot_array(range(10_000)).items_in_mask(mask) == slots
 
 
 def test_slots_grow_one_by_one_and_keep_old_versions():
-    versions = [in_slots([])]
+    versions = [make_slot_array([])]
     for slot in range(200):
-        versions.append(versions[-1].set(slot, slot))
+        versions.append(versions[-1].with_item(slot, slot))
     assert [list(version) for version in versions[::50]] == [list(range(size)) for size in range(0, 201, 50)]
-    assert list(versions[3].set(1, None)) == [0, None, 2]
-    assert versions[3].set(1, None).chosen(0b111) == [0, 2]
+    assert list(versions[3].with_item(1, None)) == [0, None, 2]
+    assert versions[3].with_item(1, None).items_in_mask(0b111) == [0, 2]
 
 
 @pytest.mark.parametrize("size", [40, 63, 64])

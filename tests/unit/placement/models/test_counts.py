@@ -2,10 +2,10 @@
 
 import pytest
 from shoal.placement.models.model import Engine
-from shoal.placement.models.need import assumptions
-from shoal.placement.request.engine_commands import Use
-from shoal.placement.request.model_parser import quantised_as_in
-from shoal.placement.wire.model_fields import model_from_plain, model_map
+from shoal.placement.models.need import estimate_assumptions_text
+from shoal.placement.request.engine_commands import EngineSettings
+from shoal.placement.request.model_parser import with_stated_quantisation
+from shoal.placement.wire.model_fields import model_from_plain, model_to_map
 
 
 @pytest.mark.parametrize(
@@ -19,18 +19,18 @@ from shoal.placement.wire.model_fields import model_from_plain, model_map
 )
 def test_files_without_a_type_give_no_count(more, start):
     model = model_from_plain({"name": "openai-community/gpt2", "weights_mb": 523, **more}, "model")
-    assert assumptions(model).startswith(start)
+    assert estimate_assumptions_text(model).startswith(start)
 
 
 @pytest.mark.parametrize(("more", "start"), [({}, "Q8_0, 4k context"), ({"quantisation": "F32"}, "137M at Q8_0")])
 def test_another_quantisation_does_not_make_the_count_known(more, start):
     model = model_from_plain({"name": "openai-community/gpt2", "weights_mb": 523, **more}, "model")
-    assert assumptions(quantised_as_in(model, "serve it in q8_0")).startswith(start)
+    assert estimate_assumptions_text(with_stated_quantisation(model, "serve it in q8_0")).startswith(start)
 
 
 @pytest.mark.parametrize(("flag", "weights_mb"), [({"quantisation": "FP8"}, 15938), ({"dtype": "F32"}, 60000)])
 def test_a_model_from_an_answer_is_not_converted_again(flag, weights_mb):
     figures = {"name": "org/mine", "weights_mb": 30000}
     for _ in range(3):
-        figures = model_map(Use(Engine.VLLM, flag, ()).applied_to(model_from_plain(figures, "model")))
+        figures = model_to_map(EngineSettings(Engine.VLLM, flag, ()).apply_to_model(model_from_plain(figures, "model")))
         assert figures["weights_mb"] == weights_mb

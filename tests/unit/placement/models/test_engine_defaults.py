@@ -5,7 +5,7 @@ import pytest
 from shoal.capabilities.engines.commands import parse_engine_command
 from shoal.capabilities.engines.state import Engines, EngineServer, ResidentModel, ServedModel, StoredModel
 from shoal.placement import View, explain_decision
-from shoal.placement.explain.model_advice import advice, model_hints, need_text
+from shoal.placement.explain.model_advice import engine_flag_advice, model_memory_text, smaller_model_hints
 from shoal.placement.resources.demand import Demand
 from shoal.placement.resources.usage import GpuUsage, Usage
 from shoal.placement.wire.requests import task_from_map
@@ -38,19 +38,19 @@ def demand(decision):
     ],
 )
 def test_ollamas_context_follows_all_gpus_of_the_node(on, kind, model, context):
-    assert f" {context} context by ollama's default" in need_text(on(kind, f"ollama run {model}"))
+    assert f" {context} context by ollama's default" in model_memory_text(on(kind, f"ollama run {model}"))
 
 
 def test_the_context_that_would_not_spill_is_named_and_does_not(on):
     spilled = on("rtx", "ollama run qwen3:32b")
-    assert "only with offload" in need_text(spilled)
-    assert advice(spilled).endswith("OLLAMA_CONTEXT_LENGTH=16384 for the server")
+    assert "only with offload" in model_memory_text(spilled)
+    assert engine_flag_advice(spilled).endswith("OLLAMA_CONTEXT_LENGTH=16384 for the server")
     told = on("rtx", {"description": "ollama run qwen3:32b", "context_tokens": 16384})
-    assert need_text(told).endswith("16k context); fits on one GPU")
+    assert model_memory_text(told).endswith("16k context); fits on one GPU")
 
 
 def test_an_unknown_own_context_is_said_to_be_assumed(on):
-    assert "32k context if that is the model's own" in need_text(on("dgx", "ollama run mine:13b"))
+    assert "32k context if that is the model's own" in model_memory_text(on("dgx", "ollama run mine:13b"))
 
 
 @pytest.mark.parametrize(
@@ -62,7 +62,7 @@ def test_the_settings_of_a_nodes_ollama_count_only_there(ask, machine, settings,
     nodes = [machine(name, "rtx", engines=set_up if name == "b" else plain) for name in "abc"]
     decision = ask(nodes, "ollama run qwen3:32b")
     assert [decision.situation.way_on(node).kind for node in decision.eligible] == ["one_gpu", "offload", "offload"]
-    assert (decision.node.name, assumed in need_text(decision)) == ("b", True)
+    assert (decision.node.name, assumed in model_memory_text(decision)) == ("b", True)
 
 
 def test_a_loaded_model_has_the_context_with_which_it_runs(on):
@@ -73,7 +73,7 @@ def test_a_loaded_model_has_the_context_with_which_it_runs(on):
             EngineServer(engine="ollama", url="http://a:1", models=(ServedModel(name="qwen3:32b", context=4096),)),
         ),
     )
-    assert "fits on one GPU" in need_text(on("rtx", "ollama run qwen3:32b", engines=engines))
+    assert "fits on one GPU" in model_memory_text(on("rtx", "ollama run qwen3:32b", engines=engines))
 
 
 @pytest.mark.parametrize(
@@ -87,7 +87,7 @@ def test_a_loaded_model_has_the_context_with_which_it_runs(on):
     ],
 )
 def test_llama_server_lowers_its_context_before_it_leaves_the_gpus(on, kind, model, text):
-    assert text in need_text(on(kind, f"llama-server -m {model}-Q4_K_M.gguf"))
+    assert text in model_memory_text(on(kind, f"llama-server -m {model}-Q4_K_M.gguf"))
 
 
 def test_llama_server_goes_where_it_keeps_more_context(ask, machine):
@@ -114,18 +114,20 @@ def test_vllm_may_fill_its_card_by_default(on):
 
 def test_vllm_on_a_card_with_a_large_desktop_gets_advice(on):
     desktop = Usage(gpus=(GpuUsage(0, 0, foreign_mb=6 * GIB, graphics_mb=6 * GIB),))
-    assert advice(on("rtx", f"vllm serve {SMALL}", usage=desktop)).endswith("pass --gpu-memory-utilization 0.72")
-    assert advice(on("rtx", f"vllm serve {SMALL}")) == ""
+    assert engine_flag_advice(on("rtx", f"vllm serve {SMALL}", usage=desktop)).endswith(
+        "pass --gpu-memory-utilization 0.72"
+    )
+    assert engine_flag_advice(on("rtx", f"vllm serve {SMALL}")) == ""
 
 
 def test_a_share_for_vllm_without_its_flag_gets_advice(on):
     task = attrs.evolve(task_from_map({"description": f"vllm serve {SMALL}"}), demand=Demand(gpu_milli=500))
-    assert advice(on("rtx", task)).endswith("unless you pass --gpu-memory-utilization 0.5")
+    assert engine_flag_advice(on("rtx", task)).endswith("unless you pass --gpu-memory-utilization 0.5")
 
 
 def test_vllm_needs_room_for_the_models_own_context_on_equal_gpus(on):
     words = "vllm serve meta-llama/Llama-3.1-8B-Instruct"
-    assert advice(on("twin", words)).startswith("pass --tensor-parallel-size 2; with 32k context")
+    assert engine_flag_advice(on("twin", words)).startswith("pass --tensor-parallel-size 2; with 32k context")
     for kind in ("rtx", "odd"):
         refused = on(kind, words)
         lines = explain_decision(refused, View.of(node.record for node in refused.nodes)).lines
@@ -148,12 +150,12 @@ def test_each_replica_of_vllm_needs_all_weights(on):
 @pytest.mark.parametrize("flag", ["-ep", "--enable-expert-parallel"])
 def test_replicas_of_vllm_divide_the_experts(on, flag):
     words = parse_engine_command(["vllm", "serve", flag, "Qwen/Qwen3-235B-A22B", "-dp", "8"]).words
-    assert need_text(on("dgx", {"command": words})).endswith("fits on 8 GPUs")
+    assert model_memory_text(on("dgx", {"command": words})).endswith("fits on 8 GPUs")
 
 
 def test_vllm_does_not_take_the_size_of_ollamas_copy(on):
     engines = Engines(stored=(StoredModel(name="qwen3:14b", engine="ollama", size_mb=9000, quantisation="Q4_K_M"),))
-    assert "14B at BF16" in need_text(on("dgx", "vllm serve Qwen/Qwen3-14B", engines=engines))
+    assert "14B at BF16" in model_memory_text(on("dgx", "vllm serve Qwen/Qwen3-14B", engines=engines))
 
 
 def job(line):
@@ -164,7 +166,7 @@ def job(line):
 def test_a_limit_on_vllms_memory_gives_a_job_no_gpus_that_it_would_not_use(on, fraction, advised):
     refused = on("dgx", job(f"vllm serve meta-llama/Llama-3.3-70B-Instruct --gpu-memory-utilization {fraction}"))
     assert not refused.ok
-    assert any(hint.endswith(f"pass --tensor-parallel-size {advised}") for hint in model_hints(refused))
+    assert any(hint.endswith(f"pass --tensor-parallel-size {advised}") for hint in smaller_model_hints(refused))
 
 
 @pytest.mark.parametrize("flags", ["", "-tp 1"])
@@ -174,7 +176,7 @@ def test_a_job_of_vllm_on_one_gpu_gets_the_share_that_it_names(on, flags):
 
 
 def test_llama_server_does_not_lower_a_context_of_zero(on):
-    text = need_text(on("rtx", job("llama-server -m Llama-3.1-8B-Q8_0.gguf -c 0")))
+    text = model_memory_text(on("rtx", job("llama-server -m Llama-3.1-8B-Q8_0.gguf -c 0")))
     assert ("128k context" in text, "only with offload" in text, text.endswith("pass -c 65536")) == (True,) * 3
 
 
@@ -182,8 +184,10 @@ def test_llama_server_does_not_lower_a_context_of_zero(on):
     ("flags", "is_told"), [("-ngl 99", True), ("-ngl all", True), ("-ngl auto", False), ("-ngl 99 --cpu-moe", False)]
 )
 def test_llama_server_offloads_nothing_if_all_layers_are_put_on_gpus(on, flags, is_told):
-    assert ("leave out -ngl" in advice(on("rtx", job(f"llama-server -m Llama-3.3-70B.gguf {flags}")))) == is_told
-    assert "-ngl" not in advice(on("dgx", job(f"llama-server -m Llama-3.3-70B.gguf {flags}")))
+    assert (
+        "leave out -ngl" in engine_flag_advice(on("rtx", job(f"llama-server -m Llama-3.3-70B.gguf {flags}")))
+    ) == is_told
+    assert "-ngl" not in engine_flag_advice(on("dgx", job(f"llama-server -m Llama-3.3-70B.gguf {flags}")))
 
 
 def test_llama_server_splits_a_model_over_unequal_gpus(on):
@@ -193,7 +197,7 @@ def test_llama_server_splits_a_model_over_unequal_gpus(on):
 
 @pytest.mark.parametrize("line", ["ollama run someone/tuned-14b", "llama-server -hf someone/tuned-14b"])
 def test_an_owner_in_the_name_means_16_bits_only_for_vllm(on, line):
-    assert "14B at Q4_K_M" in need_text(on("dgx", line))
+    assert "14B at Q4_K_M" in model_memory_text(on("dgx", line))
 
 
 def test_ollama_is_not_the_tool_of_another_engine(on):

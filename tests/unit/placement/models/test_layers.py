@@ -6,7 +6,7 @@ from shoal.agent.client.models.config import ModelConfig
 from shoal.capabilities.engines.gguf_shape import restore_layer_lists, shape_from_gguf
 from shoal.capabilities.engines.model_shape import ModelShape
 from shoal.placement.models.model import Engine, Model
-from shoal.placement.models.need import need_of
+from shoal.placement.models.need import estimate_model_memory
 
 K = 1024
 
@@ -55,7 +55,7 @@ LATENT = {"attention.value_length": 512, "attention.key_length_mla": 192}
     ids=lambda value: value["general.architecture"] if isinstance(value, dict) else None,
 )
 def test_the_need_is_what_llama_cpp_reports(keys, context, cache, scratch):
-    need = need_of(Model(weights_mb=1, shape=shape_from_gguf(keys), context=context))
+    need = estimate_model_memory(Model(weights_mb=1, shape=shape_from_gguf(keys), context=context))
     assert need.cache_mb == pytest.approx(cache, abs=1)
     # The graph of latent attention is wider than the formula knows.
     assert need.scratch_mb == pytest.approx(scratch, rel=0.4 if "deepseek2.block_count" in keys else 0.08)
@@ -122,7 +122,7 @@ def test_the_type_of_the_cache_and_the_sequences_of_each_engine():
     one = Model(weights_mb=1, shape=shape, context=8 * K)
 
     def cache_mb(**fields):
-        return need_of(attrs.evolve(one, **fields)).cache_mb
+        return estimate_model_memory(attrs.evolve(one, **fields)).cache_mb
 
     assert cache_mb() == cache_mb(engine=Engine.VLLM, parallel=256) == 20  # 16 + 2.5 + 1
     assert cache_mb(key_type="fp8", value_type="fp8") == 11

@@ -1,8 +1,8 @@
 """The words for quantisation in the names of models."""
 
 import pytest
-from shoal.placement.models.name_parser import model_named
-from shoal.placement.models.need import need_of
+from shoal.placement.models.name_parser import model_from_name
+from shoal.placement.models.need import estimate_model_memory
 
 
 @pytest.mark.parametrize(
@@ -23,10 +23,12 @@ from shoal.placement.models.need import need_of
     ],
 )
 def test_a_name_says_its_quantisation(ending, quantisation):
-    model = model_named(f"org/Llama-3.3-70B-Instruct-{ending}")
+    model = model_from_name(f"org/Llama-3.3-70B-Instruct-{ending}")
     assert (model.parameters, model.quantisation) == (70 * 10**9, quantisation)
 
 
 def test_four_bit_floats_leave_the_embeddings_at_16_bits_as_other_methods_do():
-    nvfp4, awq = (need_of(model_named(f"org/Llama-3.1-8B-{ending}")).weights_mb for ending in ("NVFP4", "AWQ"))
+    nvfp4, awq = (
+        estimate_model_memory(model_from_name(f"org/Llama-3.1-8B-{ending}")).weights_mb for ending in ("NVFP4", "AWQ")
+    )
     assert nvfp4 == awq > 8e9 * 4.5 / 8 / 2**20 * 1.2

@@ -2,10 +2,10 @@
 
 import attrs
 import pytest
-from shoal.placement.models.model import Attention, Model, Tuning, model_key
-from shoal.placement.models.name_parser import model_named
-from shoal.placement.models.need import need_of
-from shoal.placement.request.model_parser import model_in
+from shoal.placement.models.model import Attention, Model, Tuning, normalise_model_name
+from shoal.placement.models.name_parser import model_from_name
+from shoal.placement.models.need import estimate_model_memory
+from shoal.placement.request.model_parser import parse_model
 
 LARGE, QWEN_7B = Attention(80, 64, 8), Attention(28, 28, 4)
 
@@ -23,28 +23,39 @@ LARGE, QWEN_7B = Attention(80, 64, 8), Attention(28, 28, 4)
 )
 def test_published_estimates(name, context, shape, weights, total):
     by_file = Model(weights_mb=round(weights * 1024), attention=shape, context=context, flash_attention=False)
-    assert need_of(by_file).total_mb / 1024 == pytest.approx(total, rel=0.03)
-    by_name = attrs.evolve(model_named(name), context=context, flash_attention=False)
-    assert need_of(by_name).total_mb / 1024 == pytest.approx(total, rel=0.06)
+    assert estimate_model_memory(by_file).total_mb / 1024 == pytest.approx(total, rel=0.03)
+    by_name = attrs.evolve(model_from_name(name), context=context, flash_attention=False)
+    assert estimate_model_memory(by_name).total_mb / 1024 == pytest.approx(total, rel=0.06)
 
 
 # From Hugging Face's blog on Llama 3.1, in GB.
 @pytest.mark.parametrize(("name", "figures"), [("8b", (60, 16, 6)), ("70b", (300, 160, 48))])
 def test_published_needs_of_fine_tuning(name, figures):
-    needs = [need_of(attrs.evolve(model_named(name), tuning=tuning)).total_mb for tuning in Tuning]
+    needs = [estimate_model_memory(attrs.evolve(model_from_name(name), tuning=tuning)).total_mb for tuning in Tuning]
     assert [round(need * 2**20 / 1e9) for need in needs] == list(figures)
 
 
 def test_without_flash_attention_the_scores_of_a_batch_are_kept():
-    long = attrs.evolve(model_named("70b"), context=131072)
-    assert need_of(attrs.evolve(long, flash_attention=False)).scratch_mb - need_of(long).scratch_mb == 16384
+    long = attrs.evolve(model_from_name("70b"), context=131072)
+    assert (
+        estimate_model_memory(attrs.evolve(long, flash_attention=False)).scratch_mb
+        - estimate_model_memory(long).scratch_mb
+        == 16384
+    )
 
 
 def test_a_mixture_of_experts_has_the_cache_of_its_active_size():
-    assert need_of(model_named("mixtral:8x7b")).cache_mb == need_of(model_named("mistral:7b")).cache_mb
+    assert (
+        estimate_model_memory(model_from_name("mixtral:8x7b")).cache_mb
+        == estimate_model_memory(model_from_name("mistral:7b")).cache_mb
+    )
 
 
 def test_spellings_of_one_model_have_one_key():
-    names = ("llama3.3:70b", "meta/Llama-3.3-70B", "Llama_3.3_70B.gguf", model_in("run llama3.3 70b").name)
-    assert {model_key(name) for name in names} == {"llama3.370b"}
-    assert model_key("mistral") == model_key("mistral:latest") != model_key("mistral:7b-q8_0")
+    names = ("llama3.3:70b", "meta/Llama-3.3-70B", "Llama_3.3_70B.gguf", parse_model("run llama3.3 70b").name)
+    assert {normalise_model_name(name) for name in names} == {"llama3.370b"}
+    assert (
+        normalise_model_name("mistral")
+        == normalise_model_name("mistral:latest")
+        != normalise_model_name("mistral:7b-q8_0")
+    )

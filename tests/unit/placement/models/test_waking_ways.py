@@ -4,11 +4,11 @@ import attrs
 import pytest
 from shoal.placement.models.load import Speed
 from shoal.placement.models.waking import Waking
-from shoal.placement.resources.usage import GpuUsage, Usage, WorkerKind, WorkerUsage
+from shoal.placement.resources.usage import EvictionClass, GpuUsage, Usage, WorkerUsage
 from shoal.placement.wire.requests import task_from_map
 
 GIB = 1024
-ORDINARY, EMBEDDER, CHAT = WorkerKind
+ORDINARY, EMBEDDER, CHAT = EvictionClass
 TURNS = Waking(takes_turns=True)
 HUGE = "llama-server -m llama3.3-70b-Q4_K_M.gguf -c 8192"
 OPEN = "llama-server -m llama3.1-8b-Q4_K_M.gguf"

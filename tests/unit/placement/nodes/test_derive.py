@@ -13,7 +13,7 @@ from shoal.placement import (
     facts_of,
 )
 from shoal.placement.request.task import Task
-from shoal.placement.rules.rank_keys import warmth
+from shoal.placement.rules.rank_keys import keep_alive_rating
 from shoal.placement.rules.select import selected_tool
 
 
@@ -101,7 +101,7 @@ def test_engines_give_models_ollama_and_a_running_server(node, now):
     assert held.ollama == Ollama(installed=False, running=True)
     assert held.ollama_usable
     assert held.has_tool("llama-server")
-    assert [warmth(held, "ollama", now + later) for later in (-100, 0, 100, 500)] == [2, 1, 0, 0]
+    assert [keep_alive_rating(held, "ollama", now + later) for later in (-100, 0, 100, 500)] == [2, 1, 0, 0]
     assert facts(node("a", {"tool_ollama": True})).ollama.installed
 
 

@@ -5,9 +5,9 @@ import pytest
 from shoal.capabilities.language.parser import parse_requirement
 from shoal.placement import NodeState, Options, Preference, Schedulable, View, find_suitable_nodes
 from shoal.placement.explain.explanation import explain_find
-from shoal.placement.explain.warnings import has_mistyped_key, likely_mistakes
+from shoal.placement.explain.warnings import has_mistyped_key, likely_mistake_warnings
 from shoal.placement.find import nodes_that_satisfy
-from shoal.placement.nodes.matching import capabilities_for
+from shoal.placement.nodes.matching import capabilities_to_check
 from shoal.placement.placing import place
 from shoal.placement.request.task import Task
 
@@ -48,7 +48,7 @@ def test_terms_of_the_node(view, now, text, members, found):
     wanted = parse_requirement(text)
     assert sorted(record.name for record in nodes_that_satisfy(view, wanted, now=now)) == members.split()
     assert sorted(record.name for record in find_suitable_nodes(view, wanted, now=now).nodes) == found.split()
-    judged = [record.name for record in view if wanted.satisfied_by(capabilities_for(record, wanted, now))]
+    judged = [record.name for record in view if wanted.satisfied_by(capabilities_to_check(record, wanted, now))]
     assert sorted(judged) == members.split()
 
 
@@ -86,7 +86,7 @@ def test_placements_preferences_and_explanations_know_them(view, now):
     ],
 )
 def test_warnings_are_reported(view, text, said):
-    (slip,) = likely_mistakes(view, parse_requirement(text))
+    (slip,) = likely_mistake_warnings(view, parse_requirement(text))
     assert said in slip
 
 

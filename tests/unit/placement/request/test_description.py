@@ -5,7 +5,7 @@ import random
 import attrs
 import pytest
 from shoal.placement.models.model import Engine, Tuning
-from shoal.placement.models.need import need_of
+from shoal.placement.models.need import estimate_model_memory
 from shoal.placement.wire.requests import task_from_map
 
 K = 1024
@@ -221,7 +221,7 @@ def test_any_mix_of_words_is_read_and_has_a_need():
     for _ in range(1500):
         words = [chance.choice(parts[:4]), *chance.choices(parts, k=chance.randrange(9))]
         for task in (read(" ".join(words)), task_from_map({"command": " ".join(words).split()}).as_read()):
-            assert task.model is None or not task.model.has_size or need_of(task.model).total_mb > 0
+            assert task.model is None or not task.model.has_size or estimate_model_memory(task.model).total_mb > 0
 
 
 @pytest.mark.parametrize(
@@ -239,7 +239,7 @@ def test_another_quantisation_in_the_words_replaces_the_size_of_the_files(of_fil
     weights_mb = {"BF16": 16 * K, "Q4_K_M": 5 * K}[of_files]
     files = {"name": "mine", "parameters": 8 * 10**9, "quantisation": of_files, "weights_mb": weights_mb}
     model = read(words, model=files).model
-    assert round(need_of(model).weights_mb / K) == gib
+    assert round(estimate_model_memory(model).weights_mb / K) == gib
     assert bool(model.weights_mb) == (gib * K == weights_mb)
 
 

@@ -3,11 +3,11 @@
 import pytest
 from shoal.capabilities import DeviceGroup, NodeCapabilities, parse_requirement
 from shoal.placement import Demand
-from shoal.placement.resources.binding import binding_of, gpus_implied
-from shoal.placement.resources.fit import Shortage, copies_that_fit, fit
+from shoal.placement.resources.binding import gpu_constraints_of, implied_gpu_count
+from shoal.placement.resources.fit import Shortage, allocate_copies, try_allocate
 from shoal.placement.resources.fit_texts import shortage_text
-from shoal.placement.resources.stock import GpuPool, Holder, Pool, Stock, foreign_use
-from shoal.placement.wire.demands import TYPED, demand_of
+from shoal.placement.resources.stock import GpuPool, Holder, Pool, Stock, unclaimed_use_mb
+from shoal.placement.wire.demands import DEMAND_ARGUMENT_CHECKS, demand_from_arguments
 
 GIB = 1024
 SMALL = DeviceGroup(kind="gpu", vendor="nvidia", model="t400", vram_mb=4 * GIB, compute=705)
@@ -30,7 +30,7 @@ def node(*gpus, **pools):
 
 def granted(stock, demand, requirement="", **labels):
     record = NodeCapabilities(labels, [gpu.group for gpu in stock.gpus])
-    outcome = fit(stock, demand, binding_of(parse_requirement(requirement), record))
+    outcome = try_allocate(stock, demand, gpu_constraints_of(parse_requirement(requirement), record))
     return shortage_text(outcome) if isinstance(outcome, Shortage) else outcome.gpus
 
 
@@ -73,11 +73,11 @@ def test_a_busy_gpu_is_whole_only_for_a_caller_who_names_it_and_shares_use_its_r
 
 @pytest.mark.parametrize(("demand", "copies"), [(HALF, 2), (Demand(gpu_milli=333), 3), (ONE, 1)])
 def test_a_desktop_on_a_gpu_costs_no_share(demand, copies):
-    assert copies_that_fit(node((MIDDLE, {"foreign_mb": 900})), demand, None, 9)[0] == copies
+    assert allocate_copies(node((MIDDLE, {"foreign_mb": 900})), demand, None, 9)[0] == copies
 
 
 def test_amounts_of_gpu_memory_fill_a_card_exactly():
-    assert copies_that_fit(node(MIDDLE), Demand(gpu_memory_mb=8 * GIB), None, 9)[0] == 3
+    assert allocate_copies(node(MIDDLE), Demand(gpu_memory_mb=8 * GIB), None, 9)[0] == 3
 
 
 def test_a_share_goes_to_the_fullest_gpu_and_never_spans_two():
@@ -90,8 +90,8 @@ def test_a_share_goes_to_the_fullest_gpu_and_never_spans_two():
 
 def test_unified_memory_counts_once_against_both_pools():
     mac = node(APPLE)
-    left = mac.after(fit(mac, Demand(memory_mb=8 * GIB, gpu_memory_mb=40 * GIB)))
-    assert (left.pools["memory"].available, left.free_mb(left.gpus[0])) == (79 * GIB, 56 * GIB)
+    left = mac.with_allocation(try_allocate(mac, Demand(memory_mb=8 * GIB, gpu_memory_mb=40 * GIB)))
+    assert (left.pools["memory"].available, left.gpu_free_mb(left.gpus[0])) == (79 * GIB, 56 * GIB)
     full = node(APPLE, memory=Pool(128 * GIB, GIB, 100 * GIB))
     assert "needs 30GiB on one GPU, has 27GiB" in granted(full, Demand(gpu_memory_mb=30 * GIB))
     assert "has 17GiB" in granted(full, Demand(gpu_memory_mb=20 * GIB, memory_mb=10 * GIB))
@@ -108,7 +108,7 @@ def test_a_shortage_names_each_amount_by_how_much_and_who_holds_it():
 
 @pytest.mark.parametrize(("cpus", "is_lasting"), [(7000, False), (7001, True)])
 def test_a_shortage_is_lasting_if_the_idle_node_has_it_too(cpus, is_lasting):
-    assert fit(node(cpus=Pool(8000, 1000, 6500)), Demand(cpus_milli=cpus)).is_lasting is is_lasting
+    assert try_allocate(node(cpus=Pool(8000, 1000, 6500)), Demand(cpus_milli=cpus)).is_lasting is is_lasting
 
 
 def test_an_older_agent_is_asked_only_for_memory_and_whole_gpus():
@@ -120,7 +120,7 @@ def test_an_older_agent_is_asked_only_for_memory_and_whole_gpus():
 def test_use_before_a_grant_stays_foreign_and_growth_after_it_is_the_claims():
     foreign, seen = 0, []
     for used, claimed in [(10, 0), (10, 30), (40, 30), (45, 30), (8, 30), (38, 30), (38, 0)]:
-        seen.append(foreign := foreign_use(used, claimed, foreign))
+        seen.append(foreign := unclaimed_use_mb(used, claimed, foreign))
     assert seen == [10, 10, 10, 15, 8, 8, 38]
 
 
@@ -129,7 +129,7 @@ def test_use_before_a_grant_stays_foreign_and_growth_after_it_is_the_claims():
     [("arch=arm64", 0), ("!gpu_nvidia", 0), ("gpu_nvidia", 1), ("gpu_nvidia, gpu_count>=4", 4), ("gpu[mig]*2", 2)],
 )
 def test_the_gpus_that_a_requirement_speaks_of(requirement, count):
-    assert gpus_implied(parse_requirement(requirement)) == count
+    assert implied_gpu_count(parse_requirement(requirement)) == count
 
 
 @pytest.mark.parametrize("amounts", [{"gpu_milli": 1500}, {"cpus_milli": -1}, {"counters": {"matlab": -1}}])
@@ -139,7 +139,7 @@ def test_a_demand_that_cannot_be_meant_does_not_exist(amounts):
 
 
 def typed(**amounts):
-    return demand_of({name: TYPED[name](value, name) for name, value in amounts.items()})
+    return demand_from_arguments({name: DEMAND_ARGUMENT_CHECKS[name](value, name) for name, value in amounts.items()})
 
 
 def card(total, reserved):
@@ -167,13 +167,16 @@ def test_the_allowance_is_only_for_a_shown_size_on_an_empty_card():
     assert granted(node(group), typed(gpu_memory="24GiB")).endswith("450MiB short; for a GPU of that size, write 24G")
     for use in ({"foreign_mb": 2000, "graphics_mb": 2000}, {"claimed_milli": 10, "claimed_mb": 300}):
         assert "GPU memory: needs" in granted(node((group, use)), typed(gpu_memory="24G"))
-    assert [fit(node(group), typed(gpu_memory=size))[2:] for size in ("8G", "24G")] == [(337, 8141), (1000, 24_126)]
+    assert [try_allocate(node(group), typed(gpu_memory=size))[2:] for size in ("8G", "24G")] == [
+        (337, 8141),
+        (1000, 24_126),
+    ]
 
 
 def test_the_shown_size_of_unified_memory_takes_what_the_system_leaves():
     chip = DeviceGroup(kind="gpu", vendor="nvidia", unified=True, memory_mb=122 * GIB)
     idle, full = (node(chip, memory=Pool(122 * GIB, GIB, 0, used * GIB)) for used in (3, 30))
-    assert fit(idle, typed(gpu_memory="122G")).sums == (("memory", 118 * GIB),)
+    assert try_allocate(idle, typed(gpu_memory="122G")).sums == (("memory", 118 * GIB),)
     assert "has 91GiB" in granted(full, typed(gpu_memory="122G"))
 
 
@@ -186,13 +189,13 @@ def test_an_unknown_size_is_called_unknown():
 def test_the_memory_that_firmware_sets_aside_for_an_apu_is_no_main_memory():
     apu = DeviceGroup(kind="gpu", vendor="amd", unified=True, memory_mb=111 * GIB)
     stock = node((apu, {"own_mb": 96 * GIB}), memory=Pool(31 * GIB, GIB))
-    first = fit(stock, Demand(gpu_memory_mb=60 * GIB, memory_mb=20 * GIB))
-    assert (stock.free_mb(stock.gpus[0]), first.sums) == (111 * GIB, (("memory", 20 * GIB),))
-    assert fit(stock.after(first), Demand(gpu_memory_mb=40 * GIB)).sums == (("memory", 4 * GIB),)
-    assert "has 46GiB" in granted(stock.after(first), Demand(gpu_memory_mb=47 * GIB))
+    first = try_allocate(stock, Demand(gpu_memory_mb=60 * GIB, memory_mb=20 * GIB))
+    assert (stock.gpu_free_mb(stock.gpus[0]), first.sums) == (111 * GIB, (("memory", 20 * GIB),))
+    assert try_allocate(stock.with_allocation(first), Demand(gpu_memory_mb=40 * GIB)).sums == (("memory", 4 * GIB),)
+    assert "has 46GiB" in granted(stock.with_allocation(first), Demand(gpu_memory_mb=47 * GIB))
 
 
 def test_large_graphics_leave_a_card_free_and_lower_what_it_has():
     stock = node((MIDDLE, {"foreign_mb": 10 * GIB, "graphics_mb": 10 * GIB}))
-    assert (granted(stock, ONE), copies_that_fit(stock, HALF, None, 9)[0]) == ((0,), 1)
+    assert (granted(stock, ONE), allocate_copies(stock, HALF, None, 9)[0]) == ((0,), 1)
     assert "has 14GiB" in granted(stock, Demand(gpu_milli=1000, gpu_memory_mb=20 * GIB))

@@ -5,10 +5,10 @@ from itertools import combinations
 
 import pytest
 from shoal.capabilities import DeviceGroup
-from shoal.placement.resources.demand import WHOLE, Demand
-from shoal.placement.resources.fit import Shortage, fit
+from shoal.placement.resources.demand import MILLI_PER_UNIT, Demand
+from shoal.placement.resources.fit import Shortage, try_allocate
 from shoal.placement.resources.fit_texts import allocation_text, shortage_text
-from shoal.placement.resources.gpu_links import best_of, links_text, score
+from shoal.placement.resources.gpu_links import choose_best_gpus, encode_link_scores, link_score
 from shoal.placement.resources.stock import GpuPool, Stock
 
 CARD = DeviceGroup(kind="gpu", vendor="nvidia", vram_mb=81920)
@@ -17,7 +17,7 @@ MESH = "01 02 03 03 04 04 12 12 13 15 15 23 23 26 37 45 46 47 47 56 56 57 67 67"
 
 
 def links(count, link):
-    return links_text({(high, low): link(high, low) for low, high in combinations(range(count), 2)})
+    return encode_link_scores({(high, low): link(high, low) for low, high in combinations(range(count), 2)})
 
 
 PAIRS = links(4, lambda a, b: 72 * (a // 2 == b // 2))
@@ -29,7 +29,7 @@ def stock(*cards, text=""):
     return Stock({}, tuple(GpuPool(at, **{"group": CARD, "links": text, **card}) for at, card in enumerate(cards)))
 
 
-FREE, CLAIMED = {}, {"claimed_milli": WHOLE}
+FREE, CLAIMED = {}, {"claimed_milli": MILLI_PER_UNIT}
 DESKTOP, JOB, SMALL_JOB = {"foreign_mb": 600}, {"foreign_mb": 7000}, {"foreign_mb": 400, "is_working": True}
 SMALL = {"group": DeviceGroup(kind="gpu", vendor="nvidia", vram_mb=24576)}
 
@@ -59,12 +59,12 @@ SMALL = {"group": DeviceGroup(kind="gpu", vendor="nvidia", vram_mb=24576)}
     ],
 )
 def test_the_best_cards_are_chosen_and_the_reason_is_told(node, gpus, said):
-    demand = Demand(gpu_milli=int(gpus * WHOLE))
-    assert allocation_text(demand, fit(node, demand), node).partition("on GPU ")[2] == said
+    demand = Demand(gpu_milli=int(gpus * MILLI_PER_UNIT))
+    assert allocation_text(demand, try_allocate(node, demand), node).partition("on GPU ")[2] == said
 
 
 def test_a_card_that_became_exclusive_takes_no_second_share():
-    refusal = fit(stock({"is_exclusive": True, "claimed_milli": 250}), Demand(gpu_milli=250))
+    refusal = try_allocate(stock({"is_exclusive": True, "claimed_milli": 250}), Demand(gpu_milli=250))
     assert isinstance(refusal, Shortage)
     assert "GPU 0 cannot be shared" in shortage_text(refusal)
 
@@ -76,11 +76,11 @@ def test_links_that_are_all_alike_are_not_sent():
 @pytest.mark.parametrize(("text", "size"), [(TREE, 16), (CUBE, 8)], ids=["tree", "cube"])
 def test_no_other_set_is_linked_better(text, size):
     def total(numbers):
-        return sum(score(text, *pair) for pair in combinations(numbers, 2))
+        return sum(link_score(text, *pair) for pair in combinations(numbers, 2))
 
     chance = random.Random(1)
     for _ in range(300):
         free = sorted(chance.sample(range(size), chance.randint(2, min(size, 10))))
         count = chance.randint(2, len(free))
-        chosen = [gpu.number for gpu in best_of([GpuPool(number, CARD, links=text) for number in free], count)]
+        chosen = [gpu.number for gpu in choose_best_gpus([GpuPool(number, CARD, links=text) for number in free], count)]
         assert total(chosen) == max(map(total, combinations(free, count))), (free, count)

@@ -4,10 +4,10 @@ import pytest
 from shoal.capabilities import DeviceGroup, parse_requirement
 from shoal.capabilities.values.devices import minor_cards
 from shoal.placement import Demand, Options, Pick, Policy, Task, View, place
-from shoal.placement.claim_planning import room_now, with_fewest_minor
+from shoal.placement.claim_planning import capacity_now, limit_weak_gpus
 from shoal.placement.groups.shape import GroupShape
 from shoal.placement.groups.strategies import Strategy
-from shoal.placement.nodes.node_stock import fit_on
+from shoal.placement.nodes.node_stock import try_allocate_on_node
 
 DISPLAY = DeviceGroup(kind="gpu", vendor="nvidia", model="dgx-display", vram_mb=4096)
 
@@ -59,12 +59,14 @@ def test_which_card_is_minor(small, other, is_minor):
     ],
 )
 def test_the_cards_of_one_node(dgx, demand, taken, minor, gpus):
-    assert fit_on(dgx("a", taken, minor), demand, None).gpus == gpus
+    assert try_allocate_on_node(dgx("a", taken, minor), demand, None).gpus == gpus
 
 
 def test_a_requirement_still_judges_each_card(dgx):
-    assert fit_on(dgx("a"), Demand(gpu_milli=1000), parse_requirement("gpu[vram_mb<=4GiB]")).gpus == (4,)
-    assert fit_on(dgx("a"), Demand(gpu_milli=5000), parse_requirement("gpu_vram_mb>=8000")).pools == ("gpus",)
+    assert try_allocate_on_node(dgx("a"), Demand(gpu_milli=1000), parse_requirement("gpu[vram_mb<=4GiB]")).gpus == (4,)
+    assert try_allocate_on_node(dgx("a"), Demand(gpu_milli=5000), parse_requirement("gpu_vram_mb>=8000")).pools == (
+        "gpus",
+    )
 
 
 @pytest.mark.parametrize(
@@ -89,6 +91,6 @@ def test_a_group_takes_as_few_as_it_can(dgx, now, strategy, copies, minor):
     large, shape = {"a": 4, "b": 1, "c": 0}, GroupShape(copies, Strategy(strategy))
     view = View.of([dgx(name, 4 - free) for name, free in large.items()])
     decision = place(view, Task(demand=Demand(gpu_milli=1000)), policy=Policy.agent, now=now)
-    parts = shape.lay_out(with_fewest_minor(decision, room_now(decision, copies, {}), shape), now)
+    parts = shape.lay_out(limit_weak_gpus(decision, capacity_now(decision, copies, {}), shape), now)
     assert sum(part.copies for part in parts) == copies
     assert sum(max(0, part.copies - large[part.node.name]) for part in parts) == minor

@@ -3,7 +3,7 @@
 import pytest
 from shoal.capabilities import DeviceGroup, parse_requirement
 from shoal.placement import Demand, Options, Pick, Policy, Preference, Task, View, place
-from shoal.placement.claim_planning import room_now
+from shoal.placement.claim_planning import capacity_now
 from shoal.placement.groups.shape import GroupShape
 from shoal.placement.groups.strategies import Strategy
 from shoal.placement.wire.requests import task_from_map
@@ -64,5 +64,5 @@ def test_an_apu_without_the_label_is_not_small(decided):
 )
 def test_whole_gpus_keep_one_vendor_but_give_up_no_card(decided, now, strategy, names, milli, preferred, expected):
     decision = decided(names.split(), Task(demand=Demand(gpu_milli=milli)), preferred, pick=Pick.PACK)
-    parts = GroupShape(2, strategy).lay_out(room_now(decision, 2, {}), now)
+    parts = GroupShape(2, strategy).lay_out(capacity_now(decision, 2, {}), now)
     assert [part.node.name.rstrip("12") for part in parts] == expected.split()

@@ -6,7 +6,7 @@ import attrs
 import pytest
 from shoal.capabilities import DeviceGroup, parse_requirement
 from shoal.placement import Demand, Options, Pick, Policy, Preference, Spread, Task, View, explain_placement, place
-from shoal.placement.claim_planning import room_now
+from shoal.placement.claim_planning import capacity_now
 from shoal.placement.groups.shape import GroupShape
 from shoal.placement.groups.strategies import Strategy
 from shoal.placement.wire.requests import task_from_map
@@ -103,6 +103,6 @@ def test_a_group_leaves_a_transient_node_unless_its_rules_suffer(
 ):
     # Without the preference, work that needs no GPU would take the node without one.
     nodes = [machine("program", cpus=64, devices=(), is_transient=True), machine("server")]
-    room = room_now(decide(nodes, CPU, spread=spread, **JOB), copies, {})
+    room = capacity_now(decide(nodes, CPU, spread=spread, **JOB), copies, {})
     layout = GroupShape(copies, strategy, spread=spread).lay_out(room, now)
     assert {part.node.name for part in layout} == expected

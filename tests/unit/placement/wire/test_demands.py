@@ -2,11 +2,11 @@
 
 import pytest
 from shoal.capabilities.values.errors import ValueRefused
-from shoal.placement.wire.demands import TYPED
+from shoal.placement.wire.demands import DEMAND_ARGUMENT_CHECKS
 
 
 def read(name, value):
-    return TYPED[name](value, name)
+    return DEMAND_ARGUMENT_CHECKS[name](value, name)
 
 
 @pytest.mark.parametrize(

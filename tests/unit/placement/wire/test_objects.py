@@ -21,13 +21,13 @@ from shoal.placement import (
     Task,
     infer_requirements,
 )
-from shoal.placement.models.name_parser import model_named
-from shoal.placement.wire.demands import TYPED, demand_of
+from shoal.placement.models.name_parser import model_from_name
+from shoal.placement.wire.demands import DEMAND_ARGUMENT_CHECKS, demand_from_arguments
 from shoal.placement.wire.requests import options_from_map, policy_from_map, task_from_map
 
 ZONE = parse_requirement("zone=b")
 READERS = {"task": task_from_map, "options": options_from_map, "policy": policy_from_map}
-MODEL = model_named("llama3:8b")
+MODEL = model_from_name("llama3:8b")
 
 
 def sent(name, value):
@@ -59,13 +59,16 @@ def test_a_value_arrives_unchanged(value):
     "demand",
     [
         Demand(cpus_milli=1001, memory_mb=8, gpu_milli=333, gpu_memory_mb=24576, counters={"licences": 2}),
-        demand_of({"gpu_memory": TYPED["gpu_memory"]("24G")}),
+        demand_from_arguments({"gpu_memory": DEMAND_ARGUMENT_CHECKS["gpu_memory"]("24G")}),
     ],
 )
 def test_the_demand_of_a_task_arrives_unchanged_beside_it(demand):
     arguments = sent("task", Task(demand=demand))
     assert arguments.pop("task") == {"infer": False}
-    assert demand_of({name: TYPED[name](value) for name, value in arguments.items()}) == demand
+    assert (
+        demand_from_arguments({name: DEMAND_ARGUMENT_CHECKS[name](value) for name, value in arguments.items()})
+        == demand
+    )
 
 
 @pytest.mark.parametrize(

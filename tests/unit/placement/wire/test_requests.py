@@ -12,7 +12,7 @@ from shoal.placement import (
     Task,
 )
 from shoal.placement.wire.requests import (
-    amount_mb,
+    check_memory_mb,
     options_from_map,
     policy_from_map,
     task_from_map,
@@ -145,7 +145,7 @@ def test_a_policy_is_named_and_its_rules_can_be_switched_off():
 
 def test_a_superscript_is_no_amount():
     with pytest.raises(ValueRefused):
-        amount_mb("²", "memory")
+        check_memory_mb("²", "memory")
 
 
 def test_a_contradiction_is_refused_as_text_and_as_lists():

@@ -105,4 +105,4 @@ def test_memory_that_a_neighbours_job_uses_counts_once_also_if_it_came_first(mac
     assert available_gib(claims) == 24
     claims.share = MachineShare((("memory", 35 * GIB),), foreign_mb=10 * GIB)
     assert available_gib(claims) == 19
-    assert claims.accounting.stock.idle().pools["memory"].available > 60 * GIB, "waiting helps"
+    assert claims.accounting.stock.when_idle().pools["memory"].available > 60 * GIB, "waiting helps"

@@ -13,7 +13,7 @@ from shoal.agent.node.clock import Clock
 from shoal.agent.node.gpus import Device
 from shoal.capabilities import DeviceGroup, NodeCapabilities
 from shoal.capabilities.gpu_check import Condition, GpuUser
-from shoal.placement.nodes.node_stock import stock_from
+from shoal.placement.nodes.node_stock import build_resource_stock
 
 SMALL, LARGE = (DeviceGroup(kind="gpu", vendor="nvidia", vram_mb=mb) for mb in (10_000, 80_000))
 UNIFIED = DeviceGroup(kind="gpu", vendor="nvidia", unified=True, memory_mb=120_000)
@@ -36,7 +36,7 @@ def device(group, load, *processes, unlisted=0, display=False):
 def state(gpu, now=0.0, claims=(), accounting=None):
     accounting, record = accounting or Accounting(Offer()), NodeCapabilities({}, [gpu.group])
     accounting.update(ClaimTable(claims), Measured(record, None, [gpu]), now)
-    (seen,) = stock_from(record, None, decode_usage(encode_usage(accounting.usage))["usage"]).gpus
+    (seen,) = build_resource_stock(record, None, decode_usage(encode_usage(accounting.usage))["usage"]).gpus
     assert seen == accounting.stock.gpus[0]
     return seen.state
 

@@ -7,7 +7,7 @@ from shoal.agent.node.claims.gpu_attribution import MemoryOwners
 from shoal.agent.node.gpus import Device
 from shoal.capabilities import DeviceGroup
 from shoal.capabilities.gpu_check import Condition, GpuUser
-from shoal.placement.resources.stock import foreign_use
+from shoal.placement.resources.stock import unclaimed_use_mb
 
 ANN, BOB, OLLAMA = 1000, 1001, 900
 
@@ -79,7 +79,7 @@ def test_a_restart_does_not_give_a_colleague_s_memory_to_a_claim():
 @pytest.mark.parametrize("listed", [(), (process(1, None, below=A),)])
 @pytest.mark.parametrize(("before", "used"), [(0, 30_000), (0, 50_000), (5000, 30_000), (5000, 2000), (5000, 0)])
 def test_without_sizes_the_formula_decides(listed, before, used):
-    assert Card(before).see([A], *listed, unlisted=used) == foreign_use(used, 36_000, before)
+    assert Card(before).see([A], *listed, unlisted=used) == unclaimed_use_mb(used, 36_000, before)
 
 
 @pytest.mark.parametrize("gpus", [[1], []], ids=["another GPU", "no GPU"])

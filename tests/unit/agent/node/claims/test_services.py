@@ -15,7 +15,7 @@ from shoal.agent.node.runtime_section import MAX_LABELS, RuntimesPayload
 from shoal.agent.node.runtimes import Runtimes
 from shoal.agent.node.state.directory import StateDirectory
 from shoal.placement import Demand, NodeRecord
-from shoal.placement.index.workers import listing_of
+from shoal.placement.index.workers import build_worker_listing
 from shoal.placement.nodes.runtimes import Runtime
 
 
@@ -46,7 +46,9 @@ class Box:
         return self.after(0)
 
     def _listing(self, name):
-        return listing_of([NodeRecord(node_id="n", runtimes=self.elsewhere, supervisors=self.supervisors)], name, 0)
+        return build_worker_listing(
+            [NodeRecord(node_id="n", runtimes=self.elsewhere, supervisors=self.supervisors)], name, 0
+        )
 
     def after(self, seconds):
         self.now += seconds
