@@ -28,8 +28,13 @@ from shoal.placement.wire.requests import options_from_map, task_from_map
 
 try:
     from shoal.placement import claim_planning as claiming
-except ImportError:  # up to 0.16.0
+except ImportError:  # up to 0.16.0, the module and its functions have other names
     from shoal.placement import claiming
+
+    claiming.capacity_now = claiming.room_now
+    claiming.choose_wait_candidates = claiming.candidates_for
+    claiming.limit_weak_gpus = claiming.with_fewest_minor
+    claiming.limit_weak_gpus_of_candidates = claiming.sparing_candidates
 
 try:
     from shoal.placement.groups.shape import GroupShape

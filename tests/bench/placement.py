@@ -352,7 +352,8 @@ def serve(count):
     def timed(state, words):
         changed = attrs.evolve(chance.choice(records[state]), vitals=vitals(chance), vitals_at=NOW)
         view = views[state] = views[state].replace(changed)
-        view.index.candidate_index("")
+        update_index = getattr(view.index, "candidate_index", None) or view.index.candidates  # its name up to 0.16.0
+        update_index("")
         task, start = task_from_map({"description": words}), time.thread_time()
         without_gc(lambda: place(view, task, policy=Policy.agent, now=NOW))
         return time.thread_time() - start
