@@ -129,7 +129,7 @@ class RunningCommand:
     @property
     def poll_seconds(self) -> float:
         """The longest time for which the keeper may sleep before it asks `has_fully_exited` again."""
-        return math.inf if sys.platform == "linux" or self.code is None else _ORPHAN_POLL_SECONDS
+        return math.inf if sys.platform == "linux" or self.exit_code is None else _ORPHAN_POLL_SECONDS
 
     def signal_group(self, number: int) -> None:
         """Sends a signal to the command's process group, as a terminal does."""

@@ -1,8 +1,12 @@
-"""The fork that starts a job's command."""
+"""The fork that starts a job's command, and the polling for its orphans."""
 
+import math
 import signal
 import subprocess
 import sys
+
+import pytest
+from shoal.agent.jobs.keeper.command import RunningCommand
 
 from tests.deadlines import PATIENCE
 
@@ -23,3 +27,15 @@ signal.raise_signal(signal.SIGTERM)
 def test_a_sigterm_right_after_the_fork_ends_the_child_and_the_parent_keeps_its_handler():
     printed = subprocess.check_output([sys.executable, "-c", PROGRAM], text=True, timeout=PATIENCE)
     assert printed.split() == [str(-signal.SIGTERM), "handled"]
+
+
+@pytest.mark.parametrize(
+    ("platform", "exit_code", "is_polled"), [("darwin", None, False), ("darwin", 0, True), ("linux", 0, False)]
+)
+def test_orphans_are_polled_only_outside_linux_and_after_the_command_has_exited(platform, exit_code, is_polled):
+    command = RunningCommand.__new__(RunningCommand)
+    command.exit_code = exit_code
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(sys, "platform", platform)
+        seconds = command.poll_seconds
+    assert math.isfinite(seconds) == is_polled
