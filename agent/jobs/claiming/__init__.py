@@ -1,1 +1,1 @@
-"""Requests a job's claims from the agent, and remembers the nodes on which the job could not start."""
+"""Requests a job's claims (leases on resources) from the agent, and tracks the nodes on which it failed to start."""

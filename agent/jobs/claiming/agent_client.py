@@ -1,4 +1,8 @@
-"""`JobClient`: the clients' waiting loop and lease, for claims that another process takes over."""
+"""Provides `JobClient`, the agent client of the processes that run jobs, and builds the arguments of its requests.
+
+A job's claims (leases on resources) are requested by one process, and then handed over to the keeper, the process that
+runs the command. `JobClient` gives these processes access to the ordinary client's loops for waiting and for renewing.
+"""
 
 from __future__ import annotations
 
@@ -24,10 +28,10 @@ if TYPE_CHECKING:
     from ..model.keeper_messages import CopyEnded
     from ..model.spec import ClaimRow, JobSpec
 
-# Limit of the nodes that a text names.
+# Maximum number of node names to list in one message.
 _MAX_NAMED_NODES = 3
 IGNORE_PEAK_MEMORY = {"policy": {"without": ["empirical_peak"]}}
-"""The argument with which the peak memory of earlier runs excludes no node."""
+"""Request arguments that tell placement not to exclude a node because of the peak memory of the job's earlier runs."""
 
 
 def new_secret() -> str:
@@ -46,19 +50,20 @@ def reserve_arguments(spec: JobSpec, claim_id: str, avoid: list[str], *, is_subm
 
 
 def feature_filter_arguments(version: str, features: Sequence[str], time_s: float | None = None) -> dict[str, Any]:
-    """Returns the arguments with which `explain` leaves out the nodes that lack a feature, or allow less time.
+    """Returns the arguments that make the agent's `explain` exclude nodes that lack a feature or allow too little time.
 
-    `version`: that of the agent. One before 0.5 cannot do that, so there the start is refused instead.
+    `version` is the agent's release. An agent before 0.5 has no such filter, so the result is empty, and an unsuitable
+    node is refused only when the job starts.
     """
     return {} if lacks_feature(version, "serving") else given(features=list(features), time_s=time_s)
 
 
 def node_requirement(request: Mapping[str, Any]) -> str:
-    """Returns the requirement of a request. If the request has GPUs, the result also asks for a node with a GPU."""
-    terms = [f"({request['requirement']})"] if request.get("requirement") else []
+    """Returns the request's requirement expression, with "gpu_count>=1" added if the request asks for GPUs."""
+    conditions = [f"({request['requirement']})"] if request.get("requirement") else []
     if not requests_no_resources({name: request.get(name, 0) for name in ("gpus", "gpu_memory")}):
-        terms.append("gpu_count>=1")
-    return ", ".join(terms)
+        conditions.append("gpu_count>=1")
+    return ", ".join(conditions)
 
 
 def avoided_nodes(request: Mapping[str, Any]) -> list[str]:
@@ -66,12 +71,17 @@ def avoided_nodes(request: Mapping[str, Any]) -> list[str]:
 
 
 def without_avoided_nodes(request: Mapping[str, Any], nodes: Container[str]) -> dict[str, Any]:
-    """Returns the request without these among the nodes that it avoids."""
-    rest = [node for node in avoided_nodes(request) if node not in nodes]
-    return {**request, "options": {**request["options"], "avoid": rest}} if avoided_nodes(request) else {**request}
+    """Returns a copy of the request in which `nodes` are removed from the list of nodes to avoid."""
+    still_avoided = [node for node in avoided_nodes(request) if node not in nodes]
+    return (
+        {**request, "options": {**request["options"], "avoid": still_avoided}}
+        if avoided_nodes(request)
+        else {**request}
+    )
 
 
 def missing_peers(status: Mapping[str, Any]) -> list[Mapping[str, Any]]:
+    """Returns the peers in an agent's status that were not seen since the agent started, or are dead for a day."""
     return [*status.get("missed", ()), *status.get("long_dead", ())]
 
 
@@ -88,22 +98,22 @@ def wait_arguments(seconds: float, waited_s: float = 0.0) -> dict[str, Any]:
 
 
 class NodeAbsence(PlainValue):
-    """What this node's agent knows of a node that is dead, has left, or is not in the cluster.
-
-    `is_forgotten`: somebody has run `forget`. `hears_others`: this node is not the one that is cut off.
-    `successor_id`: the living node that has its `name` now, which may be the same machine.
-    """
+    """What the local agent knows about a node that is dead, has left the cluster, or is unknown to it."""
 
     name: str
     is_forgotten: bool = False
+    """True if somebody has removed the node with `shoal forget`."""
     hears_others: bool = False
+    """True if the local agent is in contact with other nodes, so the local node is not the one that is cut off."""
     successor_id: str = ""
+    """The id of the live node that now has the absent node's name, or "". It may be the same machine."""
 
 
 class JobClient(CheckedClient):
-    """A client for the processes of jobs. `last_wait_status`: the latest news of its wait, with more than the text."""
+    """The client through which the processes that start and run jobs talk to the agent."""
 
     last_wait_status: Mapping[str, Any] | None = None
+    """The agent's latest progress report on a waiting request, with all its fields. Any other response clears it."""
 
     def _log_value_warnings(self, answer: Mapping[str, Any]) -> None:
         """Logs nothing. This client's queries are internal, and whoever starts the job reports its warnings once."""
@@ -116,21 +126,25 @@ class JobClient(CheckedClient):
     def wait_for_claims(
         self, args: Mapping[str, Any], on_wait: Callable[[str, float], object] | None = None
     ) -> tuple[Answers, dict[str, Any]]:
-        """Returns the stream that holds the claims until the caller closes it, and the answer. Raises NotReserved."""
+        """Requests claims, and waits until they are granted. Raises NotReserved if they are not.
+
+        Returns an open stream and the agent's response. The claims are held until the caller closes the stream.
+        """
         try:
             stream, answer = self._reserve_with_fallback(args, on_wait)
         except NotReserved as refusal:
             self._check("reserve", args, refusal.answer)
             raise
-        with contextlib.ExitStack() as unless_sound:
-            unless_sound.callback(stream.close)
+        with contextlib.ExitStack() as close_on_error:
+            close_on_error.callback(stream.close)
             self._check("reserve", args, answer)
-            unless_sound.pop_all()
+            close_on_error.pop_all()
         return stream, answer
 
     def _reserve_with_fallback(
         self, args: Mapping[str, Any], on_wait: Callable[[str, float], object] | None
     ) -> tuple[Answers, dict[str, Any]]:
+        """Requests claims. If an older agent rejects an argument, retries once without the arguments that it lacks."""
         try:
             return self._granted(dict(args), on_wait)
         except BadArgument as error:
@@ -142,13 +156,14 @@ class JobClient(CheckedClient):
         return self._granted(known, on_wait)
 
     def _supported_arguments(self, args: Mapping[str, Any]) -> dict[str, Any]:
-        """Leaves out what an older agent refuses. Raises Refused if the job cannot do without it.
+        """Returns the arguments without those that the agent is too old for. Raises Refused if the job needs them.
 
-        A job can do without its time limit, because its keeper watches the time too.
+        The time limit can be dropped, because the process that runs the job's command also enforces it.
         """
         version = self.version()
         for name in args.get("features", ()):
-            # The jobs of release 0.3 ran through older agents too, only without leaving older nodes out.
+            # Do not refuse features that release 0.3 already had. Its jobs also ran through older agents, which merely
+            # could not exclude older nodes.
             if lacks_feature("0.3.0", name) and lacks_feature(version, name):
                 raise Refused(upgrade_message(version, name, "the agent of this node"))
         return known_to(version, args)
@@ -162,7 +177,7 @@ class JobClient(CheckedClient):
 
     def knows_node(self, node: str) -> bool:
         try:
-            with contextlib.suppress(UsageError):  # several nodes have the name
+            with contextlib.suppress(UsageError):  # UsageError means that several nodes have this name, so it is known
                 self.call("show", {"node": node})
         except UnknownNode:
             return False
@@ -175,18 +190,18 @@ class JobClient(CheckedClient):
         could not use a node if the node fails `node_requirement`, if the request names a different node, or if the user
         listed the node. A node counts as listed by the user if it has any entry other than that one id.
         """
-        words = avoided_nodes(request)
-        if not words:
+        avoid_list = avoided_nodes(request)
+        if not avoid_list:
             return frozenset()
-        usable = self._matching_node_ids(words, node_requirement(request))
+        usable = self._matching_node_ids(avoid_list, node_requirement(request))
         if "node" in request:
             usable &= self._matching_node_ids([request["node"]])
-        own_words = Counter(words) - Counter(usable)
-        usable -= self._matching_node_ids(list(own_words))
-        return frozenset(words) - usable
+        user_entries = Counter(avoid_list) - Counter(usable)
+        usable -= self._matching_node_ids(list(user_entries))
+        return frozenset(avoid_list) - usable
 
     def _matching_node_ids(self, nodes: Sequence[str], requirement: str = "") -> set[str]:
-        """Returns the ids of those of the named nodes that satisfy the requirement."""
+        """Returns the id of each node in `nodes` that satisfies the requirement."""
         if not nodes:
             return set()
         try:
@@ -200,7 +215,10 @@ class JobClient(CheckedClient):
         return {row["node_id"] for row in rows}
 
     def node_absence(self, node_id: str, name: str) -> NodeAbsence | None:
-        """Returns None if the node lives. That the agent does not know a node is no sign that it was forgotten."""
+        """Returns what the agent knows about an absent node, or None if the node is alive or only suspected to be dead.
+
+        A node counts as forgotten only if the agent lists it as forgotten, and not merely because it is unknown.
+        """
         if self._live_node_id(node_id):
             return None
         status = self.call("status")
@@ -212,7 +230,7 @@ class JobClient(CheckedClient):
         )
 
     def _live_node_id(self, id_or_name: str) -> str:
-        """Returns the id of the one living node with this id or name, or ""."""
+        """Returns the id of the node with this id or name, or "" if it is unknown, ambiguous, dead or has left."""
         try:
             node = self.call("show", {"node": id_or_name})["node"]
         except (UnknownNode, UsageError):
@@ -220,22 +238,25 @@ class JobClient(CheckedClient):
         return "" if node["state"] in ("dead", "left") else node["node_id"]
 
     def missing_node_names(self, *, include_long_dead: bool = True) -> list[str]:
-        """Returns the names of the absent nodes whose hardware is unknown.
+        """Returns the names of the peers that the agent has not seen since it started, so their hardware is unknown.
 
-        `include_long_dead`: also those dead for a day.
+        With `include_long_dead`, it also returns the peers that have been dead for a day.
         """
         peers = missing_peers(self.call("status"))
         return [peer.get("name") or peer["address"] for peer in peers if include_long_dead or "died_at" not in peer]
 
     def keep_renewing(self, holding: Holding) -> None:
-        """Takes claims or a publication up, and holds them until they are lost or given up."""
+        """Keeps claims or a server's registration alive at the agent, until they are lost or given up. It blocks."""
         self._maintain(None, holding)
 
     def record_run(self, name: str, claim: ClaimRow, end: CopyEnded) -> str:
-        """Lets a run steer the user's later jobs of this name. Returns why that failed, or ""."""
-        measures = {"success": end.code == 0, "wall_ms": end.wall_ms, "peak_ram_mb": end.peak_mb}
+        """Reports a finished run to the agent, which uses it to place the user's later jobs of the same name.
+
+        Returns an error message if the report failed, and otherwise "".
+        """
+        measurements = {"success": end.code == 0, "wall_ms": end.wall_ms, "peak_ram_mb": end.peak_mb}
         try:
-            self.call("observe_own", {"node": claim["node_id"], "task": {"workload_class": name}, **measures})
+            self.call("observe_own", {"node": claim["node_id"], "task": {"workload_class": name}, **measurements})
         except ShoalError as error:
             return error.message
         return ""

@@ -1,10 +1,11 @@
-"""`NodeBackoff`: the nodes on which a job could not start, and when each is tried again. exec and the queue share it.
+"""Tracks the nodes on which a job could not start, and when to retry each. Both `shoal exec` and the job queue use it.
 
-What is wrong with a node must not use up a job. So a fault leaves the node out for a while, and the job asks for
-another. Only missing files can end a job: when every node that fits lacks them, waiting would hide a mistake for ever.
-To learn that, the job asks with all those nodes left out at once, and hears that no other could ever fit.
+A faulty node must not make a job fail. So after a fault the job avoids the node for a while (its *backoff*), and
+requests another node. Only missing files can make a job fail: if every suitable node lacks the job's files, further
+waiting would hide the user's mistake for ever. To detect that case, the job sends a request that avoids all those nodes
+at once, and the agent responds that no other node could ever fit.
 
-Pure: the time is an argument.
+This module does no I/O, and takes the time as an argument.
 """
 
 from __future__ import annotations
@@ -20,27 +21,30 @@ if TYPE_CHECKING:
 
 # Seconds for which a node is left out after its first fault, and at most. The time doubles with each further one.
 _FIRST_BACKOFF_SECONDS, _MAX_BACKOFF_SECONDS = 2.0, 60.0
-# Limit of those seconds while files that are missing may still come back.
+# Maximum number of seconds for which a job avoids a node whose missing files may still reappear.
 _MISSING_FILES_BACKOFF_SECONDS = 15.0
 
 
 class NodeFault(PlainValue):
-    """The reason why a node is left out `until` a time.
-
-    `missing_since`: when it was first found without the job's files. `lacks_files`: they are not expected back.
-    """
+    """Why a job could not start on a node, and until when the job avoids that node."""
 
     name: str
     reason: str
     hint: str | None
     lacks_files: bool
+    """True if the job's files have been missing on the node for so long that they are not expected to reappear."""
     missing_since: float | None
+    """The time at which the node was first found without the job's files, or None if the fault has another cause."""
     until: float
     seconds: float
+    """The length of the current backoff, from which the next backoff is computed."""
 
 
 class NodeBackoff:
-    """The faults by node id. `never_retry`: the job does not wait, so no node gets a second try."""
+    """Tracks the nodes that a job avoids after a failed start, with exponential backoff.
+
+    With `never_retry`, a node is avoided for good after one fault. That suits a job that does not wait for resources.
+    """
 
     def __init__(self, *, never_retry: bool = False) -> None:
         self._faults: dict[str, NodeFault] = {}
@@ -83,19 +87,25 @@ class NodeBackoff:
             self._faults.pop(node_id, None)
 
     def end_backoff(self, node_id: str, now: float) -> None:
-        """Ends a node's time out. It has to show anew that it lacks the files, but gets no new patience."""
+        """Makes a node eligible again at once.
+
+        The node counts as lacking the job's files only after it fails again. But the timeout for missing files is not
+        restarted.
+        """
         self._faults[node_id] = self._faults[node_id].replace(until=now, lacks_files=False)
 
     def clear_missing_file_faults(self) -> None:
-        """Forgets which nodes were found without the files."""
-        self._faults = {each: fault for each, fault in self._faults.items() if fault.missing_since is None}
+        """Forgets the faults of all nodes on which the job's files were missing."""
+        self._faults = {node_id: fault for node_id, fault in self._faults.items() if fault.missing_since is None}
 
     def faults_if_all_lack_files(
         self, avoided: Sequence[str], asked_at: float, *, names_node: bool
     ) -> dict[str, NodeFault]:
-        """Judges a request that no node could ever fit. Returns the faults if the files are nowhere; otherwise none.
+        """Returns the faults of the `avoided` nodes if all of them lack the job's files, and otherwise an empty dict.
 
-        A node that was `avoided` for another fault might have the files, unless the job names its node.
+        Call it when the agent has responded that no node outside `avoided` could ever fit the job. A node that was
+        avoided for another fault might have the files, so the job should keep waiting. But if the job asks for one
+        particular node (`names_node`), other faults do not matter, and the missing-file faults are always returned.
         """
         faults = self.active_faults(asked_at)
         lacking = {each: faults[each] for each in avoided if each in faults and faults[each].lacks_files}

@@ -1,1 +1,1 @@
-"""The keeper, which holds a job's claim on its node, and sets up and runs the job's command there."""
+"""The keeper: the process that holds a job's claim (its lease on resources) on a node, and runs its command there."""

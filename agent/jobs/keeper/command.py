@@ -1,7 +1,9 @@
-"""The user's command as a child of the keeper, in a process group of its own, with a shell's job control.
+"""Runs the user's command as a child of the keeper, in its own process group, with job control as in a shell.
 
-A command that is alone on its terminal is put into the foreground at once. In a pipeline or a script, other programs
-need the terminal too. There the command gets it only when it tries to use it, and exec passes the keys' signals on.
+The keeper is the process that holds the job's claim. The *caller* is the process group that started the job, such as
+that of `shoal exec`. A command that is alone on its terminal is put into the foreground at once. In a pipeline or a
+script, other programs need the terminal too. There the command gets the terminal only when it tries to use it, and
+`shoal exec` forwards the signals of keys such as Ctrl-C.
 """
 
 from __future__ import annotations
@@ -27,11 +29,12 @@ from ..system import processes, terminal
 from . import run_environment
 
 # The exit codes of shells for a command that cannot be executed, or is not found.
-_NOT_EXECUTABLE, _NOT_FOUND = 126, 127
+_EXIT_NOT_EXECUTABLE, _EXIT_NOT_FOUND = 126, 127
 _TERMINAL_ACCESS_SIGNALS = (signal.SIGTTIN, signal.SIGTTOU)
-# getrusage(2) counts bytes on macOS, and KiB elsewhere.
-_RSS_PER_MB = 1 << 20 if sys.platform == "darwin" else 1 << 10
-# Seconds between two looks for orphans outside Linux. They are no children there, so no signal tells their end.
+# getrusage(2) reports the peak resident size in bytes on macOS, and in KiB on other systems.
+_RSS_UNITS_PER_MB = 1 << 20 if sys.platform == "darwin" else 1 << 10
+# Seconds between two polls for orphaned processes outside Linux. There, orphans do not become children of this process,
+# so their exit causes no SIGCHLD.
 _ORPHAN_POLL_SECONDS = 0.2
 
 
@@ -42,25 +45,26 @@ def fork_without_handlers() -> int:
     the command would run until its grace period ends. The signals are blocked until the handlers are reset.
     """
     handled = [number for number in signal.valid_signals() if callable(signal.getsignal(number))]
-    mask = signal.pthread_sigmask(signal.SIG_BLOCK, handled)
+    previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, handled)
     try:
         pid = os.fork()
         if pid == 0:
             for number in handled:
                 signal.signal(number, signal.SIG_DFL)
     finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+        signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
     return pid
 
 
 class RunningCommand:
-    """A started command with all its descendants. `exit_code`: the exit code of its first process, once that has ended.
+    """Starts a job's command, and tracks it with all its descendants.
 
-    `terminal_use`: the process group that has the terminal when the command does not, and whether to take it at once.
-    `expects_hangup`: as for `KeeperHooks`. `arch_mismatch`: the result of `executables.architecture_mismatch`.
+    `terminal_use` is a pair: the process group that owns the terminal when the command does not, and whether the
+    command takes the terminal at once. `expects_hangup` means that a shutdown may send SIGHUP, which the command should
+    ignore. `arch_mismatch` is the error text if the program is built for another processor, and otherwise "".
     """
 
-    def __init__(  # noqa: PLR0913 - two are keywords
+    def __init__(  # noqa: PLR0913 - two of the arguments are keyword-only
         self,
         launch: CopyLaunch,
         terms: JobTerms,
@@ -71,23 +75,29 @@ class RunningCommand:
         arch_mismatch: str,
     ) -> None:
         self.exit_code: int | None = None
+        """The exit code of the command's first process, or None until that process has exited."""
         self.peak_mb: int = 0
+        """The highest peak resident size among the child processes that have been reaped."""
         self.wall_ms: int = 0
+        """The run time of the command's first process. It is set when that process exits."""
         self.containers: JobContainers = JobContainers(launch.claim["claim_id"], launch.arguments, environment)
         self.pipes: OutputPipeGuard = OutputPipeGuard()
-        self._caller, self._wants_terminal = terminal_use
+        self._caller_group, self._wants_terminal = terminal_use
         self._has_children = True
         self._claim_id: str = launch.claim["claim_id"]
-        self._seen: processes.ProcessTable = {}
+        self._last_process_table: processes.ProcessTable = {}
+        """The result of the latest search for the command's processes."""
         self._activity: CpuActivity | None = None
         self._ignores_hangup = expects_hangup and terms.warning_signal != "SIGHUP"
         self._arch_mismatch = arch_mismatch
-        self._started = time.monotonic()
+        self._started_at = time.monotonic()
+
         switch = processes.DeadMansSwitch()
         self._pid = fork_without_handlers()
         if self._pid == 0:
             self._exec_in_child(launch, terms, environment, switch)
-        with contextlib.suppress(OSError):  # both sides set the group, because either may need it first
+        # The parent and the child both set the process group, because either of them may need it first.
+        with contextlib.suppress(OSError):
             os.setpgid(self._pid, self._pid)
         self._group = processes.ProcessGroup(self._pid)
         self.stop_signals: StopSignals = StopSignals(self._group, self.containers, self.pipes)
@@ -95,12 +105,13 @@ class RunningCommand:
     def _exec_in_child(
         self, launch: CopyLaunch, terms: JobTerms, environment: Variables, switch: processes.DeadMansSwitch
     ) -> NoReturn:
-        code = _NOT_EXECUTABLE
+        """Prepares the forked child and executes the command. On failure, prints why and exits with 126 or 127."""
+        exit_code = _EXIT_NOT_EXECUTABLE
         try:
             os.setpgid(0, 0)
             switch.arm_for_own_group()
             if self._wants_terminal:
-                terminal.transfer_foreground(self._caller, os.getpid())
+                terminal.transfer_foreground(self._caller_group, os.getpid())
             for number in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores them, and a program would inherit that
                 signal.signal(number, signal.SIG_DFL)
             if self._ignores_hangup:  # at a shutdown, systemd sends it right after SIGTERM, which would end a save
@@ -110,35 +121,40 @@ class RunningCommand:
             _exec_command(self.containers.arguments, environment, self._arch_mismatch)
         except (OSError, ValueError) as error:
             if isinstance(error, FileNotFoundError | ValueError):  # ValueError: an empty name
-                code, why = _NOT_FOUND, "command not found"
+                exit_code, reason = _EXIT_NOT_FOUND, "command not found"
             else:
-                why = error.strerror
+                reason = error.strerror
             os.write(
-                2, os.fsencode(f"shoal: cannot run {os.fsdecode(launch.arguments[0])!r} on {launch.node_name}: {why}\n")
+                2,
+                os.fsencode(
+                    f"shoal: cannot run {os.fsdecode(launch.arguments[0])!r} on {launch.node_name}: {reason}\n"
+                ),
             )
         finally:
-            os._exit(code)
+            os._exit(exit_code)
 
     def find_processes(self) -> processes.ProcessTable:
-        """Returns the command's processes, parents first. The keeper's own calls of `docker` are not among them."""
-        self._seen = processes.command_processes(self._claim_id, self._seen)
+        """Returns the command's processes, parents first. It omits the `docker` commands that shoal itself runs."""
+        self._last_process_table = processes.command_processes(self._claim_id, self._last_process_table)
         return {
-            pid: process for pid, process in self._seen.items() if process.group not in self.containers.docker_calls
+            pid: process
+            for pid, process in self._last_process_table.items()
+            if process.group not in self.containers.docker_calls
         }
 
     @property
     def poll_seconds(self) -> float:
-        """The longest time for which the keeper may sleep before it asks `has_fully_exited` again."""
+        """The maximum number of seconds that may pass before the next call of `has_fully_exited`."""
         return math.inf if sys.platform == "linux" or self.exit_code is None else _ORPHAN_POLL_SECONDS
 
-    def signal_group(self, number: int) -> None:
+    def signal_group(self, signal_number: int) -> None:
         """Sends a signal to the command's process group, as a terminal does."""
-        if number == signal.SIGCONT and self._wants_terminal:
-            terminal.transfer_foreground(self._caller, self._pid)
-        self._group.signal(number)
+        if signal_number == signal.SIGCONT and self._wants_terminal:
+            terminal.transfer_foreground(self._caller_group, self._pid)
+        self._group.signal(signal_number)
 
     def resume_processes(self) -> None:
-        """Sends SIGCONT to all processes, because a suspended process would not act on its SIGTERM."""
+        """Sends SIGCONT to all of the command's processes, because a suspended process would not act on SIGTERM."""
         self.signal_group(signal.SIGCONT)
         for pid, process in self.find_processes().items():
             if process.group != self._pid:
@@ -152,44 +168,52 @@ class RunningCommand:
         return self._activity.update_idle_time(now, cpu_s)
 
     def reap_children(self) -> Iterator[CopySuspended]:
-        """Collects the children that have ended. Yields a message if the caller must stop with the command."""
+        """Reaps the child processes that have exited, without blocking, and records the command's exit code.
+
+        Yields a message if the command was suspended, as by Ctrl-Z, and the program that started it must suspend too.
+        """
         while self._has_children or self.containers.docker_calls:
             try:
                 pid, status, usage = os.wait4(-1, os.WNOHANG | os.WUNTRACED)
             except ChildProcessError:
                 self._has_children = False
                 return
-            if pid == 0:
+            if pid == 0:  # no further child has exited or been suspended
                 return
             if pid in self.containers.docker_calls:
                 if not os.WIFSTOPPED(status):
                     del self.containers.docker_calls[pid]
                 continue
-            # The command begins as a copy of its keeper, so no peak is below the size of this process.
-            self.peak_mb = max(self.peak_mb, usage.ru_maxrss // _RSS_PER_MB)
+            # The command starts as a fork of this process, so its measured peak is never below this process's size.
+            self.peak_mb = max(self.peak_mb, usage.ru_maxrss // _RSS_UNITS_PER_MB)
             if pid == self._pid and os.WIFSTOPPED(status):
                 yield from self._handle_suspension(signal.Signals(os.WSTOPSIG(status)))
             elif pid == self._pid:
                 code = os.waitstatus_to_exitcode(status)
                 self.exit_code = code if code >= 0 else SIGNAL_EXIT_BASE - code
-                self.wall_ms = int((time.monotonic() - self._started) * 1000)
-                terminal.transfer_foreground(self._pid, self._caller)
+                self.wall_ms = int((time.monotonic() - self._started_at) * 1000)
+                terminal.transfer_foreground(self._pid, self._caller_group)
                 self.containers.handle_command_exit(self.exit_code)
 
-    def _handle_suspension(self, number: signal.Signals) -> Iterator[CopySuspended]:
-        if number in _TERMINAL_ACCESS_SIGNALS:
+    def _handle_suspension(self, stop_signal: signal.Signals) -> Iterator[CopySuspended]:
+        """Does a shell's job control for the suspended command. Yields a message if the caller must suspend too.
+
+        A command that only tried to use the terminal gets the terminal and continues, if the job is in the foreground.
+        """
+        if stop_signal in _TERMINAL_ACCESS_SIGNALS:
             self._wants_terminal = True
-            if terminal.foreground_group() in (self._caller, self._pid):
+            if terminal.foreground_group() in (self._caller_group, self._pid):
                 self.signal_group(signal.SIGCONT)
                 return
-        had_terminal = terminal.transfer_foreground(self._pid, self._caller)
-        # Whoever sends SIGSTOP to a command in the background will continue that command, and not the caller.
-        if had_terminal or number != signal.SIGSTOP:
-            name = "SIGTSTP" if had_terminal else number.name
-            yield CopySuspended(name=name, whole_job=had_terminal or number in _TERMINAL_ACCESS_SIGNALS)
+        had_terminal = terminal.transfer_foreground(self._pid, self._caller_group)
+        # Do not report a SIGSTOP to a background command. Its sender will resume only the command, so a suspended
+        # caller would stay suspended.
+        if had_terminal or stop_signal != signal.SIGSTOP:
+            name = "SIGTSTP" if had_terminal else stop_signal.name
+            yield CopySuspended(name=name, whole_job=had_terminal or stop_signal in _TERMINAL_ACCESS_SIGNALS)
 
     def has_fully_exited(self) -> bool:
-        """Returns True if no process of the command is left, and no call of `docker`."""
+        """Returns True if all of the command's processes have exited, and so have shoal's own `docker` commands."""
         may_have_orphans = self._has_children or sys.platform != "linux"
         if self.exit_code is None or self.containers.docker_calls or (may_have_orphans and self.find_processes()):
             return False

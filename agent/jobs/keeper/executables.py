@@ -1,7 +1,7 @@
-"""Finds a command's program, and tells if it is *foreign*: built for a processor that this node cannot run.
+"""Finds a command's program, and detects if it is built for a processor that this node cannot run.
 
-That happens in a home that an ARM board shares with x86 machines. The file's header only raises the suspicion. The
-kernel decides, because it may run 32-bit programs too, or have an emulator.
+That happens when an ARM board shares a home directory with x86 machines. The ELF header alone is not proof, because
+the kernel may also run 32-bit programs, or have an emulator. So a mismatch is confirmed by asking the kernel.
 """
 
 from __future__ import annotations
@@ -16,15 +16,15 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from ..model.spec import CopyLaunch, Variables
 
-# Linux reads this much of a `#!` line.
-_HEAD_BYTES = 256
+# Number of bytes to read from the start of a program. Linux reads the same amount of a `#!` line.
+_HEADER_BYTES = 256
 _PTRACE_TRACEME = 0
 
 
 def find_executable(program: bytes, directory: bytes, variables: Variables) -> bytes:
-    """Returns the file that a shell would run, or b""."""
-    places = [b""] if b"/" in program else variables.get(b"PATH", b"").split(b":")
-    paths = (os.path.normpath(os.path.join(directory, place, program)) for place in places)
+    """Returns the path of the file that a shell in `directory` would run for `program`, or b"" if there is none."""
+    search_dirs = [b""] if b"/" in program else variables.get(b"PATH", b"").split(b":")
+    paths = (os.path.normpath(os.path.join(directory, search_dir, program)) for search_dir in search_dirs)
     return next((path for path in paths if os.access(path, os.X_OK)), b"")
 
 
@@ -59,20 +59,24 @@ def _resolve_binary(launch: CopyLaunch, variables: Variables) -> bytes:
 
 
 def _read_file_header(path: bytes) -> bytes:
-    if not os.path.isfile(path):  # a pipe would block
+    if not os.path.isfile(path):  # opening a named pipe would block
         return b""
     with open(path, "rb") as file:
-        return file.read(_HEAD_BYTES)
+        return file.read(_HEADER_BYTES)
 
 
 def _elf_architecture(path: bytes) -> bytes:
-    """Returns the word size, byte order and `e_machine` of elf(5); b"" for another format."""
+    """Returns the word size, byte order and machine type from an ELF header, or b"" for a file of another format."""
     head = _read_file_header(path)
     return head[4:6] + head[18:20] if head.startswith(b"\x7fELF") else b""
 
 
 def _kernel_refuses_format(path: bytes) -> bool:
-    """Executes the file in a traced child, which stops before its first instruction. False if ptrace is forbidden."""
+    """Returns True if the kernel refuses to execute the file because of its format (ENOEXEC).
+
+    The test executes the file in a traced child, which stops before its first instruction, so the program never runs.
+    Returns False if ptrace is unavailable. Outside Linux it makes no test, and returns True.
+    """
     if sys.platform != "linux":
         return True
     try:
@@ -88,6 +92,7 @@ def _kernel_refuses_format(path: bytes) -> bool:
             os._exit(error.errno or 0)
         finally:
             os._exit(0)
+    # After a successful exec the traced child is stopped. Kill it, and wait for its exit.
     while os.WIFSTOPPED(status := os.waitpid(pid, 0)[1]):
         os.kill(pid, signal.SIGKILL)
     return os.waitstatus_to_exitcode(status) == errno.ENOEXEC

@@ -1,6 +1,7 @@
-"""Chooses on the job's node between a script's own file and the copy that came with the job.
+"""Decides on the job's node whether to run a script from its original file, or from the copy stored with the job.
 
-In place, a script finds the files beside it. But it must be what was submitted, so any difference means the copy.
+Running the original file ("in place") lets the script find the files beside it. But the job must run what was
+submitted, so the stored copy is used if the two differ in any way.
 """
 
 from __future__ import annotations
@@ -10,15 +11,16 @@ import os
 import re
 from collections.abc import Sequence
 
-# Gives a shell script what Slurm would (see `slurm.shell`).
-# The redirection keeps the definitions out of the trace of `bash -x`. Errors still reach the log through 9.
+# Shell code that runs before a batch script, to define what Slurm would provide (see `slurm.shell`). The redirection
+# keeps those definitions out of the trace of `bash -x`. Errors still reach the log through descriptor 9.
 SLURM_PROLOGUE = '{ eval "$SHOAL_SLURM"; } 9>&2 2>/dev/null; '
 _SHELLS = frozenset({"sh", "bash", "dash", "zsh", "ksh", "ash"})
-# These tell a script its place only in `$0`, and read a file while they run it. So they read the copy, which is safe
-# from edits. The others read a whole file at `.`, and a script may ask them for its name, as with BASH_SOURCE.
-_PLAIN_SHELLS = frozenset({"sh", "dash", "ash"})
-# A script with this test skips its work if `.` reads it.
-_ASKS_IF_SOURCED = b"(return"
+# Shells that source the stored copy of a script, and not the original file. They read a script while they run it, so an
+# edit of the original could corrupt the run, and they show a script its path only in `$0`, which shoal can set.
+# Other shells source the original: they read it whole at once, and a script may get its path from BASH_SOURCE.
+_SHELLS_THAT_SOURCE_COPY = frozenset({"sh", "dash", "ash"})
+# The start of the usual test by which a script detects that it is sourced. A script with this test would skip its work.
+_IS_SOURCED_TEST = b"(return"
 
 
 def posix_shell_name(interpreter: Sequence[str]) -> str:
@@ -39,20 +41,20 @@ def in_place_command(
     if not (shell := posix_shell_name([os.fsdecode(word) for word in interpreter])):
         return [*arguments]
     line = b" ".join(interpreter)
-    if _ASKS_IF_SOURCED in text or re.search(rb"""["'$\\]""", line):  # only `env -S` itself can split such a line
+    if _IS_SOURCED_TEST in text or re.search(rb"""["'$\\]""", line):  # only `env -S` itself can split such a line
         return None
     # The file lacks the prologue, so the shell gets that as its command, and reads the script from there.
     # With -c, bash reads ~/.bashrc in a login by ssh. Only a script with -i asks for that file.
     line = re.sub(rb"\bbash(?=\s|$)(?!.*\s-[a-zA-Z]*i)", b"bash --norc", line)
     command = [*(word for word in line.split() if word not in (b"-", b"--")), b"-c"]
-    if shell in _PLAIN_SHELLS:
+    if shell in _SHELLS_THAT_SOURCE_COPY:
         return [*command, b". '%s'" % copy_path.replace(b"'", b"'\\''"), path, *rest]
     return [*command, SLURM_PROLOGUE.encode() + b'. "$0"', path if b"/" in path else b"./" + path, *rest]
 
 
-def is_executable_with_content(path: bytes, text: bytes) -> bool:
-    """Returns True if the file is executable, and is the script of which a job has the copy `text`."""
-    content = text.replace(SLURM_PROLOGUE.encode(), b"", 1)
+def is_executable_with_content(path: bytes, copy_text: bytes) -> bool:
+    """Returns True if the file is executable and equals the job's stored copy, apart from the copy's Slurm prologue."""
+    content = copy_text.replace(SLURM_PROLOGUE.encode(), b"", 1)
     if os.path.isfile(path) and os.access(path, os.X_OK):
         with contextlib.suppress(OSError), open(path, "rb") as file:
             return file.read(len(content) + 1) == content

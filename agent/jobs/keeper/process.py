@@ -1,25 +1,26 @@
-"""The keeper: a forked process that holds a claim for exactly as long as any process of its command exists.
+"""The keeper: a forked process that holds a claim (a lease on resources) while any process of its command exists.
 
 Theory of operation
 -------------------
 
 A claim and a command must begin and end together, although every process around them can die. So one small process
 owns both. It adopts the claim, is the parent of the command and of all its orphans, and releases the claim only when
-none of them is left. It has a process group of its own, so Ctrl-Z and signals for the caller's job do not stop it.
+none of them is left. It has its own process group, so Ctrl-Z and other signals for the caller's group do not stop it.
 
     parent                  keeper
       | fork                  checks the machine, enters the directory, adopts the claim
       |<-- CopyReady          nothing has run yet, so the parent can wait for the other copies, or give up
-      |--- StartCopy -->      notes the start with its `KeeperHooks`, and only then forks the command
+      |--- StartCopy -->      records the start with its `KeeperHooks`, and only then forks the command
       |<-- CopyStarted
-      |--- PassSignal, EndCopy -->
+      |--- ForwardSignal, EndCopy -->
       |<-- CopyEnded          exactly once, after the last process has ended and the claim is released
 
-The keeper has one loop. Threads only wait, for orders, signals and the agent's renewals, and post to its inbox. Each
-turn hands the news to `CommandDeadlines` as facts, and carries out the steps that are due. All decisions about time are
-made there, and none here; `StopSignals` knows which processes a step reaches. `MemoryMonitor` has its own schedule.
+The keeper has one loop. Its threads only wait for the parent's messages, for signals and for the agent's renewals, and
+post them to the loop's inbox. Each iteration reports the new facts to `CommandDeadlines`, and performs the steps that
+are due. `CommandDeadlines` makes all decisions about time, and `StopSignals` decides which processes a step reaches.
+`MemoryMonitor` has its own schedule.
 
-`KeeperProcess` is the parent's handle of a keeper.
+A *copy* is one rank of a job, and each copy has its own keeper. The parent controls a keeper through `KeeperProcess`.
 """
 
 from __future__ import annotations
@@ -71,48 +72,56 @@ from ..system.events import EventQueue, start_daemon_thread
 from . import executables, run_environment
 from .command import RunningCommand
 
-# The signal that cancels a detached keeper, whose parent may be gone.
+# The signal that cancels a detached job. It goes straight to the job's keeper process, whose parent may have exited.
 CANCEL_SIGNAL = signal.SIGUSR1
 # Limits in seconds for one answer of the agent, and for the adoption of the claim.
-_AGENT_TIMEOUT_SECONDS, _ADOPT_SECONDS = 5.0, 15.0
+_AGENT_TIMEOUT_SECONDS, _SETUP_TIMEOUT_SECONDS = 5.0, 15.0
 # Seconds between two tries to note an end or to release a claim, and the limit of all tries.
 _RETRY_SECONDS, _GIVE_UP_SECONDS = 1.0, 7 * 86400.0
-# Limit in seconds for which a warning may delay SIGTERM.
-_WARN_SECONDS = 0.2
-# The cgroup of a login, a desktop's terminal or a tmux pane.
-_LOGIN_SCOPE = rb"/user\.slice/.*\.scope\n"
-_CONTAINER_SURVIVES = "the job's container may still run on {node}; look for it with `docker ps` or `podman ps`"
+# Maximum number of seconds to wait for a warning to be written, so that a blocked stderr cannot hold up a job's stop.
+_WARNING_TIMEOUT_SECONDS = 0.2
+# Matches the cgroup of a process in a login session, a desktop terminal or a tmux pane.
+_LOGIN_CGROUP_PATTERN = rb"/user\.slice/.*\.scope\n"
+_CONTAINER_SURVIVES_WARNING = "the job's container may still run on {node}; look for it with `docker ps` or `podman ps`"
 
 
 class KeeperHooks(ABC):
-    """The part of a keeper that differs between exec, the relay and the runner. Its methods run in the keeper.
+    """Adapts the keeper (the process that runs a job's command) to a local, remote or queued job.
 
-    `is_detached`: a started command outlives the keeper's parent.
-    `expects_hangup`: a shutdown may bring SIGHUP, which the command must ignore in order to save.
+    `shoal exec`, its relay on another node and the job queue's runner each have a subclass. The methods are called in
+    the keeper process.
     """
 
     is_detached: bool = False
+    """True if a started command keeps running when the process that forked its keeper exits."""
     expects_hangup: bool = False
+    """True if a shutdown may send SIGHUP, which the command must ignore so that it can save its work."""
 
     @abstractmethod
     def set_up_process(self) -> tuple[int, bool]:
-        """Sets up streams and process group. Returns the terminal's group, and whether to take it at once."""
+        """Sets up this process's standard streams and process group.
+
+        Returns the process group that owns the terminal, and whether the command should take the terminal at once.
+        """
 
     def finalize_launch(self, launch: CopyLaunch) -> CopyLaunch:
-        """Returns the copy as it is executed, at the last moment before that."""
+        """Returns the launch description to execute. A subclass can change it here, just before the command starts."""
         return launch
 
     def record_status(self, status: CopyStarted | CopyEnded) -> None:  # noqa: B027 - optional
-        """Notes a start before it happens, or an end. An OSError prevents the start. An end is tried again."""
+        """Stores that the command is about to start, or that it has ended.
+
+        If this raises OSError for a start, the command is not started. If it does for an end, the call is retried.
+        """
 
     def log_span(self) -> LogSpan | None:  # noqa: B027 - optional
-        """Returns the part of the log from the first call until now; None if the site has no log."""
+        """Returns the byte range of the log written since this method's first call, or None if the job has no log."""
 
     def watch_log(self, on_moved: Callable[[LogSpan], object]) -> None:  # noqa: B027 - optional
-        """Follows the log of a started command. Calls `on_moved` in another thread if its part gets another start."""
+        """Watches the command's log. Calls `on_moved` in another thread if the output's start offset changes."""
 
     def sync_to_disk(self) -> None:  # noqa: B027 - optional
-        """Makes the noted end durable."""
+        """Flushes the command's stored result to disk, so that it survives a crash of the machine."""
 
 
 class KeeperProcess:
@@ -120,9 +129,9 @@ class KeeperProcess:
 
     def __init__(self, launch: CopyLaunch, terms: JobTerms, inherited: Variables, hooks: KeeperHooks) -> None:
         processes.become_subreaper()  # those of a keeper that is killed
-        orders, self._command_pipe = os.pipe()
+        orders, self._request_pipe = os.pipe()
         reports, reporting = os.pipe()
-        forks.close_fd_in_children(self._command_pipe)
+        forks.close_fd_in_children(self._request_pipe)
         self.report_pipe: int = forks.close_fd_in_children(reports)
         self.pid: int = os.fork()
         if self.pid == 0:
@@ -132,31 +141,31 @@ class KeeperProcess:
         events.close_descriptors(orders, reporting)
 
     def send(self, message: JobMessage) -> None:
-        events.send_message(self._command_pipe, message)
+        events.send_message(self._request_pipe, message)
 
     def close(self) -> None:
         """Waits for the keeper's end."""
-        events.close_descriptors(self._command_pipe)
+        events.close_descriptors(self._request_pipe)
         with contextlib.suppress(ChildProcessError):
             os.waitpid(self.pid, 0)
 
 
-def _run_keeper_and_exit(keeper: _KeeperLoop, orders: int, reports: int, node: str) -> NoReturn:
-    """Runs the keeper in a forked child, which must never return into its parent's code."""
+def _run_keeper_and_exit(keeper: _KeeperLoop, request_fd: int, report_fd: int, node_name: str) -> NoReturn:
+    """Runs the job in the forked child, reports any error, and exits, so that the parent's code never resumes here."""
     try:
-        signal.set_wakeup_fd(-1)  # the parent's, which is closed here
+        signal.set_wakeup_fd(-1)  # the inherited wakeup descriptor is the parent's, and is closed in this child
         snapshot_source_later()
-        keeper.run(orders)
+        keeper.run(request_fd)
     except ShoalError as error:
-        events.send_message(reports, end_with_error(error, skip=not isinstance(error, Refused)))
+        events.send_message(report_fd, end_with_error(error, skip=not isinstance(error, Refused)))
     except Exception as error:  # noqa: BLE001 - reported to the user
-        events.send_message(reports, end_with_error(Internal(f"cannot run the command on {node}: {error}")))
+        events.send_message(report_fd, end_with_error(Internal(f"cannot run the command on {node_name}: {error}")))
     finally:
         os._exit(0)
 
 
 def _print_to_job_stderr(text: str) -> None:
-    """Writes to the standard error of the job, which the keeper shares."""
+    """Prints a line to the job's standard error, which is also this process's standard error."""
     with contextlib.suppress(OSError):
         os.write(2, f"shoal: {text}\n".encode())
 
@@ -167,10 +176,14 @@ def _warn_in_background(text: str) -> threading.Thread:
 
 
 def _should_delay_shutdown(terms: JobTerms, hooks: KeeperHooks) -> bool:
-    """Returns False for a server, which serves to the last, and in a systemd service, which has its own way to stop."""
+    """Returns True if a shutdown of the node should wait for this job to stop.
+
+    That holds for detached jobs, and for jobs in a login session. It does not hold for a server, which should serve
+    until the last moment, or for an attached job inside a systemd service, which has its own stop procedure.
+    """
     if terms.publish:
         return False
-    return hooks.is_detached or re.search(_LOGIN_SCOPE, processes.read_proc_file("self", "cgroup")) is not None
+    return hooks.is_detached or re.search(_LOGIN_CGROUP_PATTERN, processes.read_proc_file("self", "cgroup")) is not None
 
 
 class _ParentGone(JobMessage):
@@ -178,9 +191,9 @@ class _ParentGone(JobMessage):
 
 
 class _KeeperAgentClient(JobClient):
-    """Checks before each stream that the agent is still that of the claim's node.
+    """An agent client that verifies, before it opens each stream, that the agent still has the claim's node id.
 
-    Calls `on_agent_replaced` if it is not.
+    If the id has changed, the client calls `on_agent_replaced` and raises Unreachable.
     """
 
     def __init__(self, launch: CopyLaunch, on_agent_replaced: Callable[[], None], *, delays_shutdown: bool) -> None:
@@ -192,23 +205,24 @@ class _KeeperAgentClient(JobClient):
         )
 
     def _open_stream(self, call: str, args: Mapping[str, Any], timeout: float) -> ClientStream:
-        until = time.monotonic() + timeout
+        deadline = time.monotonic() + timeout
         hello = self.call("hello", {}, timeout)
         if hello["node_id"] != self._node_id:
             self._on_agent_replaced()
             raise Unreachable("the agent has another id")
-        if call == "keep" and self._delays_shutdown and "shutting_down" in hello["calls"]:  # agents have it from 0.12
+        # Ask the agent to delay a shutdown for this job. Agents support that from release 0.12 on.
+        if call == "keep" and self._delays_shutdown and "shutting_down" in hello["calls"]:
             args = {**args, "shutdown": True}
-        return super()._open_stream(call, args, max(0.01, until - time.monotonic()))
+        return super()._open_stream(call, args, max(0.01, deadline - time.monotonic()))
 
 
 class _KeeperLoop:
-    """The keeper's loop."""
+    """The main loop of the keeper process: it adopts a job's claim, runs the command, and reports how that ended."""
 
     def __init__(
         self, launch: CopyLaunch, terms: JobTerms, inherited: Variables, hooks: KeeperHooks, reports: int
     ) -> None:
-        self._launch, self._terms, self._inherited, self._hooks, self._reports = (
+        self._launch, self._terms, self._inherited_variables, self._hooks, self._report_fd = (
             launch,
             terms,
             inherited,
@@ -219,38 +233,38 @@ class _KeeperLoop:
         self._agent = _KeeperAgentClient(
             launch, self._handle_agent_replaced, delays_shutdown=_should_delay_shutdown(terms, hooks)
         )
-        self._claim = Claim(launch.claim, node_id=launch.claim["node"], expires_s=_ADOPT_SECONDS)
+        self._claim = Claim(launch.claim, node_id=launch.claim["node"], expires_s=_SETUP_TIMEOUT_SECONDS)
         self._lease = Lease([self._claim], threading.Event(), handover=launch.handover, changed=self._wake_loop)
         self._command: RunningCommand | None = None
         self._worker: PublishedWorker | None = None
         self._deadlines = CommandDeadlines(terms, time.monotonic(), is_detached=hooks.is_detached)
         self._ports = JobPorts(launch)
-        self._is_ready = self._is_warned = self._has_other_agent = False
-        self._warning, self._tmpdir = "", b""
+        self._has_reported_ready = self._has_warned_of_stray_gpus = self._is_agent_replaced = False
+        self._setup_warning, self._tmpdir = "", b""
         self._memory = MemoryMonitor(launch.claim.get("memory_mb", 0), is_server=bool(terms.publish))
 
     def run(self, orders: int) -> None:
         """Reports the end after the last process has ended and the claim is released."""
         if (problem := self._check_node_identity()) is not None:
-            events.send_message(self._reports, problem)
+            events.send_message(self._report_fd, problem)
             return
         if self._terms.publish:
             self._ports.hold_port(self._terms.port)
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         with self._exit_if_files_hang():
-            self._warning = run_environment.enter_job_environment(self._launch, self._terms)
-            self._arch_mismatch = executables.architecture_mismatch(self._launch, self._inherited)
+            self._setup_warning = run_environment.enter_job_environment(self._launch, self._terms)
+            self._arch_mismatch = executables.architecture_mismatch(self._launch, self._inherited_variables)
             may_skip = self._arch_mismatch and self._terms.skips_foreign
             # The node's own Python cannot stand in for that of a virtual environment.
             if may_skip and (
                 self._terms.needs_venv
-                or not executables.has_runnable_alternative_on_path(self._launch, self._inherited)
+                or not executables.has_runnable_alternative_on_path(self._launch, self._inherited_variables)
             ):
                 events.send_message(
-                    self._reports, end_with_error(Refused(self._arch_mismatch)).replace(is_foreign=True)
+                    self._report_fd, end_with_error(Refused(self._arch_mismatch)).replace(is_foreign=True)
                 )
                 return
-            self._terminal = self._hooks.set_up_process()
+            self._terminal_use = self._hooks.set_up_process()
         processes.become_subreaper()
         with self._inbox.capture_signals((*events.TERMINATING_SIGNALS, "SIGCHLD")):
             start_daemon_thread(lambda: self._read_parent_messages(orders))
@@ -261,27 +275,32 @@ class _KeeperLoop:
 
     @contextlib.contextmanager
     def _exit_if_files_hang(self) -> Generator[None]:
-        """Ends this process if the block takes too long. A node with a dead mount would collect task after task."""
+        """Reports an error and exits this process if the `with` block takes too long.
 
-        def watch() -> None:
-            if not is_over.wait(_ADOPT_SECONDS):
-                what = f"the working directory, virtual environment or log does not answer on {self._launch.node_name}"
-                events.send_message(self._reports, end_with_error(TryAgain(what), skip=True))
+        Without this timeout, a node with a hung network mount would keep accepting tasks that never start.
+        """
+
+        def exit_after_timeout() -> None:
+            if not block_finished.wait(_SETUP_TIMEOUT_SECONDS):
+                message = (
+                    f"the working directory, virtual environment or log does not answer on {self._launch.node_name}"
+                )
+                events.send_message(self._report_fd, end_with_error(TryAgain(message), skip=True))
                 os._exit(0)
 
-        is_over = threading.Event()
-        watcher = start_daemon_thread(watch)
+        block_finished = threading.Event()
+        timer_thread = start_daemon_thread(exit_after_timeout)
         try:
             yield
         finally:
-            is_over.set()
-            watcher.join()
+            block_finished.set()
+            timer_thread.join()
 
     def _check_node_identity(self) -> CopyEnded | None:
         """Two machines can have one name, and the agent of the wrong one would forward each renewal."""
         node = self._launch.node_name
         try:
-            if (status := self._agent.call("status", {}, _ADOPT_SECONDS))["node_id"] == self._claim.node_id:
+            if (status := self._agent.call("status", {}, _SETUP_TIMEOUT_SECONDS))["node_id"] == self._claim.node_id:
                 self._ports = JobPorts(self._launch, status.get("job_ports", JOB_PORTS))
                 return None
         except ShoalError as error:
@@ -290,14 +309,14 @@ class _KeeperLoop:
 
     def _handle_agent_replaced(self) -> None:
         """The new agent knows nothing of the claim, and holds its grants back only until the command is dead."""
-        self._has_other_agent, self._lease.notice_seconds = True, 0.0
+        self._is_agent_replaced, self._lease.notice_seconds = True, 0.0
         self._lease.lose("its agent has come back without its state")
 
     def _wake_loop(self) -> None:
         self._inbox.post(None, None)
 
-    def _read_parent_messages(self, orders: int) -> None:
-        for message in events.read_messages(orders):
+    def _read_parent_messages(self, request_fd: int) -> None:
+        for message in events.read_messages(request_fd):
             self._inbox.post(self, message)
         self._inbox.post(self, _ParentGone())
 
@@ -330,8 +349,8 @@ class _KeeperLoop:
         lease, deadlines = self._lease, self._deadlines
         deadlines.claim_ends_at = lease.limit
         deadlines.time_s = lease.time_s or deadlines.time_s
-        if lease.stray_gpus and not self._is_warned:
-            self._is_warned = True
+        if lease.stray_gpus and not self._has_warned_of_stray_gpus:
+            self._has_warned_of_stray_gpus = True
             _warn_in_background(stray_gpu_warning(lease.stray_gpus))
         if lease.is_cancelled:
             deadlines.begin_stop(now, CANCELLED)
@@ -341,10 +360,10 @@ class _KeeperLoop:
                 deadlines.record_claim_lost(now, why, notice_s=0.0)
         if self._claim.lost.is_set():
             deadlines.record_claim_lost(now, f"{self._claim.lost_reason}", lease.notice_seconds)
-        elif lease.is_renewed and not (self._is_ready or deadlines.is_ending):
-            self._is_ready = True
+        elif lease.is_renewed and not (self._has_reported_ready or deadlines.is_ending):
+            self._has_reported_ready = True
             port = self._ports.find_free_port(1) if self._launch.cluster_host else 0
-            events.send_message(self._reports, CopyReady(master_port=port, warning=self._warning))
+            events.send_message(self._report_fd, CopyReady(master_port=port, warning=self._setup_warning))
             if self._terms.publish:
                 self._ensure_worker_published(self._ports.held_port)
 
@@ -356,20 +375,25 @@ class _KeeperLoop:
         return self._worker
 
     def _poll_command(self, command: RunningCommand) -> None:
-        for stopped in command.reap_children():
-            events.send_message(self._reports, stopped)
+        for suspension in command.reap_children():
+            events.send_message(self._report_fd, suspension)
         if command.exit_code is not None:
             self._deadlines.record_exit(time.monotonic(), command.exit_code)
         if command.has_fully_exited():
             self._deadlines.record_all_exited(time.monotonic())
 
     def _handle_message(self, message: JobMessage | None, now: float, *, is_from_parent: bool) -> None:
+        """Acts on a request from the parent process, or on a signal that this process has received.
+
+        A signal arrives as `ForwardSignal`, and is normally passed on to the command. But a signal that is sent
+        directly to the keeper of a detached job stops that job.
+        """
         deadlines = self._deadlines
         match message:
             case StartCopy() if not deadlines.is_ending and self._command is None:
                 self._start_command(message)
             case ForwardSignal(name="SIGCHLD"):
-                pass
+                pass  # SIGCHLD only wakes the main loop, which reaps the children in every iteration
             case ForwardSignal(name=CANCEL_SIGNAL.name) if self._hooks.is_detached and not is_from_parent:
                 deadlines.begin_stop(now, CANCELLED)
             case ForwardSignal(name=name) if self._hooks.is_detached and not is_from_parent:
@@ -391,11 +415,11 @@ class _KeeperLoop:
         except ShoalError as error:
             self._deadlines.begin_stop(time.monotonic(), LOST, error.message)
             return
-        network = run_environment.network_variables(launch, self._inherited, port, order.master_port)
+        network = run_environment.network_variables(launch, self._inherited_variables, port, order.master_port)
         if self._terms.publish:
             launch = launch.with_port(network[b"SHOAL_PORT"])
         try:
-            environment = launch.build_environment(self._inherited) | network
+            environment = launch.build_environment(self._inherited_variables) | network
             if self._hooks.is_detached:  # Python would hold its output back from a file, and lose it at a signal
                 environment.setdefault(b"PYTHONUNBUFFERED", b"1")
             if self._terms.has_tmpdir:
@@ -412,15 +436,15 @@ class _KeeperLoop:
                 launch,
                 self._terms,
                 environment,
-                self._terminal,
+                self._terminal_use,
                 expects_hangup=self._hooks.expects_hangup,
                 arch_mismatch=self._arch_mismatch,
             )
         except OSError as error:
             self._deadlines.begin_stop(time.monotonic(), LOST, f"{error.strerror}")
             return
-        events.send_message(self._reports, started)
-        self._hooks.watch_log(lambda span: events.send_message(self._reports, started.replace(log=span)))
+        events.send_message(self._report_fd, started)
+        self._hooks.watch_log(lambda span: events.send_message(self._report_fd, started.replace(log=span)))
         self._deadlines.record_start(time.monotonic())
         self._memory.start_polling(time.monotonic())
         if self._terms.publish:
@@ -453,7 +477,9 @@ class _KeeperLoop:
             case KeeperStep.FINISH:
                 command.pipes.flush()
                 if command.containers.may_survive:
-                    _warn_in_background(_CONTAINER_SURVIVES.format(node=self._launch.node_name)).join(_WARN_SECONDS)
+                    _warn_in_background(_CONTAINER_SURVIVES_WARNING.format(node=self._launch.node_name)).join(
+                        _WARNING_TIMEOUT_SECONDS
+                    )
         if (
             step in (KeeperStep.TERMINATE, KeeperStep.TERMINATE_SPARED, KeeperStep.END_SPARING)
             and command.stop_signals.spared_pids
@@ -465,7 +491,7 @@ class _KeeperLoop:
             self._deadlines.left_processes = False
         if self._deadlines.left_processes and not self._hooks.is_detached:  # a log may be a job's result
             _warn_in_background(LEFTOVER_PROCESSES_WARNING).join(
-                _WARN_SECONDS
+                _WARNING_TIMEOUT_SECONDS
             )  # the keeper may exit right after this step
         command.stop_signals.terminate(command.find_processes())
         command.resume_processes()
@@ -493,7 +519,7 @@ class _KeeperLoop:
         is_stored = self._try_store_end(end)
         if self._tmpdir:
             run_environment.remove_tmpdir(self._tmpdir)
-        events.send_message(self._reports, end)
+        events.send_message(self._report_fd, end)
         # The parent may be gone. As long as this process lives, the next runner waits for the result.
         # An agent that is away would come back with the claim, and deny a replacement its GPUs for the whole lease.
         awaits_agent = released is None and self._hooks.is_detached and not self._deadlines.is_shutting_down
@@ -505,22 +531,22 @@ class _KeeperLoop:
             awaits_agent = awaits_agent and not self._claim.lost.is_set() and self._release_claim() is None
 
     def _fetch_cancel_reason(self) -> str:
-        """Returns the node's reason for a cancel, such as `evicted for chat of ann`; "" if it does not tell."""
+        """Asks the agent why the claim was cancelled. Returns a text such as "evicted for chat of ann", or ""."""
         with contextlib.suppress(ShoalError):
             answer = self._agent.call("claims", {"claim_id": self._claim.claim_id, "node": self._claim.node_id})
             return answer.get("stop", "").removeprefix("was ")
         return ""
 
     def _release_claim(self) -> Mapping[str, Any] | None:
-        """Returns what the agent has measured of the claim, or None if it does not answer."""
-        if self._has_other_agent:
+        """Releases the claim. Returns the agent's usage figures (possibly empty), or None if a retry is needed."""
+        if self._is_agent_replaced:
             return {}
-        about = {"claim_id": self._claim.claim_id, "node": self._claim.node_id, "fence": self._claim.fence}
+        arguments = {"claim_id": self._claim.claim_id, "node": self._claim.node_id, "fence": self._claim.fence}
         try:
-            return self._agent.call("release", about)
+            return self._agent.call("release", arguments)
         except (Unreachable, TryAgain):
             return None
-        except ShoalError:  # the lease then runs out
+        except ShoalError:  # do not retry after other errors; the claim expires when its lease runs out
             return {}
 
     def _try_store_end(self, end: CopyEnded) -> bool:

@@ -1,4 +1,7 @@
-"""The surroundings of a command: read from the caller's process, then checked and set up on the claimed node."""
+"""Captures a command's working directory, umask, resource limits and virtual environment, and sets them up on its node.
+
+The capture runs in the process that submits the job. The setup runs in the keeper, the process that starts the command.
+"""
 
 from __future__ import annotations
 
@@ -19,26 +22,29 @@ if sys.platform != "linux":
 
 from ..model.spec import CopyLaunch, Variables
 
-_LIMITS = tuple(
+_RLIMIT_NAMES = tuple(
     f"RLIMIT_{name}" for name in ("AS", "CORE", "CPU", "DATA", "FSIZE", "MEMLOCK", "NOFILE", "NPROC", "STACK")
 )
-# Stands for no limit on the link; RLIM_INFINITY differs between systems.
+# The value that means "no limit" in messages between nodes. RLIM_INFINITY is unsuitable, as it differs between systems.
 _UNLIMITED = -1
-# The soft limit of open files that launchd gives every program.
+# The soft limit on open files that launchd gives every program on macOS.
 _MACOS_OPEN_FILES = 256
-_SCRIPTS = (b".py", b".sh", b".bash", b".R", b".r", b".jl", b".pl", b".rb", b".js", b".lua", b".m")
-# Limit of the bytes of a script that are compared, because each start reads them.
-_SCRIPT_BYTES = 1 << 20
-_HINT = "start in a directory that the node has too, name one with --cwd, or choose nodes with --on"
+_SCRIPT_SUFFIXES = (b".py", b".sh", b".bash", b".R", b".r", b".jl", b".pl", b".rb", b".js", b".lua", b".m")
+# Maximum number of bytes of a script that its checksum covers. The limit exists because every start reads those bytes.
+_MAX_CHECKSUM_BYTES = 1 << 20
+_DIRECTORY_HINT = "start in a directory that the node has too, name one with --cwd, or choose nodes with --on"
 _VENV_HINT = "put it on a file system that the nodes share, or choose nodes with --on"
 
 
 def working_directory() -> bytes:
-    """Returns the working directory as the shell names it. Behind a symlink, other nodes may mount it elsewhere."""
-    named = os.environb.get(b"PWD", b"")
+    """Returns the working directory as the shell names it, with symlinks unresolved.
+
+    The resolved path is less portable, because other nodes may mount a symlink's target at a different path.
+    """
+    logical_path = os.environb.get(b"PWD", b"")
     with contextlib.suppress(OSError):
-        if named.startswith(b"/") and os.path.samefile(named, b"."):
-            return named
+        if logical_path.startswith(b"/") and os.path.samefile(logical_path, b"."):
+            return logical_path
     try:
         return os.getcwdb()
     except FileNotFoundError:
@@ -47,7 +53,7 @@ def working_directory() -> bytes:
 
 def capture_caller_terms(program: bytes, directory: bytes, variables: Variables) -> JobTerms:
     """Returns the terms under which this process would run the program itself."""
-    soft = {name: resource.getrlimit(getattr(resource, name))[0] for name in _LIMITS}
+    soft = {name: resource.getrlimit(getattr(resource, name))[0] for name in _RLIMIT_NAMES}
     limits = {name: _UNLIMITED if limit == resource.RLIM_INFINITY else limit for name, limit in soft.items()}
     if sys.platform == "darwin":
         del limits["RLIMIT_NPROC"]  # Linux would count each thread against it
@@ -60,54 +66,68 @@ def capture_caller_terms(program: bytes, directory: bytes, variables: Variables)
 
 
 def with_script_checksum(terms: JobTerms, words: Iterable[bytes], directory: bytes) -> JobTerms:
-    """Notes the first script among the words, so that a task can tell if it was edited while the job waited."""
+    """Returns the run options with the name and checksum of the first script file among the command's words.
+
+    The checksum later shows whether the script was edited while the job waited in the queue.
+    """
     for word in words:
-        if word.endswith(_SCRIPTS) and (checksum := _checksum(os.path.join(directory, word))) is not None:
+        if word.endswith(_SCRIPT_SUFFIXES) and (checksum := _checksum(os.path.join(directory, word))) is not None:
             return terms.replace(script=word, script_sum=checksum)
     return terms.replace(script=b"", script_sum=None)
 
 
 def script_if_edited(terms: JobTerms, directory: bytes) -> bytes:
-    """Returns the job's script if it differs from that at `submit`. A touch, or a copy on another node, does not."""
+    """Returns the name of the job's script if its content has changed since the job was submitted, or else b"".
+
+    Only the content counts, so a new timestamp or an identical file on another node is not a change.
+    """
     is_edited = terms.script and _checksum(os.path.join(directory, terms.script)) != terms.script_sum
     return terms.script if is_edited else b""
 
 
 def _checksum(path: bytes) -> int | None:
     with contextlib.suppress(OSError, ValueError):
-        if os.path.isfile(path):  # a pipe would block
+        if os.path.isfile(path):  # opening a named pipe would block
             with open(path, "rb") as file:
-                return zlib.crc32(file.read(_SCRIPT_BYTES))
+                return zlib.crc32(file.read(_MAX_CHECKSUM_BYTES))
     return None
 
 
 def _current_umask() -> int:
     with contextlib.suppress(OSError, StopIteration), open("/proc/self/status", "rb") as status:
         return next(int(line.split()[1], 8) for line in status if line.startswith(b"Umask:"))
-    mask = os.umask(0o077)  # the only other way to read it; another thread's new file is then too private, not too open
+    # Without /proc, the umask can only be read by setting it. Set a strict mask, so that a file which another thread
+    # creates meanwhile is too private rather than too open.
+    mask = os.umask(0o077)
     os.umask(mask)
     return mask
 
 
 def enter_job_environment(launch: CopyLaunch, terms: JobTerms) -> str:
-    """Takes the job's directory and umask. Returns a warning, or "". Raises the error of `classify_file_error`."""
+    """Changes to the job's working directory, sets its umask, and checks that its virtual environment exists.
+
+    Raises Refused or TryAgain if the directory, or a virtual environment that the command needs, is unusable.
+    Returns a warning if the virtual environment is unusable but not needed, and otherwise "".
+    """
     try:
         os.chdir(launch.directory)
     except OSError as error:
-        what = (
+        message = (
             f"the working directory {os.fsdecode(launch.directory)} {_describe_path_error(error)} on {launch.node_name}"
         )
-        raise classify_file_error(what, error, _HINT) from None
+        raise classify_file_error(message, error, _DIRECTORY_HINT) from None
     if terms.umask is not None:
         os.umask(terms.umask)
     try:
         if terms.venv:
             os.stat(terms.venv)
     except OSError as error:
-        what = f"the virtual environment {os.fsdecode(terms.venv)} {_describe_path_error(error)} on {launch.node_name}"
+        message = (
+            f"the virtual environment {os.fsdecode(terms.venv)} {_describe_path_error(error)} on {launch.node_name}"
+        )
         if terms.needs_venv:
-            raise classify_file_error(what, error, _VENV_HINT) from None
-        return what
+            raise classify_file_error(message, error, _VENV_HINT) from None
+        return message
     return ""
 
 
@@ -115,9 +135,12 @@ def _describe_path_error(error: OSError) -> str:
     return "is missing" if isinstance(error, FileNotFoundError) else f"cannot be used ({error.strerror})"
 
 
-def classify_file_error(what: str, error: OSError, hint: str | None = None) -> ShoalError:
-    """Returns TryAgain if the cause can pass, as with a file server that is away. Only Refused can end a job."""
-    return TryAgain(what) if ShoalError(what).because_of(error).is_temporary else Refused(what, hint=hint)
+def classify_file_error(message: str, error: OSError, hint: str | None = None) -> ShoalError:
+    """Returns TryAgain for a temporary file error, such as an unreachable file server, and Refused for any other.
+
+    The difference matters because only Refused can make a job fail for good.
+    """
+    return TryAgain(message) if ShoalError(message).because_of(error).is_temporary else Refused(message, hint=hint)
 
 
 def apply_rlimits(terms: JobTerms) -> None:
@@ -152,11 +175,12 @@ def remove_tmpdir(path: bytes) -> None:
 
 
 def network_variables(launch: CopyLaunch, inherited: Variables, port: int, master_port: int) -> dict[bytes, bytes]:
-    """Returns the variables that only the claimed node can know."""
+    """Returns the environment variables for ports and network interfaces, which only the job's node can determine."""
     variables = {b"SHOAL_PORT": b"%d" % port}
     if launch.cluster_host:
         variables |= dict.fromkeys((b"MASTER_PORT", b"PET_MASTER_PORT"), b"%d" % master_port)
-        # Otherwise gloo takes the address of the host name, which is 127.0.1.1 on Debian. To NCCL, `=` means exactly.
+        # Name the interface, or gloo would use the host name's address, which is 127.0.1.1 on Debian. For NCCL, a
+        # leading `=` requests an exact match of the name.
         if interface := _interface_with_address(launch.cluster_host):
             chosen = {b"GLOO_SOCKET_IFNAME": interface, b"NCCL_SOCKET_IFNAME": b"=" + interface}
             variables |= {name: value for name, value in chosen.items() if name not in inherited}
@@ -164,7 +188,10 @@ def network_variables(launch: CopyLaunch, inherited: Variables, port: int, maste
 
 
 def _interface_with_address(host: str) -> bytes:
-    """Returns the name of the interface with this address, or b"". It asks getifaddrs(3), as gloo and NCCL do."""
+    """Returns the name of the network interface that has the IP address `host`, or b"" if none has.
+
+    On Linux it calls getifaddrs(3), as gloo and NCCL do.
+    """
     if sys.platform != "linux":
         return psutil_fallback.interface_with_address(host)
     # An IPv4 address lies at byte 4 of its sockaddr, and an IPv6 address at byte 8.

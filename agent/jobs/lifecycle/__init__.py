@@ -1,1 +1,1 @@
-"""What a keeper decides about its command: if it serves, when it gets a signal, and which of its processes do."""
+"""Monitors and stops a job's command: health checks, memory use, deadlines, and which process gets which signal."""

@@ -1,4 +1,4 @@
-"""Parses the command lines `docker run` and `podman run`, as far as the image's name. No I/O."""
+"""Parses the options of a `docker run` or `podman run` command line, up to the image's name. It does no I/O."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from collections.abc import Sequence
 
 from ..model.plain import PlainValue
 
-# The options of both engines that take no value. Any other option takes the next word, unless that is a long option.
+# The Docker and Podman options that take no value. Any other option takes the next word, unless that starts with "--".
 _SHORT_SWITCHES = "DPdiqt"
-_SWITCHES = frozenset({
+_LONG_SWITCHES = frozenset({
     "--debug", "--detach", "--disable-content-trust", "--env-host", "--http-proxy", "--init", "--interactive",
     "--no-healthcheck", "--no-hosts", "--oom-kill-disable", "--passwd", "--privileged", "--publish-all", "--quiet",
     "--read-only", "--read-only-tmpfs", "--remote", "--replace", "--rm", "--rmi", "--rootfs", "--sig-proxy", "--tls",
@@ -18,16 +18,16 @@ _SWITCHES = frozenset({
 
 
 class ContainerCommand(PlainValue):
-    """`client`: the program with its global options, such as `docker --context lab`.
-
-    `options`: each name after the verb with its value; "true" for a switch. `options_at`: the index of the first one.
-    """
+    """A parsed command line that runs or creates a container with Docker or Podman."""
 
     engine: str
     client: Sequence[str]
+    """The program with its global options, such as `docker --context lab`."""
     verb: str
     options: Sequence[tuple[str, str]]
+    """The name and value of each option after `run` or `create`. An option without a value has the value "true"."""
     options_at: int
+    """The index in the command line of the first word after `run` or `create`."""
 
     def option_values(self, *names: str) -> list[str]:
         return [value for name, value in self.options if name in names]
@@ -38,7 +38,7 @@ class ContainerCommand(PlainValue):
 
     @property
     def is_attached_docker(self) -> bool:
-        """True if the command is a client that stays with its container, which runs outside the job's processes."""
+        """True for `docker run` without `--detach`. Its container is a child of Docker's daemon, and not of the job."""
         return self.engine == "docker" and self.verb == "run" and not self.is_detached
 
 
@@ -66,7 +66,7 @@ def _read_options(words: Sequence[str], at: int) -> tuple[list[tuple[str, str]],
             continue
         if word.startswith("--"):
             name, _, value = word.partition("=")
-            takes_word = word == name and name not in _SWITCHES
+            takes_word = word == name and name not in _LONG_SWITCHES
         else:
             letter, rest = word[1:2], word[2:]
             while letter in _SHORT_SWITCHES and rest[:1].isalpha():  # as in `-itd`

@@ -1,4 +1,4 @@
-"""One check of a server on this machine, and the choice of the address to which it goes."""
+"""Runs a TCP or HTTP health check of a server on this machine, and chooses the address to check."""
 
 from __future__ import annotations
 
@@ -8,14 +8,15 @@ import time
 
 from . import sockets
 
-# Seconds for the rest of an answer whose status is known.
-_REST_SECONDS = 0.05
-# Limit of the bytes that are read of an answer. A server whose answer is not read to its end logs an error.
-_ANSWER_BYTES = 64 << 10
-_STATUS = re.compile(rb"HTTP/\d\.\d (\d{3})")
-_SUCCESSES = range(200, 300)
-# The addresses that stand for all of a machine, each with its loopback.
-_WILDCARDS = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104 - nothing listens here
+# Timeout in seconds for each further read of an HTTP response after its status code has arrived.
+_AFTER_STATUS_TIMEOUT_SECONDS = 0.05
+# Maximum number of bytes to read of a health check's response. The body is read at all because a server logs an error
+# if its client disconnects early.
+_MAX_RESPONSE_BYTES = 64 << 10
+_STATUS_LINE = re.compile(rb"HTTP/\d\.\d (\d{3})")
+_SUCCESS_STATUSES = range(200, 300)
+# Maps the wildcard address of IPv4 and of IPv6 to the loopback address of the same family.
+_LOOPBACK_BY_WILDCARD = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104 - nothing listens here
 
 
 def format_address(host: str, port: int) -> str:
@@ -27,12 +28,12 @@ def _address_family(host: str) -> socket.AddressFamily:
 
 
 def _socket_address(host: str, port: int) -> tuple[object, ...]:
-    """As bytes, the host needs no codec, which Python would import now."""
+    """Returns the address for `connect` or `bind`. The host is passed as bytes, as a `str` would import a codec."""
     return socket.getaddrinfo(host.encode(), port, _address_family(host), socket.SOCK_STREAM)[0][4]
 
 
 def is_local_address(host: str) -> bool:
-    """Returns True if this machine has the address at present."""
+    """Returns True if the address is currently assigned to this machine."""
     try:
         with socket.socket(_address_family(host)) as probe:
             probe.bind(_socket_address(host, 0))
@@ -53,7 +54,7 @@ def locally_reachable_host(host: str, port: int) -> str:
     if is_local_address(host):
         return host
     listening = sockets.listening_hosts(port) or ["127.0.0.1"]
-    return next(filter(is_local_address, (_WILDCARDS.get(each, each) for each in listening)), "")
+    return next(filter(is_local_address, (_LOOPBACK_BY_WILDCARD.get(each, each) for each in listening)), "")
 
 
 def loopback_only_address(host: str, port: int) -> str:
@@ -63,11 +64,12 @@ def loopback_only_address(host: str, port: int) -> str:
         return listening[0] if listening and all(map(_is_loopback, listening)) else ""
     if accepts_connections(host, port):
         return ""
-    loopback = next((each for each in _WILDCARDS.values() if accepts_connections(each, port)), "")
+    loopback = next((each for each in _LOOPBACK_BY_WILDCARD.values() if accepts_connections(each, port)), "")
     # With `docker run -p`, a proxy listens on all addresses, but gets only loopback's connections. The others are
     # forwarded to the container, which refuses them while its server loads.
     if loopback and any(
-        each in _WILDCARDS and _address_family(each) == _address_family(host) for each in sockets.listening_hosts(port)
+        each in _LOOPBACK_BY_WILDCARD and _address_family(each) == _address_family(host)
+        for each in sockets.listening_hosts(port)
     ):
         return ""
     # The server may have begun to listen a moment ago.
@@ -79,15 +81,14 @@ def accepts_connections(host: str, port: int) -> bool:
 
 
 class HealthCheck:
-    """The server must accept, and answer a GET of `path`, if any, with 2xx.
-
-    `client_port`: that of the check's end. `status`: that of the answer, if one has come.
-    """
+    """One check of a server. It passes if the server accepts a connection and, given a `path`, answers GET with 2xx."""
 
     def __init__(self, host: str, port: int, path: str = "") -> None:
         self._host, self._port, self._path = host, port, path
         self.client_port: int = 0
+        """The local port of the check's own connection, or 0 until it has connected."""
         self.status: int | None = None
+        """The HTTP status code of the response, or None if none has arrived."""
 
     def run(self, timeout_s: float) -> str | None:
         """Returns why the server does not serve, or "". Returns None if it was silent for all that time."""
@@ -101,7 +102,7 @@ class HealthCheck:
                     return ""
                 request = f"GET {path} HTTP/1.1\r\nHost: {address}\r\nUser-Agent: shoal\r\nConnection: close\r\n\r\n"
                 connection.sendall(request.encode())
-                found = _STATUS.match(_read_response_start(connection, until))
+                found = _STATUS_LINE.match(_read_response_start(connection, until))
         except ConnectionRefusedError:
             return f"nothing listens on {address}"
         except TimeoutError:
@@ -112,22 +113,25 @@ class HealthCheck:
         if found is None:
             return f"{address} does not answer GET {path} in HTTP"
         self.status = int(found[1])
-        return "" if self.status in _SUCCESSES else f"{address} answers GET {path} with {self.status}"
+        return "" if self.status in _SUCCESS_STATUSES else f"{address} answers GET {path} with {self.status}"
 
 
 def _read_response_start(connection: socket.socket, deadline: float) -> bytes:
-    """Returns the beginning of an answer. Once its status is known, the rest gets only a moment, and may fail."""
-    answer = b""
-    while len(answer) < _ANSWER_BYTES and (left := deadline - time.monotonic()) > 0:
-        has_status = _STATUS.match(answer) is not None
-        connection.settimeout(min(left, _REST_SECONDS) if has_status else left)
+    """Reads an HTTP response until the connection closes, the size limit is reached or the deadline passes.
+
+    Once the status code has arrived, further reads have a short timeout, and an error only ends the reading.
+    """
+    response = b""
+    while len(response) < _MAX_RESPONSE_BYTES and (remaining_s := deadline - time.monotonic()) > 0:
+        has_status = _STATUS_LINE.match(response) is not None
+        connection.settimeout(min(remaining_s, _AFTER_STATUS_TIMEOUT_SECONDS) if has_status else remaining_s)
         try:
-            part = connection.recv(_ANSWER_BYTES)
+            chunk = connection.recv(_MAX_RESPONSE_BYTES)
         except OSError:
             if has_status:
                 break
             raise
-        if not part:
+        if not chunk:
             break
-        answer += part
-    return answer
+        response += chunk
+    return response

@@ -1,8 +1,9 @@
-"""`OutputPipeGuard`: keeps a saving program alive when SIGTERM has ended the reader of its output. Linux only.
+"""Keeps a program alive while it saves its work, after SIGTERM has killed the reader of its output. Linux only.
 
-In `train | tee log`, the trainer would die of SIGPIPE at its next line. Sparing the reader is no solution: in
-`dump | upload`, the reader would take the cut input for the whole. So the keeper opens the pipe too, through /proc.
-It reads nothing while one of the job's readers lives, because a reader that handles SIGTERM must get every line.
+In `train | tee log`, SIGTERM kills `tee`, and the trainer would die of SIGPIPE when it next prints. Postponing the
+reader's SIGTERM is no solution: in `dump | upload`, the reader would mistake the truncated input for the complete one.
+So this process also opens the pipe, through /proc. It reads nothing while one of the job's own readers is alive,
+because a reader that handles SIGTERM must get every line.
 """
 
 from __future__ import annotations
@@ -18,46 +19,58 @@ from ...errors import TryAgain
 from ..system.events import start_daemon_thread
 
 _STDOUT, _STDERR = 1, 2
-# Seconds between two looks at a pipe's readers. The writer waits that long at most, and only if the pipe is full.
-_LOOK_SECONDS = 0.05
-# Limit in seconds for copying the last lines. The job's own standard error may be a full pipe.
+# Seconds between two checks whether a pipe's readers have exited. A writer blocks at most this long, on a full pipe.
+_POLL_SECONDS = 0.05
+# Timeout in seconds for copying a job's last output lines. The copy can block if the job's stderr is a full pipe.
 _FLUSH_SECONDS = 1.0
 
 
 class OutputPipeGuard:
-    """Copies what is written as standard error to the job's own. Drops standard output, which may be bulk data."""
+    """Takes over reading the pipes between a job's processes when their readers exit, so that writers get no SIGPIPE.
+
+    Data from a writer's standard error is copied to the job's standard error. Standard output is discarded, because it
+    may be bulk data.
+    """
 
     def __init__(self) -> None:
         self._threads: list[threading.Thread] = []
 
     def hold_open(self, pids: Iterable[int], writers: Collection[int]) -> None:
-        """Opens each pipe from a writer's standard output or error to a process in `pids`. Call it before SIGTERM."""
-        errors = _pipes_at_descriptor(_STDERR, writers)
-        pipes = _pipes_at_descriptor(_STDOUT, writers) | errors
+        """Opens each pipe from a writer's stdout or stderr to a process in `pids`. Call it before sending SIGTERM."""
+        stderr_pipes = _pipes_at_descriptor(_STDERR, writers)
+        pipes = _pipes_at_descriptor(_STDOUT, writers) | stderr_pipes
         if not pipes:
             return
-        inputs = {pid: _files_read_by(pid) for pid in pids}
+        files_read_by_pid = {pid: _files_read_by(pid) for pid in pids}
         for name, path in pipes.items():
-            if readers := [pid for pid in inputs if name in inputs[pid]]:
-                with contextlib.suppress(OSError):  # the writer has exited
-                    self._drain_after_readers_exit(os.open(path, os.O_RDONLY), name, readers, is_logged=name in errors)
+            if readers := [pid for pid in files_read_by_pid if name in files_read_by_pid[pid]]:
+                with contextlib.suppress(OSError):  # opening the pipe fails if the writer has exited
+                    self._drain_after_readers_exit(
+                        os.open(path, os.O_RDONLY), name, readers, is_logged=name in stderr_pipes
+                    )
 
     def flush(self) -> None:
-        """Waits for the last lines, after all writers have exited."""
+        """Waits briefly until the remaining output has been copied. Call it after all writers have exited."""
         deadline = time.monotonic() + _FLUSH_SECONDS
         for thread in self._threads:
             thread.join(deadline - time.monotonic())
 
-    def _drain_after_readers_exit(self, pipe: int, name: str, readers: list[int], *, is_logged: bool) -> None:
-        def read() -> None:
-            while any(name in _files_read_by(pid) for pid in readers):
-                time.sleep(_LOOK_SECONDS)
-            while data := os.read(pipe, 1 << 16):
+    def _drain_after_readers_exit(self, pipe_fd: int, pipe_name: str, readers: list[int], *, is_logged: bool) -> None:
+        """Starts a thread that waits for the pipe's readers to exit, and then reads the pipe to its end.
+
+        With `is_logged` the data is copied to this process's standard error. Otherwise it is discarded.
+        """
+
+        def wait_and_drain() -> None:
+            while any(pipe_name in _files_read_by(pid) for pid in readers):
+                time.sleep(_POLL_SECONDS)
+            while data := os.read(pipe_fd, 1 << 16):
                 if is_logged:
                     _write_to_stderr(data)
 
-        with contextlib.suppress(TryAgain):  # without a thread, the writer still has the pipe's buffer
-            self._threads.append(start_daemon_thread(read))
+        # If no thread can be started, the pipe stays open, so the writer can still fill the pipe's buffer.
+        with contextlib.suppress(TryAgain):
+            self._threads.append(start_daemon_thread(wait_and_drain))
 
 
 def _write_to_stderr(data: bytes) -> None:
@@ -67,7 +80,7 @@ def _write_to_stderr(data: bytes) -> None:
 
 
 def _pipes_at_descriptor(descriptor: int, pids: Iterable[int]) -> dict[str, str]:
-    """Returns the name of each pipe that one of the processes has as this descriptor, with its path in /proc."""
+    """Returns the pipes that the processes have open as `descriptor`, as a map from "pipe:[INODE]" to a /proc path."""
     pipes: dict[str, str] = {}
     for pid in pids:
         path = f"/proc/{pid}/fd/{descriptor}"
@@ -78,7 +91,7 @@ def _pipes_at_descriptor(descriptor: int, pids: Iterable[int]) -> dict[str, str]
 
 
 def _files_read_by(pid: int) -> set[str]:
-    """Returns the names of the files that a process has open for reading, which the mode of each link tells."""
+    """Returns the files that a process has open for reading, as shown by the modes of its links in /proc/PID/fd."""
     names: set[str] = set()
     with contextlib.suppress(OSError), os.scandir(f"/proc/{pid}/fd") as links:
         for link in links:

@@ -1,4 +1,4 @@
-"""`StartupDiagnosis`: finds the likely mistake that keeps a server from becoming ready."""
+"""Finds the likely configuration mistake that keeps a server from becoming ready, and words advice for the user."""
 
 from __future__ import annotations
 
@@ -7,85 +7,104 @@ from ..system import processes
 from . import sockets
 from .health_check import accepts_connections, format_address, locally_reachable_host, loopback_only_address
 
-# Seconds after which the advice is whatever the check finds.
-_PATIENT_SECONDS = 60.0
-# Seconds before the first search for a server on another port, and between two searches.
-_SEARCH_SECONDS = 2.0
-# Linux hands out ports from here on to programs that take any. PyTorch, Ray and vLLM talk to themselves on those.
+# Seconds after which the health check's own error is shown to the user, if no specific mistake has been found.
+_REPORT_SYMPTOM_AFTER_SECONDS = 60.0
+# Seconds before the first search for a server that listens on the wrong port, and between two such searches.
+_PORT_SEARCH_SECONDS = 2.0
+# The start of Linux's ephemeral port range. PyTorch, Ray and vLLM use such ports internally, so a listener in this
+# range is not taken for the server.
 _FIRST_EPHEMERAL_PORT = 32768
-# The statuses of a redirect, a demand for a key, or an unknown path. A server that loads seldom answers so.
-_PATH_REFUSED = frozenset({*range(300, 400), 401, 403, 404, 405})
-# The limit of a label's value.
-_LABEL_BYTES = 256
+# HTTP statuses that suggest a wrong health check path: a redirect, a demand for credentials, or an unknown path or
+# method. A server that is merely loading seldom responds with them.
+_WRONG_PATH_STATUSES = frozenset({*range(300, 400), 401, 403, 404, 405})
+# Maximum size in bytes of a label's value. Longer advice is truncated.
+_MAX_LABEL_BYTES = 256
 
 
 class StartupDiagnosis:
-    """`text` continues "the worker". Without a `claim_id`, the server is said to run already, so it gets no time.
+    """Works out why a starting server fails its health checks, and words advice for the user.
 
-    `knows_port`: its command names its port. `mistake`: the value of the label `MISTAKE`, or "".
-    `label`: the label that carries the text. It is `SYMPTOM` if the server may simply be loading.
+    `knows_port` means that the server's command line mentions the port assigned to it. An empty `claim_id` means that
+    shoal did not start the server. Such a server should already be running, so its problems are reported at once.
     """
 
     def __init__(self, port: int, claim_id: str, *, knows_port: bool) -> None:
         self.text: str = ""
+        """The current advice, or "". It is worded to follow "the worker NAME", as in "is not ready yet"."""
         self.label: str = ADVICE
+        """The label under which to publish the advice: `SYMPTOM` if the server may just be loading, else `ADVICE`."""
         self.mistake: str = ""
-        self._suspected, self._suspected_at = "", 0.0
+        """The kind of misconfiguration that has persisted long enough to be published as the label `MISTAKE`, or ""."""
+        self._suspected_mistake, self._suspected_at = "", 0.0
         self._port, self._claim_id, self._knows_port = port, claim_id, knows_port
-        self._search_at = _SEARCH_SECONDS
+        self._next_port_search_at = _PORT_SEARCH_SECONDS
         self._other_port: int | None = None
+        """The port on which the server listens instead of its assigned port, or None if no such port was found."""
 
     def diagnose(self, host: str, problem: str, waited_s: float, status: int | None = None) -> bool:
-        """Returns True if there is new advice. `problem` and `status`: what the check has found."""
+        """Updates the advice after a failed health check. Returns True if there is advice and it has changed.
+
+        `problem` is the check's error text, `status` its HTTP status, and `waited_s` the time since the server started.
+        """
         before, loopback = self.text, loopback_only_address(host, self._port)
         self.label, text = ADVICE, self._advice_text(host, loopback, problem, waited_s, status)
-        if not text and waited_s >= _PATIENT_SECONDS:
+        if not text and waited_s >= _REPORT_SYMPTOM_AFTER_SECONDS:
             self.label, text = SYMPTOM, f"is not ready yet: {problem}"
             if not self._knows_port:
                 text += "; it gets its port as {port} and as SHOAL_PORT"
-        self.text = text.encode()[:_LABEL_BYTES].decode(errors="ignore")
+        self.text = text.encode()[:_MAX_LABEL_BYTES].decode(errors="ignore")
         self._confirm_lasting_mistake(loopback, status, waited_s)
         return self.text not in ("", before)
 
-    def _confirm_lasting_mistake(self, loopback: str, status: int | None, waited: float) -> None:
+    def _confirm_lasting_mistake(self, loopback: str, status: int | None, waited_s: float) -> None:
+        """Sets `self.mistake` once the same misconfiguration has been suspected continuously for long enough."""
         suspected = ""
         if loopback:
             suspected = LOOPBACK
-        elif status in _PATH_REFUSED or self._other_port:  # a sound server may do either while it loads
+        # A correct server may also refuse the path or listen on another port while it loads, so this is not proof.
+        elif status in _WRONG_PATH_STATUSES or self._other_port:
             suspected = REFUSED_PATH
-        if suspected != self._suspected:
-            self._suspected, self._suspected_at, self.mistake = suspected, waited, ""
-        elif waited >= self._suspected_at + MISTAKE_SECONDS:
+        if suspected != self._suspected_mistake:
+            self._suspected_mistake, self._suspected_at, self.mistake = suspected, waited_s, ""
+        elif waited_s >= self._suspected_at + MISTAKE_SECONDS:
             self.mistake = suspected
 
-    def _advice_text(self, host: str, loopback: str, problem: str, waited: float, status: int | None) -> str:
+    def _advice_text(self, host: str, loopback: str, problem: str, waited_s: float, status: int | None) -> str:
+        """Returns advice for a server that listens only on loopback, uses the wrong port or refuses the health path.
+
+        `loopback` is the server's address if it listens only on loopback, and otherwise "". If none of these mistakes
+        is found, the result is "", except that a server which shoal did not start gets the check's error (`problem`).
+        """
         if loopback:
-            everywhere = "::" if ":" in host else "0.0.0.0"  # noqa: S104 - only advice
+            wildcard = "::" if ":" in host else "0.0.0.0"  # noqa: S104 - only advice
             return (
                 f"listens only on loopback ({format_address(loopback, self._port)}), where other nodes cannot reach it;"
-                f" let it listen on all addresses, for example with --host {everywhere}"
+                f" let it listen on all addresses, for example with --host {wildcard}"
             )
-        if not self._knows_port and waited >= self._search_at:
-            self._search_at, self._other_port = waited + _SEARCH_SECONDS, self._find_other_listening_port(host)
+        if not self._knows_port and waited_s >= self._next_port_search_at:
+            self._next_port_search_at, self._other_port = (
+                waited_s + _PORT_SEARCH_SECONDS,
+                self._find_other_listening_port(host),
+            )
         if self._other_port:
             return (
                 f"listens on port {self._other_port}, but callers are sent to {self._port};"
                 " give it its port as {port} in the command, let it read SHOAL_PORT,"
                 f" or add --port {self._other_port} before the command"
             )
-        if status in _PATH_REFUSED:
+        if status in _WRONG_PATH_STATUSES:
             return f"is not ready yet: {problem}; --health needs a path that answers 2xx without an API key"
         if not self._claim_id:
             return f"is not ready yet: {problem}"
         return ""
 
     def _find_other_listening_port(self, host: str) -> int | None:
-        """Returns a port that the command has chosen itself, while nothing listens on its own.
+        """Returns a port that the command listens on instead of its assigned port, or None.
 
-        Silence proves nothing, because the command may read SHOAL_PORT once its model is loaded.
+        A command that listens on no port is not suspicious, because it may read SHOAL_PORT after loading its model.
         """
         ports = sockets.listening_ports(processes.pids_under_claim(self._claim_id))
-        # A container's port is opened by its daemon.
+        # Also try to connect, because a container's port is opened by the container daemon and not by the job.
         if self._port in ports or accepts_connections(locally_reachable_host(host, self._port), self._port):
             return None
         return min((port for port in ports if port < _FIRST_EPHEMERAL_PORT), default=None)

@@ -1,7 +1,8 @@
-"""`StopSignals`: which process of a job gets which signal, and when. `CommandDeadlines` says when each method is due.
+"""Decides which of a job's processes gets which signal when the job is stopped. `CommandDeadlines` does the timing.
 
-A program that is stopped gets one SIGTERM and its grace, and then is gone. SIGTERM for all processes at once would
-break that promise, because the processes around the program would disturb its save. So some get their signals later:
+shoal promises that a program gets one SIGTERM, and then a grace period to save its work. Sending SIGTERM to all
+processes at once would break that promise, because the processes around the program would disturb its save. So some
+processes are *spared*, which means that they get their signals later:
 
     process                  SIGTERM                                  SIGKILL                      details
     -----------------------  ---------------------------------------  ---------------------------  ------------
@@ -18,8 +19,8 @@ break that promise, because the processes around the program would disturb its s
     Docker's client          at once                                  up to 10 s after the grace   `containers`
     Docker's container       from its client                          after the grace, by Docker   `containers`
 
-Ctrl-C is not such a stop. It goes to the process group, as in a shell, and `terminate_unsignalled` takes care of the
-rest.
+Ctrl-C is handled differently. Its SIGINT goes to the command's process group, as in a shell, and
+`terminate_unsignalled` later sends SIGTERM to the processes that SIGINT has missed.
 """
 
 from __future__ import annotations
@@ -36,9 +37,9 @@ from .pipes import OutputPipeGuard
 
 
 class StopSignals:
-    """Sends the signals that stop one command.
+    """Sends the signals that stop one command, in an order that lets its programs save their work.
 
-    `job_processes` is always the command's present processes, parents first.
+    In every method, `job_processes` must be the command's current processes, parents first.
     """
 
     def __init__(self, group: ProcessGroup, containers: JobContainers, pipes: OutputPipeGuard) -> None:
@@ -48,7 +49,7 @@ class StopSignals:
 
     @property
     def spared_pids(self) -> set[int]:
-        """The helpers and launchers that have not got SIGTERM yet."""
+        """The processes whose SIGTERM is still postponed, because a program needs them while it saves its work."""
         return {*self._helpers.spared, *self._launchers.spared}
 
     def warn_of_time_limit(self, job_processes: ProcessTable, number: int, *, shell_only: bool) -> None:
@@ -103,28 +104,31 @@ class StopSignals:
         _signal_each(processes.with_descendants(restarted, job_processes), signal.SIGKILL)
 
     def terminate_unsignalled(self, job_processes: ProcessTable, forwarded_signal: int) -> None:
-        """Sends SIGTERM to the processes that the signal `forwarded_signal` has missed.
+        """Sends SIGTERM to the processes that ignore `forwarded_signal`, or are outside the group that it was sent to.
 
-        A second one could end a checkpoint.
+        The other processes get no second signal, because it could interrupt them while they write a checkpoint.
         """
         for pid, process in job_processes.items():
             if process.group != self._group.leader or processes.ignores_signal(pid, forwarded_signal):
                 processes.send_signal(pid, signal.SIGTERM)
 
     def kill(self, job_processes: ProcessTable, now: float) -> None:
-        """Ends the grace: sends SIGKILL to all processes, except those that are still removing a container."""
-        self._launchers.spared.clear()  # a SIGTERM that came due now would interrupt Podman's cleanup
-        of_engines = self._containers.kill(job_processes, now)
-        self._send_to_all(job_processes, signal.SIGKILL, excluded=of_engines)
+        """Ends the grace period: sends SIGKILL to all processes, except those that are still removing a container."""
+        # Cancel the postponed SIGTERMs of launchers, because such a signal would now interrupt Podman's cleanup.
+        self._launchers.spared.clear()
+        cleanup_pids = self._containers.kill(job_processes, now)
+        self._send_to_all(job_processes, signal.SIGKILL, excluded=cleanup_pids)
 
-    def _send_to_all(self, job_processes: ProcessTable, number: int, excluded: set[int] | None = None) -> None:
+    def _send_to_all(self, job_processes: ProcessTable, signal_number: int, excluded: set[int] | None = None) -> None:
         if excluded:
-            _signal_each((pid for pid in job_processes if pid not in excluded), number)
+            _signal_each((pid for pid in job_processes if pid not in excluded), signal_number)
         else:
-            self._group.signal(number)  # this also reaches a process that was forked a moment ago
-            _signal_each((pid for pid in job_processes if job_processes[pid].group != self._group.leader), number)
+            self._group.signal(signal_number)  # signalling the whole group also reaches a process that was just forked
+            _signal_each(
+                (pid for pid in job_processes if job_processes[pid].group != self._group.leader), signal_number
+            )
 
 
-def _signal_each(pids: Iterable[int], number: int) -> None:
+def _signal_each(pids: Iterable[int], signal_number: int) -> None:
     for pid in pids:
-        processes.send_signal(pid, number)
+        processes.send_signal(pid, signal_number)

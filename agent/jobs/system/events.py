@@ -1,7 +1,8 @@
-"""The inputs of a process of this package: signals, and messages from its neighbours.
+"""Delivers signals and messages from other processes to the main loop of a process that runs or queues jobs.
 
-Each process has one loop that takes events from one queue. Threads only wait for descriptors and fill that queue.
-Threads, not `select`: the standard streams are shared with other programs, and must stay in blocking mode.
+Each process has one loop that takes events from one queue. Threads only wait on descriptors and fill that queue.
+Threads are used instead of `select`, because the standard streams are shared with other programs and must stay in
+blocking mode.
 """
 
 from __future__ import annotations
@@ -20,17 +21,18 @@ from ...protocol.frames import REPLY_BYTES, FrameReader, encode
 from ..model.keeper_messages import ForwardSignal
 from ..model.plain import JobMessage, message_from_map
 
-# The signals that end a program by default, and all that are passed on to the command.
+# The signals that users send to a program, and that terminate it unless it handles them.
 TERMINATING_SIGNALS = ("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2")
+# The signals that are forwarded to a job's command.
 FORWARDED_SIGNALS = (*TERMINATING_SIGNALS, "SIGTSTP", "SIGCONT", "SIGWINCH")
-# Bytes in one read: the size of a pipe's buffer on Linux.
+# Maximum number of bytes to read at once. It equals the size of a pipe's buffer on Linux.
 CHUNK_BYTES = 64 << 10
-# Limit of one wait in seconds, because a lock takes no infinite timeout.
+# The timeout in seconds that replaces any longer one, because Python's locks reject an infinite timeout.
 _MAX_WAIT_SECONDS = 1e8
 
 
 class EventQueue:
-    """A queue of messages, each with its source. Signals have the source None."""
+    """A thread-safe queue of (source, message) pairs for a process's main loop. The source of a signal is None."""
 
     def __init__(self) -> None:
         self._queue: SimpleQueue[tuple[object, JobMessage | None]] = SimpleQueue()
@@ -39,7 +41,7 @@ class EventQueue:
         self._queue.put((source, message))
 
     def next_event(self, timeout: float | None = None) -> tuple[object, JobMessage | None]:
-        """Returns the next event. Its message is None after the timeout."""
+        """Waits for the next event, and returns its source and message. Returns (None, None) after the timeout."""
         try:
             return self._queue.get(timeout=None if timeout is None else min(max(0.0, timeout), _MAX_WAIT_SECONDS))
         except Empty:
@@ -47,23 +49,26 @@ class EventQueue:
 
     @contextlib.contextmanager
     def capture_signals(self, names: Iterable[str]) -> Generator[None]:
-        """Turns these signals into events during the block. One that is ignored, as under nohup, stays ignored."""
-        reading, writing = open_private_pipe()
-        os.set_blocking(writing, False)
-        # A Python handler runs only in the main thread, which may sleep in `next_event`. The wakeup descriptor always
-        # works.
-        wakeup = signal.set_wakeup_fd(writing)
+        """Delivers the named signals as events in this queue during the `with` block.
+
+        A signal that is currently ignored, as SIGHUP is under nohup, stays ignored.
+        """
+        read_fd, write_fd = open_private_pipe()
+        os.set_blocking(write_fd, False)
+        # Receive signals through a wakeup descriptor, because a Python handler runs only in the main thread, which may
+        # be blocked in `next_event`.
+        previous_wakeup_fd = signal.set_wakeup_fd(write_fd)
         numbers = [signal.Signals[name] for name in names]
         caught = [number for number in numbers if signal.getsignal(number) != signal.SIG_IGN]
-        before = {number: signal.signal(number, _noop_signal_handler) for number in caught}
-        start_daemon_thread(lambda: self._read_signals(reading))
+        previous_handlers = {number: signal.signal(number, _noop_signal_handler) for number in caught}
+        start_daemon_thread(lambda: self._read_signals(read_fd))
         try:
             yield
         finally:
-            for number, handler in before.items():
+            for number, handler in previous_handlers.items():
                 signal.signal(number, handler)
-            signal.set_wakeup_fd(wakeup)
-            close_descriptors(writing)
+            signal.set_wakeup_fd(previous_wakeup_fd)
+            close_descriptors(write_fd)
 
     def _read_signals(self, descriptor: int) -> None:
         while numbers := os.read(descriptor, CHUNK_BYTES):
@@ -73,7 +78,7 @@ class EventQueue:
 
 
 class MessageWriter:
-    """Writes messages to a descriptor in a thread, and closes it at the end."""
+    """Writes messages to a descriptor from a background thread. The thread closes the descriptor after `close`."""
 
     def __init__(self, descriptor: int) -> None:
         self._outbox: SimpleQueue[JobMessage | threading.Event | None] = SimpleQueue()
@@ -89,7 +94,7 @@ class MessageWriter:
         close_descriptors(descriptor)
 
     def send(self, message: JobMessage) -> None:
-        """Queues a message. Never blocks, even if the cable is cut."""
+        """Queues a message for writing. It never blocks, even if the network connection hangs."""
         if self._is_open:
             self._outbox.put(message)
 
@@ -100,7 +105,7 @@ class MessageWriter:
         written.wait(timeout)
 
     def close(self) -> None:
-        """Ends after the queued messages."""
+        """Stops accepting messages. The descriptor is closed after the queued messages have been written."""
         self._is_open = False
         self._outbox.put(None)
 
@@ -110,7 +115,7 @@ def _noop_signal_handler(_number: int, _frame: object) -> None:
 
 
 def start_daemon_thread(work: Callable[[], object]) -> threading.Thread:
-    """Starts a thread that does not keep the process alive. Raises TryAgain if the system has none left."""
+    """Starts a thread that does not keep the process alive. Raises TryAgain if the system cannot create a thread."""
     thread = threading.Thread(target=work, daemon=True)
     try:
         thread.start()
@@ -120,9 +125,12 @@ def start_daemon_thread(work: Callable[[], object]) -> threading.Thread:
 
 
 def open_private_pipe() -> tuple[int, int]:
-    """Returns a pipe that forked children do not inherit: a stray copy of an end would hide the death of its owner."""
-    reading, writing = os.pipe()
-    return forks.close_fd_in_children(reading), forks.close_fd_in_children(writing)
+    """Returns the read and write ends of a pipe that forked children do not inherit.
+
+    An inherited end would keep the pipe open, so the other side would not notice when this process dies.
+    """
+    read_fd, write_fd = os.pipe()
+    return forks.close_fd_in_children(read_fd), forks.close_fd_in_children(write_fd)
 
 
 def close_descriptors(*descriptors: int) -> None:
@@ -132,7 +140,7 @@ def close_descriptors(*descriptors: int) -> None:
 
 
 def read_chunk(descriptor: int) -> bytes:
-    """Waits for data, also if another program has made the descriptor non-blocking. Returns b"" at the end."""
+    """Blocks until data arrives, even if another program has made the descriptor non-blocking. Returns b"" at EOF."""
     while True:
         try:
             return os.read(descriptor, CHUNK_BYTES)
@@ -141,17 +149,17 @@ def read_chunk(descriptor: int) -> bytes:
 
 
 def write_all(descriptor: int, data: bytes) -> None:
-    """Writes all data, also if another program has made the descriptor non-blocking."""
-    rest = memoryview(data)
-    while rest:
+    """Blocks until all data is written, even if another program has made the descriptor non-blocking."""
+    unwritten = memoryview(data)
+    while unwritten:
         try:
-            rest = rest[os.write(descriptor, rest) :]
+            unwritten = unwritten[os.write(descriptor, unwritten) :]
         except BlockingIOError:
             select.select([], [descriptor], [])
 
 
 def send_message(descriptor: int, message: JobMessage) -> None:
-    """Sends a message. A dead receiver is no error here, because the reader of the other direction notices it."""
+    """Writes a message to the descriptor. It ignores a dead receiver, which the code that reads the replies detects."""
     try:
         write_all(descriptor, encode(message.to_map(), REPLY_BYTES))
     except OSError as error:
@@ -162,7 +170,7 @@ def send_message(descriptor: int, message: JobMessage) -> None:
 
 
 def read_messages(descriptor: int, buffered: bytes = b"") -> Iterator[JobMessage]:
-    """Yields the messages in `buffered` and from the descriptor, until it ends or brings something else."""
+    """Yields the messages in `buffered` and then those from the descriptor, until EOF, an error or invalid data."""
     reader = FrameReader(REPLY_BYTES)
     try:
         data = buffered or read_chunk(descriptor)
@@ -184,6 +192,6 @@ def is_signal_timeout(error: Exception) -> bool:
 
 
 def buffered_messages(reader: FrameReader) -> Iterator[JobMessage]:
-    """Yields the messages that have arrived whole. Raises BadFrame."""
-    while (given := reader.next_message()) is not None:
-        yield message_from_map(given)
+    """Yields the complete messages in the reader's buffer. Raises BadFrame if the data is invalid."""
+    while (message_map := reader.next_message()) is not None:
+        yield message_from_map(message_map)

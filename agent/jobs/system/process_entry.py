@@ -1,16 +1,18 @@
-"""`ProcessEntry`: a row of the process table."""
+"""Defines `ProcessEntry`, which describes one process in the operating system's process table."""
 
 from typing import NamedTuple
 
 
 class ProcessEntry(NamedTuple):
-    """A process. `born`: its start, in clock ticks. Only Linux tells the last two fields."""
+    """A snapshot of one process. Outside Linux, `is_active` and `is_fork` are always False."""
 
     parent: int
     group: int
     born: int
+    """The time at which the process started, in clock ticks."""
     cpu_s: float
     is_zombie: bool
     is_active: bool = False
-    """The process runs, or waits for a CPU or a disk."""
+    """True if the process is running, or is waiting for a CPU or for disk I/O."""
     is_fork: bool = False
+    """True if the process has not executed a new program since it was forked."""

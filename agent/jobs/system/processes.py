@@ -1,4 +1,4 @@
-"""Finds and ends all processes of a command. Outside Linux, `psutil_fallback` stands in for /proc."""
+"""Finds, inspects and signals the processes of a job's command. It reads /proc on Linux, and uses psutil elsewhere."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if sys.platform != "linux":
     from . import psutil_fallback
 
 _PR_SET_CHILD_SUBREAPER = 36
-# Among the flags in /proc/PID/stat: the process was forked, and has executed no program since (linux/sched.h).
+# The flag in /proc/PID/stat for a process that has not executed a new program since it was forked (linux/sched.h).
 _PF_FORKNOEXEC = 0x40
 
 
@@ -25,9 +25,11 @@ ProcessTable = Mapping[int, ProcessEntry]
 
 
 def _read_process_entry(pid: int) -> ProcessEntry | None:
+    """Returns the state of a process from /proc/PID/stat (see proc(5)), or None if the process does not exist."""
     if sys.platform != "linux":
         return psutil_fallback.process_entry(pid)
-    fields = read_proc_file(pid, "stat").rpartition(b")")[2].split()  # the program's name, in brackets, can be anything
+    # Skip the program's name, which is in parentheses and may contain any character. The state is then field 0.
+    fields = read_proc_file(pid, "stat").rpartition(b")")[2].split()
     if not fields:
         return None
     return ProcessEntry(
@@ -52,7 +54,7 @@ def all_processes() -> dict[int, ProcessEntry]:
 
 
 def process_fingerprint(pid: int) -> str:
-    """Returns a text that no other process of this machine has had, also before a reboot; "" if the process is dead."""
+    """Returns a string that identifies a process uniquely on this machine, even across reboots, or "" if it is dead."""
     entry = _read_process_entry(pid)
     if entry is None or entry.is_zombie:
         return ""
@@ -60,9 +62,9 @@ def process_fingerprint(pid: int) -> str:
 
 
 def become_subreaper() -> None:
-    """Makes this process the parent of each descendant whose own parent ends.
+    """Makes this process adopt its orphaned descendants, so that it can find them. It does nothing outside Linux.
 
-    A process group is not enough: torchrun and many other launchers start their workers in new sessions.
+    A process group is not enough, because torchrun and many other launchers start their workers in new sessions.
     """
     if sys.platform == "linux":
         with contextlib.suppress(ImportError):  # Python can be built without ctypes
@@ -82,13 +84,13 @@ def own_descendants(excluded_children: Container[int] = ()) -> dict[int, Process
 
 
 def with_descendants(roots: list[int], table: ProcessTable) -> dict[int, ProcessEntry]:
-    """Returns the roots with all their descendants, parents first."""
+    """Returns the processes `roots` and all their descendants in `table`, parents first."""
     children: dict[int, list[int]] = {}
     for pid, entry in table.items():
         children.setdefault(entry.parent, []).append(pid)
     found = [*roots]
     for pid in found:
-        found.extend(children.pop(pid, ()))  # a breadth-first walk
+        found.extend(children.pop(pid, ()))  # extending the list during the loop makes this a breadth-first search
     return {pid: table[pid] for pid in found}
 
 
@@ -114,9 +116,10 @@ def _is_queue_process(pid: int) -> bool:
 
 
 def process_name(pid: int) -> str:
-    """Returns the name that `ps` shows, which has 15 characters at most; "" outside Linux."""
+    """Returns the process name that `ps` shows, which Linux truncates to 15 characters. Returns "" outside Linux."""
     name = os.fsdecode(read_proc_file(pid, "comm")).removesuffix("\n")
-    if name == "exe":  # the program has started itself again through /proc/self/exe, as rootless Podman does
+    # The name "exe" means that the program has re-executed itself through /proc/self/exe, as rootless Podman does.
+    if name == "exe":
         return os.path.basename(process_arguments(pid)[0])
     return name
 
@@ -125,21 +128,24 @@ def process_arguments(pid: int) -> list[str]:
     return os.fsdecode(read_proc_file(pid, "cmdline")).removesuffix("\0").split("\0")
 
 
-def ignores_signal(pid: int, number: int) -> bool:
+def ignores_signal(pid: int, signal_number: int) -> bool:
     """Returns True if a process ignores the signal, as the background jobs of a script do with SIGINT."""
-    return _is_in_signal_mask(pid, b"SigIgn:", number)
+    return _is_in_signal_mask(pid, b"SigIgn:", signal_number)
 
 
-def handles_signal(pid: int, number: int) -> bool:
-    return _is_in_signal_mask(pid, b"SigCgt:", number)
+def handles_signal(pid: int, signal_number: int) -> bool:
+    return _is_in_signal_mask(pid, b"SigCgt:", signal_number)
 
 
-def handles_or_awaits_signal(pid: int, number: int) -> bool:
-    """Returns True if a process handles the signal, or may take it by sigwait(3), which unblocks it while it waits."""
+def handles_or_awaits_signal(pid: int, signal_number: int) -> bool:
+    """Returns True if a process has a handler for the signal, has blocked it, or is waiting in sigwait(3).
+
+    A process that uses sigwait blocks the signal, but the kernel shows the signal as unblocked during the wait itself.
+    """
     return (
-        handles_signal(pid, number)
+        handles_signal(pid, signal_number)
         or b"sigtimedwait" in read_proc_file(pid, "wchan")
-        or _is_in_signal_mask(pid, b"SigBlk:", number)
+        or _is_in_signal_mask(pid, b"SigBlk:", signal_number)
     )
 
 
@@ -148,13 +154,18 @@ def is_waiting_for_child(pid: int) -> bool:
     return read_proc_file(pid, "wchan").partition(b".")[0] in (b"do_wait", b"kernel_wait4", b"kernel_waitid")
 
 
-def _is_in_signal_mask(pid: int, label: bytes, number: int) -> bool:
+def _is_in_signal_mask(pid: int, label: bytes, signal_number: int) -> bool:
+    """Returns True if the signal's bit is set in the mask that follows `label` in /proc/PID/status."""
     masks = (line.split()[1] for line in read_proc_file(pid, "status").splitlines() if line.startswith(label))
-    return bool(int(next(masks, b"0"), 16) >> (number - 1) & 1)
+    return bool(int(next(masks, b"0"), 16) >> (signal_number - 1) & 1)
 
 
 def kill_orphans(keepers: Container[int] = ()) -> None:
-    """Kills what a killed keeper has left to this process. `keepers`: the children that are no orphans."""
+    """Kills and reaps the processes that a killed keeper has left to this process.
+
+    A keeper is the child process that runs one job's command. `keepers` has the pids of those that are still alive,
+    which are left alone together with their descendants.
+    """
     while orphans := [pid for pid in own_descendants(keepers) if send_signal(pid, signal.SIGKILL)]:
         for pid in orphans:
             with contextlib.suppress(ChildProcessError):
@@ -177,9 +188,9 @@ def kill_under_claim(claim_id: str) -> None:
 
 
 def open_files(pid: int) -> dict[str, str]:
-    """Returns the name of each file that a process has open, with its path in /proc/PID/fd."""
+    """Returns the files that a process has open, as a map from each file's name to its link in /proc/PID/fd."""
     files: dict[str, str] = {}
-    with contextlib.suppress(OSError):  # it has ended, or is another user's
+    with contextlib.suppress(OSError):  # the process has exited, or belongs to another user
         for path in (f"/proc/{pid}/fd/{number}" for number in os.listdir(f"/proc/{pid}/fd")):
             with contextlib.suppress(OSError):
                 files[os.readlink(path)] = path
@@ -187,21 +198,22 @@ def open_files(pid: int) -> dict[str, str]:
 
 
 def open_deleted_file(name: str) -> int | None:
-    """Opens a deleted file with this name, if a process still has it open (proc(5): /proc/PID/fd)."""
+    """Reopens a deleted file through /proc/PID/fd, if some process still has it open. Returns a descriptor, or None."""
     for pid in _all_pids():
-        for opened, path in open_files(pid).items():
-            if opened.endswith(f"/{name} (deleted)"):
+        for target, path in open_files(pid).items():
+            if target.endswith(f"/{name} (deleted)"):
                 with contextlib.suppress(OSError):
                     return os.open(path, os.O_RDONLY)
     return None
 
 
 def read_proc_file(pid: int | str, name: str) -> bytes:
-    """Returns a file of /proc/PID; nothing if the process has ended, or is another user's."""
+    """Returns the content of /proc/PID/NAME, or b"" if it is unreadable, for example because the process has exited."""
     if sys.platform != "linux":
         return psutil_fallback.read_proc_file(pid, name)
     try:
-        descriptor = os.open(f"/proc/{pid}/{name}", os.O_RDONLY)  # `open` would double the system calls of a scan
+        # Use `os.open`, because the built-in `open` would double the system calls of a scan of all processes.
+        descriptor = os.open(f"/proc/{pid}/{name}", os.O_RDONLY)
         try:
             return b"".join(iter(lambda: os.read(descriptor, 1 << 16), b""))
         finally:
@@ -210,44 +222,44 @@ def read_proc_file(pid: int | str, name: str) -> bytes:
         return b""
 
 
-def send_signal(pid: int, number: int) -> bool:
-    """Sends a signal to a process, or to the group `-pid`. Returns False if there is none that this user may signal."""
+def send_signal(pid: int, signal_number: int) -> bool:
+    """Sends a signal to a process, or to a group if `pid` is negative. Returns False if it is gone or not permitted."""
     try:
-        os.kill(pid, number)
+        os.kill(pid, signal_number)
     except (ProcessLookupError, PermissionError):
         return False
     return True
 
 
 class ProcessGroup:
-    """A process group that is not signalled any more once it was empty, because its number can then be used again."""
+    """Signals a process group until the group is first found empty. After that, its id may belong to another group."""
 
     def __init__(self, leader: int) -> None:
         self.leader: int = leader
         self._exists = True
 
-    def signal(self, number: int) -> bool:
+    def signal(self, signal_number: int) -> bool:
         """Sends a signal to the group. Returns False if the group is empty."""
-        self._exists = self._exists and send_signal(-self.leader, number)
+        self._exists = self._exists and send_signal(-self.leader, signal_number)
         return self._exists
 
 
 class DeadMansSwitch:
-    """Makes the kernel kill a process group when this process ends, also by SIGKILL. Linux only.
+    """Makes the kernel kill a process group when this process exits, even if it dies of SIGKILL. Linux only.
 
-    The agent releases a claim as soon as its keeper is dead, and `pkill -9 shoal` leaves no process to clean up.
-    PR_SET_PDEATHSIG would reach only the first process of the command. So the keeper holds both ends of a pipe that
-    is set to signal-driven I/O, with SIGKILL as the signal: closing either end notifies the owner of the other one
-    (fcntl(2): F_SETOWN, F_SETSIG).
+    The agent frees a job's resources as soon as the process that runs the job is dead, and after `pkill -9 shoal` no
+    process is left to kill the job. PR_SET_PDEATHSIG would reach only the command's first process. So this process
+    holds both ends of a pipe that is set to signal-driven I/O, with SIGKILL as the signal. When either end is closed,
+    the kernel signals the process group that owns the other end (see F_SETOWN and F_SETSIG in fcntl(2)).
     """
 
     def __init__(self) -> None:
-        self._ends = os.pipe()
+        self._pipe_ends = os.pipe()
 
     def arm_for_own_group(self) -> None:
-        """Arms the switch. The forked child calls this before `exec`, so the command never runs without it."""
+        """Selects this process's group as the one to kill. The forked child calls it before it runs the command."""
         if sys.platform == "linux":
-            for end in self._ends:
+            for end in self._pipe_ends:
                 fcntl.fcntl(end, fcntl.F_SETOWN, -os.getpgrp())
                 fcntl.fcntl(end, fcntl.F_SETSIG, signal.SIGKILL)
                 fcntl.fcntl(end, fcntl.F_SETFL, os.O_ASYNC)

@@ -1,6 +1,6 @@
-"""Asks psutil what Linux shows in /proc. Without root, macOS tells most of it only for the user's own processes.
+"""Uses psutil to get the information that Linux has in /proc. Without root, macOS reveals little of other users.
 
-Never import this module on Linux, where psutil would only cost each keeper time and memory.
+Never import this module on Linux, where psutil would only add start time and memory to every job.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ all_pids = psutil.pids
 
 
 def read_proc_file(pid: int | str, name: str) -> bytes:
-    """Returns `cmdline` or `environ` in the format of proc(5); nothing for any other file."""
+    """Emulates the files /proc/PID/cmdline and /proc/PID/environ. Returns b"" for any other file."""
     if isinstance(pid, int):
         with contextlib.suppress(psutil.Error, OSError):
             process = psutil.Process(pid)
@@ -31,7 +31,7 @@ def read_proc_file(pid: int | str, name: str) -> bytes:
 
 
 def process_entry(pid: int) -> ProcessEntry | None:
-    """Returns None if the process has exited."""
+    """Returns a snapshot of the process, or None if the process has exited."""
     with contextlib.suppress(psutil.Error, OSError):
         process, cpu_s = psutil.Process(pid), 0.0
         with contextlib.suppress(psutil.AccessDenied):  # a setuid program still links its children to the job
@@ -43,14 +43,18 @@ def process_entry(pid: int) -> ProcessEntry | None:
 
 
 def tcp_sockets(state: str, pids: Iterable[int] | None = None) -> Iterator[Any]:
-    """Yields the sockets of these processes, or of all that this user may examine. The system's table needs root."""
+    """Yields the TCP sockets in this state that belong to `pids`, or by default to any process the user may inspect.
+
+    It queries each process separately, because only root can read the system-wide table of sockets.
+    """
     for pid in all_pids() if pids is None else pids:
         with contextlib.suppress(psutil.Error, OSError):
             process: Any = psutil.Process(pid)
-            sockets = getattr(process, "net_connections", None) or process.connections  # renamed in psutil 6.0
-            yield from (each for each in sockets("tcp") if each.status == state)
+            # psutil 6.0 renamed the method `connections` to `net_connections`.
+            list_sockets = getattr(process, "net_connections", None) or process.connections
+            yield from (entry for entry in list_sockets("tcp") if entry.status == state)
 
 
 def interface_with_address(host: str) -> bytes:
-    names = (name for name, addresses in psutil.net_if_addrs().items() for each in addresses if each.address == host)
+    names = (name for name, addresses in psutil.net_if_addrs().items() for entry in addresses if entry.address == host)
     return os.fsencode(next(names, ""))

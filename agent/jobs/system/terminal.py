@@ -1,4 +1,4 @@
-"""The controlling terminal: who is in its foreground, its size, and raw mode while a command on another node has it."""
+"""Accesses the controlling terminal: its foreground process group, its size, and raw mode for remote commands."""
 
 from __future__ import annotations
 
@@ -13,18 +13,21 @@ from typing import Any
 
 @contextlib.contextmanager
 def _open_controlling_terminal() -> Generator[int]:
-    """Opens the controlling terminal, such that a background process may change it. Raises OSError without one."""
+    """Opens the controlling terminal, with SIGTTOU blocked so that a background process may change its settings.
+
+    Raises OSError if this process has no controlling terminal.
+    """
     descriptor = os.open("/dev/tty", os.O_RDWR | os.O_NOCTTY)
-    mask = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTTOU])
+    previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTTOU])
     try:
         yield descriptor
     finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+        signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
         os.close(descriptor)
 
 
 def foreground_group() -> int | None:
-    """Returns the process group in the foreground; None without a controlling terminal."""
+    """Returns the terminal's foreground process group, or None if this process has no controlling terminal."""
     try:
         with _open_controlling_terminal() as terminal:
             return os.tcgetpgrp(terminal)
@@ -37,7 +40,7 @@ def is_in_background() -> bool:
 
 
 def transfer_foreground(from_group: int, to_group: int) -> bool:
-    """Puts the process group `to_group` into the foreground if `from_group` is there. Returns True if it did."""
+    """Makes `to_group` the terminal's foreground process group if `from_group` currently is. Returns True if it did."""
     with contextlib.suppress(OSError), _open_controlling_terminal() as terminal:
         if os.tcgetpgrp(terminal) == from_group:
             os.tcsetpgrp(terminal, to_group)
@@ -46,7 +49,7 @@ def transfer_foreground(from_group: int, to_group: int) -> bool:
 
 
 def is_interactive() -> bool:
-    """Returns True if this process reads from and writes to a terminal, so that it is no part of a pipeline."""
+    """Returns True if standard input and output are both terminals, so that this process is not in a pipeline."""
     return os.isatty(0) and os.isatty(1)
 
 
@@ -59,23 +62,23 @@ def window_size() -> tuple[int, int]:
 
 
 class RawMode:
-    """Switches the terminal on standard input to raw mode and back. Then each key goes to the other node as typed."""
+    """Switches the terminal to raw mode and back. Raw mode lets each keystroke reach a remote command unchanged."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._saved: list[Any] | None = None
+        self._saved_attributes: list[Any] | None = None
 
     def enable(self) -> None:
-        """Enters raw mode, unless the terminal belongs to another job now."""
+        """Enters raw mode, unless this process is currently in the background."""
         import tty
 
         with self._lock, contextlib.suppress(termios.error):
             if not is_in_background():
-                self._saved = self._saved or termios.tcgetattr(0)
+                self._saved_attributes = self._saved_attributes or termios.tcgetattr(0)
                 tty.setraw(0, termios.TCSADRAIN)
 
     def restore(self) -> None:
         with self._lock, contextlib.suppress(termios.error):
-            saved, self._saved = self._saved, None
+            saved, self._saved_attributes = self._saved_attributes, None
             if saved is not None and not is_in_background():
                 termios.tcsetattr(0, termios.TCSADRAIN, saved)
