@@ -39,14 +39,24 @@ def new_secret() -> str:
 
 
 def reserve_arguments(spec: JobSpec, claim_id: str, avoid: list[str], *, is_submitted: bool = False) -> dict[str, Any]:
-    """Returns the arguments of `reserve_held` for one try of a job, except those about waiting."""
+    """Returns the arguments of the agent call `reserve_held` for one attempt to start a job.
+
+    The arguments about waiting are not included; `wait_arguments` returns those.
+    """
     options = dict(spec.request.get("options", {}))
     if avoid:
         options["avoid"] = [*options.get("avoid", ()), *avoid]
-    limit = given(time_s=spec.terms.time_s, grace_s=spec.terms.stop_timeout_s, options=options or None)
-    limit |= given(features=([*spec.required_features, "submit"] if is_submitted else spec.required_features) or None)
-    limit |= given(extendable=True if spec.terms.time_s else None, worker=spec.terms.publish or None)
-    return {**spec.request, **limit, "claim_id": claim_id, "handover": new_secret()}
+    features = [*spec.required_features, "submit"] if is_submitted else spec.required_features
+    # `given` drops the arguments whose value is None.
+    optional_arguments = given(
+        time_s=spec.terms.time_s,
+        grace_s=spec.terms.stop_timeout_s,
+        options=options or None,
+        features=features or None,
+        extendable=True if spec.terms.time_s else None,
+        worker=spec.terms.publish or None,
+    )
+    return {**spec.request, **optional_arguments, "claim_id": claim_id, "handover": new_secret()}
 
 
 def feature_filter_arguments(version: str, features: Sequence[str], time_s: float | None = None) -> dict[str, Any]:
@@ -86,15 +96,22 @@ def missing_peers(status: Mapping[str, Any]) -> list[Mapping[str, Any]]:
 
 
 def describe_missing_nodes(names: Sequence[str]) -> str:
-    listed = ", ".join(names[:_MAX_NAMED_NODES]) + ", ..." * (len(names) > _MAX_NAMED_NODES)
+    listed = ", ".join(names[:_MAX_NAMED_NODES])
+    if len(names) > _MAX_NAMED_NODES:
+        listed += ", ..."
     return (
         f"{listed} {'has' if len(names) == 1 else 'have'} not been seen for a day, or since this node's agent started"
     )
 
 
 def wait_arguments(seconds: float, waited_s: float = 0.0) -> dict[str, Any]:
-    """Returns the arguments with which a request waits that long. `waited_s` keeps its age in line."""
-    return {"wait_s": True if seconds == math.inf else seconds, "waited_s": waited_s} if seconds > 0 else {}
+    """Returns the arguments that make a request wait up to `seconds` for free resources.
+
+    `waited_s` is the time that the job has already waited. Passing it preserves the job's position in the wait queue.
+    """
+    if seconds > 0:
+        return {"wait_s": True if seconds == math.inf else seconds, "waited_s": waited_s}
+    return {}
 
 
 class NodeAbsence(PlainValue):
@@ -148,12 +165,13 @@ class JobClient(CheckedClient):
         try:
             return self._granted(dict(args), on_wait)
         except BadArgument as error:
-            name = str(error.details.get("path")).partition("[")[0]
-            if "handover" not in args or all(term.name != name for term in TERMS):
+            rejected_name = str(error.details.get("path")).partition("[")[0]
+            if "handover" not in args or all(term.name != rejected_name for term in TERMS):
                 raise
-            if (known := self._supported_arguments(args)) == args:
+            supported_args = self._supported_arguments(args)
+            if supported_args == args:
                 raise
-        return self._granted(known, on_wait)
+        return self._granted(supported_args, on_wait)
 
     def _supported_arguments(self, args: Mapping[str, Any]) -> dict[str, Any]:
         """Returns the arguments without those that the agent is too old for. Raises Refused if the job needs them.
@@ -169,11 +187,15 @@ class JobClient(CheckedClient):
         return known_to(version, args)
 
     def dry_run_request(self, args: Mapping[str, Any]) -> None:
-        """Lets the agent judge a request, and takes nothing. Raises NotReserved unless it would be granted now."""
-        if lacks_feature(self.version(), "check"):  # such an agent can only try
-            self.wait_for_claims(args)[0].close()
-        elif (answer := self.call("reserve", {**self._supported_arguments(args), "check": True}))["verdict"] != "fits":
-            raise NotReserved.of(answer)
+        """Raises NotReserved unless the agent would grant the request now. No resources stay reserved."""
+        # An agent without the feature "check" has no dry run, so make a real reservation and release it at once.
+        if lacks_feature(self.version(), "check"):
+            stream, _ = self.wait_for_claims(args)
+            stream.close()
+            return
+        response = self.call("reserve", {**self._supported_arguments(args), "check": True})
+        if response["verdict"] != "fits":
+            raise NotReserved.of(response)
 
     def knows_node(self, node: str) -> bool:
         try:

@@ -19,8 +19,10 @@ from ..model.plain import PlainValue
 if TYPE_CHECKING:
     from ..model.keeper_messages import CopyEnded
 
-# Seconds for which a node is left out after its first fault, and at most. The time doubles with each further one.
-_FIRST_BACKOFF_SECONDS, _MAX_BACKOFF_SECONDS = 2.0, 60.0
+# Seconds for which a job avoids a node after the node's first fault. The time doubles with each further fault.
+_FIRST_BACKOFF_SECONDS = 2.0
+# Maximum number of seconds for which a job avoids a node after one fault.
+_MAX_BACKOFF_SECONDS = 60.0
 # Maximum number of seconds for which a job avoids a node whose missing files may still reappear.
 _MISSING_FILES_BACKOFF_SECONDS = 15.0
 
@@ -51,36 +53,40 @@ class NodeBackoff:
         self._never_retry = never_retry
 
     def record_fault(self, node_id: str, name: str, end: CopyEnded, now: float, files_timeout_s: float = 0.0) -> bool:
-        """Leaves a node out.
+        """Records a failed start on a node, so that the job avoids the node for a while.
 
-        Returns True if the reason is news. `files_timeout_s`: seconds for which files may be away.
+        Returns True if this is the node's first fault, or if its reason has changed. `files_timeout_s` is how long the
+        job's files may be missing on a node before they count as permanently missing.
         """
-        last = self._faults.get(node_id)
-        seconds = min(2 * last.seconds, _MAX_BACKOFF_SECONDS) if last else _FIRST_BACKOFF_SECONDS
-        missing_since, lacks_files = None, False
+        previous = self._faults.get(node_id)
+        backoff_s = min(2 * previous.seconds, _MAX_BACKOFF_SECONDS) if previous else _FIRST_BACKOFF_SECONDS
+
+        missing_since = None
+        is_missing_for_good = False
         if end.lacks_files:
             missing_since = now
-            # After a long time without a try, this may be another outage.
-            if last is not None and last.missing_since is not None and now <= last.until + files_timeout_s:
-                missing_since = last.missing_since
-            lacks_files = now >= missing_since + files_timeout_s
-            seconds = _MAX_BACKOFF_SECONDS if lacks_files else min(seconds, _MISSING_FILES_BACKOFF_SECONDS)
-        until = math.inf if self._never_retry else now + seconds
+            # Continue the previous outage only if the node was tried recently. After a long gap, this may be a new one.
+            if previous is not None and previous.missing_since is not None and now <= previous.until + files_timeout_s:
+                missing_since = previous.missing_since
+            is_missing_for_good = now >= missing_since + files_timeout_s
+            backoff_s = _MAX_BACKOFF_SECONDS if is_missing_for_good else min(backoff_s, _MISSING_FILES_BACKOFF_SECONDS)
+
+        until = math.inf if self._never_retry else now + backoff_s
         self._faults[node_id] = NodeFault(
             name=name,
             reason=end.error_message,
             hint=(end.problem or {}).get("hint"),
-            lacks_files=lacks_files,
+            lacks_files=is_missing_for_good,
             missing_since=missing_since,
             until=until,
-            seconds=seconds,
+            seconds=backoff_s,
         )
-        if lacks_files:
-            # All of them are out at the same time then, so the next request shows whether any other node fits.
+        if is_missing_for_good:
+            # Avoid all nodes that lack the files until the same time, so the next request shows if any other node fits.
             self._faults |= {
-                each: fault.replace(until=until) for each, fault in self._faults.items() if fault.lacks_files
+                other_id: fault.replace(until=until) for other_id, fault in self._faults.items() if fault.lacks_files
             }
-        return last is None or last.reason != end.error_message
+        return previous is None or previous.reason != end.error_message
 
     def clear_faults(self, node_ids: Iterable[str]) -> None:
         for node_id in node_ids:

@@ -28,8 +28,10 @@ from ..model.spec import CopyLaunch, JobTerms, Variables
 from ..system import processes, terminal
 from . import run_environment
 
-# The exit codes of shells for a command that cannot be executed, or is not found.
-_EXIT_NOT_EXECUTABLE, _EXIT_NOT_FOUND = 126, 127
+# The exit codes that shells use for a command that cannot be executed, and for a command that is not found.
+_EXIT_NOT_EXECUTABLE = 126
+_EXIT_NOT_FOUND = 127
+# The signals that suspend a background process when it tries to use the terminal.
 _TERMINAL_ACCESS_SIGNALS = (signal.SIGTTIN, signal.SIGTTOU)
 # getrusage(2) reports the peak resident size in bytes on macOS, and in KiB on other systems.
 _RSS_UNITS_PER_MB = 1 << 20 if sys.platform == "darwin" else 1 << 10
@@ -112,24 +114,24 @@ class RunningCommand:
             switch.arm_for_own_group()
             if self._wants_terminal:
                 terminal.transfer_foreground(self._caller_group, os.getpid())
-            for number in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores them, and a program would inherit that
+            # Python ignores these two signals, and the command would inherit that setting.
+            for number in (signal.SIGPIPE, signal.SIGXFSZ):
                 signal.signal(number, signal.SIG_DFL)
-            if self._ignores_hangup:  # at a shutdown, systemd sends it right after SIGTERM, which would end a save
+            # At a shutdown, systemd sends SIGHUP right after SIGTERM, which would kill a command while it saves.
+            if self._ignores_hangup:
                 signal.signal(signal.SIGHUP, signal.SIG_IGN)
             run_environment.apply_rlimits(terms)
             claim_marks.mark_this_process(launch.socket, launch.claim["claim_id"])
             _exec_command(self.containers.arguments, environment, self._arch_mismatch)
         except (OSError, ValueError) as error:
-            if isinstance(error, FileNotFoundError | ValueError):  # ValueError: an empty name
-                exit_code, reason = _EXIT_NOT_FOUND, "command not found"
+            # An empty program name raises ValueError.
+            if isinstance(error, FileNotFoundError | ValueError):
+                exit_code = _EXIT_NOT_FOUND
+                reason = "command not found"
             else:
                 reason = error.strerror
-            os.write(
-                2,
-                os.fsencode(
-                    f"shoal: cannot run {os.fsdecode(launch.arguments[0])!r} on {launch.node_name}: {reason}\n"
-                ),
-            )
+            program = os.fsdecode(launch.arguments[0])
+            os.write(2, os.fsencode(f"shoal: cannot run {program!r} on {launch.node_name}: {reason}\n"))
         finally:
             os._exit(exit_code)
 
@@ -161,8 +163,9 @@ class RunningCommand:
                 processes.send_signal(pid, signal.SIGCONT)
 
     def idle_seconds(self) -> float:
-        """Returns for how long no process has computed, as far as the calls of this method have seen."""
-        now, cpu_s = time.monotonic(), sum(process.cpu_s for process in self.find_processes().values())
+        """Returns the seconds since the command last used significant CPU time. Each call takes one sample."""
+        now = time.monotonic()
+        cpu_s = sum(process.cpu_s for process in self.find_processes().values())
         cpu_s += self.containers.cpu_seconds()
         self._activity = self._activity or CpuActivity(now, cpu_s)
         return self._activity.update_idle_time(now, cpu_s)
@@ -189,11 +192,16 @@ class RunningCommand:
             if pid == self._pid and os.WIFSTOPPED(status):
                 yield from self._handle_suspension(signal.Signals(os.WSTOPSIG(status)))
             elif pid == self._pid:
-                code = os.waitstatus_to_exitcode(status)
-                self.exit_code = code if code >= 0 else SIGNAL_EXIT_BASE - code
-                self.wall_ms = int((time.monotonic() - self._started_at) * 1000)
-                terminal.transfer_foreground(self._pid, self._caller_group)
-                self.containers.handle_command_exit(self.exit_code)
+                self._record_exit(status)
+
+    def _record_exit(self, wait_status: int) -> None:
+        """Records the exit of the command's first process, and gives the terminal back to its previous owner."""
+        code = os.waitstatus_to_exitcode(wait_status)
+        # A negative code means death by a signal. Report it as shells do: 128 plus the signal's number.
+        self.exit_code = code if code >= 0 else SIGNAL_EXIT_BASE - code
+        self.wall_ms = int((time.monotonic() - self._started_at) * 1000)
+        terminal.transfer_foreground(self._pid, self._caller_group)
+        self.containers.handle_command_exit(self.exit_code)
 
     def _handle_suspension(self, stop_signal: signal.Signals) -> Iterator[CopySuspended]:
         """Does a shell's job control for the suspended command. Yields a message if the caller must suspend too.
@@ -221,17 +229,20 @@ class RunningCommand:
 
 
 def _exec_command(arguments: Sequence[bytes], environment: Variables, arch_mismatch: str) -> None:
-    refusal = OSError(errno.ENOEXEC, f"{os.strerror(errno.ENOEXEC)}: {arch_mismatch}")
-    if (
-        arch_mismatch and b"/" in arguments[0]
-    ):  # for a bare name, a later directory of PATH may have a program that runs
-        raise refusal
+    """Replaces this process with the command, as a shell would. Raises OSError if the command cannot be executed.
+
+    `arch_mismatch` is the error text if the program is built for another processor, and otherwise "".
+    """
+    wrong_architecture = OSError(errno.ENOEXEC, f"{os.strerror(errno.ENOEXEC)}: {arch_mismatch}")
+    # Fail early only for an explicit path. For a bare name, a later directory of PATH may have a program that runs.
+    if arch_mismatch and b"/" in arguments[0]:
+        raise wrong_architecture
     try:
         os.execvpe(arguments[0], list(arguments), environment)  # noqa: S606 - the user's own command
     except OSError as error:
         if error.errno != errno.ENOEXEC:
             raise
         if arch_mismatch:
-            raise refusal from None
-        # A script without `#!`, which shells and execvp(3) give to sh.
+            raise wrong_architecture from None
+        # Treat the file as a script without a `#!` line, and run it with sh, as shells and execvp(3) do.
         os.execve("/bin/sh", [b"sh", b"-c", b'"$@"', b"sh", *arguments], environment)  # noqa: S606

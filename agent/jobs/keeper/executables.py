@@ -29,10 +29,12 @@ def find_executable(program: bytes, directory: bytes, variables: Variables) -> b
 
 
 def architecture_mismatch(launch: CopyLaunch, variables: Variables) -> str:
-    """Returns the reason if the program or its `#!` interpreter is foreign; otherwise ""."""
-    with contextlib.suppress(OSError, ValueError):  # the start reports what else is wrong
+    """Returns an error text if the program or its `#!` interpreter is built for another processor, or else ""."""
+    # Ignore other errors here, because they are reported when the command is started.
+    with contextlib.suppress(OSError, ValueError):
         path = _resolve_binary(launch, variables)
-        if _elf_architecture(path) not in (b"", _elf_architecture(b"/bin/sh")) and _kernel_refuses_format(path):
+        differs_from_node = _elf_architecture(path) not in (b"", _elf_architecture(b"/bin/sh"))
+        if differs_from_node and _kernel_refuses_format(path):
             return (
                 f"{os.fsdecode(path)} is not built for {launch.node_name} ({os.uname().sysname} {os.uname().machine})"
             )
@@ -40,19 +42,26 @@ def architecture_mismatch(launch: CopyLaunch, variables: Variables) -> str:
 
 
 def has_runnable_alternative_on_path(launch: CopyLaunch, variables: Variables) -> bool:
-    """Returns True if PATH has a program of the same name that is not foreign. The start goes on to that one."""
-    name, *rest = launch.arguments
-    paths = {
-        find_executable(name, launch.directory, {b"PATH": place}) for place in variables.get(b"PATH", b"").split(b":")
-    }
-    return any(not architecture_mismatch(launch.replace(arguments=[path, *rest]), variables) for path in paths if path)
+    """Returns True if some directory of PATH has a program of the command's name that this processor can run.
+
+    When the command is started, the search of PATH skips incompatible programs and reaches the compatible one.
+    """
+    name, *arguments = launch.arguments
+    search_dirs = variables.get(b"PATH", b"").split(b":")
+    paths = {find_executable(name, launch.directory, {b"PATH": search_dir}) for search_dir in search_dirs}
+    alternatives = (launch.replace(arguments=[path, *arguments]) for path in paths if path)
+    return any(not architecture_mismatch(alternative, variables) for alternative in alternatives)
 
 
 def _resolve_binary(launch: CopyLaunch, variables: Variables) -> bytes:
-    """Follows a `#!` line, and then `env PROGRAM`. With other arguments, env might search another PATH."""
+    """Returns the path of the binary that the command would run. It follows a `#!` line, and then `env PROGRAM`.
+
+    It does not look past options or assignments of `env`, except `-S`, because they might change PATH.
+    """
     words = launch.arguments
-    if (head := _read_file_header(find_executable(words[0], launch.directory, variables))).startswith(b"#!"):
-        words = head[2:].partition(b"\n")[0].split() or words
+    header = _read_file_header(find_executable(words[0], launch.directory, variables))
+    if header.startswith(b"#!"):
+        words = header[2:].partition(b"\n")[0].split() or words
     if os.path.basename(words[0]) == b"env":
         words = b" ".join(words[1:]).removeprefix(b"-S").split() or words
     return find_executable(words[0], launch.directory, variables)
@@ -84,7 +93,9 @@ def _kernel_refuses_format(path: bytes) -> bool:
     except ImportError:  # Python can be built without ctypes
         return False
     ptrace = ctypes.CDLL(None).ptrace
-    if (pid := os.fork()) == 0:
+    pid = os.fork()
+    if pid == 0:
+        # The child reports the errno of a failed exec as its exit code.
         try:
             if ptrace(_PTRACE_TRACEME, 0, None, None) == 0:
                 os.execv(path, [path])  # noqa: S606 - the user's own program

@@ -24,32 +24,44 @@ _IS_SOURCED_TEST = b"(return"
 
 
 def posix_shell_name(interpreter: Sequence[str]) -> str:
-    """Returns the shell with the syntax of sh that the words of a `#!` line name, also behind `env`; otherwise ""."""
-    return next((name for name in map(os.path.basename, " ".join(interpreter).split()) if name in _SHELLS), "")
+    """Returns the name of the sh-compatible shell in the words of a `#!` line, even after `env`, or "" if none."""
+    names = map(os.path.basename, " ".join(interpreter).split())
+    return next((name for name in names if name in _SHELLS), "")
 
 
 def in_place_command(
-    arguments: Sequence[bytes], script_index: int, text: bytes, copy_path: bytes
+    arguments: Sequence[bytes], script_index: int, copy_text: bytes, copy_path: bytes
 ) -> list[bytes] | None:
-    """Returns the command that runs the script `arguments[at]` in place; None if the copy must run instead.
+    """Returns a command that runs a job's script under its original path, or None if the stored copy must be run.
 
-    `text` is the content of the file `copy_path`.
+    `arguments[script_index]` is the original path, and the words before it are the interpreter. `copy_path` and
+    `copy_text` are the path and the content of the copy that was stored when the job was submitted.
     """
-    interpreter, (path, *rest) = arguments[:script_index], arguments[script_index:]
-    if not is_executable_with_content(path, text):
+    interpreter = arguments[:script_index]
+    path, *script_arguments = arguments[script_index:]
+    if not is_executable_with_content(path, copy_text):
         return None
-    if not (shell := posix_shell_name([os.fsdecode(word) for word in interpreter])):
+    shell = posix_shell_name([os.fsdecode(word) for word in interpreter])
+    if not shell:
         return [*arguments]
-    line = b" ".join(interpreter)
-    if _IS_SOURCED_TEST in text or re.search(rb"""["'$\\]""", line):  # only `env -S` itself can split such a line
+
+    # The original file lacks the prologue that defines Slurm's variables. So build `SHELL -c COMMAND`, where the
+    # command runs the prologue and sources the script.
+    interpreter_line = b" ".join(interpreter)
+    # Give up on a `#!` line with quotes, variables or escapes, because only `env -S` itself can split it into words.
+    if _IS_SOURCED_TEST in copy_text or re.search(rb"""["'$\\]""", interpreter_line):
         return None
-    # The file lacks the prologue, so the shell gets that as its command, and reads the script from there.
-    # With -c, bash reads ~/.bashrc in a login by ssh. Only a script with -i asks for that file.
-    line = re.sub(rb"\bbash(?=\s|$)(?!.*\s-[a-zA-Z]*i)", b"bash --norc", line)
-    command = [*(word for word in line.split() if word not in (b"-", b"--")), b"-c"]
+    # Under ssh, `bash -c` reads ~/.bashrc. Prevent that, unless the script asks for that file with the option -i.
+    interpreter_line = re.sub(rb"\bbash(?=\s|$)(?!.*\s-[a-zA-Z]*i)", b"bash --norc", interpreter_line)
+    shell_words = [word for word in interpreter_line.split() if word not in (b"-", b"--")]
+
+    # The word after the command of `-c` becomes the script's `$0`.
     if shell in _SHELLS_THAT_SOURCE_COPY:
-        return [*command, b". '%s'" % copy_path.replace(b"'", b"'\\''"), path, *rest]
-    return [*command, SLURM_PROLOGUE.encode() + b'. "$0"', path if b"/" in path else b"./" + path, *rest]
+        source_copy = b". '%s'" % copy_path.replace(b"'", b"'\\''")
+        return [*shell_words, b"-c", source_copy, path, *script_arguments]
+    source_original = SLURM_PROLOGUE.encode() + b'. "$0"'
+    explicit_path = path if b"/" in path else b"./" + path
+    return [*shell_words, b"-c", source_original, explicit_path, *script_arguments]
 
 
 def is_executable_with_content(path: bytes, copy_text: bytes) -> bool:

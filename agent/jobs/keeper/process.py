@@ -74,10 +74,14 @@ from .command import RunningCommand
 
 # The signal that cancels a detached job. It goes straight to the job's keeper process, whose parent may have exited.
 CANCEL_SIGNAL = signal.SIGUSR1
-# Limits in seconds for one answer of the agent, and for the adoption of the claim.
-_AGENT_TIMEOUT_SECONDS, _SETUP_TIMEOUT_SECONDS = 5.0, 15.0
-# Seconds between two tries to note an end or to release a claim, and the limit of all tries.
-_RETRY_SECONDS, _GIVE_UP_SECONDS = 1.0, 7 * 86400.0
+# Timeout in seconds for one response of the agent.
+_AGENT_TIMEOUT_SECONDS = 5.0
+# Timeout in seconds for each step before a command starts: querying the agent, opening files, and adopting the claim.
+_SETUP_TIMEOUT_SECONDS = 15.0
+# Seconds between two attempts to store a command's result or to release its claim.
+_RETRY_SECONDS = 1.0
+# Seconds after which the attempts to store a command's result or to release its claim are abandoned.
+_GIVE_UP_SECONDS = 7 * 86400.0
 # Maximum number of seconds to wait for a warning to be written, so that a blocked stderr cannot hold up a job's stop.
 _WARNING_TIMEOUT_SECONDS = 0.2
 # Matches the cgroup of a process in a login session, a desktop terminal or a tmux pane.
@@ -125,26 +129,27 @@ class KeeperHooks(ABC):
 
 
 class KeeperProcess:
-    """Forks a keeper. `report_pipe`: the descriptor of its messages, which the caller reads and closes."""
+    """Forks a keeper, the process that runs a job's command, and lets the parent exchange messages with it."""
 
     def __init__(self, launch: CopyLaunch, terms: JobTerms, inherited: Variables, hooks: KeeperHooks) -> None:
-        processes.become_subreaper()  # those of a keeper that is killed
-        orders, self._request_pipe = os.pipe()
-        reports, reporting = os.pipe()
+        # If the forked child is killed, this process must inherit the job's orphaned processes.
+        processes.become_subreaper()
+        request_read_fd, self._request_pipe = os.pipe()
+        report_read_fd, report_write_fd = os.pipe()
         forks.close_fd_in_children(self._request_pipe)
-        self.report_pipe: int = forks.close_fd_in_children(reports)
+        self.report_pipe: int = forks.close_fd_in_children(report_read_fd)
+        """The descriptor on which the forked process sends its messages. The caller must read and close it."""
         self.pid: int = os.fork()
         if self.pid == 0:
-            _run_keeper_and_exit(
-                _KeeperLoop(launch, terms, inherited, hooks, reporting), orders, reporting, launch.node_name
-            )
-        events.close_descriptors(orders, reporting)
+            keeper = _KeeperLoop(launch, terms, inherited, hooks, report_write_fd)
+            _run_keeper_and_exit(keeper, request_read_fd, report_write_fd, launch.node_name)
+        events.close_descriptors(request_read_fd, report_write_fd)
 
     def send(self, message: JobMessage) -> None:
         events.send_message(self._request_pipe, message)
 
     def close(self) -> None:
-        """Waits for the keeper's end."""
+        """Closes the pipe to the forked process, and waits for that process to exit."""
         events.close_descriptors(self._request_pipe)
         with contextlib.suppress(ChildProcessError):
             os.waitpid(self.pid, 0)
@@ -187,7 +192,7 @@ def _should_delay_shutdown(terms: JobTerms, hooks: KeeperHooks) -> bool:
 
 
 class _ParentGone(JobMessage):
-    pass
+    """An internal event: the parent process has exited, or has closed its pipe to this process."""
 
 
 class _KeeperAgentClient(JobClient):
@@ -198,11 +203,9 @@ class _KeeperAgentClient(JobClient):
 
     def __init__(self, launch: CopyLaunch, on_agent_replaced: Callable[[], None], *, delays_shutdown: bool) -> None:
         super().__init__(launch.socket, _AGENT_TIMEOUT_SECONDS)
-        self._node_id, self._on_agent_replaced, self._delays_shutdown = (
-            launch.claim["node"],
-            on_agent_replaced,
-            delays_shutdown,
-        )
+        self._node_id = launch.claim["node"]
+        self._on_agent_replaced = on_agent_replaced
+        self._delays_shutdown = delays_shutdown
 
     def _open_stream(self, call: str, args: Mapping[str, Any], timeout: float) -> ClientStream:
         deadline = time.monotonic() + timeout
@@ -220,15 +223,13 @@ class _KeeperLoop:
     """The main loop of the keeper process: it adopts a job's claim, runs the command, and reports how that ended."""
 
     def __init__(
-        self, launch: CopyLaunch, terms: JobTerms, inherited: Variables, hooks: KeeperHooks, reports: int
+        self, launch: CopyLaunch, terms: JobTerms, inherited: Variables, hooks: KeeperHooks, report_fd: int
     ) -> None:
-        self._launch, self._terms, self._inherited_variables, self._hooks, self._report_fd = (
-            launch,
-            terms,
-            inherited,
-            hooks,
-            reports,
-        )
+        self._launch = launch
+        self._terms = terms
+        self._inherited_variables = inherited
+        self._hooks = hooks
+        self._report_fd = report_fd
         self._inbox = EventQueue()
         self._agent = _KeeperAgentClient(
             launch, self._handle_agent_replaced, delays_shutdown=_should_delay_shutdown(terms, hooks)
@@ -237,41 +238,56 @@ class _KeeperLoop:
         self._lease = Lease([self._claim], threading.Event(), handover=launch.handover, changed=self._wake_loop)
         self._command: RunningCommand | None = None
         self._worker: PublishedWorker | None = None
+        """Runs health checks and publishes the address, if the command is a server. None for other commands."""
         self._deadlines = CommandDeadlines(terms, time.monotonic(), is_detached=hooks.is_detached)
         self._ports = JobPorts(launch)
-        self._has_reported_ready = self._has_warned_of_stray_gpus = self._is_agent_replaced = False
-        self._setup_warning, self._tmpdir = "", b""
+        self._has_reported_ready = False
+        self._has_warned_of_stray_gpus = False
+        self._is_agent_replaced = False
+        self._setup_warning = ""
+        self._tmpdir = b""
+        """The path of the job's private temporary directory, or b"" if none has been created."""
         self._memory = MemoryMonitor(launch.claim.get("memory_mb", 0), is_server=bool(terms.publish))
 
-    def run(self, orders: int) -> None:
-        """Reports the end after the last process has ended and the claim is released."""
-        if (problem := self._check_node_identity()) is not None:
-            events.send_message(self._report_fd, problem)
+    def run(self, request_fd: int) -> None:
+        """Prepares this node for the job, handles events until the job's last process exits, and reports the result.
+
+        `request_fd` is the pipe on which the parent process sends requests, such as the one to start the command.
+        """
+        failure = self._check_node_identity()
+        if failure is not None:
+            events.send_message(self._report_fd, failure)
             return
         if self._terms.publish:
             self._ports.hold_port(self._terms.port)
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+
+        # Set up everything that accesses the job's files, which may be on a hung network mount.
         with self._exit_if_files_hang():
             self._setup_warning = run_environment.enter_job_environment(self._launch, self._terms)
             self._arch_mismatch = executables.architecture_mismatch(self._launch, self._inherited_variables)
-            may_skip = self._arch_mismatch and self._terms.skips_foreign
-            # The node's own Python cannot stand in for that of a virtual environment.
-            if may_skip and (
-                self._terms.needs_venv
-                or not executables.has_runnable_alternative_on_path(self._launch, self._inherited_variables)
-            ):
-                events.send_message(
-                    self._report_fd, end_with_error(Refused(self._arch_mismatch)).replace(is_foreign=True)
-                )
+            if self._should_reject_architecture():
+                rejection = end_with_error(Refused(self._arch_mismatch)).replace(is_foreign=True)
+                events.send_message(self._report_fd, rejection)
                 return
             self._terminal_use = self._hooks.set_up_process()
+
         processes.become_subreaper()
         with self._inbox.capture_signals((*events.TERMINATING_SIGNALS, "SIGCHLD")):
-            start_daemon_thread(lambda: self._read_parent_messages(orders))
+            start_daemon_thread(lambda: self._read_parent_messages(request_fd))
             start_daemon_thread(lambda: self._agent.keep_renewing(self._lease))
             while not self._run_iteration():
                 pass
             self._release_and_report_end()
+
+    def _should_reject_architecture(self) -> bool:
+        """Returns True if the program is built for another processor, and the job should try a different node."""
+        if not (self._arch_mismatch and self._terms.skips_foreign):
+            return False
+        # A Python from PATH is no substitute for the Python of the job's virtual environment.
+        if self._terms.needs_venv:
+            return True
+        return not executables.has_runnable_alternative_on_path(self._launch, self._inherited_variables)
 
     @contextlib.contextmanager
     def _exit_if_files_hang(self) -> Generator[None]:
@@ -297,10 +313,15 @@ class _KeeperLoop:
             timer_thread.join()
 
     def _check_node_identity(self) -> CopyEnded | None:
-        """Two machines can have one name, and the agent of the wrong one would forward each renewal."""
+        """Returns a failure report unless this machine is the node of the claim. Also reads the node's port range.
+
+        Two machines can have the same name, so ssh may have reached the wrong machine. Renewing the claim would not
+        reveal the mistake, because that machine's agent would forward each renewal to the right node.
+        """
         node = self._launch.node_name
         try:
-            if (status := self._agent.call("status", {}, _SETUP_TIMEOUT_SECONDS))["node_id"] == self._claim.node_id:
+            status = self._agent.call("status", {}, _SETUP_TIMEOUT_SECONDS)
+            if status["node_id"] == self._claim.node_id:
                 self._ports = JobPorts(self._launch, status.get("job_ports", JOB_PORTS))
                 return None
         except ShoalError as error:
@@ -308,8 +329,12 @@ class _KeeperLoop:
         return end_with_error(TryAgain(f"ssh to {node} leads to another machine"), skip=True).replace(is_elsewhere=True)
 
     def _handle_agent_replaced(self) -> None:
-        """The new agent knows nothing of the claim, and holds its grants back only until the command is dead."""
-        self._is_agent_replaced, self._lease.notice_seconds = True, 0.0
+        """Marks the claim as lost after the agent has restarted without its state, so the command is killed at once.
+
+        The new agent does not know the claim, and postpones granting resources only until the command is dead.
+        """
+        self._is_agent_replaced = True
+        self._lease.notice_seconds = 0.0
         self._lease.lose("its agent has come back without its state")
 
     def _wake_loop(self) -> None:
@@ -321,12 +346,14 @@ class _KeeperLoop:
         self._inbox.post(self, _ParentGone())
 
     def _run_iteration(self) -> bool:
-        """Handles one event, and all that is due. Returns True at the end."""
-        seconds = min(self._deadlines.next_step_at(), self._memory.poll_at) - time.monotonic()
+        """Waits for one event or deadline, and performs the steps that are due. Returns True once the job is over."""
+        timeout_s = min(self._deadlines.next_step_at(), self._memory.poll_at) - time.monotonic()
         if self._command is not None:
-            seconds = min(seconds, self._command.poll_seconds)
-        source, message = self._inbox.next_event(seconds)
-        if self._worker is not None:  # before a cancel, whose drain depends on it
+            timeout_s = min(timeout_s, self._command.poll_seconds)
+        source, message = self._inbox.next_event(timeout_s)
+
+        # Record the server's health before any cancellation, because only a server that may have clients is drained.
+        if self._worker is not None:
             self._deadlines.record_health(may_serve=self._worker.may_serve)
             if self._worker.is_unused:
                 self._deadlines.record_worker_unused(time.monotonic(), self._worker.round_trip_s)
@@ -334,9 +361,11 @@ class _KeeperLoop:
         self._handle_message(message, time.monotonic(), is_from_parent=source is self)
         if self._command is not None:
             self._poll_command(self._command)
-            # A refusal waits for the start: without one, the queue would try for ever.
+            # Act on a server's failure, such as a refused publication, only after the command has started. The job
+            # queue would retry for ever a job that fails before its start.
             if self._worker is not None and self._worker.failure:
                 self._deadlines.begin_stop(time.monotonic(), FAILED, self._worker.failure)
+
         steps = self._deadlines.take_due_steps(time.monotonic())
         if self._command is not None:
             for step in steps:
@@ -346,7 +375,12 @@ class _KeeperLoop:
         return KeeperStep.FINISH in steps
 
     def _poll_lease(self, now: float) -> None:
-        lease, deadlines = self._lease, self._deadlines
+        """Applies what the agent last reported of the claim: its time limit, a cancellation, a shutdown or its loss.
+
+        After the claim's first renewal, it tells the parent process that the command is ready to start.
+        """
+        lease = self._lease
+        deadlines = self._deadlines
         deadlines.claim_ends_at = lease.limit
         deadlines.time_s = lease.time_s or deadlines.time_s
         if lease.stray_gpus and not self._has_warned_of_stray_gpus:
@@ -355,17 +389,22 @@ class _KeeperLoop:
         if lease.is_cancelled:
             deadlines.begin_stop(now, CANCELLED)
         if lease.shutdown:
-            deadlines.record_shutdown(now, why := f"{self._launch.node_name} is shutting down")
+            reason = f"{self._launch.node_name} is shutting down"
+            deadlines.record_shutdown(now, reason)
             if lease.shutdown == "kill":
-                deadlines.record_claim_lost(now, why, notice_s=0.0)
+                deadlines.record_claim_lost(now, reason, notice_s=0.0)
         if self._claim.lost.is_set():
             deadlines.record_claim_lost(now, f"{self._claim.lost_reason}", lease.notice_seconds)
         elif lease.is_renewed and not (self._has_reported_ready or deadlines.is_ending):
-            self._has_reported_ready = True
-            port = self._ports.find_free_port(1) if self._launch.cluster_host else 0
-            events.send_message(self._report_fd, CopyReady(master_port=port, warning=self._setup_warning))
-            if self._terms.publish:
-                self._ensure_worker_published(self._ports.held_port)
+            self._report_ready()
+
+    def _report_ready(self) -> None:
+        """Tells the parent process that the command can start. If the command is a server, also publishes it."""
+        self._has_reported_ready = True
+        master_port = self._ports.find_free_port(1) if self._launch.cluster_host else 0
+        events.send_message(self._report_fd, CopyReady(master_port=master_port, warning=self._setup_warning))
+        if self._terms.publish:
+            self._ensure_worker_published(self._ports.held_port)
 
     def _ensure_worker_published(self, port: int) -> PublishedWorker:
         if self._worker is None:
@@ -408,28 +447,26 @@ class _KeeperLoop:
             case _:
                 pass
 
-    def _start_command(self, order: StartCopy) -> None:
+    def _start_command(self, request: StartCopy) -> None:
+        """Starts the job's command, reports the start to the parent process, and begins to monitor the command.
+
+        If the command cannot be started, it stops the job with the cause `LOST`, so that another node can be tried.
+        """
         launch = self._launch
         try:
             port = self._ports.hold_port(self._terms.port) if self._terms.publish else self._ports.find_free_port(0)
         except ShoalError as error:
             self._deadlines.begin_stop(time.monotonic(), LOST, error.message)
             return
-        network = run_environment.network_variables(launch, self._inherited_variables, port, order.master_port)
+        network_variables = run_environment.network_variables(
+            launch, self._inherited_variables, port, request.master_port
+        )
         if self._terms.publish:
-            launch = launch.with_port(network[b"SHOAL_PORT"])
+            launch = launch.with_port(network_variables[b"SHOAL_PORT"])
+
         try:
-            environment = launch.build_environment(self._inherited_variables) | network
-            if self._hooks.is_detached:  # Python would hold its output back from a file, and lose it at a signal
-                environment.setdefault(b"PYTHONUNBUFFERED", b"1")
-            if self._terms.has_tmpdir:
-                environment[b"SHOAL_TMPDIR"] = self._tmpdir = run_environment.make_tmpdir(environment)
-            started = CopyStarted(
-                at=time.time(), keeper=processes.process_fingerprint(os.getpid()), log=self._hooks.log_span()
-            )
-            if self._hooks.is_detached:
-                edited = run_environment.script_if_edited(self._terms, launch.directory)
-                started = started.replace(edited_script=edited, tmpdir=self._tmpdir)
+            environment = self._prepare_environment(launch, network_variables)
+            started = self._build_start_report(launch)
             self._hooks.record_status(started)
             launch = self._hooks.finalize_launch(launch)
             self._command = RunningCommand(
@@ -443,6 +480,7 @@ class _KeeperLoop:
         except OSError as error:
             self._deadlines.begin_stop(time.monotonic(), LOST, f"{error.strerror}")
             return
+
         events.send_message(self._report_fd, started)
         self._hooks.watch_log(lambda span: events.send_message(self._report_fd, started.replace(log=span)))
         self._deadlines.record_start(time.monotonic())
@@ -451,48 +489,74 @@ class _KeeperLoop:
             knows_port = any(b"%d" % port in word or b"SHOAL_PORT" in word for word in launch.arguments)
             self._ensure_worker_published(port).start_health_checks(port, knows_port=knows_port)
 
+    def _prepare_environment(self, launch: CopyLaunch, network_variables: Variables) -> dict[bytes, bytes]:
+        """Returns the command's environment variables, and creates its temporary directory if the job asks for one."""
+        environment = {**launch.build_environment(self._inherited_variables), **network_variables}
+        # A detached job writes to a file. Python would buffer that output, and lose it when killed by a signal.
+        if self._hooks.is_detached:
+            environment.setdefault(b"PYTHONUNBUFFERED", b"1")
+        if self._terms.has_tmpdir:
+            self._tmpdir = run_environment.make_tmpdir(environment)
+            environment[b"SHOAL_TMPDIR"] = self._tmpdir
+        return environment
+
+    def _build_start_report(self, launch: CopyLaunch) -> CopyStarted:
+        started = CopyStarted(
+            at=time.time(), keeper=processes.process_fingerprint(os.getpid()), log=self._hooks.log_span()
+        )
+        if self._hooks.is_detached:
+            edited_script = run_environment.script_if_edited(self._terms, launch.directory)
+            started = started.replace(edited_script=edited_script, tmpdir=self._tmpdir)
+        return started
+
     def _perform_step(self, step: KeeperStep, command: RunningCommand) -> None:
+        """Performs one step of stopping the command, which `CommandDeadlines` has found to be due.
+
+        "Spared" processes are those whose SIGTERM is postponed, because a program needs them while it saves its work.
+        """
+        stop_signals = command.stop_signals
         match step:
             case KeeperStep.WARN:
-                if (number := getattr(signal, self._terms.warning_signal, None)) is not None:
-                    command.stop_signals.warn_of_time_limit(
-                        command.find_processes(), number, shell_only=self._terms.warns_shell
+                warning_signal = getattr(signal, self._terms.warning_signal, None)
+                if warning_signal is not None:
+                    stop_signals.warn_of_time_limit(
+                        command.find_processes(), warning_signal, shell_only=self._terms.warns_shell
                     )
             case KeeperStep.WITHDRAW:
                 self._withdraw_worker()
             case KeeperStep.COUNT_REQUESTS:
-                self._deadlines.record_requests_in_flight(
-                    self._worker.requests_in_flight(command.idle_seconds()) if self._worker else 0
-                )
+                request_count = self._worker.requests_in_flight(command.idle_seconds()) if self._worker else 0
+                self._deadlines.record_requests_in_flight(request_count)
             case KeeperStep.TERMINATE:
                 self._terminate_command(command)
             case KeeperStep.TERMINATE_SPARED | KeeperStep.END_SPARING:
-                is_late = step is KeeperStep.END_SPARING
-                command.stop_signals.terminate_spared(command.find_processes(), time.monotonic(), all_helpers=is_late)
+                all_helpers = step is KeeperStep.END_SPARING
+                stop_signals.terminate_spared(command.find_processes(), time.monotonic(), all_helpers=all_helpers)
             case KeeperStep.TERMINATE_OTHERS:
-                command.stop_signals.terminate_unsignalled(command.find_processes(), self._deadlines.forwarded_signal)
+                stop_signals.terminate_unsignalled(command.find_processes(), self._deadlines.forwarded_signal)
                 command.resume_processes()
             case KeeperStep.KILL:
-                command.stop_signals.kill(command.find_processes(), time.monotonic())
+                stop_signals.kill(command.find_processes(), time.monotonic())
             case KeeperStep.FINISH:
                 command.pipes.flush()
                 if command.containers.may_survive:
                     _warn_in_background(_CONTAINER_SURVIVES_WARNING.format(node=self._launch.node_name)).join(
                         _WARNING_TIMEOUT_SECONDS
                     )
-        if (
-            step in (KeeperStep.TERMINATE, KeeperStep.TERMINATE_SPARED, KeeperStep.END_SPARING)
-            and command.stop_signals.spared_pids
-        ):
+
+        # If some processes have not been sent SIGTERM yet, schedule the next check of them.
+        may_spare_processes = step in (KeeperStep.TERMINATE, KeeperStep.TERMINATE_SPARED, KeeperStep.END_SPARING)
+        if may_spare_processes and stop_signals.spared_pids:
             self._deadlines.record_spared_processes(time.monotonic())
 
     def _terminate_command(self, command: RunningCommand) -> None:
+        """Sends the first SIGTERM, and warns the user if it goes to processes that the finished command left behind."""
         if self._deadlines.left_processes and command.containers.is_only_engine_left(command.find_processes()):
             self._deadlines.left_processes = False
-        if self._deadlines.left_processes and not self._hooks.is_detached:  # a log may be a job's result
-            _warn_in_background(LEFTOVER_PROCESSES_WARNING).join(
-                _WARNING_TIMEOUT_SECONDS
-            )  # the keeper may exit right after this step
+        # Do not write this warning into a detached job's log, because the log may be the job's result.
+        if self._deadlines.left_processes and not self._hooks.is_detached:
+            # Wait briefly for the warning to be written, because this process may exit right after this step.
+            _warn_in_background(LEFTOVER_PROCESSES_WARNING).join(_WARNING_TIMEOUT_SECONDS)
         command.stop_signals.terminate(command.find_processes())
         command.resume_processes()
 
@@ -501,34 +565,55 @@ class _KeeperLoop:
             self._worker.withdraw()
 
     def _release_and_report_end(self) -> None:
-        """Releases the claim now, so that the caller's next command finds it free. The agent may be slow to answer."""
+        """Releases the claim, stores the job's result, and then reports the result to the parent process.
+
+        The release comes before the report, so that the user's next command finds the resources free.
+        """
         self._withdraw_worker()
         self._ports.release()
         end = self._build_end_report().replace(log=self._hooks.log_span())
+        # Store a first version of the result now, because the agent may be slow to respond to the release.
         with contextlib.suppress(OSError):
             self._hooks.record_status(end)
-        if released := self._release_claim():
-            end = end.replace(
-                peak_gpu_mb=released.get("peak_gpu_memory_mb"),
-                strayed=stray_gpu_warning(released.get("stray_gpus") or ()),
-            )
-            if end.cause == CANCELLED and self._terms.is_on_demand:
-                end = end.replace(reason=self._fetch_cancel_reason())
-                if end.reason and self._worker is not None and self._worker.misconfiguration_message:  # a failed load
-                    end = end.replace(cause=FAILED, reason=self._worker.misconfiguration_message)
+        release_response = self._release_claim()
+        if release_response:
+            end = self._add_agent_details(end, release_response)
         is_stored = self._try_store_end(end)
         if self._tmpdir:
             run_environment.remove_tmpdir(self._tmpdir)
         events.send_message(self._report_fd, end)
-        # The parent may be gone. As long as this process lives, the next runner waits for the result.
-        # An agent that is away would come back with the claim, and deny a replacement its GPUs for the whole lease.
-        awaits_agent = released is None and self._hooks.is_detached and not self._deadlines.is_shutting_down
-        give_up = time.monotonic() + _GIVE_UP_SECONDS
-        while (awaits_agent or not is_stored) and time.monotonic() < give_up:
-            if self._inbox.next_event(_RETRY_SECONDS)[1] == ForwardSignal(name="SIGTERM"):
-                give_up = 0.0
+
+        # If the agent did not respond, a detached job retries the release. Otherwise the agent would restart with the
+        # claim, and withhold the GPUs from a replacement job until the lease expires.
+        must_release = release_response is None and self._hooks.is_detached and not self._deadlines.is_shutting_down
+        self._retry_store_and_release(end, is_stored=is_stored, must_release=must_release)
+
+    def _add_agent_details(self, end: CopyEnded, release_response: Mapping[str, Any]) -> CopyEnded:
+        """Returns the job's result with its measured GPU usage and, for a cancelled on-demand server, the reason."""
+        end = end.replace(
+            peak_gpu_mb=release_response.get("peak_gpu_memory_mb"),
+            strayed=stray_gpu_warning(release_response.get("stray_gpus") or ()),
+        )
+        if end.cause == CANCELLED and self._terms.is_on_demand:
+            end = end.replace(reason=self._fetch_cancel_reason())
+            # If the node stopped a misconfigured server that never became ready, report a failure to load.
+            if end.reason and self._worker is not None and self._worker.misconfiguration_message:
+                end = end.replace(cause=FAILED, reason=self._worker.misconfiguration_message)
+        return end
+
+    def _retry_store_and_release(self, end: CopyEnded, *, is_stored: bool, must_release: bool) -> None:
+        """Retries storing the result and releasing the claim, until both are done, SIGTERM arrives or time runs out.
+
+        The parent process may have exited, and so missed the result. Its successor waits for the stored result as long
+        as this process is alive.
+        """
+        give_up_at = time.monotonic() + _GIVE_UP_SECONDS
+        while (must_release or not is_stored) and time.monotonic() < give_up_at:
+            _, message = self._inbox.next_event(_RETRY_SECONDS)
+            if message == ForwardSignal(name="SIGTERM"):
+                give_up_at = 0.0
             is_stored = is_stored or self._try_store_end(end)
-            awaits_agent = awaits_agent and not self._claim.lost.is_set() and self._release_claim() is None
+            must_release = must_release and not self._claim.lost.is_set() and self._release_claim() is None
 
     def _fetch_cancel_reason(self) -> str:
         """Asks the agent why the claim was cancelled. Returns a text such as "evicted for chat of ann", or ""."""
@@ -558,32 +643,38 @@ class _KeeperLoop:
         return True
 
     def _build_end_report(self) -> CopyEnded:
-        command, node, cause = self._command, self._launch.node_name, self._deadlines.cause
-        if command is None:
+        """Returns the job's result: its exit code, why shoal stopped it (if it did), and its run time and memory."""
+        command = self._command
+        node = self._launch.node_name
+        cause = self._deadlines.cause
+        problem = self._deadlines.problem
+        sigterm_exit_code = SIGNAL_EXIT_BASE + signal.SIGTERM
+
+        if command is None:  # the command was never started
             if cause == LOST:
-                return end_with_error(
-                    TryAgain(f"cannot start under the claim on {node}: {self._deadlines.problem}"), skip=True
-                )
-            return CopyEnded(code=SIGNAL_EXIT_BASE + signal.SIGTERM if cause else 0, cause=cause)
-        end = CopyEnded(code=command.exit_code or 0)
+                return end_with_error(TryAgain(f"cannot start under the claim on {node}: {problem}"), skip=True)
+            return CopyEnded(code=sigterm_exit_code if cause else 0, cause=cause)
+
+        # Choose the exit code. A command that shoal stopped for a cause, or that requeued its job, never reports 0.
         if cause == LOST:
-            end = end_with_error(
-                TryAgain(f"the claim on {node} was lost, so the command was ended: {self._deadlines.problem}")
-            )
+            end = end_with_error(TryAgain(f"the claim on {node} was lost, so the command was ended: {problem}"))
+        elif cause == TIMEOUT:
+            end = CopyEnded(code=TIMEOUT_EXIT_CODE)
         elif cause:
-            end = CopyEnded(
-                code=TIMEOUT_EXIT_CODE if cause == TIMEOUT else end.code or SIGNAL_EXIT_BASE + signal.SIGTERM
-            )
+            end = CopyEnded(code=command.exit_code or sigterm_exit_code)
         elif self._tmpdir and os.path.exists(os.path.join(self._tmpdir, REQUEUE_MARKER_FILE.encode())):
-            end = CopyEnded(code=end.code or 1)
-        reason = self._deadlines.problem if cause == FAILED else ""
-        end = end.replace(
-            cause=cause, reason=reason, time_s=self._lease.time_s, left_processes=self._deadlines.left_processes
-        )
+            end = CopyEnded(code=command.exit_code or 1)
+        else:
+            end = CopyEnded(code=command.exit_code or 0)
+
+        # A lack of memory can explain the exit code only if the command exited by itself or failed as a server.
+        failure_code = end.code if cause in ("", FAILED) else 0
         return end.replace(
+            cause=cause,
+            reason=problem if cause == FAILED else "",
+            time_s=self._lease.time_s,
+            left_processes=self._deadlines.left_processes,
             wall_ms=command.wall_ms,
             peak_mb=max(command.peak_mb, self._memory.peak_resident_mb),
-            memory_warning=self._memory.overrun_warning(
-                end.code if cause in ("", FAILED) else 0, node, time.monotonic()
-            ),
+            memory_warning=self._memory.overrun_warning(failure_code, node, time.monotonic()),
         )

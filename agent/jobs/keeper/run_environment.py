@@ -52,17 +52,22 @@ def working_directory() -> bytes:
 
 
 def capture_caller_terms(program: bytes, directory: bytes, variables: Variables) -> JobTerms:
-    """Returns the terms under which this process would run the program itself."""
-    soft = {name: resource.getrlimit(getattr(resource, name))[0] for name in _RLIMIT_NAMES}
-    limits = {name: _UNLIMITED if limit == resource.RLIM_INFINITY else limit for name, limit in soft.items()}
+    """Returns run options with this process's umask and soft resource limits, and the program's virtual environment."""
+    soft_limits = {name: resource.getrlimit(getattr(resource, name))[0] for name in _RLIMIT_NAMES}
+    limits = {name: _UNLIMITED if limit == resource.RLIM_INFINITY else limit for name, limit in soft_limits.items()}
     if sys.platform == "darwin":
-        del limits["RLIMIT_NPROC"]  # Linux would count each thread against it
-        if limits["RLIMIT_NOFILE"] == _MACOS_OPEN_FILES:  # not the user's choice, and too few for a data loader
+        # Drop the process limit of macOS, because a Linux node would also count every thread against it.
+        del limits["RLIMIT_NPROC"]
+        # Drop the default limit on open files. The user did not choose it, and it is too low for a data loader.
+        if limits["RLIMIT_NOFILE"] == _MACOS_OPEN_FILES:
             del limits["RLIMIT_NOFILE"]
-    active = variables.get(b"VIRTUAL_ENV") or variables.get(b"CONDA_PREFIX") or b""
-    root = os.path.dirname(os.path.dirname(find_executable(program, directory, variables)))
-    is_venv = bool(root) and (root == active.rstrip(b"/") or os.path.exists(root + b"/pyvenv.cfg"))
-    return JobTerms(umask=_current_umask(), limits=limits, venv=root if is_venv else active, needs_venv=is_venv)
+
+    active_venv = variables.get(b"VIRTUAL_ENV") or variables.get(b"CONDA_PREFIX") or b""
+    # A program in a virtual environment has the path PREFIX/bin/PROGRAM.
+    prefix = os.path.dirname(os.path.dirname(find_executable(program, directory, variables)))
+    is_in_venv = bool(prefix) and (prefix == active_venv.rstrip(b"/") or os.path.exists(prefix + b"/pyvenv.cfg"))
+    venv = prefix if is_in_venv else active_venv
+    return JobTerms(umask=_current_umask(), limits=limits, venv=venv, needs_venv=is_in_venv)
 
 
 def with_script_checksum(terms: JobTerms, words: Iterable[bytes], directory: bytes) -> JobTerms:
@@ -112,9 +117,8 @@ def enter_job_environment(launch: CopyLaunch, terms: JobTerms) -> str:
     try:
         os.chdir(launch.directory)
     except OSError as error:
-        message = (
-            f"the working directory {os.fsdecode(launch.directory)} {_describe_path_error(error)} on {launch.node_name}"
-        )
+        directory = os.fsdecode(launch.directory)
+        message = f"the working directory {directory} {_describe_path_error(error)} on {launch.node_name}"
         raise classify_file_error(message, error, _DIRECTORY_HINT) from None
     if terms.umask is not None:
         os.umask(terms.umask)
@@ -144,32 +148,36 @@ def classify_file_error(message: str, error: OSError, hint: str | None = None) -
 
 
 def apply_rlimits(terms: JobTerms) -> None:
-    """Sets the caller's soft limits, as far as the hard limits of this node allow."""
+    """Sets the soft resource limits that the job was submitted with, capped at this node's hard limits."""
     for name, wanted in (terms.limits or {}).items():
         with contextlib.suppress(AttributeError, OSError, ValueError):
-            hard = resource.getrlimit(number := getattr(resource, name))[1]
-            is_above = wanted == _UNLIMITED or resource.RLIM_INFINITY != hard < wanted
-            resource.setrlimit(number, (hard if is_above else wanted, hard))
+            resource_id = getattr(resource, name)
+            _, hard = resource.getrlimit(resource_id)
+            is_capped = wanted == _UNLIMITED or (hard != resource.RLIM_INFINITY and wanted > hard)
+            resource.setrlimit(resource_id, (hard if is_capped else wanted, hard))
 
 
 def make_tmpdir(environment: Variables) -> bytes:
-    """Makes a private directory in the job's TMPDIR, or in /tmp if this node lacks that. Raises OSError."""
-    name, given = b"shoal-job-" + os.urandom(8).hex().encode(), environment.get(b"TMPDIR", b"")
-    is_usable = os.path.isabs(given) and os.access(given, os.W_OK | os.X_OK)
-    os.mkdir(path := os.path.join(given if is_usable else b"/tmp", name), 0o700)
+    """Creates a private directory in the job's TMPDIR, or in /tmp if TMPDIR is unusable here. Raises OSError."""
+    name = b"shoal-job-" + os.urandom(8).hex().encode()
+    tmpdir = environment.get(b"TMPDIR", b"")
+    is_usable = os.path.isabs(tmpdir) and os.access(tmpdir, os.W_OK | os.X_OK)
+    path = os.path.join(tmpdir if is_usable else b"/tmp", name)
+    os.mkdir(path, 0o700)
     return path
 
 
 def remove_tmpdir(path: bytes) -> None:
-    """Removes also what a job has made read-only, as copies of a data set often are."""
+    """Removes a job's temporary directory, including read-only subdirectories, which copied data sets often have."""
     if os.path.islink(path):
         return
-    for directory, inner, _ in os.walk(path):
-        for each in (os.path.join(directory, name) for name in inner):
-            if not os.path.islink(each):
+    for directory, subdirectory_names, _ in os.walk(path):
+        for name in subdirectory_names:
+            subdirectory = os.path.join(directory, name)
+            if not os.path.islink(subdirectory):
                 with contextlib.suppress(OSError):
-                    os.chmod(each, 0o700)
-    import shutil  # slow to import, and only scripts for Slurm need it
+                    os.chmod(subdirectory, 0o700)
+    import shutil  # imported here because the import is slow, and only Slurm scripts have a temporary directory
 
     shutil.rmtree(path, ignore_errors=True)
 
@@ -194,28 +202,32 @@ def _interface_with_address(host: str) -> bytes:
     """
     if sys.platform != "linux":
         return psutil_fallback.interface_with_address(host)
-    # An IPv4 address lies at byte 4 of its sockaddr, and an IPv6 address at byte 8.
-    family, offset = (socket.AF_INET6, 8) if ":" in host else (socket.AF_INET, 4)
+    # `address_offset` is the position of the IP address within a `sockaddr_in6` or `sockaddr_in`.
+    family, address_offset = (socket.AF_INET6, 8) if ":" in host else (socket.AF_INET, 4)
     try:
-        wanted = socket.inet_pton(family, host.partition("%")[0])
+        packed_host = socket.inet_pton(family, host.partition("%")[0])
         import ctypes
     except (OSError, ImportError):  # Python can be built without ctypes
         return b""
 
     class InterfaceAddress(ctypes.Structure):
+        """The leading fields of `struct ifaddrs`, an entry in the linked list that getifaddrs(3) returns."""
+
         _fields_ = (
             ("next", ctypes.c_void_p), ("name", ctypes.c_char_p), ("flags", ctypes.c_uint), ("address", ctypes.c_void_p)
         )  # fmt: skip
 
-    libc, first = ctypes.CDLL(None), ctypes.c_void_p()
-    if libc.getifaddrs(ctypes.byref(first)):
+    libc = ctypes.CDLL(None)
+    list_head = ctypes.c_void_p()
+    if libc.getifaddrs(ctypes.byref(list_head)):
         return b""
-    name, at = b"", first.value
-    while at and not name:
-        entry = InterfaceAddress.from_address(at)
-        is_of_family = entry.address and ctypes.c_ushort.from_address(entry.address).value == family
-        if is_of_family and ctypes.string_at(entry.address + offset, len(wanted)) == wanted:
+    name = b""
+    entry_pointer = list_head.value
+    while entry_pointer and not name:
+        entry = InterfaceAddress.from_address(entry_pointer)
+        has_same_family = entry.address and ctypes.c_ushort.from_address(entry.address).value == family
+        if has_same_family and ctypes.string_at(entry.address + address_offset, len(packed_host)) == packed_host:
             name = entry.name
-        at = entry.next
-    libc.freeifaddrs(first)
+        entry_pointer = entry.next
+    libc.freeifaddrs(list_head)
     return name

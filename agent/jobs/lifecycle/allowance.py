@@ -17,28 +17,41 @@ import math
 
 from ..model.plain import PlainValue
 
-# Parts of the node's memory: with this much available, memory is plentiful; a job without a claim may grow by the
-# margin at any time; and a change below the noise is no change.
-_PLENTIFUL_FRACTION, _MARGIN_FRACTION, _NOISE_FRACTION = 0.25, 0.02, 0.002
-# Seconds without growth after which a job may keep its memory. Some nodes never have plenty.
+# Memory counts as plentiful while at least this fraction of the node's memory is available.
+_PLENTIFUL_FRACTION = 0.25
+# The fraction of the node's memory by which a job that has claimed no memory may always grow without penalty.
+_MARGIN_FRACTION = 0.02
+# Changes in memory use below this fraction of the node's memory are ignored as noise.
+_NOISE_FRACTION = 0.002
+# Seconds without growth after which a job's memory use is accepted as normal. Some nodes never have plenty of free
+# memory, so jobs there have no other way to earn an allowance.
 _PLATEAU_SECONDS = 600.0
-# The least part of its age for which a job must not grow. Otherwise a leak in each epoch would earn every step.
+# The minimum fraction of its age that a job must go without growth before its memory use is accepted as normal.
+# Without this rule, a job that leaks once in each epoch would have every increase accepted.
 _PLATEAU_AGE_FRACTION = 0.25
 _MAX_OOM_SCORE = 1000
-# The least seconds between two regular measurements. The kernel's own peak covers only the largest single process.
+# Minimum number of seconds between two regular measurements of a job's memory. The measurements are needed because the
+# peak that the kernel reports covers only the largest single process.
 MEASURE_SECONDS = 2.0
-# The parts of a core for measuring a job that changes, and a steady one. A large job has long page tables to read.
-_CPU_BUDGET, _STEADY_CPU_BUDGET = 0.01, 0.0005
-# A job is steady while its size changes by less than this part. It is still measured after the given seconds.
-_STEADY_TOLERANCE, _MAX_STEADY_INTERVAL_SECONDS = 0.01, 120.0
-# A job is measured early when this part of the available memory has gone.
+# The fraction of a core to spend on measuring a job whose size changes. A large job has long page tables to read.
+_CPU_BUDGET = 0.01
+# The fraction of a core to spend on measuring a job whose size is steady.
+_STEADY_CPU_BUDGET = 0.0005
+# A job counts as steady while its memory use changes by less than this fraction.
+_STEADY_TOLERANCE = 0.01
+# The CPU budget for steady jobs may stretch the interval between two measurements to at most this many seconds.
+_MAX_STEADY_INTERVAL_SECONDS = 120.0
+# A job is measured ahead of schedule when the node's available memory has dropped by this fraction.
 _DROP_FRACTION = 1 / 3
-# Early measurements that may exceed the budget in a row. This many drops lead from an empty node to a full one.
+# Number of consecutive unscheduled measurements that may exceed the CPU budget. It is enough to follow a node from
+# empty to full, with one measurement each time that the available memory drops by a third.
 _EARLY_MEASUREMENT_BURST = 15
-# The fastest allocation that polling is meant to follow.
+# The fastest rate of memory allocation that polling is designed to keep up with.
 _MAX_ALLOCATION_MB_PER_SECOND = 2500
-# The shortest pauses between two polls, for a job that changes and for a steady one.
-_POLL_SECONDS, _STEADY_POLL_SECONDS = 0.1, 1.0
+# Minimum number of seconds between two polls of the node's memory, while the job's size changes.
+_POLL_SECONDS = 0.1
+# Minimum number of seconds between two polls of the node's memory, while the job's size is steady.
+_STEADY_POLL_SECONDS = 1.0
 
 
 class NodeMemory(PlainValue):
@@ -69,28 +82,43 @@ class Allowance:
     """Tracks how much memory a job may use before it becomes the OOM killer's preferred victim."""
 
     def __init__(self, claimed_mb: int) -> None:
-        self._claimed_mb, self._earned_mb = claimed_mb, 0.0
-        self._plateau_mb, self._plateau_since, self._first_measured_at = 0, math.inf, math.inf
+        self._claimed_mb = claimed_mb
+        self._earned_mb = 0.0
+        """The memory that the job may keep although it has claimed none. This value never decreases."""
+        self._plateau_mb = 0
+        """The memory use against which growth is detected. The job has not grown beyond it since `_plateau_since`."""
+        self._plateau_since = math.inf
+        self._first_measured_at = math.inf
 
     def record_usage(self, job: JobMemory, node: NodeMemory, now: float) -> None:
+        """Raises the job's allowance to cover memory that it took while memory was plentiful, or has held for long."""
         self._first_measured_at = min(self._first_measured_at, now)
-        # Memory may have become scarce between two measurements. The job took all but the shortage before that.
+        # Memory may have become scarce between two measurements. Assume that the job allocated everything except the
+        # node's current shortage while memory was still plentiful.
         self._earned_mb = max(self._earned_mb, job.used_mb - node.shortage_mb)
-        if job.used_mb > self._plateau_mb + _NOISE_FRACTION * node.total_mb:
-            self._plateau_mb, self._plateau_since = job.used_mb, now
-        elif now >= self._plateau_since + max(
-            _PLATEAU_SECONDS, _PLATEAU_AGE_FRACTION * (now - self._first_measured_at)
-        ):
+
+        has_grown = job.used_mb > self._plateau_mb + _NOISE_FRACTION * node.total_mb
+        required_plateau_s = max(_PLATEAU_SECONDS, _PLATEAU_AGE_FRACTION * (now - self._first_measured_at))
+        if has_grown:
+            self._start_plateau(job, now)
+        elif now >= self._plateau_since + required_plateau_s:
             self._earned_mb = max(self._earned_mb, job.used_mb)
-            self._plateau_mb, self._plateau_since = job.used_mb, now
+            self._start_plateau(job, now)
+
+    def _start_plateau(self, job: JobMemory, now: float) -> None:
+        """Starts a new period in which the job's memory use is watched for growth."""
+        self._plateau_mb = job.used_mb
+        self._plateau_since = now
 
     def oom_score(self, job: JobMemory, node: NodeMemory) -> int | None:
         """Returns the `oom_score_adj` for the job's processes, or None if the job uses no more memory than it may."""
-        excess_mb = job.used_mb - (self._claimed_mb or self._earned_mb + _MARGIN_FRACTION * node.total_mb)
+        allowance_mb = self._claimed_mb or self._earned_mb + _MARGIN_FRACTION * node.total_mb
+        excess_mb = job.used_mb - allowance_mb
         if excess_mb <= 0:
             return None
-        allowed_part = max(0, job.largest_mb - excess_mb) / (node.total_mb + node.swap_mb)
-        return _MAX_OOM_SCORE - int(_MAX_OOM_SCORE * allowed_part)
+        # The kernel adds a process's whole size to this score. Subtract the allowed part, so only the excess counts.
+        allowed_fraction = max(0, job.largest_mb - excess_mb) / (node.total_mb + node.swap_mb)
+        return _MAX_OOM_SCORE - int(_MAX_OOM_SCORE * allowed_fraction)
 
 
 class MeasuringSchedule:
@@ -104,9 +132,16 @@ class MeasuringSchedule:
     """
 
     def __init__(self, now: float) -> None:
-        self._measured_at, self._measurement_cpu_s, self._is_steady = now, 0.0, False
-        self._most_available_mb = self._used_mb = self._rss = 0
-        self._bucket_full_at = now  # the time at which the token bucket of the early measurements is full again
+        self._measured_at = now
+        self._measurement_cpu_s = 0.0
+        """The CPU seconds that the latest measurement took."""
+        self._is_steady = False
+        self._most_available_mb = 0
+        """The highest value of the node's available memory since the latest measurement."""
+        self._used_mb = 0
+        self._rss = 0
+        self._bucket_full_at = now
+        """The time at which the token bucket that limits unscheduled measurements is full again."""
 
     def should_measure(self, node: NodeMemory, rss: int, now: float) -> bool:
         """Returns True if a regular measurement is due, or if available memory fell sharply and CPU budget remains."""
@@ -121,8 +156,11 @@ class MeasuringSchedule:
         if now < self._next_regular_measurement_at():
             self._bucket_full_at = max(self._bucket_full_at, now) + cpu_s / _CPU_BUDGET
         self._is_steady = math.isclose(used_mb, self._used_mb, rel_tol=_STEADY_TOLERANCE, abs_tol=1)
-        self._most_available_mb, self._used_mb, self._rss = node.available_mb, used_mb, rss
-        self._measured_at, self._measurement_cpu_s = now, cpu_s
+        self._most_available_mb = node.available_mb
+        self._used_mb = used_mb
+        self._rss = rss
+        self._measured_at = now
+        self._measurement_cpu_s = cpu_s
 
     def next_poll_at(self, node: NodeMemory, now: float) -> float:
         """Returns the time of the next poll. The less memory is available, the sooner a job could exhaust it."""

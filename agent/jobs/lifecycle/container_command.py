@@ -43,39 +43,44 @@ class ContainerCommand(PlainValue):
 
 
 def parse_container_command(words: Sequence[str]) -> ContainerCommand | None:
-    """Returns the parsed command, or None unless it runs or creates a container."""
-    if not words or (engine := os.path.basename(words[0])) not in ("docker", "podman"):
+    """Parses `docker|podman [OPTIONS] [container] run|create [OPTIONS] ...`. Returns None for any other command."""
+    if not words:
         return None
-    _, at = _read_options(words, 1)
-    client = words[:at]
-    if at < len(words) and words[at] == "container":
-        at += 1
-    if at == len(words) or words[at] not in ("run", "create"):
+    engine = os.path.basename(words[0])
+    if engine not in ("docker", "podman"):
         return None
-    options, _ = _read_options(words, at + 1)
-    return ContainerCommand(engine=engine, client=client, verb=words[at], options=options, options_at=at + 1)
+    _, index = _read_options(words, 1)
+    client = words[:index]
+    if index < len(words) and words[index] == "container":
+        index += 1
+    if index == len(words) or words[index] not in ("run", "create"):
+        return None
+    options, _ = _read_options(words, index + 1)
+    return ContainerCommand(engine=engine, client=client, verb=words[index], options=options, options_at=index + 1)
 
 
-def _read_options(words: Sequence[str], at: int) -> tuple[list[tuple[str, str]], int]:
-    """Returns the options that begin at this index, and the index of the first word after them."""
+def _read_options(words: Sequence[str], index: int) -> tuple[list[tuple[str, str]], int]:
+    """Parses the options that start at `index`. Returns their names and values, and the index of the next word."""
     options: list[tuple[str, str]] = []
-    while at < len(words) and words[at].startswith(("-", "$")) and words[at] != "--":
-        word = words[at]
-        at += 1
-        if word.startswith("$"):  # a script's variable, which may hold further options
+    while index < len(words) and words[index].startswith(("-", "$")) and words[index] != "--":
+        word = words[index]
+        index += 1
+        if word.startswith("$"):  # skip a shell variable, which may expand to further options
             continue
         if word.startswith("--"):
             name, _, value = word.partition("=")
-            takes_word = word == name and name not in _LONG_SWITCHES
+            takes_next_word = word == name and name not in _LONG_SWITCHES
         else:
             letter, rest = word[1:2], word[2:]
-            while letter in _SHORT_SWITCHES and rest[:1].isalpha():  # as in `-itd`
+            # Split combined short options, such as `-itd`. Only the last of them can have a value.
+            while letter in _SHORT_SWITCHES and rest[:1].isalpha():
                 options.append((f"-{letter}", "true"))
                 letter, rest = rest[0], rest[1:]
-            name, value = f"-{letter}", rest.removeprefix("=")
-            takes_word = not rest and letter not in _SHORT_SWITCHES
-        if takes_word and at < len(words) and not words[at].startswith("--"):
-            value = words[at]
-            at += 1
+            name = f"-{letter}"
+            value = rest.removeprefix("=")
+            takes_next_word = not rest and letter not in _SHORT_SWITCHES
+        if takes_next_word and index < len(words) and not words[index].startswith("--"):
+            value = words[index]
+            index += 1
         options.append((name, value or "true"))
-    return options, at
+    return options, index

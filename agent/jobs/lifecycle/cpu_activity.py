@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-# Computing means this many seconds of CPU within a window. Timers and polling loops use far less.
-_BUSY_CPU_SECONDS, _WINDOW_SECONDS = 0.045, 1.0
+# Processes count as busy if they use this many CPU seconds within one window. Timers and polling loops use far less.
+_BUSY_CPU_SECONDS = 0.045
+_WINDOW_SECONDS = 1.0
 
 
 class CpuActivity:
     """Tracks how long a set of processes has been idle, from samples of their CPU time. They start out as busy."""
 
     def __init__(self, now: float, cpu_s: float) -> None:
-        self._last_busy_at, self._window_started_at, self._window_start_cpu_s = now, now, cpu_s
+        self._last_busy_at = now
+        self._window_started_at = now
+        self._window_start_cpu_s = cpu_s
 
     def update_idle_time(self, now: float, cpu_s: float, *, is_working: bool = False) -> float:
         """Records a sample of the total CPU time, and returns the seconds since the processes were last busy.
@@ -20,5 +23,6 @@ class CpuActivity:
         if is_working or cpu_s - self._window_start_cpu_s >= _BUSY_CPU_SECONDS:
             self._last_busy_at = now
         if self._last_busy_at == now or now >= self._window_started_at + _WINDOW_SECONDS:
-            self._window_started_at, self._window_start_cpu_s = now, cpu_s
+            self._window_started_at = now
+            self._window_start_cpu_s = cpu_s
         return now - self._last_busy_at

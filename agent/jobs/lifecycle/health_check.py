@@ -47,33 +47,42 @@ def _is_loopback(host: str) -> bool:
 
 
 def locally_reachable_host(host: str, port: int) -> str:
-    """Returns where this machine reaches the server that callers reach at `host`; "" if it has no such address.
+    """Returns a local address at which to check the server that is published at `host`, or "" if there is none.
 
-    A node may have lost `host`, or a router may forward it. Neither is the server's fault.
+    `host` itself may not be local: the node may have lost that address, or a router may forward it. Neither case is
+    the server's fault, so another address on which the server listens is used.
     """
     if is_local_address(host):
         return host
-    listening = sockets.listening_hosts(port) or ["127.0.0.1"]
-    return next(filter(is_local_address, (_LOOPBACK_BY_WILDCARD.get(each, each) for each in listening)), "")
+    listening_hosts = sockets.listening_hosts(port) or ["127.0.0.1"]
+    candidates = (_LOOPBACK_BY_WILDCARD.get(address, address) for address in listening_hosts)
+    return next(filter(is_local_address, candidates), "")
 
 
 def loopback_only_address(host: str, port: int) -> str:
-    """Returns the loopback address on which the port listens, if callers of `host` cannot reach it; otherwise ""."""
+    """Detects a server that listens only on loopback, so that clients cannot reach it at `host`.
+
+    Returns the loopback address on which the server listens, or "" if the server does not have this problem.
+    """
+    # If `host` is not an address of this machine, judge by the list of listening sockets alone.
     if not is_local_address(host):
-        listening = sockets.listening_hosts(port)
-        return listening[0] if listening and all(map(_is_loopback, listening)) else ""
+        listening_hosts = sockets.listening_hosts(port)
+        return listening_hosts[0] if listening_hosts and all(map(_is_loopback, listening_hosts)) else ""
+
     if accepts_connections(host, port):
         return ""
-    loopback = next((each for each in _LOOPBACK_BY_WILDCARD.values() if accepts_connections(each, port)), "")
-    # With `docker run -p`, a proxy listens on all addresses, but gets only loopback's connections. The others are
-    # forwarded to the container, which refuses them while its server loads.
-    if loopback and any(
-        each in _LOOPBACK_BY_WILDCARD and _address_family(each) == _address_family(host)
-        for each in sockets.listening_hosts(port)
+    loopback = next((address for address in _LOOPBACK_BY_WILDCARD.values() if accepts_connections(address, port)), "")
+    if not loopback:
+        return ""
+    # A listener on all addresses is not misconfigured. With `docker run -p`, Docker's proxy accepts the connections to
+    # loopback, while all others go directly to the container, which refuses them until its server has loaded.
+    if any(
+        address in _LOOPBACK_BY_WILDCARD and _address_family(address) == _address_family(host)
+        for address in sockets.listening_hosts(port)
     ):
         return ""
-    # The server may have begun to listen a moment ago.
-    return loopback if loopback and not accepts_connections(host, port) else ""
+    # Try `host` once more, because the server may have started listening after the first attempt.
+    return "" if accepts_connections(host, port) else loopback
 
 
 def accepts_connections(host: str, port: int) -> bool:
@@ -84,15 +93,19 @@ class HealthCheck:
     """One check of a server. It passes if the server accepts a connection and, given a `path`, answers GET with 2xx."""
 
     def __init__(self, host: str, port: int, path: str = "") -> None:
-        self._host, self._port, self._path = host, port, path
+        self._host = host
+        self._port = port
+        self._path = path
         self.client_port: int = 0
         """The local port of the check's own connection, or 0 until it has connected."""
         self.status: int | None = None
         """The HTTP status code of the response, or None if none has arrived."""
 
     def run(self, timeout_s: float) -> str | None:
-        """Returns why the server does not serve, or "". Returns None if it was silent for all that time."""
-        address, path, until = format_address(self._host, self._port), self._path, time.monotonic() + timeout_s
+        """Runs the check. Returns "" if it passes, an error text if it fails, and None if it times out."""
+        address = format_address(self._host, self._port)
+        path = self._path
+        deadline = time.monotonic() + timeout_s
         try:
             with socket.socket(_address_family(self._host)) as connection:
                 connection.settimeout(timeout_s)
@@ -102,17 +115,18 @@ class HealthCheck:
                     return ""
                 request = f"GET {path} HTTP/1.1\r\nHost: {address}\r\nUser-Agent: shoal\r\nConnection: close\r\n\r\n"
                 connection.sendall(request.encode())
-                found = _STATUS_LINE.match(_read_response_start(connection, until))
+                status_match = _STATUS_LINE.match(_read_response_start(connection, deadline))
         except ConnectionRefusedError:
             return f"nothing listens on {address}"
         except TimeoutError:
             return None
         except OSError as error:
             return f"{address} cannot be reached: {error.strerror}"
-        path = path.partition("?")[0]  # all users see these texts, and a query may hold a token
-        if found is None:
+        # Omit the query string from error texts, because it may contain a token and all users can read those texts.
+        path = path.partition("?")[0]
+        if status_match is None:
             return f"{address} does not answer GET {path} in HTTP"
-        self.status = int(found[1])
+        self.status = int(status_match[1])
         return "" if self.status in _SUCCESS_STATUSES else f"{address} answers GET {path} with {self.status}"
 
 

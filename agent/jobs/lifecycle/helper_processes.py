@@ -17,7 +17,6 @@ would not distinguish them from trainers, because MPICH's ranks are connected to
 
 from __future__ import annotations
 
-import math
 import os
 import signal
 from collections.abc import Container, Iterable, Mapping
@@ -45,28 +44,39 @@ _RECENTLY_BUSY_SECONDS = 2.0
 
 
 def find_helpers(job_processes: ProcessTable, launchers: Container[int]) -> dict[int, set[int]]:
-    """Returns the pid of each helper with those of the programs that it serves. `job_processes` lists parents first."""
-    savers = {pid for pid in job_processes if pid not in launchers and may_save_on_sigterm(pid) and not _is_shell(pid)}
-    served: dict[int, set[int]] = {}
+    """Finds the helpers: processes, such as data loaders, that a program needs while it saves its work after SIGTERM.
+
+    Returns the pids of the programs that each helper serves, by the helper's pid. `job_processes` must list parents
+    first. `launchers` are the pids of programs like torchrun, whose children are not helpers.
+    """
+    saving_programs = {
+        pid for pid in job_processes if pid not in launchers and may_save_on_sigterm(pid) and not _is_shell(pid)
+    }
+    programs_by_helper: dict[int, set[int]] = {}
     for pid, process in job_processes.items():
-        parent, is_service = process.parent, processes.process_name(pid) in _SERVICE_NAMES
+        parent = process.parent
+        is_service = processes.process_name(pid) in _SERVICE_NAMES
         if parent in job_processes and parent not in launchers:
             if is_service or _runs_parents_program(pid, process) or _is_pool_helper(pid, job_processes):
-                served[pid] = served.get(parent, set()) | (savers & {parent})
-        elif is_service:  # an orphan: a data loader of the first epoch starts the service that all later epochs use
-            served[pid] = savers
-    mounts = {pid for pid in job_processes if "/dev/fuse" in processes.open_files(pid)}
-    served = {pid: programs - mounts for pid, programs in served.items()}
-    served |= {pid: job_processes.keys() - mounts for pid in mounts}
-    return {pid: programs for pid, programs in served.items() if programs}
+                # A helper serves its parent if the parent saves, and also every program that the parent serves.
+                programs_by_helper[pid] = programs_by_helper.get(parent, set()) | (saving_programs & {parent})
+        elif is_service:
+            # An orphaned service may serve any program. For example, a data loader of the first epoch starts PyTorch's
+            # shared memory manager, which all later epochs use.
+            programs_by_helper[pid] = saving_programs
+
+    # The server of a FUSE file system is a helper of every process that is not itself a FUSE server.
+    fuse_servers = {pid for pid in job_processes if "/dev/fuse" in processes.open_files(pid)}
+    programs_by_helper = {pid: programs - fuse_servers for pid, programs in programs_by_helper.items()}
+    programs_by_helper |= {pid: job_processes.keys() - fuse_servers for pid in fuse_servers}
+    return {pid: programs for pid, programs in programs_by_helper.items() if programs}
 
 
 def may_save_on_sigterm(pid: int) -> bool:
-    """Returns True if a process has a handler of SIGTERM with which it might save."""
-    return processes.handles_signal(pid, signal.SIGTERM) and processes.process_name(pid) not in (
-        _DATA_LOADER_NAME,
-        *_SERVICE_NAMES,
-    )
+    """Returns True if the process has a SIGTERM handler, and so might save its work before it exits."""
+    if not processes.handles_signal(pid, signal.SIGTERM):
+        return False
+    return processes.process_name(pid) not in (_DATA_LOADER_NAME, *_SERVICE_NAMES)
 
 
 class SparedHelpers:
@@ -79,45 +89,67 @@ class SparedHelpers:
         self._activity: dict[int, CpuActivity] = {}
 
     def take_due_for_sigterm(
-        self, now: float, job_processes: ProcessTable, joining: Container[int], handling: Container[int]
+        self,
+        now: float,
+        job_processes: ProcessTable,
+        waiting_for_child: Container[int],
+        saving_helpers: Container[int],
     ) -> list[int]:
-        """Returns the helpers that are no longer needed.
+        """Returns the helper processes that no program needs any longer for saving its work, and stops tracking them.
 
-        `joining`: the processes that wait for a child's end. `handling`: the helpers for which `may_save_on_sigterm`
-        holds.
+        `waiting_for_child` has the pids that are blocked in wait(2). `saving_helpers` has the helpers that might save
+        work of their own on SIGTERM. Such a helper may really be the trainer, with a parent that only waits for it.
         """
-        living = {pid: process for pid, process in job_processes.items() if not process.is_zombie}
-        # A program that has started another since the signal, such as an upload, is still saving.
-        starters = {
-            process.parent for pid, process in living.items() if pid not in self._initial_pids and not process.is_fork
+        alive = {pid: process for pid, process in job_processes.items() if not process.is_zombie}
+        idle_s = self._update_idle_times(now, alive)
+
+        def is_needed(helper: int, program: int) -> bool:
+            """Returns True if the program may still need the helper process to save its work."""
+            if program not in alive:
+                return False
+            if program in self.spared:  # the program has not been sent SIGTERM yet, so its save is still to come
+                return True
+            if helper not in saving_helpers:  # SIGTERM would only kill the helper, perhaps in the middle of a save
+                return True
+            if program in waiting_for_child:  # the program only waits, so the helper is the real trainer
+                max_idle_s = 1.0
+            elif (
+                idle_s[helper] < _RECENTLY_BUSY_SECONDS
+            ):  # a busy helper is the real trainer, or is loading the last batch
+                max_idle_s = 10.0
+            else:  # the program may be idle because it waits for its checkpoint to be stored
+                max_idle_s = 30.0
+            return idle_s[program] < max_idle_s
+
+        needed_by = {
+            helper: {program for program in programs if is_needed(helper, program)}
+            for helper, programs in self.spared.items()
+            if helper in alive
+        }
+        self.spared = {helper: programs for helper, programs in needed_by.items() if programs}
+        due = [helper for helper in needed_by if helper not in self.spared]
+        # Restart the idle time of each process that now gets SIGTERM, so that its own helpers wait for it to save.
+        for helper in due:
+            del self._activity[helper]
+        return due
+
+    def _update_idle_times(self, now: float, alive: ProcessTable) -> dict[int, float]:
+        """Samples the CPU time of each process, and returns the seconds for which each has been idle."""
+        # A program that has started another program since SIGTERM, such as an upload, counts as still saving.
+        parents_of_new_programs = {
+            process.parent for pid, process in alive.items() if pid not in self._initial_pids and not process.is_fork
         }
         idle_s: dict[int, float] = {}
-        for pid, process in living.items():
+        for pid, process in alive.items():
             activity = self._activity.setdefault(pid, CpuActivity(now, process.cpu_s))
-            idle_s[pid] = activity.update_idle_time(now, process.cpu_s, is_working=process.is_active or pid in starters)
-
-        def needs(program: int, helper: int) -> bool:
-            # The first row that applies says for how many seconds the program may be idle.
-            table = (
-                (program not in living, 0.0),
-                (program in self.spared, math.inf),  # it has not been asked to save yet
-                (helper not in handling, math.inf),  # the signal could only kill it, perhaps in the middle of a save
-                (program in joining, 1.0),  # the helper is the trainer
-                (idle_s[helper] < _RECENTLY_BUSY_SECONDS, 10.0),  # it is the trainer, or loads the program's last batch
-                (True, 30.0),  # the program may be waiting for the storage of its checkpoint
-            )
-            return idle_s.get(program, 0.0) < next(seconds for applies, seconds in table if applies)
-
-        needed = {pid: {each for each in self.spared[pid] if needs(each, pid)} for pid in self.spared if pid in living}
-        self.spared = {pid: programs for pid, programs in needed.items() if programs}
-        due = [pid for pid in needed if pid not in self.spared]
-        for pid in due:  # its own helpers are spared from now on
-            del self._activity[pid]
-        return due
+            is_working = process.is_active or pid in parents_of_new_programs
+            idle_s[pid] = activity.update_idle_time(now, process.cpu_s, is_working=is_working)
+        return idle_s
 
     def take_all_remaining(self) -> list[int]:
         """Returns all helper processes that still await SIGTERM, even those still needed, and stops tracking them."""
-        due, self.spared = list(self.spared), {}
+        due = list(self.spared)
+        self.spared = {}
         return due
 
 
@@ -131,19 +163,24 @@ def find_srun_steps(job_processes: ProcessTable) -> list[int]:
 
 
 def _runs_parents_program(pid: int, process: ProcessEntry) -> bool:
-    line = processes.read_proc_file(pid, "cmdline")
-    if process.is_fork or any(code in line for code in _MULTIPROCESSING_MARKERS):
+    """Returns True if the process continues its parent's program, as a fork or a `multiprocessing` child does."""
+    cmdline = processes.read_proc_file(pid, "cmdline")
+    if process.is_fork or any(marker in cmdline for marker in _MULTIPROCESSING_MARKERS):
         return True
-    is_title = b"\0" not in line.rstrip(b"\0 ")  # it has overwritten its arguments, as vLLM's engines do
-    return is_title and _executable_path(pid) == _executable_path(process.parent)
+    # A command line of a single word suggests that the process has replaced it with a title, as vLLM's engines do.
+    has_custom_title = b"\0" not in cmdline.rstrip(b"\0 ")
+    return has_custom_title and _executable_path(pid) == _executable_path(process.parent)
 
 
 def _is_pool_helper(pid: int, job_processes: ProcessTable) -> bool:
-    """Returns True for a pool's worker, unless it is or runs a trainer. That is a sweep, which must stop at once."""
-    line = processes.read_proc_file(pid, "cmdline")
-    return any(code in line for code in _POOL_WORKER_MARKERS) and not any(
-        map(may_save_on_sigterm, processes.with_descendants([pid], job_processes))
-    )
+    """Returns True for a worker of a process pool, unless the worker or one of its descendants may save on SIGTERM.
+
+    A pool whose workers save is running a sweep of several trainers, and those must get SIGTERM at once.
+    """
+    cmdline = processes.read_proc_file(pid, "cmdline")
+    if not any(marker in cmdline for marker in _POOL_WORKER_MARKERS):
+        return False
+    return not any(map(may_save_on_sigterm, processes.with_descendants([pid], job_processes)))
 
 
 def _is_shell(pid: int) -> bool:

@@ -18,7 +18,8 @@ from collections.abc import Collection, Iterable
 from ...errors import TryAgain
 from ..system.events import start_daemon_thread
 
-_STDOUT, _STDERR = 1, 2
+_STDOUT = 1
+_STDERR = 2
 # Seconds between two checks whether a pipe's readers have exited. A writer blocks at most this long, on a full pipe.
 _POLL_SECONDS = 0.05
 # Timeout in seconds for copying a job's last output lines. The copy can block if the job's stderr is a full pipe.

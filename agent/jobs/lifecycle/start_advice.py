@@ -35,8 +35,11 @@ class StartupDiagnosis:
         """The label under which to publish the advice: `SYMPTOM` if the server may just be loading, else `ADVICE`."""
         self.mistake: str = ""
         """The kind of misconfiguration that has persisted long enough to be published as the label `MISTAKE`, or ""."""
-        self._suspected_mistake, self._suspected_at = "", 0.0
-        self._port, self._claim_id, self._knows_port = port, claim_id, knows_port
+        self._suspected_mistake = ""
+        self._suspected_at = 0.0
+        self._port = port
+        self._claim_id = claim_id
+        self._knows_port = knows_port
         self._next_port_search_at = _PORT_SEARCH_SECONDS
         self._other_port: int | None = None
         """The port on which the server listens instead of its assigned port, or None if no such port was found."""
@@ -46,15 +49,18 @@ class StartupDiagnosis:
 
         `problem` is the check's error text, `status` its HTTP status, and `waited_s` the time since the server started.
         """
-        before, loopback = self.text, loopback_only_address(host, self._port)
-        self.label, text = ADVICE, self._advice_text(host, loopback, problem, waited_s, status)
+        previous_text = self.text
+        loopback = loopback_only_address(host, self._port)
+        text = self._advice_text(host, loopback, problem, waited_s, status)
+        self.label = ADVICE
         if not text and waited_s >= _REPORT_SYMPTOM_AFTER_SECONDS:
-            self.label, text = SYMPTOM, f"is not ready yet: {problem}"
+            self.label = SYMPTOM
+            text = f"is not ready yet: {problem}"
             if not self._knows_port:
                 text += "; it gets its port as {port} and as SHOAL_PORT"
         self.text = text.encode()[:_MAX_LABEL_BYTES].decode(errors="ignore")
         self._confirm_lasting_mistake(loopback, status, waited_s)
-        return self.text not in ("", before)
+        return self.text not in ("", previous_text)
 
     def _confirm_lasting_mistake(self, loopback: str, status: int | None, waited_s: float) -> None:
         """Sets `self.mistake` once the same misconfiguration has been suspected continuously for long enough."""
@@ -65,7 +71,9 @@ class StartupDiagnosis:
         elif status in _WRONG_PATH_STATUSES or self._other_port:
             suspected = REFUSED_PATH
         if suspected != self._suspected_mistake:
-            self._suspected_mistake, self._suspected_at, self.mistake = suspected, waited_s, ""
+            self._suspected_mistake = suspected
+            self._suspected_at = waited_s
+            self.mistake = ""
         elif waited_s >= self._suspected_at + MISTAKE_SECONDS:
             self.mistake = suspected
 
@@ -82,10 +90,8 @@ class StartupDiagnosis:
                 f" let it listen on all addresses, for example with --host {wildcard}"
             )
         if not self._knows_port and waited_s >= self._next_port_search_at:
-            self._next_port_search_at, self._other_port = (
-                waited_s + _PORT_SEARCH_SECONDS,
-                self._find_other_listening_port(host),
-            )
+            self._other_port = self._find_other_listening_port(host)
+            self._next_port_search_at = waited_s + _PORT_SEARCH_SECONDS
         if self._other_port:
             return (
                 f"listens on port {self._other_port}, but callers are sent to {self._port};"

@@ -52,55 +52,73 @@ class StopSignals:
         """The processes whose SIGTERM is still postponed, because a program needs them while it saves its work."""
         return {*self._helpers.spared, *self._launchers.spared}
 
-    def warn_of_time_limit(self, job_processes: ProcessTable, number: int, *, shell_only: bool) -> None:
-        """Announces the time limit as Slurm's `--signal` does: to the first process, or to the commands of `srun`."""
+    def warn_of_time_limit(self, job_processes: ProcessTable, signal_number: int, *, shell_only: bool) -> None:
+        """Sends the signal that warns a job of its time limit, like Slurm's `--signal` option.
+
+        With `shell_only` the signal goes to the job's first process, and otherwise to the commands started by `srun`.
+        """
         launchers = find_launchers(job_processes)
-        targets = (
-            job_processes.keys() & {self._group.leader}
-            if shell_only
-            else helper_processes.find_srun_steps(job_processes)
-        )
+        if shell_only:
+            targets = job_processes.keys() & {self._group.leader}
+        else:
+            targets = helper_processes.find_srun_steps(job_processes)
         for target in targets:
             programs = [pid for pid in processes.with_descendants([target], job_processes) if pid not in launchers]
-            is_handled = any(processes.handles_or_awaits_signal(pid, number) for pid in programs)
-            # Lightning handles only SIGTERM, unless it runs under Slurm itself. The warning would kill it unsaved.
+            is_handled = any(processes.handles_or_awaits_signal(pid, signal_number) for pid in programs)
+            # Do not warn a program that handles SIGTERM but not the warning signal, because the warning would kill it
+            # before it saves. PyTorch Lightning is such a program, unless it runs under a real Slurm.
             if is_handled or not any(map(helper_processes.may_save_on_sigterm, programs)):
-                processes.send_signal(target, number)
+                processes.send_signal(target, signal_number)
 
     def terminate(self, job_processes: ProcessTable) -> None:
-        """Begins the grace: sends SIGTERM to all processes, except the helpers and launchers of programs that save."""
+        """Starts the grace period by sending SIGTERM to the job's processes.
+
+        It skips ("spares") the processes that a program needs while it saves its work: its helpers, such as data
+        loaders, and its launchers, such as torchrun. `terminate_spared` signals those later.
+        """
         launchers = find_launchers(job_processes)
         helpers = helper_processes.find_helpers(job_processes, launchers)
-        handling = set(filter(helper_processes.may_save_on_sigterm, job_processes))
+        may_save = set(filter(helper_processes.may_save_on_sigterm, job_processes))
         self._helpers = helper_processes.SparedHelpers(job_processes, helpers)
-        self._launchers = SparedLaunchers(job_processes, launchers, savers=handling - {*helpers, *launchers})
-        self._pipes.hold_open(job_processes, writers={*handling, *self._launchers.spared})
+        self._launchers = SparedLaunchers(job_processes, launchers, savers=may_save - {*helpers, *launchers})
+
+        # Protect the processes that outlive SIGTERM from SIGPIPE, in case the readers of their output exit first.
+        self._pipes.hold_open(job_processes, writers={*may_save, *self._launchers.spared})
         self._containers.terminate()
-        # The subshells of `srun` then start no further step (see `slurm/shell`).
+        # SIGURG tells the subshells that run `srun` not to start any further step (see `slurm/shell`).
         _signal_each((pid for pid in launchers if launchers[pid] is LauncherKind.SRUN), signal.SIGURG)
-        # In this order, no shell sees the end of pixi, and pixi does not see the end of a quick trainer.
-        pixis = unawaited_pixi_launchers(job_processes, self.spared_pids)
-        of_pixis = processes.with_descendants(pixis, job_processes)
-        self._send_to_all(job_processes, signal.SIGTERM, excluded={*self.spared_pids, *of_pixis})
-        _signal_each(pixis, signal.SIGKILL)
-        _signal_each((pid for pid in of_pixis if pid not in self.spared_pids), signal.SIGTERM)
+
+        # The package manager pixi would start its next task after the trainer exits, so it is killed. Signal from the
+        # outside in, so that no shell reacts to the exit of pixi, and pixi does not react to the exit of the trainer.
+        pixi_pids = unawaited_pixi_launchers(job_processes, self.spared_pids)
+        pixi_trees = processes.with_descendants(pixi_pids, job_processes)
+        self._send_to_all(job_processes, signal.SIGTERM, excluded={*self.spared_pids, *pixi_trees})
+        _signal_each(pixi_pids, signal.SIGKILL)
+        _signal_each((pid for pid in pixi_trees if pid not in self.spared_pids), signal.SIGTERM)
 
     def terminate_spared(self, job_processes: ProcessTable, now: float, *, all_helpers: bool) -> None:
-        """Sends SIGTERM to the helpers and launchers whose time has come."""
-        # The parent of pixi may have exited in spite of its handler, as bash does with a trap on EXIT.
+        """Sends the postponed SIGTERM to the processes that no program needs any longer for saving its work.
+
+        These are helpers, such as data loaders, and launchers, such as torchrun. With `all_helpers`, it also
+        terminates the helpers that are still needed.
+        """
+        # Kill an orphaned pixi (a package manager), which would otherwise start its next task. Its parent can exit
+        # despite having a SIGTERM handler, as bash does with a trap on EXIT.
         orphans = [
             pid for pid in self.spared_pids & job_processes.keys() if job_processes[pid].parent not in job_processes
         ]
         _signal_each(unawaited_pixi_launchers(job_processes, orphans), signal.SIGKILL)
-        joining = set(filter(processes.is_waiting_for_child, job_processes))
-        handling = set(filter(helper_processes.may_save_on_sigterm, self._helpers.spared))
-        _signal_each(self._helpers.take_due_for_sigterm(now, job_processes, joining, handling), signal.SIGTERM)
+
+        waiting_for_child = set(filter(processes.is_waiting_for_child, job_processes))
+        saving_helpers = set(filter(helper_processes.may_save_on_sigterm, self._helpers.spared))
+        due_helpers = self._helpers.take_due_for_sigterm(now, job_processes, waiting_for_child, saving_helpers)
+        _signal_each(due_helpers, signal.SIGTERM)
         if all_helpers:
             _signal_each(self._helpers.take_all_remaining(), signal.SIGTERM)
 
         restarted = self._launchers.restarted_programs(job_processes)
         _signal_each(self._launchers.take_due_for_sigterm(now, job_processes), signal.SIGTERM)
-        # At SIGTERM, a program that has only just started could save over the checkpoint.
+        # Kill a program that a launcher has just restarted. On SIGTERM it could overwrite the good checkpoint.
         _signal_each(processes.with_descendants(restarted, job_processes), signal.SIGKILL)
 
     def terminate_unsignalled(self, job_processes: ProcessTable, forwarded_signal: int) -> None:

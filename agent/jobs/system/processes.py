@@ -74,13 +74,15 @@ def become_subreaper() -> None:
 
 
 def own_descendants(excluded_children: Container[int] = ()) -> dict[int, ProcessEntry]:
-    """Returns the descendants of this process by pid, parents first, but none below the children `excluded_children`.
+    """Returns this process's descendants by pid, parents first, without `excluded_children` and their descendants.
 
-    A queue is left out too. A job that submits the next one may have started it, and it must outlive that job.
+    A child that is a job queue process is also left out. A job that submits another job may have started the queue,
+    and the queue must outlive that job.
     """
-    everyone, own = all_processes(), os.getpid()
-    children = (pid for pid, entry in everyone.items() if entry.parent == own and pid not in excluded_children)
-    return with_descendants([pid for pid in children if not _is_queue_process(pid)], everyone)
+    table = all_processes()
+    own_pid = os.getpid()
+    children = (pid for pid, entry in table.items() if entry.parent == own_pid and pid not in excluded_children)
+    return with_descendants([pid for pid in children if not _is_queue_process(pid)], table)
 
 
 def with_descendants(roots: list[int], table: ProcessTable) -> dict[int, ProcessEntry]:
@@ -94,21 +96,29 @@ def with_descendants(roots: list[int], table: ProcessTable) -> dict[int, Process
     return {pid: table[pid] for pid in found}
 
 
-def command_processes(claim_id: str, earlier: ProcessTable) -> dict[int, ProcessEntry]:
-    """Returns the processes of this keeper's command, parents first. `earlier`: the result of the last call.
+def command_processes(claim_id: str, previous_result: ProcessTable) -> dict[int, ProcessEntry]:
+    """Returns all processes of the job's command that this process has started, including orphans, parents first.
 
-    Only Linux gives orphans to the keeper. Elsewhere they are known by the claim's variable, or from the last call.
+    On Linux this process adopts the orphans, so they are all descendants. On other systems, an orphan is recognised by
+    the claim id in its environment, or because it was in `previous_result`, the result of the previous call.
     """
     if sys.platform == "linux":
         return own_descendants()
-    known, everyone = set(pids_under_claim(claim_id)), all_processes()
-    everyone.pop(os.getpid(), None)  # so the command does not count as a descendant of the keeper's own queue
-    known |= {pid for pid, entry in everyone.items() if entry.parent == os.getpid()}
-    known |= {pid for pid, entry in everyone.items() if pid in earlier and earlier[pid].born == entry.born}
-    found = with_descendants([pid for pid in everyone if pid in known and everyone[pid].parent not in known], everyone)
-    # A queue's ssh has the variables of a job.
-    of_queues = with_descendants([*filter(_is_queue_process, everyone)], everyone)
-    return {pid: entry for pid, entry in found.items() if pid not in of_queues and not entry.is_zombie}
+    job_pids = set(pids_under_claim(claim_id))
+    table = all_processes()
+    # Remove this process from the table, so that the command does not count as a descendant of the job queue process.
+    table.pop(os.getpid(), None)
+    job_pids |= {pid for pid, entry in table.items() if entry.parent == os.getpid()}
+    # Compare start times, because a pid from the previous call may have been reused.
+    job_pids |= {
+        pid for pid, entry in table.items() if pid in previous_result and previous_result[pid].born == entry.born
+    }
+    roots = [pid for pid in table if pid in job_pids and table[pid].parent not in job_pids]
+    job_processes = with_descendants(roots, table)
+
+    # Leave out job queues and their descendants, because a queue's ssh process runs with a job's environment.
+    queue_processes = with_descendants([*filter(_is_queue_process, table)], table)
+    return {pid: entry for pid, entry in job_processes.items() if pid not in queue_processes and not entry.is_zombie}
 
 
 def _is_queue_process(pid: int) -> bool:
@@ -173,12 +183,17 @@ def kill_orphans(keepers: Container[int] = ()) -> None:
 
 
 def pids_under_claim(claim_id: str) -> Iterator[int]:
-    """Yields the processes that have the claim's mark or its `SHOAL_CLAIM`, except a queue and what serves it."""
-    variable, spared = f"SHOAL_CLAIM={claim_id}".encode(), {QUEUE_FLAG.encode(), RUNNER_FLAG.encode()}
-    marked = set(claim_marks.under_claim(claim_id, os.getuid()))
+    """Yields the pids of the job that runs under this claim. It skips shoal's job queue and runner processes.
+
+    A process belongs to the job if its `SHOAL_CLAIM` variable names the claim, or if it has inherited the resource
+    limit with which `claim_marks` tags the claim's processes.
+    """
+    claim_variable = f"SHOAL_CLAIM={claim_id}".encode()
+    queue_flags = {QUEUE_FLAG.encode(), RUNNER_FLAG.encode()}
+    marked_pids = set(claim_marks.under_claim(claim_id, os.getuid()))
     for pid in _all_pids():
-        is_under = pid in marked or variable in read_proc_file(pid, "environ").split(b"\0")
-        if is_under and spared.isdisjoint(read_proc_file(pid, "cmdline").split(b"\0")):
+        is_under_claim = pid in marked_pids or claim_variable in read_proc_file(pid, "environ").split(b"\0")
+        if is_under_claim and queue_flags.isdisjoint(read_proc_file(pid, "cmdline").split(b"\0")):
             yield pid
 
 

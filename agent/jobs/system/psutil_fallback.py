@@ -14,7 +14,8 @@ import psutil
 
 from .process_entry import ProcessEntry
 
-ESTABLISHED, LISTENING = psutil.CONN_ESTABLISHED, psutil.CONN_LISTEN
+ESTABLISHED = psutil.CONN_ESTABLISHED
+LISTENING = psutil.CONN_LISTEN
 all_pids = psutil.pids
 
 
@@ -33,8 +34,10 @@ def read_proc_file(pid: int | str, name: str) -> bytes:
 def process_entry(pid: int) -> ProcessEntry | None:
     """Returns a snapshot of the process, or None if the process has exited."""
     with contextlib.suppress(psutil.Error, OSError):
-        process, cpu_s = psutil.Process(pid), 0.0
-        with contextlib.suppress(psutil.AccessDenied):  # a setuid program still links its children to the job
+        process = psutil.Process(pid)
+        cpu_s = 0.0
+        # Return a setuid process even though its CPU time is unreadable, because it connects its children to the job.
+        with contextlib.suppress(psutil.AccessDenied):
             cpu_s = sum(process.cpu_times()[:2])
         born = int(process.create_time() * os.sysconf("SC_CLK_TCK"))
         is_zombie = process.status() == psutil.STATUS_ZOMBIE

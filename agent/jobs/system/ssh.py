@@ -37,8 +37,10 @@ _SSH_OPTIONS = (
     "-T", "-oConnectTimeout=10", "-oRemoteCommand=none", "-oClearAllForwardings=yes", "-oControlMaster=no",
     "-oLogLevel=INFO",
 )  # fmt: skip
-# Names and addresses that are safe as HOST. ssh puts HOST into the shell command of a ProxyCommand.
-_SAFE_NAME, _SAFE_ADDRESS = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*"), re.compile(r"[0-9A-Fa-f:][0-9A-Za-z:.%_-]*")
+# Patterns for the host names and addresses that are safe to pass to ssh, which inserts them into the shell command of
+# a ProxyCommand.
+_SAFE_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*")
+_SAFE_ADDRESS = re.compile(r"[0-9A-Fa-f:][0-9A-Za-z:.%_-]*")
 # OpenSSH's error message for a host name that is neither in the user's configuration nor in DNS.
 _UNRESOLVED_MESSAGE = b"Could not resolve hostname"
 # The start of the error message for a failed login. It distinguishes that failure from a node that is down.
@@ -132,25 +134,34 @@ def _disable_prompts(variables: Variables) -> Variables:
 
 @functools.cache
 def _askpass_script_path(pid: int) -> bytes:
-    """Returns the path of `_ASKPASS_SCRIPT`. On Linux it is in memory, which no full disk or `noexec` can spoil."""
-    with contextlib.suppress(AttributeError, OSError):  # macOS and conda's Python have no memfd
-        os.write(descriptor := os.memfd_create("askpass"), _ASKPASS_SCRIPT)
+    """Stores the SSH_ASKPASS script in an executable file, and returns a path that is valid while this process lives.
+
+    `pid` must be this process's pid. Since it is the key of the cache, a forked child creates its own file.
+    """
+    # Prefer an in-memory file, which works despite a full disk or a `noexec` mount. macOS and conda's Python have no
+    # `memfd_create`, and raise AttributeError.
+    with contextlib.suppress(AttributeError, OSError):
+        descriptor = os.memfd_create("askpass")
+        os.write(descriptor, _ASKPASS_SCRIPT)
         path = _proc_fd_path(pid, f"/proc/self/fd/{descriptor}")
         os.close(descriptor)
         if os.access(path, os.X_OK):
             return path
+
+    # Fall back to a temporary file.
     import atexit
     import tempfile
 
-    descriptor, name = tempfile.mkstemp(prefix="shoal-askpass-")
+    descriptor, temp_path = tempfile.mkstemp(prefix="shoal-askpass-")
     with open(descriptor, "wb") as script:
         script.write(_ASKPASS_SCRIPT)
-    os.chmod(name, 0o700)
+    os.chmod(temp_path, 0o700)
     if sys.platform != "linux":
-        atexit.register(os.unlink, name)
-        return os.fsencode(name)
-    path = _proc_fd_path(pid, name)
-    os.unlink(name)
+        atexit.register(os.unlink, temp_path)
+        return os.fsencode(temp_path)
+    # On Linux the file can be deleted at once, because it stays reachable through /proc.
+    path = _proc_fd_path(pid, temp_path)
+    os.unlink(temp_path)
     return path
 
 
@@ -169,13 +180,14 @@ def candidate_hosts(claim: Mapping[str, Any]) -> list[str]:
 
 
 def interpreter_stdin_lines(python: str) -> bytes:
-    """Returns the input of `remote_shell_command`.
+    """Returns the two input lines for the remote start script: a Python interpreter, and a path whose owner to verify.
 
-    The caller's own interpreter needs no check, because the user has chosen it.
+    The second line is empty if `python` is this process's own interpreter, because the user has chosen that one.
     """
     if not python.startswith("/") or "\n" in python:
         return b"\n\n"
-    return os.fsencode(f"{python}\n{'' if python == sys.executable else python}\n")
+    path_to_verify = "" if python == sys.executable else python
+    return os.fsencode(f"{python}\n{path_to_verify}\n")
 
 
 class SshEnvironment(PlainValue):
@@ -194,16 +206,19 @@ class SshProcess:
 
     def __init__(
         self,
-        caller: SshEnvironment,
+        environment: SshEnvironment,
         host: str | None,
         flag: str,
         *,
         may_prompt: bool = False,
         on_stderr: Callable[[bytes], None] | None = None,
     ) -> None:
-        variables, self._uses_find_script = caller.variables, True
+        """Starts the process that runs `shoal exec FLAG`, with pipes for its three standard streams."""
+        # Build the command line: an interactive ssh, a non-interactive ssh, or a local process.
+        variables = environment.variables
+        self._uses_find_script = True
         if host is not None and may_prompt:
-            line = [
+            command = [
                 *_IGNORE_TERMINAL_SIGNALS,
                 *client_command(variables),
                 *_SSH_OPTIONS,
@@ -214,63 +229,74 @@ class SshProcess:
             options = [*_SSH_OPTIONS, "-oBatchMode=yes"]
             if not variables.get(b"DISPLAY"):
                 options.append("-oForwardX11=no")
-            line, variables = (
-                [*client_command(variables), *options, host, remote_shell_command(flag)],
-                _disable_prompts(variables),
-            )
+            command = [*client_command(variables), *options, host, remote_shell_command(flag)]
+            variables = _disable_prompts(variables)
         elif os.path.exists(sys.executable) and os.path.exists(__file__):
-            line, self._uses_find_script = shoal_command_line("exec", flag), False
-        else:  # this process has outlived its virtual environment
-            line = ["/bin/sh", "-c", remote_shell_command(flag)]
-        (stdin, writing), (reading, stdout), (errors, stderr) = (
-            events.open_private_pipe(),
-            events.open_private_pipe(),
-            events.open_private_pipe(),
-        )
-        self.write_fd: int = writing
-        self.read_fd: int = reading
+            command = shoal_command_line("exec", flag)
+            self._uses_find_script = False
+        else:
+            # This process's own installation has been deleted, so search for shoal as on a remote node.
+            command = ["/bin/sh", "-c", remote_shell_command(flag)]
+
+        child_stdin, write_fd = events.open_private_pipe()
+        read_fd, child_stdout = events.open_private_pipe()
+        stderr_fd, child_stderr = events.open_private_pipe()
+        self.write_fd: int = write_fd
+        self.read_fd: int = read_fd
         try:
-            with forks.inherited_by_children(stdin, stdout, stderr):
+            with forks.inherited_by_children(child_stdin, child_stdout, child_stderr):
                 self.process: subprocess.Popen[bytes] = subprocess.Popen(  # noqa: S603 - the user's own ssh
-                    line,
-                    stdin=stdin,
-                    stdout=stdout,
-                    stderr=stderr,
+                    command,
+                    stdin=child_stdin,
+                    stdout=child_stdout,
+                    stderr=child_stderr,
                     env=variables,
-                    cwd=caller.directory if os.path.isdir(caller.directory) else None,
+                    cwd=environment.directory if os.path.isdir(environment.directory) else None,
                     start_new_session=not may_prompt,
                 )
         except OSError:
-            events.close_descriptors(writing, reading, errors)
+            events.close_descriptors(write_fd, read_fd, stderr_fd)
             raise
         finally:
-            events.close_descriptors(stdin, stdout, stderr)
+            events.close_descriptors(child_stdin, child_stdout, child_stderr)
+
         self._on_stderr = on_stderr
         self.is_unresolved: bool = False
+        """True if ssh has reported that it cannot resolve the host name."""
         self._failure_output = b""
+        """The output that best explains a failed login."""
         self._login_lines: list[bytes] | None = []
-        """The lines that `on_stderr` gets if the login fails; None once it has succeeded."""
-        self._stderr_thread = events.start_daemon_thread(lambda: self._read_stderr(errors))
+        """The buffered stderr lines of the login, which are shown only if it fails. None once it has succeeded."""
+        self._stderr_thread = events.start_daemon_thread(lambda: self._read_stderr(stderr_fd))
 
     def _read_stderr(self, descriptor: int) -> None:
-        """Shows what ssh says. It gets no direct access, because it would make the shared descriptor non-blocking."""
-        is_explained = False
+        """Reads ssh's standard error, forwards its lines, and remembers the line that best explains a failed login.
+
+        ssh writes to a pipe and not to the user's own stderr, because it would make that shared stream non-blocking.
+        """
+        has_found_cause = False
         with open(descriptor, "rb", closefd=False) as lines:
             for line in lines:
                 if _UNRESOLVED_MESSAGE in line and not self.is_unresolved:
-                    self.is_unresolved, self._failure_output = True, line
+                    self.is_unresolved = True
+                    self._failure_output = line
                     continue
-                if (held := self._login_lines) is None:
+
+                # Buffer the lines until the login has succeeded, and forward them directly afterwards.
+                login_lines = self._login_lines
+                if login_lines is None:
                     self._forward_stderr_line(line)
-                elif len(held) < _MAX_LOGIN_LINES:
-                    held.append(line)
-                if line.strip() and not (self.is_unresolved or is_explained):
-                    # After a refusal, or a jump host's own error, ssh only adds that the connection was closed.
-                    is_early = line.startswith(b"kex_exchange_identification")
-                    is_explained = is_early or is_login_denied(line.decode(errors="replace"))
-                    self._failure_output = (
-                        self._failure_output if is_early and self._failure_output else line[-_MAX_FAILURE_OUTPUT_BYTES:]
-                    )
+                elif len(login_lines) < _MAX_LOGIN_LINES:
+                    login_lines.append(line)
+
+                # Keep the latest line as the explanation, until a line names the cause. After a denied login or a jump
+                # host's error, ssh only adds that the connection was closed.
+                if line.strip() and not (self.is_unresolved or has_found_cause):
+                    is_handshake_error = line.startswith(b"kex_exchange_identification")
+                    has_found_cause = is_handshake_error or is_login_denied(line.decode(errors="replace"))
+                    # A handshake error is less informative than the line before it, such as a jump host's own error.
+                    if not (is_handshake_error and self._failure_output):
+                        self._failure_output = line[-_MAX_FAILURE_OUTPUT_BYTES:]
         events.close_descriptors(descriptor)
 
     def _forward_stderr_line(self, line: bytes) -> None:
@@ -279,23 +305,29 @@ class SshProcess:
                 self._on_stderr(line)
 
     def await_greeting(self, python: str) -> bytes | None:
-        """Starts the far end, and skips the login's output. Returns what follows the greeting; None if none came."""
+        """Waits until the remote shoal prints its greeting, and discards the login's output before that.
+
+        `python` is the interpreter that the remote node should use. Returns the bytes that were read after the
+        greeting, or None if ssh exited without a greeting.
+        """
         with contextlib.suppress(OSError):
             events.write_all(self.write_fd, interpreter_stdin_lines(python) if self._uses_find_script else b"")
-        seen = b""
+        output = b""
         while data := events.read_chunk(self.read_fd):
-            seen = seen[-_MAX_FAILURE_OUTPUT_BYTES:] + data
-            if GREETING in seen:
+            output = output[-_MAX_FAILURE_OUTPUT_BYTES:] + data
+            if GREETING in output:
                 self._login_lines = None
-                return seen.partition(GREETING)[2]
+                return output.partition(GREETING)[2]
+
+        # The login has failed. Choose the output that explains why, and show the user the other stderr lines.
         self.process.wait()
-        self._stderr_thread.join(1.0)  # the master of a shared connection keeps the pipe open
-        # Where shoal is missing, `_FIND_SHOAL_SCRIPT` says so, and the errors may have only a banner.
-        self._failure_output = (
-            (seen or self._failure_output)
-            if self.process.returncode == _EXIT_SHOAL_NOT_FOUND
-            else (self._failure_output or seen)
-        )
+        # Wait only briefly for the end of stderr, because the master of a shared ssh connection keeps that pipe open.
+        self._stderr_thread.join(1.0)
+        if self.process.returncode == _EXIT_SHOAL_NOT_FOUND:
+            # The start script reports a missing shoal on stdout, while stderr may hold only a login banner.
+            self._failure_output = output or self._failure_output
+        else:
+            self._failure_output = self._failure_output or output
         for line in self._login_lines or ():
             if line != self._failure_output:
                 self._forward_stderr_line(line)
@@ -315,8 +347,10 @@ class NodeLogin:
     """
 
     def __init__(self, *, may_prompt: bool = False, on_stderr: Callable[[bytes], None] | None = None) -> None:
-        self._may_prompt, self._on_stderr = may_prompt, on_stderr
-        self._lock, self._is_stopped = threading.Lock(), False
+        self._may_prompt = may_prompt
+        self._on_stderr = on_stderr
+        self._lock = threading.Lock()
+        self._is_stopped = False
         self._latest_process: SshProcess | None = None
         self.failure_reason: str = "neither its name nor its address can be given to ssh"
         """The reason to report if none of the attempts to log in reaches the node."""
@@ -336,10 +370,12 @@ class NodeLogin:
                 connection = self._latest_process = SshProcess(
                     environment, host, flag, may_prompt=self._may_prompt, on_stderr=self._on_stderr
                 )
-            if (first := connection.await_greeting(python)) is not None:
+            buffered = connection.await_greeting(python)
+            if buffered is not None:
                 self.failure_reason = "it leads to another machine"
-                yield connection, first
+                yield connection, buffered
                 continue
+            # The login has failed. Try the next host only if this host's name could not be resolved.
             events.close_descriptors(connection.read_fd, connection.write_fd)
             self.failure_reason = connection.failure_reason()
             if not connection.is_unresolved:
