@@ -15,7 +15,7 @@ import tempfile
 
 import pytest
 from hypothesis import settings
-from shoal.agent.node.gpus import devices_in
+from shoal.agent.node.gpus import expand_gpu_groups
 from shoal.capabilities import DeviceGroup, NodeCapabilities
 
 from . import deadlines, prerequisites
@@ -67,7 +67,7 @@ class FakeMachine:
 
     def __init__(self, gpus=0, labels=()):
         if type(gpus) is int:
-            gpus = devices_in([DeviceGroup(kind="gpu", vram_mb=24576)] * gpus)
+            gpus = expand_gpu_groups([DeviceGroup(kind="gpu", vram_mb=24576)] * gpus)
         self.gpus = gpus
         self._labels = dict(labels)
         self.free_mb, self.gone = None, set()

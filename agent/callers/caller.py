@@ -46,7 +46,7 @@ class Caller:
     `calls`: calls that this user may make regardless of `level`, such as those in `api.group_calls`.
     `node`: id of the node whose agent forwarded the call; empty for a user of this machine.
     `pid`: the process that connected; 0 if unknown.
-    `attempt`: the id of one forwarded claim of this user (see `Attempts` in `node.claims.attempts`).
+    `attempt`: the id of one forwarded claim of this user (see `ForwardedAttempts` in `node.claims.attempts`).
     """
 
     uid: int

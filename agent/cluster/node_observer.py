@@ -55,7 +55,7 @@ class NodeObserver:
         if self._keys is None:
             return
         if change.what is not ChangeKind.SECTION:
-            self._keys.wake()
+            self._keys.schedule_carrier_check()
         elif change.section == SectionKind.KEYS and member is not None:
             self._keys.on_report(member)
 

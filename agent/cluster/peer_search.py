@@ -100,6 +100,6 @@ class AbsentPeerSearch:
                 self._ping_with_each_key(row, address)
 
     def _ping_with_each_key(self, row: PeerRow, address: Address) -> None:
-        for key in self._keys.keys_to_reach(row.keys):
+        for key in self._keys.key_ids_for_absent_node(row.keys):
             with self._keys.seal.using(key):
                 self._ping_address(address)

@@ -56,13 +56,13 @@ class SavedWorkers:
             [node.node_id, node.name, RuntimesPayload(node.runtimes, node.starting).encode().hex()]
             for node in filter(None, map(view.get, sorted(listed)[:_MAX_NODES]))
         ]
-        if rows or self._state.was_used(_FILE):
+        if rows or self._state.has_file_or_log(_FILE):
             with contextlib.suppress(StateUnusable):
                 value = {"boot": self._clock.boot, "at": self._wall_time(), "nodes": rows}
                 self._state.save(_FILE, value, is_synced=False)
 
     def _wall_time(self) -> float:
-        return self._clock.unix() + self._clock.step
+        return self._clock.unix() + self._clock.wall_step
 
     def _parse_saved_nodes(self, value: Any) -> dict[bytes, NodeRecord]:
         if value["boot"] != self._clock.boot or abs(self._wall_time() - value["at"]) > _FRESH_SECONDS:

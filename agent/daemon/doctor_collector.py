@@ -88,7 +88,7 @@ async def _state_trouble(agent: AgentParts) -> str:
         return ""
     why = f"a test write did not end within {_MACHINE_SECONDS:.0f} s"
     with trio.move_on_after(_MACHINE_SECONDS):
-        why = await trio.to_thread.run_sync(state.try_write, abandon_on_cancel=True)
+        why = await trio.to_thread.run_sync(state.probe_write_error, abandon_on_cancel=True)
     return state.write_error or (why and f"{state.path} cannot be written: {why}")
 
 
@@ -96,8 +96,8 @@ async def _state_trouble(agent: AgentParts) -> str:
 async def _test_gpus(agent: AgentParts, found: dict[str, Any]) -> None:
     """Asks the drivers now, instead of trusting the last periodic check."""
     with trio.move_on_after(_MACHINE_SECONDS) as waiting:
-        await agent.own_record.check()
-    if waiting.cancelled_caught and "gpu_driver_slow" not in agent.own_record.detected:
+        await agent.own_record.scan_gpus()
+    if waiting.cancelled_caught and "gpu_driver_slow" not in agent.own_record.detected_labels:
         found["gpu_fault"] = f"the check of the GPUs did not end within {_MACHINE_SECONDS:.0f} s"
 
 
@@ -121,7 +121,7 @@ def _own_facts(agent: AgentParts, config: Config) -> DoctorFacts:
         joined=node.joined,
         state_dir=config.node.state_dir,
         state_warnings=tuple(state.warnings) if state is not None else (),
-        full_disk_reason=agent.disk_reserve.reason,
+        full_disk_reason=agent.disk_reserve.cordon_reason,
         conflicts=agent.observer.conflicts,
         shared_addresses=shared_addresses(agent.roster.view, agent.driver.recent_log_events),
         seeds=tuple(map(format_seed, gossip.seeds)),
@@ -136,18 +136,18 @@ def _own_facts(agent: AgentParts, config: Config) -> DoctorFacts:
         dead=tuple(_dead(node.members(), agent.roster)),
         is_member_table_full=node.is_full,
         refused_keys=_refused_keys(agent),
-        ring=None if keys is None else keys.facts(),
+        ring=None if keys is None else keys.coverage(),
         key_file="" if config.origin("gossip.key_file").source == "credential" else gossip.key_file,
         file_keys=() if keys is None else keys.file_ids,
-        exposed_keys=() if keys is None else keys.exposed,
+        exposed_keys=() if keys is None else keys.exposed_key_ids,
         is_detection_enabled=config.detect.enabled,
         gpus=sum(not gpu.is_lost for gpu in agent.own_record.gpus),
-        gpu_fault=describe_gpu_faults(agent.own_record.detected, agent.claims.accounting.usage),
+        gpu_fault=describe_gpu_faults(agent.own_record.detected_labels, agent.claims.accounting.usage),
         has_suspended_nvidia=agent.own_record.has_suspended_nvidia,
-        has_slow_driver="gpu_driver_slow" in agent.own_record.detected,
+        has_slow_driver="gpu_driver_slow" in agent.own_record.detected_labels,
         empty_mig_cards=agent.own_record.empty_mig_cards,
         minor_card_remark=agent.minor_card_remark,
-        gpu_owners=tuple(sorted(map(agent.roster.name_of, filter(None, agent.offered.left_to.values())))),
+        gpu_owners=tuple(sorted(map(agent.roster.name_of, filter(None, agent.offered.other_owners.values())))),
         gpus_of_other_clusters=tuple(agent.offered.shared_with_other_clusters()),
         detect_warnings=agent.own_record.warnings,
         usable_cpus=inventory_of(agent.own_record.record).usable_milli / 1000,
@@ -167,7 +167,7 @@ def _refused_keys(agent: AgentParts) -> tuple[str, ...]:
     if agent.keys is None:
         return ()
     listed = {member.node_id for member in agent.node.members()}
-    senders = {reason: sender for (sender, _), reason in agent.keys.refused.items() if sender in listed}
+    senders = {reason: sender for (sender, _), reason in agent.keys.refused_documents.items() if sender in listed}
     return tuple(f"{reason} (from {agent.roster.name_of(sender.hex())})" for reason, sender in senders.items())
 
 
@@ -186,7 +186,7 @@ def _missed_addresses(agent: AgentParts) -> list[Address]:
 def _clocks_ahead(agent: AgentParts) -> Mapping[str, float]:
     """Returns the seconds by which each peer's wall clock is ahead of this node's."""
     here = agent.node.identity.node_id.hex()
-    ahead = agent.roster.peer_clock_offsets(agent.clock.step)
+    ahead = agent.roster.peer_clock_offsets(agent.clock.wall_step)
     return {agent.roster.name_of(node_id): seconds for node_id, seconds in ahead.items() if node_id != here}
 
 

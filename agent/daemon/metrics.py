@@ -107,18 +107,19 @@ def _streams(parts: AgentParts) -> Iterator[Reading]:
 
 def _writes(parts: AgentParts) -> Iterator[Reading]:
     if parts.state is not None:
-        yield ("ok",), parts.state.writes[True]
-        yield ("failed",), parts.state.writes[False]
+        yield ("ok",), parts.state.write_counts[True]
+        yield ("failed",), parts.state.write_counts[False]
 
 
 def _unwritten(parts: AgentParts) -> Iterator[Reading]:
     if parts.state is not None:
-        yield (), len(parts.state.failed)
+        yield (), len(parts.state.write_errors)
 
 
 def _claim_outcomes(parts: AgentParts) -> Iterator[Reading]:
     return (
-        ((outcome,), parts.claims.outcomes[outcome]) for outcome in ("granted", "denied", "released", "expired", "lost")
+        ((outcome,), parts.claims.outcome_counts[outcome])
+        for outcome in ("granted", "denied", "released", "expired", "lost")
     )
 
 
@@ -212,7 +213,7 @@ METRICS: tuple[Metric[AgentParts], ...] = (
     metric(
         "shoal_survey_seconds",
         "Duration of each probe in the last detection.",
-        lambda p: by_key(p.own_record.survey_seconds),
+        lambda p: by_key(p.own_record.probe_seconds),
         "probe",
     ),
     metric(

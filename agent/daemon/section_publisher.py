@@ -1,7 +1,8 @@
 """Chooses how this node's claims and runtimes reach the other nodes: by direct updates, or by rate-limited gossip.
 
-An agent before `DIRECT_SINCE` relays every section that it hears, also by anti-entropy. So one such member makes all
-nodes use gossip, at the rate that it can carry. A member before `BATCHES_SINCE` makes them send whole sections.
+An agent before `DIRECT_UPDATES_SINCE` relays every section that it hears, also by anti-entropy. So one such member
+makes all nodes use gossip, at the rate that it can carry. A member before `BATCHES_SINCE` makes them send whole
+sections.
 
 `parts` publishes through it, and `cluster/node_observer` feeds it.
 """
@@ -14,8 +15,8 @@ from ...capabilities.record.release_features import is_older
 from ...gossip.values.effects import Changed
 from ...gossip.values.member import Member, SectionKind
 from ..net.driver import GossipDriver
-from ..node.claims.usage_section import pause_seconds
-from ..node.sections import BATCHES_SINCE, DIRECT_SINCE, agent_version
+from ..node.claims.usage_section import publish_interval_seconds
+from ..node.sections import BATCHES_SINCE, DIRECT_UPDATES_SINCE, decode_agent_version
 
 # Seconds for which a node counts as a sender of claims after its last change, at least.
 _SENDER_SECONDS = 5.0
@@ -47,8 +48,8 @@ class Updates:
             if member.node_id != self._driver.node.identity.node_id and self._gossips_claims(member):
                 self._gossiped_at[member.node_id] = time.monotonic()
         elif change.section in (None, SectionKind.RECORD) and (record := member.sections.get(SectionKind.RECORD)):
-            version = agent_version(record.payload) or ""
-            for older, since in ((self._older, DIRECT_SINCE), (self._without_batches, BATCHES_SINCE)):
+            version = decode_agent_version(record.payload) or ""
+            for older, since in ((self._older, DIRECT_UPDATES_SINCE), (self._without_batches, BATCHES_SINCE)):
                 if is_older(version, since):
                     older.add(member.node_id)
                 else:
@@ -67,6 +68,6 @@ class Updates:
 
         A node counts for twice the pause that this number causes, so that a pause alone does not make it look quiet.
         """
-        since = time.monotonic() - _SENDER_SECONDS - 2 * pause_seconds(len(self._gossiped_at))
+        since = time.monotonic() - _SENDER_SECONDS - 2 * publish_interval_seconds(len(self._gossiped_at))
         self._gossiped_at = {node_id: at for node_id, at in self._gossiped_at.items() if at > since}
         return len(self._gossiped_at) if self._gossiped_at and self._gossips_claims(self._driver.node.me) else 0

@@ -16,7 +16,7 @@ from ..config.seed_sources import format_seed
 from ..daemon.log_setup import prepare_for_host
 from ..errors import BadConfiguration, Unreachable
 from ..log import Log
-from ..node.keys.configured_keys import ring_of
+from ..node.keys.configured_keys import load_configured_ring
 
 log: Log = Log("shoal.agent")
 
@@ -90,7 +90,7 @@ def _difference(client: Client, status: Mapping[str, Any], config: Config) -> st
 def _has_key(status: Mapping[str, Any], key_file: str) -> bool | None:
     """Returns None without a key file that can be read. A client of the service needs none."""
     try:
-        ring = ring_of(key_file, None, os.environ)
+        ring = load_configured_ring(key_file, None, os.environ)
     except BadConfiguration:
         return None
     return None if ring is None else str(status["encryption"]).removeprefix("key ") in ring.ids

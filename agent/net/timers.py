@@ -12,7 +12,7 @@ import trio
 
 from ...gossip.values.effects import Token
 from ...gossip.values.histogram import Histogram
-from ..node.clock import elapsed
+from ..node.clock import monotonic_with_suspend
 
 
 class TimerHeap:
@@ -70,4 +70,4 @@ class TimerHeap:
 
 def suspended_seconds_since_boot() -> float:
     """Returns the seconds of suspend since the boot: CLOCK_BOOTTIME minus CLOCK_MONOTONIC; 0 without such a clock."""
-    return max(0.0, elapsed() - time.monotonic())
+    return max(0.0, monotonic_with_suspend() - time.monotonic())

@@ -1,7 +1,7 @@
 """Implements the setting `reserve.disk`: the node cordons itself (takes no new work) while a disk is too full.
 
 This module does no I/O. `daemon/parts` passes disk measurements to `DiskReserve`, and passes the resulting
-`DiskReserve.reason` to the node's schedule, which applies the cordon.
+`DiskReserve.cordon_reason` to the node's schedule, which applies the cordon.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _FEW_INODES = 100
 _PATH_CHARACTERS = 100
 
 
-class _Lack(enum.Enum):
+class _ShortageKind(enum.Enum):
     SPACE = enum.auto()
     INODES = enum.auto()
 
@@ -36,7 +36,7 @@ class DiskReserve:
     def __init__(self, reserve_mb: int) -> None:
         self._reserve_mb = reserve_mb
         self._reopen_mb = -(-reserve_mb * _REOPEN_PERCENT // 100)
-        self._shortages: list[tuple[str, _Lack]] = []
+        self._shortages: list[tuple[str, _ShortageKind]] = []
         """Each path whose disk is full, and whether space or inodes ran out. The oldest shortage comes first."""
 
     def observe(self, disks: Mapping[str, DiskSpace]) -> None:
@@ -47,12 +47,12 @@ class DiskReserve:
             return
         for path, space in disks.items():
             if space.free_mb is not None:
-                self._update((path, _Lack.SPACE), space.free_mb, self._reserve_mb, self._reopen_mb)
+                self._update_shortage((path, _ShortageKind.SPACE), space.free_mb, self._reserve_mb, self._reopen_mb)
             if space.inodes is not None and space.free_inodes is not None:
                 few = max(1, min(_FEW_INODES, space.inodes // 100))
-                self._update((path, _Lack.INODES), space.free_inodes, few, 2 * few)
+                self._update_shortage((path, _ShortageKind.INODES), space.free_inodes, few, 2 * few)
 
-    def _update(self, shortage: tuple[str, _Lack], free: int, begins_below: int, ends_at: int) -> None:
+    def _update_shortage(self, shortage: tuple[str, _ShortageKind], free: int, begins_below: int, ends_at: int) -> None:
         if shortage in self._shortages:
             if free >= ends_at:
                 self._shortages.remove(shortage)
@@ -60,7 +60,7 @@ class DiskReserve:
             self._shortages.append(shortage)
 
     @property
-    def reason(self) -> str:
+    def cordon_reason(self) -> str:
         """The reason for the cordon, or "". It has no measured amount, because each new text is gossiped."""
         if not self._shortages:
             return ""
@@ -68,7 +68,7 @@ class DiskReserve:
         path = "".join(letter if letter.isprintable() else "?" for letter in full_path)
         if len(path) > _PATH_CHARACTERS:
             path = "..." + path[-_PATH_CHARACTERS:]
-        if lack is _Lack.INODES:
+        if lack is _ShortageKind.INODES:
             return f"{path} has run out of inodes; delete files that are no longer needed {FOR_DISK_RESERVE}"
         return (
             f"{path} is too full; free up space until {format_memory(self._reopen_mb)} are available {FOR_DISK_RESERVE}"

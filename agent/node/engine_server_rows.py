@@ -28,7 +28,7 @@ _SERVER = row_of(
 )
 
 
-def server_rows(servers: Iterable[EngineServer], left: int, size: Callable[[object], int]) -> list[list[Any]]:
+def encode_server_rows(servers: Iterable[EngineServer], left: int, size: Callable[[object], int]) -> list[list[Any]]:
     """Returns rows of at most `left` bytes. Loaded models come before those on disk, of which a router has many."""
     rows: dict[EngineServer, list[Any]] = {}
     for server in servers:
@@ -43,7 +43,7 @@ def server_rows(servers: Iterable[EngineServer], left: int, size: Callable[[obje
     return list(rows.values())
 
 
-def servers_in(value: object) -> tuple[EngineServer, ...]:
+def decode_server_rows(value: object) -> tuple[EngineServer, ...]:
     """Decodes the rows. Skips invalid ones, so that the rest of the section stays known."""
     servers: list[EngineServer] = []
     for row in cast("list[object]", value) if type(value) is list else ():

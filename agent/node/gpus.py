@@ -2,7 +2,7 @@
 
 A node's record lists groups of identical devices, which is enough to match requirements. A claim takes single devices.
 
-`OwnRecord` lists them, and the ledger chooses among them.
+`NodeRecordManager` lists them, and the ledger chooses among them.
 """
 
 from __future__ import annotations
@@ -20,16 +20,16 @@ _NO_INTEL_DEVICE = "9999"
 _NO_VULKAN = {"GGML_VK_VISIBLE_DEVICES": "", "OLLAMA_VULKAN": "0"}
 
 
-def _default_identity(device: Device) -> str:
+def _default_identity(device: GpuDevice) -> str:
     return device.uuid or f"gpu-{device.index}"
 
 
-def _default_selector(device: Device) -> str:
+def _default_selector(device: GpuDevice) -> str:
     return device.uuid or str(device.index)
 
 
 @attrs.frozen
-class Device:
+class GpuDevice:
     """One GPU, or one slice of a card. `group` describes its hardware, as a `DeviceGroup` with a count of 1."""
 
     index: int
@@ -57,29 +57,29 @@ class Device:
     cuda_number: int | None = attrs.field(default=None, kw_only=True)
     links: tuple[tuple[str, int], ...] = attrs.field(default=(), kw_only=True)
     """The identities of other cards, each with a score of the link to it."""
-    machine: tuple[str | None, ...] = attrs.field(default=(), kw_only=True)
+    machine_vendors: tuple[str | None, ...] = attrs.field(default=(), kw_only=True)
     """The vendor of each GPU of the machine, also of this one, and of those that cannot be claimed."""
 
-    def is_called(self, name: int | str) -> bool:
+    def matches_name(self, name: int | str) -> bool:
         """Returns True if the given number, uuid or identity names this device."""
         return name == self.index if isinstance(name, int) else name in (self.uuid, self.identity)
 
-    def is_among(self, names: Sequence[int | str]) -> bool:
+    def matches_any_name(self, names: Sequence[int | str]) -> bool:
         """Returns True if one of the names means this device, or the card of this slice. A uuid may be shortened."""
-        is_begun = any(begins_uuid(name, (self.uuid, self.parent)) for name in names)
-        return is_begun or self.parent in names or any(map(self.is_called, names))
+        is_begun = any(is_uuid_prefix(name, (self.uuid, self.parent)) for name in names)
+        return is_begun or self.parent in names or any(map(self.matches_name, names))
 
 
-def begins_uuid(name: int | str, uuids: Iterable[str | None]) -> bool:
+def is_uuid_prefix(name: int | str, uuids: Iterable[str | None]) -> bool:
     """Returns True if the name is the beginning of one of these uuids, as CUDA_VISIBLE_DEVICES allows."""
     text = str(name).upper()
     return text.startswith(("GPU-", "MIG-")) and any(uuid.upper().startswith(text) for uuid in uuids if uuid)
 
 
-def minor_card_remark(devices: Sequence[Device], reserved: Sequence[int | str]) -> str:
+def describe_minor_gpus(devices: Sequence[GpuDevice], reserved: Sequence[int | str]) -> str:
     """Names the minor cards that can be claimed, and how to keep them out; "" without any. `reserved`: the setting."""
     minor = minor_cards(device.group for device in devices if not device.is_lost)
-    cards = [device for device in devices if device.group in minor and not device.is_among(reserved)]
+    cards = [device for device in devices if device.group in minor and not device.matches_any_name(reserved)]
     if not cards:
         return ""
     names = (f"GPU {card.index} ({card.name or 'unknown'}, {format_mb(card.group.vram_mb or 0)})" for card in cards)
@@ -89,7 +89,7 @@ def minor_card_remark(devices: Sequence[Device], reserved: Sequence[int | str]) 
     )
 
 
-def environment(devices: Sequence[Device]) -> dict[str, str]:
+def gpu_environment(devices: Sequence[GpuDevice]) -> dict[str, str]:
     """Returns the variables that show a program these devices, which are of one vendor, and hide other GPUs."""
     # Ray refuses ROCR_VISIBLE_DEVICES without HIP_VISIBLE_DEVICES, and PyTorch counts it as one GPU if it is empty.
     no_amd = {"ROCR_VISIBLE_DEVICES": "", "HIP_VISIBLE_DEVICES": ""}
@@ -99,7 +99,7 @@ def environment(devices: Sequence[Device]) -> dict[str, str]:
     selectors = ",".join(device.selector for device in devices)
     # Programs that support both vendors may compare HIP's variable with CUDA's, so it is set only where it is needed.
     hidden = {"CUDA_VISIBLE_DEVICES": "", "ROCR_VISIBLE_DEVICES": "", **no_intel}
-    hidden |= no_amd if "amd" in devices[0].machine else {}
+    hidden |= no_amd if "amd" in devices[0].machine_vendors else {}
     match devices[0].group.vendor:
         case "nvidia" | None:
             own = hidden | {"CUDA_VISIBLE_DEVICES": selectors}
@@ -112,31 +112,31 @@ def environment(devices: Sequence[Device]) -> dict[str, str]:
             own = hidden | {"ZE_AFFINITY_MASK": selectors, "ZE_FLAT_DEVICE_HIERARCHY": "COMPOSITE"}
         case _:
             own = hidden
-    return own | _vulkan(devices)
+    return own | _vulkan_environment(devices)
 
 
-def _vulkan(devices: Sequence[Device]) -> dict[str, str]:
+def _vulkan_environment(devices: Sequence[GpuDevice]) -> dict[str, str]:
     """Keeps Vulkan, which ignores the vendors' variables, away from the GPUs of others.
 
     Its numbers depend on the loader and the display, so they cannot be used. Mesa, which has the drivers for AMD and
     Intel, can show one card by its address. Otherwise ollama and llama.cpp must use the vendor's own runtime.
     """
     first = devices[0]
-    if len(devices) >= len(first.machine) and first.parent is None:
+    if len(devices) >= len(first.machine_vendors) and first.parent is None:
         return {}
     if len(devices) == 1 and first.group.vendor in ("amd", "intel") and first.address and first.parent is None:
         return {"DRI_PRIME": f"pci-{first.address.replace(':', '_').replace('.', '_')}!"}
     return _NO_VULKAN
 
 
-def cuda_numbers(devices: Sequence[Device]) -> list[int] | None:
+def cuda_numbers(devices: Sequence[GpuDevice]) -> list[int] | None:
     """Returns the numbers of these devices for CUDA, in the order of the PCI bus; None unless all are certain."""
     numbers = [device.cuda_number for device in devices if device.cuda_number is not None]
     return numbers if numbers and len(numbers) == len(devices) else None
 
 
-def devices_in(groups: Iterable[DeviceGroup], name: str | None = None) -> tuple[Device, ...]:
+def expand_gpu_groups(groups: Iterable[DeviceGroup], name: str | None = None) -> tuple[GpuDevice, ...]:
     """Expands the GPU groups of a record into single devices. Used for simulated nodes, which detect no GPUs."""
     single = [attrs.evolve(group, count=1) for group in groups if group.kind == "gpu" for _ in range(group.count)]
     machine = tuple(group.vendor for group in single)
-    return tuple(Device(index, group, name=name, machine=machine) for index, group in enumerate(single))
+    return tuple(GpuDevice(index, group, name=name, machine_vendors=machine) for index, group in enumerate(single))

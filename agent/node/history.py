@@ -39,7 +39,7 @@ JOIN_SECONDS = 1.0
 
 
 @attrs.frozen
-class _Merged:
+class _MergedHistory:
     """The merged history. `others`: the other nodes' histories that it includes. `at`: the time of the merge."""
 
     others: Mapping[str, History]
@@ -68,9 +68,9 @@ class Histories:
         self._lock = threading.Lock()
         self._saving = threading.Lock()
         """Held from reading the history until it is stored, so that no write undoes a later one."""
-        self._own = _load(state, self.clock)
+        self._own = _load_history(state, self.clock)
         self._pending: list[Observation] = []
-        self._merged: _Merged | None = None
+        self._merged: _MergedHistory | None = None
         self._unpublished = trio.Event()
         self._published: bytes | None = None
 
@@ -93,7 +93,7 @@ class Histories:
         with self._lock:
             self._pending.append(attrs.evolve(seen.normalised(), observed_at=float(int(seen.observed_at))))
         if seen.success and lifts_failures:
-            self._succeeded(
+            self._clear_failures_after_success(
                 FailureScope(node=seen.scope.node, workload_class=seen.scope.workload_class), seen.observed_at
             )
         self._unpublished.set()
@@ -103,7 +103,7 @@ class Histories:
     ) -> FailureRecord | None:
         """Records a failure, and returns the merged record of its scope."""
         failures = self.own.failures.recorded(scope, failure_class, float(int(unix)), uid)
-        self._record(failures, failures.get(scope))
+        self._replace_failures(failures, failures.get(scope))
         return self.failures.get(scope)
 
     def lift(self, scope: FailureScope, uid: int | None = None) -> None:
@@ -111,7 +111,7 @@ class Histories:
         record = self.failures.get(scope)
         if record is not None:
             lifted = record.lifted(uid)
-            self._record(self.own.failures.succeeded(scope).merged([lifted]), lifted)
+            self._replace_failures(self.own.failures.succeeded(scope).merged([lifted]), lifted)
 
     @property
     def failures(self) -> Failures:
@@ -136,8 +136,8 @@ class Histories:
         if self._state is None:
             return
         with self._saving:
-            value = [*history_to_plain(self.own.shifted(round(self.clock.step))), self.clock.mark()]
-            self._state.keep(_HISTORY, value)
+            value = [*history_to_plain(self.own.shifted(round(self.clock.wall_step))), self.clock.wall_clock_mark()]
+            self._state.queue_for_retry(_HISTORY, value)
             try:
                 self._state.save(_HISTORY, value)
             except StateUnusable as error:
@@ -167,7 +167,7 @@ class Histories:
                 self._merged = attrs.evolve(self._merged, state=state)
         return self._own
 
-    def _record(self, failures: Failures, new: FailureRecord | None) -> None:
+    def _replace_failures(self, failures: Failures, new: FailureRecord | None) -> None:
         """Replaces this node's failures. `new`: the added record, or None if records were removed."""
         with self._lock:
             self._own = attrs.evolve(self._merge_pending(), failures=failures)
@@ -186,34 +186,36 @@ class Histories:
             own, cached = self._merge_pending(), self._merged
         if cached is not None and (cached.others is others or (now is not None and now - cached.at < JOIN_SECONDS)):
             return cached.state
-        merged = _Merged(others, _state_of([*others.values(), own]), float("-inf") if now is None else now)
+        merged = _MergedHistory(
+            others, _merge_histories([*others.values(), own]), float("-inf") if now is None else now
+        )
         with self._lock:
             # If something was recorded during the merge, the result is not cached.
             if self._merge_pending() is own:
                 self._merged = merged
         return merged.state
 
-    def _succeeded(self, scope: FailureScope, unix: float) -> None:
+    def _clear_failures_after_success(self, scope: FailureScope, unix: float) -> None:
         own = self._own.failures.get(scope)
         others = [history.failures.get(scope) for history in self._others().values() if history.failures]
         if any(record is not None and record.is_active(unix) for record in others):
             self.lift(scope)
         elif own is not None:
-            self._record(self._own.failures.succeeded(scope), None)
+            self._replace_failures(self._own.failures.succeeded(scope), None)
 
 
-def _state_of(histories: Iterable[History]) -> ClusterState:
+def _merge_histories(histories: Iterable[History]) -> ClusterState:
     everything = joined(history for history in histories if history.observations or history.failures)
     if not everything.observations and not everything.failures:
         return NO_STATE
     return ClusterState(observations=everything.observations, failures=everything.failures)
 
 
-def _load(state: StateDirectory | None, clock: Clock) -> History:
+def _load_history(state: StateDirectory | None, clock: Clock) -> History:
     """Returns the stored history with impossible times corrected, because the wall clock may have been wrong."""
 
     def decode(value: Any) -> History:
         now, history = clock.unix(), history_from_plain(value)
-        return history.shifted(round(clock.set_since(value[-1]))).bounded(now).pruned(now)
+        return history.shifted(round(clock.wall_step_since(value[-1]))).bounded(now).pruned(now)
 
     return load_checked(state, _HISTORY, decode) or History()

@@ -19,7 +19,7 @@ from ...gossip.values.member import Identity
 from ..errors import StateUnusable
 from .state.directory import StateDirectory, load_checked
 
-IDENTITY = "identity"
+IDENTITY_FILE = "identity"
 # Largest generation (63 bits). At this value the node takes a new id (docs/internals/protocol.md).
 GENERATION_CAP = 2**63 - 1
 MACHINE_ID_FILES = ("/etc/machine-id", "/var/lib/dbus/machine-id")
@@ -36,20 +36,20 @@ class StoredIdentity:
 
 
 def may_be_clone(state: StateDirectory | None, *, has_peers: bool) -> bool:
-    """Returns True if the stored id may be another machine's too. Call it before `take_identity`.
+    """Returns True if the stored id may be another machine's too. Call it before `next_run_identity`.
 
     A disk image often keeps the machine id. So only a node that was a member in this very boot is sure of its id.
     """
-    stored = load_checked(state, IDENTITY, _from_plain)
-    return stored is not None and not (has_peers and stored.boot == _this_boot())
+    stored = load_checked(state, IDENTITY_FILE, _parse_stored_identity)
+    return stored is not None and not (has_peers and stored.boot == _boot_fingerprint())
 
 
-def _this_boot() -> str:
+def _boot_fingerprint() -> str:
     """Containers have the boot id of their host, and a name of their own."""
     return f"{boot_id()} {socket.gethostname()!a}"
 
 
-def take_identity(state: StateDirectory | None, unix_ms: int) -> Identity:
+def next_run_identity(state: StateDirectory | None, unix_ms: int) -> Identity:
     """Returns the identity for this run: the stored node id with a new generation, written to disk before it is used.
 
     A write that the disk refuses is repeated later. The generation is above the stored one and at least the wall
@@ -57,7 +57,7 @@ def take_identity(state: StateDirectory | None, unix_ms: int) -> Identity:
 
     A missing or damaged file, a directory from another machine, or the largest generation lead to a new node id.
     """
-    stored = load_checked(state, IDENTITY, _from_plain)
+    stored = load_checked(state, IDENTITY_FILE, _parse_stored_identity)
     machine = machine_id()
     if state is not None and stored is not None and machine and stored.machine not in ("", machine):
         state.warnings.append(("state.copied", {"from_machine": stored.machine, "old_node": stored.node_id.hex()}))
@@ -85,10 +85,10 @@ def save_identity(state: StateDirectory | None, identity: Identity) -> None:
             "node_id": identity.node_id.hex(),
             "generation": identity.generation,
             "machine": machine_id(),
-            "boot": _this_boot(),
+            "boot": _boot_fingerprint(),
         }
-        state.keep(IDENTITY, value)
-        state.save(IDENTITY, value)
+        state.queue_for_retry(IDENTITY_FILE, value)
+        state.save(IDENTITY_FILE, value)
 
 
 def machine_id() -> str:
@@ -102,7 +102,7 @@ def machine_id() -> str:
     return ""
 
 
-def _from_plain(value: Any) -> StoredIdentity:
+def _parse_stored_identity(value: Any) -> StoredIdentity:
     return StoredIdentity(
         node_id=bytes_of(16)(bytes.fromhex(value["node_id"]), "node_id"),
         generation=integer(0, GENERATION_CAP)(value["generation"], "generation"),

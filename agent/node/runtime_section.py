@@ -20,7 +20,7 @@ from ...capabilities.values.checks import Check, as_check, check_name, flag, int
 from ...capabilities.values.errors import ValueRefused
 from ...capabilities.values.values import INT_MAX, CapValue, check_key, check_value
 from ...placement.nodes.runtimes import Runtime
-from .sections import packed, unpacked
+from .sections import decode_msgpack, encode_msgpack
 
 _TEXT_CHARACTERS = 256
 _MAX_NAMES = 256
@@ -30,7 +30,7 @@ _MAX_ROWS = 256
 
 
 @as_check({"type": "string", "minLength": 1, "maxLength": _TEXT_CHARACTERS})
-def _printable(value: object, path: str) -> str:
+def _check_printable(value: object, path: str) -> str:
     if type(value) is not str or not value.isprintable() or not 0 < len(value) <= _TEXT_CHARACTERS:
         raise ValueRefused(path, f"printable text of 1 to {_TEXT_CHARACTERS} characters", value)
     return value
@@ -42,7 +42,7 @@ _pairs = map_of(Check(check_key, {"type": "string"}), _value, max_items=MAX_LABE
 
 
 @as_check(_pairs.schema)
-def _labels(value: object, path: str) -> Mapping[str, CapValue]:
+def _check_labels(value: object, path: str) -> Mapping[str, CapValue]:
     return MappingProxyType(_pairs(value, path))
 
 
@@ -50,17 +50,17 @@ def _labels(value: object, path: str) -> Mapping[str, CapValue]:
 FIELDS: Mapping[str, Check] = {
     "name": check_name,
     "instance": check_name,
-    "handle": _printable,
+    "handle": _check_printable,
     "roles": _names,
     "actors": _names,
-    "labels": _labels,
+    "labels": _check_labels,
     "slots": or_null(integer(0, (1 << 31) - 1)),
 }
 # All fields of a row. The agent adds those after `FIELDS`.
 ROW_FIELDS: Mapping[str, Check] = {
     **FIELDS,
-    "user": or_null(_printable),
-    "claim_id": or_null(_printable),
+    "user": or_null(_check_printable),
+    "claim_id": or_null(_check_printable),
     "started": or_null(integer(-INT_MAX, INT_MAX)),
     "is_unconfirmed": flag,
     "ends_with_agent": flag,
@@ -79,38 +79,38 @@ class RuntimesPayload:
 
     def encode(self) -> bytes:
         arrays = [self.runtimes, self.starting, self.supervisors, *([self.avoiding] if self.avoiding else [])]
-        return packed([list(map(runtime_row, rows)) for rows in arrays])
+        return encode_msgpack([list(map(encode_runtime_row, rows)) for rows in arrays])
 
     @classmethod
     def decode(cls, data: bytes) -> RuntimesPayload:
         """Decodes the section. Raises PayloadError when it does not hold arrays of rows."""
-        arrays: Mapping[str, Iterable[Runtime | None]] = unpacked(_SECTION, data, "runtimes")
+        arrays: Mapping[str, Iterable[Runtime | None]] = decode_msgpack(_SECTION, data, "runtimes")
         return cls(**{name: tuple(filter(None, rows)) for name, rows in arrays.items()})
 
 
-def described_bytes(runtimes: Iterable[Runtime]) -> int:
+def description_size_bytes(runtimes: Iterable[Runtime]) -> int:
     """Returns the bytes that these runtimes take in the section, without the fields that the agent adds."""
-    return len(packed([[runtime_row(runtime)[: len(FIELDS)] for runtime in runtimes]]))
+    return len(encode_msgpack([[encode_runtime_row(runtime)[: len(FIELDS)] for runtime in runtimes]]))
 
 
-def runtime_row(runtime: Runtime) -> list[Any]:
+def encode_runtime_row(runtime: Runtime) -> list[Any]:
     return [dict(runtime.labels) if name == "labels" else getattr(runtime, name) for name in ROW_FIELDS]
 
 
-def runtime_of_row(row: object, path: str) -> Runtime:
-    """Reads the result of `runtime_row`. Raises ValueRefused."""
+def decode_runtime_row(row: object, path: str) -> Runtime:
+    """Reads the result of `encode_runtime_row`. Raises ValueRefused."""
     return Runtime(**_ROW(row, path))
 
 
-def _runtime_or_none(row: object, path: str) -> Runtime | None:
+def _decode_row_or_none(row: object, path: str) -> Runtime | None:
     try:
-        key = packed(row)
-        return _DECODED.get(key) or _DECODED.setdefault(key, runtime_of_row(row, path))
+        key = encode_msgpack(row)
+        return _DECODED.get(key) or _DECODED.setdefault(key, decode_runtime_row(row, path))
     except (ValueRefused, ValueError):  # msgpack reads deeper nesting than it writes
         return None
 
 
 # The rows in use, by their bytes. A new version of a section repeats most rows, which need no second check.
 _DECODED: WeakValueDictionary[bytes, Runtime] = WeakValueDictionary()
-_ROWS = list_of(Check(_runtime_or_none), max_items=_MAX_ROWS)
+_ROWS = list_of(Check(_decode_row_or_none), max_items=_MAX_ROWS)
 _SECTION = row_of(dict.fromkeys(attrs.fields_dict(RuntimesPayload), _ROWS), required=1)

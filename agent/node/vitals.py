@@ -1,6 +1,6 @@
 """Samples the changing load of this node, and converts it to the vitals that gossip carries.
 
-`daemon/parts` runs the sampling, `OwnRecord` measures, and `cluster/section_fields` converts received vitals.
+`daemon/parts` runs the sampling, `NodeRecordManager` measures, and `cluster/section_fields` converts received vitals.
 """
 
 from collections.abc import Callable, Mapping
@@ -32,16 +32,16 @@ async def sample_periodically(sample: Callable[[], None], next_due: Callable[[fl
         await trio.sleep_until(next_due(SAMPLE_SECONDS))
 
 
-def vitals_from(samples: Mapping[str, CapValue], reserved_mb: int) -> Vitals:
+def to_gossip_vitals(samples: Mapping[str, CapValue], reserved_mb: int) -> Vitals:
     """Converts detected vitals to gossip's fields; missing values become None."""
-    pressure = pressure_level(_number(samples, "psi_memory_some_avg10_centi")) or samples.get("pressure")
+    pressure = pressure_level(_int_sample(samples, "psi_memory_some_avg10_centi")) or samples.get("pressure")
     fields: dict[str, Any] = {**samples, "pressure": pressure, "reserved_mb": reserved_mb}
-    numbers = {name: _number(fields, name) for name in _NUMBERS}
+    numbers = {name: _int_sample(fields, name) for name in _NUMBERS}
     levels = {name: words.index(fields[name]) for name, words in _WORDS.items() if fields.get(name) in words}
     return Vitals(**numbers, **levels)
 
 
-def node_vitals(vitals: Vitals) -> NodeVitals:
+def to_placement_vitals(vitals: Vitals) -> NodeVitals:
     """Converts gossip's vitals to those of placement. A level that only newer versions know becomes None."""
     fields: dict[str, Any] = {name: getattr(vitals, name) for name in _NUMBERS}
     for name, words in _WORDS.items():
@@ -65,6 +65,6 @@ def simulated_vitals(labels: Mapping[str, CapValue]) -> dict[str, CapValue]:
     return vitals
 
 
-def _number(samples: Mapping[str, CapValue], key: str) -> int | None:
+def _int_sample(samples: Mapping[str, CapValue], key: str) -> int | None:
     value = samples.get(key)
     return value if type(value) is int else None

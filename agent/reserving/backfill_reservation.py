@@ -21,7 +21,7 @@ from typing import NamedTuple
 
 from ...placement.groups.copies_on_node import CopiesOnNode
 from ...placement.groups.shape import GroupShape
-from ..node.claims.queue_messages import Start
+from ..node.claims.queue_messages import ForecastStart
 
 # A waiting request moves its reservation to other nodes only if it could start at least this much earlier.
 _MARGIN_SECONDS = 1.0
@@ -45,11 +45,11 @@ class NodeForecast(NamedTuple):
     """
 
     part: CopiesOnNode
-    starts: Sequence[Start]
+    starts: Sequence[ForecastStart]
     reserves: int
     unused_s: float = 0.0
 
-    def start_for_copies(self, copies: int) -> Start | None:
+    def start_for_copies(self, copies: int) -> ForecastStart | None:
         return next((start for start in self.starts if start.copies >= copies), None)
 
     def capacity_at(self, time: float) -> CopiesOnNode:
@@ -110,7 +110,7 @@ class BackfillReservation:
             [forecasts[node].part._replace(copies=copies) for node, copies in self.layout.items()]
         )
 
-    def _is_worth_moving(self, new: Start | None, old: Start, now: float) -> bool:
+    def _is_worth_moving(self, new: ForecastStart | None, old: ForecastStart, now: float) -> bool:
         if new is None:
             return False
         if new.is_certain and old.is_certain:
@@ -136,7 +136,7 @@ class BackfillReservation:
         return {part.node.node_id: part.copies for part in parts}
 
 
-def _layout_start(layout: Layout, forecasts: Mapping[str, NodeForecast]) -> Start | None:
+def _layout_start(layout: Layout, forecasts: Mapping[str, NodeForecast]) -> ForecastStart | None:
     """Returns when every node in `layout` will have room for its claims, or None if a node forecasts no such time."""
     found = [forecasts[node].start_for_copies(copies) if node in forecasts else None for node, copies in layout.items()]
     starts = [start for start in found if start is not None]

@@ -201,7 +201,7 @@ class ClaimCoordinator:
                 if len(self._grants) > _MAX_GRANTS:
                     del self._grants[next(iter(self._grants))]
             else:
-                self._agent.claims.ended.append(request.claim_id)
+                self._agent.claims.ended_ids.append(request.claim_id)
             return outcome
 
     async def check_group_fits(self, request: ReserveRequest) -> ReserveOutcome:

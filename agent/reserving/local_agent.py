@@ -11,7 +11,7 @@ from ..cluster.subscriptions import Subscriptions
 from ..node.history import Histories
 
 if TYPE_CHECKING:
-    from ..node.claims.claim_manager import Claims
+    from ..node.claims.claim_manager import ClaimManager
     from ..node.keys.key_manager import KeyManager
 
 
@@ -27,7 +27,7 @@ class RequestingAgent(Protocol):
     """True while the agent is shutting down and is ending the API calls that are still running."""
 
     @property
-    def claims(self) -> Claims:
+    def claims(self) -> ClaimManager:
         """The claims on this node."""
         ...
 

@@ -25,7 +25,13 @@ from ...placement.rules.resource_keys import amounts_by_pool
 from ...placement.wire.demands import demand_to_map
 from ..callers.caller import Caller, Level
 from ..errors import BadFrame, ShoalError, TryAgain
-from ..node.claims.queue_messages import Blocker, Standing, Start, WaitGroupSummary, standing_from_plain
+from ..node.claims.queue_messages import (
+    BlockerKind,
+    ForecastStart,
+    TicketStatus,
+    WaitGroupSummary,
+    ticket_status_from_plain,
+)
 from ..protocol.claim_terms import known_to, terms_for
 from ..protocol.frames import Answer
 from .call_queue import NodeCallQueue, UserRequestQueue
@@ -227,11 +233,11 @@ class OwnerClient:
 
     async def update_ticket(
         self, request: ReserveRequest, part: CopiesOnNode, summary: WaitGroupSummary | None
-    ) -> Standing:
+    ) -> TicketStatus:
         """Creates or renews a ticket: the entry for a group of identical requests in a node's wait queue.
 
-        If `summary` is None, withdraws the ticket instead. Returns the ticket's `Standing`, which includes its position
-        in the queue. Raises the same errors as `call_node`.
+        If `summary` is None, withdraws the ticket instead. Returns the ticket's `TicketStatus`, which includes its
+        position in the queue. Raises the same errors as `call_node`.
         """
         node, terms = part.node, known_to(part.node.version, terms_for("ticket", request.terms))
         arguments = {**self.demand_arguments(request, part), **terms, "ticket": request.ticket}
@@ -241,12 +247,12 @@ class OwnerClient:
             arguments["place"] = summary.to_plain()
         answer = await self.call_node(node.node_id, "ticket", arguments, request.caller)
         if summary is None:
-            return Standing()
+            return TicketStatus()
         try:
             return (
                 _ticket_status_from_0_2(answer, summary.reserves or 1)
                 if node.is_before_0_3
-                else standing_from_plain(answer.get("standing"), "standing")
+                else ticket_status_from_plain(answer.get("standing"), "standing")
             )
         except ValueRefused as error:
             raise BadFrame(f"the answer of {node.name} to a ticket is invalid: {error}") from None
@@ -377,19 +383,19 @@ def _ticket_arguments_for_0_2(summary: WaitGroupSummary) -> dict[str, Any]:
     return {"copies": summary.reserves or 1, "keeps": bool(summary.reserves), **age}
 
 
-def _ticket_status_from_0_2(answer: Answer, copies: int) -> Standing:
-    """Converts a release 0.2 node's answer about a ticket (an entry in its wait queue) to a `Standing`.
+def _ticket_status_from_0_2(answer: Answer, copies: int) -> TicketStatus:
+    """Converts a release 0.2 node's answer about a ticket (an entry in its wait queue) to a `TicketStatus`.
 
     Such a node says whether capacity will become free, but not when.
     """
     ahead, has_turn = answer.get("ahead"), answer.get("turn") is True
     ahead = ahead if type(ahead) is int else 0
-    return Standing(
+    return TicketStatus(
         grantable=copies if has_turn else 0,
-        starts=(Start(0.0, copies, is_certain=False),) if answer.get("hopeful") is True else (),
+        starts=(ForecastStart(0.0, copies, is_certain=False),) if answer.get("hopeful") is True else (),
         ahead=ahead,
         reason=str(answer.get("reason") or ""),
-        blocker=Blocker.OLD_TICKET if ahead and not has_turn else Blocker.NONE,
+        blocker=BlockerKind.OLD_TICKET if ahead and not has_turn else BlockerKind.NONE,
     )
 
 

@@ -11,7 +11,7 @@ import random
 import statistics
 import sys
 
-from shoal.agent.node.claims.usage_section import encode_usage, pause_seconds
+from shoal.agent.node.claims.usage_section import encode_usage, publish_interval_seconds
 from shoal.gossip import SectionKind, Settings
 from shoal.gossip.simulator.cluster import Cluster
 from shoal.placement.resources.stock import Holder
@@ -48,7 +48,7 @@ def bytes_a_second(cluster, seconds, step=lambda: None):
 
 def main(nodes=100, seconds=120):
     cluster, chance = Cluster.established(nodes, Settings(), seed=1), random.Random(1)
-    idle, pause = bytes_a_second(cluster, seconds / 4), pause_seconds(nodes - 1)
+    idle, pause = bytes_a_second(cluster, seconds / 4), publish_interval_seconds(nodes - 1)
     due = [cluster.now + chance.uniform(0, pause) for _ in range(nodes)]
 
     def publish():

@@ -10,7 +10,7 @@ import sys
 import time
 
 import attrs
-from shoal.agent.node.claims.queue_messages import Start
+from shoal.agent.node.claims.queue_messages import ForecastStart
 from shoal.agent.reserving.backfill_reservation import BackfillReservation, NodeForecast
 from shoal.capabilities import DeviceGroup, NodeCapabilities, parse_requirement
 from shoal.placement import (
@@ -106,7 +106,7 @@ class Group:
         nodes = claiming.limit_weak_gpus_of_candidates(decision, nodes, *self.shape, {})
         outlooks = {}
         for part, _, _ in nodes:
-            start = Start(NOW + int(part.node.node_id, 16) * 37 % 101, part.copies, is_certain=True)
+            start = ForecastStart(NOW + int(part.node.node_id, 16) * 37 % 101, part.copies, is_certain=True)
             outlooks[part.node.node_id] = NodeForecast(part, [start], reserves=0)
         reservation = BackfillReservation(*self.shape)
         reservation.review_layout(outlooks, NOW)

@@ -29,7 +29,7 @@ import trio
 from fleet import usage
 from shoal.agent import Client
 from shoal.agent.errors import TryAgain
-from shoal.agent.node.gpu_owner.section import OwnershipPayload, key_of
+from shoal.agent.node.gpu_owner.section import OwnershipPayload, short_digest
 from shoal.gossip import Identity, Node, Rank, SectionKind, Send, Settings, State, Vitals
 from shoal.gossip.state.member_entry import MemberEntry
 from shoal.gossip.values.member import MemberStatus, Section
@@ -65,8 +65,8 @@ def own_sections(template, number):
             payload = payload.replace(uuid_of(card).encode(), uuid_of(GPUS * number + card).encode())
         if kind == SectionKind.OWNERSHIP:
             owned = OwnershipPayload.decode(payload)
-            gpus = tuple(each._replace(key=key_of(f"{number} {each.key}")) for each in owned.gpus)
-            payload = owned._replace(machine=key_of(str(number)), gpus=gpus).encode()
+            gpus = tuple(each._replace(key=short_digest(f"{number} {each.key}")) for each in owned.gpus)
+            payload = owned._replace(machine=short_digest(str(number)), gpus=gpus).encode()
         payloads[kind] = Section(1, 1, items.section_digest(payload), payload)
     return payloads
 

@@ -25,10 +25,10 @@ from typing import NamedTuple
 
 import attrs
 from shoal.agent.cluster.section_fields import usage_fields
-from shoal.agent.node.claims.accounting import Accounting, Measured, Offer
-from shoal.agent.node.claims.claim import ClaimRequest, Denied
-from shoal.agent.node.claims.ledger import Ledger
-from shoal.agent.node.gpus import devices_in
+from shoal.agent.node.claims.accounting import CapacitySettings, NodeMeasurement, ResourceAccounting
+from shoal.agent.node.claims.claim import ClaimDenied, ClaimRequest
+from shoal.agent.node.claims.ledger import ClaimLedger
+from shoal.agent.node.gpus import expand_gpu_groups
 from shoal.capabilities import DeviceGroup, NodeCapabilities, parse_requirement
 from shoal.placement import Demand, NodeRecord, NodeVitals, Options, Pick, Policy, Task, View, place
 from shoal.placement.claim_planning import MAX_NODES_TO_ASK, options_after_refusals
@@ -54,10 +54,10 @@ class Owner:
         # The trace gives what tasks may use, so the memory for the system comes on top.
         labels = {"cpu_usable_milli": int(row["cpu_milli"]), "ram_mb": int(row["memory_mib"]) + SYSTEM_RESERVE_MB}
         have = NodeCapabilities(labels | {"gpu_count": count}, groups)
-        self.measured = Measured(have, labels["ram_mb"], devices_in(groups))
+        self.measured = NodeMeasurement(have, labels["ram_mb"], expand_gpu_groups(groups))
         vitals = NodeVitals(ram_available_mb=labels["ram_mb"], load1_centi=0)
         self.idle = NodeRecord(node_id=row["sn"], name=row["sn"], capabilities=have, vitals=vitals, vitals_at=NOW)
-        self.ledger, self.accounting = Ledger(), Accounting(Offer())
+        self.ledger, self.accounting = ClaimLedger(), ResourceAccounting(CapacitySettings())
         self.accounting.update(self.ledger, self.measured)
 
     def claim(self, row):
@@ -67,7 +67,7 @@ class Owner:
         request = ClaimRequest(claim_id=claim_id, holder="", uid=0, demand=demand, requirement=requirement, ttl=1.0)
         try:
             (claim,) = self.ledger.grant([request], self.accounting.stock, self.measured, NOW)
-        except Denied:
+        except ClaimDenied:
             return None
         self.accounting.update(self.ledger, self.measured)
         return claim

@@ -27,7 +27,7 @@ import trio
 from packing import Owner, Row
 from shoal.agent.callers import caller as callers
 from shoal.agent.daemon.section_publisher import _SENDER_SECONDS
-from shoal.agent.node.claims.usage_section import pause_seconds
+from shoal.agent.node.claims.usage_section import publish_interval_seconds
 from shoal.agent.reserving.owner_client import OwnerClient
 from shoal.agent.reserving.request import ReserveRequest
 from shoal.agent.reserving.search import ClaimSearch
@@ -100,7 +100,7 @@ class Site:
         self.chance, self.now, self.is_current = random.Random(1), 0.0, is_current
         machine = {"gpu": GPUS, "model": "a100", "cpu_milli": 96_000, "memory_mib": 500_000}
         self.owners = {f"{number:032x}": Owner(machine | {"sn": f"{number:032x}"}) for number in range(nodes)}
-        self.ids, self.pause = list(self.owners), 0.0 if is_current else pause_seconds(nodes - 1)
+        self.ids, self.pause = list(self.owners), 0.0 if is_current else publish_interval_seconds(nodes - 1)
         self.view = View.of(owner.record() for owner in self.owners.values())
         self.events, self.order = [], itertools.count()
         self.sent_at = {node: -self.chance.uniform(0, self.pause) for node in self.ids}
@@ -132,7 +132,7 @@ class Site:
     def count_senders(self):
         """Sets the pause as an agent does: by the nodes that have published within two pauses."""
         since = self.now - _SENDER_SECONDS - 2 * self.pause
-        self.pause = pause_seconds(sum(at > since for at in self.sent_at.values()))
+        self.pause = publish_interval_seconds(sum(at > since for at in self.sent_at.values()))
         self.after(10, self.count_senders)
 
     def begin(self, node, claim):

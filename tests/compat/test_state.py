@@ -39,7 +39,7 @@ def install(release, state, peer, **machine):
     """Copies the directory of a release, with the modes that the release gave it. `peer`: the other node's address."""
     texts = {file.name: file.read_text() for file in (scene.HERE / release / "state").iterdir()}
     identity = json.loads(texts["identity.json"])["value"]
-    here = {"machine": machine_id(), **Clock().mark(), **machine}
+    here = {"machine": machine_id(), **Clock().wall_clock_mark(), **machine}
     state.mkdir(0o750)
     for line in texts.pop("claims.changes", "").splitlines():
         change = as_if_just_written(json.loads(line.partition(" ")[2]), here, identity["generation"] / 1000)

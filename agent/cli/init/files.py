@@ -23,7 +23,7 @@ from ...config.key_file import CREDENTIAL_NAME, read_key_lines
 from ...config.settings import FREE_FORM_SECTIONS, SETTINGS
 from ...config.sources import FALLBACK_LINE, MAIN_FILE, RawSetting, find_config_files, read_file_settings
 from ...errors import BadConfiguration, NoPermission
-from ...node.keys.configured_keys import KEYS
+from ...node.keys.configured_keys import KEYS_FILE
 from ...node.keys.store import StoredKeys
 from ...service.file_writing import make_directory, write_temporary_sibling
 from .checks import acting_as_service, check_writable
@@ -132,7 +132,7 @@ class NodeFiles:
             yield f"made       {state}"
         if key is not None:
             # The agent would keep the stored keys beside the new one, and so connect the old cluster with the new.
-            for name in (KEYS, PEERS_FILE):
+            for name in (KEYS_FILE, PEERS_FILE):
                 yield from _set_aside(state / f"{name}.json")
             reader = None if self.key_file == self.places.credential else owner
             yield from _write(self.key_file, f"{key_text(key)}\n", 0o600, reader)
@@ -159,7 +159,7 @@ def _name(item: RawSetting) -> str:
 def _stored_keys(state: Path) -> StoredKeys:
     """Reads the stored keys without the lock of the state directory, which a running agent holds."""
     with contextlib.suppress(OSError, ValueError, LookupError, TypeError, KeyRefused, ValueRefused):
-        return StoredKeys.from_plain(json.loads((state / f"{KEYS}.json").read_bytes())["value"])
+        return StoredKeys.from_plain(json.loads((state / f"{KEYS_FILE}.json").read_bytes())["value"])
     return StoredKeys()
 
 

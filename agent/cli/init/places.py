@@ -85,10 +85,10 @@ def _user_places(*, is_new: bool = False) -> Places:
 
 
 def _is_of_other_machine(state: Path) -> bool:
-    from ...node.identity import IDENTITY, machine_id
+    from ...node.identity import IDENTITY_FILE, machine_id
 
     with contextlib.suppress(OSError, ValueError, LookupError, TypeError):
-        stored = json.loads((state / f"{IDENTITY}.json").read_bytes())["value"]["machine"]
+        stored = json.loads((state / f"{IDENTITY_FILE}.json").read_bytes())["value"]["machine"]
         return bool(stored and machine_id() and stored != machine_id())
     return False
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import deque
 
 from ....placement.resources.usage import MAX_CLAIMS
-from .claim import Claim, Denied
+from .claim import Claim, ClaimDenied
 
 # The maximum number of attempts (ids of forwarded claim requests) to remember, to bound memory use. An id is needed for
 # only 5 s, because a request that is delayed for longer is refused anyway. If an id is forgotten too early, its request
@@ -16,7 +16,7 @@ from .claim import Claim, Denied
 _MAX_ATTEMPTS = MAX_CLAIMS
 
 
-class Attempts:
+class ForwardedAttempts:
     """Tracks the claim requests that other agents forward to this node, so that each request can be withdrawn.
 
     An agent withdraws a forwarded request if its caller gets no answer. Simply releasing the claim would be wrong for
@@ -37,18 +37,18 @@ class Attempts:
         The entry is removed when a different request asks for the same claim or renews it.
         """
 
-    def check(self, attempt: str) -> None:
+    def check_not_withdrawn(self, attempt: str) -> None:
         """Raises Denied if the request with the id `attempt` was withdrawn before it arrived here."""
         if attempt in self._withdrawn:
-            raise Denied("the caller has cancelled this claim")
+            raise ClaimDenied("the caller has cancelled this claim")
 
-    def granted(self, claim: Claim, attempt: str) -> None:
+    def record_grant(self, claim: Claim, attempt: str) -> None:
         """Records the id (`attempt`) of the request that created a claim. Withdrawing that request ends the claim."""
         self._sole_attempts[claim.fence] = attempt
         if len(self._sole_attempts) > _MAX_ATTEMPTS:
             del self._sole_attempts[next(iter(self._sole_attempts))]
 
-    def used(self, claim: Claim, attempt: str = "") -> None:
+    def record_use(self, claim: Claim, attempt: str = "") -> None:
         """Records that a claim was requested again or renewed.
 
         If this was done by any request other than the one that created the claim, another caller may rely on the claim.

@@ -3,7 +3,7 @@
 The decisions are made in `ledger`, `accounting` and `wait_queue`, which do no I/O. This module supplies them with
 measurements and the current time, and saves the claims to disk through `store`.
 
-`daemon/parts` starts the background task `Claims.run`. The API handlers in `api/calls` call the other methods.
+`daemon/parts` starts the background task `ClaimManager.run`. The API handlers in `api/calls` call the other methods.
 """
 
 from __future__ import annotations
@@ -28,21 +28,21 @@ from ...protocol.claim_terms import LONGEST_TTL_SECONDS
 from ...protocol.worker_labels import HEALTH
 from ..clock import Clock
 from ..gpu_owner.machine_share import MachineShare
-from ..gpus import Device
+from ..gpus import GpuDevice
 from ..state.directory import StateDirectory
-from .accounting import Accounting, Measured, Offer
-from .attempts import Attempts
-from .claim import Claim, ClaimRequest, Denied, digest
+from .accounting import CapacitySettings, NodeMeasurement, ResourceAccounting
+from .attempts import ForwardedAttempts
+from .claim import Claim, ClaimDenied, ClaimRequest, hash_secret
 from .eviction import usage_of_workers
-from .gpu_idleness import Idleness
-from .gpu_time import GpuTime
-from .ledger import Ledger
-from .permanent_workers import LastingWorkers
-from .queue_messages import Standing, WaitGroupSummary
-from .shutdown import Shutdown
-from .store import PAUSE_SECONDS, Store, Stored
-from .wait_queue import PLAN_SECONDS, Key, WaitQueue, key_of
-from .worker_replacement import near_limit_at, trouble_of
+from .gpu_idleness import GpuIdleTracker
+from .gpu_time import GpuTimeCounter
+from .ledger import ClaimLedger
+from .permanent_workers import PermanentWorkersFile
+from .queue_messages import TicketStatus, WaitGroupSummary
+from .shutdown import MachineShutdown
+from .store import GRANT_PAUSE_SECONDS, ClaimStore, StoredClaims
+from .wait_queue import REPLAN_SECONDS, TicketKey, WaitQueue, ticket_key
+from .worker_replacement import replacement_reason, replacement_start_time
 
 log: Log = Log("shoal.claims")
 
@@ -56,24 +56,24 @@ _ENDED_STORED = 32
 _SURVIVOR_SECONDS = 0.5
 
 
-class Measurements(Protocol):
-    """The interface through which `Claims` reads this node's hardware measurements. `OwnRecord` implements it."""
+class MeasurementSource(Protocol):
+    """The source of this node's hardware measurements for `ClaimManager`. `NodeRecordManager` implements it."""
 
     @property
     def record(self) -> NodeCapabilities: ...
     @property
-    def gpus(self) -> Sequence[Device]: ...
+    def gpus(self) -> Sequence[GpuDevice]: ...
     def available_memory_mb(self) -> int | None: ...
     def gpu_is_gone(self, identity: str) -> bool: ...
     async def measure_gpus(self) -> None: ...
 
 
-class Renewal(NamedTuple):
-    """The arguments of `Claims.renew`."""
+class LeaseRenewal(NamedTuple):
+    """The arguments of `ClaimManager.renew`."""
 
     claim_id: str
     ttl: float | None
-    longest: float
+    max_ttl: float
 
 
 @attrs.define
@@ -81,18 +81,18 @@ class _PendingWrite:
     """Tracks a claim while it is being written to disk.
 
     `answered` is the last version of the claim that was confirmed to a caller, or None for a new claim. `calls` is the
-    number of `Claims._write` calls that are in progress for the claim.
+    number of `ClaimManager._store_or_roll_back` calls that are in progress for the claim.
     """
 
     answered: Claim | None
     calls: int = 0
 
 
-class Claims:
+class ClaimManager:
     """Manages the active claims of this node.
 
-    The callback `changed` is called whenever `usage` changes. The callback `lost` is called with a claim's id when its
-    user loses the claim without having released it, for example because it has expired.
+    The callback `on_usage_changed` is called whenever `usage` changes. The callback `on_claim_lost` is called with a
+    claim's id when its user loses the claim without having released it, for example because it has expired.
 
     The channel `notices` yields the notifications to send to other nodes, as pairs of a node id and a subject id. The
     subject is either an entry in the wait queue that can now be granted, or a claim that was lost or changed.
@@ -102,49 +102,51 @@ class Claims:
         self,
         state: StateDirectory | None,
         clock: Clock,
-        machine: Measurements,
-        offer: Offer | None = None,
+        machine: MeasurementSource,
+        settings: CapacitySettings | None = None,
         *,
         by_name: bool = False,
     ) -> None:
         self._clock = clock
         self._machine = machine
-        self._store = Store(state, clock, self._contents)
+        self._store = ClaimStore(state, clock, self._state_to_store)
         stored = self._store.load()
-        self.ledger: Ledger = stored.ledger
-        self.accounting: Accounting = Accounting(offer or Offer(), stored.foreign)
+        self.ledger: ClaimLedger = stored.ledger
+        self.accounting: ResourceAccounting = ResourceAccounting(
+            settings or CapacitySettings(), stored.unclaimed_use_mb
+        )
         self.wait_queue: WaitQueue = WaitQueue(self.ledger, self.accounting, by_name=by_name)
-        self._lasting = LastingWorkers(state, clock)
+        self._permanent_workers = PermanentWorkersFile(state, clock)
         # After a reboot, keep resources free for the workers (long-running servers) that ran before it. Claims do not
         # survive a reboot, so if any were loaded from disk, only the agent has restarted and nothing needs to be kept.
         if not len(self.ledger):
-            self.wait_queue.services.keep_after_reboot(self._lasting.before_reboot, clock.unix())
+            self.wait_queue.services.keep_after_reboot(self._permanent_workers.before_reboot, clock.unix())
         self.usage: Usage = NO_USAGE
         """This node's resource usage as it is gossiped to other nodes."""
-        self.ended: deque[str] = deque(stored.ended, maxlen=MAX_CLAIMS)
+        self.ended_ids: deque[str] = deque(stored.ended_ids, maxlen=MAX_CLAIMS)
         """The ids of the latest claims that have ended or were refused."""
         self.paused_until: float = stored.paused_until
-        self.shutdown: Shutdown = Shutdown()
+        self.shutdown: MachineShutdown = MachineShutdown()
         self._made_at = clock.unix()
-        self.idleness: Idleness = Idleness()
-        self.gpu_time: GpuTime = GpuTime()
-        self.share: MachineShare = MachineShare()
-        self.ask_neighbours: Callable[[], Awaitable[None]] | None = None
-        """If other agents run on this machine, a callback that asks them what they have granted and updates `share`."""
-        self.changed: Callable[[Usage], None] = lambda _usage: None
-        self.lost: Callable[[str], None] = lambda _claim_id: None
-        self.ending: Callable[[str], None] = lambda _claim_id: None
+        self.idleness: GpuIdleTracker = GpuIdleTracker()
+        self.gpu_time: GpuTimeCounter = GpuTimeCounter()
+        self.machine_share: MachineShare = MachineShare()
+        self.refresh_machine_share: Callable[[], Awaitable[None]] | None = None
+        """If other agents run on this machine, a callback that fetches their grants into `machine_share`."""
+        self.on_usage_changed: Callable[[Usage], None] = lambda _usage: None
+        self.on_claim_lost: Callable[[str], None] = lambda _claim_id: None
+        self.on_claim_ending: Callable[[str], None] = lambda _claim_id: None
         """Called with a claim's id when its work is asked to stop, and when the claim ends."""
-        self.troubled: Callable[[Mapping[str, str]], None] = lambda _troubles: None
+        self.on_replacements_needed: Callable[[Mapping[str, str]], None] = lambda _troubles: None
         """Called with the workers (long-running servers) that should be replaced, as a map from claim id to reason."""
         self._notify, notices = trio.open_memory_channel[tuple[str, str]](MAX_CLAIMS)
         self.notices: trio.MemoryReceiveChannel[tuple[str, str]] = notices
-        self.outcomes: Counter[str] = Counter[str]()
+        self.outcome_counts: Counter[str] = Counter[str]()
         """The number of claims granted, denied, released, expired and lost since the agent started."""
         self._reported: deque[int] = deque(maxlen=MAX_CLAIMS)
         self._endings: deque[tuple[str, str]] = deque(maxlen=MAX_CLAIMS)
         self._stops: deque[tuple[str, str]] = deque(maxlen=MAX_CLAIMS)
-        self._attempts = Attempts()
+        self._attempts = ForwardedAttempts()
         self._waiting: dict[int, _PendingWrite] = {}
         self._next_trouble = math.inf
         self._pause = trio.CancelScope()
@@ -155,10 +157,13 @@ class Claims:
         """The main memory of all active claims together, in MiB."""
         return self.ledger.claimed_mb
 
-    async def claim(self, requests: Sequence[ClaimRequest], refusal: Callable[[], str] = str) -> list[Claim]:
+    async def grant_claims(
+        self, requests: Sequence[ClaimRequest], refusal_reason: Callable[[], str] = str
+    ) -> list[Claim]:
         """Grants all of one caller's `requests`, or none of them. A repeated request gets its existing claim.
 
-        `refusal` is a callback that returns why the node does not accept this work, or "" if the node accepts it.
+        `refusal_reason` is a callback that returns why the node does not accept this work, or "" if the node accepts
+        it.
 
         Raises:
             Denied: the claims cannot be granted.
@@ -167,80 +172,82 @@ class Claims:
         first = requests[0]
         if first.demand.gpu_count:
             await self._machine.measure_gpus()
-        if self.ask_neighbours is not None:
-            await self.ask_neighbours()
+        if self.refresh_machine_share is not None:
+            await self.refresh_machine_share()
         self.refresh()
         try:
-            self._attempts.check(first.attempt)
-            known = [self.ledger.known(request) for request in requests]
-            granted = self._grant([request for request, old in zip(requests, known, strict=True) if not old], refusal)
-        except Denied as denied:
-            self.outcomes["denied"] += 1
-            self.ended.append(first.claim_id)
+            self._attempts.check_not_withdrawn(first.attempt)
+            known = [self.ledger.find_existing_claim(request) for request in requests]
+            granted = self._grant_new_claims(
+                [request for request, old in zip(requests, known, strict=True) if not old], refusal_reason
+            )
+        except ClaimDenied as denied:
+            self.outcome_counts["denied"] += 1
+            self.ended_ids.append(first.claim_id)
             log.info(
                 "claim.denied", claim=first.claim_id, holder=short_id(first.holder), uid=first.uid, reason=str(denied)
             )
             raise
         claims = [old or granted.pop(0) for old in known]
         for claim in claims:
-            self._attempts.used(claim, first.attempt)
-        self._recount(self.accounting.measured, self.now())
-        await self._write(claims, known)
+            self._attempts.record_use(claim, first.attempt)
+        self._update_usage(self.accounting.measurement, self.now())
+        await self._store_or_roll_back(claims, known)
         # A repeated request returns its existing claim. If that claim ended during the write, start over.
-        if any(old is not None and not self.ledger.has(old) for old in known):
-            return await self.claim(requests, refusal)
+        if any(old is not None and not self.ledger.is_active(old) for old in known):
+            return await self.grant_claims(requests, refusal_reason)
         return claims
 
-    def _grant(self, requests: Sequence[ClaimRequest], refusal: Callable[[], str]) -> list[Claim]:
+    def _grant_new_claims(self, requests: Sequence[ClaimRequest], refusal_reason: Callable[[], str]) -> list[Claim]:
         if not requests:
             return []
-        if why := refusal():
-            raise Denied(why)
+        if why := refusal_reason():
+            raise ClaimDenied(why)
         try:
             claims = self.wait_queue.grant(requests, self.now())
-        except Denied:
+        except ClaimDenied:
             # Even a denied request updates its entry in the wait queue, which can change which request is served next.
             self._serve_queue(self.now())
             raise
         for claim in claims:
-            self._attempts.granted(claim, requests[0].attempt)
+            self._attempts.record_grant(claim, requests[0].attempt)
         return claims
 
-    async def renew(self, claim_id: str, ttl: float | None, longest: float = LONGEST_TTL_SECONDS) -> Claim | None:
-        """Extends a claim's lease, as `Ledger.renew` does. Returns None if the claim has already ended."""
-        return (await self.renew_all([Renewal(claim_id, ttl, longest)]))[0]
+    async def renew(self, claim_id: str, ttl: float | None, max_ttl: float = LONGEST_TTL_SECONDS) -> Claim | None:
+        """Extends a claim's lease, as `ClaimLedger.renew` does. Returns None if the claim has already ended."""
+        return (await self.renew_all([LeaseRenewal(claim_id, ttl, max_ttl)]))[0]
 
-    async def renew_all(self, renewals: Sequence[Renewal]) -> list[Claim | None]:
+    async def renew_all(self, renewals: Sequence[LeaseRenewal]) -> list[Claim | None]:
         """Renews several claims, as `renew` does, but writes to disk only once."""
-        if self._end_what_is_over(now := self.now()):
+        if self._end_expired_or_lost_claims(now := self.now()):
             self.refresh()
         before = [held for renewal in renewals if (held := self.ledger.get(renewal.claim_id)) is not None]
         outcomes = [self.ledger.renew(claim_id, ttl, now, longest) for claim_id, ttl, longest in renewals]
         if renewed := [claim for claim in outcomes if claim is not None]:
             for claim in renewed:
-                self._attempts.used(claim)
+                self._attempts.record_use(claim)
             # A renewal changes neither the resource usage nor the wait queue, so `refresh` can be skipped. The
             # exception is the first renewal of a tentative claim (`is_held`), which makes the claim count for its user.
             if any(held.is_held for held in before):
                 self.refresh()
-            await self._write(renewed, before)
+            await self._store_or_roll_back(renewed, before)
         return outcomes
 
     def adopt(self, claim_id: str, secret: str, uid: int) -> None:
         """Lets the local user `uid` take over renewing a claim, if `secret` is correct and nobody has done so yet."""
         claim = self.ledger.get(claim_id)
-        if claim is not None and claim.adopted_by is None and hmac.compare_digest(claim.handover, digest(secret)):
+        if claim is not None and claim.adopted_by is None and hmac.compare_digest(claim.handover, hash_secret(secret)):
             self.ledger.adopt(claim, uid)
 
-    def published(self, claim: Claim, worker: Runtime, *, is_ready: bool) -> None:
+    def record_published_worker(self, claim: Claim, worker: Runtime, *, is_ready: bool) -> None:
         """Records that the worker running under `claim` was announced to the cluster, and whether it is ready."""
         if is_ready or HEALTH in worker.labels:
-            self.wait_queue.services.note_health(claim, is_healthy=is_ready)
-        if self.ledger.publish(claim, worker.name, self.now() if is_ready else None):
+            self.wait_queue.services.record_health(claim, is_healthy=is_ready)
+        if self.ledger.record_worker(claim, worker.name, self.now() if is_ready else None):
             self._store.write_if_quick()
             self.refresh()
 
-    def keep_for_survivors(self, claim: Claim) -> bool:
+    def extend_if_job_running(self, claim: Claim) -> bool:
         """Briefly extends a job's claim if any process of the job is still alive. Returns True if it was extended.
 
         A job's claim is renewed by a separate process, the job's keeper. If the keeper is killed, the renewals stop,
@@ -248,18 +255,23 @@ class Claims:
         """
         if claim.adopted_by is None or not any(claim_marks.under_claim(claim.claim_id, claim.adopted_by)):
             return False
-        self.ledger.end_lease_at(claim, self.now() + _SURVIVOR_SECONDS)
-        self._plan_check()
+        self.ledger.set_lease_expiry(claim, self.now() + _SURVIVOR_SECONDS)
+        self._schedule_check()
         return True
 
-    def has_unknown_jobs(self, socket: str) -> bool:
+    def has_orphaned_jobs(self, socket: str) -> bool:
         """Returns True if jobs from before the agent's restart are still running, but their claims were lost.
 
         The node grants no claims while this is True, because those jobs may still be using its resources. Each job has
         a process that renews its claim and kills the job when the claim is lost. If that process is suspended or dead,
-        the job could block the node forever, so this method returns False once the agent has run for `PAUSE_SECONDS`.
+        the job could block the node forever, so this method returns False once the agent has run for
+        `GRANT_PAUSE_SECONDS`.
         """
-        is_fresh = not len(self.ledger) and not self.outcomes["granted"] and self.now() < self._made_at + PAUSE_SECONDS
+        is_fresh = (
+            not len(self.ledger)
+            and not self.outcome_counts["granted"]
+            and self.now() < self._made_at + GRANT_PAUSE_SECONDS
+        )
         return is_fresh and bool(socket) and any(claim_marks.under_agent(socket))
 
     async def cancel(self, claim: Claim, why: str = "was cancelled") -> None:
@@ -276,7 +288,7 @@ class Claims:
             # queue would conclude that the server has failed.
             self.ledger.cancel(claim, self.now())
             await self.release(claim.claim_id, why)
-            self.notify(claim.holder, claim.claim_id)
+            self.notify_holder(claim.holder, claim.claim_id)
 
     def begin_stop(self, claim: Claim, why: str) -> None:
         """Cancels a claim, but gives its work time to stop before the claim ends. Call `refresh` afterwards."""
@@ -285,28 +297,28 @@ class Claims:
         self._announce_stop(self.ledger.cancel(claim, self.now(), why))
 
     def _announce_stop(self, claim: Claim) -> None:
-        self.ending(claim.claim_id)
-        self.notify(claim.holder, claim.claim_id)
+        self.on_claim_ending(claim.claim_id)
+        self.notify_holder(claim.holder, claim.claim_id)
         # If `is_graceful` is set, the client that holds the claim treats it as lost as soon as it is asked to stop.
         # Report the loss now, so that other clients that watch the claim learn of it at the same time.
         if claim.is_graceful:
             self.report_lost(claim.claim_id, claim.fence)
         self._store.write_if_quick()
-        self._plan_check()
+        self._schedule_check()
 
-    async def extend(self, longer: Claim) -> None:
-        """Extends a claim's time limit. `longer` is a copy of the claim with the new limit."""
-        self.ledger.put(longer)
-        log.info("claim.extended", **_log_fields(longer), time_s=longer.time_s)
-        self.notify(longer.holder, longer.claim_id)
+    async def extend_time_limit(self, extended: Claim) -> None:
+        """Extends a claim's time limit. `extended` is a copy of the claim with the new limit."""
+        self.ledger.put(extended)
+        log.info("claim.extended", **_log_fields(extended), time_s=extended.time_s)
+        self.notify_holder(extended.holder, extended.claim_id)
         self.refresh()
         await self._store.write_or_log()
 
-    def why_stopped(self, claim_id: str) -> str:
+    def stop_reason(self, claim_id: str) -> str:
         """Returns why a claim was cancelled through `begin_stop`, or "" if it was not. It need not have ended yet."""
         return next((why for stopped, why in reversed(self._stops) if stopped == claim_id), "")
 
-    def why_ended(self, claim_id: str) -> str:
+    def end_reason(self, claim_id: str) -> str:
         """Returns why a claim has ended, as a phrase such as "was cancelled"; "" if no reason was recorded."""
         return next((why for ended, why in reversed(self._endings) if ended == claim_id), "")
 
@@ -317,10 +329,10 @@ class Claims:
         """
         claim = self.ledger.release(claim_id)
         if claim is not None:
-            self._note_end(claim, "released", why)
+            self._record_end(claim, "released", why)
             log.info("claim.released", **self._log_fields_of_end(claim))
-            self._store.outdate()
-            self._plan_check()
+            self._store.mark_dirty()
+            self._schedule_check()
             try:
                 # Measure the GPUs again. The last measurement still includes the memory of the released claim, which
                 # would now be counted as memory in use without a claim.
@@ -331,39 +343,39 @@ class Claims:
             await self._store.write_or_log()
         return claim
 
-    async def withdraw(self, claim_id: str, attempt: str) -> Claim | None:
-        """Withdraws the claim request that another agent forwarded under the id `attempt` (see `Attempts`).
+    async def withdraw_attempt(self, claim_id: str, attempt: str) -> Claim | None:
+        """Withdraws the claim request that another agent forwarded under the id `attempt` (see `ForwardedAttempts`).
 
         This works even if the request has not arrived yet. Returns the claim if the withdrawal ended it, else None.
         """
         return await self.release(claim_id) if self._attempts.withdraw(self.ledger.get(claim_id), attempt) else None
 
-    async def measure(self) -> None:
+    async def measure_and_refresh(self) -> None:
         await self._machine.measure_gpus()
-        if self.ask_neighbours is not None:
-            await self.ask_neighbours()
+        if self.refresh_machine_share is not None:
+            await self.refresh_machine_share()
         self.refresh()
 
-    def wait(self, request: ClaimRequest, summary: WaitGroupSummary) -> Standing:
+    def put_ticket(self, request: ClaimRequest, summary: WaitGroupSummary) -> TicketStatus:
         """Adds or renews the request's ticket (its entry in the wait queue), and returns the ticket's status.
 
         Raises Denied if the caller has already withdrawn this request.
         """
-        self._attempts.check(request.attempt)
-        if self.wait_queue.put(request, summary, self.now()):
-            self._plan_check()
-            self.refresh(key_of(request))
-        return self.wait_queue.standing(request, summary, self.now())
+        self._attempts.check_not_withdrawn(request.attempt)
+        if self.wait_queue.put_ticket(request, summary, self.now()):
+            self._schedule_check()
+            self.refresh(ticket_key(request))
+        return self.wait_queue.ticket_status(request, summary, self.now())
 
-    def leave_queue(self, request: ClaimRequest, *, is_final: bool) -> None:
+    def remove_ticket(self, request: ClaimRequest, *, is_final: bool) -> None:
         """Removes the request's ticket (its entry in the wait queue).
 
-        If `is_final` is set, the request is also marked as withdrawn, so that a delayed `wait` call cannot add the
-        ticket again.
+        If `is_final` is set, the request is also marked as withdrawn, so that a delayed `put_ticket` call cannot add
+        the ticket again.
         """
         if is_final and request.attempt:
             self._attempts.withdraw(None, request.attempt)
-        if self.wait_queue.remove(key_of(request), request.attempt):
+        if self.wait_queue.remove_ticket(ticket_key(request), request.attempt):
             self.refresh()
 
     @trio.lowlevel.enable_ki_protection
@@ -375,125 +387,138 @@ class Claims:
         """
         while True:
             self._pause = trio.CancelScope()
-            self._plan_check()
+            self._schedule_check()
             with self._pause:
                 await trio.sleep_forever()
             if any(ticket.request.demand.gpu_count for ticket in self.wait_queue):
                 await self._machine.measure_gpus()
-            if self.wait_queue and self.share.granted and self.ask_neighbours is not None:
-                await self.ask_neighbours()
+            if self.wait_queue and self.machine_share.granted and self.refresh_machine_share is not None:
+                await self.refresh_machine_share()
             self.refresh()
-            for claim, why in self.wait_queue.to_stop(self.now()):
+            for claim, why in self.wait_queue.workers_to_stop(self.now()):
                 # The claim may have changed or ended while we awaited the previous `cancel`, so look it up again.
                 if (current := self.ledger.get(claim.claim_id)) is not None:
                     await self.cancel(current, why)
-            await self._store.catch_up()
-            await self._lasting.note(self.wait_queue.services.lasting_on_gpus())
+            await self._store.rewrite_if_due()
+            await self._permanent_workers.save_if_changed(self.wait_queue.services.permanent_gpu_workers())
 
-    def _plan_check(self) -> None:
+    def _schedule_check(self) -> None:
         """Schedules the next check of `run`, unless an earlier check is already scheduled."""
-        is_planning = self.wait_queue or self.wait_queue.services.needs_clock
-        if len(self.ledger) or self._lasting or is_planning or self._store.is_behind or self.accounting.due < math.inf:
-            until_due = min(self.ledger.next_end, self._next_trouble) - self.now()
-            if self.wait_queue.to_stop(self.now()):
+        is_planning = self.wait_queue or self.wait_queue.services.needs_periodic_update
+        if (
+            len(self.ledger)
+            or self._permanent_workers
+            or is_planning
+            or self._store.needs_rewrite
+            or self.accounting.next_update_at < math.inf
+        ):
+            until_due = min(self.ledger.next_action_at, self._next_trouble) - self.now()
+            if self.wait_queue.workers_to_stop(self.now()):
                 until_due = 0.0
-            pause = min(PLAN_SECONDS if is_planning else _CHECK_SECONDS, max(0.0, until_due))
+            pause = min(REPLAN_SECONDS if is_planning else _CHECK_SECONDS, max(0.0, until_due))
             if (due := trio.current_time() + pause) < self._pause.deadline:
                 self._pause.deadline = due
 
     def close(self) -> None:
         self._store.close()
 
-    def refresh(self, asking: Key | None = None) -> None:
+    def refresh(self, asking: TicketKey | None = None) -> None:
         """Ends expired claims, and updates the resource accounting, the wait queue and `usage`."""
         now, machine = self.now(), self._machine
-        self._end_what_is_over(now)
+        self._end_expired_or_lost_claims(now)
         self.idleness.observe(machine.gpus, now)
-        self._recount(Measured(machine.record, machine.available_memory_mb(), machine.gpus, self.share), now, asking)
+        self._update_usage(
+            NodeMeasurement(machine.record, machine.available_memory_mb(), machine.gpus, self.machine_share),
+            now,
+            asking,
+        )
 
-    def _end_what_is_over(self, now: float) -> bool:
+    def _end_expired_or_lost_claims(self, now: float) -> bool:
         """Ends the claims that have expired or whose GPU has disappeared. Returns True if any claim has changed."""
         ledger, revision = self.ledger, self.ledger.revision
-        while (claim := ledger.first_over(now)) is not None:
+        while (claim := ledger.first_due_claim(now)) is not None:
             if claim.ends_at > now:
                 self._announce_stop(ledger.stop_at_limit(claim))
-            elif claim.expires_at > now or not self.keep_for_survivors(claim):
+            elif claim.expires_at > now or not self.extend_if_job_running(claim):
                 ledger.release(claim.claim_id)
                 log.info("claim.expired", **self._log_fields_of_end(claim))
-                self._lose(claim, "expired")
-        for gpu in [gpu for gpu in ledger.on_gpu if isinstance(gpu, str) and self._machine.gpu_is_gone(gpu)]:
-            for claim in list(ledger.on_gpu.get(gpu, {}).values()):
+                self._handle_loss(claim, "expired")
+        for gpu in [gpu for gpu in ledger.claims_by_gpu if isinstance(gpu, str) and self._machine.gpu_is_gone(gpu)]:
+            for claim in list(ledger.claims_by_gpu.get(gpu, {}).values()):
                 ledger.release(claim.claim_id)
                 log.warning("claim.gpu_lost", **self._log_fields_of_end(claim))
-                self._lose(claim, "lost")
+                self._handle_loss(claim, "lost")
         return ledger.revision != revision
 
-    def _recount(self, measured: Measured, now: float, asking: Key | None = None) -> None:
-        is_new = self.accounting.update(self.ledger, measured, now)
+    def _update_usage(self, measurement: NodeMeasurement, now: float, asking: TicketKey | None = None) -> None:
+        is_new = self.accounting.update(self.ledger, measurement, now)
         self.gpu_time.update(self.ledger, now)
         self._serve_queue(now, asking)
-        self._report_troubles(measured.devices, now)
+        self._report_workers_to_replace(measurement.devices, now)
         # Resource usage and the state of workers can change merely because time passes, for example when a worker has
         # been idle for too long. No event announces such a change, so schedule a check if one is expected.
-        if min(self.accounting.due, self._next_trouble) < math.inf or self.wait_queue.services.needs_clock:
-            self._plan_check()
+        if (
+            min(self.accounting.next_update_at, self._next_trouble) < math.inf
+            or self.wait_queue.services.needs_periodic_update
+        ):
+            self._schedule_check()
         of_queue = {
-            "waiters": self.wait_queue.waiters,
-            "held": self.wait_queue.held,
-            "kept": tuple(sorted(self.wait_queue.kept_gpus())),
+            "waiters": self.wait_queue.waiter_count,
+            "held": self.wait_queue.held_amounts,
+            "kept": tuple(sorted(self.wait_queue.reserved_gpus())),
             "workers": usage_of_workers(self.wait_queue.services.workers.values(), self.accounting),
         }
-        if self.usage._replace(**of_queue) != self.usage or (is_new and self.accounting.differs_from(self.usage)):
+        if self.usage._replace(**of_queue) != self.usage or (is_new and self.accounting.needs_publishing(self.usage)):
             self.usage = self.accounting.usage._replace(serial=self.usage.serial + 1, **of_queue)
-            self.changed(self.usage)
+            self.on_usage_changed(self.usage)
 
-    def _report_troubles(self, devices: Sequence[Device], now: float) -> None:
+    def _report_workers_to_replace(self, devices: Sequence[GpuDevice], now: float) -> None:
         troubles: dict[str, str] = {}
         self._next_trouble = math.inf
         for claim in self.wait_queue.services.workers.values():
-            if trouble := trouble_of(claim, devices, now):
+            if trouble := replacement_reason(claim, devices, now):
                 troubles[claim.claim_id] = trouble
             else:
-                self._next_trouble = min(self._next_trouble, near_limit_at(claim))
-        self.troubled(troubles)
+                self._next_trouble = min(self._next_trouble, replacement_start_time(claim))
+        self.on_replacements_needed(troubles)
 
-    def _serve_queue(self, now: float, asking: Key | None = None) -> None:
+    def _serve_queue(self, now: float, asking: TicketKey | None = None) -> None:
         for holder, _, ticket in self.wait_queue.update(now, asking):
-            self.notify(holder, ticket)
+            self.notify_holder(holder, ticket)
 
-    def _lose(self, claim: Claim, outcome: str) -> None:
-        self._note_end(claim, outcome, claim.why_over(self.now()))
+    def _handle_loss(self, claim: Claim, outcome: str) -> None:
+        self._record_end(claim, outcome, claim.end_reason(self.now()))
         self._store.write_if_quick()
-        self._plan_check()
+        self._schedule_check()
         self.report_lost(claim.claim_id, claim.fence)
-        self.notify(claim.holder, claim.claim_id)
+        self.notify_holder(claim.holder, claim.claim_id)
 
     def _log_fields_of_end(self, claim: Claim) -> dict[str, Any]:
         held_s = None if claim.granted_at is None else round(max(0.0, self.now() - claim.granted_at), 1)
         return {**_log_fields(claim), "user": claim.user or str(claim.uid), "job": claim.job or None, "held_s": held_s}
 
-    def _note_end(self, claim: Claim, outcome: str, why: str) -> None:
-        self.outcomes[outcome] += 1
+    def _record_end(self, claim: Claim, outcome: str, why: str) -> None:
+        self.outcome_counts[outcome] += 1
         self._endings.append((claim.claim_id, why))
-        self.ending(claim.claim_id)
-        self.ended.append(claim.claim_id)
+        self.on_claim_ending(claim.claim_id)
+        self.ended_ids.append(claim.claim_id)
 
-    def notify(self, holder: str, claim_id: str) -> None:
+    def notify_holder(self, holder: str, claim_id: str) -> None:
         # If the channel is full, drop the notification. The node `holder` still learns of the change when it next
         # renews its claim or its entry in the wait queue.
         with contextlib.suppress(trio.WouldBlock):
             self._notify.send_nowait((holder, claim_id))
 
     def report_lost(self, claim_id: str, fence: int) -> None:
-        """Calls the `lost` callback, at most once for each claim. `fence` is the claim's unique serial number.
+        """Calls the `on_claim_lost` callback, at most once for each claim. `fence` is the claim's unique serial number.
 
         The same loss can be noticed twice: by the check for expired claims, and by the task that renews the claim.
         """
         if fence not in self._reported:
             self._reported.append(fence)
-            self.lost(claim_id)
+            self.on_claim_lost(claim_id)
 
-    def left(self, claim: Claim) -> float:
+    def seconds_left(self, claim: Claim) -> float:
         """Returns the seconds until the claim ends, unless it is renewed."""
         return max(0.0, claim.ends_at - self.now())
 
@@ -501,10 +526,12 @@ class Claims:
         """Returns the current Unix time, from the clock that is used for claims and the wait queue."""
         return self._clock.unix()
 
-    def _contents(self) -> Stored:
-        return Stored(self.ledger, self.accounting.foreign, list(self.ended)[-_ENDED_STORED:], self.paused_until)
+    def _state_to_store(self) -> StoredClaims:
+        return StoredClaims(
+            self.ledger, self.accounting.unclaimed_use_mb, list(self.ended_ids)[-_ENDED_STORED:], self.paused_until
+        )
 
-    async def _write(self, claims: Sequence[Claim], before: Sequence[Claim | None]) -> None:
+    async def _store_or_roll_back(self, claims: Sequence[Claim], before: Sequence[Claim | None]) -> None:
         """Writes claims to disk. If that fails or is cancelled, rolls each claim back to its last confirmed version.
 
         Several calls may be writing the same claim at once (the grant, a repeated request and renewals), and they can
@@ -515,7 +542,7 @@ class Claims:
         for _, waiting in pending:
             waiting.calls += 1
         try:
-            self._plan_check()
+            self._schedule_check()
             # If the disk write fails, raise an error only for new claims, and just log it for renewals. Otherwise one
             # job that fills the disk would make all renewals fail, and the claims of all other jobs would expire.
             is_stored = all(waiting.answered is not None for _, waiting in pending)
@@ -524,22 +551,22 @@ class Claims:
             await trio.lowlevel.checkpoint_if_cancelled()
             for claim, waiting in pending:
                 if waiting.answered is None:
-                    self.outcomes["granted"] += 1
+                    self.outcome_counts["granted"] += 1
                     log.info("claim.granted", **_log_fields(claim))
                 waiting.answered = claim
         finally:
             for claim, waiting in pending:
-                self._finish(claim, waiting)
+                self._finish_write(claim, waiting)
 
-    def _finish(self, claim: Claim, waiting: _PendingWrite) -> None:
+    def _finish_write(self, claim: Claim, waiting: _PendingWrite) -> None:
         waiting.calls -= 1
         if not waiting.calls:
             del self._waiting[claim.fence]
-            if self.ledger.take_back(claim, waiting.answered):
+            if self.ledger.roll_back(claim, waiting.answered):
                 # The claim was just rolled back in memory. Save that, because another task's write may have put the
                 # unconfirmed version of the claim on disk.
                 self._store.write_if_quick()
-                self._plan_check()
+                self._schedule_check()
                 self.refresh()
 
 

@@ -22,7 +22,7 @@ from .table import ClaimTable
 # How many leading digits of a node id go into a user's key, to distinguish equal uids on different nodes.
 _ID_DIGITS = 8
 
-Held = Mapping[tuple[str, str], int]
+HeldAmounts = Mapping[tuple[str, str], int]
 """The amounts that users have claimed, keyed by user and resource name (such as CPUs or GPUs)."""
 
 
@@ -36,20 +36,20 @@ def user_key(holder: str, uid: int, name: str, *, by_name: bool) -> str:
     )
 
 
-def held_by(claims: ClaimTable, *, by_name: bool) -> Held:
+def amounts_held_by_users(claims: ClaimTable, *, by_name: bool) -> HeldAmounts:
     """Adds up the claimed amounts by user and resource. Tentative claims (not yet confirmed by a renewal) are left out.
 
     The wait queue serves the user with the smallest total first. A request for several nodes claims them tentatively,
     one by one. If its claim on the first node counted, the request could lose its place in the queue of the next node.
     """
     held: Counter[tuple[str, str]] = Counter()
-    for (account, pool), amount in claims.taken.items():
+    for (account, pool), amount in claims.amounts_by_account.items():
         if not account.is_held:
             held[user_key(account.holder, account.uid, account.user, by_name=by_name), pool] += amount
     return held
 
 
-def as_gossiped(held: Held) -> tuple[tuple[str, PoolAmounts], ...]:
+def held_amounts_for_gossip(held: HeldAmounts) -> tuple[tuple[str, PoolAmounts], ...]:
     """Converts `held` to the form that is gossiped (`Usage.held`).
 
     Only the `MAX_USERS` users who hold the most GPUs are included. Ties are broken by the number of CPUs held.
@@ -73,7 +73,7 @@ class ClusterShare(NamedTuple):
     held: int
     total: int
 
-    def seen_from(self, node_id: str) -> UserShare:
+    def excluding_node(self, node_id: str) -> UserShare:
         """Returns how much the user holds on all nodes except `node_id`, for sending to that node.
 
         The receiving node adds what the user holds there, because its own figure is more recent than the gossiped one.
@@ -81,7 +81,7 @@ class ClusterShare(NamedTuple):
         return UserShare(self.pool, self.held - self.by_node.get(node_id, 0), self.total)
 
 
-def share_in(view: View, user: str, demand: Demand) -> ClusterShare:
+def dominant_share(view: View, user: str, demand: Demand) -> ClusterShare:
     """Returns how much of one resource the user holds in the cluster: the resource that `demand` needs most.
 
     That is the resource for which the demand asks the largest fraction of the cluster's capacity. If the demand
@@ -90,33 +90,33 @@ def share_in(view: View, user: str, demand: Demand) -> ClusterShare:
     """
     asked = {pool: amount for pool, amount in demand.sums if not demand.gpu_count or pool not in (CPUS, MEMORY)}
     asked |= {GPUS: demand.gpu_milli or 1} if demand.gpu_count or not asked else {}
-    totals = {pool: max(1, _total(view, pool)) for pool in asked}
+    totals = {pool: max(1, _cluster_capacity(view, pool)) for pool in asked}
     pool = max(asked, key=lambda pool: asked[pool] / totals[pool])
     if (share := view.derived.get((ClusterShare, user, pool))) is None:
         holders = view.index.filter_cached(
-            view.index.living, ("held by", user), lambda node: bool(_held_on(node, user))
+            view.index.living, ("held by", user), lambda node: bool(_amounts_held_on_node(node, user))
         )
         nodes = (node.record for node in view.index.indexed_nodes.items_in_mask(holders))
-        by_node = {node.node_id: _held_on(node, user).get(pool, 0) for node in nodes}
+        by_node = {node.node_id: _amounts_held_on_node(node, user).get(pool, 0) for node in nodes}
         share = ClusterShare(pool, by_node, sum(by_node.values()), totals[pool])
         view.remember((ClusterShare, user, pool), share)
     return share
 
 
-def _held_on(node: NodeRecord, user: str) -> dict[str, int]:
+def _amounts_held_on_node(node: NodeRecord, user: str) -> dict[str, int]:
     return {} if node.usage is None else dict(dict(node.usage.held).get(user, ()))
 
 
-def _total(view: View, pool: str) -> int:
+def _cluster_capacity(view: View, pool: str) -> int:
     """Returns the whole cluster's capacity for the resource `pool`.
 
     This is called often, so it uses `view.index`, which caches its results and rereads only nodes that have changed.
     """
     living = view.index.living
-    by_size = view.index.group_cached(living, ("size of", pool), lambda node: _size(node, pool))
+    by_size = view.index.group_cached(living, ("size of", pool), lambda node: _node_capacity(node, pool))
     return sum(size * (nodes & living).bit_count() for size, nodes in by_size.items())
 
 
-def _size(node: NodeRecord, pool: str) -> int:
+def _node_capacity(node: NodeRecord, pool: str) -> int:
     stock = resource_stock_of(node)
     return MILLI_PER_UNIT * len(stock.gpus) if pool == GPUS else stock.pools[pool].total if pool in stock.pools else 0

@@ -7,7 +7,7 @@ example those of a container or of ollama's daemon. They may belong to any claim
 All remaining memory is *foreign*, which means that it is used without a claim. The memory of a *stray* is foreign too.
 A stray is a process that belongs to a claim, but uses a GPU that the claim was not given.
 
-This module does no I/O. `Accounting` keeps one `MemoryOwners`.
+This module does no I/O. `ResourceAccounting` keeps one `GpuMemoryAttribution`.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from typing import NamedTuple, TypeVar
 from ....capabilities.gpu_check import GpuUser
 from ....placement.resources.demand import MILLI_PER_UNIT
 from ....placement.resources.stock import unclaimed_use_mb
-from ..gpus import Device
+from ..gpus import GpuDevice
 from .claim import Claim
-from .unclaimed_compute import ForeignWork
+from .unclaimed_compute import UnclaimedComputeDetector
 
 _Value = TypeVar("_Value")
 
@@ -41,7 +41,7 @@ _DESKTOP_MB = 3072
 _IDLE_APU_DESKTOP_MB = 5120
 
 
-class ForeignUse(NamedTuple):
+class UnclaimedGpuUse(NamedTuple):
     """The use of a GPU that no claim accounts for. These values are reported in the GPU's `GpuPool`."""
 
     memory_mb: int
@@ -50,7 +50,7 @@ class ForeignUse(NamedTuple):
     is_computing: bool = False
 
 
-class MemoryOwners:
+class GpuMemoryAttribution:
     """Remembers which process holds each claim, and which claims each GPU process may belong to.
 
     A claim is identified by its fence number, the serial number that it got when it was granted.
@@ -61,40 +61,40 @@ class MemoryOwners:
         self._peaks: dict[int, int] = {}
         self._candidates: dict[str, Mapping[int, frozenset[int]]] = {}
         self._strayed: dict[int, dict[int, int]] = {}
-        self._work: defaultdict[str, ForeignWork] = defaultdict(ForeignWork)
+        self._work: defaultdict[str, UnclaimedComputeDetector] = defaultdict(UnclaimedComputeDetector)
         self.strays: dict[str, Mapping[int, str]] = {}
         """The processes that use a GPU outside their claim: for each GPU identity, a map from pid to claim id."""
 
-    def held_by(self, claim: Claim, pid: int) -> None:
+    def record_holder_pid(self, claim: Claim, pid: int) -> None:
         """Records the local process that last requested or renewed the claim. The pid 0 (unknown) is ignored."""
         if pid:
-            _remember(self._holders, claim.fence, pid)
+            _put_bounded(self._holders, claim.fence, pid)
 
     def peak_mb(self, claim: Claim) -> int | None:
         """Returns the most memory that the claim's processes were seen to have on one GPU; None if none was seen."""
         return self._peaks.get(claim.fence)
 
-    def strayed(self, claim: Claim) -> Mapping[int, int]:
+    def stray_mb_by_gpu(self, claim: Claim) -> Mapping[int, int]:
         """Returns the most MiB that the claim's processes were seen to have on each GPU that it was not given."""
         return self._strayed.get(claim.fence, {})
 
     @property
-    def due(self) -> float:
-        """The next time at which `foreign()` may return a different result even without a new GPU measurement."""
-        return min((work.due for work in self._work.values()), default=math.inf)
+    def next_update_at(self) -> float:
+        """The next time at which the result of `attribute_gpu_use` may change even without a new GPU measurement."""
+        return min((work.next_update_at for work in self._work.values()), default=math.inf)
 
-    def keep_only(self, devices: Sequence[Device]) -> None:
+    def forget_missing_gpus(self, devices: Sequence[GpuDevice]) -> None:
         """Forgets the GPUs that are not in `devices`.
 
         A GPU that has disappeared is never measured again. If it were remembered, the time at which it needs its next
-        check (`due`) would stay in the past forever.
+        check (`next_update_at`) would stay in the past forever.
         """
         for identity in self._work.keys() - {device.identity for device in devices}:
             del self._work[identity]
 
-    def foreign(
-        self, device: Device, claims: Sequence[Claim], before_mb: int, others: Iterable[Claim] = (), now: float = 0.0
-    ) -> ForeignUse:
+    def attribute_gpu_use(
+        self, device: GpuDevice, claims: Sequence[Claim], before_mb: int, others: Iterable[Claim] = (), now: float = 0.0
+    ) -> UnclaimedGpuUse:
         """Takes in the latest measurement of a GPU, and returns the use of the GPU that no claim accounts for.
 
         `claims` are the claims on this GPU. `others` are the claims of the whole node, and may include `claims`.
@@ -108,22 +108,22 @@ class MemoryOwners:
                 self._work[device.identity].observe(condition, (), 0, now, is_claimed=True)
             else:
                 self._work.pop(device.identity, None)
-            return ForeignUse(before_mb if used_mb is None and not device.is_lost else 0)
+            return UnclaimedGpuUse(before_mb if used_mb is None and not device.is_lost else 0)
         work = self._work[device.identity]
-        strays = self.strays[device.identity] = self._charge_strays(device, claims, others)
-        sizes = {claim.fence: _size_mb(claim, device) for claim in claims}
+        strays = self.strays[device.identity] = self._record_stray_processes(device, claims, others)
+        sizes = {claim.fence: _allowed_memory_mb(claim, device) for claim in claims}
         is_restart = device.identity not in self._candidates and before_mb > 0
         taken: Counter[int] = Counter()
         foreign_processes: list[GpuUser] = []
-        for process, owners, is_sure in self._owners(device, claims, strays, is_restart=is_restart):
+        for process, owners, is_sure in self._match_processes_to_claims(device, claims, strays, is_restart=is_restart):
             if not owners:
                 foreign_processes.append(process)
             elif is_sure and process.memory_mb:
                 taken[min(owners)] += process.memory_mb
         for fence, size in taken.items():
-            _remember(self._peaks, fence, max(size, self._peaks.get(fence, 0)))
+            _put_bounded(self._peaks, fence, max(size, self._peaks.get(fence, 0)))
         if used_mb is None:
-            return ForeignUse(
+            return UnclaimedGpuUse(
                 before_mb, is_computing=work.observe(condition, foreign_processes, 0, now, is_claimed=bool(claims))
             )
         # Some used memory may belong to none of the processes that the driver lists. `unclaimed_use_mb` estimates how
@@ -135,7 +135,7 @@ class MemoryOwners:
             used_mb - sum(sizes.values()), known + excess + unclaimed_use_mb(unlisted, unlisted, before_mb)
         )
         foreign_mb = min(used_mb, foreign_mb)
-        most_mb = _IDLE_APU_DESKTOP_MB if device.group.unified and not _is_working(device) else _DESKTOP_MB
+        most_mb = _IDLE_APU_DESKTOP_MB if device.group.unified and not _is_gpu_busy(device) else _DESKTOP_MB
         # If an unclaimed process of unknown size is computing, the unlisted memory may belong to that process, so none
         # of it is attributed to the desktop.
         has_unsized_foreign = any(each.computes and each.memory_mb is None for each in foreign_processes)
@@ -144,16 +144,18 @@ class MemoryOwners:
         # computing processes first, and only the rest to graphics.
         computing_mb = excess + sum(process.memory_mb or 0 for process in foreign_processes if not process.draws)
         graphics_mb = desktop_mb + sum(process.memory_mb or 0 for process in foreign_processes if process.draws)
-        return ForeignUse(
+        return UnclaimedGpuUse(
             foreign_mb,
-            is_working=foreign_mb > 0 and not claims and _is_working(device),
+            is_working=foreign_mb > 0 and not claims and _is_gpu_busy(device),
             graphics_mb=max(0, min(graphics_mb, foreign_mb - computing_mb)),
             is_computing=work.observe(
                 condition, foreign_processes, foreign_mb - desktop_mb, now, is_claimed=bool(claims)
             ),
         )
 
-    def _charge_strays(self, device: Device, claims: Sequence[Claim], others: Iterable[Claim]) -> Mapping[int, str]:
+    def _record_stray_processes(
+        self, device: GpuDevice, claims: Sequence[Claim], others: Iterable[Claim]
+    ) -> Mapping[int, str]:
         """Finds processes that use this GPU although their claim does not include it, and records their memory.
 
         Returns the claim id of each such process, by pid.
@@ -161,30 +163,30 @@ class MemoryOwners:
         # `adopted_by` is None for a claim that does not run a job. Such a claim may cover any process of its user, even
         # one that does not descend from the process that requested the claim (a Ray actor, for example). So if a user
         # has such a claim on this GPU, none of that user's processes is reported as using the wrong GPU.
-        lenient = {_user(claim) for claim in claims if claim.adopted_by is None}
+        lenient = {_effective_uid(claim) for claim in claims if claim.adopted_by is None}
         strays: dict[int, str] = {}
         taken: Counter[int] = Counter()
         for process in device.condition.processes:
-            if not process.computes or process.uid in lenient or self._above(process, claims):
+            if not process.computes or process.uid in lenient or self._fences_of_nearest_holder(process, claims):
                 continue
-            if fences := self._above(process, others):
+            if fences := self._fences_of_nearest_holder(process, others):
                 claim = next(claim for claim in others if claim.fence in fences)
                 strays[process.pid] = claim.claim_id
                 taken[claim.fence] += process.memory_mb or 0
         for fence, size in taken.items():
             strayed = self._strayed.get(fence, {})
-            _remember(self._strayed, fence, strayed | {device.index: max(size, strayed.get(device.index, 0))})
+            _put_bounded(self._strayed, fence, strayed | {device.index: max(size, strayed.get(device.index, 0))})
             if size:
-                _remember(self._peaks, fence, max(size, self._peaks.get(fence, 0)))
+                _put_bounded(self._peaks, fence, max(size, self._peaks.get(fence, 0)))
         return strays
 
-    def _owners(
-        self, device: Device, claims: Sequence[Claim], strays: Container[int], *, is_restart: bool
+    def _match_processes_to_claims(
+        self, device: GpuDevice, claims: Sequence[Claim], strays: Container[int], *, is_restart: bool
     ) -> list[tuple[GpuUser, frozenset[int], bool]]:
         """Returns each GPU process, the claims that it may belong to, and whether it certainly belongs to one claim."""
         processes, earlier = device.condition.processes, self._candidates.get(device.identity, {})
-        users = {claim.fence: _user(claim) for claim in claims}
-        descended = {process.pid: self._above(process, claims) for process in processes}
+        users = {claim.fence: _effective_uid(claim) for claim in claims}
+        descended = {process.pid: self._fences_of_nearest_holder(process, claims) for process in processes}
         supplied = frozenset[int]().union(*descended.values())
         found: list[tuple[GpuUser, frozenset[int], bool]] = []
         candidates: dict[int, frozenset[int]] = {}
@@ -209,7 +211,7 @@ class MemoryOwners:
         self._candidates[device.identity] = candidates
         return found
 
-    def _above(self, process: GpuUser, claims: Iterable[Claim]) -> frozenset[int]:
+    def _fences_of_nearest_holder(self, process: GpuUser, claims: Iterable[Claim]) -> frozenset[int]:
         """Returns the serial numbers (`fence`) of the `claims` that this process has requested or renewed.
 
         If there are none, returns those of the process's nearest ancestor that has any.
@@ -220,25 +222,25 @@ class MemoryOwners:
         return frozenset()
 
 
-def _user(claim: Claim) -> int:
+def _effective_uid(claim: Claim) -> int:
     return claim.uid if claim.adopted_by is None else claim.adopted_by
 
 
-def _size_mb(claim: Claim, device: Device) -> int:
+def _allowed_memory_mb(claim: Claim, device: GpuDevice) -> int:
     """Returns the MiB of a GPU that a claim may use: the stated amount, or else its fraction of the GPU's memory."""
     if claim.gpu_milli == MILLI_PER_UNIT or not claim.gpu_memory_mb:
         return (device.group.memory_mb or 0) * claim.gpu_milli // MILLI_PER_UNIT
     return claim.gpu_memory_mb
 
 
-def _is_working(device: Device) -> bool:
+def _is_gpu_busy(device: GpuDevice) -> bool:
     condition = device.condition
     if condition.is_exclusive and condition.processes:
         return any(each.computes and (each.memory_mb or _CONTEXT_MB) >= _CONTEXT_MB for each in condition.processes)
     return (condition.utilisation or 0) >= _WORKING
 
 
-def _remember(table: dict[int, _Value], fence: int, value: _Value) -> None:
+def _put_bounded(table: dict[int, _Value], fence: int, value: _Value) -> None:
     table.pop(fence, None)
     table[fence] = value
     if len(table) > _REMEMBERED:

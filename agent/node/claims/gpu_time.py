@@ -1,4 +1,4 @@
-"""`GpuTime`: counts the GPU seconds that each user has claimed on this node since its agent started."""
+"""`GpuTimeCounter`: counts the GPU seconds that each user has claimed on this node since its agent started."""
 
 from __future__ import annotations
 
@@ -12,29 +12,31 @@ _MAX_USERS = 256
 _OTHERS = "(others)"
 
 
-class GpuTime:
+class GpuTimeCounter:
     """Adds up the GPU seconds of each user. A claim on a fraction of a GPU counts as that fraction.
 
     The totals grow while a claim is active. Otherwise a week-long job would show up in the metrics only when it ends.
     """
 
     def __init__(self) -> None:
-        self.seconds: dict[str, float] = {}
+        self.seconds_by_user: dict[str, float] = {}
         self._held: list[tuple[str, float]] = []
         self._at = 0.0
 
     def update(self, claims: ClaimTable, now: float) -> None:
         """Charges each user for the GPUs held since the last call, and records who holds GPUs from now on."""
         for user, gpus in self._held:
-            self.seconds[user] += gpus * max(0.0, now - self._at)
+            self.seconds_by_user[user] += gpus * max(0.0, now - self._at)
         self._at = now
-        taken = claims.taken.items()
+        taken = claims.amounts_by_account.items()
         self._held = [
-            (self._user(account.name), milli / MILLI_PER_UNIT) for (account, pool), milli in taken if pool == GPUS
+            (self._register_user(account.name), milli / MILLI_PER_UNIT)
+            for (account, pool), milli in taken
+            if pool == GPUS
         ]
 
-    def _user(self, user: str) -> str:
-        if user not in self.seconds and len(self.seconds) >= _MAX_USERS:
+    def _register_user(self, user: str) -> str:
+        if user not in self.seconds_by_user and len(self.seconds_by_user) >= _MAX_USERS:
             user = _OTHERS
-        self.seconds.setdefault(user, 0.0)
+        self.seconds_by_user.setdefault(user, 0.0)
         return user

@@ -24,7 +24,7 @@ _FILE = "lasting"
 SHUTDOWN_SECONDS = 300.0
 
 
-class LastingWorkers:
+class PermanentWorkersFile:
     """Reads and writes the file that lists the claims of this node's automatically restarted workers (servers).
 
     `before_reboot` holds the claims from that file if the machine has rebooted since the file was written. Otherwise it
@@ -43,7 +43,7 @@ class LastingWorkers:
     def _decode(self, value: Any) -> tuple[list[Claim], bool]:
         return [Claim.from_plain(row) for row in value["claims"][:MAX_CLAIMS]], self._clock.has_rebooted(value)
 
-    async def note(self, serving: Sequence[Claim]) -> None:
+    async def save_if_changed(self, serving: Sequence[Claim]) -> None:
         """Records the workers that are serving now, and writes the file if the set of workers has changed."""
         before, now = self._seen, self._clock.unix()
         self._seen = {claim.fence: (claim, now) for claim in serving}
@@ -56,4 +56,4 @@ class LastingWorkers:
         if self._state is None or self._seen.keys() == before.keys():
             return
         value = {**self._clock.boot_ids, "claims": [claim.to_plain() for claim, _ in self._seen.values()]}
-        await write_in_thread(self._state.save_or_keep, _FILE, value)
+        await write_in_thread(self._state.save_or_queue, _FILE, value)

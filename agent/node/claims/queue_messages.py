@@ -1,4 +1,4 @@
-"""The wait queue's two messages: the `WaitGroupSummary` that a requester sends, and the node's reply, `Standing`.
+"""The wait queue's two messages: the `WaitGroupSummary` that a requester sends, and the node's reply, `TicketStatus`.
 
 All times except `WaitGroupSummary.stamp` are durations, so the clocks of two nodes need not agree. Each message is
 encoded as a list of its fields, so that later releases can append fields.
@@ -17,10 +17,10 @@ from ....placement.resources.usage import MAX_NAME_BYTES
 
 # Seconds for which a ticket (a wait queue entry) stays in the queue without being renewed, unless it asks for a longer
 # lease. Release 0.2 always uses this duration.
-TICKET_SECONDS = 8.0
+TICKET_TTL_SECONDS = 8.0
 # The longest time for which a wait queue entry may ask to stay without being renewed. If the waiting agent dies,
 # resources stay reserved for it at most this long.
-LONGEST_TICKET_SECONDS = 64.0
+MAX_TICKET_TTL_SECONDS = 64.0
 # The maximum number of grants that are offered at once to one ticket (a wait queue entry). The limit saves CPU time,
 # because every offer is recomputed with `fit` whenever the queue changes.
 MAX_TURNS = 64
@@ -59,13 +59,13 @@ class WaitGroupSummary(NamedTuple):
     limit: float = math.inf
     others_start: float = 0.0
     share: UserShare = UserShare()
-    lease: float = TICKET_SECONDS
+    lease: float = TICKET_TTL_SECONDS
 
     def to_plain(self) -> list[Any]:
-        return [_plain(field) for field in self]
+        return [_encode_field(field) for field in self]
 
 
-class Start(NamedTuple):
+class ForecastStart(NamedTuple):
     """The time at which a node will have room for a number (`copies`) of equal claims.
 
     `is_certain` is True if the time follows from the time limits of running claims, and False if it is an estimate.
@@ -76,7 +76,7 @@ class Start(NamedTuple):
     is_certain: bool
 
 
-class Blocker(enum.IntEnum):
+class BlockerKind(enum.IntEnum):
     """Says which kind of waiter keeps a multi-node request from getting free resources on this node.
 
     Only waiters that may themselves be waiting for another node are reported, because only those can deadlock with the
@@ -89,7 +89,7 @@ class Blocker(enum.IntEnum):
     """A request from release 0.2. It may span several nodes without saying so, and it never lets others go first."""
 
 
-class Standing(NamedTuple):
+class TicketStatus(NamedTuple):
     """A node's reply to a ticket (a wait queue entry): what it can grant now, and when it expects to grant more.
 
     `grantable`: how many copies of the request the node would grant now, to work that takes at most `within` seconds.
@@ -103,10 +103,10 @@ class Standing(NamedTuple):
 
     grantable: int = 0
     within: float = math.inf
-    starts: tuple[Start, ...] = ()
+    starts: tuple[ForecastStart, ...] = ()
     ahead: int = 0
     reason: str = ""
-    blocker: Blocker = Blocker.NONE
+    blocker: BlockerKind = BlockerKind.NONE
     latest: float = math.inf
     is_swap: bool = False
     unused_s: float = 0.0
@@ -114,64 +114,67 @@ class Standing(NamedTuple):
     behind: str = ""
 
     def to_plain(self) -> list[Any]:
-        return [_plain(field) for field in self]
+        return [_encode_field(field) for field in self]
 
 
-def _plain(value: Any) -> Any:
+def _encode_field(value: Any) -> Any:
     """Converts a value for sending. A float is in seconds and becomes whole microseconds, or None if it is infinite."""
     if isinstance(value, float):
         return None if value == math.inf else round(1e6 * value)
     if isinstance(value, tuple):
-        return [_plain(item) for item in cast("tuple[Any, ...]", value)]
-    return int(value) if isinstance(value, Blocker) else value
+        return [_encode_field(item) for item in cast("tuple[Any, ...]", value)]
+    return int(value) if isinstance(value, BlockerKind) else value
 
 
-def _as(kind: Any, check: Check) -> Check:
+def _converting_check(kind: Any, check: Check) -> Check:
     return Check(lambda value, path: kind(check(value, path)), check.schema)
 
 
-def _row(kind: Any, required: int | None = None, **fields: Check) -> Check:
+def _named_tuple_check(kind: Any, required: int | None = None, **fields: Check) -> Check:
     """Returns a check that decodes a list into the named tuple `kind`. `fields` must be in the order of the tuple."""
 
     def make(values: dict[str, Any]) -> Any:
         return kind(*values.values())
 
-    return _as(make, row_of(fields, required))
+    return _converting_check(make, row_of(fields, required))
 
 
-def _seconds(microseconds: int | None) -> float:
+def _microseconds_to_seconds(microseconds: int | None) -> float:
     return math.inf if microseconds is None else microseconds / 1e6
 
 
 _COUNT = integer(0, _LARGE)
 _COPIES = integer(0, MAX_COUNT)
-_SECONDS = _as(_seconds, _COUNT)
-_LIMIT = _as(_seconds, or_null(_COUNT))
+_SECONDS = _converting_check(_microseconds_to_seconds, _COUNT)
+_LIMIT = _converting_check(_microseconds_to_seconds, or_null(_COUNT))
 
-summary_from_plain: Check = _row(
+summary_from_plain: Check = _named_tuple_check(
     WaitGroupSummary,
     claim_id=text(128, empty=True).where(str.isprintable, "printable text"),
     waited=_SECONDS,
-    stamp=_as(_seconds, integer(-_LARGE, _LARGE)),
+    stamp=_converting_check(_microseconds_to_seconds, integer(-_LARGE, _LARGE)),
     waiters=integer(0, 1 << 24),
     tasks=_COUNT,
     size=integer(1, MAX_COUNT),
     reserves=_COPIES,
     limit=_LIMIT,
     others_start=_SECONDS,
-    share=_row(UserShare, pool=text(MAX_NAME_BYTES), elsewhere=_COUNT, total=integer(1, _LARGE)),
-    lease=_as(_seconds, integer(0, int(1e6 * LONGEST_TICKET_SECONDS))),
+    share=_named_tuple_check(UserShare, pool=text(MAX_NAME_BYTES), elsewhere=_COUNT, total=integer(1, _LARGE)),
+    lease=_converting_check(_microseconds_to_seconds, integer(0, int(1e6 * MAX_TICKET_TTL_SECONDS))),
 )
-standing_from_plain: Check = _row(
-    Standing,
+ticket_status_from_plain: Check = _named_tuple_check(
+    TicketStatus,
     # Only the first six fields are required, because release 0.3 sends no more.
     6,
-    room=_COPIES,  # error messages use this name for the field `Standing.grantable`
+    room=_COPIES,  # error messages use this name for the field `TicketStatus.grantable`
     within=_LIMIT,
-    starts=_as(tuple, list_of(_row(Start, at=_SECONDS, copies=_COPIES, is_certain=flag), max_items=MAX_COUNT)),
+    starts=_converting_check(
+        tuple,
+        list_of(_named_tuple_check(ForecastStart, at=_SECONDS, copies=_COPIES, is_certain=flag), max_items=MAX_COUNT),
+    ),
     ahead=_COUNT,
     reason=text(_TEXT_BYTES, empty=True),
-    blocker=_as(Blocker, integer(0, max(Blocker))),
+    blocker=_converting_check(BlockerKind, integer(0, max(BlockerKind))),
     latest=_LIMIT,
     is_swap=flag,
     unused_s=_LIMIT,

@@ -33,22 +33,22 @@ from ....placement.resources.demand import GPUS, MILLI_PER_UNIT, Demand
 from ....placement.resources.fit import Shortage, allocate_copies, try_allocate
 from ....placement.resources.fit_texts import shortage_text
 from ....placement.resources.stock import Allocation, Stock
-from .accounting import Accounting, pools_of
+from .accounting import ResourceAccounting, claimed_pools
 from .claim import Claim, ClaimRequest
-from .eviction import Obstacle, Swap, patience_text
+from .eviction import EvictionCandidate, EvictionSet, idle_wait_reason
 from .forecast import (
-    RunTimes,
-    TimedAmounts,
+    ClaimEndPredictor,
+    TimedAllocation,
+    add_kept_resources,
     allocation_of,
-    end_of,
-    forecast,
+    expected_end,
+    forecast_grants,
+    ignoring_unclaimed_use,
     release_allocation,
-    with_kept,
-    without_foreign_use,
 )
-from .ledger import wanted_by
-from .queue_messages import MAX_TURNS, Blocker, Standing, Start, WaitGroupSummary
-from .services import Services, Vacancy
+from .ledger import demand_and_binding
+from .queue_messages import MAX_TURNS, BlockerKind, ForecastStart, TicketStatus, WaitGroupSummary
+from .services import ServiceTracker, WorkerVacancy
 
 # The maximum number of reservations on one node. Each one is costly, because it needs a forecast of when resources
 # become free. The limit cannot starve a waiter, because the waiter gets a reservation once it is first in the queue.
@@ -67,25 +67,25 @@ _RESERVED_FOR_AHEAD = "what is free is reserved for a waiter ahead"
 
 
 @attrs.define(kw_only=True, eq=False)
-class Ticket:
+class QueueTicket:
     """An entry in this node's wait queue. It stands for all callers on one node that wait for the same resources.
 
     `user` identifies the user for fair sharing (see `user_key`). `since` is when the oldest caller began to wait.
 
-    `is_old` is True if an agent of release 0.2 sent the entry. Such an entry stands for a single caller, and its `size`
-    counts only the claims that the caller wants on this node.
+    `is_before_0_3` is True if an agent of release 0.2 sent the entry. Such an entry stands for a single caller, and its
+    `size` counts only the claims that the caller wants on this node.
     """
 
     request: ClaimRequest
     summary: WaitGroupSummary
     user: str
     since: float
-    is_old: bool = False
+    is_before_0_3: bool = False
     others_start: float = 0.0
     expires_at: float = math.inf
-    patient_until: float = -math.inf
+    ignores_unclaimed_until: float = -math.inf
     """Until this time, resources stay reserved for this request even if processes without a claim are using them."""
-    goes_first: bool = False
+    has_worker_priority: bool = False
     """True if this queue entry requests resources for a worker, and is ranked before the entries of jobs.
 
     This is set on nodes where on-demand workers run or wait. There, a waiting worker can have an on-demand worker
@@ -111,19 +111,19 @@ class Ticket:
         Only the requesting agent knows when all those nodes are ready. So this node may reserve resources for the
         entry, but never makes it an offer that expires unless the agent claims at once.
         """
-        return self.size > 1 and not self.is_old
+        return self.size > 1 and not self.is_before_0_3
 
 
 class _Reservation(NamedTuple):
     """The resources that are held back for a waiting request, and the time at which its work can start."""
 
-    ticket: Ticket
+    ticket: QueueTicket
     start: float
     is_certain: bool
     copies: tuple[Allocation, ...]
 
 
-class Position(NamedTuple):
+class QueuePosition(NamedTuple):
     """A place in the wait queue, with the resources that the tickets (queue entries) ahead of it take.
 
     `stock`: the resources that are free after subtracting `turns`, but not `reservations`.
@@ -134,7 +134,7 @@ class Position(NamedTuple):
 
     stock: Stock
     ahead: int = 0
-    turns: tuple[tuple[Ticket, TimedAmounts], ...] = ()
+    turns: tuple[tuple[QueueTicket, TimedAllocation], ...] = ()
     reservations: tuple[_Reservation, ...] = ()
 
     def stock_until(self, end: float) -> Stock:
@@ -146,14 +146,14 @@ class Position(NamedTuple):
         return reduce(Stock.with_allocation, copies, self.stock)
 
 
-class _Fitting(NamedTuple):
+class _FittingCopies(NamedTuple):
     """The resources for each requested claim that fits now. The work may use them only up to the time `until`."""
 
     copies: Sequence[Allocation] = ()
     until: float = math.inf
 
 
-Order = Callable[[Ticket, int], tuple[float, ...]]
+TicketSortKey = Callable[[QueueTicket, int], tuple[float, ...]]
 """A function that returns the sort key of a ticket (a wait queue entry).
 
 The int is the amount that the plan has already offered to the ticket's user. It counts as if the user held it.
@@ -168,48 +168,48 @@ class QueuePlan:
 
     def __init__(  # noqa: PLR0913, PLR0917 - the queue, and the state of its node
         self,
-        tickets: Sequence[Ticket],
-        order: Order,
-        accounting: Accounting,
-        running: RunTimes,
-        services: Services,
+        tickets: Sequence[QueueTicket],
+        sort_key: TicketSortKey,
+        accounting: ResourceAccounting,
+        running: ClaimEndPredictor,
+        services: ServiceTracker,
         now: float,
     ) -> None:
         """Computes the plan. `tickets` are the entries of the wait queue, and must be sorted oldest first."""
         self.now: float = now
-        self.grantable: Counter[Ticket] = Counter()
-        self._stock, self._node, self._running = accounting.whole_stock, accounting.measured, running
-        self._positions: dict[Ticket, Position] = {}
+        self.grantable: Counter[QueueTicket] = Counter()
+        self._stock, self._node, self._running = accounting.unrestricted_stock, accounting.measurement, running
+        self._positions: dict[QueueTicket, QueuePosition] = {}
         self._accounting, self._services = accounting, services
-        self._kept = {vacancy: allocation_of(vacancy.claim, self._node.devices) for vacancy in services.kept}
+        self._kept = {vacancy: allocation_of(vacancy.claim, self._node.devices) for vacancy in services.kept_vacancies}
         self._unkept = reduce(Stock.with_allocation, self._kept.values(), self._stock)
-        self._last = Position(self._unkept)
+        self._last = QueuePosition(self._unkept)
         self._given: Counter[tuple[str, str]] = Counter()
         """The amounts that this plan has offered to waiting requests so far, by user and kind of resource."""
-        self.eviction: tuple[Ticket, Sequence[Claim]] | None = None
+        self.eviction: tuple[QueueTicket, Sequence[Claim]] | None = None
         """The first queue entry for which on-demand workers may be stopped now, and the claims of those workers.
 
         A plan stops workers for at most one entry. Other entries must wait for the next plan, which takes the freed
         resources into account.
         """
-        self._serve(tickets, order)
+        self._visit_in_fair_order(tickets, sort_key)
 
-    def _serve(self, tickets: Sequence[Ticket], order: Order) -> None:
-        def rank(ticket: Ticket) -> tuple[float, ...]:
-            return order(ticket, self._given[ticket.user, ticket.summary.share.pool])
+    def _visit_in_fair_order(self, tickets: Sequence[QueueTicket], sort_key: TicketSortKey) -> None:
+        def rank(ticket: QueueTicket) -> tuple[float, ...]:
+            return sort_key(ticket, self._given[ticket.user, ticket.summary.share.pool])
 
         waiting = sorted((rank(ticket), at) for at, ticket in enumerate(tickets))
-        old = deque(ticket for ticket in tickets if ticket.is_old)
+        old = deque(ticket for ticket in tickets if ticket.is_before_0_3)
         while waiting:
             before, at = heapq.heappop(waiting)
             ticket = tickets[at]
-            # Queue entries from agents of release 0.2 (`is_old`) are served oldest first: whenever one of them is next,
-            # the oldest of them is visited instead. That release relies on all nodes serving multi-node requests in the
-            # same order.
-            if rank(ticket) != before or self._visit(old.popleft() if ticket.is_old else ticket):
+            # Queue entries from agents of release 0.2 (`is_before_0_3`) are served oldest first: whenever one of them
+            # is next, the oldest of them is visited instead. That release relies on all nodes serving multi-node
+            # requests in the same order.
+            if rank(ticket) != before or self._offer_or_reserve(old.popleft() if ticket.is_before_0_3 else ticket):
                 heapq.heappush(waiting, (rank(ticket), at))
 
-    def _visit(self, ticket: Ticket) -> bool:
+    def _offer_or_reserve(self, ticket: QueueTicket) -> bool:
         """Offers resources to a queue entry if its request fits now. Otherwise reserves some, if the entry asks for it.
 
         Returns True if the entry should be visited again, because it could use another offer.
@@ -217,7 +217,7 @@ class QueuePlan:
         last, summary = self._last, ticket.summary
         if ticket not in self._positions:
             self._positions[ticket], self._last = last, last._replace(ahead=last.ahead + 1)
-        fitting = self._fitting(ticket, last) if summary.tasks else _Fitting()
+        fitting = self._fitting_copies(ticket, last) if summary.tasks else _FittingCopies()
         if ticket.is_group:
             self.grantable[ticket] = len(fitting.copies)
         elif len(fitting.copies) == ticket.size:
@@ -230,45 +230,45 @@ class QueuePlan:
             # The entry may stand for several callers, but only the shortest of their time limits is known. The other
             # callers might still be running when the reservation starts.
             return (
-                not ticket.is_old
+                not ticket.is_before_0_3
                 and fitting.until == math.inf
                 and self.grantable[ticket] < min(summary.tasks, MAX_TURNS)
             )
         if summary.reserves and len(last.reservations) < _MAX_RESERVATIONS:
-            self._reserve(ticket, last)
+            self._add_reservation(ticket, last)
         return False
 
-    def _fitting(self, ticket: Ticket, position: Position) -> _Fitting:
+    def _fitting_copies(self, ticket: QueueTicket, position: QueuePosition) -> _FittingCopies:
         """Returns the resources for as many of a queue entry's claims as fit at this position in the queue.
 
         Work that will end before an earlier entry's reservation starts may borrow the reserved resources. They are
         borrowed only if more claims fit that way.
         """
-        (demand, binding), best = self._wanted(ticket.request), _Fitting()
+        (demand, binding), best = self._demand_and_binding(ticket.request), _FittingCopies()
         soonest_end = self.now + ticket.summary.limit
         ends = sorted({held.start for held in position.reservations if held.start >= soonest_end}, reverse=True)
         for end in (math.inf, *ends):
             stock = self.stock_for(ticket.request, position, end)
-            starts = islice(forecast(stock, (), demand, binding, self.now), ticket.size)
+            starts = islice(forecast_grants(stock, (), demand, binding, self.now), ticket.size)
             if len(copies := [start.amounts for start in starts]) > len(best.copies):
-                best = _Fitting(copies, end)
+                best = _FittingCopies(copies, end)
         return best
 
-    def stock_for(self, request: ClaimRequest, position: Position, end: float = math.inf) -> Stock:
+    def stock_for(self, request: ClaimRequest, position: QueuePosition, end: float = math.inf) -> Stock:
         """Returns the free resources for a request whose work ends by `end`.
 
         If the request replaces a worker that has just ended, the resources kept for the replacement are included.
         """
         stock, vacancy = position.stock_until(end), self._vacancy_for(request)
-        return stock if vacancy is None else with_kept(stock, self._kept[vacancy], self._stock)
+        return stock if vacancy is None else add_kept_resources(stock, self._kept[vacancy], self._stock)
 
-    def _vacancy_for(self, request: ClaimRequest) -> Vacancy | None:
-        return next((vacancy for vacancy in self._kept if vacancy.is_for(request)), None)
+    def _vacancy_for(self, request: ClaimRequest) -> WorkerVacancy | None:
+        return next((vacancy for vacancy in self._kept if vacancy.is_replaced_by(request)), None)
 
-    def _give_turn(self, ticket: Ticket, copies: Sequence[Allocation]) -> None:
+    def _give_turn(self, ticket: QueueTicket, copies: Sequence[Allocation]) -> None:
         last, limit = self._last, ticket.summary.limit
         ends = (
-            TimedAmounts(self.now + min(limit, _TURN_GUESS_SECONDS), is_certain=False, amounts=its) for its in copies
+            TimedAllocation(self.now + min(limit, _TURN_GUESS_SECONDS), is_certain=False, amounts=its) for its in copies
         )
         turns = (*last.turns, *((ticket, end) for end in ends))
         self._last = last._replace(stock=reduce(Stock.with_allocation, copies, last.stock), turns=turns)
@@ -277,19 +277,22 @@ class QueuePlan:
             for pool, amount in (*taken.sums, (GPUS, taken.gpu_milli * len(taken.gpus))):
                 self._given[ticket.user, pool] += amount
 
-    def _reserve(self, ticket: Ticket, position: Position) -> None:
-        swap = self._swap(ticket, position, self._obstacles(ticket, position))
+    def _add_reservation(self, ticket: QueueTicket, position: QueuePosition) -> None:
+        swap = self._choose_eviction_set(ticket, position, self._eviction_candidates(ticket, position))
         if swap is None:
-            starts = self._starts(ticket, position, ticket.summary.reserves, self._ends)
+            starts = self._forecast_starts(ticket, position, ticket.summary.reserves, self._expected_ends)
         # The request will fit once some on-demand workers have stopped. Reserve exactly the resources that those
         # workers will free, even if another GPU would be free sooner.
         else:
-            ends, stock = sorted(each.end for each in swap.obstacles), position.stock_until(math.inf)
+            ends, stock = sorted(each.expected_end for each in swap.candidates), position.stock_until(math.inf)
             starts = list(
-                islice(forecast(stock, ends, *self._wanted(ticket.request), self.now), ticket.summary.reserves)
+                islice(
+                    forecast_grants(stock, ends, *self._demand_and_binding(ticket.request), self.now),
+                    ticket.summary.reserves,
+                )
             )
             can_start = ticket.tasks and ticket.others_start <= self.now
-            if can_start and swap.is_due and swap.victims and self.eviction is None:
+            if can_start and swap.is_evictable_now and swap.victims and self.eviction is None:
                 self.eviction = ticket, swap.victims
         if len(starts) == ticket.summary.reserves:
             start, copies = max(starts[-1].at, ticket.others_start), tuple(start.amounts for start in starts)
@@ -297,31 +300,41 @@ class QueuePlan:
                 reservations=(*position.reservations, _Reservation(ticket, start, starts[-1].is_certain, copies))
             )
 
-    def _obstacles(self, ticket: Ticket, position: Position, *, as_worker: bool = False) -> list[Obstacle]:
+    def _eviction_candidates(
+        self, ticket: QueueTicket, position: QueuePosition, *, as_worker: bool = False
+    ) -> list[EvictionCandidate]:
         """Returns the on-demand workers that will stop, or could be stopped, to make room for this queue entry.
 
         If the entry is itself for a worker, the result also includes on-demand workers that have not started yet but
         have a reservation earlier in the queue.
         """
         for_worker = as_worker or bool(ticket.request.worker)
-        obstacles = self._services.on_demand.obstacles(self._accounting, self.now, for_worker=for_worker)
+        obstacles = self._services.on_demand.eviction_candidates(self._accounting, self.now, for_worker=for_worker)
         for held in position.reservations if for_worker else ():
             if held.ticket.request.idle_limit_s:
-                obstacles += [Obstacle.ahead(held.ticket.request, held.start, taken) for taken in held.copies]
+                obstacles += [
+                    EvictionCandidate.for_queued_worker(held.ticket.request, held.start, taken) for taken in held.copies
+                ]
         return obstacles
 
-    def _swap(self, ticket: Ticket, position: Position, obstacles: Sequence[Obstacle]) -> Swap | None:
-        if not obstacles:
+    def _choose_eviction_set(
+        self, ticket: QueueTicket, position: QueuePosition, candidates: Sequence[EvictionCandidate]
+    ) -> EvictionSet | None:
+        if not candidates:
             return None
         copies = ticket.summary.reserves or 1
-        return Swap.of(
-            position.stock_until(math.inf), obstacles, lambda stock: self.fits(stock, ticket.request, copies)
+        return EvictionSet.choose(
+            position.stock_until(math.inf), candidates, lambda stock: self.fits(stock, ticket.request, copies)
         )
 
-    def _starts(
-        self, ticket: Ticket, position: Position, most: int, claim_ends: Callable[[], Iterable[TimedAmounts]]
-    ) -> list[TimedAmounts]:
-        """Returns when each of the claims that a queue entry asks for could start, for up to `most` claims.
+    def _forecast_starts(
+        self,
+        ticket: QueueTicket,
+        position: QueuePosition,
+        max_copies: int,
+        claim_ends: Callable[[], Iterable[TimedAllocation]],
+    ) -> list[TimedAllocation]:
+        """Returns when each of the claims that a queue entry asks for could start, for up to `max_copies` claims.
 
         `claim_ends` gives the times at which the running claims are assumed to end.
 
@@ -329,109 +342,124 @@ class QueuePlan:
         estimate, all large requests queue on the node that will be empty first. Otherwise each of them would keep a
         different node idle with its reservation.
         """
-        (demand, binding), stock = self._wanted(ticket.request), position.stock_until(math.inf)
+        (demand, binding), stock = self._demand_and_binding(ticket.request), position.stock_until(math.inf)
         ends = [end for _, end in position.turns]
-        ends += [each.end for each in self._obstacles(ticket, position)]
+        ends += [each.expected_end for each in self._eviction_candidates(ticket, position)]
         for held in position.reservations:
             # A worker runs for a long time, so the resources reserved for a worker do not count as free again.
-            if not held.ticket.goes_first:
-                ends += [TimedAmounts(held.start, held.is_certain, taken) for taken in held.copies]
+            if not held.ticket.has_worker_priority:
+                ends += [TimedAllocation(held.start, held.is_certain, taken) for taken in held.copies]
         ends.sort()
 
-        def starts_from(stock: Stock) -> list[TimedAmounts]:
-            return list(islice(forecast(stock, heapq.merge(claim_ends(), ends), demand, binding, self.now), most))
+        def starts_from(stock: Stock) -> list[TimedAllocation]:
+            return list(
+                islice(forecast_grants(stock, heapq.merge(claim_ends(), ends), demand, binding, self.now), max_copies)
+            )
 
         starts = starts_from(stock)
         if len(starts) >= (ticket.summary.reserves or 1):
-            ticket.patient_until = self.now + _PATIENCE_SECONDS
-        elif ticket.patient_until > self.now:
-            return starts_from(without_foreign_use(stock))
+            ticket.ignores_unclaimed_until = self.now + _PATIENCE_SECONDS
+        elif ticket.ignores_unclaimed_until > self.now:
+            return starts_from(ignoring_unclaimed_use(stock))
         return starts
 
     @cached_property
-    def _occupants(self) -> list[Claim]:
+    def _active_and_vacated_claims(self) -> list[Claim]:
         """The active claims, plus the claims of ended workers whose resources are kept for a replacement.
 
         The ended workers count so that the crash of a worker does not change a waiter's reservation.
         """
         return [*self._running.claims.values(), *(vacancy.claim for vacancy in self._kept)]
 
-    def _is_passing(self, claim: Claim) -> bool:
-        return not (claim.idle_limit_s or self._services.is_lasting(claim))
+    def _is_expected_to_end(self, claim: Claim) -> bool:
+        return not (claim.idle_limit_s or self._services.is_permanent(claim))
 
-    def _ends(self) -> Iterator[TimedAmounts]:
+    def _expected_ends(self) -> Iterator[TimedAllocation]:
         """Yields when each claim is expected to end, earliest first. It is lazy, because most plans need only a few."""
-        devices, vacated = self._node.devices, filter(self._is_passing, (vacancy.claim for vacancy in self._kept))
-        kept = sorted(end_of(claim, devices, self.now) for claim in vacated)
-        return heapq.merge(self._running.ends(self._is_passing, devices, self.now), kept)
+        devices, vacated = (
+            self._node.devices,
+            filter(self._is_expected_to_end, (vacancy.claim for vacancy in self._kept)),
+        )
+        kept = sorted(expected_end(claim, devices, self.now) for claim in vacated)
+        return heapq.merge(self._running.expected_ends(self._is_expected_to_end, devices, self.now), kept)
 
     @cached_property
-    def _late_ends(self) -> list[TimedAmounts]:
+    def _pessimistic_ends(self) -> list[TimedAllocation]:
         """Pessimistic estimates of when the running claims end. Waiting agents use them to choose a node.
 
         Each claim is assumed to last at least as long as its user's previous claim. These estimates are not used to
         decide whether short work may borrow reserved resources: if an estimate were too late, the short work would
         still be running when the reservation could have started.
         """
-        running, passing = self._running, filter(self._is_passing, self._occupants)
-        return sorted(end_of(claim, self._node.devices, self.now, running.last_like(claim)) for claim in passing)
+        running, passing = self._running, filter(self._is_expected_to_end, self._active_and_vacated_claims)
+        return sorted(
+            expected_end(claim, self._node.devices, self.now, running.previous_duration(claim)) for claim in passing
+        )
 
-    def _wanted(self, request: ClaimRequest) -> tuple[Demand, Binding | None]:
-        return wanted_by(request, self._node)
+    def _demand_and_binding(self, request: ClaimRequest) -> tuple[Demand, Binding | None]:
+        return demand_and_binding(request, self._node)
 
-    def position(self, ticket: Ticket | None) -> Position:
+    def position(self, ticket: QueueTicket | None) -> QueuePosition:
         """Returns an entry's place in the wait queue. A request with no entry (None) comes after all entries."""
         return self._last if ticket is None else self._positions.get(ticket, self._last)
 
-    def standing(self, ticket: Ticket, now: float) -> Standing:
+    def ticket_status(self, ticket: QueueTicket, now: float) -> TicketStatus:
         """Returns the status of a wait queue entry, to be sent to the agent that is waiting.
 
         This also works for an entry that was not admitted because the queue was full.
         """
         position = self.position(ticket)
-        fitting = self._fitting(ticket, position)
-        each, starts, copies = self._starts(ticket, position, ticket.size, lambda: self._late_ends), list[Start](), 0
+        fitting = self._fitting_copies(ticket, position)
+        each, starts, copies = (
+            self._forecast_starts(ticket, position, ticket.size, lambda: self._pessimistic_ends),
+            list[ForecastStart](),
+            0,
+        )
         for (at, is_certain), same in groupby(each, lambda start: start[:2]):
             copies += len(list(same))
-            starts.append(Start(max(0.0, at - now), copies, is_certain))
-        swap = self._swap(ticket, position, self._obstacles(ticket, position))
-        eviction = "" if len(fitting.copies) == ticket.size else self._eviction_reason(ticket, swap)
-        return Standing(
+            starts.append(ForecastStart(max(0.0, at - now), copies, is_certain))
+        swap = self._choose_eviction_set(ticket, position, self._eviction_candidates(ticket, position))
+        eviction = "" if len(fitting.copies) == ticket.size else self._eviction_wait_reason(ticket, swap)
+        return TicketStatus(
             grantable=self.grantable[ticket] if ticket in self._positions else len(fitting.copies),
             within=max(0.0, fitting.until - now),
             starts=tuple(starts),
             ahead=position.ahead,
-            reason="" if len(fitting.copies) == ticket.size else eviction or self._reason(ticket, len(fitting.copies)),
-            blocker=self.blocker(ticket),
+            reason=""
+            if len(fitting.copies) == ticket.size
+            else eviction or self._wait_reason(ticket, len(fitting.copies)),
+            blocker=self.blocker_kind(ticket),
             latest=max(0.0, self._latest_start(ticket) - now),
             is_swap=swap is not None,
             unused_s=0.0 if swap is None else swap.unused_s(now),
             may_evict=bool(eviction),
-            behind=self._jobs_in_the_way(ticket, position),
+            behind=self._describe_blocking_jobs(ticket, position),
         )
 
-    def _latest_start(self, ticket: Ticket) -> float:
+    def _latest_start(self, ticket: QueueTicket) -> float:
         """Returns the time at which a waiting request will fit if all running claims last until their time limits.
 
         Returns infinity if the claims that have a time limit do not free enough resources.
         """
-        copies, limited = ticket.summary.reserves or 1, (end for end in self._ends() if end.is_certain)
-        starts = list(islice(forecast(self._unkept, limited, *self._wanted(ticket.request), self.now), copies))
+        copies, limited = ticket.summary.reserves or 1, (end for end in self._expected_ends() if end.is_certain)
+        starts = list(
+            islice(forecast_grants(self._unkept, limited, *self._demand_and_binding(ticket.request), self.now), copies)
+        )
         return starts[-1].at if len(starts) == copies else math.inf
 
-    def delayed_by(self, other: QueuePlan) -> Iterator[Ticket]:
+    def tickets_delayed_in(self, other: QueuePlan) -> Iterator[QueueTicket]:
         """Yields the queue entries whose reservations begin later in the `other` plan than in this one."""
         later = {held.ticket: held.start for held in other.position(None).reservations}
         return (held.ticket for held in self._last.reservations if later.get(held.ticket, math.inf) > held.start)
 
-    def _eviction_reason(self, ticket: Ticket, swap: Swap | None) -> str:
-        if swap is not None and swap.obstacles:
-            return swap.text
+    def _eviction_wait_reason(self, ticket: QueueTicket, eviction_set: EvictionSet | None) -> str:
+        if eviction_set is not None and eviction_set.candidates:
+            return eviction_set.wait_reason
         position = self.position(ticket)
-        later = self._swap(ticket, position, self._obstacles(ticket, position, as_worker=True))
-        return patience_text(later) if later is not None and later.obstacles else ""
+        later = self._choose_eviction_set(ticket, position, self._eviction_candidates(ticket, position, as_worker=True))
+        return idle_wait_reason(later) if later is not None and later.candidates else ""
 
-    def _jobs_in_the_way(self, ticket: Ticket, position: Position) -> str:
+    def _describe_blocking_jobs(self, ticket: QueueTicket, position: QueuePosition) -> str:
         """Returns a text that names the jobs that must end before a waiting on-demand worker can start.
 
         It assumes that all workers that can be evicted have been stopped. Returns "" if the queue entry `ticket` is not
@@ -439,76 +467,83 @@ class QueuePlan:
         """
         if not ticket.request.idle_limit_s:
             return ""
-        jobs: list[Obstacle] = []
-        for claim in filter(self._is_passing, self._running.claims.values()):
+        jobs: list[EvictionCandidate] = []
+        for claim in filter(self._is_expected_to_end, self._running.claims.values()):
             name = f"job {claim.job}" if claim.job else f"the claim {claim.claim_id}"
-            end, text = end_of(claim, self._node.devices, self.now), f"{name} of {claim.user or claim.uid}"
-            jobs.append(Obstacle(end.at, self.now, end.amounts, text, is_evictable=False))
-        evictable = (each.amounts for each in self._obstacles(ticket, position))
+            end, text = expected_end(claim, self._node.devices, self.now), f"{name} of {claim.user or claim.uid}"
+            jobs.append(EvictionCandidate(end.at, self.now, end.amounts, text, is_evictable=False))
+        evictable = (each.amounts for each in self._eviction_candidates(ticket, position))
         stock = reduce(release_allocation, evictable, position.stock_until(math.inf))
-        if (needed := Swap.of(stock, jobs, lambda left: self.fits(left, ticket.request, 1))) is None:
+        if (needed := EvictionSet.choose(stock, jobs, lambda left: self.fits(left, ticket.request, 1))) is None:
             return ""
-        return join_truncated([each.text for each in needed.obstacles[:_WORKERS_NAMED]], len(needed.obstacles))
+        return join_truncated([each.text for each in needed.candidates[:_WORKERS_NAMED]], len(needed.candidates))
 
-    def _reason(self, ticket: Ticket, grantable: int) -> str:
-        demand, binding = self._wanted(ticket.request)
-        needed = ticket.size if ticket.is_old else max(grantable + 1, ticket.summary.reserves)
+    def _wait_reason(self, ticket: QueueTicket, grantable: int) -> str:
+        demand, binding = self._demand_and_binding(ticket.request)
+        needed = ticket.size if ticket.is_before_0_3 else max(grantable + 1, ticket.summary.reserves)
         fitting, left = allocate_copies(self._stock, demand, binding, needed)
         if fitting < needed and isinstance(shortage := try_allocate(left, demand, binding), Shortage):
-            return self._blocked_text(ticket.request, needed) or shortage_text(shortage)
-        return self.reserved_text(ticket.request, ticket, needed)
+            return self._describe_blocking_workers(ticket.request, needed) or shortage_text(shortage)
+        return self.reserved_for_others_reason(ticket.request, ticket, needed)
 
-    def _blocked_text(self, request: ClaimRequest, copies: int) -> str:
+    def _describe_blocking_workers(self, request: ClaimRequest, copies: int) -> str:
         """Returns a message that names the workers that block the request forever, or "" if there are none.
 
         These are supervised workers without a time limit, which are not expected to release their resources.
         """
-        lasting = list(filter(self._services.is_lasting, self._occupants))
+        lasting = list(filter(self._services.is_permanent, self._active_and_vacated_claims))
         if not lasting or not self.fits(idle := self._stock.when_idle(), request, copies):
             return ""
         at_best = reduce(Stock.with_allocation, (allocation_of(claim, self._node.devices) for claim in lasting), idle)
-        _, left = allocate_copies(at_best, *self._wanted(request), copies - 1)
-        if not isinstance(shortage := try_allocate(left, *self._wanted(request)), Shortage):
+        _, left = allocate_copies(at_best, *self._demand_and_binding(request), copies - 1)
+        if not isinstance(shortage := try_allocate(left, *self._demand_and_binding(request)), Shortage):
             return ""
-        names = [_named(claim) for claim in lasting if not set(shortage.pools).isdisjoint(pools_of(claim))]
+        names = [
+            _describe_worker(claim) for claim in lasting if not set(shortage.pools).isdisjoint(claimed_pools(claim))
+        ]
         if len(names) > _WORKERS_NAMED:
             names[_WORKERS_NAMED:] = [f"{len(names) - _WORKERS_NAMED} more"]
         return f"blocked by supervised workers without a time limit: {', '.join(names)}" if names else ""
 
-    def reserved_text(self, request: ClaimRequest, ticket: Ticket | None, copies: int) -> str:
+    def reserved_for_others_reason(self, request: ClaimRequest, ticket: QueueTicket | None, copies: int) -> str:
         """Returns the message for a request that fits the free resources, but must leave them to others."""
         others = [vacancy.claim for vacancy in self._kept if vacancy is not self._vacancy_for(request)]
-        if others and not self.fits(self.stock_for(request, Position(self._unkept)), request, copies):
-            return f"what is free is kept some seconds for the replacement of the worker {_named(others[0])}"
-        first = next(self._in_the_way(ticket), None)
-        words = _KEPT_FOR_OLDER if ticket is None or ticket.is_old else _RESERVED_FOR_AHEAD
+        if others and not self.fits(self.stock_for(request, QueuePosition(self._unkept)), request, copies):
+            return f"what is free is kept some seconds for the replacement of the worker {_describe_worker(others[0])}"
+        first = next(self._tickets_holding_capacity_ahead(ticket), None)
+        words = _KEPT_FOR_OLDER if ticket is None or ticket.is_before_0_3 else _RESERVED_FOR_AHEAD
         if first is None:
             return words
         times = f"{first.size} x " if first.size > 1 else ""
         return f"{words}: {first.request.user or first.request.uid} waits for {times}{first.request.demand}"
 
-    def _in_the_way(self, ticket: Ticket | None) -> Iterator[Ticket]:
+    def _tickets_holding_capacity_ahead(self, ticket: QueueTicket | None) -> Iterator[QueueTicket]:
         position = self.position(ticket)
         yield from (held.ticket for held in position.reservations)
         yield from (other for other, _ in position.turns)
 
-    def is_in_the_way(self, ticket: Ticket) -> bool:
-        return ticket in self._in_the_way(None)
+    def has_turn_or_reservation(self, ticket: QueueTicket) -> bool:
+        return ticket in self._tickets_holding_capacity_ahead(None)
 
-    def blocker(self, ticket: Ticket) -> Blocker:
+    def blocker_kind(self, ticket: QueueTicket) -> BlockerKind:
         others = (
-            [other for other in self._in_the_way(ticket) if other.is_group or other.is_old] if ticket.is_group else []
+            [other for other in self._tickets_holding_capacity_ahead(ticket) if other.is_group or other.is_before_0_3]
+            if ticket.is_group
+            else []
         )
         if not others:
-            return Blocker.NONE
-        if allocate_copies(self._stock, *self._wanted(ticket.request), ticket.size)[0] <= self.grantable[ticket]:
-            return Blocker.NONE
-        return Blocker.OLD_TICKET if any(other.is_old for other in others) else Blocker.GROUP
+            return BlockerKind.NONE
+        if (
+            allocate_copies(self._stock, *self._demand_and_binding(ticket.request), ticket.size)[0]
+            <= self.grantable[ticket]
+        ):
+            return BlockerKind.NONE
+        return BlockerKind.OLD_TICKET if any(other.is_before_0_3 for other in others) else BlockerKind.GROUP
 
     def fits(self, stock: Stock, request: ClaimRequest, copies: int) -> bool:
-        return allocate_copies(stock, *self._wanted(request), copies)[0] == copies
+        return allocate_copies(stock, *self._demand_and_binding(request), copies)[0] == copies
 
-    def kept_gpus(self) -> dict[int, Ticket]:
+    def reserved_gpus(self) -> dict[int, QueueTicket]:
         """Returns the GPUs that have free capacity but are reserved. Listings show these GPUs as `kept`.
 
         The result maps each GPU's number to the first ticket (wait queue entry) for which the GPU is reserved.
@@ -521,15 +556,15 @@ class QueuePlan:
             for number in free.intersection(taken.gpus)
         }
         for vacancy, amounts in self._kept.items():
-            kept |= dict.fromkeys(amounts.gpus, _as_ticket(vacancy))
+            kept |= dict.fromkeys(amounts.gpus, _placeholder_ticket(vacancy))
         return kept
 
 
-def _named(claim: Claim) -> str:
+def _describe_worker(claim: Claim) -> str:
     return f"{claim.worker} of {claim.user or claim.uid} ({claim.demand})"
 
 
-def _as_ticket(vacancy: Vacancy) -> Ticket:
+def _placeholder_ticket(vacancy: WorkerVacancy) -> QueueTicket:
     """Returns a placeholder queue entry for an ended worker's replacement, which has not asked for a claim yet.
 
     Listings use it to show for whom the ended worker's GPUs are reserved.
@@ -544,4 +579,4 @@ def _as_ticket(vacancy: Vacancy) -> Ticket:
         ttl=0,
         note=claim.worker,
     )
-    return Ticket(request=request, summary=WaitGroupSummary(), user=claim.user, since=vacancy.since)
+    return QueueTicket(request=request, summary=WaitGroupSummary(), user=claim.user, since=vacancy.since)

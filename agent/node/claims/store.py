@@ -31,10 +31,10 @@ from ...errors import StateUnusable
 from ...log import Log
 from ..clock import Clock
 from ..state.change_log import LoggedChanges
-from ..state.directory import LOSSES, StateDirectory, load_checked
+from ..state.directory import DATA_LOSS_EVENTS, StateDirectory, load_checked
 from ..state.threads import write_in_thread
 from .claim import Claim
-from .ledger import Ledger
+from .ledger import ClaimLedger
 
 log: Log = Log("shoal.claims")
 
@@ -51,27 +51,28 @@ _AFTER_STALL_SECONDS = 600.0
 _WHOLE_SECONDS = 0.05
 # Seconds for which no claim is granted after the stored claims were lost. This equals the default lease of a claim.
 # Within that time, the programs that held the lost claims try to renew them, notice the loss, and stop their work.
-PAUSE_SECONDS = 60.0
+GRANT_PAUSE_SECONDS = 60.0
 
 
-class Stored(NamedTuple):
+class StoredClaims(NamedTuple):
     """The contents of the claims file.
 
-    `foreign`: the MiB in use without a claim (see `Accounting`). `ended`: the ids of the latest claims that ended.
+    `unclaimed_use_mb`: the MiB in use without a claim (see `ResourceAccounting`). `ended_ids`: the ids of the latest
+    claims that ended.
 
     `paused_until`: nothing is granted until this time, because stored claims were lost and their jobs may still run.
     """
 
-    ledger: Ledger
-    foreign: Mapping[str, int]
-    ended: Sequence[str]
+    ledger: ClaimLedger
+    unclaimed_use_mb: Mapping[str, int]
+    ended_ids: Sequence[str]
     paused_until: float = 0.0
 
 
-class Store:
+class ClaimStore:
     """Reads and writes the claims file. The callback `contents` returns the current state to write."""
 
-    def __init__(self, state: StateDirectory | None, clock: Clock, contents: Callable[[], Stored]) -> None:
+    def __init__(self, state: StateDirectory | None, clock: Clock, contents: Callable[[], StoredClaims]) -> None:
         self._state = state
         self._clock = clock
         self._contents = contents
@@ -93,31 +94,31 @@ class Store:
         """The last error that `write_or_log` has logged. It is kept so that a repeated error is logged only once."""
 
     @property
-    def is_behind(self) -> bool:
+    def needs_rewrite(self) -> bool:
         """True if the claims file lacks some changes, even if those changes are already in the change log."""
         return self._state is not None and (self._has_changes or self._on_disk < self._revision)
 
-    async def catch_up(self) -> None:
+    async def rewrite_if_due(self) -> None:
         """Rewrites the file that holds all claims, if the file is outdated.
 
         The write is put off if the change log already has all changes and the file was written recently.
         """
         is_recent = time.monotonic() < self._whole_at + _WHOLE_SECONDS * len(self._ids or ())
-        if self.is_behind and (self._on_disk < self._revision or not is_recent):
+        if self.needs_rewrite and (self._on_disk < self._revision or not is_recent):
             await self.write_or_log(whole=True)
 
-    def outdate(self) -> None:
+    def mark_dirty(self) -> None:
         """Marks the data on disk as outdated, so that a later write stores the current claims."""
         self._revision += 1
 
     def write_if_quick(self) -> None:
-        """Stores a change at once if it can be appended without a thread. Otherwise `catch_up` stores it later."""
-        self.outdate()
+        """Stores a change at once if it can be appended without a thread. Otherwise `rewrite_if_due` does it later."""
+        self.mark_dirty()
         if self._state is not None and self._writing is None:
-            self._append(self._state)
+            self._try_append_changes(self._state)
 
     async def write_or_log(self, *, whole: bool = False) -> None:
-        """Like `write`, but logs a failure instead of raising it. `catch_up` retries the write later."""
+        """Like `write`, but logs a failure instead of raising it. `rewrite_if_due` retries the write later."""
         try:
             await self.write(whole=whole)
             self._logged_error = ""
@@ -134,21 +135,21 @@ class Store:
         """
         if self._state is None:
             return
-        self.outdate()
+        self.mark_dirty()
         wanted = self._revision
         while self._writing is not None and self._on_disk < wanted:
             await self._writing.wait()
-        if self._on_disk >= wanted or (not whole and self._append(self._state)):
+        if self._on_disk >= wanted or (not whole and self._try_append_changes(self._state)):
             return
         self._writing = written = trio.Event()
         try:
             revision, ids = self._revision, self._ids
-            change = None if whole else self._next_change()
+            change = None if whole else self._take_log_entry()
             if change is None or not await write_in_thread(self._state.append_change, _CLAIMS, change):
                 revision, contents, change = self._revision, self._contents(), None
-                ids, self._ids, self._ended = {claim.claim_id for claim in contents.ledger}, None, contents.ended
+                ids, self._ids, self._ended = {claim.claim_id for claim in contents.ledger}, None, contents.ended_ids
                 self._unstored.clear()
-                await write_in_thread(self._save, self._state, self._whole(contents))
+                await write_in_thread(self._save_snapshot, self._state, self._encode_snapshot(contents))
                 self._whole_at = time.monotonic()
             self._on_disk, self._ids, self._has_changes = revision, ids, change is not None
         finally:
@@ -160,23 +161,23 @@ class Store:
 
         Older releases read only the claims file, and would miss changes that are only in the change log.
         """
-        if self._state is not None and self.is_behind:
+        if self._state is not None and self.needs_rewrite:
             with contextlib.suppress(StateUnusable):
-                self._save(self._state, self._whole(self._contents()))
+                self._save_snapshot(self._state, self._encode_snapshot(self._contents()))
 
-    def _append(self, state: StateDirectory) -> bool:
+    def _try_append_changes(self, state: StateDirectory) -> bool:
         """Stores the changes since the last write, without a thread. Returns False if that is not possible."""
-        ids, began, preemptions = self._ids, time.monotonic(), _preemptions()
-        change = None if began - self._stalled_at < _AFTER_STALL_SECONDS else self._next_change()
+        ids, began, preemptions = self._ids, time.monotonic(), _preemption_count()
+        change = None if began - self._stalled_at < _AFTER_STALL_SECONDS else self._take_log_entry()
         if change is None or not state.append_change(_CLAIMS, change):
             return False
         # If the process was preempted during a slow append, the cause may be a busy CPU, so do not blame the disk.
-        if time.monotonic() - began > _STALL_SECONDS and _preemptions() == preemptions:
+        if time.monotonic() - began > _STALL_SECONDS and _preemption_count() == preemptions:
             self._stalled_at = began
         self._on_disk, self._ids, self._has_changes = self._revision, ids, True
         return True
 
-    def _next_change(self) -> dict[str, Any] | None:
+    def _take_log_entry(self) -> dict[str, Any] | None:
         """Returns the unstored changes as one entry for the change log; None if all claims must be written anew.
 
         When it returns an entry, it sets `_ids` (the ids of the claims on disk) to None. The caller sets `_ids` again
@@ -185,8 +186,8 @@ class Store:
         (ledger, foreign, ended, _), ids = self._contents(), self._ids
         if ids is None or ledger.fence > self._last_fence:
             return None
-        active = {claim.claim_id: claim.to_plain() for claim in self._unstored.values() if ledger.has(claim)}
-        gone = {claim.claim_id for claim in self._unstored.values() if not ledger.has(claim)} & ids
+        active = {claim.claim_id: claim.to_plain() for claim in self._unstored.values() if ledger.is_active(claim)}
+        gone = {claim.claim_id for claim in self._unstored.values() if not ledger.is_active(claim)} & ids
         ids -= gone
         ids.update(active)
         change = {"fence": ledger.fence, "claims": list(active.values()), "gone": sorted(gone), "foreign": foreign}
@@ -195,19 +196,19 @@ class Store:
         self._ids, self._ended = None, ended
         return change
 
-    def _whole(self, contents: Stored) -> dict[str, Any]:
+    def _encode_snapshot(self, contents: StoredClaims) -> dict[str, Any]:
         return {
             **self._clock.boot_ids,
             "zero": self._clock.zero,
             "fence": contents.ledger.fence,
             "claims": [claim.to_plain() for claim in contents.ledger],
-            "foreign": contents.foreign,
-            "ended": contents.ended,
+            "foreign": contents.unclaimed_use_mb,
+            "ended": contents.ended_ids,
             "paused_until": contents.paused_until,
         }
 
-    def _save(self, state: StateDirectory, value: dict[str, Any]) -> None:
-        state.end_changes(_CLAIMS)
+    def _save_snapshot(self, state: StateDirectory, value: dict[str, Any]) -> None:
+        state.close_change_log(_CLAIMS)
         if value["fence"] > self._last_fence:
             state.save(_FENCE, value["fence"] + _FENCES_AHEAD)
             self._last_fence = value["fence"] + _FENCES_AHEAD
@@ -219,47 +220,51 @@ class Store:
             return
         token = os.urandom(8).hex()
         state.save(_CLAIMS, value | {"changes": token}, False)
-        state.begin_changes(_CLAIMS, token)
+        state.open_change_log(_CLAIMS, token)
 
-    def load(self) -> Stored:
+    def load(self) -> StoredClaims:
         """Returns the claims that the agent's previous run stored, or no claims if the machine has rebooted since."""
         stored = self._load()
         if self._state is not None:
-            self._unstored = stored.ledger.follow()
+            self._unstored = stored.ledger.subscribe_to_changes()
         return stored
 
-    def _load(self) -> Stored:
+    def _load(self) -> StoredClaims:
         self._last_fence = load_checked(self._state, _FENCE, int) or 0
-        nothing = Stored(Ledger((), self._last_fence), {}, ())
+        nothing = StoredClaims(ClaimLedger((), self._last_fence), {}, ())
         if (state := self._state) is None:
             return nothing
         # If the claims file is damaged, pause granting, because the jobs of the lost claims may still run. This is
         # needed only if the file was written during this boot: the reboot has ended the jobs of an older file.
         is_of_this_boot, warnings = state.written_at(_CLAIMS) >= self._clock.zero, len(state.warnings)
-        state.check_changes(_CLAIMS)
+        state.warn_if_log_is_orphaned(_CLAIMS)
         stored = load_checked(state, _CLAIMS, self._decode) or nothing
-        if not is_of_this_boot or not any(event in LOSSES for event, _ in state.warnings[warnings:]):
+        if not is_of_this_boot or not any(event in DATA_LOSS_EVENTS for event, _ in state.warnings[warnings:]):
             return stored
-        log.warning("claim.paused", seconds=PAUSE_SECONDS)
+        log.warning("claim.paused", seconds=GRANT_PAUSE_SECONDS)
         # Have the file rewritten; otherwise each start of the agent would find the same damage and pause again.
-        self.outdate()
-        return stored._replace(paused_until=self._clock.unix() + PAUSE_SECONDS)
+        self.mark_dirty()
+        return stored._replace(paused_until=self._clock.unix() + GRANT_PAUSE_SECONDS)
 
-    def _decode(self, value: Any) -> Stored:
+    def _decode(self, value: Any) -> StoredClaims:
         if self._state is not None and "changes" in value and value["boot"] == self._clock.boot:
-            value = self._changed(value, self._state.load_changes(_CLAIMS, str(value["changes"])))
+            value = self._replay_change_log(value, self._state.load_changes(_CLAIMS, str(value["changes"])))
         # Shift the stored times if the wall clock was set since the last run. On a machine without a clock battery, the
         # difference can be years.
         shift = self._clock.zero - float(value["zero"]) if self._clock.boot and "zero" in value else 0.0
-        claims = [self._shifted(Claim.from_plain(row), shift) for row in value["claims"][:MAX_CLAIMS]]
+        claims = [self._adjust_claim_times(Claim.from_plain(row), shift) for row in value["claims"][:MAX_CLAIMS]]
         fence, ended = int(value["fence"]), [str(claim_id) for claim_id in value.get("ended", ())]
         if self._clock.has_rebooted(value):
-            return Stored(Ledger((), max(fence, self._last_fence)), {}, [*ended, *(claim.claim_id for claim in claims)])
+            return StoredClaims(
+                ClaimLedger((), max(fence, self._last_fence)), {}, [*ended, *(claim.claim_id for claim in claims)]
+            )
         foreign = {name: int(mb) for name, mb in value.get("foreign", {}).items()}
         paused_until = float(value["paused_until"]) + shift if value.get("paused_until") else 0.0
-        return Stored(Ledger(claims, fence), foreign, ended, min(paused_until, self._clock.unix() + PAUSE_SECONDS))
+        return StoredClaims(
+            ClaimLedger(claims, fence), foreign, ended, min(paused_until, self._clock.unix() + GRANT_PAUSE_SECONDS)
+        )
 
-    def _changed(self, value: dict[str, Any], changes: LoggedChanges) -> dict[str, Any]:
+    def _replay_change_log(self, value: dict[str, Any], changes: LoggedChanges) -> dict[str, Any]:
         """Applies the change log to the contents of the claims file, and returns the result.
 
         If log entries were lost, it is unknown which fence numbers (serial numbers of claims) were used. The counter
@@ -275,12 +280,12 @@ class Store:
         value = value | {"claims": list(rows.values())}
         return value | {"fence": max(value["fence"], self._last_fence)} if changes.fault else value
 
-    def _shifted(self, claim: Claim, shift: float) -> Claim:
+    def _adjust_claim_times(self, claim: Claim, shift: float) -> Claim:
         """Shifts the times of a claim by `shift` seconds, and makes it expire at most `claim.ttl` seconds from now."""
-        claim = claim.shifted(shift)
+        claim = claim.with_times_shifted(shift)
         return attrs.evolve(claim, expires_at=min(claim.expires_at, self._clock.unix() + claim.ttl))
 
 
-def _preemptions() -> int:
+def _preemption_count() -> int:
     """Returns how often the kernel has preempted this process (its involuntary context switches)."""
     return resource.getrusage(resource.RUSAGE_SELF).ru_nivcsw

@@ -5,7 +5,7 @@ its last figure, and a desktop causes load too. A process alone proves little: a
 So a GPU counts as busy only if it has both load and such a process. The GPU still counts as busy for a while after the
 load stops, because a job may only be pausing to load data or to write a checkpoint.
 
-This module does no I/O. `MemoryOwners` keeps one `ForeignWork` for each GPU.
+This module does no I/O. `GpuMemoryAttribution` keeps one `UnclaimedComputeDetector` for each GPU.
 """
 
 from __future__ import annotations
@@ -32,22 +32,23 @@ _HEADLESS_JOB_MB = 512
 _UNKNOWN_PID = 0
 
 
-class ForeignWork:
+class UnclaimedComputeDetector:
     """Tracks whether processes without a claim are computing on one GPU.
 
-    `due` is the next time at which the result of `observe` can change even if the measurement stays the same.
+    `next_update_at` is the next time at which the result of `observe` can change even if the measurement stays the
+    same.
     """
 
     def __init__(self) -> None:
         self._workers: frozenset[int] = frozenset()
         self._paused_at = math.inf
         self._released_at = -math.inf
-        self.due: float = math.inf
+        self.next_update_at: float = math.inf
 
     def observe(
         self,
         condition: Condition,
-        foreign_processes: Sequence[GpuUser],
+        unclaimed_processes: Sequence[GpuUser],
         unknown_mb: int,
         now: float,
         *,
@@ -55,10 +56,14 @@ class ForeignWork:
     ) -> bool:
         """Records a measurement, and returns True if a process without a claim is computing on the GPU.
 
-        `foreign_processes` are the GPU's processes that belong to no claim. `unknown_mb` is the GPU memory that is in
+        `unclaimed_processes` are the GPU's processes that belong to no claim. `unknown_mb` is the GPU memory that is in
         use without a claim. If the driver lists no processes, a large `unknown_mb` implies that such a process exists.
         """
-        suspects = {each.pid for each in foreign_processes if each.computes and (not each.draws or _is_large(each))}
+        suspects = {
+            each.pid
+            for each in unclaimed_processes
+            if each.computes and (not each.draws or _uses_job_sized_memory(each))
+        }
         if unknown_mb >= (_JOB_MB if condition.has_display else _HEADLESS_JOB_MB) and not condition.processes:
             suspects.add(_UNKNOWN_PID)
         has_desktop = condition.has_display or any(
@@ -75,9 +80,9 @@ class ForeignWork:
         self._paused_at = math.inf if is_loaded or not self._workers else min(self._paused_at, now)
         if now >= self._paused_at + PAUSE_SECONDS:
             self._workers, self._paused_at = frozenset(), math.inf
-        self.due = settled_at if is_loaded and now < settled_at else self._paused_at + PAUSE_SECONDS
+        self.next_update_at = settled_at if is_loaded and now < settled_at else self._paused_at + PAUSE_SECONDS
         return bool(self._workers)
 
 
-def _is_large(process: GpuUser) -> bool:
+def _uses_job_sized_memory(process: GpuUser) -> bool:
     return (process.memory_mb or 0) >= _JOB_MB

@@ -14,7 +14,7 @@ import trio
 
 from ....capabilities.values.checks import Check, integer, list_of, row_of
 from ....placement.resources.usage import MAX_AMOUNT, Usage, usage_from_plain
-from ..sections import PayloadError, packed, unpacked
+from ..sections import PayloadError, decode_msgpack, encode_msgpack
 
 # Limit of GPU numbers in a section, so that a forged section stays cheap to decode. No machine has this many devices.
 _MAX_GPUS = 1024
@@ -31,30 +31,30 @@ _FREE_SENDERS = 2
 
 
 def encode_usage(usage: Usage) -> bytes:
-    return packed([[number for number in usage.gpus_taken if number < _MAX_GPUS], usage.to_plain()])
+    return encode_msgpack([[number for number in usage.gpus_taken if number < _MAX_GPUS], usage.to_plain()])
 
 
 def decode_usage(data: bytes) -> dict[str, Any]:
     """Decodes a gossiped usage section into fields for a `NodeRecord`. Raises PayloadError if it is malformed."""
-    fields = unpacked(_SECTION, data, "claims")
+    fields = decode_msgpack(_SECTION, data, "claims")
     return {"gpus_taken": tuple(sorted(set(fields["taken"]))), "usage": fields.get("usage")}
 
 
-def serial_of(data: bytes) -> int:
+def decode_usage_serial(data: bytes) -> int:
     """Returns the serial number of an encoded usage, or 0 if it has none. Ten times faster than `decode_usage`."""
     try:
-        serial: object = unpacked(_UNCHECKED, data, "claims")[1][0]
+        serial: object = decode_msgpack(_UNCHECKED, data, "claims")[1][0]
     except (PayloadError, LookupError, TypeError):
         return 0
     return serial if type(serial) is int and serial <= MAX_AMOUNT else 0
 
 
-def pause_seconds(senders: int) -> float:
+def publish_interval_seconds(senders: int) -> float:
     """Returns the seconds between two usage updates from one node, while `senders` other nodes also send updates."""
     return _PAUSE_SECONDS + _SECONDS_A_SENDER * max(0, senders - _FREE_SENDERS)
 
 
-class Publisher:
+class UsagePublisher:
     """Gossips this node's resource usage at a limited rate.
 
     The first change is sent at once, and a pause follows. If the usage changes during the pause, only its latest value
@@ -67,7 +67,7 @@ class Publisher:
         self._unsent: Usage | None = None
         self._offered = trio.Event()
 
-    def offer(self, usage: Usage) -> None:
+    def submit(self, usage: Usage) -> None:
         self._unsent = usage
         self._offered.set()
 
@@ -81,7 +81,7 @@ class Publisher:
         sent_at = -math.inf
         while True:
             await self._offered.wait()
-            while (left := sent_at + pause_seconds(self._senders()) - trio.current_time()) > 0:  # noqa: ASYNC110
+            while (left := sent_at + publish_interval_seconds(self._senders()) - trio.current_time()) > 0:  # noqa: ASYNC110
                 # Sleep in short steps and recompute the pause after each. The pause depends on how many other nodes are
                 # gossiping their usage, and that number can drop in the meantime.
                 await trio.sleep(min(left, _SECONDS_A_SENDER))

@@ -9,7 +9,7 @@ import math
 from collections.abc import Sequence
 
 from ...protocol.worker_labels import FAULTY_GPU, NEAR_LIMIT
-from ..gpus import Device
+from ..gpus import GpuDevice
 from .claim import Claim
 
 # A replacement worker is assumed to need this many times as long to load as the old worker did, because the
@@ -19,7 +19,7 @@ _LOAD_FACTOR = 2
 _MARGIN_SECONDS = 60.0
 
 
-def near_limit_at(claim: Claim) -> float:
+def replacement_start_time(claim: Claim) -> float:
     """Returns the time at which to start replacing a worker, so that the replacement is ready before the time limit.
 
     Returns infinity if the worker has no time limit, or was never ready. The result is never in the first half of the
@@ -32,8 +32,8 @@ def near_limit_at(claim: Claim) -> float:
     return claim.time_up_at - min(ahead, claim.time_s / 2)
 
 
-def trouble_of(claim: Claim, devices: Sequence[Device], now: float) -> str:
+def replacement_reason(claim: Claim, devices: Sequence[GpuDevice], now: float) -> str:
     """Returns why a claim's worker should be replaced, as the value of the label `TROUBLE`; "" if it is fine."""
-    if any(device.condition.fault and claim.holds(device) for device in devices):
+    if any(device.condition.fault and claim.holds_gpu(device) for device in devices):
         return FAULTY_GPU
-    return NEAR_LIMIT if now >= near_limit_at(claim) else ""
+    return NEAR_LIMIT if now >= replacement_start_time(claim) else ""

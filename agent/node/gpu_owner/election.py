@@ -13,7 +13,7 @@ from typing import NamedTuple
 import attrs
 
 
-class Contender(NamedTuple):
+class GpuContender(NamedTuple):
     """An agent that has detected the GPU. The smaller one comes first: a service, and then the one that began first."""
 
     is_embedded: bool
@@ -23,7 +23,7 @@ class Contender(NamedTuple):
     is_in_use: bool = False
 
 
-def yields_to(me: Contender, others: Sequence[Contender]) -> Contender | None:
+def preferred_other_owner(me: GpuContender, others: Sequence[GpuContender]) -> GpuContender | None:
     """Returns the agent to which this one leaves the GPU; None if it owns the GPU from now on."""
     if me.is_in_use:
         return None

@@ -11,7 +11,7 @@ from ....placement.nodes.inventory import inventory_of
 from ....placement.nodes.node_record import NodeRecord
 from ....placement.resources.demand import CPUS, MEMORY, MILLI_PER_UNIT, PoolAmounts, amounts_of
 from ..sections import LabelSource
-from .neighbours import Neighbour
+from .neighbours import NeighbourAgent
 
 # The labels by which an operator states a node's capacity.
 _CAPACITY = frozenset(("cpu_count", "cpu_usable_milli", "ram_mb", "ram_limit_mb"))
@@ -30,46 +30,46 @@ class MachineShare(NamedTuple):
     named_only: tuple[int, ...] = ()
 
 
-class Resident(NamedTuple):
+class MachineAgent(NamedTuple):
     """An agent of this machine with its record, and the sources of its labels."""
 
-    neighbour: Neighbour
+    neighbour: NeighbourAgent
     node: NodeRecord
     sources: Mapping[str, LabelSource]
 
     @property
-    def host(self) -> object:
+    def hostname(self) -> object:
         """The detected host name; None for a simulated node. A container with a name of its own is another machine."""
         source = self.sources.get("hostname")
         return self.node.get("hostname") if source is None else source.detected
 
     @property
-    def sizes(self) -> dict[str, int]:
+    def capacity(self) -> dict[str, int]:
         inventory = inventory_of(self.node.capabilities)
         return {CPUS: inventory.usable_milli, MEMORY: inventory.total_mb}
 
     @property
     def is_embedded(self) -> bool:
-        return self.neighbour.told.is_embedded
+        return self.neighbour.ownership.is_embedded
 
-    def is_beside(self, other: Resident) -> bool:
-        return self.host is not None and self.host == other.host
+    def is_on_same_host(self, other: MachineAgent) -> bool:
+        return self.hostname is not None and self.hostname == other.hostname
 
-    def reserves(self, key: str, me: Resident) -> bool:
+    def reserves_gpu(self, key: str, me: MachineAgent) -> bool:
         """Returns True if this service reserves a GPU. An older one tells only that it does not compete for it."""
         if not is_older(self.node.version, SHARING_SINCE):
-            return key in self.neighbour.told.reserved
+            return key in self.neighbour.ownership.reserved
         gpus = (self.node.usage and self.node.usage.gpus) or ()
         has_reserved = any(gpu.is_reserved and not gpu.fault for gpu in gpus)
-        return has_reserved and self.is_beside(me) and self.neighbour.status(key) is None
+        return has_reserved and self.is_on_same_host(me) and self.neighbour.gpu_status(key) is None
 
 
-def sharing_books(me: Resident, others: Sequence[Resident]) -> list[Resident]:
+def agents_sharing_capacity(me: MachineAgent, others: Sequence[MachineAgent]) -> list[MachineAgent]:
     """Returns the living agents whose grants this one subtracts. Several services are the operator's choice."""
     return [
         other
         for other in others
-        if other.is_beside(me)
+        if other.is_on_same_host(me)
         and (me.is_embedded or other.is_embedded)
         and _CAPACITY.isdisjoint((*me.sources, *other.sources))
         and other.neighbour.is_living
@@ -78,8 +78,8 @@ def sharing_books(me: Resident, others: Sequence[Resident]) -> list[Resident]:
     ]
 
 
-def share_of(me: Resident, sharers: Sequence[Resident]) -> MachineShare:
-    """Adds up the grants of the `sharing_books`.
+def sum_neighbour_grants(me: MachineAgent, sharers: Sequence[MachineAgent]) -> MachineShare:
+    """Adds up the grants of the `agents_sharing_capacity`.
 
     An agent under a limit, as in a container, has only a part of the machine. Grants from outside of that limit fill
     the rest of the machine first.
@@ -87,30 +87,33 @@ def share_of(me: Resident, sharers: Sequence[Resident]) -> MachineShare:
     inside, outside, foreign = Counter[str](), Counter[str](), list[int]()
     for other in sharers:
         if (usage := other.node.usage) is not None:
-            is_inside = other.sizes == me.sizes and other.neighbour.told.cgroups in ("", me.neighbour.told.cgroups)
+            is_inside = other.capacity == me.capacity and other.neighbour.ownership.cgroups in (
+                "",
+                me.neighbour.ownership.cgroups,
+            )
             (inside if is_inside else outside).update(claimed := dict(usage.claimed))
             if is_inside and claimed.get(MEMORY):
                 foreign.append(usage.foreign_mb)
-    whole = {CPUS: MILLI_PER_UNIT * _number(me.node, "cpu_count"), MEMORY: _number(me.node, "ram_mb")}
-    rest = {pool: max(0, whole[pool] - size) for pool, size in me.sizes.items()}
-    granted = {pool: min(size, inside[pool] + max(0, outside[pool] - rest[pool])) for pool, size in me.sizes.items()}
+    whole = {CPUS: MILLI_PER_UNIT * _int_label(me.node, "cpu_count"), MEMORY: _int_label(me.node, "ram_mb")}
+    rest = {pool: max(0, whole[pool] - size) for pool, size in me.capacity.items()}
+    granted = {pool: min(size, inside[pool] + max(0, outside[pool] - rest[pool])) for pool, size in me.capacity.items()}
     return MachineShare(amounts_of(granted), min(foreign, default=None))
 
 
-def _number(node: NodeRecord, label: str) -> int:
+def _int_label(node: NodeRecord, label: str) -> int:
     return value if type(value := node.get(label)) is int else 0
 
 
-def services_of(me: Resident, others: Sequence[Resident]) -> list[Resident]:
+def governing_system_agents(me: MachineAgent, others: Sequence[MachineAgent]) -> list[MachineAgent]:
     """Returns the services whose rules hold for a program. One that is stopped counts, unless another has come."""
     services = [other for other in others if me.is_embedded and not other.is_embedded]
-    running = [other.host for other in services if other.neighbour.is_living]
-    return [other for other in services if other.neighbour.is_living or other.host not in running]
+    running = [other.hostname for other in services if other.neighbour.is_living]
+    return [other for other in services if other.neighbour.is_living or other.hostname not in running]
 
 
-def followed(me: Resident, services: Sequence[Resident]) -> NodeRecord | None:
+def followed_system_agent(me: MachineAgent, services: Sequence[MachineAgent]) -> NodeRecord | None:
     """Returns the service whose cordon and drain this program follows. Several that run are a cluster on one host."""
-    nodes = [service.node for service in services if service.is_beside(me)]
+    nodes = [service.node for service in services if service.is_on_same_host(me)]
     if sum(node.state.is_living for node in nodes) > 1:
         return None
     return max(nodes, key=lambda node: node.generation, default=None)

@@ -5,16 +5,19 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 
 from ....capabilities.record.record import NodeCapabilities
-from ..gpus import Device
-from ..record.record_manager import OwnRecord
+from ..gpus import GpuDevice
+from ..record.record_manager import NodeRecordManager
 
 
 class OfferedMachine:
-    """Implements `Measurements`. `left_to`: the node id of the owner of each GPU that is left out, by its identity."""
+    """Implements `MeasurementSource`.
 
-    def __init__(self, whole: OwnRecord) -> None:
-        self._whole = whole
-        self.left_to: Mapping[str, str] = {}
+    `other_owners`: the node id of the owner of each GPU that is left out, by its identity.
+    """
+
+    def __init__(self, record_manager: NodeRecordManager) -> None:
+        self._whole = record_manager
+        self.other_owners: Mapping[str, str] = {}
         self.shared_with_other_clusters: Callable[[], Sequence[str]] = tuple
         """Returns the identities of the GPUs that an agent outside this cluster has detected too."""
 
@@ -23,9 +26,9 @@ class OfferedMachine:
         return self._whole.record
 
     @property
-    def gpus(self) -> Sequence[Device]:
+    def gpus(self) -> Sequence[GpuDevice]:
         gpus = self._whole.gpus
-        return tuple(gpu for gpu in gpus if gpu.identity not in self.left_to) if self.left_to else gpus
+        return tuple(gpu for gpu in gpus if gpu.identity not in self.other_owners) if self.other_owners else gpus
 
     def available_memory_mb(self) -> int | None:
         return self._whole.available_memory_mb()

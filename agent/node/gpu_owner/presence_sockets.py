@@ -21,28 +21,31 @@ from ... import forks
 _NAME = re.compile(rb" @shoal-gpu/(\w+)/(\w+)/(\w+)/([01])([01])$", re.MULTILINE)
 
 
-class Beacon(NamedTuple):
-    """One GPU of one agent, or its host. `gpu` and `cluster` are keys. `joins`: it knows addresses of other nodes."""
+class Presence(NamedTuple):
+    """One GPU of one agent, or its host. `gpu` and `cluster` are keys.
+
+    `has_peer_addresses`: it knows addresses of other nodes.
+    """
 
     gpu: str
     node_id: str
     cluster: str
     is_embedded: bool
-    joins: bool
+    has_peer_addresses: bool
 
     @property
     def address(self) -> str:
-        return f"\0shoal-gpu/{self.gpu}/{self.node_id}/{self.cluster}/{self.is_embedded:d}{self.joins:d}"
+        return f"\0shoal-gpu/{self.gpu}/{self.node_id}/{self.cluster}/{self.is_embedded:d}{self.has_peer_addresses:d}"
 
 
-class Beacons:
+class PresenceSockets:
     """The beacons of this agent. `namespace`: where others find them; empty if they could not all be bound."""
 
     def __init__(self) -> None:
-        self._bound: dict[Beacon, socket.socket] = {}
+        self._bound: dict[Presence, socket.socket] = {}
         self.namespace: str = ""
 
-    def show(self, wanted: AbstractSet[Beacon]) -> bool:
+    def bind_exactly(self, wanted: AbstractSet[Presence]) -> bool:
         """Makes these the beacons of this agent. Returns True if that is a change."""
         if wanted == self._bound.keys():
             return False
@@ -57,18 +60,18 @@ class Beacons:
             self.namespace = namespace
         return True
 
-    def of_others(self) -> list[Beacon] | None:
+    def list_other_agents(self) -> list[Presence] | None:
         """Returns the beacons of other agents; None if the system does not list them."""
         try:
             names = _NAME.findall(Path("/proc/net/unix").read_bytes())
         except OSError:
             return None
         found = [
-            Beacon(gpu.decode(), node_id.decode(), cluster.decode(), is_embedded == b"1", joins == b"1")
+            Presence(gpu.decode(), node_id.decode(), cluster.decode(), is_embedded == b"1", joins == b"1")
             for gpu, node_id, cluster, is_embedded, joins in names
         ]
         others = [beacon for beacon in found if beacon not in self._bound]
         return others if len(others) < len(found) else None
 
     def close(self) -> None:
-        self.show(frozenset())
+        self.bind_exactly(frozenset())

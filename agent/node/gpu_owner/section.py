@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from ....capabilities.values.checks import Check, flag, integer, list_of, row_of, text
 from ....placement.resources.usage import MAX_GPUS
-from ..sections import PayloadError, packed, unpacked
+from ..sections import PayloadError, decode_msgpack, encode_msgpack
 
 # Limit in seconds for which the leases of an agent that has ended keep its GPU from the next owner.
 MAX_LEASE_SECONDS = 3600
@@ -15,12 +15,12 @@ _KEY_BYTES = 6
 _PATH_BYTES = 4096
 
 
-def key_of(name: str) -> str:
+def short_digest(name: str) -> str:
     """Returns a short digest of a GPU's identity, or of another name that agents only compare."""
     return hashlib.blake2b(name.encode(errors="surrogateescape"), digest_size=_KEY_BYTES).hexdigest()
 
 
-class GpuStatus(NamedTuple):
+class GpuOwnershipStatus(NamedTuple):
     """One detected GPU. Only embedded agents tell the last two fields.
 
     `is_in_use`: it has claims, or processes of earlier ones. `lease_s`: for how long a claim can outlive the agent.
@@ -39,7 +39,7 @@ class OwnershipPayload(NamedTuple):
     """The ids of the nodes to which this one leaves GPUs."""
     machine: str = ""
     """The key of the kernel's boot id, which most containers share with their host."""
-    gpus: tuple[GpuStatus, ...] = ()
+    gpus: tuple[GpuOwnershipStatus, ...] = ()
     is_embedded: bool = False
     namespace: str = ""
     """The network namespace of the agent's beacons; empty if it has none."""
@@ -55,21 +55,21 @@ class OwnershipPayload(NamedTuple):
     """The key of the agent's cgroup namespace, which tells two containers of one size apart."""
 
     def encode(self) -> bytes:
-        return packed(list(self))
+        return encode_msgpack(list(self))
 
     @classmethod
     def decode(cls, data: bytes) -> OwnershipPayload:
         """Decodes the section. One that is malformed names no machine."""
         try:
-            return cls(**unpacked(_SECTION, data, "ownership"))
+            return cls(**decode_msgpack(_SECTION, data, "ownership"))
         except PayloadError:
             return cls()
 
 
-def record_fields(data: bytes) -> dict[str, Any]:
+def decode_record_fields(data: bytes) -> dict[str, Any]:
     """Returns the fields of a `NodeRecord`, which is all that other machines need; none if the section is malformed."""
     try:
-        told = OwnershipPayload(**unpacked(_WITHOUT_GPUS, data, "ownership"))
+        told = OwnershipPayload(**decode_msgpack(_WITHOUT_GPUS, data, "ownership"))
     except PayloadError:
         return {}
     job_user = "" if told.is_embedded and not told.socket else told.sole_user or None
@@ -82,7 +82,7 @@ _GPU = row_of({"key": _WORD, "is_owned": flag, "is_in_use": flag, "lease_s": int
 _FIELDS = {
     "owners": _WORDS,
     "machine": _WORD,
-    "gpus": list_of(Check(lambda value, path: GpuStatus(**_GPU(value, path))), max_items=MAX_GPUS),
+    "gpus": list_of(Check(lambda value, path: GpuOwnershipStatus(**_GPU(value, path))), max_items=MAX_GPUS),
     "is_embedded": flag,
     "namespace": _WORD,
     "socket": text(_PATH_BYTES, empty=True),

@@ -13,10 +13,12 @@ from ...errors import BadConfiguration
 if TYPE_CHECKING:  # `shoal config check` uses this module, and needs no event loop
     from ..state.directory import StateDirectory
 
-KEYS = "keys"
+KEYS_FILE = "keys"
 
 
-def ring_of(path: str, state: StateDirectory | None, environ: Mapping[str, str], *, where: str = "") -> KeyRing | None:
+def load_configured_ring(
+    path: str, state: StateDirectory | None, environ: Mapping[str, str], *, where: str = ""
+) -> KeyRing | None:
     """Returns the ring of the key file, whose first key encrypts; None for an agent without keys.
 
     `where`: the setting that names the file; messages begin with it.
@@ -27,10 +29,10 @@ def ring_of(path: str, state: StateDirectory | None, environ: Mapping[str, str],
     """
     if not path:
         if state is not None:
-            _check_stored(state)
+            _check_no_stored_keys(state)
         return None
     try:
-        return _ring(read_key_lines(path, environ), path)
+        return _parse_ring(read_key_lines(path, environ), path)
     except BadConfiguration as error:
         if not where:
             raise
@@ -40,11 +42,11 @@ def ring_of(path: str, state: StateDirectory | None, environ: Mapping[str, str],
         raise refused from error
 
 
-def _check_stored(state: StateDirectory) -> None:
+def _check_no_stored_keys(state: StateDirectory) -> None:
     """Raises BadConfiguration if the state directory holds keys. Called when no key file is configured."""
-    stored = state.file(KEYS)
+    stored = state.file_path(KEYS_FILE)
     try:
-        if not state.has(KEYS):
+        if not state.has_file(KEYS_FILE):
             return
     except OSError as error:
         raise BadConfiguration(f"the stored keys in {stored} cannot be read: {error.strerror}").because_of(
@@ -56,7 +58,7 @@ def _check_stored(state: StateDirectory) -> None:
     )
 
 
-def _ring(lines: list[tuple[int, str]], path: str) -> KeyRing:
+def _parse_ring(lines: list[tuple[int, str]], path: str) -> KeyRing:
     """Parses the keys. Errors name the line, never its text."""
     keys: list[bytes] = []
     for number, line in lines:

@@ -11,12 +11,14 @@ import attrs
 
 from ....gossip.wire.keyring import KeyRing
 
-REPLACE = "other users may know the keys: run shoal keys gen --out new.key, then shoal keys rotate - < new.key"
+EXPOSED_KEYS_HINT = (
+    "other users may know the keys: run shoal keys gen --out new.key, then shoal keys rotate - < new.key"
+)
 """Advice after other users could read the keys."""
 
 
 @attrs.frozen(kw_only=True)
-class KeyFacts:
+class KeyCoverage:
     """The spread of one key: how many living members have and use it, and which do not (node ids in hex).
 
     `gone_lacking`: dead or left members that did not have the key, and may come back. `removed`: the key was removed,
@@ -34,7 +36,7 @@ class KeyFacts:
 
 
 @attrs.frozen(kw_only=True)
-class RingFacts:
+class RingCoverage:
     """The keys in the cluster. `members`: number of living members; `gone`: dead or left members that may come back."""
 
     in_use: str
@@ -42,30 +44,34 @@ class RingFacts:
     members: int
     gone: tuple[str, ...]
     stored: bool
-    keys: tuple[KeyFacts, ...]
+    keys: tuple[KeyCoverage, ...]
 
 
-Ids = Mapping[bytes, tuple[str, ...]]
+KeyIdsByNode = Mapping[bytes, tuple[str, ...]]
 """Node id -> the keys in its report, first the one that encrypts."""
 
 
-def ring_facts(ring: KeyRing, live: Ids, gone: Ids, *, target: str, stored: bool) -> RingFacts:
+def count_ring_coverage(
+    ring: KeyRing, live: KeyIdsByNode, gone: KeyIdsByNode, *, target: str, stored: bool
+) -> RingCoverage:
     """Returns the facts about this node's keys, then about the keys that only other living members have."""
     known = dict.fromkeys((*ring.ids, *(key for has in live.values() for key in has)))
     keys = tuple(
-        KeyFacts(
+        KeyCoverage(
             id=key,
             in_use=key == ring.in_use,
             have=sum(key in has for has in live.values()),
             using=sum(has[:1] == (key,) for has in live.values()),
-            lacking=_hex(node for node, has in live.items() if key not in has),
-            not_using=_hex(node for node, has in live.items() if has[:1] != (key,)),
-            gone_lacking=_hex(node for node, has in gone.items() if key not in has),
+            lacking=_hex_ids(node for node, has in live.items() if key not in has),
+            not_using=_hex_ids(node for node, has in live.items() if has[:1] != (key,)),
+            gone_lacking=_hex_ids(node for node, has in gone.items() if key not in has),
         )
         for key in known
     )
-    return RingFacts(in_use=ring.in_use, target=target, members=len(live), gone=_hex(gone), stored=stored, keys=keys)
+    return RingCoverage(
+        in_use=ring.in_use, target=target, members=len(live), gone=_hex_ids(gone), stored=stored, keys=keys
+    )
 
 
-def _hex(nodes: Iterable[bytes]) -> tuple[str, ...]:
+def _hex_ids(nodes: Iterable[bytes]) -> tuple[str, ...]:
     return tuple(node.hex() for node in nodes)

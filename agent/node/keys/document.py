@@ -17,7 +17,7 @@ import attrs
 from ....capabilities.values.checks import Check, bytes_of, integer, list_of, or_null, row_of
 from ....capabilities.values.errors import ValueRefused
 from ....gossip.wire.keyring import KEY_BYTES, MAX_KEYS, KeyRing, key_id
-from ..sections import packed, unpacked
+from ..sections import decode_msgpack, encode_msgpack
 
 # Limit of removed keys in a document, so that it does not grow with each rotation. A node that missed more removals may
 # bring a key back.
@@ -34,7 +34,7 @@ DocumentOrder = tuple[int, bytes]
 
 
 @attrs.frozen(kw_only=True)
-class Document:
+class KeyDocument:
     """The key ring that all nodes should have. `ids`: its keys, first the one that encrypts.
 
     `carried`: the keys that are sent with it. The others must be installed on each node. `target`: the key to which a
@@ -49,7 +49,7 @@ class Document:
     target: str = ""
     prover: str = ""
     proof: bytes = b""
-    """MAC of `packed()`, made with the key whose id is `prover` (see `authority`). Older agents send no proof."""
+    """MAC of `signed_bytes()`, made with the key whose id is `prover` (see `authority`). Older agents send no proof."""
     at_once: bool = False
     """Removed keys are refused at once, without a grace period. Not part of the digest."""
     more_proofs: tuple[tuple[str, bytes], ...] = ()
@@ -57,18 +57,20 @@ class Document:
 
     @property
     def order(self) -> DocumentOrder:
-        return (self.epoch, blake2b(self.packed(), digest_size=_DIGEST_BYTES).digest()) if self.epoch else (0, b"")
+        return (
+            (self.epoch, blake2b(self.signed_bytes(), digest_size=_DIGEST_BYTES).digest()) if self.epoch else (0, b"")
+        )
 
-    def packed(self) -> bytes:
+    def signed_bytes(self) -> bytes:
         """Returns the encoded fields that the digest and the proofs cover."""
-        return packed(self.plain())
+        return encode_msgpack(self.signed_fields())
 
-    def plain(self) -> list[object]:
+    def signed_fields(self) -> list[object]:
         ids, removed = [bytes.fromhex(i) for i in self.ids], [bytes.fromhex(i) for i in self.removed]
         return [self.epoch, self.issuer, ids, list(self.carried), removed, bytes.fromhex(self.target)]
 
     @classmethod
-    def from_plain(cls, value: object, path: str = "keys.document") -> Document:
+    def from_plain(cls, value: object, path: str = "keys.document") -> KeyDocument:
         """Parses a document. Raises ValueRefused, which names the field."""
         document = cls(**_DOCUMENT(value, path))
         if not document.ids or len(set(document.ids)) != len(document.ids):
@@ -76,12 +78,12 @@ class Document:
         # `prover` and `proof` are useless without each other.
         return document if document.prover and document.proof else attrs.evolve(document, prover="", proof=b"")
 
-    def sent(self) -> list[object]:
+    def to_plain(self) -> list[object]:
         """Returns the document with its proof, as it is sent and stored."""
         more = [[bytes.fromhex(key), code] for key, code in self.more_proofs]
-        return [*self.plain(), bytes.fromhex(self.prover), self.proof, self.at_once, more]
+        return [*self.signed_fields(), bytes.fromhex(self.prover), self.proof, self.at_once, more]
 
-    def ring(self, known: KeyRing, own: tuple[bytes, ...], removed: Collection[str]) -> KeyRing:
+    def build_ring(self, known: KeyRing, own: tuple[bytes, ...], removed: Collection[str]) -> KeyRing:
         """Returns the key ring of a node: the document's keys that it has, and its `own`, without those `removed`.
 
         `known`: the keys that the node has. Missing keys are left out, which its report then shows.
@@ -105,16 +107,16 @@ class KeyReport:
 
     order: DocumentOrder = (0, b"")
     ids: tuple[str, ...] = ()
-    document: Document | None = None
+    document: KeyDocument | None = None
 
     def encode(self) -> bytes:
-        document = None if self.document is None else self.document.sent()
-        return packed([_FORMAT, *self.order, [bytes.fromhex(i) for i in self.ids], document])
+        document = None if self.document is None else self.document.to_plain()
+        return encode_msgpack([_FORMAT, *self.order, [bytes.fromhex(i) for i in self.ids], document])
 
     @classmethod
     def decode(cls, data: bytes) -> KeyReport:
         """Parses a report. Raises PayloadError, which names the field."""
-        fields = unpacked(_REPORT, data, "keys")
+        fields = decode_msgpack(_REPORT, data, "keys")
         return cls(order=(fields["epoch"], fields["digest"]), ids=fields["ids"], document=fields["document"])
 
 
@@ -148,6 +150,6 @@ _REPORT = row_of(
         "epoch": integer(0, EPOCH_LIMIT - 1),
         "digest": _or_empty(bytes_of(_DIGEST_BYTES), b""),
         "ids": list_of(_ID, max_items=MAX_KEYS),
-        "document": or_null(Check(Document.from_plain)),
+        "document": or_null(Check(KeyDocument.from_plain)),
     }
 )

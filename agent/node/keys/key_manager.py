@@ -33,11 +33,20 @@ from ...errors import Refused
 from ...log import Log
 from ..state.change_queue import ChangeQueue, PlannedChange
 from ..state.directory import StateDirectory
-from .authority import DocumentVerdict, add_proofs, adopt, for_newcomers, is_outdated, judge, next_epoch, rank_of_proof
-from .coverage import KeyFacts, RingFacts, ring_facts
-from .document import MAX_REMOVED, Document, DocumentOrder, KeyReport
-from .reports import Reports
-from .store import StoredKeys, keys_at_start, warn_if_exposed, with_keys
+from .authority import (
+    DocumentVerdict,
+    add_proofs,
+    adopt_document,
+    document_for_new_nodes,
+    is_recent_past_epoch,
+    judge_document,
+    next_epoch,
+    rank_of_proof,
+)
+from .coverage import KeyCoverage, RingCoverage, count_ring_coverage
+from .document import MAX_REMOVED, DocumentOrder, KeyDocument, KeyReport
+from .reports import MemberKeyReports
+from .store import StoredKeys, load_initial_keys, ring_with_extra_keys, warn_if_exposed
 
 log: Log = Log("shoal.agent")
 
@@ -64,7 +73,7 @@ class KeyManager:
     def __init__(self, file: KeyRing, cluster: str, rng: Any, *, state: StateDirectory | None) -> None:
         self._file = file
         self._state = state
-        self.refused: dict[tuple[bytes, DocumentOrder], str] = {}
+        self.refused_documents: dict[tuple[bytes, DocumentOrder], str] = {}
         """Refused documents by member and order, with the reason, for the doctor."""
         self.name_of: Callable[[str], str] = short_id
         """Returns the name of a node by its id in hex, for messages."""
@@ -72,13 +81,13 @@ class KeyManager:
         """Is called when this node begins to encrypt with another key."""
         self.changes: ChangeQueue = ChangeQueue()
         """Orders the commands of operators and the documents of other nodes."""
-        self._heard: dict[bytes, tuple[Document, Sequence[int]]] = {}
+        self._heard: dict[bytes, tuple[KeyDocument, Sequence[int]]] = {}
         """The latest document of each member that is not judged yet, with the epochs trusted when it was heard."""
         self._has_heard = trio.Event()
         self._wake = trio.Event()
         self._removals = trio.Event()
         self._lingering: tuple[bytes, ...] = ()
-        self._stored, ring = keys_at_start(file, state)
+        self._stored, ring = load_initial_keys(file, state)
         self._wanted = ring
         self.seal: Seal = Seal(ring, cluster, rng)
         self._exposed = warn_if_exposed(state, ring)
@@ -89,7 +98,7 @@ class KeyManager:
         """Sets the gossip callbacks: `here` returns this node's id, `members` all members; `publish` sends a report."""
         self._here = here
         self._publish = publish
-        self.reports: Reports = Reports(members)
+        self.reports: MemberKeyReports = MemberKeyReports(members)
 
     @property
     def ring(self) -> KeyRing:
@@ -102,86 +111,87 @@ class KeyManager:
         return self._file.ids
 
     @property
-    def exposed(self) -> tuple[str, ...]:
+    def exposed_key_ids(self) -> tuple[str, ...]:
         """Ids of the current keys that other users could read in the state directory at the start."""
         return tuple(key for key in self._exposed if key in self.ring.ids)
 
     @property
-    def _own(self) -> tuple[bytes, ...]:
+    def _local_keys(self) -> tuple[bytes, ...]:
         return (*self._file.keys, *self._stored.own)
 
-    def keys_to_reach(self, had: Sequence[str]) -> list[str]:
-        """Returns the ids of the keys with which to ping an absent node that `had` these.
+    def key_ids_for_absent_node(self, last_known_ids: Sequence[str]) -> list[str]:
+        """Returns the ids of the keys with which to ping an absent node whose keys were `last_known_ids`.
 
         A node that has missed a rotation is pinged with the key in use, which it needs in order to return.
         """
         # A key that an operator has replaced in the file still decrypts, but may be another cluster's.
         current = {*self._stored.document.ids, *self._file.ids}
-        return [key for key in self._wanted.ids if key in had and key in current] or [self._wanted.in_use]
+        return [key for key in self._wanted.ids if key in last_known_ids and key in current] or [self._wanted.in_use]
 
-    def announce(self) -> None:
+    def publish_report(self) -> None:
         """Publishes this node's key report. Does nothing if it has not changed."""
         document = self._stored.document
-        is_carrier = bool(document.epoch) and self.reports.carrier(document, self._here()) == self._here()
-        carried = for_newcomers(self._stored, self.ring) if is_carrier else None
+        is_carrier = bool(document.epoch) and self.reports.document_carrier_id(document, self._here()) == self._here()
+        carried = document_for_new_nodes(self._stored, self.ring) if is_carrier else None
         self._publish(KeyReport(order=document.order, ids=self.ring.ids, document=carried).encode())
 
     def on_report(self, member: Member) -> None:
-        """Handles a new keys section of a member. Its document is left to `follow_heard`."""
+        """Handles a new keys section of a member. Its document is left to `process_queued_documents`."""
         if (document := self.reports.on_report(member)) is not None and member.node_id != self._here():
-            self._hear(document, member, self.reports.epochs())
-        self.wake()
+            self._queue_document(document, member, self.reports.trusted_epochs())
+        self.schedule_carrier_check()
 
-    def reconsider(self) -> None:
+    def recheck_refused_documents(self) -> None:
         """Rechecks documents that were refused for a distant epoch, because peers may have confirmed that epoch."""
-        if self.refused and not self._stored.document.epoch:
-            epochs = self.reports.epochs(is_check=True)
+        if self.refused_documents and not self._stored.document.epoch:
+            epochs = self.reports.trusted_epochs(is_check=True)
             for document, member in self.reports.documents():
-                if self.refused.get((member.node_id, document.order)) == DocumentVerdict.FAR.value:
-                    self._hear(document, member, epochs)
-                    self.wake()  # for the next check
+                if self.refused_documents.get((member.node_id, document.order)) == DocumentVerdict.FAR.value:
+                    self._queue_document(document, member, epochs)
+                    self.schedule_carrier_check()  # for the next check
 
-    def _hear(self, document: Document, member: Member, epochs: Sequence[int]) -> None:
+    def _queue_document(self, document: KeyDocument, member: Member, epochs: Sequence[int]) -> None:
         """Queues a member's document. It is judged in its turn, because a change under way can alter the verdict."""
         self._heard[member.node_id] = (document, epochs)
         self._has_heard.set()
 
     @trio.lowlevel.enable_ki_protection
-    async def run_following(self) -> None:
+    async def run_document_adoption(self) -> None:
         while True:
             await self._has_heard.wait()
             self._has_heard = trio.Event()
-            await self.follow_heard()
+            await self.process_queued_documents()
 
-    async def follow_heard(self) -> None:
+    async def process_queued_documents(self) -> None:
         """Follows or refuses the documents that were heard so far."""
         for member_id in list(self._heard):
-            await self.changes.make(partial(self.plan_follow, member_id))
+            await self.changes.execute(partial(self.plan_adoption, member_id))
 
-    def plan_follow(self, member_id: bytes) -> PlannedChange[None]:
+    def plan_adoption(self, member_id: bytes) -> PlannedChange[None]:
         """Plans to follow the document that was heard from a member, or logs once that it is refused."""
-        if member_id not in self._heard:  # another call of `follow_heard` came first
+        if member_id not in self._heard:  # another call of `process_queued_documents` came first
             return PlannedChange(apply=lambda: None)
         document, epochs = self._heard.pop(member_id)
-        known = (*self._wanted.keys, *self._own, *self._lingering)
-        verdict = judge(document, self._stored, known, epochs)
+        known = (*self._wanted.keys, *self._local_keys, *self._lingering)
+        verdict = judge_document(document, self._stored, known, epochs)
         if verdict is not DocumentVerdict.FOLLOW:
-            return PlannedChange(apply=partial(self._note_refusal, document, member_id, verdict))
-        stored = adopt(document, self._stored, rank_of_proof(document, self._stored, known) or 0)
+            return PlannedChange(apply=partial(self._record_refusal, document, member_id, verdict))
+        stored = adopt_document(document, self._stored, rank_of_proof(document, self._stored, known) or 0)
         store = None
         if self._state is not None:
-            store = partial(stored.save_or_keep, self._state)
-        return PlannedChange(store=store, apply=partial(self._follow, stored))
+            store = partial(stored.save_or_queue, self._state)
+        return PlannedChange(store=store, apply=partial(self._apply_adopted_document, stored))
 
-    def _note_refusal(self, document: Document, member_id: bytes, verdict: DocumentVerdict) -> None:
-        if verdict.is_refusal and (refused := (member_id, document.order)) not in self.refused:
-            self.refused[refused] = verdict.value
-            if len(self.refused) > _MAX_REFUSED:
-                del self.refused[next(iter(self.refused))]
+    def _record_refusal(self, document: KeyDocument, member_id: bytes, verdict: DocumentVerdict) -> None:
+        if verdict.is_refusal and (refused := (member_id, document.order)) not in self.refused_documents:
+            self.refused_documents[refused] = verdict.value
+            if len(self.refused_documents) > _MAX_REFUSED:
+                del self.refused_documents[next(iter(self.refused_documents))]
             log.warning("keys.document_refused", member=member_id.hex(), epoch=document.epoch, reason=verdict.value)
-            self.wake()  # `run` may have checked before this verdict, and found nothing to `reconsider`
+            # `run` may have checked before this verdict, and found nothing for `recheck_refused_documents`.
+            self.schedule_carrier_check()
 
-    def wake(self) -> None:
+    def schedule_carrier_check(self) -> None:
         """Triggers the check of which node sends the document, after a change of members."""
         self._wake.set()
 
@@ -190,9 +200,9 @@ class KeyManager:
         while True:
             await self._wake.wait()
             self._wake = trio.Event()
-            self.reconsider()
-            self._note_holders()
-            self.announce()
+            self.recheck_refused_documents()
+            self._update_key_holders()
+            self.publish_report()
             await trio.sleep(CARRIER_SECONDS)
 
     @trio.lowlevel.enable_ki_protection
@@ -202,94 +212,97 @@ class KeyManager:
             self._removals = trio.Event()
             lingering = self._lingering
             await trio.sleep(LINGER_SECONDS)
-            self.drop(lingering)
+            self.drop_removed_keys(lingering)
 
-    def drop(self, lingering: Iterable[bytes] | None = None) -> None:
+    def drop_removed_keys(self, lingering: Iterable[bytes] | None = None) -> None:
         """Drops these removed keys, or all, after their grace period."""
         gone = set(self._lingering if lingering is None else lingering)
         self._lingering = tuple(key for key in self._lingering if key not in gone)
-        self._apply()
+        self._update_seal()
 
-    def _follow(self, stored: StoredKeys) -> None:
+    def _apply_adopted_document(self, stored: StoredKeys) -> None:
         document = stored.document
-        for member, order in list(self.refused):
-            if order == document.order or is_outdated(order[0], document.epoch):
-                del self.refused[member, order]
-        self._activate(stored)
+        for member, order in list(self.refused_documents):
+            if order == document.order or is_recent_past_epoch(order[0], document.epoch):
+                del self.refused_documents[member, order]
+        self._activate_stored_keys(stored)
 
-    def _activate(self, stored: StoredKeys) -> None:
+    def _activate_stored_keys(self, stored: StoredKeys) -> None:
         before = self._wanted
         self._stored = stored
-        self._wanted = stored.document.ring(before, self._own, stored.removed)
+        self._wanted = stored.document.build_ring(before, self._local_keys, stored.removed)
         left = tuple(key for key in before.keys if key not in self._wanted.keys)
         if stored.document.at_once:
             self._lingering = ()
         elif left:
             self._lingering = (*self._lingering, *left)
             self._removals.set()
-        self._apply()
+        self._update_seal()
 
-    def _apply(self) -> None:
+    def _update_seal(self) -> None:
         before = self.ring
         self._lingering = tuple(key for key in self._lingering if key not in self._wanted.keys)
-        ring = with_keys(self._wanted, self._lingering)
+        ring = ring_with_extra_keys(self._wanted, self._lingering)
         # Assign even when unchanged: the setter clears the record of which peer used which key.
         self.seal.ring = ring
-        self._note_holders()
+        self._update_key_holders()
         if ring.in_use != before.in_use:
             self.on_switch()
         if ring != before:
             log.info("keys.changed", in_use=ring.in_use, installed=", ".join(ring.ids), was=", ".join(before.ids))
-        self.announce()
+        self.publish_report()
 
-    def _note_holders(self) -> None:
+    def _update_key_holders(self) -> None:
         """Tells the `Seal` which addresses have the encrypting key. A ring with only one key does not need this."""
         ring = self.ring
-        self.seal.holders = frozenset() if len(ring.keys) == 1 else self.reports.holders(ring.in_use)
+        self.seal.holders = frozenset() if len(ring.keys) == 1 else self.reports.addresses_with_key(ring.in_use)
 
-    def facts(self) -> RingFacts:
+    def coverage(self) -> RingCoverage:
         """Returns which members have which keys, as far as this node knows.
 
         Nodes that left are treated like dead nodes, because they may come back with their old keys, for example after a
         reboot. A rotation has ended when only its target is left.
         """
         ring = self.ring
-        live, gone = self.reports.ids(self._here(), ring.ids)
+        live, gone = self.reports.live_and_gone_key_ids(self._here(), ring.ids)
         target = self._stored.document.target
         has_ended = all(known == target for has in (*live.values(), *gone.values()) for known in has)
-        facts = ring_facts(ring, live, gone, target="" if has_ended else target, stored=self._state is not None)
+        facts = count_ring_coverage(
+            ring, live, gone, target="" if has_ended else target, stored=self._state is not None
+        )
         keys = (attrs.evolve(key, removed=self._stored.is_removed_for_all(key.id)) for key in facts.keys)
         return attrs.evolve(facts, keys=tuple(keys))
 
     def plan_install(self, text: str, *, everywhere: bool = True) -> PlannedChange[str]:
         """Plans to install a key for decryption, on all nodes or only here. The result is the key's id."""
-        key, stored = _or_refuse(parse_key, text), self._stored
+        key, stored = _call_or_refuse(parse_key, text), self._stored
         # An attacker sees the id of a new key in the report of the first node, and can remove it on all others. So the
         # removal of a key that this node never had does not stop an operator from installing it.
         if everywhere or key_id(key) in {*stored.file, *stored.ranks}:
-            self._refuse_removed(key)
+            self._refuse_if_removed(key)
         if everywhere:
-            ring = _or_refuse(self._wanted.install, key)
+            ring = _call_or_refuse(self._wanted.install, key)
             if key not in self._stored.document.carried:
-                return self._plan(self._issued(ring, install=key), key_id(key))
+                return self._plan_activation(self._issue_document(ring, install=key), key_id(key))
         elif key not in self._wanted.keys:
-            # Only local keys must fit into the ring, because they displace keys sent by members (see `Document.ring`).
+            # Only local keys must fit into the ring, because they displace keys sent by members (see
+            # `KeyDocument.build_ring`).
             own = (*(other for other in stored.own if key_id(other) not in stored.removed), key)
-            _or_refuse(KeyRing.of, [*dict.fromkeys((*self._file.keys, *own))])
-            ranks = {**stored.ranks, key_id(key): stored.above()}
+            _call_or_refuse(KeyRing.of, [*dict.fromkeys((*self._file.keys, *own))])
+            ranks = {**stored.ranks, key_id(key): stored.next_higher_rank()}
             removed = tuple(other for other in stored.removed if other != key_id(key))
-            planned = self._plan(attrs.evolve(stored, own=own, ranks=ranks, removed=removed), key_id(key))
+            planned = self._plan_activation(attrs.evolve(stored, own=own, ranks=ranks, removed=removed), key_id(key))
 
             def apply() -> str:
                 installed = planned.apply()
                 for document, member in self.reports.documents():  # the new key may prove a document that was refused
-                    self._hear(document, member, self.reports.epochs())
+                    self._queue_document(document, member, self.reports.trusted_epochs())
                 return installed
 
             return PlannedChange(store=planned.store, apply=apply)
         return PlannedChange(apply=lambda: key_id(key))
 
-    def _refuse_removed(self, key: bytes) -> None:
+    def _refuse_if_removed(self, key: bytes) -> None:
         if key_id(key) in self._stored.removed:
             raise Refused(
                 f"key {key_id(key)} was removed from this cluster, and removed keys cannot be installed again",
@@ -302,8 +315,8 @@ class KeyManager:
         Raises:
             Refused: a rotation to another key is running, or no key was given and no rotation is running.
         """
-        target = self.facts().target
-        new = key_id(_or_refuse(parse_key, text)) if text is not None else wanted
+        target = self.coverage().target
+        new = key_id(_call_or_refuse(parse_key, text)) if text is not None else wanted
         if new is None and not target:
             raise Refused("no rotation is running", hint="give the new key: shoal keys rotate FILE")
         # A locally installed key takes priority, because an attacker may have started the running rotation.
@@ -319,22 +332,24 @@ class KeyManager:
         if new is None or (new == target and not is_local):
             return PlannedChange(apply=lambda: target)
         if text is None:
-            _or_refuse(self._wanted.use, new)
-            return self._plan(self._issued(self._wanted, target=new), new)
-        key = _or_refuse(parse_key, text)
-        self._refuse_removed(key)
-        ring = _or_refuse(self._wanted.install, key)
-        return self._plan(self._issued(ring, install=key, target=new), new)
+            _call_or_refuse(self._wanted.use, new)
+            return self._plan_activation(self._issue_document(self._wanted, target=new), new)
+        key = _call_or_refuse(parse_key, text)
+        self._refuse_if_removed(key)
+        ring = _call_or_refuse(self._wanted.install, key)
+        return self._plan_activation(self._issue_document(ring, install=key, target=new), new)
 
     def plan_use(self, wanted: str, *, force: bool = False) -> PlannedChange[None]:
         """Plans to encrypt with this key on all nodes. Refused while a living member may lack it."""
-        ring = _or_refuse(self._wanted.use, wanted)
+        ring = _call_or_refuse(self._wanted.use, wanted)
         if not force:
-            lacking = self._facts_of(wanted).lacking
-            self._refuse(lacking, f"do not have key {wanted} yet and would be cut off", "wait, or use --force")
+            lacking = self._coverage_of_key(wanted).lacking
+            self._refuse_if_any_node(
+                lacking, f"do not have key {wanted} yet and would be cut off", "wait, or use --force"
+            )
         # The ring can be unchanged while the document names another encrypting key, which this node lacks.
         if ring != self._wanted or self._stored.document.ids[:1] not in {(), (wanted,)}:
-            return self._plan(self._issued(ring), None)
+            return self._plan_activation(self._issue_document(ring), None)
         return PlannedChange(apply=lambda: None)
 
     def plan_remove(self, wanted: str, *, force: bool = False, now: bool = False) -> PlannedChange[None]:
@@ -345,54 +360,56 @@ class KeyManager:
         document = self._stored.document
         known = wanted in self._wanted.ids
         # A key that only other nodes have, for example from their key files, is removed on those nodes.
-        elsewhere = not known and any(facts.id == wanted and not facts.removed for facts in self.facts().keys)
+        elsewhere = not known and any(facts.id == wanted and not facts.removed for facts in self.coverage().keys)
         if not known and not elsewhere and wanted in self._stored.removed:
             if now:
-                return PlannedChange(apply=self.drop)
+                return PlannedChange(apply=self.drop_removed_keys)
             return PlannedChange(apply=lambda: None)
-        ring = self._wanted if elsewhere else _or_refuse(self._wanted.remove, wanted)
+        ring = self._wanted if elsewhere else _call_or_refuse(self._wanted.remove, wanted)
         if not force and wanted != self._stored.document.target:
-            used = self._facts_of(ring.in_use)
-            self._refuse(used.lacking, f"do not have key {used.id} yet and would be cut off", "wait, or use --force")
+            used = self._coverage_of_key(ring.in_use)
+            self._refuse_if_any_node(
+                used.lacking, f"do not have key {used.id} yet and would be cut off", "wait, or use --force"
+            )
             hint = "start these nodes, or run shoal forget NODE for retired nodes; --force removes the key anyway"
-            self._refuse(
+            self._refuse_if_any_node(
                 used.gone_lacking, f"are down or left and lack key {used.id}, so they could not come back", hint
             )
         # A rotation ends when all keys except its target are removed.
         target = "" if wanted == document.target or ring.ids == (document.target,) else document.target
-        return self._plan(self._issued(ring, remove=wanted, target=target, now=now), None)
+        return self._plan_activation(self._issue_document(ring, remove=wanted, target=target, now=now), None)
 
-    def _facts_of(self, wanted: str) -> KeyFacts:
-        return next(facts for facts in self.facts().keys if facts.id == wanted)
+    def _coverage_of_key(self, wanted: str) -> KeyCoverage:
+        return next(facts for facts in self.coverage().keys if facts.id == wanted)
 
-    def _refuse(self, nodes: tuple[str, ...], what: str, hint: str) -> None:
+    def _refuse_if_any_node(self, nodes: tuple[str, ...], what: str, hint: str) -> None:
         if nodes:
             names = join_truncated([*map(self.name_of, nodes[:_MAX_NAMES])], len(nodes))
             raise Refused(f"{len(nodes)} of the nodes {what}: {names}", hint=hint)
 
-    def _issued(
+    def _issue_document(
         self, ring: KeyRing, *, install: bytes = b"", remove: str = "", target: str | None = None, now: bool = False
     ) -> StoredKeys:
         """Returns this node's key state after it issues a new ring. Only keys for all nodes are sent with the ring."""
         before = self._stored.document
         carried = tuple(dict.fromkeys((*before.carried, *([install] if install else []))))
         gone = tuple(i for i in before.removed if i not in ring.ids)
-        document = Document(
+        document = KeyDocument(
             epoch=next_epoch(before.epoch),
             issuer=self._here(),
             ids=ring.ids,
             carried=tuple(key for key in carried if key in ring.keys),
             removed=(*gone, remove)[-MAX_REMOVED:] if remove else gone,
-            target=self.facts().target if target is None else target,
+            target=self.coverage().target if target is None else target,
             at_once=now,
         )
         return add_proofs(document, self._stored, (*ring.keys, *self._wanted.keys))
 
-    def _plan(self, stored: StoredKeys, result: _Result) -> PlannedChange[_Result]:
+    def _plan_activation(self, stored: StoredKeys, result: _Result) -> PlannedChange[_Result]:
         """Returns the change of a command. Unlike a member's document, it fails if the disk refuses."""
 
         def apply() -> _Result:
-            self._activate(stored)
+            self._activate_stored_keys(stored)
             return result
 
         if self._state is None:
@@ -400,7 +417,7 @@ class KeyManager:
         return PlannedChange(store=partial(stored.save, self._state), apply=apply)
 
 
-def _or_refuse(change: Callable[[Any], Any], argument: object) -> Any:
+def _call_or_refuse(change: Callable[[Any], Any], argument: object) -> Any:
     """Returns `change(argument)`. Converts gossip's KeyRefused to the agent's Refused."""
     try:
         return change(argument)

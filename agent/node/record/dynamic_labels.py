@@ -2,7 +2,7 @@
 
 They are stored in the state directory, so they outlive the process.
 
-`OwnRecord` loads, changes and saves them.
+`NodeRecordManager` loads, changes and saves them.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ log: Log = Log("shoal.detect")
 
 # Limit in bytes of labels set at run time: half of the record, so that users in `api.group` cannot fill the record.
 # Detected and configured labels need much less than the other half.
-LABEL_SHARE = 8 * 1024
+MAX_DYNAMIC_LABEL_BYTES = 8 * 1024
 _FILE = "labels"
 # Key of the file entry that maps each label to its uid. It is not a valid label key, so older agents ignore the entry
 # with a warning.
@@ -41,7 +41,7 @@ def label_bytes(labels: Mapping[str, CapValue]) -> int:
         return MAX_RECORD_BYTES + 1
 
 
-def is_administrators(uid: int) -> bool:
+def is_admin_uid(uid: int) -> bool:
     """Returns True for root, the agent's user, and `UNKNOWN_USER`, which is the embedding program."""
     return uid in {UNKNOWN_USER, 0, os.getuid()}
 
@@ -54,7 +54,7 @@ class DynamicLabels:
     users: Mapping[str, int] = attrs.field(factory=dict[str, int])
 
     @classmethod
-    def stored(cls, state: StateDirectory | None) -> DynamicLabels:
+    def load(cls, state: StateDirectory | None) -> DynamicLabels:
         """Returns the stored labels. Labels that are no longer valid are dropped with a warning."""
         items = dict(load_checked(state, _FILE, Check(check_str_keyed_map)) or {})
         given: object = items.pop(_USERS, None)
@@ -70,12 +70,12 @@ class DynamicLabels:
     def save(self, state: StateDirectory) -> None:
         state.save(_FILE, {**self.values, **({_USERS: self.users} if self.users else {})})
 
-    def adding(self, labels: Mapping[str, CapValue], uid: int | None) -> DynamicLabels:
+    def with_labels(self, labels: Mapping[str, CapValue], uid: int | None) -> DynamicLabels:
         """Returns a copy with `labels` added. `uid`: the user who sets them.
 
         Raises:
             BadArgument: an invalid key or value.
-            Refused: the run-time labels together would exceed `LABEL_SHARE`.
+            Refused: the run-time labels together would exceed `MAX_DYNAMIC_LABEL_BYTES`.
         """
         try:
             for key, value in labels.items():
@@ -85,10 +85,10 @@ class DynamicLabels:
             raise BadArgument(str(error)) from error
         values = {**self.values, **labels}
         wanted, held = label_bytes(values), label_bytes(self.values)
-        if wanted > LABEL_SHARE and wanted > held:
+        if wanted > MAX_DYNAMIC_LABEL_BYTES and wanted > held:
             raise Refused(
-                f"labels set at run time may use {LABEL_SHARE} bytes of the record;"
-                f" only {max(0, LABEL_SHARE - held)} bytes are left",
+                f"labels set at run time may use {MAX_DYNAMIC_LABEL_BYTES} bytes of the record;"
+                f" only {max(0, MAX_DYNAMIC_LABEL_BYTES - held)} bytes are left",
                 hint="use fewer or shorter labels, or unset some; shoal labels list shows them",
             )
         return DynamicLabels(values, self.users if uid is None else {**self.users, **dict.fromkeys(labels, uid)})
@@ -109,9 +109,9 @@ class DynamicLabels:
             keys=", ".join(replaced),
             hint="these run-time labels were removed, because detection or the configuration now sets them",
         )
-        return self.without(replaced)
+        return self.without_keys(replaced)
 
-    def without(self, keys: Collection[str]) -> DynamicLabels:
+    def without_keys(self, keys: Collection[str]) -> DynamicLabels:
         return DynamicLabels(
             {key: value for key, value in self.values.items() if key not in keys},
             {key: uid for key, uid in self.users.items() if key not in keys},

@@ -10,7 +10,7 @@ A look can be wrong, and ending a claim ends somebody's job. So a device that is
 A card that is gone by a fault of its own is still listed among the `devices`, as faulty. A card that fell off the bus
 before the agent started was never among them, so only `shoal doctor` shows it.
 
-`OwnRecord` keeps it in its `Layers`.
+`NodeRecordManager` keeps it in its `RecordLayers`.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ import attrs
 from ....capabilities.gpu_check import Condition, Fault, GpuLook
 from ....capabilities.survey import DetectedGpu
 from ....capabilities.values.values import CapValue
-from ..gpus import Device
+from ..gpus import GpuDevice
 
 # A doubt lasts for at least this many looks and seconds. Both count, because claims and `shoal doctor` cause looks.
 DOUBT_LOOKS = 3
@@ -60,19 +60,19 @@ class _KnownGpu:
     loss: str = ""
     """The fault to show while it is gone; empty if it was removed on purpose, or with its whole driver."""
 
-    def seen(self, gpu: DetectedGpu, now: float, *, pardon: bool) -> _KnownGpu:
+    def after_detected(self, gpu: DetectedGpu, now: float, *, skip_probation: bool) -> _KnownGpu:
         lasting = {name: getattr(self.gpu, name) for name in _LASTING if getattr(gpu, name) is None}
         # The numbers in CUDA_VISIBLE_DEVICES mean the cards that had them at first.
         gpu = attrs.evolve(gpu, **lasting, is_allowed=self.gpu.is_allowed)
-        gpu = attrs.evolve(gpu, links=None) if pardon else gpu
+        gpu = attrs.evolve(gpu, links=None) if skip_probation else gpu
         since = now if self.misses else self.since
-        losses = 0 if pardon or now - since >= MEMORY_SECONDS else self.losses
+        losses = 0 if skip_probation or now - since >= MEMORY_SECONDS else self.losses
         is_listed = self.is_listed or losses < 2 or now - since >= PROBATION_SECONDS * 2 ** (losses - 2)
         return attrs.evolve(
             self, gpu=gpu, since=since, misses=0, losses=losses, is_listed=is_listed, is_gone=False, loss=""
         )
 
-    def missed(self, fault: Fault | None, now: float, *, is_planned: bool) -> _KnownGpu:
+    def after_missing(self, fault: Fault | None, now: float, *, is_planned: bool) -> _KnownGpu:
         entry = attrs.evolve(self, misses=self.misses + 1, since=self.since if self.misses else now)
         may_pass = fault in (Fault.FAILING, Fault.SILENT)
         if may_pass and (entry.misses < DOUBT_LOOKS or now - entry.since < DOUBT_SECONDS):
@@ -80,14 +80,14 @@ class _KnownGpu:
         losses = self.losses + (self.is_listed and not is_planned)
         return attrs.evolve(entry, losses=losses, is_listed=False, is_gone=self.is_gone or fault is not Fault.SILENT)
 
-    def is_same(self, gpu: DetectedGpu) -> bool:
+    def is_same_gpu(self, gpu: DetectedGpu) -> bool:
         """Compares by uuid. If a driver has none, or did not tell it this time, compares by place."""
         known = self.gpu
         if known.uuid is not None and gpu.uuid is not None:
             return known.uuid == gpu.uuid
         return known.place == gpu.place
 
-    def measured(self, now: DetectedGpu) -> _KnownGpu:
+    def with_measurement(self, now: DetectedGpu) -> _KnownGpu:
         gpu = self.gpu
         free_mb = gpu.free_mb if now.free_mb is None else now.free_mb
         links = gpu.links if now.links is None else now.links
@@ -98,7 +98,7 @@ class _KnownGpu:
         gpu = attrs.evolve(gpu, free_mb=free_mb, condition=now.condition, links=links, cuda_number=number)
         return attrs.evolve(self, gpu=gpu)
 
-    def without_ended(self, is_running: Callable[[int], bool]) -> _KnownGpu:
+    def without_exited_processes(self, is_running: Callable[[int], bool]) -> _KnownGpu:
         gpu, listed = self.gpu, self.gpu.condition.processes
         # A process without a user was never visible, as in another container. So its absence says nothing.
         left = tuple(each for each in listed if each.uid is None or is_running(each.pid))
@@ -108,19 +108,19 @@ class _KnownGpu:
         condition = gpu.condition._replace(processes=left, utilisation=None)
         return attrs.evolve(self, gpu=attrs.evolve(gpu, free_mb=gpu.free_mb + freed_mb, condition=condition))
 
-    def device(self, number: int, machine: tuple[str | None, ...], look: GpuLook) -> Device:
+    def to_device(self, number: int, machine: tuple[str | None, ...], look: GpuLook) -> GpuDevice:
         gpu = self.gpu
         is_upgraded = self.misses and gpu.source == "NVML" and look.labels.get("gpu_error") == _MISMATCH
-        return Device(
+        return GpuDevice(
             number, gpu.group(), gpu.uuid, identity=self.identity, name=gpu.name, parent=gpu.parent,
-            selector=_selector(gpu), used_mb=gpu.used_mb, address=gpu.address, machine=machine,
+            selector=_visible_devices_selector(gpu), used_mb=gpu.used_mb, address=gpu.address, machine_vendors=machine,
             cuda_number=None if self.misses else gpu.cuda_number, links=gpu.links or (),
             condition=_UPGRADED if is_upgraded else gpu.condition, own_mb=gpu.own_mb,
         )  # fmt: skip
 
-    def lost_device(self, number: int) -> Device:
+    def to_lost_device(self, number: int) -> GpuDevice:
         gpu = self.gpu
-        return Device(
+        return GpuDevice(
             number, gpu.group(), gpu.uuid, identity=self.identity, name=gpu.name, parent=gpu.parent,
             address=gpu.address, condition=Condition(self.loss), is_lost=True,
         )  # fmt: skip
@@ -135,19 +135,19 @@ class GpuInventory:
     labels: Mapping[str, CapValue] = attrs.field(factory=dict[str, CapValue])
 
     @property
-    def listed(self) -> dict[str, DetectedGpu]:
+    def listed_gpus(self) -> dict[str, DetectedGpu]:
         """The GPUs of the record, by identity."""
         return {entry.identity: entry.gpu for entry in self._entries if entry.is_listed}
 
     @property
-    def devices(self) -> tuple[Device, ...]:
+    def devices(self) -> tuple[GpuDevice, ...]:
         """The GPUs that can be claimed, and those that are lost, by number."""
         offered = (entry for entry in self._entries if entry.is_listed and entry.gpu.is_allowed)
         machine = tuple(entry.gpu.vendor for entry in self._entries if entry.number is not None and not entry.is_gone)
-        devices = [entry.device(entry.number, machine, self.look) for entry in offered if entry.number is not None]
-        return tuple(sorted([*devices, *self._lost()], key=lambda device: device.index))
+        devices = [entry.to_device(entry.number, machine, self.look) for entry in offered if entry.number is not None]
+        return tuple(sorted([*devices, *self._lost_devices()], key=lambda device: device.index))
 
-    def _lost(self) -> Iterator[Device]:
+    def _lost_devices(self) -> Iterator[GpuDevice]:
         """Yields each lost GPU, unless another has taken its number or its slot."""
         numbers = {entry.number for entry in self._entries if not entry.is_gone}
         cards = {entry.gpu.card for entry in self._entries if not entry.is_gone}
@@ -155,10 +155,10 @@ class GpuInventory:
             is_replaced = entry.number in numbers or entry.gpu.card in cards
             if entry.is_gone and entry.loss and entry.gpu.is_allowed and entry.number is not None and not is_replaced:
                 numbers.add(entry.number)
-                yield entry.lost_device(entry.number)
+                yield entry.to_lost_device(entry.number)
 
     @property
-    def answering(self) -> list[DetectedGpu]:
+    def responsive_gpus(self) -> list[DetectedGpu]:
         """The GPUs of the last look, with all that is known of them."""
         return [entry.gpu for entry in self._entries if not entry.misses]
 
@@ -167,7 +167,7 @@ class GpuInventory:
         return not self._entries
 
     @property
-    def is_in_doubt(self) -> bool:
+    def has_unconfirmed_loss(self) -> bool:
         return any(entry.is_listed and entry.misses for entry in self._entries)
 
     @property
@@ -180,47 +180,56 @@ class GpuInventory:
         known = next((entry for entry in self._entries if entry.identity == identity), None)
         return known.is_gone if known is not None else set(self.look.faults.values()) <= {Fault.LOST}
 
-    def same_answers(self, other: GpuInventory) -> bool:
+    def agrees_on_gone_gpus(self, other: GpuInventory) -> bool:
         """Returns True if `is_gone` answers as it does for `other`."""
         identities = ["", *(entry.identity for entry in (*self._entries, *other._entries))]
         return all(self.is_gone(identity) == other.is_gone(identity) for identity in identities)
 
-    def after(self, look: GpuLook, now: float, *, pardon: bool = False) -> GpuInventory:
-        """Returns the inventory after one more look. `pardon`: an operator asked for it, so no probation applies."""
+    def after_scan(self, look: GpuLook, now: float, *, skip_probation: bool = False) -> GpuInventory:
+        """Returns the inventory after one more look. `skip_probation`: an operator asked for the look."""
         new, entries = list(look.gpus), list[_KnownGpu]()
         cards = {gpu.card for gpu in look.gpus}
         # Listed devices choose first: a card without a uuid is not taken for one that had its place earlier.
         for entry in sorted(self._entries, key=lambda entry: not entry.is_listed):
-            if (gpu := next(filter(entry.is_same, new), None)) is not None:
+            if (gpu := next(filter(entry.is_same_gpu, new), None)) is not None:
                 new.remove(gpu)
-                entries.append(entry.seen(gpu, now, pardon=pardon))
+                entries.append(entry.after_detected(gpu, now, skip_probation=skip_probation))
                 continue
-            fault, loss = look.fault_of(entry.gpu), _loss(look, entry.gpu.vendor or "", entry.gpu.number)
+            fault, loss = (
+                look.fault_of(entry.gpu),
+                _describe_driver_fault(look, entry.gpu.vendor or "", entry.gpu.number),
+            )
             if entry.is_listed or not entry.misses or now - entry.since < MEMORY_SECONDS or loss:
                 is_planned = fault is None and entry.gpu.card in cards
-                if fault is None and not is_planned and not pardon:
-                    loss = _disappearance(look, entry)
-                entries.append(attrs.evolve(entry.missed(fault, now, is_planned=is_planned), loss=loss))
+                if fault is None and not is_planned and not skip_probation:
+                    loss = _describe_disappearance(look, entry)
+                entries.append(attrs.evolve(entry.after_missing(fault, now, is_planned=is_planned), loss=loss))
         # A card that failed to say that it is divided looks like a new, whole one.
         unsure = {entry.gpu.card for entry in entries if entry.misses and not entry.is_gone}
         new = [gpu for gpu in new if gpu.card not in unsure or look.fault_of(gpu) is None]
         entries += [_KnownGpu(gpu=gpu, identity=gpu.identity, since=now) for gpu in new]
         cards_counted = look.labels.get("gpu_physical_count")
-        result = GpuInventory(_numbered(entries, cards_counted if type(cards_counted) is int else 0), look, look.labels)
-        return attrs.evolve(result, labels={**self.labels, **look.labels}) if result.is_in_doubt else result
+        result = GpuInventory(
+            _assign_numbers(entries, cards_counted if type(cards_counted) is int else 0), look, look.labels
+        )
+        return attrs.evolve(result, labels={**self.labels, **look.labels}) if result.has_unconfirmed_loss else result
 
-    def measured(self, gpus: Mapping[str, DetectedGpu]) -> GpuInventory:
+    def with_measurements(self, gpus: Mapping[str, DetectedGpu]) -> GpuInventory:
         """Returns the inventory with the result of `gpu_check.measure_gpus`."""
-        entries = (entry.measured(now) if (now := gpus.get(entry.gpu.identity)) else entry for entry in self._entries)
+        entries = (
+            entry.with_measurement(now) if (now := gpus.get(entry.gpu.identity)) else entry for entry in self._entries
+        )
         return GpuInventory(tuple(entries), self.look, self.labels)
 
-    def without_ended(self, is_running: Callable[[int], bool]) -> GpuInventory:
+    def without_exited_processes(self, is_running: Callable[[int], bool]) -> GpuInventory:
         """Returns the inventory without the processes that have ended since, and without their memory."""
-        return GpuInventory(tuple(entry.without_ended(is_running) for entry in self._entries), self.look, self.labels)
+        return GpuInventory(
+            tuple(entry.without_exited_processes(is_running) for entry in self._entries), self.look, self.labels
+        )
 
 
-def _selector(gpu: DetectedGpu) -> str:
-    """Returns the value for `Device.selector`.
+def _visible_devices_selector(gpu: DetectedGpu) -> str:
+    """Returns the value for `GpuDevice.selector`.
 
     CUDA reads a text without `GPU-` or `MIG-` as a number, and a Jetson's NVML gives a uuid without such a prefix.
     """
@@ -229,7 +238,7 @@ def _selector(gpu: DetectedGpu) -> str:
     return gpu.uuid
 
 
-def _loss(look: GpuLook, vendor: str, number: int) -> str:
+def _describe_driver_fault(look: GpuLook, vendor: str, number: int) -> str:
     """Returns the fault of a card that its driver counts but cannot use; empty for any other card."""
     match look.faults.get((vendor, number)):
         case Fault.LOST:
@@ -240,7 +249,7 @@ def _loss(look: GpuLook, vendor: str, number: int) -> str:
             return ""
 
 
-def _disappearance(look: GpuLook, entry: _KnownGpu) -> str:
+def _describe_disappearance(look: GpuLook, entry: _KnownGpu) -> str:
     """Returns the fault of a device that is missing although its driver reports no error."""
     if not entry.is_listed and not entry.loss:  # as after an operator's reload
         return ""
@@ -251,7 +260,7 @@ def _disappearance(look: GpuLook, entry: _KnownGpu) -> str:
     return entry.loss
 
 
-def _numbered(entries: Sequence[_KnownGpu], nvidia_cards: int) -> tuple[_KnownGpu, ...]:
+def _assign_numbers(entries: Sequence[_KnownGpu], nvidia_cards: int) -> tuple[_KnownGpu, ...]:
     """Gives a number to each device that `gpu_count` counts. A device keeps its number until it is gone.
 
     The cards of the first vendor get their driver's numbers, and the first slice of a card gets the card's number.

@@ -13,7 +13,7 @@ import os
 from typing import Any, NamedTuple
 
 from ... import forks
-from .file_access import create_file, remove_file
+from .file_access import create_private_file, remove_file
 
 
 class LoggedChanges(NamedTuple):
@@ -27,11 +27,11 @@ class ChangeLog:
     """A new log without changes, in the directory with the descriptor `dir_fd`. Raises OSError."""
 
     def __init__(self, dir_fd: int, name: str, token: str) -> None:
-        draft = f".{log_name(name)}.draft"
-        self._handle = forks.close_fd_in_children(create_file(dir_fd, draft))
+        draft = f".{change_log_file_name(name)}.draft"
+        self._handle = forks.close_fd_in_children(create_private_file(dir_fd, draft))
         try:
             self._write(token)
-            os.replace(draft, log_name(name), src_dir_fd=dir_fd, dst_dir_fd=dir_fd)
+            os.replace(draft, change_log_file_name(name), src_dir_fd=dir_fd, dst_dir_fd=dir_fd)
         except OSError:
             self.close()
             remove_file(dir_fd, draft)
@@ -47,7 +47,7 @@ class ChangeLog:
 
     def _write(self, value: Any) -> None:
         text = json.dumps(value).encode()
-        line = b"%s %s\n" % (_sum(text), text)
+        line = b"%s %s\n" % (_checksum(text), text)
         if (written := os.write(self._handle, line)) < len(line):
             os.ftruncate(self._handle, os.fstat(self._handle).st_size - written)  # or it would look like damage
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
@@ -57,7 +57,7 @@ class ChangeLog:
         os.close(self._handle)
 
 
-def log_name(name: str) -> str:
+def change_log_file_name(name: str) -> str:
     return f"{name}.changes"
 
 
@@ -65,7 +65,7 @@ def parse_changes(content: bytes, token: str) -> LoggedChanges:
     values: list[Any] = []
     for line in content.splitlines() or [b""]:
         checksum, _, text = line.partition(b" ")
-        if checksum != _sum(text):
+        if checksum != _checksum(text):
             return LoggedChanges(values[1:], f"line {len(values) + 1} is invalid")
         values.append(json.loads(text))
         if values[0] != token:  # the agent ended before it could replace an earlier log
@@ -73,5 +73,5 @@ def parse_changes(content: bytes, token: str) -> LoggedChanges:
     return LoggedChanges(values[1:])
 
 
-def _sum(text: bytes) -> bytes:
+def _checksum(text: bytes) -> bytes:
     return hashlib.blake2b(text, digest_size=8).hexdigest().encode()

@@ -15,7 +15,7 @@ A change cannot be cancelled: a file that was stored but not applied would chang
 stopping agent waits for its changes.
 
 An agent inside a user's program also has synchronous methods, which may be called in the loop's thread. Such a caller
-cannot wait for its turn, because the change before it needs the loop for step 3. So `make_blocking` finishes that
+cannot wait for its turn, because the change before it needs the loop for step 3. So `execute_blocking` finishes that
 change itself, and then takes its own three steps. It overtakes only changes that are not planned yet.
 """
 
@@ -44,26 +44,26 @@ class ChangeQueue:
 
     def __init__(self) -> None:
         self._turn = trio.StrictFIFOLock()
-        self._begun: _BegunChange[Any] | None = None
+        self._begun: _RunningChange[Any] | None = None
         """The change that is planned but not finished."""
 
     @trio.lowlevel.enable_ki_protection
-    async def make(self, plan: Callable[[], PlannedChange[Result]]) -> Result:
+    async def execute(self, plan: Callable[[], PlannedChange[Result]]) -> Result:
         """Makes a change after all earlier ones. Returns the result of its `apply`, even in a cancelled scope."""
         with trio.CancelScope(shield=True):
             async with self._turn:
                 planned = plan()
-                change = _BegunChange(planned)
+                change = _RunningChange(planned)
                 self._begun = change
                 if planned.store is not None:
                     await write_in_thread(change.store)
-                self._finish_begun()
+                self._finish_running_change()
         return change.result()  # pyright: ignore[reportPossiblyUnboundVariable] - the shielded block always completes
 
-    def make_blocking(self, plan: Callable[[], PlannedChange[Result]]) -> Result:
+    def execute_blocking(self, plan: Callable[[], PlannedChange[Result]]) -> Result:
         """Makes a change now, and returns the result of its `apply`. Blocks the loop while the disk works."""
-        self._finish_begun()
-        change = _BegunChange(plan())
+        self._finish_running_change()
+        change = _RunningChange(plan())
         change.finish()
         return change.result()
 
@@ -74,14 +74,14 @@ class ChangeQueue:
                 await self._turn.acquire()
                 self._turn.release()
 
-    def _finish_begun(self) -> None:
+    def _finish_running_change(self) -> None:
         change = self._begun
         if change is not None:
             self._begun = None
             change.finish()
 
 
-class _BegunChange(Generic[Result]):
+class _RunningChange(Generic[Result]):
     """A change from its plan to its result. It keeps an error for its own caller, whoever finishes it."""
 
     def __init__(self, planned: PlannedChange[Result]) -> None:

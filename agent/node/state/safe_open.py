@@ -30,7 +30,7 @@ def open_directory(path: Path, mode: int | None = None) -> int:
         OSError: the path is missing, is not a directory, or cannot be created.
     """
     is_new = mode is not None and not path.exists()
-    handle = _walk(path.absolute(), mode) if _O_PATH else _open_by_path(path, mode)
+    handle = _open_component_by_component(path.absolute(), mode) if _O_PATH else _open_by_path(path, mode)
     try:
         _check_owner(os.fstat(handle))
         if is_new and mode is not None:
@@ -41,7 +41,7 @@ def open_directory(path: Path, mode: int | None = None) -> int:
     return handle
 
 
-def is_own(status: os.stat_result) -> bool:
+def is_trusted_file(status: os.stat_result) -> bool:
     """Returns True for a regular file owned by this user or root. An attacker may have planted any other file."""
     return stat.S_ISREG(status.st_mode) and status.st_uid in {0, os.geteuid()}
 
@@ -54,16 +54,16 @@ def _open_by_path(path: Path, mode: int | None) -> int:
     return os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
 
 
-def _walk(path: Path, mode: int | None) -> int:
+def _open_component_by_component(path: Path, mode: int | None) -> int:
     """Opens each component from the root on. Follows only links of root and of this user."""
     here, where = os.open(path.anchor, _O_PATH | os.O_CLOEXEC), Path(path.anchor)
     pending = list(reversed(path.parts[1:]))
     links = 0
     try:
         while pending:
-            _check_replaceable(os.fstat(here), where)
+            _check_not_replaceable(os.fstat(here), where)
             name = pending.pop()
-            step = _step(here, name, _PARENT_MODE if pending and mode is not None else mode)
+            step = _open_component(here, name, _PARENT_MODE if pending and mode is not None else mode)
             status = os.fstat(step)
             if not stat.S_ISLNK(status.st_mode):
                 os.close(here)
@@ -86,7 +86,7 @@ def _walk(path: Path, mode: int | None) -> int:
         os.close(here)
 
 
-def _step(here: int, name: str, mode: int | None) -> int:
+def _open_component(here: int, name: str, mode: int | None) -> int:
     """Opens one component without following a link. With a `mode`, creates a missing directory."""
     flags = _O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
     try:
@@ -102,7 +102,7 @@ def _step(here: int, name: str, mode: int | None) -> int:
     return os.open(name, flags, dir_fd=here)
 
 
-def _check_replaceable(status: os.stat_result, where: Path) -> None:
+def _check_not_replaceable(status: os.stat_result, where: Path) -> None:
     """Refuses a directory in which every user can rename others' files, such as /tmp without its sticky bit."""
     if status.st_mode & stat.S_IWOTH and not status.st_mode & stat.S_ISVTX:
         raise PermissionError(

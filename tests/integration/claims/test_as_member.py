@@ -149,7 +149,7 @@ async def use_publish_runtime(member):
 async def use_report_health(member):
     await member.call("publish_runtime", **WORKER, handle="here", checked=True, labels={"shoal.revision": 1})
     await member.call("report_health", **WORKER)
-    (health,) = member.lab[member.home]._handle.runtimes.checked("cart", "one", UID)
+    (health,) = member.lab[member.home]._handle.runtimes.health_trackers("cart", "one", UID)
     assert not health.is_unchecked
 
 

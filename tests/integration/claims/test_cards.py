@@ -102,9 +102,11 @@ async def test_the_doctor_names_a_minor_card_until_it_is_reserved(open_lab):
 
 
 async def test_the_same_gpu_name_holds_for_each_card(open_lab, monkeypatch):
-    unnamed = layers.devices_in
+    unnamed = layers.expand_gpu_groups
     monkeypatch.setattr(
-        layers, "devices_in", lambda *given: tuple(attrs.evolve(it, name=it.group.model) for it in unnamed(*given))
+        layers,
+        "expand_gpu_groups",
+        lambda *given: tuple(attrs.evolve(it, name=it.group.model) for it in unnamed(*given)),
     )
     same = {"options": {"same": "gpu_name"}}
     async with open_lab(desk=0) as lab:

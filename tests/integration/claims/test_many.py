@@ -174,7 +174,7 @@ async def test_claims_whose_answers_need_several_messages_are_all_taken_up(open_
 async def fill(lab, node, holder, count=MAX_CLAIMS // 2):
     """Gives this user of the node `holder` claims on `node`, and waits until all nodes know."""
     asked = {"holder": lab[holder].view.here, "uid": os.geteuid(), "ttl": 600.0, "demand": Demand(cpus_milli=1)}
-    await lab.books(node).claim([ClaimRequest(claim_id=f"a{number}", **asked) for number in range(count)])
+    await lab.books(node).grant_claims([ClaimRequest(claim_id=f"a{number}", **asked) for number in range(count)])
 
     def knows(agent):
         usage = agent.view.get(lab[node].view.here).usage
@@ -208,7 +208,7 @@ async def test_a_request_can_wait_for_a_node_at_its_limit_of_claims(open_lab):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(release_one)
             assert (await lab.call("desk", "reserve", claim_id="new", gpus=1, wait_s=30))["ok"]
-        assert lab.books("box").outcomes["denied"] < 15
+        assert lab.books("box").outcome_counts["denied"] < 15
 
 
 async def test_a_lease_that_ends_while_its_node_is_silent_names_that_node(open_lab, gate):
@@ -226,7 +226,7 @@ async def test_a_lease_that_ends_while_its_node_is_silent_names_that_node(open_l
 async def test_requests_for_a_node_that_hangs_do_not_delay_those_for_another(open_lab, monkeypatch):
     monkeypatch.setattr(call_queue, "_SLOW_SECONDS", 1000)
     async with open_lab(desk=0, hung=0, box=0) as lab, trio.open_nursery() as nursery:
-        asked, resumed, grant = [], trio.Event(), lab.books("hung").claim
+        asked, resumed, grant = [], trio.Event(), lab.books("hung").grant_claims
 
         async def hanging(*arguments):
             asked.append(arguments)
@@ -236,7 +236,7 @@ async def test_requests_for_a_node_that_hangs_do_not_delay_those_for_another(ope
         async def claim(node, claim_id):
             return await lab.call("desk", "claim", claim_id=claim_id, node=node, cpus=0.01)
 
-        monkeypatch.setattr(lab.books("hung"), "claim", hanging)
+        monkeypatch.setattr(lab.books("hung"), "grant_claims", hanging)
         for number in range(call_queue.MAX_CONCURRENT_REQUESTS + 4):
             nursery.start_soon(claim, "hung", f"a{number}")
         await lab.until(lambda: len(asked) == call_queue.MAX_CONCURRENT_REQUESTS)

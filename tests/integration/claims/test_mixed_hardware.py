@@ -100,7 +100,7 @@ def detected(kind):
 
 
 def gpus_of(kind):
-    return GpuInventory().after(detected(kind).gpu_look, 0.0).devices
+    return GpuInventory().after_scan(detected(kind).gpu_look, 0.0).devices
 
 
 NO_ROOM, CPU, OFFLOAD, SLOW, FAST = range(5)
@@ -190,7 +190,7 @@ class Cluster:
 @pytest.fixture
 def open_cluster(open_lab, monkeypatch):
     monkeypatch.setattr(layers, "simulated_gpus", lambda labels: detected(labels["kind"]).record.devices)
-    monkeypatch.setattr(layers.Layers, "gpus", property(lambda self: gpus_of(self.configured["kind"])))
+    monkeypatch.setattr(layers.RecordLayers, "gpus", property(lambda self: gpus_of(self.configured["kind"])))
 
     @contextlib.asynccontextmanager
     async def open_cluster(*kinds):

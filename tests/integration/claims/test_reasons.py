@@ -21,7 +21,7 @@ async def test_a_node_that_cannot_store_claims_promises_no_start(open_lab, monke
             refusals.append(1)
             raise StateUnusable("/var/lib/shoal", "No space left on device")
 
-        monkeypatch.setattr(lab.books("desk"), "claim", full_disk)
+        monkeypatch.setattr(lab.books("desk"), "grant_claims", full_disk)
         nursery.start_soon(functools.partial(lab.call, "desk", "reserve", claim_id="a", gpus=1, wait_s=True))
         await lab.until(lambda: len(refusals) > 1)
         (row,) = (await lab.call("desk", "claims", all=True))["waiters"]
@@ -45,7 +45,7 @@ async def test_a_node_that_does_not_answer_is_not_called_full(open_lab, monkeypa
             await trio.sleep(1)
             raise StateUnusable("/var/lib/shoal", "Input/output error")
 
-        monkeypatch.setattr(lab.books("a"), "claim", hang)
+        monkeypatch.setattr(lab.books("a"), "grant_claims", hang)
         answer = await lab.call("desk", "reserve", claim_id="a", gpus=1)
         assert answer["verdict"] == "busy"
         assert answer["reason"].startswith("no node that answered has 1 GPU free now; a did not answer")
@@ -59,7 +59,7 @@ async def test_a_search_that_runs_out_of_tries_says_so(open_lab, monkeypatch):
             raise StateUnusable("/var/lib/shoal", "No space left on device")
 
         for name in "ab":
-            monkeypatch.setattr(lab.books(name), "claim", full_disk)
+            monkeypatch.setattr(lab.books(name), "grant_claims", full_disk)
         answer = await lab.call("a", "reserve", claim_id="a", gpus=1)
         assert answer["verdict"] == "busy"
         assert answer["reason"].startswith("the search for 1 GPU gave up before it had asked every node; ")

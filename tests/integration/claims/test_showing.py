@@ -62,5 +62,5 @@ async def test_the_end_of_a_claim_is_that_of_its_lease_only_if_nothing_renews_it
 @pytest.mark.parametrize(("each", "idle"), [((3600.0, 70.0), 70.0), ((3600.0, 0.0), 0.0), ((3600.0, None), None)])
 async def test_a_claim_is_idle_for_as_long_as_all_its_gpus(open_lab, monkeypatch, each, idle):
     async with open_lab(box=2) as lab:
-        monkeypatch.setattr(lab.books("box").idleness, "seconds", lambda gpu, *_: each[gpu.index])
+        monkeypatch.setattr(lab.books("box").idleness, "claimed_idle_seconds", lambda gpu, *_: each[gpu.index])
         assert (await lab.call("box", "claim", claim_id="a", gpus=2))["idle_s"] == idle

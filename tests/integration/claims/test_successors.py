@@ -106,15 +106,15 @@ async def test_a_claim_whose_release_is_under_way_cannot_be_kept(open_lab, monke
 async def test_a_holder_that_ends_while_the_node_answers_spares_the_successor(open_lab, monkeypatch, call):
     async with open_lab(desk=0, box=1) as lab:
         earlier, stream = await ask(lab, "reserve_held")
-        claim = lab.books("box").claim
+        claim = lab.books("box").grant_claims
 
         async def answer_late(*arguments):
-            monkeypatch.setattr(lab.books("box"), "claim", claim)
+            monkeypatch.setattr(lab.books("box"), "grant_claims", claim)
             granted = await claim(*arguments)
             await stream.close()
             return granted
 
-        monkeypatch.setattr(lab.books("box"), "claim", answer_late)
+        monkeypatch.setattr(lab.books("box"), "grant_claims", answer_late)
         fence, _ = await ask(lab, call)
         assert fences(lab) == [fence] != [earlier]
 

@@ -92,7 +92,7 @@ async def test_a_skipped_node_is_asked_again_and_its_grant_outlasts_the_withdraw
         raise StateUnusable("/var/lib/shoal", "No space left on device")
 
     async with open_gap() as (lab, gap, end_after):
-        monkeypatch.setattr(lab.books("b"), "claim", full_disk)
+        monkeypatch.setattr(lab.books("b"), "grant_claims", full_disk)
         end_after(claims=3)
         assert (await lab.call("desk", "reserve", claim_id="x", gpus=1, options=PREFER_A))["ok"]
         await lab.until(lambda: lab.books("a")._attempts._withdrawn)

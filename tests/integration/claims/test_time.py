@@ -109,7 +109,7 @@ async def test_a_check_takes_nothing(open_lab):
 
         assert [await verdict(gpus=1, copies=copies) for copies in (1, 2, 3)] == ["fits", "fits", "infeasible"]
         assert await verdict(gpus=3) == "infeasible"
-        assert not lab.books("box").outcomes
+        assert not lab.books("box").outcome_counts
         await lab.call("desk", "reserve", claim_id="b", gpus=1)
         assert [await verdict(gpus=2), await verdict(gpus=1, copies=2)] == ["busy", "busy"]
 
@@ -167,7 +167,7 @@ async def test_a_backfilled_claim_is_extended_only_until_the_waiter_can_start(op
     async with open_lab(desk=0, box=2) as lab, trio.open_nursery() as nursery:
         await lab.call("desk", "reserve", claim_id="running", gpus=1, ttl_s=600, time_s=2 * HOUR)
         wait_in_line(lab, nursery, "large", gpus=2)
-        await lab.until(lab.books("box").wait_queue.kept_gpus)
+        await lab.until(lab.books("box").wait_queue.reserved_gpus)
         assert (await lab.call("desk", "reserve", claim_id="filler", gpus=1, ttl_s=600, time_s=HOUR))["ok"]
         await extend(lab, "desk", "filler", 1800)
         with pytest.raises(Refused, match=r"was backfilled.* waits for 2 GPUs on box"):

@@ -33,7 +33,7 @@ def _only_signals(monkeypatch):
         "_build_summary",
         lambda *given, own=wait_group.WaitGroup._build_summary: own(*given)._replace(lease=60.0),
     )
-    monkeypatch.setattr(wait_queue, "PLAN_SECONDS", 3600)
+    monkeypatch.setattr(wait_queue, "REPLAN_SECONDS", 3600)
 
 
 async def test_a_waiter_for_two_gpus_is_served_when_the_jobs_that_ran_have_ended(open_lab):
@@ -139,7 +139,7 @@ async def test_fifty_waiters_on_four_nodes_are_served_in_order_and_no_gpu_idles(
     monkeypatch.setattr(
         waitlist.Waitlist, "renew_intervals", intervals := node_ticket.RenewIntervals(renew=0.5, update=0.2)
     )
-    monkeypatch.setattr(wait_group, "LEASE_FACTOR", queue_messages.TICKET_SECONDS / intervals.renew)
+    monkeypatch.setattr(wait_group, "LEASE_FACTOR", queue_messages.TICKET_TTL_SECONDS / intervals.renew)
     names = ["a", "b", "c", "d"]
     async with open_lab(has_key=True, **dict.fromkeys(names, 2)) as lab, trio.open_nursery() as nursery:
         answers, chance = {}, random.Random(1)
@@ -160,7 +160,7 @@ async def test_fifty_waiters_on_four_nodes_are_served_in_order_and_no_gpu_idles(
             served = len(answers) + len(ending)
             for name, claim_id in ending:
                 await lab.call(name, "release", claim_id=claim_id)
-            with trio.fail_after(queue_messages.TICKET_SECONDS - 1):
+            with trio.fail_after(queue_messages.TICKET_TTL_SECONDS - 1):
                 await lab.until(lambda served=served: len(answers) == served)
         assert max(abs(int(claim_id[1:]) - at) for at, claim_id in enumerate(answers)) <= 8
         assert not lab.waiting()
@@ -286,14 +286,14 @@ async def test_a_wait_that_times_out_during_its_grant_leaks_nothing(open_lab, mo
         answers, books = {}, lab.books("box")
         await lab.call("box", "claim", claim_id="first", gpus=1)
         await stand_in_line(lab, nursery, "desk", "late", answers, gpus=1, wait_s=1.5)
-        claim = books.claim
+        claim = books.grant_claims
 
         async def slow(*arguments):
             granted = await claim(*arguments)
             await lab.until(lambda: answers)
             return granted
 
-        monkeypatch.setattr(books, "claim", slow)
+        monkeypatch.setattr(books, "grant_claims", slow)
         await lab.call("box", "release", claim_id="first")
         await lab.until(lambda: answers)
         assert (answers["late"]["ok"], books.ledger.fence > 1) == (False, True)

@@ -7,7 +7,7 @@ import types
 import pytest
 import trio
 from shoal.agent import aio
-from shoal.agent.node.claims.claim_manager import Claims
+from shoal.agent.node.claims.claim_manager import ClaimManager
 
 from tests.deadlines import PATIENCE
 
@@ -15,7 +15,7 @@ from tests.deadlines import PATIENCE
 @pytest.fixture
 def delay_claim(monkeypatch):
     """Returns a function that delays the next claim at its target, before or after the grant, until `go` is set."""
-    claim = Claims.claim
+    claim = ClaimManager.grant_claims
     for limit in (
         "api.remote.ANSWER_SECONDS",
         "reserving.owner_client.NODE_TIMEOUT_SECONDS",
@@ -28,7 +28,7 @@ def delay_claim(monkeypatch):
         gate = types.SimpleNamespace(reached=trio.Event(), go=trio.Event(), done=trio.Event())
 
         async def delayed(*args):
-            monkeypatch.setattr(Claims, "claim", claim)
+            monkeypatch.setattr(ClaimManager, "grant_claims", claim)
             try:
                 granted = await claim(*args) if when == "after" else None
                 gate.reached.set()
@@ -37,7 +37,7 @@ def delay_claim(monkeypatch):
             finally:
                 gate.done.set()
 
-        monkeypatch.setattr(Claims, "claim", delayed)
+        monkeypatch.setattr(ClaimManager, "grant_claims", delayed)
         return gate
 
     return delay_claim

@@ -10,7 +10,7 @@ from shoal.agent import aio
 from shoal.agent.api.remote import RemoteCalls
 from shoal.agent.client.client import Client
 from shoal.agent.errors import BadArgument, Refused, TryAgain, UsageError
-from shoal.agent.node.claims.claim_manager import Claims
+from shoal.agent.node.claims.claim_manager import ClaimManager
 from shoal.placement import NodeState
 
 from tests.deadlines import PATIENCE
@@ -234,7 +234,7 @@ async def test_the_host_renews_a_short_hold_in_time_and_hears_when_the_claim_is_
 @pytest.mark.parametrize("way", ["blocking", "asyncio"])
 async def test_a_held_claim_has_ended_when_its_block_ends(pair, tmp_path, monkeypatch, way):
     """Otherwise the next block is denied the GPU. With the same id, it gets the old claim and loses it at once."""
-    release = Claims.release
+    release = ClaimManager.release
 
     async def slowly(*args):
         await trio.sleep(0.2)
@@ -252,7 +252,7 @@ async def test_a_held_claim_has_ended_when_its_block_ends(pair, tmp_path, monkey
                 pass
             return held["granted"], denied["granted"], await client.claims()
 
-    monkeypatch.setattr(Claims, "release", slowly)
+    monkeypatch.setattr(ClaimManager, "release", slowly)
     async with pair():
         program = blocking if way == "blocking" else lambda: asyncio.run(awaiting())
         assert await trio.to_thread.run_sync(program) == (True, False, [])

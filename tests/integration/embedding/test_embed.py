@@ -293,7 +293,7 @@ async def test_a_second_agent_is_refused_and_changes_nothing(config, tmp_path):
             """What those that failed had taken is free again."""
 
 
-@pytest.mark.parametrize("part", ["Node", "Roster", "OwnRecord"])
+@pytest.mark.parametrize("part", ["Node", "Roster", "NodeRecordManager"])
 async def test_an_agent_that_cannot_be_put_together_holds_nothing(config, free, monkeypatch, part):
     bound = []
 

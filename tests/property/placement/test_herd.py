@@ -7,9 +7,9 @@ candidates spreads them (Mitzenmacher 2001). The target node decides, with the a
 from random import Random
 
 import pytest
-from shoal.agent.node.claims.accounting import Measured
-from shoal.agent.node.claims.claim import ClaimRequest, Denied
-from shoal.agent.node.claims.ledger import Ledger
+from shoal.agent.node.claims.accounting import NodeMeasurement
+from shoal.agent.node.claims.claim import ClaimDenied, ClaimRequest
+from shoal.agent.node.claims.ledger import ClaimLedger
 from shoal.capabilities import NodeCapabilities
 from shoal.placement import Demand, NodeRecord, NodeState, NodeVitals, Options, Pick, Policy, Task, View, place
 from shoal.placement.nodes.node_stock import resource_stock_of
@@ -26,7 +26,7 @@ class Cluster:
 
     def __init__(self, chance):
         self.chance, self.actors = chance, []
-        self.ledgers = {f"{number:032x}": Ledger() for number in range(NODES)}
+        self.ledgers = {f"{number:032x}": ClaimLedger() for number in range(NODES)}
         while len(self.actors) < round(SLOTS * LOAD):  # unevenly, so that some nodes are full or nearly full
             self.claim(chance.choice([*self.ledgers]), "earlier", 0.0)
 
@@ -40,9 +40,9 @@ class Cluster:
         )
         try:
             (claim,) = ledger.grant(
-                [asked], resource_stock_of(record(node_id, ledger.claimed_mb, now)), Measured(MACHINE), now
+                [asked], resource_stock_of(record(node_id, ledger.claimed_mb, now)), NodeMeasurement(MACHINE), now
             )
-        except Denied:
+        except ClaimDenied:
             return False
         self.actors.append((ledger, claim.claim_id))
         assert ledger.claimed_mb <= NODE_MB - RESERVE_MB, "over-committed"

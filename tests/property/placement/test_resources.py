@@ -6,11 +6,11 @@ from random import Random
 import attrs
 import pytest
 from shoal.agent.cluster.section_fields import usage_fields
-from shoal.agent.node.claims.accounting import Accounting, Measured, Offer
-from shoal.agent.node.claims.claim import ClaimRequest, Denied
-from shoal.agent.node.claims.ledger import Ledger
+from shoal.agent.node.claims.accounting import CapacitySettings, NodeMeasurement, ResourceAccounting
+from shoal.agent.node.claims.claim import ClaimDenied, ClaimRequest
+from shoal.agent.node.claims.ledger import ClaimLedger
 from shoal.agent.node.claims.usage_section import decode_usage, encode_usage
-from shoal.agent.node.gpus import devices_in
+from shoal.agent.node.gpus import expand_gpu_groups
 from shoal.capabilities import DeviceGroup, NodeCapabilities, parse_requirement
 from shoal.placement import Demand, NodeRecord, NodeVitals, Options, Pick, Task, View, find_suitable_nodes, place
 from shoal.placement.nodes.derive import facts_of
@@ -27,12 +27,12 @@ REQUIREMENTS = ["", "", "gpu[vendor=amd]", "gpu[vram_mb>=40GiB]", "gpu[model=a] 
 
 class Node:
     def __init__(self, name, groups, offer=None, cpus=16):
-        self.name, self.ledger, self.accounting = name, Ledger(), Accounting(offer or Offer())
+        self.name, self.ledger, self.accounting = name, ClaimLedger(), ResourceAccounting(offer or CapacitySettings())
         self.have = NodeCapabilities({"cpu_count": cpus, "ram_mb": 65 * GIB}, groups)
-        self.measure(devices_in(self.have.devices))
+        self.measure(expand_gpu_groups(self.have.devices))
 
     def measure(self, devices=None, free_mb=64 * GIB):
-        self.measured = self.measured if devices is None else Measured(self.have, free_mb, devices)
+        self.measured = self.measured if devices is None else NodeMeasurement(self.have, free_mb, devices)
         self.accounting.update(self.ledger, self.measured)
 
     def claim(self, task):
@@ -41,7 +41,7 @@ class Node:
         )
         try:
             return self.ledger.grant([asked], self.accounting.stock, self.measured, 0.0)[0]
-        except Denied:
+        except ClaimDenied:
             return None
         finally:
             self.measure()
@@ -56,7 +56,7 @@ class Node:
     def check_capacity(self):
         sums, shares, memory = Counter(), Counter(), Counter()
         for claim in self.ledger:
-            sums.update(dict(claim.sums))
+            sums.update(dict(claim.non_gpu_amounts))
             shares.update(dict.fromkeys(claim.gpus, claim.gpu_milli))
             memory.update(dict.fromkeys(claim.gpus, claim.gpu_memory_mb))
         assert sums <= Counter(cpus=15_000, memory=64 * GIB, matlab=2)
@@ -78,7 +78,10 @@ def random_task(chance):
 
 @pytest.mark.parametrize("seed", range(8))
 def test_index_rules_and_ledger_agree_and_nothing_is_over_committed_or_leaked(seed):
-    chance, offer = Random(seed), Offer(counters=(("matlab", 2),), reserved={"cpus": 1000}, reserved_gpus=(3,))
+    chance, offer = (
+        Random(seed),
+        CapacitySettings(counters=(("matlab", 2),), reserved={"cpus": 1000}, reserved_gpus=(3,)),
+    )
     nodes = {f"n{at}": Node(f"n{at}", chance.sample(KINDS, at % 4), offer) for at in range(5)}
     idle = {name: node.accounting.stock for name, node in nodes.items()}
     view, tasks, grants = View.of(node.record() for node in nodes.values()), [random_task(chance) for _ in range(12)], 0

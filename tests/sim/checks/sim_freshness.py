@@ -7,7 +7,7 @@ from collections import Counter
 from random import Random
 from typing import NamedTuple
 
-from shoal.agent.node.claims.usage_section import encode_usage, pause_seconds
+from shoal.agent.node.claims.usage_section import encode_usage, publish_interval_seconds
 from shoal.agent.node.runtime_section import RuntimesPayload
 from shoal.gossip import ChangeKind, SectionKind
 from shoal.gossip.values.effects import Changed
@@ -84,7 +84,7 @@ class BusyCluster:
         self._chance, self._rate, self._owners = Random(seed), rate, list(owners or range(count))
         self._directly, self._padding = directly, bytes(padding)
         self._actors, self._kind = actors, SectionKind.RUNTIMES if actors else CLAIMS
-        self._pause = pause_seconds(0 if directly else len(self._owners) - 1)
+        self._pause = publish_interval_seconds(0 if directly else len(self._owners) - 1)
         self._due = {owner: self._chance.uniform(0, self._pause) for owner in self._owners}
         self._waiting = set()
         self._changes = {owner: [] for owner in self._owners}

@@ -263,7 +263,7 @@ class Lab:
         patch(time, "time", lambda: 1.8e9 + now())
         patch(time, "time_ns", lambda: int(1e9 * time.time()))
         patch(parts, "Clock", functools.partial(clock.Clock, time.time))
-        patch(identity, "_this_boot", lambda: rng.randbytes(8).hex())
+        patch(identity, "_boot_fingerprint", lambda: rng.randbytes(8).hex())
         # Chance, including the order of trio's tasks.
         patch(random, "SystemRandom", lambda: rng)
         patch(secrets, "token_bytes", rng.randbytes)

@@ -242,7 +242,7 @@ class Owner:
 
     def check_absent(self, machine):
         now, members = trio.current_time(), machine.members("alive", "dead", "left")
-        awaited = {*machine.missed(), *(machine.agent.parts.keys.facts().gone if machine.key else ())}
+        awaited = {*machine.missed(), *(machine.agent.parts.keys.coverage().gone if machine.key else ())}
         assert not awaited & self.removed[machine.node_id], f"{machine} waits for a forgotten or reinstalled node"
 
         before = self.awaited_since[machine.node_id]

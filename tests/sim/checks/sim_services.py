@@ -28,8 +28,8 @@ class Service:
         self._gossip()
 
     def _ready(self, node, claim):
-        if node.ledger.has(claim):
-            node.ledger.publish(node.ledger.get(claim.claim_id), self.name, self.lab.now)
+        if node.ledger.is_active(claim):
+            node.ledger.record_worker(node.ledger.get(claim.claim_id), self.name, self.lab.now)
             node.refresh()
 
     def _ended(self, job):

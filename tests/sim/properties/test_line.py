@@ -82,7 +82,7 @@ def test_no_gpu_idles_while_a_waiter_fits_it_unless_it_is_kept(nodes, seed):
     before, busy = set(), 0
     for _ in range(100):
         lab.run(0.25)
-        kept = {node: node.line.kept_gpus() for node in lab.nodes}
+        kept = {node: node.line.reserved_gpus() for node in lab.nodes}
         free = {node: sum(not lab.in_use[node, gpu] and gpu not in kept[node] for gpu in (0, 1)) for node in lab.nodes}
         waiting = [job for job in lab.waiting() if job.gpus and job.copies == 1]
         idle = {(job, node) for job in waiting for node in lab.nodes if job.gpus <= free[node]}
@@ -231,7 +231,7 @@ def test_a_large_job_reserves_behind_jobs_and_not_behind_a_service(seed):
     stream(lab, 12, lambda: Job("sweep", chance.uniform(5, 10)))
     lab.run(5)
     large, ((serving, _),) = lab.submit(Job("light", 1, gpus=4)), service.jobs[0].claims
-    lab.run(11, until=lambda: large.started or any(it.user == "light" for it in serving.line.kept_gpus().values()))
+    lab.run(11, until=lambda: large.started or any(it.user == "light" for it in serving.line.reserved_gpus().values()))
     assert large.started
 
 

@@ -295,7 +295,7 @@ async def come_and_go(desk, sections, numbers, end):
 @scene
 async def test_stored_peers_disk_writes_and_pings_stay_bounded_when_5000_machines_come_and_go(lab):
     desk, spot = await lab.add("desk", "spot")
-    sections, writes = spot.agent.parts.node.me.sections, desk.agent.parts.state.writes
+    sections, writes = spot.agent.parts.node.me.sections, desk.agent.parts.state.write_counts
     await spot.shut_down()
     met = set()
     for batch in range(20):

@@ -21,7 +21,7 @@ from shoal.agent import Client, cli
 from shoal.agent.api.socket.outbox import Outbox
 from shoal.agent.client import client as blocking
 from shoal.agent.errors import ShoalError
-from shoal.agent.node.claims.ledger import Ledger
+from shoal.agent.node.claims.ledger import ClaimLedger
 from shoal.agent.node.clock import Clock
 from shoal.agent.node.state import directory
 from shoal.agent.node.state.change_log import ChangeLog
@@ -69,10 +69,10 @@ def line_by_line(write):
 
 def run_agent():
     for change in ("grant", "renew", "release"):
-        setattr(Ledger, change, between_steps(getattr(Ledger, change), "the ledger"))
+        setattr(ClaimLedger, change, between_steps(getattr(ClaimLedger, change), "the ledger"))
     if CALL == "hold":  # as on a slow disk, where each change replaces the file
         directory.StateDirectory.append_change = lambda *_: False
-        directory.write_file = line_by_line(directory.write_file)
+        directory.write_json_atomically = line_by_line(directory.write_json_atomically)
     else:
         ChangeLog._write = line_by_line(ChangeLog._write)
     Outbox.put = between_steps(Outbox.put, "the answer")

@@ -9,7 +9,7 @@ import threading
 
 import pytest
 from shoal.agent.errors import Refused, ShoalError
-from shoal.agent.node.keys.authority import EPOCH_STEP
+from shoal.agent.node.keys.authority import MAX_EPOCH_STEP
 from shoal.gossip import key_id, key_text, parse_key
 
 OLD, NEW, OTHER = (key_text(bytes([number]) * 32) for number in (1, 2, 3))
@@ -454,7 +454,7 @@ def test_a_first_epoch_far_ahead_is_refused_until_an_operator_names_its_sender(
     one, two = sealed("one", "two")
     other = agents("other", gossip={"key_file": str(key_file("other.key", OLD))}).start().ready()
     other.call("keys_install", {"key": NEW})
-    for _ in range(EPOCH_STEP // 2):
+    for _ in range(MAX_EPOCH_STEP // 2):
         for key in (NEW, OLD):
             other.call("keys_use", {"id": ID[key]})
     other.call("join", {"addresses": [one.address]})
@@ -473,7 +473,7 @@ def test_a_first_epoch_far_ahead_is_refused_until_an_operator_names_its_sender(
 def test_the_alarm_about_a_refused_document_names_its_sender_and_ends_with_it(sealed, eventually, shoal):
     (one,), (other,) = sealed("one"), sealed("other")
     other.call("keys_install", {"key": NEW})
-    for key in (NEW, OLD) * (EPOCH_STEP // 2):
+    for key in (NEW, OLD) * (MAX_EPOCH_STEP // 2):
         other.call("keys_use", {"id": ID[key]})
     other.call("join", {"addresses": [one.address]})
     eventually(lambda: "keys.document_refused" in one.output(), "the refusal")

@@ -60,7 +60,7 @@ async def test_a_key_installed_by_hand_has_proven_the_waiting_rotation_when_the_
     member = cluster.member(2, State.ALIVE)
     sealed.connect(here=lambda: bytes(16), members=lambda: [member], publish=lambda _payload: None)
     sealed.on_report(member)
-    await sealed.follow_heard()
+    await sealed.process_queued_documents()
     assert newest not in sealed.ring.keys
 
     await answer("keys_install", key=key_text(NEW), here=True)

@@ -6,12 +6,12 @@ import attrs
 import pytest
 import trio
 from shoal.agent.cli import entry as cli
-from shoal.agent.node.record.layers import Reloaded
+from shoal.agent.node.record.layers import ReloadChanges
 from shoal.capabilities import DeviceGroup
 
 from tests.deadlines import PATIENCE
 
-CHANGES = Reloaded(
+CHANGES = ReloadChanges(
     added={"kvm": True},
     removed={"spot": 1},
     changed={"rack": (7, "7")},

@@ -19,7 +19,7 @@ async def test_a_runtime_is_published_for_as_long_as_its_connection(connect, bac
         assert (held.name, held.handle, held.actors, held.slots) == ("ray", "10.0.0.7:6379", ("Resizer",), 4)
         assert (await wire.ask("publish_runtime", ray))["err"]["kind"] == "refused"
     with trio.fail_after(PATIENCE):
-        while backend.runtimes.current:  # noqa: ASYNC110 - the agent notices the end of a connection by itself
+        while backend.runtimes.ready_runtimes:  # noqa: ASYNC110 - the agent notices the end of a connection by itself
             await trio.sleep(0.01)
     assert RuntimesPayload.decode(backend.told[-1]).runtimes == ()
 

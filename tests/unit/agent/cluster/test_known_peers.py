@@ -77,11 +77,11 @@ class Run:
 
     def save(self):
         self.memory._update_rows()
-        self.memory.writes.make_blocking(self.memory._writer.plan_write)
+        self.memory.writes.execute_blocking(self.memory._writer.plan_write)
 
     def forget(self, wanted):
         peer = self.memory.forget_absent_peer(wanted)
-        self.memory.writes.make_blocking(self.memory.plan_write_after_forget)
+        self.memory.writes.execute_blocking(self.memory.plan_write_after_forget)
         return peer
 
     def awaited(self):
@@ -118,7 +118,7 @@ async def test_what_did_not_change_is_not_written_again(state, run):
     run.save()
     run.members.reverse()
     run.save()
-    assert state.writes.total() == 1
+    assert state.write_counts.total() == 1
 
 
 async def test_a_failed_write_does_no_harm_and_is_repeated(state, run, monkeypatch):
@@ -200,7 +200,7 @@ async def test_a_late_burst_of_joins_is_saved_once_within_seconds(state, run, nu
         nursery.start_soon(join, number)
         await trio.sleep(0.1)
     await trio.sleep(answers_after + FIRST_SAVE_SECONDS)
-    assert (state.writes.total(), len(load_peer_addresses(state))) == (1, 9)
+    assert (state.write_counts.total(), len(load_peer_addresses(state))) == (1, 9)
 
 
 async def test_a_slow_write_does_not_undo_a_later_one(state, run, disk, nursery, autojump_clock):
@@ -269,7 +269,7 @@ async def test_of_a_burst_of_forgets_only_the_first_is_written_at_once(
     for pause in (0, 1.5, 1.5, FIRST_SAVE_SECONDS):
         await trio.sleep(pause)
         run.memory.forget_member(run.members.pop().node_id)
-        await run.memory.writes.make(run.memory.plan_write_after_forget)
+        await run.memory.writes.execute(run.memory.plan_write_after_forget)
         stored.append(len(load_peer_addresses(state)))
     assert stored == [4, 4, 4, 1]
 

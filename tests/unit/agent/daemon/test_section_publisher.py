@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 from shoal.agent.daemon.section_publisher import Updates
-from shoal.agent.node.sections import packed
+from shoal.agent.node.sections import encode_msgpack
 from shoal.gossip import ChangeKind, SectionKind, State
 from shoal.gossip.values.effects import Changed
 
@@ -13,7 +13,7 @@ LARGE = bytes(2000)
 
 
 def member(name, version="0.7.0", claims=b"small", state=State.ALIVE):
-    record = SimpleNamespace(payload=packed([name, version]))
+    record = SimpleNamespace(payload=encode_msgpack([name, version]))
     sections = {RECORD: record, CLAIMS: SimpleNamespace(payload=claims, version=2)}
     return SimpleNamespace(node_id=name.encode(), state=state, sections=sections)
 

@@ -3,24 +3,24 @@
 from functools import partial
 
 from shoal.agent.node.keys.key_manager import KeyManager
-from shoal.agent.node.record.record_manager import OwnRecord
-from shoal.agent.node.schedule import Schedule
+from shoal.agent.node.record.record_manager import NodeRecordManager
+from shoal.agent.node.schedule import NodeSchedule
 
 
 def _blocking(plan, queue="changes"):
     def method(self, *args, **keywords):
-        return getattr(self, queue).make_blocking(partial(plan, self, *args, **keywords))
+        return getattr(self, queue).execute_blocking(partial(plan, self, *args, **keywords))
 
     return method
 
 
-class BlockingSchedule(Schedule):
-    change = _blocking(Schedule.plan_change)
+class BlockingSchedule(NodeSchedule):
+    change = _blocking(NodeSchedule.plan_change)
 
 
-class BlockingRecord(OwnRecord):
-    set_labels = _blocking(OwnRecord.plan_set_labels, "label_changes")
-    unset_labels = _blocking(OwnRecord.plan_unset_labels, "label_changes")
+class BlockingRecord(NodeRecordManager):
+    set_labels = _blocking(NodeRecordManager.plan_set_labels, "label_changes")
+    unset_labels = _blocking(NodeRecordManager.plan_unset_labels, "label_changes")
 
 
 class BlockingKeys(KeyManager):
@@ -28,8 +28,8 @@ class BlockingKeys(KeyManager):
     rotate = _blocking(KeyManager.plan_rotate)
     use = _blocking(KeyManager.plan_use)
     remove = _blocking(KeyManager.plan_remove)
-    _follow_member = _blocking(KeyManager.plan_follow)
+    _follow_member = _blocking(KeyManager.plan_adoption)
 
-    def _hear(self, document, member, epochs):
-        super()._hear(document, member, epochs)
+    def _queue_document(self, document, member, epochs):
+        super()._queue_document(document, member, epochs)
         self._follow_member(member.node_id)

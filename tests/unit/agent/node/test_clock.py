@@ -2,7 +2,14 @@ import time
 
 import msgpack
 import pytest
-from shoal.agent.node.clock import Clock, ClockReading, ahead_of_peers, apart, elapsed, shift
+from shoal.agent.node.clock import (
+    Clock,
+    ClockReading,
+    describe_skew,
+    monotonic_with_suspend,
+    offset_to_local_clock,
+    skew_from_cluster_median,
+)
 from shoal.agent.node.sections import RecordPayload
 from shoal.capabilities import NodeCapabilities
 from shoal.gossip import Member, State
@@ -35,7 +42,7 @@ def test_the_clock_goes_on_whatever_is_done_to_the_wall_clock():
     machine.wait(5.0)
     machine.wrong = 0.0
     assert machine.clock.unix() == before + 5.0
-    assert machine.clock.step == -YEARS
+    assert machine.clock.wall_step == -YEARS
 
 
 @pytest.mark.parametrize("wrong", [-50 * YEARS / 10, -90.4, 0.0, 3.7, YEARS])
@@ -48,27 +55,27 @@ def test_a_stated_time_is_the_same_moment_here(wrong, started):
     theirs = Machine(wrong)
     theirs.wait(started)
     vitals_clock = 12.3
-    reading = ClockReading.of(theirs.clock, vitals_clock)
+    reading = ClockReading.from_clocks(theirs.clock, vitals_clock)
     event = theirs.clock.unix() + 30.0  # 30 s after the reading
-    ours = event + shift(heard(500.0), reading, epoch=1e9)
+    ours = event + offset_to_local_clock(heard(500.0), reading, epoch=1e9)
     assert ours == pytest.approx(500.0 + vitals_clock + 30.0 + 1e9, abs=0.11)
 
 
 def test_without_a_reading_or_vitals_equal_wall_clocks_are_assumed():
-    assert shift(heard(5.0), None, 1e9) == 0.0
-    assert shift(heard(None), ClockReading(unix=5, ticks=7), 1e9) == 0.0
+    assert offset_to_local_clock(heard(5.0), None, 1e9) == 0.0
+    assert offset_to_local_clock(heard(None), ClockReading(unix=5, ticks=7), 1e9) == 0.0
 
 
 def test_a_reading_holds_until_one_of_its_clocks_is_set():
     machine = Machine()
-    first = ClockReading.of(machine.clock, 5.0)
+    first = ClockReading.from_clocks(machine.clock, 5.0)
     machine.wait(1000.4)
-    assert first.still_holds(ClockReading.of(machine.clock, 1005.4))
-    assert not first.still_holds(ClockReading.of(machine.clock, 5000.0)), (
+    assert first.has_same_offsets(ClockReading.from_clocks(machine.clock, 1005.4))
+    assert not first.has_same_offsets(ClockReading.from_clocks(machine.clock, 5000.0)), (
         "the vitals counter continues from a forged value"
     )
     machine.wrong = 30.0
-    assert not first.still_holds(ClockReading.of(machine.clock, 1005.4)), "NTP set the wall clock"
+    assert not first.has_same_offsets(ClockReading.from_clocks(machine.clock, 1005.4)), "NTP set the wall clock"
 
 
 @pytest.mark.parametrize("given", [None, ClockReading(unix=1_700_000_000, ticks=55, step=-7)])
@@ -85,11 +92,11 @@ def test_a_reading_that_makes_no_sense_is_none(given):
 
 
 def test_the_median_of_the_peers_decides_how_wrong_the_clock_is():
-    assert ahead_of_peers([]) == 0.0
-    assert ahead_of_peers([5.0]) == -5.0
-    assert ahead_of_peers([0.1, YEARS]) == -0.1, "the clock that differs from the two others is wrong"
-    assert ahead_of_peers([1e9, 2.0, -3.0]) == -2.0
-    assert [apart(seconds) for seconds in (0.0, 60.0, -61.0, 200.0, 9000.0, -YEARS)] == [
+    assert skew_from_cluster_median([]) == 0.0
+    assert skew_from_cluster_median([5.0]) == -5.0
+    assert skew_from_cluster_median([0.1, YEARS]) == -0.1, "the clock that differs from the two others is wrong"
+    assert skew_from_cluster_median([1e9, 2.0, -3.0]) == -2.0
+    assert [describe_skew(seconds) for seconds in (0.0, 60.0, -61.0, 200.0, 9000.0, -YEARS)] == [
         "", "", "61 s behind", "3 min ahead", "2 h ahead", "3650 days behind",
     ]  # fmt: skip
 
@@ -98,4 +105,4 @@ def test_a_mac_reads_the_clock_that_runs_during_sleep(monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr("sys.platform", "darwin")
         patch.setattr("time.clock_gettime", {time.CLOCK_MONOTONIC_RAW: 3600.0}.get)
-        assert elapsed() == 3600
+        assert monotonic_with_suspend() == 3600

@@ -1,7 +1,7 @@
 import pytest
 from shoal.agent.node.disk_reserve import DiskReserve
 from shoal.agent.node.disks import DiskSpace
-from shoal.agent.node.sections import reason_of
+from shoal.agent.node.sections import sanitize_reason
 
 
 def named_after(*measurements):
@@ -9,7 +9,7 @@ def named_after(*measurements):
     reserve, named = DiskReserve(1000), []
     for free_mb in measurements:
         reserve.observe({path: DiskSpace(free_mb=mb) for path, mb in free_mb.items()})
-        named.append(reserve.reason.partition(" ")[0])
+        named.append(reserve.cordon_reason.partition(" ")[0])
     return named
 
 
@@ -30,14 +30,14 @@ def test_the_reason_keeps_its_path_while_that_is_full_and_watched():
 def test_other_nodes_accept_the_reason_for_any_path(folder):
     reserve = DiskReserve(1 << 40)
     reserve.observe({f"{folder}/scratch": DiskSpace(free_mb=0)})
-    assert "/scratch is too full" in reason_of(reserve.reason)
+    assert "/scratch is too full" in sanitize_reason(reserve.cordon_reason)
 
 
 def reasons_after(inodes, *free_inodes, reserve_mb=1000):
     reserve, reasons = DiskReserve(reserve_mb), []
     for free in free_inodes:
         reserve.observe({"/a": DiskSpace(free_mb=5000, inodes=inodes, free_inodes=free)})
-        reasons.append(reserve.reason.partition(";")[0])
+        reasons.append(reserve.cordon_reason.partition(";")[0])
     return reasons
 
 
@@ -54,6 +54,6 @@ def test_without_a_reserve_inodes_close_nothing():
 def test_a_disk_that_lacks_space_and_inodes_must_regain_both():
     reserve = DiskReserve(1000)
     reserve.observe({"/a": DiskSpace(free_mb=0, inodes=10**6, free_inodes=0)})
-    assert "too full" in reserve.reason
+    assert "too full" in reserve.cordon_reason
     reserve.observe({"/a": DiskSpace(free_mb=5000, inodes=10**6, free_inodes=0)})
-    assert "inodes" in reserve.reason
+    assert "inodes" in reserve.cordon_reason

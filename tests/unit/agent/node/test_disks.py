@@ -55,7 +55,7 @@ async def test_inodes_that_are_made_on_demand_are_no_limit(monkeypatch, tmp_path
         Mount("/stacked", "autofs"), Mount("/stacked", "fuseblk"),
     ]  # fmt: skip
     answer = SimpleNamespace(f_frsize=4096, f_blocks=1024, f_bavail=512, f_files=5000, f_favail=37)
-    monkeypatch.setattr(mounts, "mounts", lambda _probe: table)
+    monkeypatch.setattr(mounts, "read_mounts", lambda _probe: table)
     monkeypatch.setattr(os, "statvfs", lambda _path: answer)
     (tmp_path / "link").symlink_to("/windows/models")
     (space,) = (await measure_disks([str(tmp_path / path)])).values()
@@ -68,7 +68,7 @@ async def test_a_file_system_without_a_size_is_not_called_full():
 
 
 async def test_a_folder_in_a_private_var_tmp_names_the_sandbox_also_through_a_link(monkeypatch, tmp_path):
-    monkeypatch.setattr(mounts, "mounts", lambda _probe: [Mount("/"), PRIVATE_VAR_TMP])
+    monkeypatch.setattr(mounts, "read_mounts", lambda _probe: [Mount("/"), PRIVATE_VAR_TMP])
     (tmp_path / "scratch").symlink_to("/var/tmp/no-such-jobs")
     for path in ("/var/tmp/no-such-jobs", tmp_path / "scratch"):
         assert "(PrivateTmp) without this folder; list /var/tmp in detect.disk_paths" in await warning_about(path)
@@ -76,7 +76,7 @@ async def test_a_folder_in_a_private_var_tmp_names_the_sandbox_also_through_a_li
 
 
 async def test_a_missing_folder_in_a_shared_var_tmp_is_just_missing(monkeypatch):
-    monkeypatch.setattr(mounts, "mounts", lambda _probe: [Mount("/"), Mount("/var/tmp")])
+    monkeypatch.setattr(mounts, "read_mounts", lambda _probe: [Mount("/"), Mount("/var/tmp")])
     assert "check that the path exists" in await warning_about("/var/tmp/no-such-jobs")
 
 

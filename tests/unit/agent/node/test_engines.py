@@ -7,7 +7,7 @@ import trio
 from shoal.agent.config.settings import DetectConfig
 from shoal.agent.node import engines as engines_module
 from shoal.agent.node.clock import Clock
-from shoal.agent.node.engines import CHECK_SECONDS, engines, watch_engines
+from shoal.agent.node.engines import CHECK_SECONDS, engines_from_sample, watch_engines
 from shoal.agent.node.hardware import detect_hardware
 from shoal.agent.node.sections import ENGINES_BYTES, EnginesPayload, PayloadError
 from shoal.capabilities.engines.state import StoredModel
@@ -24,17 +24,19 @@ QWEN = ResidentModel(name="qwen2.5:7b", engine="ollama", vram_mb=5000, expires_a
 
 
 def test_what_detection_found_is_published_as_it_is():
-    assert engines(found(QWEN, ollama_running=True, llama_server_running=False, llama_server_port=8080)) == Engines(
+    assert engines_from_sample(
+        found(QWEN, ollama_running=True, llama_server_running=False, llama_server_port=8080)
+    ) == Engines(
         ollama_running=True,
         llama_server_running=False,
         llama_server_port=8080,
         models=(ResidentModel(name="qwen2.5:7b", engine="ollama", vram_mb=5000, expires_at=1_700_000_300),),
     )
-    assert engines(found(ollama_running=1, llama_server_port="x")) == Engines()
+    assert engines_from_sample(found(ollama_running=1, llama_server_port="x")) == Engines()
 
 
 def test_engines_survive_gossip():
-    whole = engines(found(QWEN, ResidentModel(name="phi", engine="llama-server"), ollama_running=True))
+    whole = engines_from_sample(found(QWEN, ResidentModel(name="phi", engine="llama-server"), ollama_running=True))
     assert EnginesPayload.decode(EnginesPayload(whole).encode()).engines == whole
     assert EnginesPayload.decode(EnginesPayload(Engines()).encode()).engines == Engines()
 

@@ -3,11 +3,15 @@
 import itertools
 
 import pytest
-from shoal.agent.node.gpu_owner.election import ClaimProcesses, Contender, yields_to
-from shoal.agent.node.gpu_owner.neighbours import Neighbour
-from shoal.agent.node.gpu_owner.section import GpuStatus, OwnershipPayload
+from shoal.agent.node.gpu_owner.election import ClaimProcesses, GpuContender, preferred_other_owner
+from shoal.agent.node.gpu_owner.neighbours import NeighbourAgent
+from shoal.agent.node.gpu_owner.section import GpuOwnershipStatus, OwnershipPayload
 
-SERVICE, OLDER, YOUNGER = Contender(False, 9, "service"), Contender(True, 1, "older"), Contender(True, 2, "younger")
+SERVICE, OLDER, YOUNGER = (
+    GpuContender(False, 9, "service"),
+    GpuContender(True, 1, "older"),
+    GpuContender(True, 2, "younger"),
+)
 STANDINGS = [{}, {"owns": True}, {"owns": True, "is_in_use": True}]
 
 
@@ -17,7 +21,9 @@ def test_from_any_state_one_owner_remains_and_no_step_adds_a_second(agents):
         state = [agent._replace(**standing) for agent, standing in zip(agents, standings, strict=True)]
         for _ in range(4):
             before = sum(each.owns for each in state)
-            state = [me._replace(owns=not yields_to(me, [each for each in state if each != me])) for me in state]
+            state = [
+                me._replace(owns=not preferred_other_owner(me, [each for each in state if each != me])) for me in state
+            ]
             assert sum(each.owns for each in state) <= max(1, before)
         owners, users = [each for each in state if each.owns], [each for each in state if each.is_in_use]
         if users:
@@ -46,13 +52,15 @@ def test_only_processes_that_came_with_a_claim_hold_a_gpu():
     ],
 )
 def test_a_beacon_outranks_gossip_and_a_service_is_awaited(is_embedded, namespace, beacons, is_living, has_ended):
-    neighbour = Neighbour("n", 1, OwnershipPayload(is_embedded=is_embedded, namespace=namespace), is_living)
-    neighbour.judge("host", beacons, 5.0)
+    neighbour = NeighbourAgent("n", 1, OwnershipPayload(is_embedded=is_embedded, namespace=namespace), is_living)
+    neighbour.update_liveness("host", beacons, 5.0)
     assert neighbour.ended_at == (5.0 if has_ended else None)
 
 
 def test_the_section_is_read_back_and_a_cut_one_names_no_machine():
-    told = OwnershipPayload(("a" * 32,), "machine", (GpuStatus("key", True, True, 60),), True, "net:[1]", "/a.sock")
+    told = OwnershipPayload(
+        ("a" * 32,), "machine", (GpuOwnershipStatus("key", True, True, 60),), True, "net:[1]", "/a.sock"
+    )
     data = told.encode()
     assert OwnershipPayload.decode(data) == told
     assert not any(OwnershipPayload.decode(data[:size]).machine for size in range(len(data)))

@@ -1,5 +1,5 @@
 import pytest
-from shoal.agent.node.gpus import Device, devices_in, environment
+from shoal.agent.node.gpus import GpuDevice, expand_gpu_groups, gpu_environment
 from shoal.agent.node.hardware import simulated_gpus
 from shoal.capabilities import DeviceGroup
 
@@ -11,7 +11,7 @@ HIDDEN = {"CUDA_VISIBLE_DEVICES": "", "ROCR_VISIBLE_DEVICES": "", **NO_INTEL}
 
 def device(vendor, number, uuid=None, others=(), **more):
     group = DeviceGroup(kind="gpu", vendor=vendor)
-    return Device(number, group, uuid, machine=(vendor, *others), address="0000:c1:00.0", **more)
+    return GpuDevice(number, group, uuid, machine_vendors=(vendor, *others), address="0000:c1:00.0", **more)
 
 
 @pytest.mark.parametrize(
@@ -25,12 +25,12 @@ def device(vendor, number, uuid=None, others=(), **more):
     ],
 )
 def test_the_environment_selects_the_devices_and_hides_other_vendors(vendor, variables):
-    assert environment([device(vendor, 0, "GPU-a", [vendor]), device(vendor, 3, None, [vendor])]) == variables
+    assert gpu_environment([device(vendor, 0, "GPU-a", [vendor]), device(vendor, 3, None, [vendor])]) == variables
 
 
 def test_amd_is_hidden_in_a_way_that_ray_takes():
-    assert environment([]) == HIDDEN | NO_AMD | NO_VULKAN
-    assert environment([device("nvidia", 0, others=["amd"])]).items() >= NO_AMD.items()
+    assert gpu_environment([]) == HIDDEN | NO_AMD | NO_VULKAN
+    assert gpu_environment([device("nvidia", 0, others=["amd"])]).items() >= NO_AMD.items()
 
 
 @pytest.mark.parametrize(
@@ -46,7 +46,7 @@ def test_amd_is_hidden_in_a_way_that_ray_takes():
 )
 def test_vulkan_sees_no_gpu_of_another_claim(devices, variables):
     assert {
-        name: value for name, value in environment(devices).items() if name in (*NO_VULKAN, "DRI_PRIME")
+        name: value for name, value in gpu_environment(devices).items() if name in (*NO_VULKAN, "DRI_PRIME")
     } == variables
 
 
@@ -66,7 +66,7 @@ def test_vulkan_sees_no_gpu_of_another_claim(devices, variables):
     ],
 )
 def test_a_simulated_node_has_the_gpu_of_its_labels(labels, facts):
-    (device,) = devices_in(simulated_gpus(labels))
+    (device,) = expand_gpu_groups(simulated_gpus(labels))
     assert device.group.facts == facts
 
 
@@ -82,4 +82,4 @@ def test_a_simulated_node_has_the_gpu_of_its_labels(labels, facts):
     ],
 )
 def test_a_slice_is_named_by_its_number_or_by_the_beginning_of_its_or_its_card_s_uuid(names, is_meant):
-    assert device("nvidia", 3, "MIG-9c2e", parent="GPU-5f3c").is_among(names) is is_meant
+    assert device("nvidia", 3, "MIG-9c2e", parent="GPU-5f3c").matches_any_name(names) is is_meant

@@ -1,10 +1,16 @@
 """The rules by which the agents of one machine share its CPUs and memory, and follow its service."""
 
 import pytest
-from shoal.agent.node.gpu_owner.machine_share import Resident, followed, services_of, share_of, sharing_books
-from shoal.agent.node.gpu_owner.neighbours import Neighbour
-from shoal.agent.node.gpu_owner.section import OwnershipPayload, record_fields
-from shoal.agent.node.sections import LabelSource, SchedulePayload, packed
+from shoal.agent.node.gpu_owner.machine_share import (
+    MachineAgent,
+    agents_sharing_capacity,
+    followed_system_agent,
+    governing_system_agents,
+    sum_neighbour_grants,
+)
+from shoal.agent.node.gpu_owner.neighbours import NeighbourAgent
+from shoal.agent.node.gpu_owner.section import OwnershipPayload, decode_record_fields
+from shoal.agent.node.sections import LabelSource, SchedulePayload, encode_msgpack
 from shoal.capabilities import NodeCapabilities
 from shoal.placement.nodes.node_record import NodeRecord, NodeState, Schedulable
 from shoal.placement.resources.usage import Usage
@@ -18,11 +24,11 @@ def resident(name, *, granted=0, stated=None, cgroups="host", state=NodeState.AL
     record = NodeCapabilities(labels={"hostname": "box", "cpu_count": 8, "ram_mb": 1000, **labels})
     usage = Usage(claimed=(("memory", granted), ("licence", 1)), foreign_mb=7)
     node = NodeRecord(node_id=name, addr=name, capabilities=record, usage=usage, state=state)
-    return Resident(Neighbour(name, 1, told, state.is_living), node, {stated: LabelSource()} if stated else {})
+    return MachineAgent(NeighbourAgent(name, 1, told, state.is_living), node, {stated: LabelSource()} if stated else {})
 
 
 def subtracted(me, *others):
-    return dict(share_of(me, sharing_books(me, others)).granted)
+    return dict(sum_neighbour_grants(me, agents_sharing_capacity(me, others)).granted)
 
 
 def test_programs_and_the_service_subtract_each_other_but_services_do_not():
@@ -59,7 +65,7 @@ def test_under_a_limit_grants_from_outside_fill_the_rest_of_the_machine_first(ot
 
 def test_a_program_follows_the_one_service_of_its_host_also_while_it_is_stopped():
     def follows(me, *others):
-        node = followed(me, services_of(me, others))
+        node = followed_system_agent(me, governing_system_agents(me, others))
         return node and node.node_id
 
     me, stopped, running = resident("me"), resident("service-old", state=NodeState.LEFT), resident("service")
@@ -75,7 +81,7 @@ def test_the_stricter_schedule_is_published_and_the_own_one_returns():
     schedule = BlockingSchedule(None, lambda data: sent.append(SchedulePayload.decode(data)))
     schedule.change(Schedulable.CORDONED, weight=50)
     for of_service in (Schedulable.CORDONED, Schedulable.DRAINING, Schedulable.YES):
-        schedule.follow(SchedulePayload(of_service))
+        schedule.follow_system_agent(SchedulePayload(of_service))
     assert [(each.schedulable, each.weight) for each in sent] == [("cordoned", 50), ("draining", 50), ("cordoned", 50)]
 
 
@@ -85,10 +91,10 @@ def test_the_stricter_schedule_is_published_and_the_own_one_returns():
         (OwnershipPayload().encode(), ["ann", "bob", "root"]),
         (OwnershipPayload(is_embedded=True, socket="/s").encode(), ["ann", "bob", "root"]),
         (OwnershipPayload(is_embedded=True, socket="/s", sole_user="ann").encode(), ["ann", "root"]),
-        (packed([[], "machine", [], True, "net:[1]", ""]), []),  # of release 0.5
+        (encode_msgpack([[], "machine", [], True, "net:[1]", ""]), []),  # of release 0.5
     ],
 )
 def test_the_section_says_whose_jobs_can_reach_the_agent(section, users):
-    node = NodeRecord(node_id="n", **record_fields(section))
+    node = NodeRecord(node_id="n", **decode_record_fields(section))
     assert list(filter(node.runs_jobs_of, ["ann", "bob", "root"])) == users
     assert node.runs_jobs_of(None)

@@ -9,8 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from shoal.agent.errors import Refused
 from shoal.agent.node.clock import Clock
-from shoal.agent.node.runtime_section import RuntimesPayload, runtime_row
-from shoal.agent.node.runtimes import MAX_RUNTIMES, Runtimes, Stage
+from shoal.agent.node.runtime_section import RuntimesPayload, encode_runtime_row
+from shoal.agent.node.runtimes import MAX_RUNTIMES, PublicationState, RuntimeRegistry
 from shoal.agent.node.sections import PayloadError
 from shoal.agent.node.state.directory import StateDirectory
 from shoal.placement.nodes.runtimes import Runtime
@@ -25,31 +25,31 @@ def told():
 
 @pytest.fixture
 def runtimes(told):
-    return Runtimes(lambda payload: told.append(RuntimesPayload.decode(payload).runtimes))
+    return RuntimeRegistry(lambda payload: told.append(RuntimesPayload.decode(payload).runtimes))
 
 
 def test_a_runtime_is_shown_while_it_is_held(runtimes, told):
-    with runtimes.published(RAY):
-        (shown,) = runtimes.current
+    with runtimes.register(RAY):
+        (shown,) = runtimes.ready_runtimes
         assert (attrs.evolve(shown, started=None), told) == (RAY, [(shown,)])
-    assert (runtimes.current, told) == ((), [(shown,), ()])
+    assert (runtimes.ready_runtimes, told) == ((), [(shown,), ()])
 
 
 def test_one_instance_is_published_once_and_all_fit_the_section(runtimes, told):
-    with runtimes.published(RAY):
-        with pytest.raises(Refused, match="ray/1 is already published"), runtimes.published(RAY):
+    with runtimes.register(RAY):
+        with pytest.raises(Refused, match="ray/1 is already published"), runtimes.register(RAY):
             pass
         many = Runtime(name="big", instance="1", handle="x", actors=tuple(f"{n:060}" for n in range(256)))
-        with pytest.raises(Refused, match="the limit is"), runtimes.published(many):
+        with pytest.raises(Refused, match="the limit is"), runtimes.register(many):
             pass
         assert len(told) == 1
 
 
 def test_a_higher_edition_changes_the_labels_without_a_gap_or_a_new_stamp(runtimes, told):
-    first = runtimes.published(RAY)
-    with runtimes.published(attrs.evolve(RAY, labels={"shoal.edition": 2})):
+    first = runtimes.register(RAY)
+    with runtimes.register(attrs.evolve(RAY, labels={"shoal.edition": 2})):
         first.close()
-        runtimes.published(attrs.evolve(RAY, labels={"shoal.edition": 1})).close()
+        runtimes.register(attrs.evolve(RAY, labels={"shoal.edition": 1})).close()
         assert [shown.labels.get("shoal.edition") for (shown,) in told] == [None, 2, 2, 2, 2]
         assert len({shown.started for (shown,) in told}) == 1
 
@@ -57,8 +57,8 @@ def test_a_higher_edition_changes_the_labels_without_a_gap_or_a_new_stamp(runtim
 def test_a_node_has_so_many_and_no_more(runtimes):
     with contextlib.ExitStack() as held:
         for number in range(MAX_RUNTIMES):
-            held.enter_context(runtimes.published(Runtime(name="r", instance=str(number), handle="h")))
-        with pytest.raises(Refused, match="at most"), runtimes.published(RAY):
+            held.enter_context(runtimes.register(Runtime(name="r", instance=str(number), handle="h")))
+        with pytest.raises(Refused, match="at most"), runtimes.register(RAY):
             pass
 
 
@@ -69,9 +69,9 @@ def test_one_user_cannot_block_the_runtimes_of_others(runtimes, actors):
         for number in range(MAX_RUNTIMES):
             with contextlib.suppress(Refused):
                 runtime = Runtime(name="r", instance=str(number), handle="h", actors=actors)
-                held.enter_context(runtimes.published(runtime, 1001))
-        with runtimes.published(RAY, 1002):
-            assert runtimes.current[-1].name == "ray"
+                held.enter_context(runtimes.register(runtime, 1001))
+        with runtimes.register(RAY, 1002):
+            assert runtimes.ready_runtimes[-1].name == "ray"
 
 
 def test_shoals_own_labels_take_no_room_from_a_user_but_are_no_way_round_the_limit(runtimes):
@@ -79,8 +79,8 @@ def test_shoals_own_labels_take_no_room_from_a_user_but_are_no_way_round_the_lim
         with contextlib.ExitStack() as held, contextlib.suppress(Refused):
             for number in range(MAX_RUNTIMES):
                 worker = Runtime(name="n" * 64, instance=f"{number:016}", handle="192.168.100.100:20000", labels=labels)
-                for stage in Stage.STARTING, Stage.READY:
-                    held.enter_context(runtimes.published(attrs.evolve(worker, claim_id="c" * 32), 1001, stage))
+                for stage in PublicationState.STARTING, PublicationState.READY:
+                    held.enter_context(runtimes.register(attrs.evolve(worker, claim_id="c" * 32), 1001, stage))
         return number
 
     own = {"shoal.digest": "d" * 16, "shoal.revision": 3, "shoal.edition": 2, "shoal.served": True}
@@ -92,18 +92,18 @@ def test_shoals_own_labels_take_no_room_from_a_user_but_are_no_way_round_the_lim
 def test_notes_of_proxies_have_their_own_limit_and_are_neither_workers_nor_stored(tmp_path):
     sections = []
     with contextlib.ExitStack() as held:
-        runtimes = Runtimes(sections.append, held.enter_context(contextlib.closing(StateDirectory(tmp_path))))
+        runtimes = RuntimeRegistry(sections.append, held.enter_context(contextlib.closing(StateDirectory(tmp_path))))
         with pytest.raises(Refused, match="notes"):  # noqa: PT012
             for number in range(100):
                 note = Runtime(name="chat", instance=str(number), handle="h", labels={"shoal.why": "x" * 170})
-                held.enter_context(runtimes.published(note, 1001, Stage.AVOIDING))
-        assert (len(RuntimesPayload.decode(sections[-1]).avoiding), runtimes.current) == (20, ())
+                held.enter_context(runtimes.register(note, 1001, PublicationState.AVOIDING))
+        assert (len(RuntimesPayload.decode(sections[-1]).avoiding), runtimes.ready_runtimes) == (20, ())
         runtimes._store(runtimes._entries)
-        assert Runtimes(sections.append, runtimes._state)._entries == []
+        assert RuntimeRegistry(sections.append, runtimes._state)._entries == []
         for number in range(MAX_RUNTIMES):
             labels = {"shoal.a": "d" * 60, "b": "d" * 100}
             worker = Runtime(name="r", instance=str(number), handle="h", labels=labels, claim_id="c" * 32)
-            held.enter_context(runtimes.published(worker))
+            held.enter_context(runtimes.register(worker))
         full = RuntimesPayload.decode(sections[-1])
         assert (len(full.runtimes), full.avoiding) == (MAX_RUNTIMES, ())
 
@@ -111,18 +111,18 @@ def test_notes_of_proxies_have_their_own_limit_and_are_neither_workers_nor_store
 def test_an_actor_keeps_its_first_stamp_when_it_gets_ready_and_over_a_restart_of_the_agent(tmp_path):
     sections, actor = [], attrs.evolve(RAY, claim_id="c")
     with contextlib.closing(StateDirectory(tmp_path)) as state:
-        runtimes = Runtimes(sections.append, state)
-        runtimes.published(actor, stage=Stage.STARTING, follows="b:1")
-        runtimes.published(actor, follows="minority")
+        runtimes = RuntimeRegistry(sections.append, state)
+        runtimes.register(actor, stage=PublicationState.STARTING, follows="b:1")
+        runtimes.register(actor, follows="minority")
         runtimes._store(runtimes._entries)
-        Runtimes(sections.append, state).published(actor)
+        RuntimeRegistry(sections.append, state).register(actor)
     shown = [RuntimesPayload.decode(section).runtimes[0].labels for section in sections[1:]]
     assert shown == [{"shoal.follows": "b:1"}] * 2
 
 
 def test_stamps_never_take_the_place_of_a_worker(runtimes, told):
     for number in range(MAX_RUNTIMES):
-        runtimes.published(Runtime(name="r", instance=str(number), handle="h", claim_id="c"), follows="b:1 " * 60)
+        runtimes.register(Runtime(name="r", instance=str(number), handle="h", claim_id="c"), follows="b:1 " * 60)
     assert (len(told[-1]), told[-1][0].labels) == (MAX_RUNTIMES, {})
 
 
@@ -153,8 +153,8 @@ class Run:
 
     def __init__(self, path, boot="first"):
         self.state, self.shown = StateDirectory(path), RuntimesPayload()
-        self.runtimes = Runtimes(self._publish, self.state, Clock(boot=lambda: boot))
-        self.runtimes.announce()
+        self.runtimes = RuntimeRegistry(self._publish, self.state, Clock(boot=lambda: boot))
+        self.runtimes.republish()
 
     def _publish(self, payload):
         self.shown = RuntimesPayload.decode(payload)
@@ -166,7 +166,7 @@ class Run:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self.runtimes.run)
                 await trio.testing.wait_all_tasks_blocked()
-                yield lambda *args: connections.enter_context(self.runtimes.published(*args))
+                yield lambda *args: connections.enter_context(self.runtimes.register(*args))
                 self.runtimes.close()
                 connections.close()
                 nursery.cancel_scope.cancel()
@@ -175,12 +175,12 @@ class Run:
 def test_a_ready_publication_covers_the_starting_one_and_keeps_its_stamp():
     told, now = [], [1000.0]
     clock = Clock(wall=lambda: now[0], passed=lambda: now[0])
-    runtimes = Runtimes(lambda payload: told.append(RuntimesPayload.decode(payload)), clock=clock)
-    with runtimes.published(attrs.evolve(RAY, handle="-"), 1001, Stage.STARTING):
+    runtimes = RuntimeRegistry(lambda payload: told.append(RuntimesPayload.decode(payload)), clock=clock)
+    with runtimes.register(attrs.evolve(RAY, handle="-"), 1001, PublicationState.STARTING):
         now[0] += 5
         with pytest.raises(Refused, match="already published"):
-            runtimes.published(RAY, 1002)
-        runtimes.published(RAY, 1001).close()
+            runtimes.register(RAY, 1002)
+        runtimes.register(RAY, 1001).close()
     rows = [[[(each.handle, each.started) for each in part] for part in (s.runtimes, s.starting)] for s in told]
     starting, ready = [("-", 1_000_000)], [(RAY.handle, 1_000_000)]
     assert rows == [[[], starting], [ready, []], [[], starting], [[], []]]
@@ -188,16 +188,16 @@ def test_a_ready_publication_covers_the_starting_one_and_keeps_its_stamp():
 
 def test_a_worker_that_fits_while_it_starts_fits_when_it_is_ready(runtimes):
     workers = [Runtime(name="r", instance=f"{number:032}", handle="10.100.100.100:20000") for number in range(48)]
-    for stage in (Stage.STARTING, Stage.READY):
+    for stage in (PublicationState.STARTING, PublicationState.READY):
         for worker in workers:
-            runtimes.published(attrs.evolve(worker, claim_id=worker.instance, user="ann"), 1001, stage)
-    assert len(runtimes.current) == 48
+            runtimes.register(attrs.evolve(worker, claim_id=worker.instance, user="ann"), 1001, stage)
+    assert len(runtimes.ready_runtimes) == 48
 
 
 def test_a_worker_ends_with_its_claim(runtimes):
-    with runtimes.published(attrs.evolve(RAY, claim_id="c")), runtimes.published(attrs.evolve(RAY, instance="2")):
-        runtimes.claim_ends("c")
-        assert [runtime.instance for runtime in runtimes.current] == ["2"]
+    with runtimes.register(attrs.evolve(RAY, claim_id="c")), runtimes.register(attrs.evolve(RAY, instance="2")):
+        runtimes.withdraw_for_claim("c")
+        assert [runtime.instance for runtime in runtimes.ready_runtimes] == ["2"]
 
 
 async def test_stored_runtimes_give_way_to_their_user_or_are_dropped_after_ten_seconds(tmp_path, mock_clock):
@@ -205,8 +205,8 @@ async def test_stored_runtimes_give_way_to_their_user_or_are_dropped_after_ten_s
     async with first.running() as publish:
         publish(RAY, 1001)
         publish(attrs.evolve(RAY, instance="gone"), 1001)
-        publish(attrs.evolve(RAY, instance="slow"), None, Stage.STARTING)
-        first.runtimes.published(attrs.evolve(RAY, instance="ended")).close()
+        publish(attrs.evolve(RAY, instance="slow"), None, PublicationState.STARTING)
+        first.runtimes.register(attrs.evolve(RAY, instance="ended")).close()
     stamped = first.shown.runtimes[0]
 
     second = Run(tmp_path)
@@ -229,7 +229,7 @@ async def test_stored_runtimes_give_way_to_their_user_or_are_dropped_after_ten_s
         assert [each.instance for each in later.shown.runtimes] == instances
 
 
-@pytest.mark.parametrize("entries", [7, [["ready", None, ["no row"]]], [["asleep", None, runtime_row(RAY)]]])
+@pytest.mark.parametrize("entries", [7, [["ready", None, ["no row"]]], [["asleep", None, encode_runtime_row(RAY)]]])
 def test_a_stored_file_that_makes_no_sense_is_set_aside(tmp_path, entries):
     with contextlib.closing(StateDirectory(tmp_path)) as state:
         state.save("runtimes", {"boot": "first", "entries": entries})

@@ -42,7 +42,7 @@ def clock(time):
 
 def test_a_schedulable_node_publishes_no_schedule(state, told, clock):
     schedule = BlockingSchedule(state, told.append, clock)
-    schedule.announce()
+    schedule.publish_unless_default()
     assert (schedule.current, told) == (SchedulePayload(), [])
     assert not schedule.change(Schedulable.YES)
     assert told == []
@@ -55,7 +55,7 @@ def test_a_change_is_told_and_holds_after_a_restart(state, told, kind, clock):
     assert not schedule.change(kind)
     assert [SchedulePayload.decode(payload) for payload in told] == [SchedulePayload(kind, since=5000)]
     again = BlockingSchedule(state, told.append, clock)
-    again.announce()
+    again.publish_unless_default()
     assert again.current == SchedulePayload(kind, since=5000)
     assert told[1] == told[0]
     again.change(Schedulable.YES)
@@ -110,10 +110,10 @@ def test_a_drain_has_a_reason_and_a_deadline_in_this_nodes_time(state, told, clo
     assert schedule.current == SchedulePayload(Schedulable.DRAINING, 100, "kernel", 5000, 5600)
     # The wall clock is set back by an hour. The deadline stays the same here, and after a restart.
     time.passed, time.wall = 110.0, 5100.0 - 3600
-    assert schedule.seconds_left() == 500
+    assert schedule.seconds_to_deadline() == 500
     schedule.change(weight=50)
     again = BlockingSchedule(state, told.append, Clock(lambda: time.wall, lambda: 0.0, lambda: "next boot"))
-    assert (again.current.weight, again.current.reason, again.seconds_left()) == (50, "kernel", 500)
+    assert (again.current.weight, again.current.reason, again.seconds_to_deadline()) == (50, "kernel", 500)
     schedule.change(Schedulable.CORDONED)
     assert schedule.current == SchedulePayload(Schedulable.CORDONED, 50, since=5100)
     assert schedule.change(Schedulable.YES)

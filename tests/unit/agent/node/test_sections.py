@@ -6,7 +6,7 @@ from shoal.agent.node.sections import (
     PayloadError,
     RecordPayload,
     SchedulePayload,
-    agent_version,
+    decode_agent_version,
 )
 from shoal.capabilities import DeviceGroup, NodeCapabilities
 from shoal.placement import Schedulable
@@ -79,8 +79,8 @@ def test_a_name_that_no_node_may_have_costs_the_name_and_not_the_record(name):
 
 
 def test_a_version_that_a_terminal_could_obey_is_unknown():
-    assert agent_version(msgpack.packb(["n", "1.2.3+x", b""])) == "1.2.3+x"
-    assert agent_version(msgpack.packb(["n", "1\x1b[2J", b""])) is None
+    assert decode_agent_version(msgpack.packb(["n", "1.2.3+x", b""])) == "1.2.3+x"
+    assert decode_agent_version(msgpack.packb(["n", "1\x1b[2J", b""])) is None
 
 
 def test_a_model_that_cannot_be_shown_costs_its_row_only():

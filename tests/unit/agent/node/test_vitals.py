@@ -1,6 +1,6 @@
 import attrs
 import pytest
-from shoal.agent.node.vitals import node_vitals, simulated_vitals, vitals_from
+from shoal.agent.node.vitals import simulated_vitals, to_gossip_vitals, to_placement_vitals
 from shoal.capabilities.values.labels import VITALS
 from shoal.gossip import Vitals
 from shoal.placement import NodeVitals
@@ -22,7 +22,7 @@ FOUND = {
 
 
 def test_every_vital_that_was_found_is_in_the_row():
-    assert vitals_from(FOUND, reserved_mb=2048) == Vitals(
+    assert to_gossip_vitals(FOUND, reserved_mb=2048) == Vitals(
         load1_centi=150,
         cpu_busy_permille=420,
         ram_available_mb=9000,
@@ -41,14 +41,14 @@ def test_every_vital_that_was_found_is_in_the_row():
 
 
 def test_what_was_not_found_is_unknown():
-    assert vitals_from({}, reserved_mb=0) == Vitals(reserved_mb=0)
+    assert to_gossip_vitals({}, reserved_mb=0) == Vitals(reserved_mb=0)
 
 
 @pytest.mark.parametrize("key", FOUND)
 @pytest.mark.parametrize("junk", ["many", True, ""])
 def test_a_value_of_another_kind_is_unknown(key, junk):
     without = {name: value for name, value in FOUND.items() if name != key}
-    assert vitals_from({**FOUND, key: junk}, 0) == vitals_from(without, 0)
+    assert to_gossip_vitals({**FOUND, key: junk}, 0) == to_gossip_vitals(without, 0)
 
 
 @pytest.mark.parametrize(
@@ -56,28 +56,28 @@ def test_a_value_of_another_kind_is_unknown(key, junk):
     [(0, "none"), (99, "none"), (100, "low"), (499, "low"), (500, "medium"), (1499, "medium"), (1500, "high")],
 )
 def test_memory_pressure_has_four_levels(some, level):
-    assert node_vitals(vitals_from({"psi_memory_some_avg10_centi": some}, 0)).pressure == level
+    assert to_placement_vitals(to_gossip_vitals({"psi_memory_some_avg10_centi": some}, 0)).pressure == level
 
 
 @pytest.mark.parametrize(("source", "word"), [("ac", "ac"), ("battery", "battery"), ("solar", None)])
 def test_the_power_source_arrives_as_the_same_word(source, word):
-    assert node_vitals(vitals_from({"power_source": source}, 0)).power_source == word
+    assert to_placement_vitals(to_gossip_vitals({"power_source": source}, 0)).power_source == word
 
 
 def test_what_a_node_samples_arrives_at_the_others():
-    packed = vitals_from(FOUND, reserved_mb=1).pack()
-    assert Vitals.unpack(packed) == vitals_from(FOUND, reserved_mb=1)
+    packed = to_gossip_vitals(FOUND, reserved_mb=1).pack()
+    assert Vitals.unpack(packed) == to_gossip_vitals(FOUND, reserved_mb=1)
 
 
 def test_amounts_past_the_fields_are_the_most_they_can_say():
-    assert Vitals.unpack(vitals_from({"ram_available_mb": 2**40}, 0).pack()).ram_available_mb == 2**24 - 2
+    assert Vitals.unpack(to_gossip_vitals({"ram_available_mb": 2**40}, 0).pack()).ram_available_mb == 2**24 - 2
 
 
 def test_a_pretended_machine_is_idle_with_the_memory_that_it_claims():
     found = simulated_vitals({"ram_mb": 131072, "gpu_vram_mb": 24564, "region": "us-east"})
-    vitals = vitals_from(found, 0)
+    vitals = to_gossip_vitals(found, 0)
     assert (vitals.ram_available_mb, vitals.gpu_vram_free_mb, vitals.load1_centi) == (131072, 24564, 0)
-    assert vitals_from(simulated_vitals({"ram_mb": "plenty", "gpu_vram_mb": True}), 0).ram_available_mb is None
+    assert to_gossip_vitals(simulated_vitals({"ram_mb": "plenty", "gpu_vram_mb": True}), 0).ram_available_mb is None
 
 
 def test_a_quantity_has_one_name_in_detection_gossip_and_placement():

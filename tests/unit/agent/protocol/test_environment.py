@@ -2,7 +2,7 @@ import pickle
 
 import pytest
 from shoal.agent.client.claim import Claim, received
-from shoal.agent.node.gpus import Device, environment
+from shoal.agent.node.gpus import GpuDevice, gpu_environment
 from shoal.agent.protocol.environment import OF_CLAIMS, environment_for
 from shoal.capabilities import DeviceGroup
 
@@ -23,12 +23,12 @@ def test_another_node_cannot_choose_the_programs_that_run():
 @pytest.mark.parametrize("vendor", ["nvidia", "amd", "intel"])
 @pytest.mark.parametrize("address", [None, "0000:01:00.0"])
 def test_every_variable_that_an_owner_sets_is_taken(vendor, address):
-    device = Device(0, DeviceGroup(kind="gpu", vendor=vendor), address=address, machine=(vendor, "amd"))
-    assert environment([device]).keys() <= OF_CLAIMS
+    device = GpuDevice(0, DeviceGroup(kind="gpu", vendor=vendor), address=address, machine_vendors=(vendor, "amd"))
+    assert gpu_environment([device]).keys() <= OF_CLAIMS
 
 
 def test_the_user_s_threads_win_and_those_of_an_outer_claim_do_not():
-    outer = {"env": {**environment([]), "OMP_NUM_THREADS": "16"}}
+    outer = {"env": {**gpu_environment([]), "OMP_NUM_THREADS": "16"}}
     assert environment_for(CLAIM, environment_for(outer, {"OMP_NUM_THREADS": "2"}))["OMP_NUM_THREADS"] == "2"
     assert environment_for(CLAIM, environment_for(outer, {})) == environment_for(CLAIM, {})
 

@@ -2,7 +2,7 @@
 
 import pytest
 from shoal.agent.node.claims.fairness import ClusterShare
-from shoal.agent.node.claims.queue_messages import Standing
+from shoal.agent.node.claims.queue_messages import TicketStatus
 from shoal.agent.reserving.node_ticket import RenewIntervals
 from shoal.agent.reserving.wait_group import AcquireClaims, RenewTicket, WaitGroup
 from shoal.agent.reserving.waiters import Waiter
@@ -46,7 +46,7 @@ def granted(group, now, free):
                 group.handle_grant(effect.waiter, now)
                 racks, free = "".join(part.node.name * part.copies for part in effect.parts), ""
             elif isinstance(effect, RenewTicket):
-                group.handle_renewal_answer(effect, Standing(grantable=2 * free.count(effect.part.node.name)), now)
+                group.handle_renewal_answer(effect, TicketStatus(grantable=2 * free.count(effect.part.node.name)), now)
     return racks
 
 
@@ -87,7 +87,7 @@ class SlowRacks:
                 self.renewals[effect.part.node.name] = effect
 
     def answer(self, rack, room, now):
-        self.group.handle_renewal_answer(self.renewals.pop(rack), Standing(grantable=room), now)
+        self.group.handle_renewal_answer(self.renewals.pop(rack), TicketStatus(grantable=room), now)
         self.step(now)
 
     def signal(self, racks, now):

@@ -3,27 +3,29 @@
 import attrs
 import pytest
 import trio
-from shoal.agent.node.claims.accounting import Offer
-from shoal.agent.node.claims.claim import ClaimRequest, Denied
-from shoal.agent.node.claims.claim_manager import Claims
-from shoal.agent.node.claims.usage_section import Publisher, decode_usage, pause_seconds
+from shoal.agent.node.claims.accounting import CapacitySettings
+from shoal.agent.node.claims.claim import ClaimDenied, ClaimRequest
+from shoal.agent.node.claims.claim_manager import ClaimManager
+from shoal.agent.node.claims.usage_section import UsagePublisher, decode_usage, publish_interval_seconds
 from shoal.agent.node.clock import Clock
 from shoal.agent.node.gpu_owner.machine_share import MachineShare
-from shoal.agent.node.gpus import Device
+from shoal.agent.node.gpus import GpuDevice
 from shoal.agent.node.state.directory import StateDirectory
 from shoal.capabilities import DeviceGroup
 from shoal.placement import Demand
 from shoal.placement.resources.usage import Usage
 
 GIB = 1024
-CARD = Device(0, DeviceGroup(kind="gpu", vendor="nvidia", vram_mb=80 * GIB), "GPU-a")
-SLICE = Device(0, DeviceGroup(kind="gpu", vendor="nvidia", vram_mb=10 * GIB, mig=True), "MIG-a", parent="GPU-a")
+CARD = GpuDevice(0, DeviceGroup(kind="gpu", vendor="nvidia", vram_mb=80 * GIB), "GPU-a")
+SLICE = GpuDevice(0, DeviceGroup(kind="gpu", vendor="nvidia", vram_mb=10 * GIB, mig=True), "MIG-a", parent="GPU-a")
 
 
 async def claim(claims, claim_id="a", **amounts):
-    return (await claims.claim([ClaimRequest(claim_id=claim_id, holder="n", uid=0, ttl=60, demand=Demand(**amounts))]))[
-        0
-    ]
+    return (
+        await claims.grant_claims(
+            [ClaimRequest(claim_id=claim_id, holder="n", uid=0, ttl=60, demand=Demand(**amounts))]
+        )
+    )[0]
 
 
 def available_gib(claims):
@@ -34,21 +36,21 @@ def available_gib(claims):
 async def test_memory_that_a_claim_uses_counts_once_also_after_a_restart(machine_with, tmp_path):
     machine, state = machine_with(0, {"ram_mb": 64 * GIB}), StateDirectory(tmp_path / "state")
     machine.free_mb = 54 * GIB
-    claims = Claims(state, Clock(), machine)
+    claims = ClaimManager(state, Clock(), machine)
     await claim(claims, memory_mb=30 * GIB)
-    assert available_gib(claims) == available_gib(Claims(state, Clock(), machine)) == 24
+    assert available_gib(claims) == available_gib(ClaimManager(state, Clock(), machine)) == 24
     machine.free_mb = 24 * GIB
-    assert available_gib(claims) == available_gib(Claims(state, Clock(), machine)) == 24
+    assert available_gib(claims) == available_gib(ClaimManager(state, Clock(), machine)) == 24
     machine.free_mb = 4 * GIB
     assert available_gib(claims) == 4
     state.close()
 
 
 async def test_the_owner_keeps_amounts_and_gpus_back(machine_with):
-    offer = Offer(reserved={"cpus": 2000, "memory": 8 * GIB}, reserved_gpus=(0,))
-    claims = Claims(None, Clock(), machine_with(2, {"cpu_count": 8, "ram_mb": 33 * GIB}), offer)
+    offer = CapacitySettings(reserved={"cpus": 2000, "memory": 8 * GIB}, reserved_gpus=(0,))
+    claims = ClaimManager(None, Clock(), machine_with(2, {"cpu_count": 8, "ram_mb": 33 * GIB}), offer)
     for too_much in ({"cpus_milli": 6001}, {"memory_mb": 24 * GIB + 1}, {"gpu_milli": 2000}):
-        with pytest.raises(Denied, match="reserved"):
+        with pytest.raises(ClaimDenied, match="reserved"):
             await claim(claims, **too_much)
     granted = await claim(claims, cpus_milli=6000, memory_mb=24 * GIB, gpu_milli=1000)
     assert (granted.gpus, granted.env["CUDA_VISIBLE_DEVICES"], granted.env["OMP_NUM_THREADS"]) == ((1,), "1", "6")
@@ -57,11 +59,11 @@ async def test_the_owner_keeps_amounts_and_gpus_back(machine_with):
 @pytest.mark.parametrize(("before", "after"), [(CARD, SLICE), (SLICE, CARD)], ids=["divided", "joined"])
 async def test_a_card_and_its_slices_are_never_both_held(machine_with, before, after):
     machine, lost = machine_with([before]), []
-    claims = Claims(None, Clock(), machine)
-    claims.lost = lost.append
+    claims = ClaimManager(None, Clock(), machine)
+    claims.on_claim_lost = lost.append
     await claim(claims, gpu_milli=1000)
     machine.gpus = [after]
-    with pytest.raises(Denied):
+    with pytest.raises(ClaimDenied):
         await claim(claims, "b", gpu_milli=500)
     machine.gone = {before.identity}
     assert (await claim(claims, "b", gpu_milli=500)).gpu_ids == (after.identity,)
@@ -70,8 +72,8 @@ async def test_a_card_and_its_slices_are_never_both_held(machine_with, before, a
 
 async def test_others_hear_only_of_changes_that_matter(machine_with):
     machine, told = machine_with([CARD], {"ram_mb": 64 * GIB}), []
-    claims = Claims(None, Clock(), machine)
-    claims.changed = lambda usage: told.append(usage.gpus[0].foreign_mb)
+    claims = ClaimManager(None, Clock(), machine)
+    claims.on_usage_changed = lambda usage: told.append(usage.gpus[0].foreign_mb)
     for used_mb, free_gib in [(4, 60), (900, 10), (8000, 30), (8100, 60), (8200, 60), (8300, 60), (0, 60)]:
         machine.gpus, machine.free_mb = [attrs.evolve(CARD, used_mb=used_mb)], free_gib * GIB
         claims.refresh()
@@ -79,7 +81,7 @@ async def test_others_hear_only_of_changes_that_matter(machine_with):
 
 
 async def test_a_node_without_gpus_or_claims_has_nothing_to_tell(machine_with):
-    claims = Claims(None, Clock(), machine_with(0, {"ram_mb": 64 * GIB, "cpu_count": 8}))
+    claims = ClaimManager(None, Clock(), machine_with(0, {"ram_mb": 64 * GIB, "cpu_count": 8}))
     claims.refresh()
     assert claims.usage.serial == 0
 
@@ -87,22 +89,22 @@ async def test_a_node_without_gpus_or_claims_has_nothing_to_tell(machine_with):
 @pytest.mark.parametrize("senders", [0, 99])
 async def test_the_first_change_is_sent_at_once_and_the_last_after_a_pause(nursery, autojump_clock, senders):
     sent = []
-    publisher = Publisher(
+    publisher = UsagePublisher(
         lambda data: sent.append((trio.current_time(), decode_usage(data)["usage"].serial)), lambda: senders
     )
     nursery.start_soon(publisher.run)
     for serial in (1, 2, 3):
-        publisher.offer(Usage(serial))
+        publisher.submit(Usage(serial))
         await trio.sleep(0.01)
     await trio.sleep(1000)
-    assert sent == [(0, 1), (pytest.approx(pause_seconds(senders)), 3)]
+    assert sent == [(0, 1), (pytest.approx(publish_interval_seconds(senders)), 3)]
 
 
 def test_memory_that_a_neighbours_job_uses_counts_once_also_if_it_came_first(machine_with):
     machine = machine_with(0, {"ram_mb": 64 * GIB})
     machine.free_mb = 24 * GIB
-    claims = Claims(None, Clock(), machine)
+    claims = ClaimManager(None, Clock(), machine)
     assert available_gib(claims) == 24
-    claims.share = MachineShare((("memory", 35 * GIB),), foreign_mb=10 * GIB)
+    claims.machine_share = MachineShare((("memory", 35 * GIB),), foreign_mb=10 * GIB)
     assert available_gib(claims) == 19
     assert claims.accounting.stock.when_idle().pools["memory"].available > 60 * GIB, "waiting helps"

@@ -3,14 +3,14 @@
 import attrs
 import pytest
 import trio
-from shoal.agent.node.claims.accounting import Accounting, Measured, Offer
+from shoal.agent.node.claims.accounting import CapacitySettings, NodeMeasurement, ResourceAccounting
 from shoal.agent.node.claims.claim import Claim
-from shoal.agent.node.claims.claim_manager import Claims
+from shoal.agent.node.claims.claim_manager import ClaimManager
 from shoal.agent.node.claims.table import ClaimTable
 from shoal.agent.node.claims.unclaimed_compute import PAUSE_SECONDS, SETTLE_SECONDS
 from shoal.agent.node.claims.usage_section import decode_usage, encode_usage
 from shoal.agent.node.clock import Clock
-from shoal.agent.node.gpus import Device
+from shoal.agent.node.gpus import GpuDevice
 from shoal.capabilities import DeviceGroup, NodeCapabilities
 from shoal.capabilities.gpu_check import Condition, GpuUser
 from shoal.placement.nodes.node_stock import build_resource_stock
@@ -30,12 +30,12 @@ def draws(mb, pid=8, *, also_computes=False):
 
 def device(group, load, *processes, unlisted=0, display=False):
     used = unlisted + sum(each.memory_mb or 0 for each in processes)
-    return Device(0, group, used_mb=used, condition=Condition("", False, load, processes, display))
+    return GpuDevice(0, group, used_mb=used, condition=Condition("", False, load, processes, display))
 
 
 def state(gpu, now=0.0, claims=(), accounting=None):
-    accounting, record = accounting or Accounting(Offer()), NodeCapabilities({}, [gpu.group])
-    accounting.update(ClaimTable(claims), Measured(record, None, [gpu]), now)
+    accounting, record = accounting or ResourceAccounting(CapacitySettings()), NodeCapabilities({}, [gpu.group])
+    accounting.update(ClaimTable(claims), NodeMeasurement(record, None, [gpu]), now)
     (seen,) = build_resource_stock(record, None, decode_usage(encode_usage(accounting.usage))["usage"]).gpus
     assert seen == accounting.stock.gpus[0]
     return seen.state
@@ -80,7 +80,7 @@ WORKS, RESTS = device(LARGE, 95, computes(3000)), device(LARGE, 0, computes(3000
 
 
 def states(*steps):
-    accounting = Accounting(Offer())
+    accounting = ResourceAccounting(CapacitySettings())
     return [state(gpu, now, claims, accounting) for now, gpu, *claims in steps]
 
 
@@ -103,8 +103,8 @@ def test_a_short_claim_does_not_hide_work_that_was_there_before_it():
 
 async def test_others_hear_of_the_end_of_a_pause_without_a_new_measurement(machine_with, nursery, autojump_clock):
     machine, told = machine_with([WORKS]), []
-    claims = Claims(None, Clock(), machine)
-    claims.now, claims.changed = trio.current_time, lambda usage: told.append(usage.gpus[0].is_computing)
+    claims = ClaimManager(None, Clock(), machine)
+    claims.now, claims.on_usage_changed = trio.current_time, lambda usage: told.append(usage.gpus[0].is_computing)
     nursery.start_soon(claims.run)
     await trio.sleep(1)
     claims.refresh()
@@ -116,8 +116,8 @@ async def test_others_hear_of_the_end_of_a_pause_without_a_new_measurement(machi
 
 def test_the_only_gpu_of_a_node_keeps_its_row_when_it_is_lost():
     accounting, lost = (
-        Accounting(Offer()),
-        Device(0, LARGE, name="H100", condition=Condition("has fallen off"), is_lost=True),
+        ResourceAccounting(CapacitySettings()),
+        GpuDevice(0, LARGE, name="H100", condition=Condition("has fallen off"), is_lost=True),
     )
-    accounting.update(ClaimTable(), Measured(NodeCapabilities(), None, [lost]))
+    accounting.update(ClaimTable(), NodeMeasurement(NodeCapabilities(), None, [lost]))
     assert [(gpu.name, gpu.state) for gpu in accounting.stock.gpus] == [("H100", "faulty")]

@@ -8,8 +8,8 @@ import pytest
 import trio
 import trio.testing
 from shoal.agent.errors import StateUnusable
-from shoal.agent.node.claims.claim import ClaimRequest, Denied
-from shoal.agent.node.claims.claim_manager import Claims
+from shoal.agent.node.claims.claim import ClaimDenied, ClaimRequest
+from shoal.agent.node.claims.claim_manager import ClaimManager
 from shoal.agent.node.clock import Clock
 from shoal.agent.node.state.directory import StateDirectory
 from shoal.placement import Demand
@@ -33,16 +33,16 @@ def times():
 def state(tmp_path):
     """Each change replaces the file, as on a slow disk: then calls overlap. `test_store` has the log of changes."""
     made = StateDirectory(tmp_path / "state")
-    made.begin_changes = lambda _name, _token: None
+    made.open_change_log = lambda _name, _token: None
     made.save("fence", 1000)  # so that the tests see only the writes of claims
     made.save("claims", {"boot": "boot 1", "fence": 0, "claims": []})
     yield made
     made.close()
 
 
-class SingleClaims(Claims):
+class SingleClaims(ClaimManager):
     async def one(self, request, refusal=str):
-        return (await self.claim([request], refusal))[0]
+        return (await self.grant_claims([request], refusal))[0]
 
 
 @pytest.fixture
@@ -65,7 +65,7 @@ async def test_a_claim_outlives_the_agent_but_not_the_machines_run(machine, clai
     times.now = 10.0
     again = SingleClaims(state, times.clock(), machine)
     assert list(again.ledger) == [claim]
-    assert again.left(claim) == 50.0
+    assert again.seconds_left(claim) == 50.0
     after = SingleClaims(state, times.clock("boot 2"), machine)
     assert list(after.ledger) == []
     assert (await after.one(asked("b"))).fence > claim.fence
@@ -78,14 +78,14 @@ async def test_a_claim_outlives_a_wall_clock_that_was_set(machine, claims, state
     times.now = 10.0
     wall = 1e9 + 10.0 + years * 365 * 86400.0
     again = SingleClaims(state, Clock(lambda: wall, lambda: times.now, boot=lambda: "boot 1"), machine)
-    assert [again.left(claim) for claim in again.ledger] == [50.0]
-    with pytest.raises(Denied):
+    assert [again.seconds_left(claim) for claim in again.ledger] == [50.0]
+    with pytest.raises(ClaimDenied):
         await again.one(asked("b", any_gpus=1))
 
 
 async def test_a_node_may_refuse_new_claims_but_not_repeated_ones(claims):
     await claims.one(asked("a", memory_mb=100))
-    with pytest.raises(Denied, match="cordoned"):
+    with pytest.raises(ClaimDenied, match="cordoned"):
         await claims.one(asked("b", memory_mb=100), lambda: "cordoned")
     assert (await claims.one(asked("a", memory_mb=100), lambda: "cordoned")).claim_id == "a"
 
@@ -96,7 +96,7 @@ async def test_two_that_want_the_same_at_once(claims):
     async def want(claim_id):
         try:
             got.append((await claims.one(asked(claim_id, gpus=(0,)))).claim_id)
-        except Denied:
+        except ClaimDenied:
             got.append("denied")
 
     async with trio.open_nursery() as nursery:
@@ -122,7 +122,7 @@ async def test_what_the_disk_refuses_is_not_granted(claims, state, monkeypatch):
 
     monkeypatch.setattr(state, "save", refuse)
     told = []
-    claims.changed = lambda _usage: told.append(claims.claimed_mb)
+    claims.on_usage_changed = lambda _usage: told.append(claims.claimed_mb)
     with pytest.raises(StateUnusable):
         await claims.one(asked(memory_mb=7))
     assert (list(claims.ledger), told[-2:]) == ([], [7, 0])
@@ -212,7 +212,7 @@ async def test_time_ends_a_claim_and_a_renewal_keeps_it(machine, nursery, autoju
     nursery.start_soon(claims.run)
     ended = trio.Event()
     await claims.one(asked(ttl=30.0, memory_mb=5))
-    claims.changed = lambda _usage: None if claims.claimed_mb else ended.set()
+    claims.on_usage_changed = lambda _usage: None if claims.claimed_mb else ended.set()
     await trio.sleep(20)
     assert (await claims.renew("a", None)).claim_id == "a"
     await trio.sleep(20)
@@ -225,7 +225,7 @@ async def test_time_ends_a_claim_and_a_renewal_keeps_it(machine, nursery, autoju
 @pytest.mark.parametrize("value", [7, {}, {"claims": [{}], "fence": 1, "boot": "boot 1"}, {"claims": 7}])
 async def test_a_ledger_that_makes_no_sense_is_set_aside(machine, state, times, value):
     state.save("claims", value)
-    assert list(Claims(state, times.clock(), machine).ledger) == []
+    assert list(ClaimManager(state, times.clock(), machine).ledger) == []
     assert any(event.startswith("state.") for event, _ in state.warnings)
 
 
@@ -234,13 +234,13 @@ async def test_no_clock_makes_a_claim_longer_than_it_was_granted_for(machine, cl
     await claims.one(asked(ttl=60.0))
     times.now = 0.0
     again = SingleClaims(state, times.clock(), machine)
-    assert [again.left(claim) for claim in again.ledger] == [60.0]
+    assert [again.seconds_left(claim) for claim in again.ledger] == [60.0]
 
 
 async def test_a_claim_that_is_over_is_told_wherever_that_is_found(claims, times):
     await claims.one(asked("a", memory_mb=100))
     told = []
-    claims.changed = lambda _usage: told.append(claims.claimed_mb)
+    claims.on_usage_changed = lambda _usage: told.append(claims.claimed_mb)
     times.now = 60.0
     with capture_logs() as lines:
         await claims.one(asked("b", memory_mb=30))
@@ -256,13 +256,13 @@ async def test_what_became_of_claims_is_counted(claims, times):
     for name in "abc":
         await claims.one(asked(name, any_gpus=0, ttl=10.0))
     await claims.one(asked("a", ttl=10.0))
-    with pytest.raises(Denied):
+    with pytest.raises(ClaimDenied):
         await claims.one(asked("d"), lambda: "too little memory")
     await claims.release("a")
     await claims.release("nobody's")
     times.now = 10.0
     assert await claims.renew("b", None) is None
-    assert claims.outcomes == {"granted": 3, "denied": 1, "released": 1, "expired": 2}
+    assert claims.outcome_counts == {"granted": 3, "denied": 1, "released": 1, "expired": 2}
 
 
 @pytest.fixture
@@ -291,7 +291,7 @@ async def test_a_repeated_claim_holds_its_gpu_although_the_first_request_is_canc
         await begin(killed, claims.one, asked(any_gpus=1))
         await begin(others, claims.one, asked(any_gpus=1))
         killed.cancel_scope.cancel()
-    with pytest.raises(Denied):
+    with pytest.raises(ClaimDenied):
         await claims.one(asked("b", any_gpus=1))
 
 
@@ -313,7 +313,7 @@ async def test_a_renewal_that_waits_for_the_disk_does_not_undo_a_cancellation(cl
         await begin(others, claims.cancel, claims.ledger.get("a"))
         killed.cancel_scope.cancel()
     claim = claims.ledger.get("a")
-    assert (claim.is_cancelled, claims.left(claim), claim.ttl) == (True, 30.0, 100.0 if is_answered else 60.0)
+    assert (claim.is_cancelled, claims.seconds_left(claim), claim.ttl) == (True, 30.0, 100.0 if is_answered else 60.0)
 
 
 @pytest.mark.parametrize("stored", [*itertools.product([False, True], repeat=3)], ids=str)
@@ -342,7 +342,7 @@ async def test_of_overlapping_calls_the_last_answer_holds(claims, state, monkeyp
     # The third call begins after the answer to the first. A claim that was stored goes on without the disk.
     answered = stored[0] + stored[1] + (stored[2] or stored[0])
     assert (len(answers), list(claims.ledger)) == (answered, answers[-1:])
-    assert claims.outcomes["granted"] == any(stored)
+    assert claims.outcome_counts["granted"] == any(stored)
 
 
 @pytest.mark.parametrize("was_granted", [False, True])
@@ -360,8 +360,8 @@ async def test_fences_keep_growing_after_a_loss_of_power(tmp_path, times, machin
     state = StateDirectory(tmp_path / "new")
     claims = SingleClaims(state, times.clock(), machine)
     await claims.one(asked("a"))
-    older = state.file("claims").read_bytes()
+    older = state.file_path("claims").read_bytes()
     last = await claims.one(asked("b"))
-    state.file("claims").write_bytes(older if left == "an older file" else b"")
+    state.file_path("claims").write_bytes(older if left == "an older file" else b"")
     assert (await SingleClaims(state, times.clock("boot 2"), machine).one(asked("c"))).fence > last.fence
     state.close()

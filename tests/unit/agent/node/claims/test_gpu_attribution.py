@@ -3,8 +3,8 @@
 import attrs
 import pytest
 from shoal.agent.node.claims.claim import Claim
-from shoal.agent.node.claims.gpu_attribution import MemoryOwners
-from shoal.agent.node.gpus import Device
+from shoal.agent.node.claims.gpu_attribution import GpuMemoryAttribution
+from shoal.agent.node.gpus import GpuDevice
 from shoal.capabilities import DeviceGroup
 from shoal.capabilities.gpu_check import Condition, GpuUser
 from shoal.placement.resources.stock import unclaimed_use_mb
@@ -23,15 +23,17 @@ def process(pid, mb, uid=ANN, below=None, computes=True):
 
 class Card:
     def __init__(self, foreign_mb=0):
-        self.owners, self.foreign_mb = MemoryOwners(), foreign_mb
+        self.owners, self.foreign_mb = GpuMemoryAttribution(), foreign_mb
 
     def see(self, claims, *processes, unlisted=0, elsewhere=()):
         used = unlisted + sum(each.memory_mb or 0 for each in processes)
         group = DeviceGroup(kind="gpu", vram_mb=80_000)
         for claim in (*claims, *elsewhere):
-            self.owners.held_by(claim, 100 * claim.fence)
-        device = Device(0, group, used_mb=used, condition=Condition(processes=processes))
-        self.foreign_mb = self.owners.foreign(device, claims, self.foreign_mb, [*claims, *elsewhere]).memory_mb
+            self.owners.record_holder_pid(claim, 100 * claim.fence)
+        device = GpuDevice(0, group, used_mb=used, condition=Condition(processes=processes))
+        self.foreign_mb = self.owners.attribute_gpu_use(
+            device, claims, self.foreign_mb, [*claims, *elsewhere]
+        ).memory_mb
         return self.foreign_mb
 
 
@@ -89,23 +91,23 @@ def test_memory_on_a_gpu_that_a_job_was_not_given_is_charged_to_that_job(gpus):
         assert card.see([victim], process(2, mb, below=stray), elsewhere=[stray]) == mb
     assert [*card.owners.strays.values()] == [{2: stray.claim_id}]
     assert card.see([victim], process(2, 9000)) == 9000, "it has outlived its claim"
-    assert (card.owners.peak_mb(victim), card.owners.strayed(victim)) == (None, {})
-    assert (card.owners.peak_mb(stray), card.owners.strayed(stray)) == (20_000, {0: 20_000})
+    assert (card.owners.peak_mb(victim), card.owners.stray_mb_by_gpu(victim)) == (None, {})
+    assert (card.owners.peak_mb(stray), card.owners.stray_mb_by_gpu(stray)) == (20_000, {0: 20_000})
 
 
 def test_a_job_may_use_a_gpu_that_its_user_holds_by_hand_and_may_draw_anywhere():
     card, job = Card(), attrs.evolve(B, gpus=[])
     assert card.see([A], process(2, 20_000, below=job), elsewhere=[job]) == 0
     card.see([], process(3, 30, below=job, computes=False), elsewhere=[job])
-    assert card.owners.strayed(job) == {}
+    assert card.owners.stray_mb_by_gpu(job) == {}
 
 
 @pytest.mark.parametrize(("is_own", "desktop_mb"), [(True, 1700), (False, 0)])
 def test_under_wsl_the_desktop_stays_known_beside_a_claim_s_process(is_own, desktop_mb):
     """Otherwise the GPU would look busy even after an eviction."""
-    owners, claims = MemoryOwners(), [A] if is_own else []
-    owners.held_by(A, 100)
+    owners, claims = GpuMemoryAttribution(), [A] if is_own else []
+    owners.record_holder_pid(A, 100)
     condition = Condition(processes=(process(1, None, below=A),), has_display=True)
-    device = Device(0, DeviceGroup(kind="gpu", vram_mb=80_000), used_mb=7700, condition=condition)
-    owners.foreign(attrs.evolve(device, used_mb=1700, condition=Condition(has_display=True)), [], 0)
-    assert owners.foreign(device, claims, 1700).graphics_mb == desktop_mb
+    device = GpuDevice(0, DeviceGroup(kind="gpu", vram_mb=80_000), used_mb=7700, condition=condition)
+    owners.attribute_gpu_use(attrs.evolve(device, used_mb=1700, condition=Condition(has_display=True)), [], 0)
+    assert owners.attribute_gpu_use(device, claims, 1700).graphics_mb == desktop_mb

@@ -1,8 +1,8 @@
 """Kills the agent at every step of every change: a GPU never has two owners, and is free when its claim expires."""
 
 import pytest
-from shoal.agent.node.claims.claim import ClaimRequest, Denied
-from shoal.agent.node.claims.claim_manager import Claims
+from shoal.agent.node.claims.claim import ClaimDenied, ClaimRequest
+from shoal.agent.node.claims.claim_manager import ClaimManager
 from shoal.agent.node.clock import Clock
 from shoal.agent.node.state.directory import StateDirectory
 from shoal.placement import Demand
@@ -37,7 +37,7 @@ class Machine:
 
     def start(self):
         self.kill = ""
-        self.claims = Claims(
+        self.claims = ClaimManager(
             self.state, Clock(lambda: 1e9 + self.now, lambda: self.now, boot=lambda: "boot"), self.hardware
         )
 
@@ -45,8 +45,8 @@ class Machine:
         """Returns the GPU that the client is granted, or () when it gets none."""
         try:
             asked = ClaimRequest(claim_id=claim_id, holder="n1", uid=0, demand=Demand(gpu_milli=1000), ttl=TTL)
-            return (await self.claims.claim([asked]))[0].gpus
-        except (Denied, Killed):
+            return (await self.claims.grant_claims([asked]))[0].gpus
+        except (ClaimDenied, Killed):
             return ()
 
 

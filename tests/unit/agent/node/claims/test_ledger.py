@@ -2,10 +2,10 @@ import attrs
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from shoal.agent.node.claims.accounting import Accounting, Measured, Offer
-from shoal.agent.node.claims.claim import HOLD_SECONDS, Claim, ClaimConflict, ClaimRequest, Denied
-from shoal.agent.node.claims.ledger import Ledger
-from shoal.agent.node.gpus import Device, devices_in
+from shoal.agent.node.claims.accounting import CapacitySettings, NodeMeasurement, ResourceAccounting
+from shoal.agent.node.claims.claim import HOLD_SECONDS, Claim, ClaimConflict, ClaimDenied, ClaimRequest
+from shoal.agent.node.claims.ledger import ClaimLedger
+from shoal.agent.node.gpus import GpuDevice, expand_gpu_groups
 from shoal.capabilities import NodeCapabilities, parse_requirement
 from shoal.capabilities.values.devices import DeviceGroup
 from shoal.placement import Demand
@@ -21,18 +21,18 @@ def asked(claim_id="a", memory_mb=0, any_gpus=0, gpus=(), **fields):
 
 
 def gpus(count):
-    return devices_in([DeviceGroup(kind="gpu", count=count)])
+    return expand_gpu_groups([DeviceGroup(kind="gpu", count=count)])
 
 
-class BookedLedger(Ledger):
+class BookedLedger(ClaimLedger):
     def grant(self, request, devices, now):
-        accounting = Accounting(Offer())
+        accounting = ResourceAccounting(CapacitySettings())
         record = NodeCapabilities({}, [device.group for device in devices])
-        accounting.update(self if devices else Ledger(), Measured(record, None, devices))
-        return super().grant([request], accounting.stock, accounting.measured, now)[0]
+        accounting.update(self if devices else ClaimLedger(), NodeMeasurement(record, None, devices))
+        return super().grant([request], accounting.stock, accounting.measurement, now)[0]
 
     def expire(self, now):
-        return tuple(self.release(claim.claim_id) for claim in iter(lambda: self.first_over(now), None))
+        return tuple(self.release(claim.claim_id) for claim in iter(lambda: self.first_due_claim(now), None))
 
     @property
     def gpus(self):
@@ -48,11 +48,11 @@ def test_a_new_kind_of_sum_is_booked_without_a_change_to_the_ledger(ledger):
     class WithDisk(Demand):
         sums = (("disk", 7),)
 
-    request, node = asked(demand=WithDisk()), Measured(NodeCapabilities())
-    (claim,) = Ledger.grant(ledger, [request], Stock({"disk": Pool(10)}), node, 0.0)
-    accounting = Accounting(Offer())
-    accounting.update(Ledger([Claim.from_plain(claim.to_plain())]), node)
-    assert (accounting.usage.claimed, ledger.known(request)) == ((("disk", 7),), claim)
+    request, node = asked(demand=WithDisk()), NodeMeasurement(NodeCapabilities())
+    (claim,) = ClaimLedger.grant(ledger, [request], Stock({"disk": Pool(10)}), node, 0.0)
+    accounting = ResourceAccounting(CapacitySettings())
+    accounting.update(ClaimLedger([Claim.from_plain(claim.to_plain())]), node)
+    assert (accounting.usage.claimed, ledger.find_existing_claim(request)) == ((("disk", 7),), claim)
 
 
 def test_what_is_granted_is_reserved_until_it_ends(ledger):
@@ -61,13 +61,13 @@ def test_what_is_granted_is_reserved_until_it_ends(ledger):
     assert (first.gpus, second.gpus, ledger.claimed_mb, ledger.gpus) == ((0,), (1,), 1500, {0, 1})
     assert second.fence > first.fence
     assert [claim.claim_id for claim in ledger] == ["a", "b"]
-    assert ledger.next_end == 60.0
+    assert ledger.next_action_at == 60.0
     assert ledger.expire(59.9) == ()
     assert ledger.expire(60.0) == (first,)
     assert (ledger.claimed_mb, ledger.gpus) == (500, {1})
     assert ledger.release("b") == second
     assert ledger.release("b") is None
-    assert (len(ledger), ledger.next_end) == (0, float("inf"))
+    assert (len(ledger), ledger.next_action_at) == (0, float("inf"))
 
 
 @pytest.mark.parametrize(
@@ -80,14 +80,14 @@ def test_what_is_granted_is_reserved_until_it_ends(ledger):
 )
 def test_a_gpu_is_granted_once(ledger, wanted, why):
     ledger.grant(asked("a", gpus=(0,)), gpus(2), 0.0)
-    with pytest.raises(Denied, match=why):
+    with pytest.raises(ClaimDenied, match=why):
         ledger.grant(asked("b", **wanted), gpus(2), 0.0)
     assert len(ledger) == 1
 
 
 def cards(**vram_mb):
     groups = {name: DeviceGroup(kind="gpu", vendor="nvidia", vram_mb=mb) for name, mb in vram_mb.items()}
-    return [Device(index, group, f"GPU-{name}") for index, (name, group) in enumerate(groups.items())]
+    return [GpuDevice(index, group, f"GPU-{name}") for index, (name, group) in enumerate(groups.items())]
 
 
 MIXED = cards(a=81920, b=15360, c=24576)
@@ -104,20 +104,24 @@ def test_the_smallest_gpus_that_suit_the_requirement_are_taken(ledger, requireme
 
 
 def test_gpus_that_do_not_suit_are_not_taken(ledger):
-    with pytest.raises(Denied, match="not enough GPUs: 2 requested, 1 of 1 suitable free"):
+    with pytest.raises(ClaimDenied, match="not enough GPUs: 2 requested, 1 of 1 suitable free"):
         ledger.grant(asked(any_gpus=2, requirement=parse_requirement("gpu[vram_mb>=40GiB]")), MIXED, 0.0)
 
 
 def test_a_gpu_that_has_another_index_by_now_is_the_same_by_its_uuid(ledger):
     claim = ledger.grant(asked("a", gpus=("GPU-b",)), MIXED, 0.0)
-    assert ledger.known(asked("a", gpus=("GPU-b",))) == ledger.known(asked("a", gpus=(1,))) == claim
+    assert (
+        ledger.find_existing_claim(asked("a", gpus=("GPU-b",)))
+        == ledger.find_existing_claim(asked("a", gpus=(1,)))
+        == claim
+    )
     # GPU 0 failed, and the agent was restarted, so the other GPUs have new indexes.
     after = cards(b=15360, c=24576)
     for same in (0, "GPU-b"):
-        with pytest.raises(Denied, match="GPU 0 is held"):
+        with pytest.raises(ClaimDenied, match="GPU 0 is held"):
             ledger.grant(asked("b", gpus=(same,)), after, 0.0)
     assert ledger.grant(asked("b", any_gpus=1), after, 0.0).uuids == ("GPU-c",)
-    with pytest.raises(Denied, match="named twice"):
+    with pytest.raises(ClaimDenied, match="named twice"):
         ledger.grant(asked("c", gpus=(0, "GPU-a")), MIXED, 0.0)
 
 
@@ -125,18 +129,18 @@ def test_a_gpu_can_be_named_by_its_uuid_as_tables_shorten_it(ledger):
     machine = cards(**{"0123abcd-1111": 24576, "0123abcd-3333": 24576, "0123abce-2222": 24576})
     request = asked("a", gpus=("GPU-0123abce",))
     claim = ledger.grant(request, machine, 0.0)
-    assert (claim.uuids, ledger.known(request)) == (("GPU-0123abce-2222",), claim)
-    with pytest.raises(Denied, match="there is no GPU"):  # two cards begin so
+    assert (claim.uuids, ledger.find_existing_claim(request)) == (("GPU-0123abce-2222",), claim)
+    with pytest.raises(ClaimDenied, match="there is no GPU"):  # two cards begin so
         ledger.grant(asked("b", gpus=("GPU-0123abcd",)), machine, 0.0)
     assert ledger.grant(asked("b", gpus=("GPU-0123abcd-3",)), machine, 0.0).gpus == (1,)
-    with pytest.raises(Denied, match="there is no GPU"):
+    with pytest.raises(ClaimDenied, match="there is no GPU"):
         ledger.grant(asked("c", gpus=("GPU-0",)), machine[:1], 0.0)
 
 
 def test_the_same_again_is_the_same_and_another_thing_a_conflict(ledger):
     claim = ledger.grant(asked("a", memory_mb=100, any_gpus=1), gpus(2), 0.0)
-    assert ledger.known(asked("a", memory_mb=100, any_gpus=1)) == claim
-    assert ledger.known(asked("b")) is None
+    assert ledger.find_existing_claim(asked("a", memory_mb=100, any_gpus=1)) == claim
+    assert ledger.find_existing_claim(asked("b")) is None
     for other in (
         {"memory_mb": 200, "any_gpus": 1},
         {"memory_mb": 100, "any_gpus": 2},
@@ -145,7 +149,7 @@ def test_the_same_again_is_the_same_and_another_thing_a_conflict(ledger):
         {"memory_mb": 100, "any_gpus": 1, "holder": "n2"},
     ):
         with pytest.raises(ClaimConflict):
-            ledger.known(asked("a", **other))
+            ledger.find_existing_claim(asked("a", **other))
 
 
 def test_a_hold_is_short_until_it_is_renewed(ledger):
@@ -160,8 +164,8 @@ def test_a_hold_is_short_until_it_is_renewed(ledger):
 
 def test_a_renewal_without_a_time_is_bounded_and_ends_no_claim_earlier(ledger):
     ledger.grant(asked("a", ttl=600.0), (), 0.0)
-    assert ledger.renew("a", None, 10.0, longest=100.0).expires_at == 600.0
-    assert ledger.renew("a", None, 550.0, longest=100.0).expires_at == 650.0
+    assert ledger.renew("a", None, 10.0, max_ttl=100.0).expires_at == 600.0
+    assert ledger.renew("a", None, 550.0, max_ttl=100.0).expires_at == 650.0
     assert ledger.renew("a", None, 560.0).expires_at == 1160.0
 
 
@@ -170,7 +174,7 @@ def test_a_user_of_several_nodes_cannot_fill_the_ledger(ledger):
     for node in range(5):
         for number in range(MAX_CLAIMS >> (node + 1)):
             ledger.grant(asked(f"a{node}-{number}", holder=f"n{node}"), (), 0.0)
-        with pytest.raises(Denied, match=f"the remaining {MAX_CLAIMS >> (node + 1)} are left for other users"):
+        with pytest.raises(ClaimDenied, match=f"the remaining {MAX_CLAIMS >> (node + 1)} are left for other users"):
             ledger.grant(asked("more", holder=f"n{node}"), (), 0.0)
     ledger.grant(asked("b", uid=1001), (), 0.0)
 
@@ -178,7 +182,7 @@ def test_a_user_of_several_nodes_cannot_fill_the_ledger(ledger):
 def test_the_ledger_has_a_size_limit(ledger):
     for number in range(MAX_CLAIMS):
         ledger.grant(asked(f"a{number}", uid=number), (), 0.0)
-    with pytest.raises(Denied, match="which is the limit"):
+    with pytest.raises(ClaimDenied, match="which is the limit"):
         ledger.grant(asked("last", uid=-1), (), 0.0)
     ledger.release("a0")
     ledger.grant(asked("again", uid=0), (), 0.0)
@@ -186,11 +190,11 @@ def test_the_ledger_has_a_size_limit(ledger):
 
 def test_what_could_not_be_stored_is_taken_back(ledger):
     claim = ledger.grant(asked("a", gpus=(0,)), gpus(1), 0.0)
-    ledger.take_back(claim, None)
+    ledger.roll_back(claim, None)
     assert (len(ledger), ledger.gpus) == (0, set())
     claim = ledger.grant(asked("a"), gpus(1), 0.0)
     renewed = ledger.renew("a", 500.0, 1.0)
-    ledger.take_back(renewed, claim)
+    ledger.roll_back(renewed, claim)
     assert ledger.get("a") == claim
 
 
@@ -198,8 +202,8 @@ def test_a_grant_that_has_ended_is_not_taken_for_a_later_one_with_its_id(ledger)
     first = ledger.grant(asked("a"), (), 0.0)
     ledger.release("a")
     second = ledger.grant(asked("a"), (), 0.0)
-    assert (ledger.has(first), ledger.has(second)) == (False, True)
-    assert not ledger.take_back(first, None)
+    assert (ledger.is_active(first), ledger.is_active(second)) == (False, True)
+    assert not ledger.roll_back(first, None)
     assert ledger.get("a") == second
 
 
@@ -225,7 +229,7 @@ def test_no_gpu_is_ever_held_twice_and_fences_only_grow(steps):
                 claim = ledger.grant(
                     asked(claim_id, any_gpus=0 if named else any_gpus, gpus=tuple(named), ttl=20.0), gpus(4), now
                 )
-            except Denied:
+            except ClaimDenied:
                 continue
             assert claim.fence > fences[-1]
             fences.append(claim.fence)

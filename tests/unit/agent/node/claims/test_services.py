@@ -5,14 +5,14 @@ import itertools
 
 import attrs
 import pytest
-from shoal.agent.node.claims.claim import ClaimRequest, Denied
-from shoal.agent.node.claims.claim_manager import Claims
+from shoal.agent.node.claims.claim import ClaimDenied, ClaimRequest
+from shoal.agent.node.claims.claim_manager import ClaimManager
 from shoal.agent.node.claims.permanent_workers import SHUTDOWN_SECONDS
 from shoal.agent.node.claims.queue_messages import WaitGroupSummary
 from shoal.agent.node.claims.services import BOOT_KEEP_SECONDS, FORGET_SECONDS, KEEP_SECONDS, YOUNG_SECONDS
 from shoal.agent.node.clock import Clock
 from shoal.agent.node.runtime_section import MAX_LABELS, RuntimesPayload
-from shoal.agent.node.runtimes import Runtimes
+from shoal.agent.node.runtimes import RuntimeRegistry
 from shoal.agent.node.state.directory import StateDirectory
 from shoal.placement import Demand, NodeRecord
 from shoal.placement.index.workers import build_worker_listing
@@ -32,13 +32,13 @@ class Box:
         self.boot()
 
     def boot(self, boot_id="boot"):
-        self.claims = Claims(self.state, Clock(lambda: self.now, lambda: self.now, lambda: boot_id), self.machine)
+        self.claims = ClaimManager(self.state, Clock(lambda: self.now, lambda: self.now, lambda: boot_id), self.machine)
         self.claims.wait_queue.services.list_workers = self._listing
-        self.claims.troubled = lambda troubles: setattr(self, "troubles", list(troubles.values()))
+        self.claims.on_replacements_needed = lambda troubles: setattr(self, "troubles", list(troubles.values()))
 
     async def look(self):
         """Does what the agent does every few seconds."""
-        await self.claims._lasting.note(self.claims.wait_queue.services.lasting_on_gpus())
+        await self.claims._permanent_workers.save_if_changed(self.claims.wait_queue.services.permanent_gpu_workers())
 
     def reboot(self):
         self.supervisors = []
@@ -64,11 +64,11 @@ class Box:
         return ClaimRequest(claim_id=f"c{next(self._ids)}", holder="n", uid=len(user), user=user, worker=worker, **more)
 
     async def start(self, **asked):
-        return (await self.claims.claim([self.request(**asked)]))[0]
+        return (await self.claims.grant_claims([self.request(**asked)]))[0]
 
     async def serve(self, loads=0, **asked):
         claim = await self.start(**asked)
-        self.after(loads).claims.published(claim, published(), is_ready=True)
+        self.after(loads).claims.record_published_worker(claim, published(), is_ready=True)
         return self.claims.ledger.get(claim.claim_id)
 
     async def end(self, claim, *, cancel=False):
@@ -78,7 +78,7 @@ class Box:
 
     def wait(self, gpus=1):
         summary = WaitGroupSummary(reserves=1, stamp=self.now, lease=1e6)
-        return self.claims.wait(self.request(gpus, "robert", "", ticket="t", wait_group=summary), summary)
+        return self.claims.put_ticket(self.request(gpus, "robert", "", ticket="t", wait_group=summary), summary)
 
 
 @pytest.fixture
@@ -89,7 +89,7 @@ def box(machine_with):
 @pytest.mark.parametrize("other", [{"user": "robert"}, {"worker": "embed"}, {"worker": "", "note": "x", "time_s": 1}])
 async def test_only_the_replacement_gets_the_room_of_a_crashed_worker(box, other):
     await box.end(await box.serve())
-    with pytest.raises(Denied, match="replacement of the worker chat of ann"):
+    with pytest.raises(ClaimDenied, match="replacement of the worker chat of ann"):
         await box.start(**other)
     assert not box.wait().grantable
     assert (await box.start(note="another note")).gpus == (0,)
@@ -97,7 +97,7 @@ async def test_only_the_replacement_gets_the_room_of_a_crashed_worker(box, other
 
 async def test_a_replacement_that_names_no_worker_is_known_by_its_request(box):
     await box.end(await box.serve(worker=""))
-    with pytest.raises(Denied):
+    with pytest.raises(ClaimDenied):
         await box.start(worker="", gpus=0.5)
     assert await box.start(worker="")
 
@@ -175,7 +175,7 @@ async def test_a_replacement_takes_nothing_else_from_a_reservation(machine_with)
     worker = await box.serve(time_s=1000)
     box.wait(gpus=2)
     await box.end(worker)
-    with pytest.raises(Denied, match="robert waits"):
+    with pytest.raises(ClaimDenied, match="robert waits"):
         await box.start(gpus=2)
     assert (await box.start(time_s=2000)).gpus == worker.gpus
     assert box.kept == (1,)
@@ -207,7 +207,7 @@ async def test_a_gpu_is_blamed_for_a_young_death_and_a_hang(machine_with, life, 
     box = Box(machine_with(2))
     worker = await box.serve()
     if how == "hang":
-        box.claims.published(worker, published(labels={"shoal.health": "silent"}), is_ready=False)
+        box.claims.record_published_worker(worker, published(labels={"shoal.health": "silent"}), is_ready=False)
     await box.after(life).end(worker, cancel=how != "crash")
     assert (await box.start()).gpus == (next_gpu,)
     assert not box.kept
@@ -221,7 +221,7 @@ async def test_a_worker_is_near_its_limit_by_its_load_time_until_extended(machin
     box.boot()
     assert box.after(near - loads - 1).troubles == []
     assert box.after(1).troubles == ["time"]
-    await box.claims.extend(attrs.evolve(worker, time_s=2 * limit, limit_at=worker.limit_at + limit))
+    await box.claims.extend_time_limit(attrs.evolve(worker, time_s=2 * limit, limit_at=worker.limit_at + limit))
     assert box.troubles == []
     box.state.close()
 
@@ -240,10 +240,10 @@ async def test_a_worker_is_in_trouble_while_its_own_gpu_is_faulty(machine_with):
 @pytest.mark.parametrize(("labels", "shown"), [(1, "gpu"), (MAX_LABELS, None)])
 def test_trouble_is_a_label_that_never_costs_the_row(labels, shown):
     sections = []
-    runtimes = Runtimes(sections.append)
-    runtimes.published(published(claim_id="c", labels={f"k{number}": 1 for number in range(labels)}))
-    runtimes.troubled({"c": "gpu"})
-    runtimes.troubled({})
+    runtimes = RuntimeRegistry(sections.append)
+    runtimes.register(published(claim_id="c", labels={f"k{number}": 1 for number in range(labels)}))
+    runtimes.set_replacement_reasons({"c": "gpu"})
+    runtimes.set_replacement_reasons({})
     rows = [RuntimesPayload.decode(section).runtimes[0] for section in sections]
     assert [row.labels.get("shoal.trouble") for row in rows] == [None, shown, None]
 

@@ -11,8 +11,8 @@ import pytest
 import trio
 from shoal.agent.errors import StateUnusable
 from shoal.agent.node.claims import store
-from shoal.agent.node.claims.claim import ClaimRequest, Denied
-from shoal.agent.node.claims.claim_manager import Claims
+from shoal.agent.node.claims.claim import ClaimDenied, ClaimRequest
+from shoal.agent.node.claims.claim_manager import ClaimManager
 from shoal.agent.node.clock import Clock
 from shoal.agent.node.state.directory import StateDirectory
 from shoal.placement import Demand
@@ -27,7 +27,7 @@ def state(tmp_path):
 
 @pytest.fixture
 def start(state, machine_with):
-    return lambda boot="boot": Claims(state, Clock(lambda: 1e9, lambda: 0.0, lambda: boot), machine_with(2))
+    return lambda boot="boot": ClaimManager(state, Clock(lambda: 1e9, lambda: 0.0, lambda: boot), machine_with(2))
 
 
 @pytest.fixture
@@ -38,7 +38,7 @@ def log(state):
 async def grant(claims, *ids, gpu_milli=0):
     demand = Demand(memory_mb=1, gpu_milli=gpu_milli)
     for claim_id in ids:
-        await claims.claim([ClaimRequest(claim_id=claim_id, holder="n1", uid=0, ttl=60.0, demand=demand)])
+        await claims.grant_claims([ClaimRequest(claim_id=claim_id, holder="n1", uid=0, ttl=60.0, demand=demand)])
 
 
 def refuse(*_):
@@ -61,7 +61,7 @@ async def test_a_restart_after_any_change_finds_the_same_ledger(start, seed):
         if action < 3:
             try:
                 await grant(claims, claim_id, gpu_milli=chance.choice((0, 500, 1000)))
-            except Denied:
+            except ClaimDenied:
                 continue
         elif action < 5:
             await claims.release(claim_id)
@@ -75,7 +75,7 @@ async def test_a_restart_after_any_change_finds_the_same_ledger(start, seed):
 async def test_a_repeated_release_is_known_after_a_restart(start):
     await grant(claims := start(), *"ab")
     await claims.release("b")
-    assert "b" in start().ended
+    assert "b" in start().ended_ids
 
 
 async def test_the_whole_ledger_is_written_soon_and_at_the_end(start, state, log, nursery, monkeypatch):
@@ -133,14 +133,14 @@ async def test_a_log_that_is_lost_as_a_whole_is_reported(start, state, log, dama
 @pytest.mark.parametrize("damaged", ["claims.json", "claims.changes"])
 async def test_a_loss_of_claims_pauses_grants_once_unless_the_machine_was_rebooted(state, machine_with, damaged):
     def start(wall, uptime, boot="boot"):
-        return Claims(state, Clock(lambda: wall, lambda: uptime, lambda: boot), machine_with(2))
+        return ClaimManager(state, Clock(lambda: wall, lambda: uptime, lambda: boot), machine_with(2))
 
     now = time.time()
     await grant(start(now, 1000.0), *"abc")
     assert not start(now, 1000.0).paused_until
     os.truncate(state.path / damaged, 30)
     paused = start(now + 10, 1010.0)
-    assert paused.paused_until == pytest.approx(now + 10 + store.PAUSE_SECONDS)
+    assert paused.paused_until == pytest.approx(now + 10 + store.GRANT_PAUSE_SECONDS)
     paused.close()
     assert start(now + 30, 1030.0).paused_until == pytest.approx(paused.paused_until, abs=0.01)
     os.truncate(state.path / damaged, 30)
@@ -164,7 +164,7 @@ async def test_a_full_disk_ends_no_claim_that_is_renewed(start, state, monkeypat
         with pytest.raises(StateUnusable):
             await grant(claims, "b")
     claims.close()
-    assert [again.left(claim) for again in (claims, start()) for claim in again.ledger] == [500.0, 500.0]
+    assert [again.seconds_left(claim) for again in (claims, start()) for claim in again.ledger] == [500.0, 500.0]
 
 
 async def test_the_log_ends_with_a_reboot(start, state, log):
@@ -205,7 +205,7 @@ async def test_a_line_that_the_disk_cuts_off_grants_nothing(start, state, monkey
 
 async def test_after_a_stall_of_the_disk_threads_append(start, state, monkeypatch):
     monkeypatch.setattr(store, "_STALL_SECONDS", -1)
-    monkeypatch.setattr(store, "_preemptions", int)
+    monkeypatch.setattr(store, "_preemption_count", int)
     await grant(claims := start(), *"ab")
     append, threads = state.append_change, []
     monkeypatch.setattr(state, "append_change", lambda *line: threads.append(threading.get_ident()) or append(*line))
@@ -218,7 +218,7 @@ async def test_after_a_stall_of_the_disk_threads_append(start, state, monkeypatc
 
 async def test_a_busy_cpu_is_not_taken_for_a_stall_of_the_disk(start, monkeypatch):
     monkeypatch.setattr(store, "_STALL_SECONDS", -1)
-    monkeypatch.setattr(store, "_preemptions", itertools.count().__next__)
+    monkeypatch.setattr(store, "_preemption_count", itertools.count().__next__)
     await grant(claims := start(), *"ab")
     monkeypatch.delattr(trio.to_thread, "run_sync")
     await grant(claims, "c")
@@ -228,10 +228,10 @@ async def test_a_busy_cpu_is_not_taken_for_a_stall_of_the_disk(start, monkeypatc
 async def test_a_large_ledger_is_written_whole_less_often(start, state, monkeypatch):
     monkeypatch.setattr(store, "_WHOLE_SECONDS", 100)
     await grant(claims := start(), *"ab")
-    await claims._store.catch_up()
+    await claims._store.rewrite_if_due()
     assert in_file(state) == "a"
     monkeypatch.setattr(store, "_WHOLE_SECONDS", 0)
-    await claims._store.catch_up()
+    await claims._store.rewrite_if_due()
     assert in_file(state) == "ab"
 
 
@@ -250,12 +250,12 @@ async def test_renewals_that_waited_for_a_thread_go_on_together(start):
             turns += 1
             await trio.lowlevel.checkpoint()
     assert turns <= 3
-    assert {claims.left(claim) for claim in start().ledger} == {500.0}
+    assert {claims.seconds_left(claim) for claim in start().ledger} == {500.0}
 
 
 async def test_a_change_whose_write_was_cancelled_is_stored_with_the_next(start, monkeypatch):
     monkeypatch.setattr(store, "_STALL_SECONDS", -1)
-    monkeypatch.setattr(store, "_preemptions", int)
+    monkeypatch.setattr(store, "_preemption_count", int)
     await grant(claims := start(), *"ab")
 
     async def cancelled(*_, **__):

@@ -29,7 +29,7 @@ class Cluster:
         node = BlockingKeys(KeyRing.of(keys or (OLD,)), "shoal", Random(number), state=state)
         node.connect(here=lambda: bytes([number]) * 16, members=self.members, publish=publish)
         self.nodes[number], self.states[number] = node, State.ALIVE
-        node.announce()
+        node.publish_report()
         return node
 
     def members(self):
@@ -55,14 +55,14 @@ class Cluster:
                 if self.states[number] is State.ALIVE:
                     for member in list(self.members()):
                         node.on_report(member)
-                    node.reconsider()
-                    node.announce()
+                    node.recheck_refused_documents()
+                    node.publish_report()
 
     def rings(self):
         """Returns the key ring of each node, after all sections have spread and removed keys have expired."""
         self.spread()
         for node in self.nodes.values():
-            node.drop()
+            node.drop_removed_keys()
         self.spread()
         return [node.ring.keys for node in self.nodes.values()]
 

@@ -12,7 +12,7 @@ FIRST = b"\1" * 32
 class Memory(dict):
     """A state directory without a disk."""
 
-    exposed = ()
+    exposed_names = ()
     load, save = dict.get, dict.__setitem__
 
 
@@ -70,7 +70,7 @@ class Operator:
             cluster.nodes[absent].install(text, everywhere=False)
         assert {ring[0] for ring in cluster.rings()} == {self.key}
         node = self.any_node()
-        for old in [key.id for key in node.facts().keys if key.id != new]:
+        for old in [key.id for key in node.coverage().keys if key.id != new]:
             node.remove(old)
             cluster.spread()
         assert set(cluster.rings()) == {(self.key,)}
@@ -82,7 +82,7 @@ def test_every_rotation_ends(cluster, seed):
     for _ in range(3):
         operator.rotate(by_hand=operator.chance.random() < 0.4)
         operator.chores()
-        assert [why for node in cluster.nodes.values() for why in node.refused.values()] == []
+        assert [why for node in cluster.nodes.values() for why in node.refused_documents.values()] == []
 
 
 def test_a_sent_key_reaches_an_absent_node_although_it_was_first_written_into_a_key_file(cluster):

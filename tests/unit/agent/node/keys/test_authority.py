@@ -7,16 +7,16 @@ import pytest
 import trio
 from shoal.agent.errors import Refused
 from shoal.agent.node.keys.authority import (
-    EPOCH_STEP,
     LASTING_CHECKS,
+    MAX_EPOCH_STEP,
     DocumentVerdict,
-    Witnesses,
-    ahead,
-    judge,
+    EpochWitnesses,
+    epoch_distance,
+    judge_document,
     next_epoch,
-    prove,
+    with_proof,
 )
-from shoal.agent.node.keys.document import EPOCH_LIMIT, Document, KeyReport
+from shoal.agent.node.keys.document import EPOCH_LIMIT, KeyDocument, KeyReport
 from shoal.agent.node.keys.key_manager import KeyManager
 from shoal.agent.node.keys.store import MAX_REMEMBERED, StoredKeys
 from shoal.gossip import State, key_id, key_text
@@ -28,14 +28,14 @@ LAST = EPOCH_LIMIT - 1
 
 
 def document(epoch=1, ids=(OLD,), carried=(), removed=(), *, key=OLD):
-    made = Document(
+    made = KeyDocument(
         epoch=epoch,
         issuer=b"\6" * 16,
         ids=tuple(map(key_id, ids)),
         carried=carried,
         removed=tuple(map(key_id, removed)),
     )
-    return made if key is None else prove(made, key)
+    return made if key is None else with_proof(made, key)
 
 
 def held(epoch=1, **changes):
@@ -44,32 +44,32 @@ def held(epoch=1, **changes):
 
 def test_epochs_wrap_around():
     assert [next_epoch(0), next_epoch(1), next_epoch(LAST - 1), next_epoch(LAST)] == [1, 2, LAST, 1]
-    assert ahead(1, LAST) == 1
-    assert ahead(LAST, 1) > EPOCH_LIMIT // 2
+    assert epoch_distance(1, LAST) == 1
+    assert epoch_distance(LAST, 1) > EPOCH_LIMIT // 2
     for epoch in (1, LAST - 1, LAST):
-        assert judge(document(next_epoch(epoch)), held(epoch), [OLD], []) is DocumentVerdict.FOLLOW
+        assert judge_document(document(next_epoch(epoch)), held(epoch), [OLD], []) is DocumentVerdict.FOLLOW
         earlier = DocumentVerdict.FAR if epoch == LAST else DocumentVerdict.KNOWN
-        assert judge(document(epoch), held(next_epoch(epoch)), [OLD], []) is earlier
+        assert judge_document(document(epoch), held(next_epoch(epoch)), [OLD], []) is earlier
 
 
 @pytest.mark.parametrize("start", [1, 1000, LAST - 3, LAST])
-@pytest.mark.parametrize("step", [EPOCH_STEP + 1, 10**6, EPOCH_LIMIT // 2 - 1])
+@pytest.mark.parametrize("step", [MAX_EPOCH_STEP + 1, 10**6, EPOCH_LIMIT // 2 - 1])
 def test_an_epoch_far_ahead_is_refused(start, step):
     epoch = (start + step - 1) % LAST + 1
-    assert judge(document(epoch), held(start), [OLD], []) is DocumentVerdict.FAR
+    assert judge_document(document(epoch), held(start), [OLD], []) is DocumentVerdict.FAR
 
 
 @pytest.mark.parametrize(
     ("epoch", "seeds", "members", "follows"),
     [
         (5, [], [], True),
-        (EPOCH_STEP, [0], [0, 0, EPOCH_STEP], True),
+        (MAX_EPOCH_STEP, [0], [0, 0, MAX_EPOCH_STEP], True),
         (700, [], [0, 700, 700, 699], True),
         (700, [700], [0, 0, 0, 700], True),
         (700, [3], [0, 3, 700, 700, 700], True),
         (LAST, [LAST], [0, 0, 0, LAST, LAST], True),
         (2, [LAST], [0, LAST, 2], True),
-        (EPOCH_STEP + 1, [], [0, EPOCH_STEP + 1], False),
+        (MAX_EPOCH_STEP + 1, [], [0, MAX_EPOCH_STEP + 1], False),
         (700, [0], [0, 0, 0, 700], False),
         (5, [700], [0, 0, 0, 5, 700], False),
         (LAST, [], [700, 700, LAST], False),
@@ -77,17 +77,17 @@ def test_an_epoch_far_ahead_is_refused(start, step):
     ],
 )
 def test_a_node_without_a_document_believes_its_seeds_and_the_majority(epoch, seeds, members, follows):
-    witnesses = Witnesses()
+    witnesses = EpochWitnesses()
     for _ in range(LASTING_CHECKS):
-        witnesses.check(dict(enumerate(seeds)), members)
-    verdict = judge(document(epoch), StoredKeys(), [OLD], witnesses.trusted_epochs())
+        witnesses.count_reported_epochs(dict(enumerate(seeds)), members)
+    verdict = judge_document(document(epoch), StoredKeys(), [OLD], witnesses.trusted_epochs())
     assert verdict is (DocumentVerdict.FOLLOW if follows else DocumentVerdict.FAR)
 
 
 def test_a_proof_is_of_every_field_and_under_a_key_that_is_held():
     good = document(2, (NEW, OLD), (NEW,))
-    assert judge(good, held(), [OLD], []) is DocumentVerdict.FOLLOW
-    assert judge(good, held(), [NEW], []) is DocumentVerdict.UNPROVEN
+    assert judge_document(good, held(), [OLD], []) is DocumentVerdict.FOLLOW
+    assert judge_document(good, held(), [NEW], []) is DocumentVerdict.UNPROVEN
     for change in (
         {"epoch": 3},
         {"issuer": b"\7" * 16},
@@ -95,13 +95,13 @@ def test_a_proof_is_of_every_field_and_under_a_key_that_is_held():
         {"carried": ()},
         {"target": "aabbccdd"},
     ):
-        assert judge(attrs.evolve(good, **change), held(), [OLD], []) is DocumentVerdict.UNPROVEN, change
+        assert judge_document(attrs.evolve(good, **change), held(), [OLD], []) is DocumentVerdict.UNPROVEN, change
 
 
 def test_agents_that_send_no_proof_are_followed_until_a_key_of_a_higher_rank_rules():
     plain = document(2, key=None)
-    assert judge(plain, held(), [OLD], []) is DocumentVerdict.FOLLOW
-    assert judge(plain, held(authority=1), [OLD], []) is DocumentVerdict.OUTRANKED
+    assert judge_document(plain, held(), [OLD], []) is DocumentVerdict.FOLLOW
+    assert judge_document(plain, held(authority=1), [OLD], []) is DocumentVerdict.OUTRANKED
 
 
 def forged(cluster, epoch, ids, carried=(), removed=(), *, key=OLD):
@@ -197,17 +197,17 @@ def test_an_epoch_at_the_end_of_the_field_blocks_no_rotation(cluster):
     cluster.spread()
     one.remove(key_id(OLD))
     assert cluster.rings() == [(NEW,)] * 2
-    assert one.refused
-    assert two.refused
+    assert one.refused_documents
+    assert two.refused_documents
 
 
-@pytest.mark.parametrize("epoch", [EPOCH_STEP + 1, 1000, 10**6, 2**31 - 1, LAST])
+@pytest.mark.parametrize("epoch", [MAX_EPOCH_STEP + 1, 1000, 10**6, 2**31 - 1, LAST])
 def test_a_cluster_that_never_changed_its_keys_refuses_an_epoch_far_ahead(cluster, epoch):
     one, two = cluster.add(1), cluster.add(2)
     forged(cluster, epoch, (OLD, EVIL), (EVIL,))
     cluster.spread()
     assert cluster.rings() == [(OLD,)] * 2
-    assert set(one.refused.values()) == set(two.refused.values()) == {DocumentVerdict.FAR.value}
+    assert set(one.refused_documents.values()) == set(two.refused_documents.values()) == {DocumentVerdict.FAR.value}
 
 
 @pytest.mark.parametrize("victims", [(2,), (3, 4, 5)], ids=["the seed", "the majority"])
@@ -215,7 +215,7 @@ def test_a_later_epoch_of_a_witness_counts_only_when_it_lasts(cluster, victims):
     """Seen with real agents: one push in the name of the seed, or of invented members, set the epoch of all nodes."""
     one, *_ = [cluster.add(number) for number in range(1, 6)]
     one.reports.seeds = lambda: [("10.0.0.1", 2)]
-    one.reports.answered = lambda: [("10.0.0.1", number) for number in range(2, 6)]
+    one.reports.answered_addresses = lambda: [("10.0.0.1", number) for number in range(2, 6)]
     cluster.spread()
     made = document(1000, (OLD, NEW), (NEW,))
 
@@ -226,20 +226,20 @@ def test_a_later_epoch_of_a_witness_counts_only_when_it_lasts(cluster, victims):
             cluster.sections[number] = section._replace(version=section.version + 1, payload=payload)
             one.on_report(cluster.member(number, cluster.states[number]))
         for _ in range(checks):
-            one.reconsider()
+            one.recheck_refused_documents()
         return one.ring.keys
 
     assert keys_after(LASTING_CHECKS - 1, made) == (OLD,)
-    assert keys_after(1, Document()) == (OLD,)
+    assert keys_after(1, KeyDocument()) == (OLD,)
     assert keys_after(LASTING_CHECKS - 1, made) == (OLD,)
     assert keys_after(1, made) == (OLD, NEW)
-    assert not one.refused
+    assert not one.refused_documents
 
 
 @pytest.mark.parametrize("port", [None, 2], ids=["at silent addresses", "at the address of the seed"])
 def test_invented_members_never_confirm_an_epoch(cluster, monkeypatch, port):
     one, *_ = [cluster.add(number) for number in range(1, 9)]
-    one.reports.seeds = one.reports.answered = lambda: [("10.0.0.1", 2)]
+    one.reports.seeds = one.reports.answered_addresses = lambda: [("10.0.0.1", 2)]
     cluster.spread()
     true, made = cluster.member, document(1000, (OLD, EVIL), (EVIL,))
     lie = cluster.sections[1]._replace(
@@ -253,7 +253,7 @@ def test_invented_members_never_confirm_an_epoch(cluster, monkeypatch, port):
     )
     one.on_report(cluster.member(8, cluster.states[8]))
     for _ in range(2 * LASTING_CHECKS):
-        one.reconsider()
+        one.recheck_refused_documents()
     assert one.ring.keys == (OLD,)
 
 
@@ -300,7 +300,7 @@ def test_a_rotation_to_the_key_of_an_operator_replaces_that_of_an_attacker(clust
         node.install(key_text(NEW), everywhere=False)
     one.rotate(None, key_id(NEW))
     cluster.spread()
-    assert two.facts().target == key_id(NEW)
+    assert two.coverage().target == key_id(NEW)
 
 
 def test_a_key_of_an_attacker_gains_no_rank_from_the_rotation_that_removes_it(cluster):
@@ -352,10 +352,10 @@ def test_a_refusal_that_comes_after_the_periodic_check_starts_the_next_check(clu
     """Otherwise the node would never reconsider the document, even after `shoal join` has named its sender."""
     one = cluster.add(1)
     forged(cluster, 1000, (OLD, EVIL), (EVIL,))
-    one.refused.clear()
+    one.refused_documents.clear()
     sender = cluster.member(9, State.ALIVE)
-    KeyManager._hear(one, one.reports.on_report(sender), sender, [])  # queues it, without a verdict
+    KeyManager._queue_document(one, one.reports.on_report(sender), sender, [])  # queues it, without a verdict
     one._wake = trio.Event()  # as `run` does
-    one.changes.make_blocking(lambda: one.plan_follow(sender.node_id))
-    assert one.refused
+    one.changes.execute_blocking(lambda: one.plan_adoption(sender.node_id))
+    assert one.refused_documents
     assert one._wake.is_set()

@@ -5,8 +5,8 @@ import stat
 
 import pytest
 from shoal.agent.errors import BadConfiguration, Refused, StateUnusable
-from shoal.agent.node.keys.configured_keys import ring_of
-from shoal.agent.node.keys.document import MAX_REMOVED, Document, KeyReport
+from shoal.agent.node.keys.configured_keys import load_configured_ring
+from shoal.agent.node.keys.document import MAX_REMOVED, KeyDocument, KeyReport
 from shoal.agent.node.sections import PayloadError
 from shoal.gossip import Section, State, key_id, key_text
 from shoal.gossip.wire.items import section_digest
@@ -17,13 +17,13 @@ OLD, NEW, OTHER = KEYS[:3]
 
 
 def facts(node):
-    return {key.id: (key.have, key.using) for key in node.facts().keys}
+    return {key.id: (key.have, key.using) for key in node.coverage().keys}
 
 
 def test_a_rotation_step_by_step_reaches_everybody(cluster):
     one, two, three = (cluster.add(number) for number in (1, 2, 3))
     assert one.rotate(key_text(NEW), None) == key_id(NEW)
-    assert one.facts().target == key_id(NEW)
+    assert one.coverage().target == key_id(NEW)
     with pytest.raises(Refused, match="2 of the nodes do not have key"):
         one.use(key_id(NEW))
     assert cluster.rings() == [(OLD, NEW)] * 3
@@ -31,7 +31,7 @@ def test_a_rotation_step_by_step_reaches_everybody(cluster):
     assert cluster.rings() == [(NEW, OLD)] * 3
     three.remove(key_id(OLD))
     assert cluster.rings() == [(NEW,)] * 3
-    assert one.facts().target == ""
+    assert one.coverage().target == ""
     assert facts(two) == {key_id(NEW): (3, 3)}
 
 
@@ -49,7 +49,7 @@ def test_a_removed_key_opens_frames_a_while_longer_and_is_reported_until_then(cl
     assert two.ring.keys == (NEW, OLD)
     assert two.seal.unwrap(late, here) == b"sealed with the old key"
     assert facts(two)[key_id(OLD)][0] == 2, "the removed key is still reported"
-    assert [key.id for key in two.facts().keys if key.removed] == [key_id(OLD)]
+    assert [key.id for key in two.coverage().keys if key.removed] == [key_id(OLD)]
     two.remove(key_id(OLD))
     two.install(key_text(OTHER))
     assert cluster.rings() == [(NEW, OTHER)] * 2, "the removed key does not return with the next change"
@@ -90,12 +90,12 @@ def test_a_rotation_to_the_only_key_there_is_is_over_at_once(cluster):
     one, two = cluster.add(1), cluster.add(2)
     assert one.rotate(key_text(OLD), None) == key_id(OLD)
     cluster.spread()
-    assert one.facts().target == two.facts().target == ""
+    assert one.coverage().target == two.coverage().target == ""
     with pytest.raises(Refused, match="no rotation is running"):
         two.rotate(None, None)
     two.install(key_text(OTHER))
     cluster.spread()
-    assert one.facts().target == "", "does not start again with another key"
+    assert one.coverage().target == "", "does not start again with another key"
     assert one.rotate(key_text(NEW), None) == two.rotate(key_text(NEW), None) == key_id(NEW)
 
 
@@ -104,10 +104,10 @@ def test_a_rotation_to_the_only_key_here_goes_on_while_others_have_another(clust
     cluster.spread()
     one.rotate(key_text(NEW), None)
     cluster.spread()
-    assert one.facts().target == two.facts().target == key_id(NEW)
+    assert one.coverage().target == two.coverage().target == key_id(NEW)
     one.remove(key_id(OLD))
     assert cluster.rings() == [(NEW,)] * 2
-    assert one.facts().target == two.facts().target == ""
+    assert one.coverage().target == two.coverage().target == ""
 
 
 @pytest.mark.parametrize("gone", [State.DEAD, State.LEFT])
@@ -154,7 +154,7 @@ def test_a_new_node_with_only_the_new_key_follows_and_raises_no_alarm(cluster):
     cluster.rings()
     new = cluster.add(3, NEW)
     cluster.spread()
-    assert new.refused == {}
+    assert new.refused_documents == {}
     assert new._stored.document.order == one._stored.document.order
     new.rotate(key_text(b"\3" * 32), None)
     cluster.spread()
@@ -245,7 +245,7 @@ def test_an_agent_starts_with_a_full_disk(cluster, state, monkeypatch):
         patch.setattr(state, "save", lambda *_: (_ for _ in ()).throw(StateUnusable("keys", "full")))
         assert cluster.add(1, state=state).ring.keys == (OLD,)
         assert state.load("keys") is None
-    state.retry()
+    state.retry_queued_writes()
     assert state.load("keys")["file"] == [key_id(OLD)]
 
 
@@ -261,7 +261,7 @@ def test_junk_for_a_report_changes_nothing(cluster, junk):
 
 
 def test_a_report_comes_back_and_what_later_versions_append_is_passed_over():
-    document = Document(
+    document = KeyDocument(
         epoch=7, issuer=bytes(16), ids=(key_id(NEW), key_id(OLD)), carried=(NEW,), removed=(key_id(OTHER),),
         target=key_id(NEW),
     )  # fmt: skip
@@ -269,7 +269,7 @@ def test_a_report_comes_back_and_what_later_versions_append_is_passed_over():
     assert KeyReport.decode(report.encode()) == report
     assert len(report.encode()) < 200
     assert "x02" not in repr(report), "keys are never logged"
-    largest = Document(
+    largest = KeyDocument(
         epoch=1, ids=tuple(map(key_id, KEYS[:8])), carried=tuple(KEYS[:8]), removed=("0" * 8,) * MAX_REMOVED
     )
     assert len(KeyReport(order=largest.order, ids=largest.ids, document=largest).encode()) < 600
@@ -280,10 +280,10 @@ def test_a_file_is_refused_by_line_and_never_quoted(tmp_path):
     path.write_text(f"{key_text(OLD)}\nopensesame\n")
     path.chmod(0o600)
     with pytest.raises(BadConfiguration, match="line 2") as caught:
-        ring_of(str(path), None, {})
+        load_configured_ring(str(path), None, {})
     assert "sesame" not in str(caught.value)
     path.write_text(f"{key_text(OLD)}\n{key_text(NEW)}\n")
-    ring = ring_of(str(path), None, {})
+    ring = load_configured_ring(str(path), None, {})
     assert ring is not None
     assert ring.keys == (OLD, NEW)
 
@@ -291,7 +291,7 @@ def test_a_file_is_refused_by_line_and_never_quoted(tmp_path):
 def test_stored_keys_without_a_key_file_stop_the_start(state):
     state.save("keys", {})
     with pytest.raises(BadConfiguration, match=r"gossip\.key_file is not set"):
-        ring_of("", state, {})
+        load_configured_ring("", state, {})
     assert json.loads((state.path / "keys.json").read_text())["value"] == {}
 
 
@@ -305,10 +305,10 @@ def test_stored_keys_that_others_could_read_are_told_until_they_are_replaced(clu
     (told,) = [line for line in logs if line["event"] == "keys.exposed"]
     assert told["file"] == str(state.path / "keys.json")
     assert "shoal keys rotate" in told["hint"]
-    assert again.exposed == (key_id(OLD), key_id(OTHER))
+    assert again.exposed_key_ids == (key_id(OLD), key_id(OTHER))
     assert stat.S_IMODE((state.path / "keys.json").stat().st_mode) == 0o600
     again.rotate(key_text(NEW), None)
     again.use(key_id(NEW))
     for old in (OLD, OTHER):
         again.remove(key_id(old), now=True)
-    assert again.exposed == ()
+    assert again.exposed_key_ids == ()

@@ -1,8 +1,8 @@
 """An attacker with the leaked key talks to single nodes, while the operator follows docs/behaviour/security.md."""
 
 import pytest
-from shoal.agent.node.keys.authority import prove
-from shoal.agent.node.keys.document import Document, KeyReport
+from shoal.agent.node.keys.authority import with_proof
+from shoal.agent.node.keys.document import KeyDocument, KeyReport
 from shoal.gossip import Section, State, key_id, key_text
 from shoal.gossip.wire.items import section_digest
 
@@ -24,7 +24,7 @@ def forge(cluster):
 
     def send(node, epoch, keys, *, key=OLD, **fields):
         carried = tuple(other for other in keys if other in {EVIL, WORSE})
-        made = prove(Document(epoch=epoch, ids=tuple(map(key_id, keys)), carried=carried, **fields), key)
+        made = with_proof(KeyDocument(epoch=epoch, ids=tuple(map(key_id, keys)), carried=carried, **fields), key)
         payload = KeyReport(order=made.order, ids=made.ids, document=made).encode()
         cluster.sections[9] = Section(1, epoch, section_digest(payload), payload)
         node.on_report(cluster.member(9, State.ALIVE))
@@ -46,7 +46,7 @@ def test_a_key_that_an_attacker_removed_on_one_node_can_be_removed_on_all_from_t
     forge(one, 2, (NEW,), key=EVIL)
     one.rotate(None, key_id(NEW))
     assert cluster.rings() == [(NEW,), (NEW, OLD)]
-    assert not any(key.removed for key in one.facts().keys)
+    assert not any(key.removed for key in one.coverage().keys)
     one.remove(key_id(OLD))
     assert cluster.rings() == [(NEW,)] * 2
 

@@ -3,7 +3,7 @@
 from types import SimpleNamespace
 
 from shoal.agent.node.keys.document import KeyReport
-from shoal.agent.node.keys.reports import Reports
+from shoal.agent.node.keys.reports import MemberKeyReports
 from shoal.gossip import Section, SectionKind
 
 
@@ -14,11 +14,11 @@ def member(number):
 
 def test_members_that_come_and_go_leave_few_reports_and_a_staying_one_keeps_its_own():
     members = [member(0)]
-    reports = Reports(lambda: members)
-    staying = reports.of(members[0])
+    reports = MemberKeyReports(lambda: members)
+    staying = reports.report_of(members[0])
     for number in range(1, 1000):
         members[1:] = [member(number)]
-        assert reports.of(members[1]) == staying
+        assert reports.report_of(members[1]) == staying
     assert len(reports._decoded) < 100
     assert staying is not None
-    assert reports.of(members[0]) is staying
+    assert reports.report_of(members[0]) is staying

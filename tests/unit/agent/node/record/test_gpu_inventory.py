@@ -26,7 +26,7 @@ def look(*gpus, cards=None, faults=()):
 def after(*looks, pause=DOUBT_SECONDS):
     inventory = GpuInventory()
     for step, seen in enumerate(looks):
-        inventory = inventory.after(seen, step * pause)
+        inventory = inventory.after_scan(seen, step * pause)
     return inventory
 
 
@@ -59,7 +59,7 @@ def test_a_stored_claim_outlives_a_start_without_a_driver():
     silent = look(faults=[(None, Fault.SILENT)])
     assert not after(silent).is_gone("GPU-a")
     assert after(silent, look(B)).is_gone("GPU-a")
-    assert not after(silent).same_answers(after(silent, look()))
+    assert not after(silent).agrees_on_gone_gpus(after(silent, look()))
 
 
 def test_a_fact_that_cannot_be_read_once_changes_nothing():
@@ -86,11 +86,13 @@ def test_a_gpu_that_fails_again_must_stay_well_before_it_gets_work():
     assert numbers(after(well, lost, well)) == {"GPU-a": 0}
     inventory = after(well, lost, well, lost, well, pause=1)
     assert (numbers(inventory), inventory.on_probation) == ({}, ("GPU-a",))
-    assert numbers(inventory.after(well, 5, pardon=True)) == {"GPU-a": 0}
-    assert numbers(inventory.after(lost, 60).after(well, 61).after(well, 4 + PROBATION_SECONDS)) == {}
-    inventory = inventory.after(well, 4 + PROBATION_SECONDS)
+    assert numbers(inventory.after_scan(well, 5, skip_probation=True)) == {"GPU-a": 0}
+    assert numbers(inventory.after_scan(lost, 60).after_scan(well, 61).after_scan(well, 4 + PROBATION_SECONDS)) == {}
+    inventory = inventory.after_scan(well, 4 + PROBATION_SECONDS)
     assert numbers(inventory) == {"GPU-a": 0}
-    assert numbers(inventory.after(lost, 200).after(well, 201).after(well, 201 + PROBATION_SECONDS)) == {}
+    assert (
+        numbers(inventory.after_scan(lost, 200).after_scan(well, 201).after_scan(well, 201 + PROBATION_SECONDS)) == {}
+    )
 
 
 @pytest.mark.parametrize(("uuid", "selector"), [("54d0709b-558d", "0"), ("GPU-54d0", "GPU-54d0"), ("MIG-5", "MIG-5")])
@@ -131,7 +133,11 @@ def test_a_lost_gpu_keeps_its_row_for_as_long_as_its_driver_misses_it(fault, wor
 def test_a_gpu_that_vanishes_without_an_error_keeps_its_row_for_an_hour_or_until_a_reload():
     inventory = after(look(A, B), look(A), look(A))
     assert "has disappeared" in losses(inventory)[1]
-    assert losses(inventory.after(look(A), 4000)) == losses(inventory.after(look(A), 100, pardon=True)) == {}
+    assert (
+        losses(inventory.after_scan(look(A), 4000))
+        == losses(inventory.after_scan(look(A), 100, skip_probation=True))
+        == {}
+    )
 
 
 def test_dividing_a_card_or_unloading_the_driver_loses_no_gpu():

@@ -2,7 +2,7 @@
 
 import pytest
 from shoal.agent.config.settings import DetectConfig
-from shoal.agent.node.record.record_manager import OwnRecord
+from shoal.agent.node.record.record_manager import NodeRecordManager
 from shoal.capabilities import survey
 from structlog.testing import capture_logs
 
@@ -15,10 +15,10 @@ def logged_at_start(monkeypatch, tmp_path):
 
         monkeypatch.setattr(survey, "PROBES", {"nvidia": find_cards})
         detect = DetectConfig(enabled=detects, labels_dir=str(tmp_path), probes_dir="")
-        own = OwnRecord("n", detect, labels, None, lambda _payload: None)
+        own = NodeRecordManager("n", detect, labels, None, lambda _payload: None)
         with capture_logs() as lines:
             await own.detect()
-            own.announce()
+            own.publish_trimmed()
         assert own.warnings == (), "a warning would fail the doctor"
         return [line["labels"] for line in lines if line["event"] == "gpu.not_detected"]
 

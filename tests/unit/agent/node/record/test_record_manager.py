@@ -6,7 +6,7 @@ from shoal.agent.config.config import Config
 from shoal.agent.config.settings import DetectConfig
 from shoal.agent.errors import BadArgument, Refused, StateUnusable
 from shoal.agent.node.clock import ClockReading
-from shoal.agent.node.hardware import Detected
+from shoal.agent.node.hardware import DetectedHardware
 from shoal.agent.node.record import record_manager as surveyor_module
 from shoal.agent.node.sections import CONFIGURED, LabelSource, RecordPayload
 from shoal.agent.node.state.directory import StateDirectory
@@ -98,7 +98,7 @@ async def test_of_a_pretended_machine_only_system_and_architecture_are_real(make
     assert own_record.record.labels == {"arch": "amd64", "os": "linux", "ram_mb": 999}
     assert own_record.warnings == ()
     assert detected == [Directories("/etc/shoal/labels.d", None)], "hooks do not run for a simulated machine"
-    assert (own_record.vitals().ram_available_mb, own_record.vitals().load1_centi) == (999, 0)
+    assert (own_record.sample_vitals().ram_available_mb, own_record.sample_vitals().load1_centi) == (999, 0)
 
 
 async def test_the_gpus_that_a_pretended_machine_claims_are_devices_too(make):
@@ -121,7 +121,7 @@ async def test_an_invalid_gpu_count_gives_no_devices(make, count):
 
 
 async def test_vitals_are_a_sample_of_the_machine(make):
-    assert (await make()).vitals().load1_centi == 42
+    assert (await make()).sample_vitals().load1_centi == 42
 
 
 async def test_labels_set_at_run_time_override_configured_and_detected_ones(make, published):
@@ -263,7 +263,7 @@ async def test_a_record_that_grew_sets_stored_labels_aside_and_takes_them_back(m
     own_record = await make(configured=many(20, "configured"))
     with pytest.raises(Refused):
         own_record.publish()
-    own_record.announce()
+    own_record.publish_trimmed()
     assert {"tiny", *many(20, "configured"), *DETECTED} <= published.labels.keys()
     assert 0 < len(own_record._layers.omitted) < 40
     assert {
@@ -282,7 +282,7 @@ async def test_a_record_that_grew_sets_stored_labels_aside_and_takes_them_back(m
 async def test_a_reload_that_changes_nothing_does_not_send_a_full_record_again(make, published, state):
     state.save("labels", many(90, "stored"))
     own_record = await make()
-    own_record.announce()
+    own_record.publish_trimmed()
     assert own_record._layers.omitted
     await own_record.reload(DetectConfig(), {})
     assert len(published) == 1
@@ -291,12 +291,12 @@ async def test_a_reload_that_changes_nothing_does_not_send_a_full_record_again(m
 async def test_configured_labels_give_way_after_those_set_at_run_time(make, published, state):
     state.save("labels", {"stored": "x" * 100} | many(60, "set"))
     own_record = await make(configured=many(50, "configured"))
-    own_record.announce()
+    own_record.publish_trimmed()
     assert any(key.startswith("set") for key in own_record._layers.omitted)
     assert own_record._layers.omitted.isdisjoint(many(50, "configured"))
     assert DETECTED.items() <= published.labels.items(), "detected labels stay"
     with pytest.raises(Refused, match="configured labels take"):
-        (await make(configured=many(70, "configured"))).announce()
+        (await make(configured=many(70, "configured"))).publish_trimmed()
 
 
 async def test_files_of_labels_count_on_a_pretended_machine_where_they_are_named(tmp_path):
@@ -339,10 +339,10 @@ async def test_a_start_does_not_wait_for_slow_programs_and_their_labels_come_lat
     await own_record.detect()
     assert trio.current_time() - begun <= 2
     assert own_record.record.labels == DETECTED
-    await own_record.complete()
+    await own_record.finish_partial_detection()
     (payload,) = published
     assert RecordPayload.decode(payload).capabilities.labels["hooked"] is True
-    await own_record.complete()
+    await own_record.finish_partial_detection()
     assert len(published) == 1
 
 
@@ -368,7 +368,7 @@ async def test_a_clock_step_omits_a_label_of_a_full_record_instead_of_ending_the
     own_record = BlockingRecord(name, DetectConfig(), {}, state, send)
     own_record.read_clock = lambda: ClockReading(unix=1, ticks=1)
     await own_record.detect()
-    own_record.announce()
+    own_record.publish_trimmed()
     own_record._name += "x" * (MAX_SECTION_BYTES - sizes[-1])
     own_record.publish()
     assert sizes[-1] == MAX_SECTION_BYTES
@@ -386,10 +386,10 @@ async def test_without_a_directory_of_programs_a_slow_detection_runs_once(monkey
     async def slow(config):
         runs.append(config)
         await trio.sleep(5)
-        return Detected()
+        return DetectedHardware()
 
     monkeypatch.setattr("shoal.agent.node.record.record_manager.detect_hardware", slow)
     own_record = BlockingRecord("n1", DetectConfig(probes_dir=""), {}, None, [].append)
     await own_record.detect()
-    await own_record.complete()
+    await own_record.finish_partial_detection()
     assert len(runs) == 1

@@ -10,7 +10,7 @@ from shoal.agent.errors import Refused
 from shoal.agent.node import hardware as machine
 from shoal.agent.node.disks import DiskSpace
 from shoal.agent.node.record import record_manager
-from shoal.agent.node.record.layers import CONFIGURED_SHARE
+from shoal.agent.node.record.layers import MAX_CONFIGURED_LABEL_BYTES
 from shoal.agent.node.sections import RecordPayload
 from shoal.agent.node.state.directory import StateDirectory
 from shoal.capabilities import DeviceGroup, NodeCapabilities
@@ -205,7 +205,7 @@ async def test_a_refused_reload_removes_no_label_from_the_disk(found, publish, t
 
 async def test_a_reload_refuses_configured_labels_that_the_next_start_would_refuse(make, published):
     made = await make()
-    labels = {f"label{number}": "x" * 200 for number in range(CONFIGURED_SHARE // 200)}
+    labels = {f"label{number}": "x" * 200 for number in range(MAX_CONFIGURED_LABEL_BYTES // 200)}
     with pytest.raises(Refused, match="configured labels take"):
         await made.reload(DetectConfig(), labels)
     assert published == []

@@ -4,7 +4,7 @@ import attrs
 import pytest
 from shoal.agent.config.settings import DetectConfig
 from shoal.agent.node import hardware
-from shoal.agent.node.record.record_manager import OwnRecord
+from shoal.agent.node.record.record_manager import NodeRecordManager
 from shoal.agent.node.sections import RecordPayload
 from shoal.capabilities import survey
 from shoal.capabilities.probes.access import probe
@@ -39,7 +39,9 @@ class Guest(SystemReader):
         return self.pinned or range(int(self.files[ONLINE][2:]) + 1)
 
     async def start(self, labels_dir="", **configured):
-        self.own = OwnRecord("n", DetectConfig(labels_dir=labels_dir, probes_dir=""), configured, None, self._send)
+        self.own = NodeRecordManager(
+            "n", DetectConfig(labels_dir=labels_dir, probes_dir=""), configured, None, self._send
+        )
         await self.own.detect()
 
     def _send(self, payload):
@@ -48,7 +50,7 @@ class Guest(SystemReader):
     async def change(self, files):
         """Returns the sizes that are published because of these files."""
         self.files, self.published = self.files | files, []
-        await self.own.check_size()
+        await self.own.check_cpus_and_memory()
         return self.published
 
 
@@ -107,12 +109,12 @@ async def test_the_labels_of_the_operator_stay(guest, tmp_path):
 
 async def test_the_free_memory_follows_a_new_limit_at_once(guest):
     await guest.start()
-    assert guest.own.vitals().ram_available_mb == 8192
+    assert guest.own.sample_vitals().ram_available_mb == 8192
     survey._shared_sampler()._thread.join()
     await guest.change({LIMIT: f"{2 << 30}\n"})
-    guest.own.vitals()
+    guest.own.sample_vitals()
     survey._shared_sampler()._thread.join()
-    assert guest.own.vitals().ram_available_mb == 2048
+    assert guest.own.sample_vitals().ram_available_mb == 2048
 
 
 async def test_a_resize_during_the_write_of_a_label_is_kept(guest):

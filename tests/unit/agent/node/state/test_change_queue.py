@@ -35,7 +35,7 @@ class Letters:
 
     async def add(self, letter):
         try:
-            self.results[letter] = await self.queue.make(partial(self.plan, letter))
+            self.results[letter] = await self.queue.execute(partial(self.plan, letter))
         except OSError as error:
             self.results[letter] = str(error)
 
@@ -77,7 +77,7 @@ async def test_a_blocking_change_fits_in_at_any_step_of_another(letters, first, 
         for _ in range(turns):
             await trio.lowlevel.checkpoint()
         letters.disk_works.set()
-        result = letters.queue.make_blocking(partial(letters.plan, "b"))
+        result = letters.queue.execute_blocking(partial(letters.plan, "b"))
         assert result == letters.memory == letters.disk
     assert len(letters.writes) == 2
     assert letters.memory == letters.disk

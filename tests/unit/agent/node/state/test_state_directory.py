@@ -13,13 +13,13 @@ import attrs
 import pytest
 from shoal.agent.cluster.known_peers import load_peer_addresses
 from shoal.agent.errors import NoPermission, ShoalError, StateInUse, StateUnusable
-from shoal.agent.node.claims.claim_manager import Claims
+from shoal.agent.node.claims.claim_manager import ClaimManager
 from shoal.agent.node.clock import Clock
 from shoal.agent.node.history import Histories
-from shoal.agent.node.identity import GENERATION_CAP, IDENTITY, save_identity, take_identity
-from shoal.agent.node.keys.store import stored_keys
+from shoal.agent.node.identity import GENERATION_CAP, IDENTITY_FILE, next_run_identity, save_identity
+from shoal.agent.node.keys.store import load_stored_keys
 from shoal.agent.node.record.dynamic_labels import DynamicLabels
-from shoal.agent.node.schedule import Schedule
+from shoal.agent.node.schedule import NodeSchedule
 from shoal.agent.node.state import directory as state_module
 from shoal.agent.node.state.directory import StateDirectory
 
@@ -62,7 +62,7 @@ def started(where, unix_ms=NOW_MS):
     """Returns the identity of one run of an agent, and the logged warnings."""
     directory = StateDirectory(where)
     try:
-        return take_identity(directory, unix_ms), [event for event, _ in directory.warnings]
+        return next_run_identity(directory, unix_ms), [event for event, _ in directory.warnings]
     finally:
         directory.close()
 
@@ -194,7 +194,7 @@ def test_an_identity_cut_at_any_length_starts_a_new_node(where, machine, monkeyp
 
 def test_a_file_with_a_flipped_bit_is_never_used(state):
     value = {"node_id": "00" * 16, "generation": 7, "machine": "aaaa"}
-    state.save(IDENTITY, value)
+    state.save(IDENTITY_FILE, value)
     file = state.path / "identity.json"
     whole = file.read_bytes()
     for place in range(len(whole)):
@@ -202,7 +202,7 @@ def test_a_file_with_a_flipped_bit_is_never_used(state):
             changed = bytearray(whole)
             changed[place] ^= 1 << bit
             file.write_bytes(changed)
-            assert state.load(IDENTITY) in (None, value)
+            assert state.load(IDENTITY_FILE) in (None, value)
 
 
 @pytest.mark.parametrize(
@@ -253,7 +253,7 @@ def test_an_identity_that_cannot_be_read_now_is_kept(where, machine, monkeypatch
     with monkeypatch.context() as broken:
         broken.setattr(StateDirectory, "_read", refuse)
         with pytest.raises(ShoalError, match=error.strerror) as caught:
-            take_identity(directory, NOW_MS)
+            next_run_identity(directory, NOW_MS)
     directory.close()
     assert caught.value.exit_code == code
     assert directory.warnings == []
@@ -295,8 +295,8 @@ def test_a_directory_that_cannot_be_written_is_no_permission_from_the_start(wher
 )
 def test_a_whole_file_that_is_no_identity_is_reported_and_kept(where, machine, value):
     directory = StateDirectory(where)
-    directory.save(IDENTITY, value)
-    identity = take_identity(directory, NOW_MS)
+    directory.save(IDENTITY_FILE, value)
+    identity = next_run_identity(directory, NOW_MS)
     directory.close()
     assert identity.node_id != bytes(16)
     assert [event for event, _ in directory.warnings] == ["state.damaged"]
@@ -331,7 +331,7 @@ def test_the_generation_rises_also_within_a_millisecond_and_with_the_clock_a_day
 
 
 def test_the_generation_is_on_disk_before_it_is_given_out(state, machine):
-    identity = take_identity(state, NOW_MS)
+    identity = next_run_identity(state, NOW_MS)
     stored = json.loads((state.path / "identity.json").read_text())["value"]
     del stored["boot"]
     assert stored == {"node_id": identity.node_id.hex(), "generation": NOW_MS, "machine": "aaaa"}
@@ -339,7 +339,7 @@ def test_the_generation_is_on_disk_before_it_is_given_out(state, machine):
 
 def test_a_generation_taken_while_running_is_the_floor_of_the_next_start(where, machine):
     directory = StateDirectory(where)
-    identity = take_identity(directory, NOW_MS)
+    identity = next_run_identity(directory, NOW_MS)
     save_identity(directory, attrs.evolve(identity, generation=NOW_MS + DAY_MS))
     directory.close()
     again, _ = started(where, NOW_MS + 1)
@@ -386,7 +386,7 @@ def test_a_machine_without_an_id_is_no_other_machine(where, machine, unknown):
 
 
 def test_without_a_directory_each_start_is_a_new_node():
-    first, second = take_identity(None, NOW_MS), take_identity(None, NOW_MS)
+    first, second = next_run_identity(None, NOW_MS), next_run_identity(None, NOW_MS)
     assert first.node_id != second.node_id
     assert first.generation == second.generation == NOW_MS
     save_identity(None, first)
@@ -451,7 +451,7 @@ def test_every_file_is_for_this_user_alone_whatever_the_umask_is(where, umask):
     os.umask(umask)
     state = StateDirectory(where)
     state.save("labels", {"a": 1})
-    take_identity(state, NOW_MS)
+    next_run_identity(state, NOW_MS)
     state.close()
     modes = {path.name: stat.S_IMODE(path.stat().st_mode) for path in where.iterdir()}
     assert modes == {"labels.json": 0o600, "identity.json": 0o600, "lock": 0o600}
@@ -485,7 +485,7 @@ def test_a_wider_mode_that_cannot_be_mended_gives_way_to_a_new_file(where, monke
     with monkeypatch.context() as foreign:
         foreign.setattr(os, "fchmod", refuse)
         assert state.load("labels") == {"a": 1}
-    state.retry()
+    state.retry_queued_writes()
     assert stat.S_IMODE(file.stat().st_mode) == 0o600
     assert state.load("labels") == {"a": 1}
     state.close()
@@ -572,14 +572,14 @@ def test_a_directory_that_another_user_made_is_not_trusted(where, linked):
 def test_writers_in_several_threads_do_not_mix(tmp_path):
     """The event loop saves labels while a thread repeats a write that had failed."""
     state = StateDirectory(tmp_path / "state")
-    state.keep("labels", {"kept": 1})
+    state.queue_for_retry("labels", {"kept": 1})
     with ThreadPoolExecutor(4) as pool:
         work = [pool.submit(state.save, "labels", {"n": n}) for n in range(40)]
-        work += [pool.submit(state.retry) for _ in range(40)]
+        work += [pool.submit(state.retry_queued_writes) for _ in range(40)]
         for each in work:
             each.result()
     assert state.write_error == ""
-    assert state.writes[False] == 0
+    assert state.write_counts[False] == 0
     assert state.load("labels") in ({"n": n} for n in range(40))
     state.close()
 
@@ -644,12 +644,12 @@ def test_a_rename_between_the_check_and_the_write_changes_nothing(where, state, 
 
 
 LOADERS = {
-    "identity": lambda state: take_identity(state, NOW_MS),
-    "schedule": lambda state: Schedule(state, print),
+    "identity": lambda state: next_run_identity(state, NOW_MS),
+    "schedule": lambda state: NodeSchedule(state, print),
     "history": lambda state: Histories(state, print, dict, Clock()),
-    "claims": lambda state: Claims(state, Clock(), machine=None),
-    "keys": stored_keys,
-    "labels": DynamicLabels.stored,
+    "claims": lambda state: ClaimManager(state, Clock(), machine=None),
+    "keys": load_stored_keys,
+    "labels": DynamicLabels.load,
     "peers": load_peer_addresses,
 }
 

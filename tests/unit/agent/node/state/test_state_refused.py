@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 from shoal.agent.errors import StateInUse, StateUnusable
-from shoal.agent.node.identity import take_identity
+from shoal.agent.node.identity import next_run_identity
 from shoal.agent.node.state.directory import StateDirectory
 
 NOW_MS = 1_800_000_000_000
@@ -38,50 +38,50 @@ def remount(disk, mode):
 
 def test_a_full_disk_starts_the_same_node_and_its_generation_is_written_once_there_is_space(disk):
     state = StateDirectory(disk / "state")
-    first = take_identity(state, NOW_MS)
+    first = next_run_identity(state, NOW_MS)
     state.close()
     fill(disk)
     state = StateDirectory(disk / "state")
-    second = take_identity(state, NOW_MS + 1)
+    second = next_run_identity(state, NOW_MS + 1)
     assert (second.node_id, second.generation) == (first.node_id, NOW_MS + 1)
     assert "No space left" in state.write_error
     assert [event for event, _ in state.warnings] == ["state.not_stored"]
-    state.retry()
+    state.retry_queued_writes()
     assert state.write_error
     (disk / "filler").unlink()
-    state.retry()
+    state.retry_queued_writes()
     assert state.write_error == ""
     state.close()
-    third = take_identity(StateDirectory(disk / "state"), 0)
+    third = next_run_identity(StateDirectory(disk / "state"), 0)
     assert (third.node_id, third.generation) == (first.node_id, NOW_MS + 2)
 
 
 def test_a_read_only_disk_is_read_locked_and_written_when_it_can_be(disk):
-    first = take_identity(state := StateDirectory(disk / "state"), NOW_MS)
+    first = next_run_identity(state := StateDirectory(disk / "state"), NOW_MS)
     state.close()
     remount(disk, "ro")
     state = StateDirectory(disk / "state")
-    assert take_identity(state, NOW_MS + 1).node_id == first.node_id
+    assert next_run_identity(state, NOW_MS + 1).node_id == first.node_id
     assert "Read-only" in state.write_error
     with pytest.raises(StateInUse):
         StateDirectory(disk / "state")
     remount(disk, "rw")
-    state.retry()
+    state.retry_queued_writes()
     assert state.write_error == ""
 
 
 def test_a_directory_that_cannot_be_made_yet_is_made_later(disk):
     remount(disk, "ro")
     state = StateDirectory(disk / "state")
-    identity = take_identity(state, NOW_MS)
+    identity = next_run_identity(state, NOW_MS)
     assert state.write_error
     remount(disk, "rw")
-    state.retry()
+    state.retry_queued_writes()
     assert state.write_error == ""
     with pytest.raises(StateInUse):
         StateDirectory(disk / "state")
     state.close()
-    assert take_identity(StateDirectory(disk / "state"), 0).node_id == identity.node_id
+    assert next_run_identity(StateDirectory(disk / "state"), 0).node_id == identity.node_id
 
 
 def test_a_refused_write_is_told_until_the_next_one_succeeds_and_leaves_no_half_file(disk):
@@ -92,26 +92,26 @@ def test_a_refused_write_is_told_until_the_next_one_succeeds_and_leaves_no_half_
     assert "labels" in state.write_error
     assert [file.name for file in (disk / "state").iterdir()] == ["lock"]
     (disk / "filler").unlink()
-    state.retry()
+    state.retry_queued_writes()
     assert state.write_error == ""
     assert [file.name for file in (disk / "state").iterdir()] == ["lock"]
 
 
 def test_a_disk_that_is_mounted_late_keeps_the_identity_of_its_node(disk):
     """Files that were written below the mount point are valid only for this start. The disk has the real identity."""
-    first = take_identity(state := StateDirectory(disk / "state"), NOW_MS)
+    first = next_run_identity(state := StateDirectory(disk / "state"), NOW_MS)
     state.close()
     (disk / "state").rename(disk / "unmounted")
     fill(disk)
     state = StateDirectory(disk / "state")
-    other = take_identity(state, NOW_MS + 1)
+    other = next_run_identity(state, NOW_MS + 1)
     assert other.node_id != first.node_id
     assert state.write_error
     if (disk / "state").exists():
         (disk / "state").rename(disk / "empty")
     (disk / "unmounted").rename(disk / "state")
     (disk / "filler").unlink()
-    state.retry()
+    state.retry_queued_writes()
     assert "state.mounted_late" in [event for event, _ in state.warnings]
     state.close()
-    assert take_identity(StateDirectory(disk / "state"), 0).node_id == first.node_id
+    assert next_run_identity(StateDirectory(disk / "state"), 0).node_id == first.node_id

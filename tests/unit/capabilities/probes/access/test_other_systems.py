@@ -2,7 +2,7 @@
 
 import attrs
 import pytest
-from shoal.agent.node.vitals import node_vitals, vitals_from
+from shoal.agent.node.vitals import to_gossip_vitals, to_placement_vitals
 from shoal.capabilities import gpu_check
 from shoal.capabilities.probes.access import other_systems
 from shoal.capabilities.survey import sample_vitals
@@ -20,7 +20,7 @@ def sysctl(monkeypatch):
 def test_memory_pressure_reaches_the_vitals(pretend, sysctl, level, pressure):
     sysctl["kern.memorystatus_vm_pressure_level"] = level.to_bytes(4, "little")
     machine = pretend({"uname": {"sysname": "Darwin"}, "call:psutil": other_systems.read_basic_facts()})
-    assert node_vitals(vitals_from(sample_vitals(machine.reader, machine.facades), 0)).pressure == pressure
+    assert to_placement_vitals(to_gossip_vitals(sample_vitals(machine.reader, machine.facades), 0)).pressure == pressure
 
 
 def test_a_boot_has_an_id(sysctl, monkeypatch):
