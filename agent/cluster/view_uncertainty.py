@@ -27,18 +27,18 @@ class ViewUncertainty(enum.Enum):
     """The view is the copy of a replica that has lost its agent."""
 
 
-def uncertainty_before_join(unjoined_s: float | None) -> ViewUncertainty | None:
-    """Returns the doubt about the view of an agent with this `AgentHandle.unjoined_s`."""
-    if unjoined_s is None:
+def uncertainty_before_join(seconds_without_join: float | None) -> ViewUncertainty | None:
+    """Returns the doubt about the view of an agent with this `AgentHandle.seconds_without_join`."""
+    if seconds_without_join is None:
         return None
-    if unjoined_s < STARTING_SECONDS:
+    if seconds_without_join < STARTING_SECONDS:
         return ViewUncertainty.JOINING
     return ViewUncertainty.UNJOINED
 
 
-def empty_listing_warnings(unjoined_s: float | None, rows: Sized) -> list[str]:
+def empty_listing_warnings(seconds_without_join: float | None, rows: Sized) -> list[str]:
     """Returns a warning for a listing that may be empty only because the agent has not joined."""
-    if unjoined_s is None or len(rows):
+    if seconds_without_join is None or len(rows):
         return []
     return [NOT_JOINED_WARNING]
 

@@ -40,51 +40,53 @@ _MACHINE_SECONDS = 7.0
 _KIND_NAMES = {kind.value: kind.name.lower() for kind in SectionKind}
 
 
-async def examine(agent: AgentParts, config: Config) -> DoctorFacts:
+async def collect_doctor_facts(parts: AgentParts, config: Config) -> DoctorFacts:
     """Asks the peers, resolves the seeds and tests the machine at the same time. Adds what the agent knows already."""
-    node = agent.node
+    node = parts.node
     peers = {m.node_id: m for m in node.members() if m.state.is_living and m.node_id != node.identity.node_id}
     found: dict[str, Any] = {}
     lacking: dict[bytes, list[str]] = {}
 
     @trio.lowlevel.enable_ki_protection
-    async def look_up() -> None:
+    async def check_seeds() -> None:
         seeds, found["unresolved"] = await resolve_seeds(config.gossip.seeds)
         if not is_non_loopback(config.gossip.bind):
             found["remote_seeds"] = tuple(map(address_text, filter_remote_addresses(seeds)))
         # Nodes that missed a rotation together have each other as peers, and miss the rest of the cluster.
-        absent = _missed_addresses(agent) if peers else (*seeds, *node.snapshot())
-        found["listening"] = tuple(await addresses_accepting_tcp(agent.driver, absent))
+        absent = _missed_peer_addresses(parts) if peers else (*seeds, *node.snapshot())
+        found["listening"] = tuple(await addresses_accepting_tcp(parts.driver, absent))
 
     @trio.lowlevel.enable_ki_protection
-    async def await_sections() -> None:
-        for node_id, kind in await wait_for_missing_sections(agent.driver, peers):
+    async def find_missing_sections() -> None:
+        for node_id, kind in await wait_for_missing_sections(parts.driver, peers):
             lacking.setdefault(node_id, []).append(_KIND_NAMES.get(kind, f"section {kind}"))
 
     @trio.lowlevel.enable_ki_protection
-    async def test_disk() -> None:
-        found["state_write_error"] = await _state_trouble(agent)
+    async def check_state_is_writable() -> None:
+        found["state_write_error"] = await _state_write_error(parts)
 
     async with trio.open_nursery() as nursery:
-        for task in (look_up, await_sections, test_disk):
+        for task in (check_seeds, find_missing_sections, check_state_is_writable):
             nursery.start_soon(task)
         if config.detect.enabled:
-            nursery.start_soon(_test_gpus, agent, found)
-        answers = await probe_peers(agent.driver, peers)
+            nursery.start_soon(_check_gpu_drivers, parts, found)
+        answers = await probe_peers(parts.driver, peers)
     if config.detect.enabled:
-        limits = await trio.to_thread.run_sync(find_unit_limits, agent.own_record.record.labels, abandon_on_cancel=True)
+        limits = await trio.to_thread.run_sync(find_unit_limits, parts.own_record.record.labels, abandon_on_cancel=True)
         found["unit_limits"] = tuple(limits)
         found["cpu_sets"] = await trio.to_thread.run_sync(cpu_sets, abandon_on_cancel=True)
     asked = tuple(
-        _peer(node.member(node_id) or member, agent.roster.view, answers.get(node_id), lacking.get(node_id, ()))
+        _build_peer_facts(
+            node.member(node_id) or member, parts.roster.view, answers.get(node_id), lacking.get(node_id, ())
+        )
         for node_id, member in peers.items()
     )
-    return attrs.evolve(_own_facts(agent, config), peers=asked, **found)
+    return attrs.evolve(_collect_local_facts(parts, config), peers=asked, **found)
 
 
-async def _state_trouble(agent: AgentParts) -> str:
+async def _state_write_error(parts: AgentParts) -> str:
     """Makes a test write, because an idle agent writes nothing and would not notice a full or missing disk."""
-    if (state := agent.state) is None:
+    if (state := parts.state) is None:
         return ""
     why = f"a test write did not end within {_MACHINE_SECONDS:.0f} s"
     with trio.move_on_after(_MACHINE_SECONDS):
@@ -93,27 +95,27 @@ async def _state_trouble(agent: AgentParts) -> str:
 
 
 @trio.lowlevel.enable_ki_protection
-async def _test_gpus(agent: AgentParts, found: dict[str, Any]) -> None:
+async def _check_gpu_drivers(parts: AgentParts, facts: dict[str, Any]) -> None:
     """Asks the drivers now, instead of trusting the last periodic check."""
     with trio.move_on_after(_MACHINE_SECONDS) as waiting:
-        await agent.own_record.scan_gpus()
-    if waiting.cancelled_caught and "gpu_driver_slow" not in agent.own_record.detected_labels:
-        found["gpu_fault"] = f"the check of the GPUs did not end within {_MACHINE_SECONDS:.0f} s"
+        await parts.own_record.scan_gpus()
+    if waiting.cancelled_caught and "gpu_driver_slow" not in parts.own_record.detected_labels:
+        facts["gpu_fault"] = f"the check of the GPUs did not end within {_MACHINE_SECONDS:.0f} s"
 
 
-def _own_facts(agent: AgentParts, config: Config) -> DoctorFacts:
+def _collect_local_facts(parts: AgentParts, config: Config) -> DoctorFacts:
     """Returns the facts that need no network."""
-    gossip, node, state, keys = config.gossip, agent.node, agent.state, agent.keys
-    bound = gossip.bind if agent.addresses.no_address_reason else agent.driver.bound_address
+    gossip, node, state, keys = config.gossip, parts.node, parts.state, parts.keys
+    bound = gossip.bind if parts.address_watcher.no_address_reason else parts.driver.bound_address
     return DoctorFacts(
-        peer_clock_offsets=_clocks_ahead(agent),
-        name=agent.name,
+        peer_clock_offsets=_clock_offsets_by_peer_name(parts),
+        name=parts.name,
         version=__version__,
         bound=address_text(bound) if isinstance(bound, tuple) else str(bound),
         loopback=not is_non_loopback(bound),
-        no_address_reason=agent.addresses.no_address_reason,
+        no_address_reason=parts.address_watcher.no_address_reason,
         bind=host_text(gossip.bind),
-        bind_location=_bind_place(config),
+        bind_location=_where_bind_is_set(config),
         suggested_bind=suggest_bind_setting(gossip.bind, node.snapshot()),
         health=node.health,
         isolated=node.isolated,
@@ -121,81 +123,83 @@ def _own_facts(agent: AgentParts, config: Config) -> DoctorFacts:
         joined=node.joined,
         state_dir=config.node.state_dir,
         state_warnings=tuple(state.warnings) if state is not None else (),
-        full_disk_reason=agent.disk_reserve.cordon_reason,
-        conflicts=agent.observer.conflicts,
-        shared_addresses=shared_addresses(agent.roster.view, agent.driver.recent_log_events),
+        full_disk_reason=parts.disk_reserve.cordon_reason,
+        conflicts=parts.observer.conflicts,
+        shared_addresses=find_address_conflicts(parts.roster.view, parts.driver.recent_log_events),
         seeds=tuple(map(format_seed, gossip.seeds)),
-        missed=_missed(agent),
+        missed=_describe_missed_peers(parts),
         absent=()
-        if agent.peers is None
-        else tuple(row.name or row.address for row in agent.peers.absent_peers().values()),
-        is_starting=time.monotonic() - agent.started_at < MISSED_GRACE_SECONDS,
-        refusals=tuple(refusals(agent.driver.recent_log_events)),
-        refused=node.refused + noted_packets(agent.driver.recent_log_events),
+        if parts.peers is None
+        else tuple(row.name or row.address for row in parts.peers.absent_peers().values()),
+        is_starting=time.monotonic() - parts.started_at < MISSED_GRACE_SECONDS,
+        refusals=tuple(latest_refusal_per_host(parts.driver.recent_log_events)),
+        refused=node.refused + count_refused_packets(parts.driver.recent_log_events),
         refused_seconds=node.refused_seconds(trio.current_time() - REFUSAL_WINDOW_SECONDS),
-        dead=tuple(_dead(node.members(), agent.roster)),
+        dead=tuple(_dead_nodes_with_ages(node.members(), parts.roster)),
         is_member_table_full=node.is_full,
-        refused_keys=_refused_keys(agent),
+        refused_keys=_key_refusal_reasons(parts),
         ring=None if keys is None else keys.coverage(),
         key_file="" if config.origin("gossip.key_file").source == "credential" else gossip.key_file,
         file_keys=() if keys is None else keys.file_ids,
         exposed_keys=() if keys is None else keys.exposed_key_ids,
         is_detection_enabled=config.detect.enabled,
-        gpus=sum(not gpu.is_lost for gpu in agent.own_record.gpus),
-        gpu_fault=describe_gpu_faults(agent.own_record.detected_labels, agent.claims.accounting.usage),
-        has_suspended_nvidia=agent.own_record.has_suspended_nvidia,
-        has_slow_driver="gpu_driver_slow" in agent.own_record.detected_labels,
-        empty_mig_cards=agent.own_record.empty_mig_cards,
-        minor_card_remark=agent.minor_card_remark,
-        gpu_owners=tuple(sorted(map(agent.roster.name_of, filter(None, agent.offered.other_owners.values())))),
-        gpus_of_other_clusters=tuple(agent.offered.shared_with_other_clusters()),
-        detect_warnings=agent.own_record.warnings,
-        usable_cpus=inventory_of(agent.own_record.record).usable_milli / 1000,
+        gpus=sum(not gpu.is_lost for gpu in parts.own_record.gpus),
+        gpu_fault=describe_gpu_faults(parts.own_record.detected_labels, parts.claims.accounting.usage),
+        has_suspended_nvidia=parts.own_record.has_suspended_nvidia,
+        has_slow_driver="gpu_driver_slow" in parts.own_record.detected_labels,
+        empty_mig_cards=parts.own_record.empty_mig_cards,
+        minor_card_remark=parts.small_gpu_remark,
+        gpu_owners=tuple(sorted(map(parts.roster.name_of, filter(None, parts.offered_machine.other_owners.values())))),
+        gpus_of_other_clusters=tuple(parts.offered_machine.shared_with_other_clusters()),
+        detect_warnings=parts.own_record.warnings,
+        usable_cpus=inventory_of(parts.own_record.record).usable_milli / 1000,
         reserved_cpus=config.reserve.cpus / 1000,
     )
 
 
-def _bind_place(config: Config) -> str:
+def _where_bind_is_set(config: Config) -> str:
     origin = config.origin("gossip.bind")
     if origin.source in {"flag", "environment"}:
         return f"with {origin.where}"
     return f"under [gossip] in {origin.where or 'shoal.toml'}"
 
 
-def _refused_keys(agent: AgentParts) -> tuple[str, ...]:
+def _key_refusal_reasons(parts: AgentParts) -> tuple[str, ...]:
     """Returns why key documents were refused, each reason with its latest sender. Skips forgotten senders."""
-    if agent.keys is None:
+    if parts.keys is None:
         return ()
-    listed = {member.node_id for member in agent.node.members()}
-    senders = {reason: sender for (sender, _), reason in agent.keys.refused_documents.items() if sender in listed}
-    return tuple(f"{reason} (from {agent.roster.name_of(sender.hex())})" for reason, sender in senders.items())
+    listed = {member.node_id for member in parts.node.members()}
+    senders = {reason: sender for (sender, _), reason in parts.keys.refused_documents.items() if sender in listed}
+    return tuple(f"{reason} (from {parts.roster.name_of(sender.hex())})" for reason, sender in senders.items())
 
 
-def _missed(agent: AgentParts) -> tuple[str, ...]:
+def _describe_missed_peers(parts: AgentParts) -> tuple[str, ...]:
     """Returns "NAME at ADDRESS" for each missed node."""
-    if agent.peers is None:
+    if parts.peers is None:
         return ()
-    return tuple(f"{peer.name} at {peer.address}" if peer.name else peer.address for peer in agent.peers.missed_peers())
+    return tuple(f"{peer.name} at {peer.address}" if peer.name else peer.address for peer in parts.peers.missed_peers())
 
 
-def _missed_addresses(agent: AgentParts) -> list[Address]:
-    missed = () if agent.peers is None else {peer.address for peer in agent.peers.missed_peers()}
-    return [address for address in agent.node.missing_addresses() if address_text(address) in missed]
+def _missed_peer_addresses(parts: AgentParts) -> list[Address]:
+    missed = () if parts.peers is None else {peer.address for peer in parts.peers.missed_peers()}
+    return [address for address in parts.node.missing_addresses() if address_text(address) in missed]
 
 
-def _clocks_ahead(agent: AgentParts) -> Mapping[str, float]:
+def _clock_offsets_by_peer_name(parts: AgentParts) -> Mapping[str, float]:
     """Returns the seconds by which each peer's wall clock is ahead of this node's."""
-    here = agent.node.identity.node_id.hex()
-    ahead = agent.roster.peer_clock_offsets(agent.clock.wall_step)
-    return {agent.roster.name_of(node_id): seconds for node_id, seconds in ahead.items() if node_id != here}
+    here = parts.node.identity.node_id.hex()
+    ahead = parts.roster.peer_clock_offsets(parts.clock.wall_step)
+    return {parts.roster.name_of(node_id): seconds for node_id, seconds in ahead.items() if node_id != here}
 
 
-def _peer(member: Member, view: View, answers: PeerProbeResult | None, lacking: Iterable[str]) -> PeerFacts:
-    facts = attrs.evolve(PeerFacts.from_member(member, view), missing_sections=tuple(lacking))
-    return facts if answers is None else attrs.evolve(facts, **attrs.asdict(answers))
+def _build_peer_facts(
+    member: Member, view: View, probe_result: PeerProbeResult | None, missing_sections: Iterable[str]
+) -> PeerFacts:
+    facts = attrs.evolve(PeerFacts.from_member(member, view), missing_sections=tuple(missing_sections))
+    return facts if probe_result is None else attrs.evolve(facts, **attrs.asdict(probe_result))
 
 
-def _dead(members: Iterable[Member], roster: Roster) -> Iterable[tuple[str, float]]:
+def _dead_nodes_with_ages(members: Iterable[Member], roster: Roster) -> Iterable[tuple[str, float]]:
     """Yields name and seconds since death of each dead member that may return, the latest first."""
     now = trio.current_time()
     dead = sorted(
@@ -205,14 +209,14 @@ def _dead(members: Iterable[Member], roster: Roster) -> Iterable[tuple[str, floa
         yield roster.name_of(member.node_id.hex()), now - member.since
 
 
-def shared_addresses(view: View, notes: Iterable[tuple[float, Note]]) -> dict[str, tuple[str, ...]]:
-    """Returns the names of the nodes at each address that several have. `notes`: from the driver, with Unix times.
+def find_address_conflicts(view: View, log_events: Iterable[tuple[float, Note]]) -> dict[str, tuple[str, ...]]:
+    """Returns the names of the nodes at each address that several have. `log_events`: from the driver, with Unix times.
 
     The node that does not receive is soon shown dead, so it also counts if gossip has lately reported the conflict.
     Without that report, a node counts once for each name: an agent without a state directory restarts under a new id.
     """
     since = time.time() - REFUSAL_WINDOW_SECONDS
-    conflicts = (note.fields for at, note in notes if note.event == "node.address_conflict" and at >= since)
+    conflicts = (note.fields for at, note in log_events if note.event == "node.address_conflict" and at >= since)
     reported = {(fields[key], fields["address"]) for fields in conflicts for key in ("node", "other")}
     nodes: dict[str, list[NodeRecord]] = {}
     for record in view:
@@ -225,17 +229,19 @@ def shared_addresses(view: View, notes: Iterable[tuple[float, Note]]) -> dict[st
     }
 
 
-def noted_packets(notes: Sequence[tuple[float, Note]]) -> int:
+def count_refused_packets(log_events: Sequence[tuple[float, Note]]) -> int:
     """Returns the number of refused packets within `REFUSAL_WINDOW_SECONDS`."""
     since = time.time() - REFUSAL_WINDOW_SECONDS
-    counts = (note.fields.get("packets", 1) for at, note in notes if note.event == "packet.refused" and at >= since)
+    counts = (
+        note.fields.get("packets", 1) for at, note in log_events if note.event == "packet.refused" and at >= since
+    )
     return sum(count for count in counts if isinstance(count, int))
 
 
-def refusals(notes: Sequence[tuple[float, Note]]) -> Iterable[RefusedPacket]:
-    """Yields the latest refusal of each source host, newest first. `notes`: from the driver, with Unix times."""
+def latest_refusal_per_host(log_events: Sequence[tuple[float, Note]]) -> Iterable[RefusedPacket]:
+    """Yields the latest refusal of each source host, newest first. `log_events`: from the driver, with Unix times."""
     now, by_host = time.time(), dict[str, RefusedPacket]()
-    for at, note in reversed(notes):
+    for at, note in reversed(log_events):
         if note.event == "packet.refused":
             for source in (str(note.fields["source"]), *filter(None, str(note.fields.get("others", "")).split(", "))):
                 refusal = RefusedPacket(reason=str(note.fields["reason"]), source=source, age_s=round(now - at, 1))

@@ -3,17 +3,17 @@
 from typing import NoReturn, cast
 
 
-def sole_exception(error: BaseException) -> BaseException:
+def unwrap_single_exception(error: BaseException) -> BaseException:
     """Returns the only exception in nested groups. A group with several is returned as it is."""
     if isinstance(error, BaseExceptionGroup):
         group = cast("BaseExceptionGroup[BaseException]", error)
         if len(group.exceptions) == 1:
-            return sole_exception(group.exceptions[0])
+            return unwrap_single_exception(group.exceptions[0])
         return group
     return error
 
 
-def raise_as_it_was(error: BaseException) -> NoReturn:
+def raise_preserving_context(error: BaseException) -> NoReturn:
     """Raises `error` and keeps its `__context__`. A plain `raise` in an `except` block would overwrite it."""
     context = error.__context__
     try:
@@ -22,6 +22,6 @@ def raise_as_it_was(error: BaseException) -> NoReturn:
         error.__context__ = context
 
 
-def raise_from_nursery(group: BaseExceptionGroup[BaseException]) -> NoReturn:
+def raise_unwrapped(group: BaseExceptionGroup[BaseException]) -> NoReturn:
     """Raises the only error of a nursery without its group. A group that the host's own code raised stays a group."""
-    raise_as_it_was(group.exceptions[0] if len(group.exceptions) == 1 else group)
+    raise_preserving_context(group.exceptions[0] if len(group.exceptions) == 1 else group)

@@ -27,12 +27,12 @@ _PRIORITIES = {"critical": 2, "error": 3, "exception": 3, "warning": 4, "info": 
 _NO_NAME = re.compile(r"[^A-Z0-9_]")
 
 
-def is_journal(stream: TextIO, stated: str) -> bool:
-    """Returns True if a stream is connected to the journal. `stated`: $JOURNAL_STREAM, with device and inode.
+def is_journal_stream(stream: TextIO, journal_stream_variable: str) -> bool:
+    """Returns True if a stream leads to the journal. `journal_stream_variable`: $JOURNAL_STREAM, device and inode.
 
     The variable alone is not enough: programs started by a service inherit it with any stream (systemd.exec(5)).
     """
-    device, _, inode = stated.partition(":")
+    device, _, inode = journal_stream_variable.partition(":")
     if not device.isdecimal() or not inode.isdecimal():
         return False
     with contextlib.suppress(OSError, ValueError):  # the stream is closed or has no file
@@ -41,7 +41,7 @@ def is_journal(stream: TextIO, stated: str) -> bool:
     return False
 
 
-class Journal:
+class JournalClient:
     """Client of the journal's datagram socket. It keeps no connection, so it survives a restart of journald."""
 
     def __init__(self, path: str) -> None:
@@ -52,26 +52,30 @@ class Journal:
 
     def send(self, message: str, level: str, fields: Mapping[str, object]) -> bool:
         """Sends one entry. Returns False when the journal does not accept it. Field names get the prefix SHOAL_."""
-        entry: dict[str, object] = {"MESSAGE": message, "PRIORITY": priority(level), "SYSLOG_IDENTIFIER": "shoal"}
+        entry: dict[str, object] = {
+            "MESSAGE": message,
+            "PRIORITY": syslog_priority(level),
+            "SYSLOG_IDENTIFIER": "shoal",
+        }
         for name, value in list(fields.items())[:_FIELDS]:
-            entry[_field_name(name)] = value
+            entry[_journal_field_name(name)] = value
         try:
-            self._socket.sendto(b"".join(_encoded(name, value) for name, value in entry.items()), self._path)
+            self._socket.sendto(b"".join(_encode_field(name, value) for name, value in entry.items()), self._path)
         except OSError:
             return False
         return True
 
 
-def priority(level: str) -> int:
+def syslog_priority(level: str) -> int:
     """Returns the syslog priority of a level."""
     return _PRIORITIES.get(level, _PRIORITIES["info"])
 
 
-def _field_name(name: str) -> str:
+def _journal_field_name(name: str) -> str:
     return ("SHOAL_" + _NO_NAME.sub("_", name.upper()))[:_NAME_CHARACTERS]
 
 
-def _encoded(name: str, value: object) -> bytes:
+def _encode_field(name: str, value: object) -> bytes:
     data = str(value).encode("utf-8", "backslashreplace")[:_VALUE_BYTES]
     if b"\n" in data:
         return name.encode() + b"\n" + struct.pack("<Q", len(data)) + data + b"\n"

@@ -19,7 +19,7 @@ from ..errors import ShoalError
 
 
 @attrs.frozen(kw_only=True)
-class Listeners:
+class ApiListeners:
     """The listeners of an agent. A listener is None if the configuration disables it."""
 
     local: Listener | ActivatedListener | None
@@ -28,11 +28,11 @@ class Listeners:
     metrics: LoopbackListener | None
 
     @property
-    def http_places(self) -> list[str]:
+    def http_addresses(self) -> list[str]:
         """The addresses at which HTTP is served: a socket path, a loopback address with port, or both."""
         return [listener.path for listener in (self.http, self.loopback) if listener is not None]
 
-    def servers(self, api: Api, config: Config) -> tuple[Server, ...]:
+    def create_servers(self, api: Api, config: Config) -> tuple[Server, ...]:
         """Returns a server for each socket. They share their limits."""
         servers: list[Server] = []
         if self.local is not None:
@@ -46,22 +46,24 @@ class Listeners:
         return tuple(servers)
 
 
-def open_listeners(config: Config, undo: contextlib.ExitStack, activated: socket.socket | None = None) -> Listeners:
-    """Opens the configured sockets. `undo` closes them.
+def open_listeners(
+    config: Config, cleanup: contextlib.ExitStack, activated_socket: socket.socket | None = None
+) -> ApiListeners:
+    """Opens the configured sockets. `cleanup` closes them.
 
-    The API is served on a duplicate of `activated`, the socket that systemd made, if there is one.
+    The API is served on a duplicate of `activated_socket`, the socket that systemd made, if there is one.
 
     Raises:
         ShoalError: another agent uses a socket or the port, or one of them cannot be opened.
     """
     api = config.api
     local = None
-    if activated is not None:
-        local = activated_listener(activated, api.socket, api.group)
+    if activated_socket is not None:
+        local = activated_listener(activated_socket, api.socket, api.group)
     elif api.socket:
         local = open_listener(api.socket, api.group, makes_directory=not config.names_socket)
     if local is not None:
-        undo.callback(local.close)
+        cleanup.callback(local.close)
     http_listener = loopback = metrics = None
     if api.http_socket:
         named = config.names_socket or "api.http_socket" in config.origins
@@ -71,11 +73,11 @@ def open_listeners(config: Config, undo: contextlib.ExitStack, activated: socket
             if error.hint is not None:
                 error.hint = error.hint.replace("--socket", "--http-socket")
             raise
-        undo.callback(http_listener.close)
+        cleanup.callback(http_listener.close)
     if api.http is not None:
         loopback = listen(api.http)
-        undo.callback(loopback.close)
+        cleanup.callback(loopback.close)
     if api.metrics is not None:
         metrics = listen(api.metrics, "metrics")
-        undo.callback(metrics.close)
-    return Listeners(local=local, http=http_listener, loopback=loopback, metrics=metrics)
+        cleanup.callback(metrics.close)
+    return ApiListeners(local=local, http=http_listener, loopback=loopback, metrics=metrics)

@@ -1,7 +1,7 @@
 """Logging of the agent's process: events to the journal, or to stderr as text or JSON.
 
-Only the daemon's `main` calls `configure`. An embedded agent uses the logging of its host program, or its own settings
-if the host has configured none.
+Only the daemon's `main` calls `configure_logging`. An embedded agent uses the logging of its host program, or its own
+settings if the host has configured none.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARN
 _FIRST = (structlog.contextvars.merge_contextvars, structlog.processors.add_log_level)
 
 
-def configure(
+def configure_logging(
     level: str,
     style: str,
     *,
@@ -39,7 +39,7 @@ def configure(
     """
     out = sys.stderr if stream is None else stream
     variables = os.environ if environ is None else environ
-    logger, formatters = _logger_for(style, out, variables)
+    logger, formatters = _logger_and_processors(style, out, variables)
     structlog.configure(
         processors=[*_FIRST, *formatters],
         wrapper_class=structlog.make_filtering_bound_logger(_LEVELS[level]),
@@ -48,68 +48,79 @@ def configure(
     )
 
 
-def _logger_for(style: str, out: TextIO, variables: Mapping[str, str]) -> tuple[object, list[Processor]]:
+def _logger_and_processors(style: str, out: TextIO, variables: Mapping[str, str]) -> tuple[object, list[Processor]]:
     """Returns the logger for a style, and the processors that format its events."""
-    lines, stamp = _LineLogger(out), structlog.processors.TimeStamper(fmt="iso", utc=True)
-    if style == "auto" and journal.is_journal(out, variables.get("JOURNAL_STREAM", "")):
-        return _JournalLogger(journal.Journal(journal.SOCKET), lines), [_escape_fields, _entry]
+    lines, stamp = _StreamLogger(out), structlog.processors.TimeStamper(fmt="iso", utc=True)
+    if style == "auto" and journal.is_journal_stream(out, variables.get("JOURNAL_STREAM", "")):
+        return _JournalLogger(journal.JournalClient(journal.SOCKET), lines), [
+            _escape_control_characters,
+            _to_journal_arguments,
+        ]
     if style == "json":
         as_json = structlog.processors.JSONRenderer(default=str)
-        return lines, [stamp, _named_event, structlog.processors.format_exc_info, as_json]
-    return lines, [stamp, _escape_fields, _renderer(colors=out.isatty() and not variables.get("NO_COLOR"))]
+        return lines, [stamp, _put_standard_keys_first, structlog.processors.format_exc_info, as_json]
+    return lines, [
+        stamp,
+        _escape_control_characters,
+        _console_renderer(colors=out.isatty() and not variables.get("NO_COLOR")),
+    ]
 
 
-def prepare_for_host(level: str, style: str) -> None:
+def configure_embedded_logging(level: str, style: str) -> None:
     """Gives embedded agents a logger of their own, for as long as their host has not configured structlog."""
-    logger, formatters = _logger_for(style, sys.stderr, os.environ)
+    logger, formatters = _logger_and_processors(style, sys.stderr, os.environ)
     filtering = structlog.make_filtering_bound_logger(_LEVELS[level])
     Log.set_fallback_logger(structlog.wrap_logger(logger, [*_FIRST, *formatters], filtering, dict).bind())
 
 
 @functools.cache
-def _renderer(*, colors: bool) -> structlog.dev.ConsoleRenderer:
-    return structlog.dev.ConsoleRenderer(colors=colors, pad_event_to=0, exception_formatter=_plain_traceback)
+def _console_renderer(*, colors: bool) -> structlog.dev.ConsoleRenderer:
+    return structlog.dev.ConsoleRenderer(colors=colors, pad_event_to=0, exception_formatter=_write_escaped_traceback)
 
 
-def _entry(logger: Any, method: str, fields: MutableMapping[str, Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
+def _to_journal_arguments(
+    logger: Any, method: str, fields: MutableMapping[str, Any]
+) -> tuple[tuple[Any, ...], dict[str, Any]]:
     """Returns the arguments of `_JournalLogger`: text line, level and fields."""
     level = fields.pop("level", method)
     named = {name: value for name, value in fields.items() if name not in ("exc_info", "stack_info")}
-    return (_renderer(colors=False)(logger, method, fields), level, named), {}
+    return (_console_renderer(colors=False)(logger, method, fields), level, named), {}
 
 
-def _named_event(_logger: Any, _method: str, fields: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
+def _put_standard_keys_first(_logger: Any, _method: str, fields: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
     """Puts time, level and event first, for people who read the JSON lines."""
     first = {key: fields.pop(key) for key in ("timestamp", "level", "event") if key in fields}
     return {**first, **fields}
 
 
-def _escape_fields(_logger: Any, _method: str, fields: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
+def _escape_control_characters(
+    _logger: Any, _method: str, fields: MutableMapping[str, Any]
+) -> MutableMapping[str, Any]:
     """Escapes control characters in fields, because names and messages come from other machines (CWE-150).
 
     JSON escapes them anyway.
     """
     for key, value in fields.items():
         if isinstance(value, str) and not value.isprintable():
-            fields[key] = backslashed(value)
+            fields[key] = escape_unprintable(value)
     return fields
 
 
-def backslashed(text: str) -> str:
+def escape_unprintable(text: str) -> str:
     """Returns the text with all unprintable characters escaped as in Python, including line breaks."""
     if text.isprintable():
         return text
     return "".join(letter if letter.isprintable() else letter.encode("unicode_escape").decode() for letter in text)
 
 
-def _plain_traceback(stream: TextIO, exc_info: Any) -> None:
+def _write_escaped_traceback(stream: TextIO, exc_info: Any) -> None:
     """Writes a traceback with escaped messages, because they may quote text from other machines."""
     text = io.StringIO()
     structlog.dev.plain_traceback(text, exc_info)
-    stream.write("\n".join(map(backslashed, text.getvalue().split("\n"))))
+    stream.write("\n".join(map(escape_unprintable, text.getvalue().split("\n"))))
 
 
-class _LineLogger:
+class _StreamLogger:
     """Writes lines, and ignores errors of the stream: a full disk must not stop the agent."""
 
     def __init__(self, stream: TextIO) -> None:
@@ -129,12 +140,12 @@ class _JournalLogger:
     The journal reads that prefix (sd-daemon(3)), so only the fields are lost.
     """
 
-    def __init__(self, client: journal.Journal, lines: _LineLogger) -> None:
+    def __init__(self, client: journal.JournalClient, lines: _StreamLogger) -> None:
         self._journal = client
         self._lines = lines
 
     def msg(self, message: str, level: str, fields: Mapping[str, object]) -> None:
         if not self._journal.send(message, level, fields):
-            self._lines.msg(f"<{journal.priority(level)}>{message}")
+            self._lines.msg(f"<{journal.syslog_priority(level)}>{message}")
 
     debug = info = warning = error = critical = exception = msg

@@ -53,24 +53,24 @@ _SYNCS = {
 KNOWN_COUNTERS = (*_DROPS, *_DEDICATED, *_SYNCS, *OTHER_COUNTERS)
 
 
-def _counters(parts: AgentParts) -> dict[str, int]:
-    return {**dict.fromkeys(KNOWN_COUNTERS, 0), **parts.counters}
+def _gossip_counters(parts: AgentParts) -> dict[str, int]:
+    return {**dict.fromkeys(KNOWN_COUNTERS, 0), **parts.gossip_counters}
 
 
-def _members(parts: AgentParts) -> Iterator[Reading]:
+def _count_members_by_state(parts: AgentParts) -> Iterator[Reading]:
     states = Counter(record.state for record in parts.roster.view)
     return (((state.value,), states[state]) for state in NodeState)
 
 
-def _changes(parts: AgentParts) -> Iterator[Reading]:
+def _read_member_changes(parts: AgentParts) -> Iterator[Reading]:
     return (((change.value,), parts.node.changes.get(change, 0)) for change in ChangeKind)
 
 
-def _packets(parts: AgentParts) -> Iterator[Reading]:
+def _read_packet_counts(parts: AgentParts) -> Iterator[Reading]:
     return ((labels, traffic.packets) for labels, traffic in parts.driver.traffic.items())
 
 
-def _bytes(parts: AgentParts) -> Iterator[Reading]:
+def _read_traffic_bytes(parts: AgentParts) -> Iterator[Reading]:
     return ((labels, traffic.bytes) for labels, traffic in parts.driver.traffic.items())
 
 
@@ -81,122 +81,137 @@ def _drop_reason(counter: str) -> str:
     return counter[len(_REFUSED) :] if counter.startswith(_REFUSED) else _DROPS.get(counter, "")
 
 
-def _drops(parts: AgentParts) -> Iterator[Reading]:
+def _read_dropped_packets(parts: AgentParts) -> Iterator[Reading]:
     dropped: Counter[str] = Counter()
-    for counter, count in _counters(parts).items():
+    for counter, count in _gossip_counters(parts).items():
         if reason := _drop_reason(counter):
             dropped[reason] += count
     return by_key(dropped)
 
 
-def _syncs(parts: AgentParts) -> Iterator[Reading]:
-    return by_key({_SYNCS[counter]: count for counter, count in _counters(parts).items() if counter in _SYNCS})
+def _read_sync_counts(parts: AgentParts) -> Iterator[Reading]:
+    return by_key({_SYNCS[counter]: count for counter, count in _gossip_counters(parts).items() if counter in _SYNCS})
 
 
-def _other_events(parts: AgentParts) -> Iterator[Reading]:
+def _read_remaining_counters(parts: AgentParts) -> Iterator[Reading]:
     """Yields the counters that no other metric shows."""
-    for counter, count in sorted(_counters(parts).items()):
+    for counter, count in sorted(_gossip_counters(parts).items()):
         if not (counter in _DEDICATED or counter in _SYNCS or counter.startswith(_STREAMS) or _drop_reason(counter)):
             yield (counter,), count
 
 
-def _streams(parts: AgentParts) -> Iterator[Reading]:
-    counters = _counters(parts).items()
+def _read_tcp_failures(parts: AgentParts) -> Iterator[Reading]:
+    counters = _gossip_counters(parts).items()
     return by_key({name[len(_STREAMS) :]: count for name, count in counters if name.startswith(_STREAMS)})
 
 
-def _writes(parts: AgentParts) -> Iterator[Reading]:
+def _read_state_write_counts(parts: AgentParts) -> Iterator[Reading]:
     if parts.state is not None:
         yield ("ok",), parts.state.write_counts[True]
         yield ("failed",), parts.state.write_counts[False]
 
 
-def _unwritten(parts: AgentParts) -> Iterator[Reading]:
+def _count_unwritten_state_files(parts: AgentParts) -> Iterator[Reading]:
     if parts.state is not None:
         yield (), len(parts.state.write_errors)
 
 
-def _claim_outcomes(parts: AgentParts) -> Iterator[Reading]:
+def _read_claim_outcomes(parts: AgentParts) -> Iterator[Reading]:
     return (
         ((outcome,), parts.claims.outcome_counts[outcome])
         for outcome in ("granted", "denied", "released", "expired", "lost")
     )
 
 
-def _start_time(parts: AgentParts) -> tuple[Reading]:
+def _read_process_start_time(parts: AgentParts) -> tuple[Reading]:
     # Uses the agent's clock, because a change of the wall clock would look like a restart.
     return one(round(parts.clock.unix() - (time.monotonic() - parts.started_at), 3))
 
 
-def _cpu_seconds(_parts: AgentParts) -> tuple[Reading]:
+def _read_process_cpu_seconds(_parts: AgentParts) -> tuple[Reading]:
     times = os.times()
     return one(times.user + times.system)
 
 
-def _memory(column: int) -> Iterator[Reading]:
+def _read_statm_bytes(column: int) -> Iterator[Reading]:
     """Yields a column of proc_pid_statm(5) in bytes. Column 0 is virtual memory, 1 is resident memory."""
     with contextlib.suppress(OSError, ValueError):
         pages = Path("/proc/self/statm").read_text(encoding="ascii").split()
         yield (), int(pages[column]) * resource.getpagesize()
 
 
-def _open_descriptors(_parts: AgentParts) -> Iterable[Reading]:
+def _count_open_descriptors(_parts: AgentParts) -> Iterable[Reading]:
     for directory in ("/proc/self/fd", "/dev/fd"):
         with contextlib.suppress(OSError):
             return one(sum(1 for _ in Path(directory).iterdir()) - 1)  # without the descriptor that reads the directory
     return ()
 
 
-def _descriptor_limit(_parts: AgentParts) -> Iterable[Reading]:
+def _read_descriptor_limit(_parts: AgentParts) -> Iterable[Reading]:
     limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     return () if limit == resource.RLIM_INFINITY else one(limit)
 
 
-def _dedicated(counter: str) -> Metric[AgentParts]:
+def _metric_for_counter(counter: str) -> Metric[AgentParts]:
     return metric(*_DEDICATED[counter], lambda parts: one(parts.node.counters.get(counter, 0)))
 
 
-def _durations(name: str, about: str, read: Callable[[AgentParts], Histogram]) -> Metric[AgentParts]:
+def _seconds_histogram_metric(name: str, help_text: str, read: Callable[[AgentParts], Histogram]) -> Metric[AgentParts]:
     """Declares a histogram of seconds."""
-    return Metric(name=name, kind=MetricKind.HISTOGRAM, help=about, unit="seconds", read=lambda p: [((), read(p))])
+    return Metric(name=name, kind=MetricKind.HISTOGRAM, help=help_text, unit="seconds", read=lambda p: [((), read(p))])
 
 
 METRICS: tuple[Metric[AgentParts], ...] = (
     metric("shoal_build_info", "Version of the agent; always 1.", lambda _: (((__version__,), 1),), "version"),
-    metric("shoal_members", "Known nodes, including this node, by state.", _members, "state"),
+    metric("shoal_members", "Known nodes, including this node, by state.", _count_members_by_state, "state"),
     metric(
         "shoal_members_missed",
         "Nodes that died between a day and a week ago, or that this agent has not seen since its restart.",
         lambda p: one(0 if p.peers is None else len(p.peers.missed_peers())),
     ),
-    metric("shoal_member_changes_total", "Member changes that this node saw, by kind.", _changes, "change"),
+    metric("shoal_member_changes_total", "Member changes that this node saw, by kind.", _read_member_changes, "change"),
     metric("shoal_isolated", "1 while this node hears no other node.", lambda p: one(int(p.node.isolated))),
     metric(
         "shoal_unreachable",
         "1 while other nodes cannot reach this node at its address.",
-        lambda p: one(int(bool(p.unreachable))),
+        lambda p: one(int(bool(p.unreachable_reason))),
     ),
     metric("shoal_joined", "1 once this node has joined a cluster.", lambda p: one(int(p.node.joined))),
     metric(
         "shoal_health_score", "Lifeguard's local health score: 0 is good, 8 is worst.", lambda p: one(p.node.health)
     ),
-    *map(_dedicated, _DEDICATED),
-    _durations("shoal_probe_round_trip_seconds", "Time from a direct ping to its ack.", lambda p: p.node.round_trips),
+    *map(_metric_for_counter, _DEDICATED),
+    _seconds_histogram_metric(
+        "shoal_probe_round_trip_seconds", "Time from a direct ping to its ack.", lambda p: p.node.round_trips
+    ),
     metric(
         "shoal_traffic_packets_total",
         "Gossip packets (UDP), and gossip requests and replies (TCP).",
-        _packets,
+        _read_packet_counts,
         *_TRAFFIC_LABELS,
     ),
-    metric("shoal_traffic_bytes_total", "Gossip bytes, without IP, UDP and TCP headers.", _bytes, *_TRAFFIC_LABELS),
-    metric("shoal_packets_dropped_total", "Dropped packets, by reason.", _drops, "reason"),
-    metric("shoal_streams_failed_total", "TCP requests that got no answer.", _streams, "reason"),
-    metric("shoal_news_queued", "Member updates and sections that wait to be sent.", lambda p: one(p.node.queued)),
-    metric("shoal_syncs_total", "Anti-entropy syncs of the member table with other nodes, by kind.", _syncs, "kind"),
     metric(
-        "shoal_protocol_events_total", "Protocol events that no other metric counts, by name.", _other_events, "event"
+        "shoal_traffic_bytes_total",
+        "Gossip bytes, without IP, UDP and TCP headers.",
+        _read_traffic_bytes,
+        *_TRAFFIC_LABELS,
     ),
-    _durations(
+    metric("shoal_packets_dropped_total", "Dropped packets, by reason.", _read_dropped_packets, "reason"),
+    metric("shoal_streams_failed_total", "TCP requests that got no answer.", _read_tcp_failures, "reason"),
+    metric("shoal_news_queued", "Member updates and sections that wait to be sent.", lambda p: one(p.node.queued)),
+    metric(
+        "shoal_syncs_total",
+        "Anti-entropy syncs of the member table with other nodes, by kind.",
+        _read_sync_counts,
+        "kind",
+    ),
+    metric(
+        "shoal_protocol_events_total",
+        "Protocol events that no other metric counts, by name.",
+        _read_remaining_counters,
+        "event",
+    ),
+    _seconds_histogram_metric(
         "shoal_loop_lag_seconds",
         "Delay of timers, which shows how long the agent delays packets.",
         lambda p: p.driver.timers.lateness,
@@ -206,10 +221,17 @@ METRICS: tuple[Metric[AgentParts], ...] = (
         "Tasks in the event loop, including the tasks of a host program.",
         lambda _: one(trio.lowlevel.current_statistics().tasks_living),
     ),
-    metric("shoal_state_writes_total", "File writes in the state directory, by outcome.", _writes, "outcome"),
-    metric("shoal_state_unwritten", "Files in the state directory whose last write failed.", _unwritten),
+    metric(
+        "shoal_state_writes_total",
+        "File writes in the state directory, by outcome.",
+        _read_state_write_counts,
+        "outcome",
+    ),
+    metric(
+        "shoal_state_unwritten", "Files in the state directory whose last write failed.", _count_unwritten_state_files
+    ),
     metric("shoal_claims_held", "Active claims on this node.", lambda p: one(len(p.claims.ledger))),
-    metric("shoal_claims_total", "Claims on this node, by outcome.", _claim_outcomes, "outcome"),
+    metric("shoal_claims_total", "Claims on this node, by outcome.", _read_claim_outcomes, "outcome"),
     metric(
         "shoal_survey_seconds",
         "Duration of each probe in the last detection.",
@@ -219,10 +241,10 @@ METRICS: tuple[Metric[AgentParts], ...] = (
     metric(
         "shoal_warnings", "Current detection warnings about this machine.", lambda p: one(len(p.own_record.warnings))
     ),
-    metric("process_cpu_seconds_total", "CPU time of the agent, user plus system.", _cpu_seconds),
-    metric("process_start_time_seconds", "Unix time at which the agent started.", _start_time),
-    metric("process_resident_memory_bytes", "Resident memory of the agent.", lambda _: _memory(1)),
-    metric("process_virtual_memory_bytes", "Virtual memory of the agent.", lambda _: _memory(0)),
-    metric("process_open_fds", "Open file descriptors.", _open_descriptors),
-    metric("process_max_fds", "Limit of open file descriptors.", _descriptor_limit),
+    metric("process_cpu_seconds_total", "CPU time of the agent, user plus system.", _read_process_cpu_seconds),
+    metric("process_start_time_seconds", "Unix time at which the agent started.", _read_process_start_time),
+    metric("process_resident_memory_bytes", "Resident memory of the agent.", lambda _: _read_statm_bytes(1)),
+    metric("process_virtual_memory_bytes", "Virtual memory of the agent.", lambda _: _read_statm_bytes(0)),
+    metric("process_open_fds", "Open file descriptors.", _count_open_descriptors),
+    metric("process_max_fds", "Limit of open file descriptors.", _read_descriptor_limit),
 )

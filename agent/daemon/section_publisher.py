@@ -22,7 +22,7 @@ from ..node.sections import BATCHES_SINCE, DIRECT_UPDATES_SINCE, decode_agent_ve
 _SENDER_SECONDS = 5.0
 
 
-class Updates:
+class SectionPublisher:
     """Publishes the sections that change often."""
 
     def __init__(self, driver: GossipDriver) -> None:
@@ -38,14 +38,14 @@ class Updates:
         """Publishes a section of this node. Raises SectionTooLarge."""
         self._driver.publish_section(kind, payload, directly=not self._older)
 
-    def changed(self, change: Changed, member: Member | None) -> None:
+    def on_member_change(self, change: Changed, member: Member | None) -> None:
         """Notes a member's release, and whether it gossips its claims."""
         if member is None or not member.state.is_living:
             self._older.discard(change.node_id)
             self._without_batches.discard(change.node_id)
             self._gossiped_at.pop(change.node_id, None)
         elif change.section == SectionKind.CLAIMS:
-            if member.node_id != self._driver.node.identity.node_id and self._gossips_claims(member):
+            if member.node_id != self._driver.node.identity.node_id and self._sends_claims_by_gossip(member):
                 self._gossiped_at[member.node_id] = time.monotonic()
         elif change.section in (None, SectionKind.RECORD) and (record := member.sections.get(SectionKind.RECORD)):
             version = decode_agent_version(record.payload) or ""
@@ -56,18 +56,18 @@ class Updates:
                     older.discard(member.node_id)
         self._driver.node.use_batches(is_on=not self._without_batches)
 
-    def _gossips_claims(self, member: Member) -> bool:
+    def _sends_claims_by_gossip(self, member: Member) -> bool:
         """Returns True if the member's claims have changed since its start, and cannot go by direct updates."""
         claims = member.sections.get(SectionKind.CLAIMS)
         if claims is None or claims.version == 1:
             return False
         return bool(self._older) or not self._driver.node.can_publish_directly(claims.payload)
 
-    def claim_senders(self) -> int:
+    def count_claim_senders(self) -> int:
         """Returns the number of other nodes with which this node's claims share the rate limit of gossip.
 
         A node counts for twice the pause that this number causes, so that a pause alone does not make it look quiet.
         """
         since = time.monotonic() - _SENDER_SECONDS - 2 * publish_interval_seconds(len(self._gossiped_at))
         self._gossiped_at = {node_id: at for node_id, at in self._gossiped_at.items() if at > since}
-        return len(self._gossiped_at) if self._gossiped_at and self._gossips_claims(self._driver.node.me) else 0
+        return len(self._gossiped_at) if self._gossiped_at and self._sends_claims_by_gossip(self._driver.node.me) else 0

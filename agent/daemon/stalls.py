@@ -26,7 +26,7 @@ SHARED_PROCESS_HINT = (
 )
 
 
-class StallLog:
+class EventLoopStallLog:
     """The warnings of one agent."""
 
     def __init__(self, hint: str) -> None:
@@ -34,7 +34,7 @@ class StallLog:
         self._logged_at = -math.inf
         self._logged_seconds = 0.0
 
-    def note(self, seconds: float) -> None:
+    def report_stall(self, seconds: float) -> None:
         now = trio.current_time()
         is_quiet = now < self._logged_at + _QUIET_SECONDS
         if seconds >= (2 * self._logged_seconds if is_quiet else _LEAST_SECONDS):
@@ -42,13 +42,13 @@ class StallLog:
             log.warning("agent.stalled", seconds=round(seconds, 1), hint=self._hint)
 
 
-class SlowDriverLog:
+class SlowGpuDriverWarning:
     """Warns once that a slow GPU driver delays the forks of the program that embeds the agent (see `nvml_forks`)."""
 
     def __init__(self) -> None:
         self._has_warned = False
 
-    def note(self) -> None:
+    def warn_once(self) -> None:
         if not self._has_warned:
             self._has_warned = True
             log.warning(

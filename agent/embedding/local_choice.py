@@ -13,7 +13,7 @@ from ..client.protocol import field
 from ..config.addresses import parse_seed_address
 from ..config.config import Config
 from ..config.seed_sources import format_seed
-from ..daemon.log_setup import prepare_for_host
+from ..daemon.log_setup import configure_embedded_logging
 from ..errors import BadConfiguration, Unreachable
 from ..log import Log
 from ..node.keys.configured_keys import load_configured_ring
@@ -63,7 +63,7 @@ def local_agent(client: Client, config: Config) -> LocalAgent | None:
 
 def warn_of_other_cluster(found: LocalAgent, config: Config) -> None:
     if found.difference:
-        prepare_for_host(config.log.level, config.log.format)
+        configure_embedded_logging(config.log.level, config.log.format)
         hint = "set this machine's agent up with shoal init, or use open_agent"
         log.warning("agent.other_cluster", agent=found.status["name"], why=found.difference, hint=hint)
 

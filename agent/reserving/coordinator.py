@@ -221,7 +221,7 @@ class ClaimCoordinator:
         """
         if not wait.waited_s:
             return began
-        told, uptime = began - wait.waited_s, self._agent.clock()
+        told, uptime = began - wait.waited_s, self._agent.vitals_time()
         believed = max(told, min(began, self._oldest_wait_start(request.caller.uid)))
         is_of_this_run = wait.waited_s < uptime and believed < told + _POLL_SECONDS
         if is_of_this_run or uptime > 4 * STARTING_SECONDS:
@@ -410,7 +410,7 @@ class ClaimCoordinator:
     @property
     def is_discovering_nodes(self) -> bool:
         """True while this agent has just started, and is still looking for its seed nodes or for its former peers."""
-        if self._agent.clock() > STARTING_SECONDS:
+        if self._agent.vitals_time() > STARTING_SECONDS:
             return False
         status = self._agent.status()
         is_alone = not status.get("joined") and bool(status.get("seeds"))

@@ -45,7 +45,7 @@ class RequestingAgent(Protocol):
         ...
 
     @property
-    def membership(self) -> View:
+    def membership_view(self) -> View:
         """A cheaper version of `view`, for callers that only need to know which nodes are in the cluster.
 
         It does not decode the nodes' latest gossip about their load, claims and runtimes, so those fields may be stale.
@@ -56,7 +56,7 @@ class RequestingAgent(Protocol):
         """Returns the same record as `view.get(node_id)`, but without decoding the updates of all other nodes."""
         ...
 
-    def clock(self) -> float:
+    def vitals_time(self) -> float:
         """Returns the current time, in seconds, of the clock whose readings this node publishes through gossip.
 
         Other nodes timestamp their calls to this node by this clock, because the nodes' wall clocks can differ.
@@ -67,7 +67,7 @@ class RequestingAgent(Protocol):
         """Returns the current time in seconds, on the same clock as the timestamps in `NodeRecord.vitals_at`."""
         ...
 
-    def unix(self) -> float:
+    def unix_time(self) -> float:
         """Returns the Unix time in seconds from the agent's `Clock`, which never jumps while the agent runs.
 
         Use this time for every timestamp that must remain valid after the agent restarts.
@@ -75,8 +75,8 @@ class RequestingAgent(Protocol):
         ...
 
     @property
-    def wall_step(self) -> float:
-        """Offset in seconds to add to a `unix()` time to get the wall-clock time that is shown to people."""
+    def wall_clock_offset(self) -> float:
+        """Offset in seconds to add to a `unix_time()` time to get the wall-clock time that is shown to people."""
         ...
 
     def status(self) -> Mapping[str, Any]:

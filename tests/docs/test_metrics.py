@@ -102,7 +102,9 @@ def counted_texts(folder):
     """Yields the constant texts that the source passes to a function named count, or uses as a key of `counters`."""
     for path in (TREE / folder).rglob("*.py"):
         for node in ast.walk(ast.parse(path.read_text())):
-            if isinstance(node, ast.Call) and re.search(r"(core|api)\.count$|\._count$", ast.unparse(node.func)):
+            if isinstance(node, ast.Call) and re.search(
+                r"(core|api)\.count$|\._count(_failure)?$", ast.unparse(node.func)
+            ):
                 given = node.args[0]
             elif isinstance(node, ast.Subscript) and ast.unparse(node.value).endswith(".counters"):
                 given = node.slice

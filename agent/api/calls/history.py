@@ -68,9 +68,9 @@ def _record_run(request: Request, *, is_own: bool) -> Answer:
     _check_names(scope)
     if is_own:
         scope = per_user_scope(scope, user_name_for_uid(request.caller.uid))
-    run = Observation(scope=scope, observed_at=agent.unix(), uid=request.caller.uid, **measures)
+    run = Observation(scope=scope, observed_at=agent.unix_time(), uid=request.caller.uid, **measures)
     agent.histories.observe(run, lifts_failures=not is_own)
-    merged = agent.histories.state(agent.now(), agent.unix()).observations.get(run.scope)
+    merged = agent.histories.state(agent.now(), agent.unix_time()).observations.get(run.scope)
     return {"observation": _run_map(merged or run, agent), **_warnings(agent)}
 
 
@@ -89,7 +89,7 @@ async def fail(request: Request) -> Answer:
     and `surface` are stored, but placements do not compare them. The answer says when the record expires.
     """
     arguments, agent = request.arguments, request.agent
-    node, unix = find_node(agent.view, arguments["node"]), agent.unix()
+    node, unix = find_node(agent.view, arguments["node"]), agent.unix_time()
     broad = FailureScope(node=node.node_id, workload_class=arguments["task"].recorded_class)
     narrow = attrs.evolve(broad, tool=arguments["tool"], backend=arguments["backend"], surface=arguments["surface"])
     _check_names(narrow)
@@ -106,7 +106,7 @@ async def override(request: Request) -> Answer:
     With a `task`, only the failures of its workload class are ignored. `lifted` lists the affected failures.
     """
     arguments, agent = request.arguments, request.agent
-    node, unix = find_node(agent.view, arguments["node"]), agent.unix()
+    node, unix = find_node(agent.view, arguments["node"]), agent.unix_time()
     task: Task | None = arguments["task"]
     failures = (record for record in agent.histories.failures if record.scope.node == node.node_id)
     lifted = [
@@ -127,7 +127,7 @@ def history(request: Request) -> Pages:
     The failures come first. The runs follow, the latest first.
     """
     agent = request.agent
-    view, unix, wanted = agent.view, agent.unix(), request.arguments["node"]
+    view, unix, wanted = agent.view, agent.unix_time(), request.arguments["node"]
     node = None if wanted is None else find_node(view, wanted).node_id
     state = agent.histories.state(agent.now(), unix)
     failures = sorted(
@@ -143,10 +143,10 @@ def history(request: Request) -> Pages:
 
 
 def _failure_map(record: FailureRecord, agent: AgentHandle) -> dict[str, Any]:
-    unix = agent.unix()
+    unix = agent.unix_time()
     return {
         **failure_to_map(record),
-        "expires_at": int(record.expires_at + agent.wall_step),
+        "expires_at": int(record.expires_at + agent.wall_clock_offset),
         "name": _node_name(agent.view, record.scope.node),
         "active": record.is_active(unix),
         "age_s": int(record.age(unix)),
@@ -158,9 +158,9 @@ def _failure_map(record: FailureRecord, agent: AgentHandle) -> dict[str, Any]:
 def _run_map(run: Observation, agent: AgentHandle) -> dict[str, Any]:
     return {
         **observation_to_map(run),
-        "observed_at": int(run.observed_at + agent.wall_step),
+        "observed_at": int(run.observed_at + agent.wall_clock_offset),
         "name": _node_name(agent.view, run.scope.node),
-        "age_s": max(0, int(agent.unix() - run.observed_at)),
+        "age_s": max(0, int(agent.unix_time() - run.observed_at)),
         **_author(run, agent),
     }
 
@@ -173,7 +173,7 @@ def _author(record: FailureRecord | Observation, agent: AgentHandle) -> dict[str
 
 def _warnings(agent: AgentHandle) -> Answer:
     """Returns a warning if this machine's wall clock is wrong, because history times are shown in wall-clock time."""
-    return {"warnings": [agent.clock_warning] if agent.clock_warning else []}
+    return {"warnings": [agent.clock_skew_warning] if agent.clock_skew_warning else []}
 
 
 def _node_name(view: View, node: str) -> str:

@@ -55,7 +55,7 @@ async def watch(request: Request, send: Send) -> None:
 
 def all_vitals(agent: AgentHandle) -> Iterator[NodeEvent]:
     """Returns the vitals of all nodes as changes, for a resumed watch. EventsLost vitals are not tracked."""
-    at = agent.unix() + agent.wall_step
+    at = agent.unix_time() + agent.wall_clock_offset
     return (NodeEvent(kind=VITALS, node_id=record.node_id, record=record, at=at) for record in agent.view)
 
 

@@ -117,7 +117,7 @@ def _monitoring_documents(api: Api) -> dict[tuple[str, ...], _MakeDocument]:
 def _worker_targets(api: Api, request: HttpRequest) -> HttpResponse:
     agent, declared = api.agent, (WORKER_NAME, _USER)
     asked = check_arguments(declared, from_query(declared, request.query))
-    listed = agent.earlier_workers.list_workers(agent.view, asked["name"], agent.now()).workers
+    listed = agent.saved_workers.list_workers(agent.view, asked["name"], agent.now()).workers
     workers = (worker for worker in listed if asked["user"] in (None, worker.user))
     return HttpResponse(json_line(worker_scrape_targets(workers, agent.view)), JSON)
 

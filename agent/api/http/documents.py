@@ -101,5 +101,5 @@ async def metrics(api: Api, accept: str) -> HttpResponse:
     from .service_metrics import service_families
 
     openmetrics = wants_openmetrics(accept)
-    families = (*await api.agent.metrics(), *service_families(services_of(api.agent)), *read_all(METRICS, api))
+    families = (*await api.agent.collect_metrics(), *service_families(services_of(api.agent)), *read_all(METRICS, api))
     return HttpResponse(encode_metrics(families, openmetrics=openmetrics), OPENMETRICS if openmetrics else PROMETHEUS)

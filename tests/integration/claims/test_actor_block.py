@@ -90,12 +90,12 @@ async def test_the_signal_to_stop_is_retried_until_the_holders_node_answers(open
     async def lossy(handle, node, call, *more):
         if call == "signal" and losses:
             raise losses.pop()
-        return await ask_node(handle, node, call, *more)
+        return await call_node(handle, node, call, *more)
 
     async with open_lab(desk=0, box=1) as lab, lab["desk"].reserve(gpus=1, grace=grace) as claim:
         kind, losses = type(lab["box"]._handle), [TryAgain("no answer")] * 2
-        ask_node = kind.ask_node
-        monkeypatch.setattr(kind, "ask_node", lossy)
+        call_node = kind.call_node
+        monkeypatch.setattr(kind, "call_node", lossy)
         await lab["box"].cancel(claim.claim_id)
         with trio.fail_after(10):  # the next renewal is due after 15 s or more
             await claim.lost.wait()

@@ -20,15 +20,15 @@ class Desk:
         self.held_back = set()
         """Names of nodes, claim ids and calls."""
         handle = lab["desk"]._handle
-        ask_node = type(handle).ask_node
+        call_node = type(handle).call_node
 
         async def ask(asker, node, call, arguments, *more):
             if asker is handle:
                 self.calls.append(about := (call, node.name, arguments.get("claim_id")))
                 await lab.until(lambda: self.held_back.isdisjoint(about))
-            return await ask_node(asker, node, call, arguments, *more)
+            return await call_node(asker, node, call, arguments, *more)
 
-        monkeypatch.setattr(type(handle), "ask_node", ask)
+        monkeypatch.setattr(type(handle), "call_node", ask)
 
     async def ask(self, *ids, **more):
         """Starts a request for each id, once the request before it has arrived."""

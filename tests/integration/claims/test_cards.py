@@ -22,7 +22,7 @@ def _unequal_cards(monkeypatch):
 
 @pytest.fixture
 def _no_gossip_of_claims(monkeypatch):
-    monkeypatch.setattr(parts.AgentParts, "usage_changed", lambda *_, **__: None)
+    monkeypatch.setattr(parts.AgentParts, "publish_usage", lambda *_, **__: None)
 
 
 async def add(lab, **kinds):

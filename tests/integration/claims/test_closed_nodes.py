@@ -67,7 +67,7 @@ async def test_the_owner_refuses_the_claim_and_the_ticket_of_a_stale_view(open_l
             ("claim", {"claim_id": "c", "generation": record.generation}),
             ("ticket", {"ticket": "t", "copies": 1}),
         ):
-            answer = await lab["box"]._handle.ask_node(record, call, {"cpus": 1, **arguments}, caller)
+            answer = await lab["box"]._handle.call_node(record, call, {"cpus": 1, **arguments}, caller)
             assert answer["reason"] == ADVICE
 
 

@@ -12,7 +12,7 @@ def vllm(model, *flags):
 @pytest.fixture
 def _no_gossip_of_claims(monkeypatch):
     """Only calls between agents then bring news of claims."""
-    monkeypatch.setattr(parts.AgentParts, "usage_changed", lambda *_, **__: None)
+    monkeypatch.setattr(parts.AgentParts, "publish_usage", lambda *_, **__: None)
 
 
 async def granted_after_wait(lab, **wanted):

@@ -20,15 +20,15 @@ class Gap:
     def __init__(self, lab, monkeypatch):
         self.ends, self.asked = trio.Event(), []
         desk = lab["desk"]._handle
-        ask_node, record_of = type(desk).ask_node, type(desk).record_of
+        call_node, record_of = type(desk).call_node, type(desk).record_of
 
         async def ask(handle, node, call, *more):
             if handle is desk and self.hides(node) and call == "release":
                 await self.ends.wait()
             if call != "claim":
-                return await ask_node(handle, node, call, *more)
+                return await call_node(handle, node, call, *more)
             try:
-                answer = await ask_node(handle, node, call, *more)
+                answer = await call_node(handle, node, call, *more)
             finally:
                 self.asked.append(node.name)
             if self.hides(node):
@@ -39,7 +39,7 @@ class Gap:
             node = record_of(handle, node_id)
             return attrs.evolve(node, state=NodeState.SUSPECT) if handle is desk and self.hides(node) else node
 
-        monkeypatch.setattr(type(desk), "ask_node", ask)
+        monkeypatch.setattr(type(desk), "call_node", ask)
         monkeypatch.setattr(type(desk), "record_of", shown)
 
     def hides(self, node):

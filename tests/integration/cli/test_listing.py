@@ -243,7 +243,7 @@ async def test_an_answer_with_a_failure_is_one_json_document(shoal, labelled, ba
     def refuse(_node_id):
         raise Refused("it came back")
 
-    backend.forget = refuse
+    backend.forget_member = refuse
     result, out, err = await shoal(*words, "-o", "json")
     assert (result, "error" in json.loads(out), err.startswith("shoal: ")) == (code, False, True)
     assert "no node is dead" not in (await shoal(*words))[1]

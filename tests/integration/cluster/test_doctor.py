@@ -37,7 +37,7 @@ def config(tmp_path):
 
 async def told(agent):
     """Returns the doctor's finding about packets."""
-    findings = {finding.check: finding for finding in run_checks(await agent._agent.handle.examine())}
+    findings = {finding.check: finding for finding in run_checks(await agent._agent.handle.collect_doctor_facts())}
     return findings["packets"]
 
 
@@ -76,7 +76,7 @@ async def test_isolated_cpus_are_named_with_the_setting_that_holds_them_back(mon
     monkeypatch.setattr(survey, "PROBES", {})
     settings = {"gossip": {"bind": "127.0.0.1:0"}, "api": {"socket": str(tmp_path / "api.sock")}}
     async with open_agent(Config.of({**settings, "labels": {"cpu_count": 8}, "reserve": {"cpus": 1}})) as agent:
-        findings = run_checks(await agent._agent.handle.examine())
+        findings = run_checks(await agent._agent.handle.collect_doctor_facts())
     (remark,) = (finding for finding in findings if finding.check == "cpus")
     assert "isolated CPUs 5-7" in remark.what
     assert "reserve.cpus = 3 " in remark.todo
@@ -88,6 +88,6 @@ async def test_a_memory_limit_of_the_service_is_named_and_fails_no_check(monkeyp
     monkeypatch.setattr(survey, "PROBES", {"memory": survey.PROBES["memory"]})
     settings = {"gossip": {"bind": "127.0.0.1:0"}, "api": {"socket": str(tmp_path / "api.sock")}}
     async with open_agent(Config.of(settings)) as agent:
-        findings = run_checks(await agent._agent.handle.examine())
+        findings = run_checks(await agent._agent.handle.collect_doctor_facts())
     (remark,) = (finding for finding in findings if "shoal.service: MemoryMax=64M" in finding.what)
     assert (remark.check, remark.level) == ("detection", OK)

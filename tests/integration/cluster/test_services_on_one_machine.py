@@ -20,9 +20,11 @@ async def test_a_service_reviews_its_gpus_only_for_a_program_or_a_forgotten_neig
         return agent
 
     one = await start("one")
-    other = (await start("two", [one.parts.addr], is_embedded=is_embedded)).parts.node.identity.node_id
-    await eventually(lambda: other.hex() in one._gpus._neighbours and not one._gpus._woken.is_set())
+    other = (
+        await start("two", [one.parts.advertised_address_text], is_embedded=is_embedded)
+    ).parts.node.identity.node_id
+    await eventually(lambda: other.hex() in one._gpu_ownership._neighbours and not one._gpu_ownership._woken.is_set())
     member = None if is_forgotten else one.parts.node.member(other)
     for listener in one.parts.observer.listeners:
         listener(Changed(other, ChangeKind.SUSPECTED), member)
-    assert one._gpus._woken.is_set() == is_reviewed
+    assert one._gpu_ownership._woken.is_set() == is_reviewed

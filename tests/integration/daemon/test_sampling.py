@@ -3,7 +3,7 @@
 import socket
 
 import trio
-from shoal.agent.daemon.systemd import Notifier
+from shoal.agent.daemon.systemd import SystemdNotifier
 from shoal.agent.node.vitals import SAMPLE_SECONDS, sample_periodically
 
 
@@ -23,7 +23,9 @@ async def test_the_watchdog_is_pinged_from_the_loop(nursery, tmp_path, autojump_
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
         manager.bind(str(tmp_path / "notify"))
         manager.setblocking(False)
-        nursery.start_soon(Notifier({"NOTIFY_SOCKET": manager.getsockname(), "WATCHDOG_USEC": "10000000"}).watchdog)
+        nursery.start_soon(
+            SystemdNotifier({"NOTIFY_SOCKET": manager.getsockname(), "WATCHDOG_USEC": "10000000"}).run_watchdog
+        )
         heard = 0
         for _ in range(3):
             await trio.sleep(4.9)
@@ -34,6 +36,6 @@ async def test_the_watchdog_is_pinged_from_the_loop(nursery, tmp_path, autojump_
 
 
 async def test_without_a_watchdog_nobody_pings(autojump_clock):
-    await Notifier({"NOTIFY_SOCKET": "/run/notify"}).watchdog()
-    await Notifier({"WATCHDOG_USEC": "10000000"}).watchdog()
+    await SystemdNotifier({"NOTIFY_SOCKET": "/run/notify"}).run_watchdog()
+    await SystemdNotifier({"WATCHDOG_USEC": "10000000"}).run_watchdog()
     assert trio.current_time() == 0

@@ -6,8 +6,8 @@ import socket
 
 import pytest
 import trio
-from shoal.agent.daemon.process import agent_when_possible
-from shoal.agent.daemon.systemd import Notifier
+from shoal.agent.daemon.process import create_agent_with_retries
+from shoal.agent.daemon.systemd import SystemdNotifier
 from shoal.agent.errors import StateUnusable, TryAgain
 
 
@@ -37,7 +37,9 @@ async def test_a_start_that_takes_long_ends_so_that_it_holds_up_no_boot(manager,
     """A unit that is still starting blocks multi-user.target and apt. systemd restarts it after exit code 75."""
     _send, signals = trio.open_memory_channel(0)
     with pytest.raises(TryAgain, match="Input/output error"):
-        await agent_when_possible(no_disk, None, None, Notifier({"NOTIFY_SOCKET": manager.getsockname()}), signals)
+        await create_agent_with_retries(
+            no_disk, None, None, SystemdNotifier({"NOTIFY_SOCKET": manager.getsockname()}), signals
+        )
     assert 15 <= trio.current_time() < 20
     told = heard(manager)
     assert told
@@ -56,5 +58,7 @@ async def test_without_a_service_manager_it_waits_for_ever_and_reads_its_configu
         await send.send(signal.SIGHUP)
 
     nursery.start_soon(correct)
-    assert await agent_when_possible(make, "wrong", lambda: "corrected", Notifier({}), signals) == "corrected"
+    assert (
+        await create_agent_with_retries(make, "wrong", lambda: "corrected", SystemdNotifier({}), signals) == "corrected"
+    )
     assert trio.current_time() == 3600

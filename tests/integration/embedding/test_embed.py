@@ -635,6 +635,6 @@ async def test_writes_of_the_host_program_are_audited(config, monkeypatch):
 async def test_status_lists_a_long_dead_node_where_older_clients_do_not_wait_for_it(config, monkeypatch):
     peers = KnownPeer("127.0.0.1:2", "2" * 32, "late"), KnownPeer("127.0.0.1:3", "3" * 32, "dead", died_at=1)
     async with open_agent(config()) as one:
-        monkeypatch.setattr(one._agent.parts.peers, "missed", lambda: peers)
+        monkeypatch.setattr(one._agent.parts.peers, "missed_peers", lambda: peers)
         status = one.status()
     assert [[peer["name"] for peer in status[field]] for field in ("missed", "long_dead")] == [["late"], ["dead"]]

@@ -75,7 +75,7 @@ async def test_a_body_that_watches_is_cancelled_by_a_stop_from_outside(config, t
             await anext(changes)
             with trio.CancelScope(shield=True):  # the agent ends between two reads
                 await in_thread(client.leave)
-                await agent._agent.ending.wait()
+                await agent._agent.shutdown_started.wait()
             async for _ in changes:
                 pass
 

@@ -40,7 +40,7 @@ async def test_a_stable_order_keeps_the_keys_of_a_worker_that_is_suspect(pair, m
             await until(lambda: len(first.workers("embed")) == 2)
             roster = first._agent.parts.roster
             suspect = attrs.evolve(roster.view.named("two"), state=NodeState.SUSPECT)
-            monkeypatch.setattr(roster, "_rebuild", lambda *_: None)
+            monkeypatch.setattr(roster, "_rebuild_record", lambda *_: None)
             roster._view = roster.view.replace(suspect)
             assert owners(first) == await ask(owners) == {"ready"}
             assert owners(first, stable=True) == await ask(partial(owners, stable=True)) == {"ready", "suspect"}

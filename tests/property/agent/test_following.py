@@ -48,19 +48,19 @@ class Source:
         self.api = api_for(self)
         self.count = 0
 
-    wall_step = 0.0
-    unjoined_s = None
+    wall_clock_offset = 0.0
+    seconds_without_join = None
 
     def now(self):
         return trio.current_time()
 
-    def unix(self):
+    def unix_time(self):
         return trio.current_time() + 1e9
 
     def change(self, what, number):
         self.count += 1
         if what == "fail":
-            self.histories.fail(FailureScope(node=HERE), "exec-crash", self.unix())
+            self.histories.fail(FailureScope(node=HERE), "exec-crash", self.unix_time())
         elif what == "isolated":
             self.view = self.view.with_isolated(isolated=not self.view.isolated)
             self.tell("isolated" if self.view.isolated else "connected", HERE)
@@ -176,7 +176,7 @@ class Replica:
         assert {record.node_id: record for record in held.view} == {record.node_id: record for record in source.view}
         assert (held.view.here, held.view.isolated) == (source.view.here, source.view.isolated)
         assert (held.token, held.now, held.cut_off_s) == (source.subscriptions.resume_token, now, None)
-        ours, theirs = held.state(), source.histories.state(now, source.unix())
+        ours, theirs = held.state(), source.histories.state(now, source.unix_time())
         assert (ours.epoch, [*ours.failures]) == (theirs.epoch, [*theirs.failures])
 
 

@@ -141,8 +141,8 @@ class Machine:
     def move(self, host):
         self.host = host
         if self.agent:
-            self.agent.parts.addresses._rebind_if_changed(ChosenHost(host))
-            self.agent.parts.addresses._announce_new_address((host, PORT))
+            self.agent.parts.address_watcher._rebind_if_changed(ChosenHost(host))
+            self.agent.parts.address_watcher._announce_new_address((host, PORT))
 
     async def call(self, name, **arguments):
         call = self.agent.api.call(name)

@@ -61,11 +61,11 @@ def run_agent(config, *more):
 
 
 def run_forwarder(seed):
-    ask_node = remote.RemoteCalls.ask
+    call_node = remote.RemoteCalls.ask
 
     async def ask(agent, node, name, arguments, caller):
         current.set(arguments.get("claim_id", ""))
-        return await between_steps(ask_node, None, "before-answer")(agent, node, name, arguments, caller)
+        return await between_steps(call_node, None, "before-answer")(agent, node, name, arguments, caller)
 
     async def send_in_halves(connection, payload):
         frame = tcp._LENGTH.pack(len(payload)) + payload

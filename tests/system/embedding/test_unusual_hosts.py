@@ -137,7 +137,7 @@ def test_a_frozen_program_with_a_real_interpreter_starts_an_agent_process(monkey
     "start",
     [
         "from shoal.agent.cli import main; sys.argv[1:] = ['version']; main()",
-        "from shoal.agent.daemon.process import own_the_process; own_the_process(config)",
+        "from shoal.agent.daemon.process import configure_process; configure_process(config)",
     ],
     ids=["command", "agent"],
 )
@@ -148,9 +148,9 @@ def test_shoals_own_processes_stop_ignoring_sigchld(start):
 
 def test_an_agent_keeps_the_sigchld_handler_of_a_program_that_runs_it():
     body = """
-        from shoal.agent.daemon.process import own_the_process
+        from shoal.agent.daemon.process import configure_process
         signal.signal(signal.SIGCHLD, print)
-        own_the_process(config)
+        configure_process(config)
         print(signal.getsignal(signal.SIGCHLD) is print)
     """
     assert run(body) == "True\n"

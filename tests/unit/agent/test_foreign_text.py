@@ -70,7 +70,7 @@ def _log(style, text, **more):
     stream = io.StringIO()
     before = structlog.get_config()
     try:
-        log_setup.configure("debug", style, stream=stream, environ={})
+        log_setup.configure_logging("debug", style, stream=stream, environ={})
         structlog.get_logger("shoal.test").warning("node.name_conflict", name=text, **more)
     finally:
         structlog.configure(**before)
@@ -80,7 +80,9 @@ def _log(style, text, **more):
 def _journal(text):
     """Returns a journal entry: the message, and each field as `journalctl` shows it."""
     fields = {"event": "node.bad_name", "level": "warning", "name": text}
-    (message, _, named), _ = log_setup._entry(None, "warning", log_setup._escape_fields(None, "warning", fields))
+    (message, _, named), _ = log_setup._to_journal_arguments(
+        None, "warning", log_setup._escape_control_characters(None, "warning", fields)
+    )
     return "\n".join([message, *map(str, named.values())])
 
 

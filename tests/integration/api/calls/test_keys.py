@@ -113,7 +113,7 @@ async def test_the_doctor_answers_findings(answer, backend):
     async def examine():
         return facts
 
-    backend.examine = examine
+    backend.collect_doctor_facts = examine
     told = await answer("doctor")
     assert told["well"] is False
     wrong = [finding for finding in told["findings"] if finding["level"] != "ok"]

@@ -32,7 +32,7 @@ def shoal(serving, socket_path, capsys):
 
 async def test_a_reload_answers_what_is_different(connect, backend):
     backend.gate.set()
-    backend.reloaded, backend.warnings = CHANGES, ["cpu: /sys: EACCES"]
+    backend.reloaded, backend.detection_warnings = CHANGES, ["cpu: /sys: EACCES"]
     async with connect() as wire:
         assert (await wire.ask("reload"))["ok"] == {
             "added": {"kvm": True},
@@ -54,7 +54,7 @@ async def test_a_slow_reload_does_not_stop_other_calls(connect, backend):
 
 async def test_the_command_shows_each_change_on_a_line(shoal, backend):
     backend.gate.set()
-    backend.reloaded, backend.warnings = CHANGES, ["cpu: /sys: EACCES"]
+    backend.reloaded, backend.detection_warnings = CHANGES, ["cpu: /sys: EACCES"]
     code, out, err = await shoal("reload")
     assert code == 0
     assert out == "+ kvm = true\n- spot = 1\n~ rack = 7 (was 7, Int, now Str)\n~ devices\n"
@@ -71,7 +71,7 @@ async def test_the_command_says_when_nothing_changed(shoal, backend):
 
 
 async def test_only_this_node_shows_its_warnings(shoal, backend):
-    backend.warnings = ["cpu: /sys: EACCES"]
+    backend.detection_warnings = ["cpu: /sys: EACCES"]
     out = (await shoal("show", "n1"))[1]
     assert out.endswith("\nwarnings\n  cpu: /sys: EACCES\n")
     out = (await shoal("show", "n2"))[1]

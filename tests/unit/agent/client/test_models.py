@@ -428,6 +428,6 @@ def test_without_the_library_the_error_names_it(monkeypatch):
     def missing(name):
         raise ImportError(name)
 
-    monkeypatch.setattr("shoal.agent.client.models.hub.imported", missing)
+    monkeypatch.setattr("shoal.agent.client.models.hub.lazy_import", missing)
     with pytest.raises(BadConfiguration, match="needs the huggingface_hub library"):
         model_task("hf:me/m")

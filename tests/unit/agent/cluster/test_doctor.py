@@ -4,7 +4,7 @@ import attrs
 import pytest
 from shoal.agent.cluster.doctor import OK, PROBLEM, WARNING, run_checks
 from shoal.agent.cluster.doctor_facts import DoctorFacts, PeerFacts, RefusedPacket
-from shoal.agent.daemon.doctor_collector import refusals, shared_addresses
+from shoal.agent.daemon.doctor_collector import find_address_conflicts, latest_refusal_per_host
 from shoal.agent.node.keys.coverage import KeyCoverage, RingCoverage
 from shoal.capabilities.survey import CpuSets, DetectWarning
 from shoal.gossip import Note
@@ -297,7 +297,7 @@ def test_everybody_that_a_note_names_is_told_of(monkeypatch):
             Note("packet.refused", {"source": "10.0.0.8:1", "reason": "y", "others": "10.0.0.7:2, [fd00::9]:3"}),
         ),
     ]
-    found = [(refusal.source, refusal.reason, refusal.age_s) for refusal in refusals(told)]
+    found = [(refusal.source, refusal.reason, refusal.age_s) for refusal in latest_refusal_per_host(told)]
     assert found == [("10.0.0.8:1", "y", 30.0), ("10.0.0.7:2", "y", 30.0), ("[fd00::9]:3", "y", 30.0)]
 
 
@@ -359,4 +359,4 @@ def test_an_address_counts_as_shared_only_while_both_nodes_run_there(name, state
     other = NodeRecord(node_id="2" * 32, name=name, addr=addr, state=state)
     note = Note("node.address_conflict", {"node": yak.node_id, "other": other.node_id, "address": "a:1"})
     notes = [] if reported_ago is None else [(time.time() - reported_ago, note)]
-    assert shared_addresses(View.of([yak, other]), notes) == ({"a:1": (name, "yak")} if is_shared else {})
+    assert find_address_conflicts(View.of([yak, other]), notes) == ({"a:1": (name, "yak")} if is_shared else {})

@@ -6,8 +6,8 @@ import struct
 
 import pytest
 import structlog
-from shoal.agent.daemon.journal import Journal, is_journal
-from shoal.agent.daemon.log_setup import configure
+from shoal.agent.daemon.journal import JournalClient, is_journal_stream
+from shoal.agent.daemon.log_setup import configure_logging
 
 
 @pytest.fixture(autouse=True)
@@ -68,7 +68,7 @@ def written(stream):
 
 
 def test_an_entry_has_its_priority_and_its_fields(journal, stream):
-    configure("info", "auto", stream=stream, environ=stated(stream))
+    configure_logging("info", "auto", stream=stream, environ=stated(stream))
     structlog.get_logger().warning("node.failed", node="ab12", count=3)
     assert journal.entry() == {
         "MESSAGE": "node.failed count=3 node=ab12",
@@ -82,7 +82,7 @@ def test_an_entry_has_its_priority_and_its_fields(journal, stream):
 
 
 def test_foreign_text_is_escaped_and_makes_no_field(journal, stream):
-    configure("info", "auto", stream=stream, environ=stated(stream))
+    configure_logging("info", "auto", stream=stream, environ=stated(stream))
     structlog.get_logger().info("node.bad_name", name="a\nPRIORITY=0\n\x1b[2J\ud800")
     entry = journal.entry()
     assert entry["SHOAL_NAME"] == "a\\nPRIORITY=0\\n\\x1b[2J\\ud800"
@@ -90,7 +90,7 @@ def test_foreign_text_is_escaped_and_makes_no_field(journal, stream):
 
 
 def test_an_exception_is_one_entry_with_its_lines(journal, stream):
-    configure("info", "auto", stream=stream, environ=stated(stream))
+    configure_logging("info", "auto", stream=stream, environ=stated(stream))
     try:
         int("odd")
     except ValueError:
@@ -104,7 +104,7 @@ def test_an_exception_is_one_entry_with_its_lines(journal, stream):
 def test_without_the_journal_a_line_keeps_its_priority_and_the_next_entry_is_whole_again(tmp_path, stream, monkeypatch):
     path = tmp_path / "later"
     monkeypatch.setattr("shoal.agent.daemon.journal.SOCKET", str(path))
-    configure("info", "auto", stream=stream, environ=stated(stream))
+    configure_logging("info", "auto", stream=stream, environ=stated(stream))
     structlog.get_logger().error("agent.broken", why="x")
     assert written(stream) == "<3>agent.broken why=x\n"
     listener = Listener(path)
@@ -115,7 +115,7 @@ def test_without_the_journal_a_line_keeps_its_priority_and_the_next_entry_is_who
 
 def test_an_entry_is_bounded_and_its_names_are_the_journals(journal):
     fields = {"a-b c": "x" * 100_000, "n" * 100: "1"} | {f"k{n}": "v" * 9000 for n in range(100)}
-    assert Journal(journal.path).send("m" * 100_000, "info", fields)
+    assert JournalClient(journal.path).send("m" * 100_000, "info", fields)
     entry = journal.entry()
     assert len(entry) <= 40
     assert len(entry["SHOAL_A_B_C"]) == len(entry["MESSAGE"]) == 4096
@@ -123,7 +123,7 @@ def test_an_entry_is_bounded_and_its_names_are_the_journals(journal):
 
 
 def test_a_journal_that_does_not_read_blocks_nobody(journal):
-    sender = Journal(journal.path)
+    sender = JournalClient(journal.path)
     taken = [sender.send("m", "info", {}) for _ in range(5000)]
     assert taken[0]
     assert not taken[-1]
@@ -131,10 +131,10 @@ def test_a_journal_that_does_not_read_blocks_nobody(journal):
 
 @pytest.mark.parametrize("value", ["", "8:1", "x:y", "1", "-1:5", "1:2:3"])
 def test_a_variable_that_names_another_stream_is_ignored(stream, value):
-    assert not is_journal(stream, value)
+    assert not is_journal_stream(stream, value)
 
 
 def test_a_stream_that_is_no_file_is_not_the_journal():
     import io
 
-    assert not is_journal(io.StringIO(), "8:1")
+    assert not is_journal_stream(io.StringIO(), "8:1")

@@ -3,7 +3,7 @@ import json
 
 import pytest
 import structlog
-from shoal.agent.daemon.log_setup import configure, prepare_for_host
+from shoal.agent.daemon.log_setup import configure_embedded_logging, configure_logging
 from shoal.agent.log import Log
 
 
@@ -26,7 +26,7 @@ class Full(io.StringIO):
 
 def line(style, stream=None, *, level="info", environ=()):
     stream = stream or io.StringIO()
-    configure(level, style, stream=stream, environ=dict(environ))
+    configure_logging(level, style, stream=stream, environ=dict(environ))
     log = structlog.get_logger("shoal.test")
     log.debug("too.small")
     log.info("member.joined", node="n1", count=3)
@@ -52,7 +52,7 @@ def test_the_level_is_a_floor():
 
 def test_an_exception_is_one_json_line_too():
     stream = io.StringIO()
-    configure("info", "json", stream=stream)
+    configure_logging("info", "json", stream=stream)
     try:
         int("odd\nthing")
     except ValueError:
@@ -67,19 +67,19 @@ def test_a_log_stream_that_fails_does_not_stop_the_agent():
 def test_a_program_without_log_configuration_keeps_its_standard_output(capsys):
     structlog.reset_defaults()
     log = Log("shoal.test")
-    prepare_for_host("info", "json")
+    configure_embedded_logging("info", "json")
     log.info("agent.ready")
     out, err = capsys.readouterr()
     assert (out, json.loads(err)["event"]) == ("", "agent.ready")
     host = io.StringIO()
-    configure("info", "json", stream=host)
+    configure_logging("info", "json", stream=host)
     log.info("agent.stopped")
     assert "agent.stopped" in host.getvalue()
 
 
 def test_a_program_that_configured_its_logs_keeps_them():
     host = io.StringIO()
-    configure("warning", "json", stream=host)
-    prepare_for_host("debug", "human")
+    configure_logging("warning", "json", stream=host)
+    configure_embedded_logging("debug", "human")
     Log("shoal.test").warning("agent.isolated")
     assert "agent.isolated" in host.getvalue()

@@ -3,7 +3,7 @@
 from types import SimpleNamespace
 
 import pytest
-from shoal.agent.daemon.section_publisher import Updates
+from shoal.agent.daemon.section_publisher import SectionPublisher
 from shoal.agent.node.sections import encode_msgpack
 from shoal.gossip import ChangeKind, SectionKind, State
 from shoal.gossip.values.effects import Changed
@@ -23,13 +23,13 @@ class FakeDriver:
         me = member("me")
         self.node = SimpleNamespace(identity=me, me=me, can_publish_directly=lambda payload: len(payload) < 1000)
         self.node.use_batches = lambda is_on: setattr(self, "uses_batches", is_on)
-        self.updates = Updates(self)
+        self.updates = SectionPublisher(self)
 
     def publish_section(self, _kind, _payload, *, directly):
         self.was_direct = directly
 
     def hear(self, member, section=None):
-        self.updates.changed(Changed(member.node_id, ChangeKind.SECTION, section), member)
+        self.updates.on_member_change(Changed(member.node_id, ChangeKind.SECTION, section), member)
 
     def is_direct(self):
         self.updates.publish(CLAIMS, b"small")
@@ -45,9 +45,9 @@ def test_one_older_member_means_gossip_for_as_long_as_it_is_there(later):
     assert not driver.is_direct()
     for name in ("new", "old", "me"):
         driver.hear(member(name), CLAIMS)
-    assert driver.updates.claim_senders() == 2
+    assert driver.updates.count_claim_senders() == 2
     driver.hear(later, RECORD)
-    assert (driver.is_direct(), driver.updates.claim_senders()) == (True, 0)
+    assert (driver.is_direct(), driver.updates.count_claim_senders()) == (True, 0)
 
 
 @pytest.mark.parametrize("later", [member("old", "0.9.0"), member("old", state=State.DEAD)], ids=["upgraded", "dead"])
@@ -62,6 +62,6 @@ def test_only_sections_that_go_by_gossip_share_its_rate_limit():
     driver = FakeDriver()
     driver.hear(member("small"), CLAIMS)
     driver.hear(member("large", claims=LARGE), CLAIMS)
-    assert driver.updates.claim_senders() == 0
+    assert driver.updates.count_claim_senders() == 0
     driver.node.me = member("me", claims=LARGE)
-    assert driver.updates.claim_senders() == 1
+    assert driver.updates.count_claim_senders() == 1

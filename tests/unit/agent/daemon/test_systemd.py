@@ -3,7 +3,7 @@ import socket
 import threading
 
 import pytest
-from shoal.agent.daemon.systemd import Notifier
+from shoal.agent.daemon.systemd import SystemdNotifier
 
 
 @pytest.fixture
@@ -21,10 +21,10 @@ def environment(manager):
 
 
 def test_the_messages_are_those_of_the_protocol(manager, environment):
-    notifier = Notifier(environment)
-    notifier.ready("n1 on 127.0.0.1:7931")
-    notifier.reloading(12_345)
-    notifier.stopping()
+    notifier = SystemdNotifier(environment)
+    notifier.notify_ready("n1 on 127.0.0.1:7931")
+    notifier.notify_reloading(12_345)
+    notifier.notify_stopping()
     assert manager.recv(4096) == b"READY=1\nSTATUS=n1 on 127.0.0.1:7931"
     assert manager.recv(4096) == b"RELOADING=1\nMONOTONIC_USEC=12345"
     assert manager.recv(4096) == b"STOPPING=1"
@@ -35,26 +35,26 @@ def test_an_abstract_address_begins_with_a_zero_byte():
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
         sock.bind(f"\0{name}")
         sock.settimeout(5)
-        Notifier({"NOTIFY_SOCKET": f"@{name}"}).stopping()
+        SystemdNotifier({"NOTIFY_SOCKET": f"@{name}"}).notify_stopping()
         assert sock.recv(4096) == b"STOPPING=1"
 
 
 @pytest.mark.parametrize("address", ["", "/no/such/socket", "@no-such-name-of-ours", "x" * 500, "relative"])
 def test_without_a_manager_nothing_happens(address):
-    Notifier({"NOTIFY_SOCKET": address}).ready("n1")
-    Notifier({}).stopping()
+    SystemdNotifier({"NOTIFY_SOCKET": address}).notify_ready("n1")
+    SystemdNotifier({}).notify_stopping()
 
 
 def test_a_manager_that_reads_nothing_does_not_block_the_agent(manager, environment):
-    notifier = Notifier(environment)
+    notifier = SystemdNotifier(environment)
     for _ in range(2000):
-        notifier.stopping()
+        notifier.notify_stopping()
 
 
 def test_a_manager_that_is_busy_gets_ready_all_the_same(manager, environment):
-    notifier = Notifier(environment)
+    notifier = SystemdNotifier(environment)
     for _ in range(2000):  # more than the queue of the socket holds
-        notifier.stopping()
+        notifier.notify_stopping()
     heard = []
 
     def hear_all():
@@ -63,7 +63,7 @@ def test_a_manager_that_is_busy_gets_ready_all_the_same(manager, environment):
 
     listener = threading.Timer(0.05, hear_all)
     listener.start()
-    notifier.ready("n1")
+    notifier.notify_ready("n1")
     listener.join(5)
     assert heard[-1] == b"READY=1\nSTATUS=n1"
 
@@ -82,4 +82,4 @@ def test_a_manager_that_is_busy_gets_ready_all_the_same(manager, environment):
     ],
 )
 def test_the_watchdog_is_pinged_twice_as_often_as_it_asks(variables, seconds):
-    assert Notifier({"NOTIFY_SOCKET": "/run/notify", **variables})._watchdog == seconds
+    assert SystemdNotifier({"NOTIFY_SOCKET": "/run/notify", **variables})._watchdog == seconds

@@ -6,7 +6,7 @@ import pytest
 from shoal.agent.api.socket import admission
 from shoal.agent.api.socket.admission import CONNECTIONS, FEWEST, RESERVED, Admission, connection_limit
 from shoal.agent.callers.caller import Caller, Level
-from shoal.agent.daemon.process import DESCRIPTORS, raise_descriptor_limit
+from shoal.agent.daemon.process import DESCRIPTOR_LIMIT, raise_descriptor_limit
 
 ROOT = Caller(0, frozenset({0}), Level.ADMIN)
 ANN, BOB = (Caller(uid, frozenset({uid}), Level.WRITE) for uid in (1000, 1001))
@@ -70,7 +70,12 @@ def test_the_limit_fits_the_descriptors(monkeypatch, soft, limit):
 
 @pytest.mark.parametrize(
     ("soft", "hard", "raised"),
-    [(1024, 524288, DESCRIPTORS), (1024, 4096, 4096), (65536, 65536, None), (256, resource.RLIM_INFINITY, DESCRIPTORS)],
+    [
+        (1024, 524288, DESCRIPTOR_LIMIT),
+        (1024, 4096, 4096),
+        (65536, 65536, None),
+        (256, resource.RLIM_INFINITY, DESCRIPTOR_LIMIT),
+    ],
 )
 def test_the_soft_limit_is_raised_towards_the_hard_one(monkeypatch, soft, hard, raised):
     given = []
