@@ -7,6 +7,7 @@
 A *job* has one *task*, or many if it is an array. An *attempt* is one try of a task, with a *copy* for each claim. The
 *runner* is the queue's process on a node, the *link* is the connection to it, and a *keeper* runs one copy there.
 
-An attempt is stored before it is told to start, and its keeper notes the start on disk before it happens. So after any
-crash, the node can say whether the attempt began. Only an attempt that never began goes back to waiting.
+The queue stores an attempt before it sends the start message, and the keeper records the start on disk before it runs
+the command. So after any crash, the node can say whether the attempt began. Only an attempt that never began goes back
+to waiting.
 """

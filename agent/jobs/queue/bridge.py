@@ -1,4 +1,7 @@
-"""The bridge: what ssh starts for a job command with an id such as `17@alpha`. It passes requests to the queue here."""
+"""The bridge: a process that forwards requests from another node to the job queue of this node.
+
+A job command with an id such as `17@alpha` starts the bridge on alpha over ssh.
+"""
 
 from __future__ import annotations
 
@@ -13,14 +16,17 @@ from .multi_node.connections import LocalQueue
 
 
 def serve() -> int:
-    if (order := accept_link()) is None:
+    """Forwards each request from stdin to a local job queue, and writes the answer to stdout. Returns the exit code."""
+    if (open_request := accept_link()) is None:
         return 0
     events.send_message(1, RunnerOpened())
     for call in events.read_messages(0):
         try:
             if isinstance(call, QueueCall | KeyedQueueCall):
                 key = os.path.basename(call.key) if isinstance(call, KeyedQueueCall) else ""
-                events.send_message(1, LocalQueue(order.socket, order.node_id, key).send_raw_request(call.request))
+                events.send_message(
+                    1, LocalQueue(open_request.socket, open_request.node_id, key).send_raw_request(call.request)
+                )
             else:
                 events.send_message(1, QueueAnswer())
         except ShoalError as error:

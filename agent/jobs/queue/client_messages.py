@@ -1,6 +1,6 @@
-"""What a client asks its queue. A connection carries one `QueueCall` and one `QueueAnswer`.
+"""The requests that a client sends to its job queue. A connection carries one `QueueCall` and one `QueueAnswer`.
 
-Each request may be repeated after a lost connection.
+A client may repeat any request after a lost connection.
 """
 
 from __future__ import annotations
@@ -14,9 +14,10 @@ from .batch import BatchJob, JobId
 
 
 class ProcessLimits(PlainValue):
-    """The restrictions that a process passes to its children. `hard_limits`: by their names in `resource`.
+    """The restrictions that a process passes on to its children.
 
-    `namespaces`: a queue that was started in a container would end with it.
+    The keys of `hard_limits` are the limits' names in the module `resource`. `namespaces` matter because a job queue
+    that was started in a container would be killed when the container stops.
     """
 
     hard_limits: Mapping[str, int]
@@ -24,16 +25,17 @@ class ProcessLimits(PlainValue):
     namespaces: Sequence[str] = ()
 
     def is_at_least_as_strict_as(self, other: ProcessLimits) -> bool:
-        """Returns True if the other process may do all that this one may."""
+        """Returns True if no hard limit is higher than in `other`, and the niceness is not lower."""
         limits = (limit <= other.hard_limits.get(name, limit) for name, limit in self.hard_limits.items())
         return self.niceness >= other.niceness and all(limits)
 
 
 class QueueCall(JobMessage, kind="call"):
-    """A `request` as a map. The queue opens its next links with the `caller`'s ssh agent.
+    """The envelope of a client's request to its job queue.
 
-    `inheritance`: the caller's restrictions. A queue with tighter ones exits without an answer, so that the caller
-    starts a new queue.
+    `caller` is the client's ssh environment, which the queue uses for its next ssh logins. `inheritance` holds the
+    client's process limits. A queue with stricter limits exits without an answer, so that the client starts a new
+    queue.
     """
 
     request: Mapping[str, Any]
@@ -42,9 +44,10 @@ class QueueCall(JobMessage, kind="call"):
 
 
 class KeyedQueueCall(JobMessage, kind="keyed-call"):
-    """Asks a bridge to pass a `request` to the queue in the directory `key`.
+    """Asks the bridge (shoal at the other end of ssh) to forward `request` to the queue in the directory `key`.
 
-    It is a kind of its own, because a bridge of release 0.3 would ignore a field and ask its node's own queue.
+    This is a separate message type, because a bridge of release 0.3 would ignore a new field and ask its node's default
+    queue.
     """
 
     request: Mapping[str, Any]
@@ -52,7 +55,10 @@ class KeyedQueueCall(JobMessage, kind="keyed-call"):
 
 
 class QueueAnswer(JobMessage, kind="answer"):
-    """The `result` of a request, or an `error` as on the agent's socket. Queues tell their `release` since 0.5."""
+    """A job queue's response: the `result` of a request, or an `error` in the format of the agent's API.
+
+    `release` is the queue's version. Queues before 0.5 do not send it.
+    """
 
     result: Mapping[str, Any] | None = None
     error: Mapping[str, Any] | None = None
@@ -60,7 +66,10 @@ class QueueAnswer(JobMessage, kind="answer"):
 
 
 class SubmitBatch(JobMessage, kind="submit"):
-    """Stores a job with its indices or lines. Answer: `id`."""
+    """Asks the queue to store a new job.
+
+    `tasks` are its array indices or input lines. The answer has the job's `id`.
+    """
 
     batch: BatchJob
     tasks: Sequence[int] | Sequence[bytes]
@@ -68,29 +77,36 @@ class SubmitBatch(JobMessage, kind="submit"):
 
 
 class SubmitBatchV04(SubmitBatch, kind="submit-0.4"):
-    """The same for a job with terms that a queue of release 0.3 would drop (`BatchJob.features_beyond_0_3`).
+    """Submits a job with options that a queue of release 0.3 would silently drop.
 
-    Such a queue refuses this kind.
+    A queue of 0.3 does not know this message type, and so refuses the job. See `BatchJob.features_beyond_0_3`.
     """
 
 
 class SubmitBatchV05(SubmitBatchV04, kind="submit-0.5"):
-    """The same for a job with terms that a queue of release 0.4 would drop."""
+    """Submits a job with options that a queue of release 0.4 would silently drop.
+
+    Older queues refuse this message type.
+    """
 
 
 SUBMIT_REQUEST_BY_RELEASE: dict[str, type[SubmitBatchV04]] = {"0.4.0": SubmitBatchV04, "0.5.0": SubmitBatchV05}
-"""By `BatchJob.min_queue_release`, the kind of request that all older queues refuse."""
+"""Maps the oldest release that can run a job to a type of submit request that all older queues refuse."""
 
 
 def is_submission(request: Mapping[str, Any]) -> bool:
-    """Takes a request as a map, because reading it would drop the fields of a later release."""
+    """Returns True if the request submits a job.
+
+    The request stays a raw map, because decoding it would drop the fields of a later release.
+    """
     return request.get("kind", "").partition("-")[0] == "submit"
 
 
 class SetTimeLimit(JobMessage, kind="limit"):
-    """Sets the time limit of a job's later tasks, if `time_s` is given.
+    """Sets the time limit for the tasks of a job that have not started yet. Without `time_s`, it changes nothing.
 
-    Answer: the job's `spec`, the number of `waiting` tasks of the id, and the `claims` of its active ones by task id.
+    The answer has the job's `spec`, the number of `waiting` tasks of `target`, and `claims`, which maps each active
+    task's id to its claim's id.
     """
 
     target: JobId
@@ -98,9 +114,10 @@ class SetTimeLimit(JobMessage, kind="limit"):
 
 
 class OpenLinks(JobMessage, kind="open-links"):
-    """Logs in at nodes, given as names by id. Answer: `problems`, `warnings`, and the number of `open` links.
+    """Asks the queue to open ssh connections to `nodes`, which maps node ids to names.
 
-    `insists`: log in even during the backoff after a refused login, because the user may just have fixed ssh.
+    With `insists`, the queue logs in even during the backoff after a refused login, because the user may just have
+    fixed ssh. The answer has `problems`, `warnings`, and the number of `open` connections.
     """
 
     nodes: Mapping[str, str]
@@ -108,10 +125,12 @@ class OpenLinks(JobMessage, kind="open-links"):
 
 
 class ListJobs(JobMessage, kind="jobs"):
-    """Answer: `jobs`, with at most `limit` finished and as many unfinished ones; the `total` of all.
+    """Lists at most `limit` finished and `limit` unfinished jobs.
 
-    With `after`, the answer is a page of the `jobs` with higher ids, and `next` as for `ListTasks`. A queue before
-    release 0.10 ignores `after`.
+    The answer has `jobs`, and the `total` number of jobs.
+
+    With `after`, the answer is instead one page of the `jobs` with higher ids, and `next` is the `after` for the next
+    page, or None. A queue before release 0.10 ignores `after`.
     """
 
     limit: int
@@ -119,34 +138,49 @@ class ListJobs(JobMessage, kind="jobs"):
 
 
 class AwaitJob(JobMessage, kind="await"):
-    """Answer: the summary of a job or task, as soon as it is over, or else after `seconds`."""
+    """Waits at most `seconds` for a job or task to finish.
+
+    The answer is its summary, whether it has finished or not.
+    """
 
     target: JobId
     seconds: float = 0.0
 
 
 class ListTasks(JobMessage, kind="tasks"):
-    """Answer: `tasks` of one id or of all jobs, their `definitions`, and `next`: `after` for the next page, or None."""
+    """Lists one page of the tasks of `target`, or of all jobs.
+
+    The answer has the `tasks` and the `definitions` of their jobs. Its `next` is the value of `after` for the next
+    page, or None on the last page.
+    """
 
     target: JobId | None = None
     after: Sequence[int] = (0, -1)
 
 
 class CancelJobs(JobMessage, kind="cancel"):
-    """Cancels one id, or all unfinished jobs, or those with a `name`. Answer: `cancelled`, the tasks by id."""
+    """Cancels `target`.
+
+    Without a target, cancels the unfinished jobs called `name`, or all unfinished jobs if `name` is None.
+
+    The answer's `cancelled` maps each id to the number of its cancelled tasks.
+    """
 
     target: JobId | None = None
     name: str | None = None
 
 
 class RetryJob(JobMessage, kind="retry"):
-    """Answer: the number of `tasks` that wait again, and the `request` of their job."""
+    """Requeues the tasks of `target` that ended without success.
+
+    The answer has the number of requeued `tasks`, and the job's resource `request`.
+    """
 
     target: JobId
 
 
 class FetchLog(JobMessage, kind="log"):
-    """Answer: the `data` of a log from `offset` on; none at its end."""
+    """Reads part of a log file on a node, starting at `offset`. The answer's `data` is empty at the end of the file."""
 
     node_id: str
     node: str

@@ -1,12 +1,14 @@
-"""Marks a stored job with the release that it needs, so that an older queue leaves it alone.
+"""Marks a stored job with the release that it requires, so that an older job queue does not start it.
 
-Any client starts a queue of its own release when none runs, and that ignores the fields that it does not know. Raising
-the store's format would keep it from the other jobs too. But no release starts a job that has a row in `needs`. So the
-mark is such a row, with the release as text in `must_succeed`:
+When no queue runs, a client starts a queue of the client's own release, which may be old and ignore the job's newer
+fields. Raising the store's format number would lock an old queue out of all other jobs too. But no release starts a job
+that has a row in `needs`, the table of unmet dependencies. So the mark is a row in that table, with the release as text
+in the column `must_succeed`:
 
-- A job for 0.4 needs itself. A queue of 0.3 waits for that, and one of 0.4 finds it met.
-- A later job needs the text `queue 0.5.0`. Both then say "waiting for job queue 0.5.0". Triggers keep them from
-  pruning that row, and from storing the definition again without its new fields.
+- A job that requires 0.4 depends on itself. A queue of 0.3 keeps waiting, and a queue of 0.4 treats the row as met.
+- A job that requires a later release depends on a text such as `queue 0.5.0`. Queues of 0.3 and 0.4 then say
+  "waiting for job queue 0.5.0". Triggers keep them from deleting that row, and from storing the job's definition
+  again without its new fields.
 """
 
 from __future__ import annotations
@@ -18,9 +20,12 @@ from ....capabilities.record.release_features import FEATURES
 if TYPE_CHECKING:
     from .database import Database
 
-_KNOWN = ", ".join(sorted({f"'{release}'" for release, _ in FEATURES.values()}))
-IS_BINDING_SQL: str = f"must_succeed NOT IN ({_KNOWN})"
-"""The condition for the rows of `needs` that this release heeds: real needs, and the marks of later releases."""
+_KNOWN_RELEASES_SQL = ", ".join(sorted({f"'{release}'" for release, _ in FEATURES.values()}))
+IS_BINDING_SQL: str = f"must_succeed NOT IN ({_KNOWN_RELEASES_SQL})"
+"""SQL condition for the rows of the table `needs` that block a job.
+
+These are real dependencies, and rows which say that the job requires a later release than this one.
+"""
 
 _TRIGGERS = (
     """CREATE TRIGGER IF NOT EXISTS mark_stays BEFORE DELETE ON needs
@@ -32,7 +37,10 @@ _TRIGGERS = (
 
 
 def mark_required_release(database: Database, job: int, release: str) -> None:
-    """Call it inside the transaction that adds the job."""
+    """Records that a job requires `release`, so that older queues do not start it.
+
+    Must be called inside the transaction that adds the job.
+    """
     for trigger in _TRIGGERS:
         database.execute(trigger)
     needed = job if release == "0.4.0" else f"queue {release}"
@@ -40,6 +48,6 @@ def mark_required_release(database: Database, job: int, release: str) -> None:
 
 
 def required_later_release(database: Database, job: int) -> str:
-    """Returns the release that a job needs, if this one is too old for it; otherwise ""."""
+    """Returns the release that a job requires, if that is later than the running release; otherwise ""."""
     query = f"SELECT must_succeed FROM needs WHERE job = ? AND typeof(needed) = 'text' AND {IS_BINDING_SQL}"  # noqa: S608
     return next((row[0] for row in database.execute(query, (job,))), "")

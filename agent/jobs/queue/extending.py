@@ -1,4 +1,7 @@
-"""Gives a submitted job more time. Its running tasks get it from their nodes, and the others from the queue."""
+"""Extends the time limit of a submitted job.
+
+A running task gets the extra time from its node's agent. A waiting task gets it from the job's definition in the queue.
+"""
 
 from __future__ import annotations
 
@@ -20,6 +23,7 @@ _MAX_EXTENSION_SECONDS = 1 << 30
 
 
 def check_agent_can_extend(agent: JobClient) -> None:
+    """Raises Refused if the local agent's release is too old to extend a time limit."""
     if why := upgrade_message(agent.version(), "extend", "the agent of this node"):
         raise Refused(why)
 
@@ -68,17 +72,20 @@ def extend_job(agent: JobClient, queue: QueueClient, target: JobId, by_s: float)
     }
 
 
-def _check_extended_job_fits(agent: JobClient, longer: JobSpec) -> None:
-    """Raises Refused if the waiting tasks could then start nowhere."""
+def _check_extended_job_fits(agent: JobClient, extended_spec: JobSpec) -> None:
+    """Raises Refused if no node could ever start the job with its longer time limit."""
     try:
-        agent.dry_run_request(reserve_arguments(longer, new_id(), [], is_submitted=True) | IGNORE_PEAK_MEMORY)
+        agent.dry_run_request(reserve_arguments(extended_spec, new_id(), [], is_submitted=True) | IGNORE_PEAK_MEMORY)
     except NotReserved as refusal:
         if refusal.verdict == "infeasible":
             raise Refused(f"with that limit the job could not start: {refusal.answer['reason']}") from None
 
 
 def _check_no_unknown_tasks(queue: QueueClient, target: JobId) -> None:
-    """Raises TryAgain if a claim that the agent cannot find may be on a node that it does not know."""
+    """Raises TryAgain if a task of `target` is in the state `unknown`.
+
+    A claim that the agent cannot find has usually ended, but it may also be on a node that the agent does not know.
+    """
     summary = queue.call(AwaitJob(target=target))
     if UNKNOWN in summary["counts"]:
         task = summary["shown"]

@@ -1,4 +1,8 @@
-"""Starts shoal on a node without a claim: the runner of a queue, or the bridge to another queue."""
+"""Starts a shoal process on a node, without a claim, and connects to it.
+
+The process is a *runner*, which runs the tasks of a job queue, or a *bridge*, which forwards requests to the job queue
+of its node.
+"""
 
 from __future__ import annotations
 
@@ -21,18 +25,23 @@ if TYPE_CHECKING:
 
 
 class RemoteProcess:
-    """A process on the node `node`. After `connect`, it takes messages on `write_fd`, and answers in `messages`."""
+    """A shoal process that is started on `node`, over ssh unless the node is the local one.
+
+    After `connect`, write messages to `write_fd`, and read the replies from `messages`.
+    """
 
     def __init__(self, node: str) -> None:
-        self._wanted, self._login = node, ssh.NodeLogin()
+        self._node, self._login = node, ssh.NodeLogin()
         self.write_fd: int = -1
         self.messages: Iterator[JobMessage] = iter(())
         self.agent_release: str = ""
-        """The release that the node's agent had at the login; "" before it, or if the agent does not say."""
+        """The release of the node's agent at the time of the login; "" before the login, or if none is reported."""
 
-    def connect(self, agent: Client, caller: ssh.SshEnvironment, flag: str, queue_id: str = "") -> RunnerOpened:
+    def connect(
+        self, agent: Client, ssh_environment: ssh.SshEnvironment, flag: str, queue_id: str = ""
+    ) -> RunnerOpened:
         """Logs in, and returns the far end's answer. Raises ShoalError, also UnknownNode."""
-        node = agent.call("show", {"node": self._wanted})["node"]
+        node = agent.call("show", {"node": self._node})["node"]
         name, is_here = node["name"], node["here"]
         if node["state"] in ("dead", "left"):
             raise Unreachable(f"{name} {'is dead' if node['state'] == 'dead' else 'has left'}")
@@ -41,10 +50,10 @@ class RemoteProcess:
         self.agent_release = launch.get("version", "")
         order = OpenRunner(queue_id=queue_id, node_id=node["node_id"], socket=launch["socket"])
         if is_here:  # a runner with another HOME would not find the starts of the last one
-            caller = ssh.SshEnvironment(variables=dict(os.environb), directory=b"/")
+            ssh_environment = ssh.SshEnvironment(variables=dict(os.environb), directory=b"/")
         hosts = [None] if is_here else ssh.candidate_hosts(node)
         try:
-            for connection, first in self._login.connect_to_hosts(caller, hosts, flag, launch["python"]):
+            for connection, first in self._login.connect_to_hosts(ssh_environment, hosts, flag, launch["python"]):
                 opened = self._handshake(connection, first, order)
                 if not opened.problem:
                     return opened
@@ -57,10 +66,10 @@ class RemoteProcess:
             self._login.failure_reason = f"{error.strerror}"
         raise Unreachable(f"{ssh.LOGIN_FAILED_PREFIX} {name}: {self._login.failure_reason}")
 
-    def _handshake(self, connection: ssh.SshProcess, first: bytes, order: OpenRunner) -> RunnerOpened:
+    def _handshake(self, connection: ssh.SshProcess, initial_bytes: bytes, request: OpenRunner) -> RunnerOpened:
         """Returns the far end's answer to the order. After a problem, the connection is closed."""
-        events.send_message(connection.write_fd, order)
-        messages = events.read_messages(connection.read_fd, first)
+        events.send_message(connection.write_fd, request)
+        messages = events.read_messages(connection.read_fd, initial_bytes)
         if isinstance(opened := next(messages, None), RunnerOpened) and not opened.problem:
             self.write_fd, self.messages = connection.write_fd, itertools.chain(messages, self._reap_ssh(connection))
             return opened
@@ -69,13 +78,17 @@ class RemoteProcess:
         return opened if isinstance(opened, RunnerOpened) else RunnerOpened(problem=connection.failure_reason())
 
     def _reap_ssh(self, connection: ssh.SshProcess) -> Iterator[JobMessage]:
+        """Kills the ssh process and waits for it.
+
+        This is an empty generator, so that it can be chained after the messages from ssh.
+        """
         events.close_descriptors(connection.read_fd)
         connection.process.kill()
         connection.process.wait()
         yield from ()
 
     def kill(self) -> None:
-        """Ends the connection, from any thread."""
+        """Aborts the login or kills the open connection. Safe to call from any thread."""
         if (connection := self._login.stop()) is not None:
             with contextlib.suppress(OSError):
                 connection.process.kill()

@@ -1,4 +1,7 @@
-"""`QueueRequestHandler`: serves `client_messages`. The queue's loop retries a request until it has a result."""
+"""`QueueRequestHandler`: answers the requests of `client_messages`.
+
+The handler never blocks. The queue's event loop calls it again for each request until there is a result.
+"""
 
 from __future__ import annotations
 
@@ -31,14 +34,16 @@ if TYPE_CHECKING:
     from .dispatch import Dispatcher
     from .runner_links import RunnerLinks
 
-_PAGE_TASKS = 1000
-# Limit in seconds for which a restarted queue delays requests, until the nodes have reported on its running tasks.
+_PAGE_SIZE = 1000
+# Maximum time for which a restarted queue delays requests while it waits for the nodes to report on its running tasks.
 _CATCH_UP_SECONDS = 5.0
-# Limits in seconds for which `submit` waits for ssh logins: once one login has succeeded, and while none has.
-_MORE_LOGINS_SECONDS, _LOGIN_SECONDS = 3.0, 15.0
+# Maximum time for which `submit` waits for the remaining ssh logins, if at least one node is connected.
+_MORE_LOGINS_SECONDS = 3.0
+# Maximum time for which `submit` waits for ssh logins while no node is connected.
+_LOGIN_SECONDS = 15.0
 # A user's command retries a failed ssh login if the failure is at least this many seconds old.
 _RELOGIN_SECONDS = 5.0
-_LOG_SECONDS = 45.0
+_FETCH_LOG_TIMEOUT_SECONDS = 45.0
 
 
 class PendingRequest:
@@ -51,15 +56,22 @@ class PendingRequest:
         self.awaited_nodes: list[str] | None = None
         """The ids of the nodes whose replies the request waits for; None until the nodes have been asked."""
         self.log_part: LogPart | None = None
-        self._taken = threading.Lock()
+        self._ownership = threading.Lock()
 
     def try_take_ownership(self) -> bool:
-        """Returns True only once: to the loop that begins the request, or to the client's thread that refuses it."""
-        return self._taken.acquire(blocking=False)
+        """Returns True for the first caller only, so that a request is never both handled and refused.
+
+        The event loop calls this before it handles the request. The client's thread calls it before it refuses the
+        request.
+        """
+        return self._ownership.acquire(blocking=False)
 
     @property
     def deadline(self) -> float:
-        """The time at which an `AwaitJob` times out. Infinite for other requests, which each tick retries."""
+        """The monotonic time at which an `AwaitJob` request times out.
+
+        It is infinite once that time has passed, and for all other requests, which the event loop retries on each tick.
+        """
         seconds = self.request.seconds if isinstance(self.request, AwaitJob) else 0.0
         return self.received_at + seconds if self.age_s < seconds else math.inf
 
@@ -75,12 +87,15 @@ class PendingRequest:
 def answer_read_only_request(
     request: JobMessage, store: JobStore, reports: JobReports, waited_s: float
 ) -> dict[str, Any] | None:
-    """Answers a request that changes nothing. Returns None if it is to wait longer."""
+    """Returns the result of a request that only reads the job database.
+
+    Returns None for an `AwaitJob` whose job has not finished and whose timeout has not expired.
+    """
     match request:
         case ListJobs(after=int(after)):
-            ids = store.job_ids(after, _PAGE_TASKS)
-            following = ids[-1] if len(ids) == _PAGE_TASKS else None
-            return {"jobs": [reports.job_summary(JobId(job=job)) for job in ids], "next": following}
+            ids = store.job_ids(after, _PAGE_SIZE)
+            next_after = ids[-1] if len(ids) == _PAGE_SIZE else None
+            return {"jobs": [reports.job_summary(JobId(job=job)) for job in ids], "next": next_after}
         case ListJobs():
             rows, total = store.list_jobs(request.limit)
             return {"jobs": [reports.job_summary(JobId(job=row["id"])) for row in rows], "total": total}
@@ -89,18 +104,18 @@ def answer_read_only_request(
             return reports.job_summary(request.target) if is_due else None
         case ListTasks():
             if request.target is not None:
-                store.job_row(request.target)
-            rows = store.task_rows(request.target, _PAGE_TASKS, request.after)
-            return reports.task_page(rows, is_last=len(rows) < _PAGE_TASKS)
+                store.job_row(request.target)  # raises NoMatch for an unknown id
+            rows = store.task_rows(request.target, _PAGE_SIZE, request.after)
+            return reports.task_page(rows, is_last=len(rows) < _PAGE_SIZE)
         case _:
             raise UnknownCall("your queue is of an earlier release", hint="it ends a minute after its last job")
 
 
 class QueueRequestHandler:
-    """Computes the results of clients' requests.
+    """Computes the results of the requests that clients send to a job queue.
 
-    `cancel_claims` stops an attempt through the agents, which may reach a node that ssh cannot. `new_id` returns the id
-    for a new job.
+    The callback `cancel_claims` stops a task through the node agents, which may reach a node that ssh cannot. The
+    callback `new_id` allocates the id for a new job.
     """
 
     def __init__(
@@ -116,7 +131,10 @@ class QueueRequestHandler:
         self._catch_up_until = time.monotonic() + _CATCH_UP_SECONDS
 
     def try_answer(self, call: PendingRequest) -> dict[str, Any] | None:
-        """Returns the result; None if it is not there yet. Raises ShoalError."""
+        """Handles a client's request, and returns its result. Raises ShoalError.
+
+        Returns None if the result is not available yet; the caller then tries again later.
+        """
         request = call.request
         match request:
             case SubmitBatch():
@@ -128,6 +146,7 @@ class QueueRequestHandler:
             case FetchLog():
                 return self._fetch_log(call, request)
             case _ if time.monotonic() < self._catch_up_until and self._dispatcher.is_catching_up:
+                # After a restart, delay the request until the nodes have reported the states of the running tasks.
                 return None
             case CancelJobs():
                 return self._cancel_jobs(request)
@@ -210,6 +229,6 @@ class QueueRequestHandler:
         elif not call.awaited_nodes:
             call.awaited_nodes = [node_id]
             links.send(node_id, ReadLog(path=request.path, offset=request.offset))
-        if call.age_s > _LOG_SECONDS or not (links.is_up(node_id) or links.is_logging_in(node_id)):
+        if call.age_s > _FETCH_LOG_TIMEOUT_SECONDS or not (links.is_up(node_id) or links.is_logging_in(node_id)):
             raise Unreachable(links.link_error(node_id) or f"{request.node} does not answer")
         return None

@@ -1,6 +1,7 @@
-"""`RunnerLinks`: one kept link of a queue to its runner on each node. Threads only log in and read.
+"""`RunnerLinks`: a job queue's persistent connection (*link*) to its *runner* process on each node.
 
-A silent link is not closed, because the ssh agent that opened it may be gone. It is replaced when a new login succeeds.
+Threads only log in and read messages; the queue's event loop makes all decisions. A link that stops answering is not
+closed, because the ssh agent that opened it may be gone. The link is replaced when a new login succeeds.
 """
 
 from __future__ import annotations
@@ -23,20 +24,23 @@ from ..system.ssh import LOGIN_TIMEOUT_SECONDS, SshEnvironment, is_login_denied
 from .remote_process import RemoteProcess
 
 PING_SECONDS = 3.0
-# Unanswered pings after which a node counts as silent. A timeout would also expire while this machine is suspended.
-_SILENT_PINGS = 3
-# Seconds until the next login after a failure: at first, and at most. Each pause is twice the last.
-_FIRST_PAUSE, _LONGEST_PAUSE = 1.0, 15.0
-# Seconds until the next login after each refused login in a row. The first pause is short, because the home with the
-# keys may only have been unmounted. The others are long, because fail2ban bans after five failures in ten minutes.
-_DENIED_PAUSES = (5.0, 40.0, 300.0, 600.0)
-# Least seconds between two logins that a user's commands force during such a pause, as a loop of `submit` would.
-_URGED_SECONDS = 120.0
+# A node counts as unreachable after more than this many unanswered pings. Pings are counted instead of seconds, because
+# a timeout would also expire while this machine is suspended.
+_MAX_UNANSWERED_PINGS = 3
+# First and maximum delay of the exponential backoff after a failed ssh login, in seconds.
+_FIRST_BACKOFF_SECONDS, _MAX_BACKOFF_SECONDS = 1.0, 15.0
+# Backoff in seconds after each consecutive ssh login that was denied. The first delay is short, because the home
+# directory with the keys may only have been unmounted. The other delays are long, because fail2ban bans a host after
+# five failures in ten minutes.
+_DENIED_BACKOFF_SECONDS = (5.0, 40.0, 300.0, 600.0)
+# Minimum time between two ssh logins that user commands force during the backoff after a denied login. Without this
+# limit, `submit` in a loop would cause a login each time.
+_FORCED_LOGIN_INTERVAL_SECONDS = 120.0
 SSH_AGENT_VARIABLE = b"SSH_AUTH_SOCK"
 
 
 def ssh_agent_started_at(variables: Variables) -> float:
-    """Returns the time at which the socket of the ssh agent in these variables was made; 0 if there is no socket."""
+    """Returns when the ssh agent's socket (SSH_AUTH_SOCK in `variables`) was created; 0 if there is no socket."""
     try:
         return os.stat(variables.get(SSH_AGENT_VARIABLE, b"")).st_mtime
     except OSError:
@@ -44,7 +48,10 @@ def ssh_agent_started_at(variables: Variables) -> float:
 
 
 class LinkEnded(JobMessage):
-    """A link has ended, or a login has failed. `is_unknown`: the agent does not know the node, perhaps not yet."""
+    """Reports that the connection to a node has closed, or that a login has failed.
+
+    `is_unknown` means that the local agent does not know the node, or not yet.
+    """
 
     reason: str
     is_unknown: bool = False
@@ -52,7 +59,7 @@ class LinkEnded(JobMessage):
 
 
 class RunnerSession:
-    """One login, and then one link. It posts `RunnerOpened`, the runner's messages, and at last `LinkEnded`."""
+    """One login at a node, and the resulting connection to the queue's runner process there."""
 
     def __init__(self, node_id: str, name: str) -> None:
         self.node_id: str = node_id
@@ -61,12 +68,16 @@ class RunnerSession:
         self.runner: RemoteProcess = RemoteProcess(node_id)
         self._name = name
 
-    def run(self, inbox: EventQueue, socket: str, caller: SshEnvironment, queue_id: str) -> None:
+    def run(self, inbox: EventQueue, socket: str, ssh_environment: SshEnvironment, queue_id: str) -> None:
+        """Logs in, and then posts the node's messages to `inbox` until the connection closes. Runs in its own thread.
+
+        The first message after a successful login is `RunnerOpened`. The last message is always `LinkEnded`.
+        """
         ended = LinkEnded(reason=f"the connection to {self._name} has ended")
         try:
             with JobClient(socket) as agent:
                 try:
-                    opened = self.runner.connect(agent, caller, RUNNER_FLAG, queue_id)
+                    opened = self.runner.connect(agent, ssh_environment, RUNNER_FLAG, queue_id)
                 except (UnknownNode, Unreachable) as error:
                     ended = LinkEnded(reason=error.message, absence=agent.node_absence(self.node_id, self._name))
                     if isinstance(error, UnknownNode):
@@ -84,53 +95,56 @@ class RunnerSession:
 
 
 class _NodeLink:
-    """The state of one node. `failure`: the last one, until a link is open again.
-
-    `release`: that of the runner. `renewed_for`: the last release of the agent under which a login was tried.
-    """
+    """The state of a job queue's ssh connection to one node, including the backoff for logins."""
 
     def __init__(self, name: str) -> None:
         self.name = name
         self.open: RunnerSession | None = None
         self.opening: RunnerSession | None = None
         self.failure: LinkEnded | None = None
-        self.warning = self.release = self.renewed_for = ""
-        self.unanswered = self.refusals = 0
-        self.pause, self.tried_at, self.urged_at = 0.0, -math.inf, -math.inf
+        self.warning = self.release = self.relogin_release = ""
+        self.unanswered_pings = self.denied_logins = 0
+        self.backoff_s, self.failed_at, self.forced_login_at = 0.0, -math.inf, -math.inf
 
     @property
     def is_down(self) -> bool:
-        return self.open is None or self.unanswered > _SILENT_PINGS
+        return self.open is None or self.unanswered_pings > _MAX_UNANSWERED_PINGS
 
 
 class RunnerLinks:
-    """The links by node id. `ssh_environment`: the login whose ssh opens the next ones."""
+    """A job queue's ssh connections to its runner processes on the nodes, by node id."""
 
-    def __init__(self, inbox: EventQueue, socket: str, queue_id: str, caller: SshEnvironment) -> None:
+    def __init__(self, inbox: EventQueue, socket: str, queue_id: str, ssh_environment: SshEnvironment) -> None:
         self._inbox, self._socket, self._queue_id = inbox, socket, queue_id
         self._nodes: dict[str, _NodeLink] = {}
-        self._ping_at = 0.0
-        self._caller, self._newest_keys = caller, ssh_agent_started_at(caller.variables)
+        self._next_ping_at = 0.0
+        self._ssh_environment, self._newest_ssh_agent_at = (
+            ssh_environment,
+            ssh_agent_started_at(ssh_environment.variables),
+        )
 
     @property
     def ssh_environment(self) -> SshEnvironment:
-        return self._caller
+        """The environment variables and directory with which ssh runs for the next logins."""
+        return self._ssh_environment
 
     def adopt_ssh_environment(self, caller: SshEnvironment) -> None:
         """Uses this caller's ssh settings for later logins.
 
         A caller without an ssh agent, such as a job or cron, does not replace a caller whose ssh agent still runs.
         """
-        if (since := ssh_agent_started_at(caller.variables)) or not ssh_agent_started_at(self._caller.variables):
-            self._caller = caller
-        if since > self._newest_keys:  # the user may log out again before a long pause is over
-            self._newest_keys = since
+        if (since := ssh_agent_started_at(caller.variables)) or not ssh_agent_started_at(
+            self._ssh_environment.variables
+        ):
+            self._ssh_environment = caller
+        if since > self._newest_ssh_agent_at:  # the user may log out again before a long pause is over
+            self._newest_ssh_agent_at = since
             for node in self._nodes.values():
-                node.pause = 0.0
+                node.backoff_s = 0.0
 
     def end_backoff(self, node_id: str) -> None:
         if node_id in self._nodes:
-            self._nodes[node_id].tried_at = -math.inf
+            self._nodes[node_id].failed_at = -math.inf
 
     def ensure_link(self, node_id: str, name: str, *, max_backoff_s: float = math.inf) -> None:
         """Opens a link, unless there is one.
@@ -139,18 +153,18 @@ class RunnerLinks:
         """
         node = self._nodes.setdefault(node_id, _NodeLink(name))
         now = time.monotonic()
-        if not node.is_down or now < node.tried_at + min(max_backoff_s, node.pause):
+        if not node.is_down or now < node.failed_at + min(max_backoff_s, node.backoff_s):
             return
-        if node.refusals and now < node.tried_at + node.pause:
-            if now < node.urged_at + _URGED_SECONDS:
+        if node.denied_logins and now < node.failed_at + node.backoff_s:
+            if now < node.forced_login_at + _FORCED_LOGIN_INTERVAL_SECONDS:
                 return
-            node.urged_at = now
+            node.forced_login_at = now
         self._start_login(node_id, node)
 
     def _start_login(self, node_id: str, node: _NodeLink) -> None:
         if node.opening is None:
             session = node.opening = RunnerSession(node_id, node.name)
-            start_daemon_thread(lambda: session.run(self._inbox, self._socket, self._caller, self._queue_id))
+            start_daemon_thread(lambda: session.run(self._inbox, self._socket, self._ssh_environment, self._queue_id))
 
     def send(self, node_id: str, message: JobMessage) -> bool:
         """Returns False if there is no link."""
@@ -166,48 +180,59 @@ class RunnerLinks:
             node.open.writer.send(message)
         return True
 
-    def _replace_outdated_runner(self, node_id: str, node: _NodeLink, order: PrepareCopy) -> str:
-        """Replaces a runner that has outlived an upgrade, and meanwhile says why the order waits.
+    def _replace_outdated_runner(self, node_id: str, node: _NodeLink, request: PrepareCopy) -> str:
+        """Logs in again if the node's runner process is older than the node's agent, as after an upgrade.
 
-        Otherwise its keepers would have the old code for as long as the link lasts. If that one login fails, the old
-        runner stays in use. A runner with a `warning` stays too, because closing its login would kill its jobs.
+        Returns why the task must wait while that login is in progress; otherwise "".
+
+        Without the new login, tasks would be started by the old code for as long as the connection lasts. If the login
+        fails, the old runner stays in use. A runner with a `warning` is not replaced, because closing its login would
+        kill its jobs.
         """
-        if node.warning or not is_older(node.release, order.agent_release):
+        if node.warning or not is_older(node.release, request.agent_release):
             return ""
-        # One login for each newer release. `is_older` is False for an unknown release, so that case is separate.
-        if not node.renewed_for or is_older(node.renewed_for, order.agent_release):
-            node.renewed_for = order.agent_release
+        # Log in only once for each new release of the agent. Test for "" separately, because `is_older` is False for
+        # it.
+        if not node.relogin_release or is_older(node.relogin_release, request.agent_release):
+            node.relogin_release = request.agent_release
             self._start_login(node_id, node)
         return f"{node.name} was upgraded, so your queue logs in there again" if node.opening else ""
 
-    def _check_runner_features(self, node_id: str, node: _NodeLink, order: PrepareCopy) -> str:
-        """Says why the runner would ignore terms of the job, and then keeps trying to replace it."""
+    def _check_runner_features(self, node_id: str, node: _NodeLink, request: PrepareCopy) -> str:
+        """Returns an error message if the node's runner process is too old for the job's options; otherwise "".
+
+        While the runner is too old, this also starts a new login to replace it, at a limited rate.
+        """
         reasons = (
-            upgrade_message(node.release, name, f"the shoal that ssh started on {node.name}") for name in order.features
+            upgrade_message(node.release, name, f"the shoal that ssh started on {node.name}")
+            for name in request.features
         )
         why = next(filter(None, reasons), "")
-        if why and time.monotonic() > node.urged_at + max(node.pause, _URGED_SECONDS):
-            node.urged_at = time.monotonic()
+        if why and time.monotonic() > node.forced_login_at + max(node.backoff_s, _FORCED_LOGIN_INTERVAL_SECONDS):
+            node.forced_login_at = time.monotonic()
             self._start_login(node_id, node)
         return why
 
     def link_error(self, node_id: str) -> str:
-        """Says why a node is not heard; "" if it is, or if the first login is under way."""
+        """Returns why a node is unreachable; "" if the node is connected, or if no login has failed yet."""
         node = self._nodes.get(node_id)
         if node is None or not node.is_down:
             return ""
         return node.failure.reason if node.failure else f"{node.name} does not answer" if node.open else ""
 
     def link_errors(self) -> dict[str, str]:
-        """Returns the nodes that should get no job, with the reasons.
+        """Returns the ids of the unreachable nodes, which should get no job, each with the reason.
 
-        Nodes that the agent does not know are omitted, because the agent refuses a request that avoids such a node.
+        Nodes that the agent does not know are omitted, because the agent refuses a request that avoids an unknown node.
         """
         known = (node_id for node_id, node in self._nodes.items() if not (node.failure and node.failure.is_unknown))
         return {node_id: problem for node_id in known if (problem := self.link_error(node_id))}
 
     def was_node_absent(self, node_id: str) -> bool:
-        """Returns True if the last login found the node dead or unknown. While it is so, another try costs no ssh."""
+        """Returns True if the last login found that the node is dead or not in the cluster.
+
+        While the node stays absent, a retry is cheap, because it fails before ssh is started.
+        """
         failure = self._nodes[node_id].failure if node_id in self._nodes else None
         return failure is not None and (failure.is_unknown or failure.absence is not None)
 
@@ -218,15 +243,19 @@ class RunnerLinks:
         return list(filter(self.is_up, self._nodes))
 
     def is_logging_in(self, node_id: str | None = None) -> bool:
-        """Returns True during a login at this node, or at any."""
-        return any(node.opening for each, node in self._nodes.items() if node_id in (None, each))
+        """Returns True while a login at `node_id` is in progress, or a login at any node if `node_id` is None."""
+        return any(node.opening for link_id, node in self._nodes.items() if node_id in (None, link_id))
 
     def runner_warning(self, node_id: str) -> str:
         node = self._nodes[node_id]
         return node.warning and f"on {node.name}, {node.warning}"
 
     def handle_session_message(self, session: RunnerSession, message: JobMessage) -> bool:
-        """Notes a message of a session. Returns False if it is of a link that was replaced, or changes nothing."""
+        """Updates the state of a node's connection for a message from that node.
+
+        Returns False if the caller should ignore the message, because its connection has been replaced or it changes
+        nothing.
+        """
         node = self._nodes.get(session.node_id)
         if node is None or session not in (node.open, node.opening):
             return False
@@ -234,34 +263,39 @@ class RunnerLinks:
             if node.open is not None:
                 node.open.runner.kill()
             node.open, node.opening, node.failure, node.warning = session, None, None, message.warning
-            node.refusals, node.release = 0, message.release
-            # A runner may be older than its agent from the start, as is that of a program's own virtual environment.
-            # Another login would find the same runner, and only delay the first job.
-            node.renewed_for = session.runner.agent_release or node.renewed_for
+            node.denied_logins, node.release = 0, message.release
+            # Do not log in again to upgrade the runner until the node's agent has a newer release than now. A runner
+            # can be older than its agent from the start, as in a program's own virtual environment. Another login would
+            # then find the same runner, and only delay the first job.
+            node.relogin_release = session.runner.agent_release or node.relogin_release
         elif isinstance(message, WarningCleared):
             node.warning = ""
         elif isinstance(message, LinkEnded):
             return self._handle_link_ended(node, session, message)
-        node.unanswered = 0
+        node.unanswered_pings = 0
         return True
 
     def _handle_link_ended(self, node: _NodeLink, session: RunnerSession, ended: LinkEnded) -> bool:
+        """Handles a closed connection or a failed login: logs in again at once, or starts a backoff.
+
+        Returns False if the node is still reachable over another connection.
+        """
         now = time.monotonic()
         if session is node.open:
             node.open = None
-            # The link has worked for a while, so a new login will probably succeed.
-            if now > session.started_at + _LONGEST_PAUSE:
-                node.pause = 0.0
+            # Reconnect without a backoff if the connection had lasted a while, since a new login will probably succeed.
+            if now > session.started_at + _MAX_BACKOFF_SECONDS:
+                node.backoff_s = 0.0
                 self._start_login(session.node_id, node)
                 return True
         else:
             node.opening = None
-        node.failure, node.tried_at = ended, now
+        node.failure, node.failed_at = ended, now
         if is_login_denied(ended.reason):
-            node.pause = _DENIED_PAUSES[min(node.refusals, len(_DENIED_PAUSES) - 1)]
-            node.refusals += 1
+            node.backoff_s = _DENIED_BACKOFF_SECONDS[min(node.denied_logins, len(_DENIED_BACKOFF_SECONDS) - 1)]
+            node.denied_logins += 1
         else:
-            node.pause = min(max(2 * node.pause, _FIRST_PAUSE), _LONGEST_PAUSE)
+            node.backoff_s = min(max(2 * node.backoff_s, _FIRST_BACKOFF_SECONDS), _MAX_BACKOFF_SECONDS)
         if ended.absence is not None and ended.absence.is_forgotten and node.is_down:
             self._drop_link(session.node_id)
         return node.is_down
@@ -274,10 +308,13 @@ class RunnerLinks:
     def tick(self, needed: Container[str] | None) -> None:
         """Sends pings, and logs in again where that is due. `needed`: the nodes to do that for; None for all."""
         now = time.monotonic()
-        is_ping_due, self._ping_at = now >= self._ping_at, now + PING_SECONDS if now >= self._ping_at else self._ping_at
+        is_ping_due, self._next_ping_at = (
+            now >= self._next_ping_at,
+            now + PING_SECONDS if now >= self._next_ping_at else self._next_ping_at,
+        )
         for node_id, node in self._nodes.items():
             if is_ping_due and self.send(node_id, LinkPing()):
-                node.unanswered += 1
+                node.unanswered_pings += 1
             if node.opening is not None and now > node.opening.started_at + LOGIN_TIMEOUT_SECONDS:
                 node.opening.runner.kill()
             if needed is None or node_id in needed:

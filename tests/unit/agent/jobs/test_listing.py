@@ -16,7 +16,7 @@ def test_all_jobs_come_in_pages_or_from_an_older_queue_at_once(queue, monkeypatc
         )
         return pages[-1]
 
-    monkeypatch.setattr(request_handler, "_PAGE_TASKS", 3)
+    monkeypatch.setattr(request_handler, "_PAGE_SIZE", 3)
     pages, jobs = [], [str(queue.submit()) for _ in range(sum(sizes))]
     queues = SimpleNamespace(local_queue=SimpleNamespace(call=call, exists=True), job_id_suffix=lambda *_: "")
     rows = _of_queues(queues, "", SimpleNamespace(output="name", all=True, everywhere=False))

@@ -41,7 +41,7 @@ def test_an_unread_request_is_refused_and_not_carried_out_later(loop, client):
     assert answer_within(client, 30).error == TryAgain("the store is away").to_wire()
     loop._outage = ""
     loop._handle_event(*unread)
-    assert not loop._open
+    assert not loop._pending_requests
 
 
 def test_a_request_that_was_begun_waits_because_it_may_be_stored(loop, client):
@@ -49,13 +49,13 @@ def test_a_request_that_was_begun_waits_because_it_may_be_stored(loop, client):
     loop._outage = "the store is away"
     with pytest.raises(TimeoutError):
         answer_within(client, 0.2)
-    loop._open[0].reply(QueueAnswer(result={"id": 1}))
+    loop._pending_requests[0].reply(QueueAnswer(result={"id": 1}))
     assert answer_within(client, 30).result == {"id": 1}
 
 
 def test_an_answer_that_cannot_be_sent_is_explained_to_the_client_and_in_the_log(loop, client, capfd):
     loop._handle_event(*loop._inbox.next_event())
-    loop._open[0].reply(QueueAnswer(result={"jobs": bytes(events.REPLY_BYTES)}))
+    loop._pending_requests[0].reply(QueueAnswer(result={"jobs": bytes(events.REPLY_BYTES)}))
     message = from_wire(answer_within(client, 30).error).message
     assert message.startswith("your queue cannot answer: ")
     assert message in capfd.readouterr().err

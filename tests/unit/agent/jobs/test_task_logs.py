@@ -28,7 +28,7 @@ class Queue:
 @pytest.fixture(autouse=True)
 def small_parts(monkeypatch):
     monkeypatch.setattr(task_logs, "_BLOCK_BYTES", PART)
-    monkeypatch.setattr(task_logs, "_PLACE_BYTES", PART)
+    monkeypatch.setattr(task_logs, "_REMEMBERED_BYTES", PART)
 
 
 def log(**span):
