@@ -29,46 +29,53 @@ def check_agent_can_extend(agent: JobClient) -> None:
 
 
 def extend_job(agent: JobClient, queue: QueueClient, target: JobId, by_s: float) -> dict[str, Any]:
-    """Adds time to each unfinished task of an id. If one of them cannot have it, none gets it.
+    """Adds `by_s` seconds to the time limit of each unfinished task of `target`.
 
-    Returns the numbers of `running` and `waiting` tasks, and their shortest limit as `time_s`. `left_s` is the least
-    that a running one has left.
+    All tasks are checked first, and if one cannot be extended, none is. The result has the numbers of `running` and
+    `waiting` tasks, their shortest limit as `time_s`, and the least time that a running task has left as `left_s`.
 
     Raises:
         NoMatch: the user has no such job.
-        Refused: with the reason.
+        Refused: the job cannot be extended; the message says why.
         TryAgain: the node of a task does not answer.
     """
     if type(by_s) not in (int, float) or not 0 < by_s < _MAX_EXTENSION_SECONDS:
         raise BadArgument(f"argument time: expected a time above 0, such as 2h, got {by_s!r}", path="time")
     check_agent_can_extend(agent)
-    found = queue.call(SetTimeLimit(target=target))
-    spec = JobSpec.from_map(found["spec"])
-    if not found["claims"] and not found["waiting"]:
+    job = queue.call(SetTimeLimit(target=target))  # without `time_s`, this request only reads the job
+    spec = JobSpec.from_map(job["spec"])
+    if not job["claims"] and not job["waiting"]:
         raise Refused(f"job {target} has already ended", hint=f"shoal retry {target} runs it again")
     if spec.terms.time_s is None:
         raise Refused(
             f"job {target} has no time limit", hint="to give it one, cancel it and submit it again with --time"
         )
-    time_s = spec.terms.time_s + by_s
-    if found["waiting"]:
+    new_limit_s = spec.terms.time_s + by_s
+
+    # Check that both the waiting and the running tasks can be extended, before changing anything.
+    if job["waiting"]:
         if target.task is not None:
-            whole = target.replace(task=None)
-            raise Refused(f"task {target} still waits, and has the limit of its array", hint=f"extend {whole}")
-        _check_extended_job_fits(agent, spec.replace(terms=spec.terms.replace(time_s=time_s)))
-    if len(_extend_claims(agent, found["claims"], {"by_s": by_s, "check": True})) < len(found["claims"]):
+            array = target.replace(task=None)
+            raise Refused(f"task {target} still waits, and has the limit of its array", hint=f"extend {array}")
+        _check_extended_job_fits(agent, spec.replace(terms=spec.terms.replace(time_s=new_limit_s)))
+    claims = job["claims"]
+    extendable = _extend_claims(agent, claims, {"by_s": by_s, "check": True})
+    if len(extendable) < len(claims):
         _check_no_unknown_tasks(queue, target)
-    claims, waiting = found["claims"], 0
+
+    waiting_count = 0
     if target.task is None:
-        # The answer also names a task that has started meanwhile, still with the old limit.
-        found = queue.call(SetTimeLimit(target=target, time_s=time_s))
-        claims, waiting = found["claims"], found["waiting"]
+        # Store the new limit for the waiting tasks. The answer lists the claims again, including any task that has just
+        # started with the old limit.
+        job = queue.call(SetTimeLimit(target=target, time_s=new_limit_s))
+        claims = job["claims"]
+        waiting_count = job["waiting"]
     extended = _extend_claims(agent, claims, {"by_s": by_s})
     return {
         "running": len(extended),
-        "waiting": waiting,
-        "time_s": min((each["time_s"] for each in extended), default=time_s),
-        "left_s": min((each["left_s"] for each in extended), default=None),
+        "waiting": waiting_count,
+        "time_s": min((claim["time_s"] for claim in extended), default=new_limit_s),
+        "left_s": min((claim["left_s"] for claim in extended), default=None),
     }
 
 
@@ -93,18 +100,21 @@ def _check_no_unknown_tasks(queue: QueueClient, target: JobId) -> None:
 
 
 def _extend_claims(agent: JobClient, claims: dict[str, str], args: dict[str, Any]) -> list[dict[str, Any]]:
+    """Calls the agent's `extend` for each claim, and returns the answers. `claims` maps task ids to claim ids.
+
+    Claims that are not found are skipped. Any other error is raised, with a hint on what has been extended so far.
+    """
     answers: list[dict[str, Any]] = []
     for task, claim_id in claims.items():
         try:
             answers.append(agent.call("extend", {"claim_id": claim_id, **args}))
-        except NoMatch:  # it has just ended
+        except NoMatch:  # the task has just ended
             continue
         except ShoalError as error:
             if answers and not args.get("check"):
                 error.hint = f"{len(answers)} tasks before {task} have got the time"
             elif len(claims) > 1:
-                error.hint = "nothing was extended; you can extend single tasks, such as " + next(
-                    other for other in claims if other != task
-                )
+                other_task = next(other for other in claims if other != task)
+                error.hint = "nothing was extended; you can extend single tasks, such as " + other_task
             raise
     return answers

@@ -31,7 +31,8 @@ class RemoteProcess:
     """
 
     def __init__(self, node: str) -> None:
-        self._node, self._login = node, ssh.NodeLogin()
+        self._node = node
+        self._login = ssh.NodeLogin()
         self.write_fd: int = -1
         self.messages: Iterator[JobMessage] = iter(())
         self.agent_release: str = ""
@@ -40,25 +41,36 @@ class RemoteProcess:
     def connect(
         self, agent: Client, ssh_environment: ssh.SshEnvironment, flag: str, queue_id: str = ""
     ) -> RunnerOpened:
-        """Logs in, and returns the far end's answer. Raises ShoalError, also UnknownNode."""
+        """Starts shoal on the node with the command-line `flag`, and returns its reply to the handshake.
+
+        Raises ShoalError, including UnknownNode.
+        """
         node = agent.call("show", {"node": self._node})["node"]
-        name, is_here = node["name"], node["here"]
+        name = node["name"]
+        is_local = node["here"]
         if node["state"] in ("dead", "left"):
             raise Unreachable(f"{name} {'is dead' if node['state'] == 'dead' else 'has left'}")
-        if (launch := agent.call("claims", {"node": node["node_id"]}).get("launch")) is None:
+
+        # The node's agent says which Python and which socket the new process must use.
+        launch = agent.call("claims", {"node": node["node_id"]}).get("launch")
+        if launch is None:
             raise TryAgain(f"the agent of {name} cannot run submitted jobs until it is upgraded")
         self.agent_release = launch.get("version", "")
-        order = OpenRunner(queue_id=queue_id, node_id=node["node_id"], socket=launch["socket"])
-        if is_here:  # a runner with another HOME would not find the starts of the last one
+        request = OpenRunner(queue_id=queue_id, node_id=node["node_id"], socket=launch["socket"])
+        if is_local:
+            # Use this process's environment. Under another HOME, the new process would not find the records of the jobs
+            # that its predecessor started.
             ssh_environment = ssh.SshEnvironment(variables=dict(os.environb), directory=b"/")
-        hosts = [None] if is_here else ssh.candidate_hosts(node)
+
+        hosts = [None] if is_local else ssh.candidate_hosts(node)
         try:
-            for connection, first in self._login.connect_to_hosts(ssh_environment, hosts, flag, launch["python"]):
-                opened = self._handshake(connection, first, order)
+            logins = self._login.connect_to_hosts(ssh_environment, hosts, flag, launch["python"])
+            for connection, initial_bytes in logins:
+                opened = self._handshake(connection, initial_bytes, request)
                 if not opened.problem:
                     return opened
                 self._login.failure_reason = opened.problem
-                if not opened.is_elsewhere:
+                if not opened.is_elsewhere:  # try the next host only if this host was the wrong machine
                     break
         except OSError as error:
             if events.is_signal_timeout(error):
@@ -67,15 +79,20 @@ class RemoteProcess:
         raise Unreachable(f"{ssh.LOGIN_FAILED_PREFIX} {name}: {self._login.failure_reason}")
 
     def _handshake(self, connection: ssh.SshProcess, initial_bytes: bytes, request: OpenRunner) -> RunnerOpened:
-        """Returns the far end's answer to the order. After a problem, the connection is closed."""
+        """Sends the opening request, and returns the remote process's reply. Closes the connection on failure."""
         events.send_message(connection.write_fd, request)
         messages = events.read_messages(connection.read_fd, initial_bytes)
-        if isinstance(opened := next(messages, None), RunnerOpened) and not opened.problem:
-            self.write_fd, self.messages = connection.write_fd, itertools.chain(messages, self._reap_ssh(connection))
-            return opened
+        reply = next(messages, None)
+        if isinstance(reply, RunnerOpened) and not reply.problem:
+            self.write_fd = connection.write_fd
+            self.messages = itertools.chain(messages, self._reap_ssh(connection))
+            return reply
+
         events.close_descriptors(connection.write_fd)
         list(self._reap_ssh(connection))
-        return opened if isinstance(opened, RunnerOpened) else RunnerOpened(problem=connection.failure_reason())
+        if isinstance(reply, RunnerOpened):
+            return reply
+        return RunnerOpened(problem=connection.failure_reason())
 
     def _reap_ssh(self, connection: ssh.SshProcess) -> Iterator[JobMessage]:
         """Kills the ssh process and waits for it.
@@ -95,24 +112,24 @@ class RemoteProcess:
 
 
 def probe_login(agent: Client, node: Node, variables: Variables, seconds: float = ssh.LOGIN_TIMEOUT_SECONDS) -> str:
-    """Logs in at a node as a job would, and leaves nothing there. Returns why that failed, or ""."""
-    far_end, failure = (
-        RemoteProcess(node.node_id),
-        f"cannot start shoal on {node.name}: the login took over {seconds:g} s",
-    )
+    """Tests whether a job could log in at a node, and leaves nothing running there. Returns the error, or ""."""
+    process = RemoteProcess(node.node_id)
+    failure = f"cannot start shoal on {node.name}: the login took over {seconds:g} s"
 
     def log_in() -> None:
         nonlocal failure
         try:
-            far_end.connect(agent, ssh.SshEnvironment(variables=variables, directory=b"."), BRIDGE_FLAG)
+            process.connect(agent, ssh.SshEnvironment(variables=variables, directory=b"."), BRIDGE_FLAG)
             failure = ""
-            events.close_descriptors(far_end.write_fd)
-            list(far_end.messages)  # up to the end of ssh
+            events.close_descriptors(process.write_fd)
+            list(process.messages)  # read until ssh exits
         except ShoalError as error:
             failure = error.message
 
     try:
-        events.start_daemon_thread(log_in).join(seconds)  # a child of ssh can keep the pipes open after the kill
+        # Log in from a thread that can be abandoned, because a child of ssh can keep the pipes open after ssh is
+        # killed.
+        events.start_daemon_thread(log_in).join(seconds)
         return failure
     finally:
-        far_end.kill()
+        process.kill()

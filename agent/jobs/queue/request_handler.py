@@ -162,73 +162,97 @@ class QueueRequestHandler:
                 )
 
     def _handle_time_limit(self, request: SetTimeLimit) -> dict[str, Any]:
-        target, job = request.target, self._store.job_row(request.target)
+        """Stores the job's new time limit, if one is given. Returns the job's spec, waiting count and active claims."""
+        target = request.target
+        job = self._store.job_row(target)
         if request.time_s is not None:
             self._store.set_time_limit(target.job, request.time_s)
-        claims = {
-            str(JobId(job=each.job, task=each.task if job["is_array"] else None)): each.claim_id
-            for each in self._dispatcher.attempts.values()
-            if each.job == target.job and target.task in (None, each.task) and self._store.is_current_attempt(each)
-        }
+
+        claim_ids: dict[str, str] = {}
+        for attempt in self._dispatcher.attempts.values():
+            is_target = attempt.job == target.job and target.task in (None, attempt.task)
+            if is_target and self._store.is_current_attempt(attempt):
+                task_id = JobId(job=attempt.job, task=attempt.task if job["is_array"] else None)
+                claim_ids[str(task_id)] = attempt.claim_id
         spec = self._store.load_batch(target.job).spec.replace(variables={})
-        return {"spec": spec.to_map(), "waiting": self._store.task_counts(target)[WAITING], "claims": claims}
+        return {"spec": spec.to_map(), "waiting": self._store.task_counts(target)[WAITING], "claims": claim_ids}
 
     def _cancel_jobs(self, request: CancelJobs) -> dict[str, Any]:
+        """Cancels the requested jobs, and returns the number of cancelled tasks for each id."""
         if request.target is not None:
-            self._store.job_row(request.target)
-        targets = (
-            [request.target]
-            if request.target
-            else [JobId(job=job) for job in self._store.unfinished_job_ids(request.name)]
-        )
+            self._store.job_row(request.target)  # raises NoMatch for an unknown id
+            targets = [request.target]
+        else:
+            targets = [JobId(job=job) for job in self._store.unfinished_job_ids(request.name)]
+
         cancelled: dict[str, int] = {}
-        # Newest first, so that a dependent job shows "cancelled by you", and not a failed dependency.
+        # Cancel the newest job first, so that a dependent job shows "cancelled by you" and not a failed dependency.
         for target in reversed(targets):
-            cancelled[str(target)], unknown = self._dispatcher.cancel(target)
-            for attempt in unknown:
+            task_count, unreachable_attempts = self._dispatcher.cancel(target)
+            cancelled[str(target)] = task_count
+            for attempt in unreachable_attempts:
                 self._cancel_claims(attempt)
         return {"cancelled": dict(reversed(cancelled.items()))}
 
     def _open_links(self, call: PendingRequest, request: OpenLinks) -> dict[str, Any] | None:
+        """Starts ssh logins at the requested nodes, and reports the outcome.
+
+        Returns None while logins are in progress. The event loop then calls this method again.
+        """
         links = self._links
         if call.awaited_nodes is None:
-            is_any_up = any(map(links.is_up, request.nodes))
-            skips_failed = is_any_up and not request.insists
-            call.awaited_nodes = [
-                node_id for node_id in request.nodes if not (skips_failed and links.link_error(node_id))
-            ]
-            for node_id, name in request.nodes.items():
-                if request.insists:
-                    links.end_backoff(node_id)
-                links.ensure_link(
-                    node_id, name, max_backoff_s=0.0 if links.was_node_absent(node_id) else _RELOGIN_SECONDS
-                )
-        up = [node_id for node_id in request.nodes if links.is_up(node_id)]
-        if any(map(links.is_logging_in, call.awaited_nodes)) and call.age_s < (
-            _MORE_LOGINS_SECONDS if up else _LOGIN_SECONDS
-        ):
+            call.awaited_nodes = self._start_logins(request)
+
+        connected = [node_id for node_id in request.nodes if links.is_up(node_id)]
+        timeout_s = _MORE_LOGINS_SECONDS if connected else _LOGIN_SECONDS
+        if any(map(links.is_logging_in, call.awaited_nodes)) and call.age_s < timeout_s:
             return None
-        # The caller has just found these nodes in the cluster, so an earlier absence is probably over.
-        tried = (
-            node_id
-            for node_id in request.nodes
-            if not (links.was_node_absent(node_id) and links.is_logging_in(node_id))
-        )
-        problems = [problem for node_id in tried if (problem := links.link_error(node_id))]
-        return {"open": len(up), "problems": problems, "warnings": [*filter(None, map(links.runner_warning, up))]}
+
+        problems: list[str] = []
+        for node_id in request.nodes:
+            # Do not report that a node was absent while a new login is in progress. The client has just found the node
+            # in the cluster, so the absence is probably over.
+            if links.was_node_absent(node_id) and links.is_logging_in(node_id):
+                continue
+            if problem := links.link_error(node_id):
+                problems.append(problem)
+        warnings = [warning for warning in map(links.runner_warning, connected) if warning]
+        return {"open": len(connected), "problems": problems, "warnings": warnings}
+
+    def _start_logins(self, request: OpenLinks) -> list[str]:
+        """Starts ssh logins at the requested nodes, and returns the ids of the nodes to wait for."""
+        links = self._links
+        # If some node is connected already, do not wait for nodes whose last login failed, unless the client insists.
+        skips_failed = any(map(links.is_up, request.nodes)) and not request.insists
+        awaited = [node_id for node_id in request.nodes if not (skips_failed and links.link_error(node_id))]
+        for node_id, name in request.nodes.items():
+            if request.insists:
+                links.end_backoff(node_id)
+            max_backoff_s = 0.0 if links.was_node_absent(node_id) else _RELOGIN_SECONDS
+            links.ensure_link(node_id, name, max_backoff_s=max_backoff_s)
+        return awaited
 
     def _fetch_log(self, call: PendingRequest, request: FetchLog) -> dict[str, Any] | None:
-        links, node_id = self._links, request.node_id
+        """Asks a node for part of a log file, and returns the data once it has arrived. Raises Unreachable.
+
+        Until then it returns None, and the event loop calls this method again.
+        """
+        links = self._links
+        node_id = request.node_id
         if call.log_part is not None:
             return {"data": call.log_part.data, "problem": call.log_part.problem}
-        if call.awaited_nodes is None:
+
+        is_first_try = call.awaited_nodes is None
+        if is_first_try:
             call.awaited_nodes = []
             links.ensure_link(node_id, request.node, max_backoff_s=0.0)
         if not links.is_up(node_id):
-            call.awaited_nodes = []
+            call.awaited_nodes = []  # makes a later try send `ReadLog` again, once the node is connected
         elif not call.awaited_nodes:
             call.awaited_nodes = [node_id]
             links.send(node_id, ReadLog(path=request.path, offset=request.offset))
-        if call.age_s > _FETCH_LOG_TIMEOUT_SECONDS or not (links.is_up(node_id) or links.is_logging_in(node_id)):
+
+        may_still_answer = links.is_up(node_id) or links.is_logging_in(node_id)
+        if call.age_s > _FETCH_LOG_TIMEOUT_SECONDS or not may_still_answer:
             raise Unreachable(links.link_error(node_id) or f"{request.node} does not answer")
         return None

@@ -102,9 +102,17 @@ class _NodeLink:
         self.open: RunnerSession | None = None
         self.opening: RunnerSession | None = None
         self.failure: LinkEnded | None = None
-        self.warning = self.release = self.relogin_release = ""
-        self.unanswered_pings = self.denied_logins = 0
-        self.backoff_s, self.failed_at, self.forced_login_at = 0.0, -math.inf, -math.inf
+        """The last failed login or lost connection. It is cleared when a connection opens."""
+        self.warning = ""
+        self.release = ""
+        """The shoal release of the queue's runner process on the node."""
+        self.relogin_release = ""
+        """The release that the node's agent had at the last login. Only a newer release causes a login to upgrade."""
+        self.unanswered_pings = 0
+        self.denied_logins = 0
+        self.backoff_s = 0.0
+        self.failed_at = -math.inf
+        self.forced_login_at = -math.inf
 
     @property
     def is_down(self) -> bool:
@@ -115,30 +123,30 @@ class RunnerLinks:
     """A job queue's ssh connections to its runner processes on the nodes, by node id."""
 
     def __init__(self, inbox: EventQueue, socket: str, queue_id: str, ssh_environment: SshEnvironment) -> None:
-        self._inbox, self._socket, self._queue_id = inbox, socket, queue_id
+        self._inbox = inbox
+        self._socket = socket
+        self._queue_id = queue_id
         self._nodes: dict[str, _NodeLink] = {}
         self._next_ping_at = 0.0
-        self._ssh_environment, self._newest_ssh_agent_at = (
-            ssh_environment,
-            ssh_agent_started_at(ssh_environment.variables),
-        )
+        self._ssh_environment = ssh_environment
+        self._newest_ssh_agent_at = ssh_agent_started_at(ssh_environment.variables)
 
     @property
     def ssh_environment(self) -> SshEnvironment:
         """The environment variables and directory with which ssh runs for the next logins."""
         return self._ssh_environment
 
-    def adopt_ssh_environment(self, caller: SshEnvironment) -> None:
-        """Uses this caller's ssh settings for later logins.
+    def adopt_ssh_environment(self, environment: SshEnvironment) -> None:
+        """Uses a client's ssh environment for later logins.
 
-        A caller without an ssh agent, such as a job or cron, does not replace a caller whose ssh agent still runs.
+        An environment without an ssh agent, as from a job or cron, does not replace one whose ssh agent still runs.
         """
-        if (since := ssh_agent_started_at(caller.variables)) or not ssh_agent_started_at(
-            self._ssh_environment.variables
-        ):
-            self._ssh_environment = caller
-        if since > self._newest_ssh_agent_at:  # the user may log out again before a long pause is over
-            self._newest_ssh_agent_at = since
+        agent_started_at = ssh_agent_started_at(environment.variables)
+        if agent_started_at or not ssh_agent_started_at(self._ssh_environment.variables):
+            self._ssh_environment = environment
+        # A new ssh agent ends all backoffs, because the user may log out again before a long backoff is over.
+        if agent_started_at > self._newest_ssh_agent_at:
+            self._newest_ssh_agent_at = agent_started_at
             for node in self._nodes.values():
                 node.backoff_s = 0.0
 
@@ -147,14 +155,15 @@ class RunnerLinks:
             self._nodes[node_id].failed_at = -math.inf
 
     def ensure_link(self, node_id: str, name: str, *, max_backoff_s: float = math.inf) -> None:
-        """Opens a link, unless there is one.
+        """Starts an ssh login at a node, unless the node is connected or in the backoff after a failure.
 
-        `max_backoff_s` shortens the backoff after a failure to that many seconds.
+        `max_backoff_s` shortens that backoff to at most this many seconds.
         """
         node = self._nodes.setdefault(node_id, _NodeLink(name))
         now = time.monotonic()
         if not node.is_down or now < node.failed_at + min(max_backoff_s, node.backoff_s):
             return
+        # After a denied login, rarely cut the backoff short, because too many failures get this machine banned.
         if node.denied_logins and now < node.failed_at + node.backoff_s:
             if now < node.forced_login_at + _FORCED_LOGIN_INTERVAL_SECONDS:
                 return
@@ -167,17 +176,23 @@ class RunnerLinks:
             start_daemon_thread(lambda: session.run(self._inbox, self._socket, self._ssh_environment, self._queue_id))
 
     def send(self, node_id: str, message: JobMessage) -> bool:
-        """Returns False if there is no link."""
+        """Sends a message to the queue's runner process on a node. Returns False if there is no connection.
+
+        A `PrepareCopy` is not sent to an outdated runner. Instead, a status is posted which says that the copy was
+        skipped, so that its task waits again.
+        """
         node = self._nodes.get(node_id)
         if node is None or node.open is None or node.open.writer is None:
             return False
-        if isinstance(message, PrepareCopy) and (
-            why := self._replace_outdated_runner(node_id, node, message)
-            or self._check_runner_features(node_id, node, message)
-        ):
-            self._inbox.post(node.open, CopyStatus(key=message.key, ended=end_with_error(TryAgain(why), skip=True)))
-        else:
-            node.open.writer.send(message)
+        if isinstance(message, PrepareCopy):
+            problem = self._replace_outdated_runner(node_id, node, message)
+            if not problem:
+                problem = self._check_runner_features(node_id, node, message)
+            if problem:
+                skipped = end_with_error(TryAgain(problem), skip=True)
+                self._inbox.post(node.open, CopyStatus(key=message.key, ended=skipped))
+                return True
+        node.open.writer.send(message)
         return True
 
     def _replace_outdated_runner(self, node_id: str, node: _NodeLink, request: PrepareCopy) -> str:
@@ -214,11 +229,13 @@ class RunnerLinks:
         return why
 
     def link_error(self, node_id: str) -> str:
-        """Returns why a node is unreachable; "" if the node is connected, or if no login has failed yet."""
+        """Returns why a node is unreachable; "" if the node is connected, or if no failure is recorded yet."""
         node = self._nodes.get(node_id)
         if node is None or not node.is_down:
             return ""
-        return node.failure.reason if node.failure else f"{node.name} does not answer" if node.open else ""
+        if node.failure:
+            return node.failure.reason
+        return f"{node.name} does not answer" if node.open else ""
 
     def link_errors(self) -> dict[str, str]:
         """Returns the ids of the unreachable nodes, which should get no job, each with the reason.
@@ -262,8 +279,12 @@ class RunnerLinks:
         if isinstance(message, RunnerOpened):
             if node.open is not None:
                 node.open.runner.kill()
-            node.open, node.opening, node.failure, node.warning = session, None, None, message.warning
-            node.denied_logins, node.release = 0, message.release
+            node.open = session
+            node.opening = None
+            node.failure = None
+            node.denied_logins = 0
+            node.warning = message.warning
+            node.release = message.release
             # Do not log in again to upgrade the runner until the node's agent has a newer release than now. A runner
             # can be older than its agent from the start, as in a program's own virtual environment. Another login would
             # then find the same runner, and only delay the first job.
@@ -290,7 +311,8 @@ class RunnerLinks:
                 return True
         else:
             node.opening = None
-        node.failure, node.failed_at = ended, now
+        node.failure = ended
+        node.failed_at = now
         if is_login_denied(ended.reason):
             node.backoff_s = _DENIED_BACKOFF_SECONDS[min(node.denied_logins, len(_DENIED_BACKOFF_SECONDS) - 1)]
             node.denied_logins += 1
@@ -306,12 +328,14 @@ class RunnerLinks:
             session.runner.kill()
 
     def tick(self, needed: Container[str] | None) -> None:
-        """Sends pings, and logs in again where that is due. `needed`: the nodes to do that for; None for all."""
+        """Pings the connected nodes, aborts logins that have timed out, and reconnects to the `needed` nodes.
+
+        If `needed` is None, every node with a recorded connection state is reconnected.
+        """
         now = time.monotonic()
-        is_ping_due, self._next_ping_at = (
-            now >= self._next_ping_at,
-            now + PING_SECONDS if now >= self._next_ping_at else self._next_ping_at,
-        )
+        is_ping_due = now >= self._next_ping_at
+        if is_ping_due:
+            self._next_ping_at = now + PING_SECONDS
         for node_id, node in self._nodes.items():
             if is_ping_due and self.send(node_id, LinkPing()):
                 node.unanswered_pings += 1
