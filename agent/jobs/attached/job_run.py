@@ -1,7 +1,8 @@
-"""Runs the copies of a command under their claims, and passes this process's signals on to them.
+"""Runs the copies (ranks) of a command under their claims, and forwards this process's signals to them.
 
-A try has two phases. Until the `StartBarrier` opens, the copies log in and adopt their claims, and any fault or signal
-ends the try with nothing run. After it, the first copy that fails ends the others, and gives the exit code.
+A run has two phases. Until the `StartBarrier` opens, the copies log in and adopt their claims, and any fault or signal
+aborts the run before a command has started. After that, the first copy that fails stops the others, and its exit code
+becomes the job's.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ from .local_copy import JobStreams, LocalCopy, LocalExecHooks
 
 
 class JobCopy(Protocol):
-    """One copy of a command. It posts its keeper's messages, with itself as the source."""
+    """One rank of a job, local or remote. It posts the reports of its keeper process to the job's event queue."""
 
     def send(self, message: JobMessage) -> None: ...
     def close(self) -> None: ...
@@ -44,14 +45,15 @@ class JobCopy(Protocol):
 
 CopyFactory = Callable[[JobSpec, CopyLaunch, ClaimRow, EventQueue, int], JobCopy]
 
-# Limit of logins at a time. By default, sshd begins to drop connections at 10 that are not yet authenticated.
-_LOGINS = 8
-# Seconds after the time limit at which this process ends a copy. Only a keeper of release 0.2 has not done so by then.
-_LATE_SECONDS = 1.0
+# Maximum number of ssh logins in progress. By default, sshd starts to drop connections when 10 are unauthenticated.
+_MAX_CONCURRENT_LOGINS = 8
+# Seconds past a job's time limit at which `shoal exec` stops the job itself. Keepers enforce the limit earlier, except
+# those of release 0.2.
+_TIME_LIMIT_MARGIN_SECONDS = 1.0
 
 
 def copy_factory(streams: JobStreams) -> CopyFactory:
-    """Returns the maker of copies that have these streams. Only copy 0 gets the input."""
+    """Returns a function that creates a job's local or remote copies with these streams. Only rank 0 gets the input."""
 
     def make(spec: JobSpec, launch: CopyLaunch, claim: ClaimRow, inbox: EventQueue, rank: int) -> JobCopy:
         own, is_alone = streams.replace(input=None) if rank else streams, spec.request.get("copies", 1) == 1
@@ -69,10 +71,12 @@ def _is_local(claim: ClaimRow) -> bool:
 
 
 class JobRun:
-    """One try to run a job under `claims`.
+    """One try to run a job's copies under claims that have been granted.
 
-    Afterwards, `ends` has the end of each copy that ended by itself, by rank and in the order of time. `exit_code` is
-    the exit code: that of the first copy that failed. `has_started`: the try was not in vain.
+    Attributes:
+        ends: the exit report of each copy that exited without being told to, by rank, in the order of their exits.
+        exit_code: the exit code of the first copy that failed, or 0.
+        has_started: True if the copies were told to start their commands.
     """
 
     def __init__(self, spec: JobSpec, claims: Sequence[ClaimRow], handover: str, make_copy: CopyFactory) -> None:
@@ -89,7 +93,7 @@ class JobRun:
         self.exit_code: int = 0
         self.has_started: bool = False
         self.hit_time_limit: bool = False
-        """The time limit was reached by this process's clock."""
+        """True if `shoal exec` stopped the job at its time limit, because the keepers had not done so."""
 
     def run(self, *, warn: Callable[[str], None], on_started: Callable[[], None]) -> None:
         """Returns when every copy has ended. `on_started` is called once the copies hold their claims themselves."""
@@ -100,7 +104,7 @@ class JobRun:
                     self._start_copies(warn)
                     # A node that tells its `time_s` keeps the limit itself, and may extend it.
                     if not all(claim.get("time_s") for claim in self.claims):
-                        time_up = time.monotonic() + (self._spec.terms.time_s or math.inf) + _LATE_SECONDS
+                        time_up = time.monotonic() + (self._spec.terms.time_s or math.inf) + _TIME_LIMIT_MARGIN_SECONDS
                     on_started()
                 while self._running:
                     self._handle_message(*self._inbox.next_event(time_up - time.monotonic()))
@@ -117,7 +121,7 @@ class JobRun:
         # Local copies come first: a keeper that is forked while a thread starts ssh would inherit that thread's pipes.
         order = sorted(range(len(self.claims)), key=lambda rank: not _is_local(self.claims[rank]))
         while not self._barrier.is_open and not self._is_ending:
-            for rank in order[len(self._copies) : self._barrier.ready_count + _LOGINS]:
+            for rank in order[len(self._copies) : self._barrier.ready_count + _MAX_CONCURRENT_LOGINS]:
                 copy = self._make_copy(self._spec, self._launches[rank], self.claims[rank], self._inbox, rank)
                 self._ranks[copy] = rank
                 self._copies.append(copy)
@@ -132,6 +136,7 @@ class JobRun:
         return not self._is_ending
 
     def _start_copies(self, warn: Callable[[str], None]) -> None:
+        """Shows the nodes' warnings, and tells all copies to start their commands."""
         for warning in self._barrier.warnings:
             warn(warning)
         port = self._barrier.master_port or next(JobPorts(self._launches[0]).candidate_ports(1))
@@ -139,6 +144,7 @@ class JobRun:
         self.has_started = True
 
     def _handle_message(self, source: object, message: JobMessage | None) -> None:
+        """Handles one event of a running job: a signal to forward, or a copy that was suspended or has exited."""
         if isinstance(message, ForwardSignal):
             self._send_to_copies(message)
         elif isinstance(message, CopySuspended) and not self._is_ending:
@@ -157,23 +163,29 @@ class JobRun:
             copy.send(message)
 
     def _end_copies(self, code: int) -> None:
+        """Tells all running copies to stop, and makes `code` the job's exit code. Only the first call has an effect."""
         if not self._is_ending:
             self._is_ending, self.exit_code = True, code
             self._send_to_copies(EndCopy())
 
     def _suspend_self(self, number: signal.Signals, *, whole_job: bool) -> None:
-        """Stops this process as its command has stopped, so that the shell shows its prompt. Returns after `fg`."""
+        """Suspends this process because its command was suspended, so that the shell shows its prompt.
+
+        Returns after `fg`.
+        """
         from .link import CallerSuspended
 
         self._send_to_copies(CallerSuspended(is_suspended=True))
         handler = signal.signal(number, signal.SIG_DFL)
         os.kill(0 if whole_job else os.getpid(), number)
         signal.signal(number, handler)
-        # Without a shell that could continue it, the kernel does not stop this process, and no SIGCONT comes.
+        # If no shell could continue this process, the kernel ignores SIGTSTP, and no SIGCONT will ever arrive. So
+        # always continue the command from here.
         if number == signal.SIGTSTP:
             self._send_to_copies(ForwardSignal(name="SIGCONT"))
 
     def _close_copies(self) -> None:
+        """Closes all copies, local ones last. If a copy's output was lost, that becomes the copy's error."""
         for copy in reversed(self._copies):
             rank = self._ranks[copy]
             try:

@@ -1,4 +1,4 @@
-"""Reserves claims for a job and runs it, until a try starts. What is wrong with a node costs the job nothing."""
+"""Reserves claims for a foreground job and runs it. If the job cannot start on a node, other nodes are tried."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ from ..model.spec import JobSpec, encode_variables
 from .job_run import CopyFactory, JobRun
 
 _TOO_OLD = "the agent of {} cannot run jobs until it is upgraded"
-# Seconds for which claims are held for a job that does not take them over, if its lease is shorter and a user may have
-# to type a password. So a waiter that is stopped when its turn comes keeps nobody out.
+# If the user may have to type an ssh password, the job gets at least this many seconds to take over its claims. The
+# time is limited, so that a `shoal exec` that is suspended when its claims are granted does not block other users.
 _TYPING_SECONDS = 120.0
-# Seconds that a job may wait for the release of its own earlier claims.
+# Seconds that a retried job may wait until the claims of its previous try have been released.
 _RELEASE_SECONDS = 5.0
 
 
 class StartObserver:
-    """Hears how a job gets to its start."""
+    """Callbacks that report a job's progress until it starts. By default they do nothing."""
 
     may_prompt: bool = False
     """True if ssh can ask the user for a password."""
@@ -35,28 +35,31 @@ class StartObserver:
         """Called about once a second while the job waits."""
 
     def on_granted(self, answer: Mapping[str, Any]) -> None:
-        """Gets the answer of `reserve`."""
+        """Called with the answer of `reserve` when the job's claims have been granted."""
 
     def on_node_skipped(self, reason: str) -> None:
-        """Called when a node is left out for a new reason."""
+        """Called when the job cannot start on a node, unless the same reason was already reported."""
 
     def on_warning(self, text: str) -> None:
-        """Gets a warning of a node on which the job runs all the same."""
+        """Called with a warning from a node. The job still runs on that node."""
 
 
 class JobStarter:
-    """The tries of one job. `wait_s`: the seconds for which it may wait, in line or for a node to recover."""
+    """Tries to start one job until it runs.
+
+    It may wait for `wait_s` seconds, for resources or for a node to recover.
+    """
 
     def __init__(self, agent: JobClient, spec: JobSpec, wait_s: float, observer: StartObserver) -> None:
         self._agent, self._spec, self._observer = agent, spec, observer
-        self._began = time.monotonic()
-        self._until = self._began + wait_s
+        self._began_at = time.monotonic()
+        self._deadline = self._began_at + wait_s
         self._backoff = NodeBackoff(never_retry=not wait_s)
-        self._is_first, self._was_foreign = True, False
-        self._skips_foreign = "node" not in spec.request
+        self._is_first_try, self._saw_arch_mismatch = True, False
+        self._skips_arch_mismatch = "node" not in spec.request
 
     def reserve_and_run(self, make_copy: CopyFactory) -> JobRun:
-        """Returns the try that has started, or that a signal has ended.
+        """Reserves resources and runs the job. Returns the run, after the job has finished or a signal has aborted it.
 
         Raises:
             NotReserved: no node fits, or none became free in time.
@@ -70,11 +73,11 @@ class JobStarter:
 
     def _try_once(self, make_copy: CopyFactory) -> JobRun | None:
         now = time.monotonic()
-        faults, is_first, self._is_first = self._backoff.active_faults(now), self._is_first, False
+        faults, is_first, self._is_first_try = self._backoff.active_faults(now), self._is_first_try, False
         # The request ends when a node is due for another try.
-        seconds = min(self._until, self._backoff.next_retry_at(now)) - now
+        seconds = min(self._deadline, self._backoff.next_retry_at(now)) - now
         request = reserve_arguments(self._spec, new_id(), [*faults]) | wait_arguments(
-            seconds, 0.0 if is_first else now - self._began
+            seconds, 0.0 if is_first else now - self._began_at
         )
         request["adopt_s"] = max(request.get("ttl_s", 60), _TYPING_SECONDS * self._observer.may_prompt)
         try:
@@ -95,7 +98,7 @@ class JobStarter:
             if not ends:
                 self._observer.on_granted(answer)
                 spec = spec.replace(variables={**spec.variables, **encode_variables(job_variables(answer))})
-                spec = spec.replace(terms=spec.terms.replace(skips_foreign=self._skips_foreign))
+                spec = spec.replace(terms=spec.terms.replace(skips_foreign=self._skips_arch_mismatch))
                 run = JobRun(spec, claims, request["handover"], make_copy)
                 run.run(warn=self._observer.on_warning, on_started=stream.close)
                 ends = {rank: end for rank, end in run.ends.items() if end.skip or end.lacks_files}
@@ -107,7 +110,7 @@ class JobStarter:
 
     def _record_node_fault(self, claim: Mapping[str, Any], end: CopyEnded) -> None:
         is_news = self._backoff.record_fault(claim["node_id"], claim["name"], end, time.monotonic())
-        self._was_foreign |= end.is_foreign
+        self._saw_arch_mismatch |= end.is_foreign
         is_last_word = end.lacks_files and "node" in self._spec.request
         if is_news and not is_last_word:
             self._observer.on_node_skipped(end.error_message)
@@ -115,23 +118,25 @@ class JobStarter:
     def _handle_refusal(self, refusal: NotReserved, asked_at: float) -> None:
         """Raises the final error, or waits until it is time for the next try."""
         faults, now = self._backoff.active_faults(asked_at), time.monotonic()
-        if not faults or refusal.verdict == "cancelled" or (refusal.verdict == "busy" and now >= self._until):
+        if not faults or refusal.verdict == "cancelled" or (refusal.verdict == "busy" and now >= self._deadline):
             raise refusal
         names_node = "node" in self._spec.request
         lacking = [*self._backoff.faults_if_all_lack_files([*faults], asked_at, names_node=names_node).values()]
         if refusal.verdict == "infeasible" and lacking:
-            if self._was_foreign:  # no node can run the program, so it starts all the same, and fails as in a shell
-                self._skips_foreign = self._was_foreign = False
+            if (
+                self._saw_arch_mismatch
+            ):  # no node can run the program, so it starts all the same, and fails as in a shell
+                self._skips_arch_mismatch = self._saw_arch_mismatch = False
                 self._backoff.clear_missing_file_faults()
-                self._until = max(self._until, now + _RELEASE_SECONDS)
+                self._deadline = max(self._deadline, now + _RELEASE_SECONDS)
                 return
             raise Refused("\n".join(fault.reason for fault in lacking), hint=lacking[-1].hint)
-        if now >= self._until:
+        if now >= self._deadline:
             raise NoMatch(
                 f"no other node fits; skipped: {', '.join(fault.name for fault in faults.values())}",
                 hint="a node needs a current agent, and `ssh NODE true` must work; see ~/.ssh/config",
             )
         text = f"waiting for another try on {', '.join(fault.name for fault in faults.values())}"
-        while (left := min(self._until, self._backoff.next_retry_at(asked_at)) - time.monotonic()) > 0:
-            self._observer.on_waiting(text, time.monotonic() - self._began)
+        while (left := min(self._deadline, self._backoff.next_retry_at(asked_at)) - time.monotonic()) > 0:
+            self._observer.on_waiting(text, time.monotonic() - self._began_at)
             time.sleep(min(left, 1.0))

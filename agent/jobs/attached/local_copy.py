@@ -1,4 +1,4 @@
-"""A copy of the command on this node: a keeper that ends its command when this process is gone."""
+"""Runs one copy of a foreground job on this node, under a keeper process that stops the command if its parent dies."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from ..system.events import EventQueue, start_daemon_thread
 
 
 class JobStreams(PlainValue):
-    """The descriptors that a command gets as its standard streams. Without `input`, it reads nothing."""
+    """The file descriptors for a command's stdin, stdout and stderr. If `input` is None, stdin is /dev/null."""
 
     input: int | None = 0
     output: int = 1
@@ -29,12 +29,12 @@ STANDARD_STREAMS = JobStreams()
 
 
 class LocalExecHooks(KeeperHooks):
-    """A keeper beside its caller. `is_only_copy`: there is no other copy, so it may have the terminal."""
+    """Sets up a keeper process on the node where `shoal exec` runs. Only a job's only copy may take the terminal."""
 
     def __init__(self, streams: JobStreams, *, is_only_copy: bool) -> None:
-        self._streams, self._caller = streams, os.getpgrp()
-        is_leader = self._caller == os.getpid()
-        self._foreground = is_only_copy and is_leader and streams == STANDARD_STREAMS and terminal.is_interactive()
+        self._streams, self._caller_group = streams, os.getpgrp()
+        is_leader = self._caller_group == os.getpid()
+        self._takes_terminal = is_only_copy and is_leader and streams == STANDARD_STREAMS and terminal.is_interactive()
 
     def set_up_process(self) -> tuple[int, bool]:
         os.setpgid(0, 0)
@@ -42,11 +42,11 @@ class LocalExecHooks(KeeperHooks):
         os.dup2(os.open(os.devnull, os.O_RDONLY) if streams.input is None else streams.input, 0)
         os.dup2(streams.output, 1)
         os.dup2(streams.errors, 2)
-        return self._caller, self._foreground
+        return self._caller_group, self._takes_terminal
 
 
 class LocalCopy:
-    """Posts the keeper's messages to `inbox`, with itself as the source."""
+    """A copy of a job on this node. It forks a keeper process, and posts the keeper's reports to the queue `inbox`."""
 
     def __init__(
         self, launch: CopyLaunch, terms: JobTerms, inherited: Variables, inbox: EventQueue, hooks: KeeperHooks
@@ -60,7 +60,7 @@ class LocalCopy:
             inbox.post(self, message)
             if isinstance(message, CopyEnded):
                 break
-        else:
+        else:  # The pipe was closed without an exit report, so the keeper was killed.
             self._was_killed = True
             inbox.post(self, end_with_error(TryAgain(f"the process that held the claim on {self._node} was killed")))
         events.close_descriptors(self._keeper.report_pipe)
@@ -69,9 +69,12 @@ class LocalCopy:
         self._keeper.send(message)
 
     def close(self) -> None:
-        """Waits for the keeper. If it was killed, kills what is left of the command; close other copies before."""
+        """Waits for the keeper process. If the keeper was killed, kills the command's remaining processes.
+
+        Close the job's other copies first, because this may kill all orphaned descendants of this process.
+        """
         self._keeper.close()
         if self._was_killed:
             processes.kill_orphans()
-            if sys.platform != "linux":  # the orphans have gone to process 1
+            if sys.platform != "linux":  # Other systems have no subreapers, so process 1 has adopted the orphans.
                 processes.kill_under_claim(self._claim_id)

@@ -1,4 +1,4 @@
-"""A copy of the command on another node, as exec sees it: an ssh process, and the link to the relay behind it."""
+"""Runs one copy of a foreground job on another node: starts ssh, and talks to the relay process at its other end."""
 
 from __future__ import annotations
 
@@ -21,18 +21,18 @@ from ..system.events import EventQueue, start_daemon_thread
 from .link import HEARTBEATS_PER_LEASE, CallerSuspended, RelayRequest, SshLink, WindowSize
 from .local_copy import STANDARD_STREAMS, JobStreams
 
-# Limit in seconds for a login at which the user may have to type a password.
+# Timeout for an ssh login during which the user may have to type a password.
 _TYPING_SECONDS = 120.0
-# Seconds that ssh gets to end by itself, and that its last output gets to arrive.
+# Time that ssh gets to exit by itself, and that its last output gets to arrive.
 _EXIT_SECONDS = 1.0
-# Seconds between two looks whether a job in the background has got the terminal.
+# While `shoal exec` runs as a background job of the shell, it checks this often whether it is in the foreground again.
 _BACKGROUND_SECONDS = 0.2
 
 
 class RemoteCopy:
-    """A copy on another node. It posts the keeper's messages to `inbox`, with itself as the source.
+    """A copy of a job on another node, reached by ssh. It posts the remote keeper's reports to the queue `inbox`.
 
-    `streams`: its standard descriptors. `is_only_copy`: there is no other copy, so it may have the terminal.
+    The command's standard streams are connected to `streams`. Only a job's only copy may take the terminal.
     """
 
     def __init__(  # noqa: PLR0913 - all of a copy
@@ -48,30 +48,30 @@ class RemoteCopy:
         self._spec, self._launch, self._claim, self._inbox, self._streams = spec, launch, claim, inbox, streams
         ssh.client_command(spec.variables)  # raises here, where the caller sees it
         is_only_copy = is_only_copy and streams == STANDARD_STREAMS
-        self._may_ask = is_only_copy and terminal.foreground_group() == os.getpgrp()
-        self._modes = terminal.RawMode() if is_only_copy and terminal.is_interactive() else None
+        self._may_prompt = is_only_copy and terminal.foreground_group() == os.getpgrp()
+        self._raw_mode = terminal.RawMode() if is_only_copy and terminal.is_interactive() else None
         self._routes = [0, 1, 1 if os.path.sameopenfile(streams.output, streams.errors) else 2]
         self._lock = threading.Lock()
-        self._login = ssh.NodeLogin(may_prompt=self._may_ask, on_stderr=self._print_ssh_error)
+        self._login = ssh.NodeLogin(may_prompt=self._may_prompt, on_stderr=self._print_ssh_error)
         self._link: SshLink | None = None
-        self._outputs: list[threading.Thread] = []
-        self._problem: ShoalError | None = None
+        self._output_threads: list[threading.Thread] = []
+        self._output_error: ShoalError | None = None
         self._has_started = self._has_ended = self._is_closed = False
-        self._unanswered = 0
+        self._unanswered_pings = 0
         start_daemon_thread(self._run_connection)
         start_daemon_thread(self._enforce_login_timeout)
 
     def _run_connection(self) -> None:
         try:
-            why = self._connect_and_serve()
+            reason = self._connect_and_serve()
         except OSError as error:
-            why = f"{error.strerror}"
+            reason = f"{error.strerror}"
         except (ShoalError, MemoryError) as error:
-            why = str(error) or "this process has no memory left"
-        self._abort_connection(why)
+            reason = str(error) or "this process has no memory left"
+        self._abort_connection(reason)
 
     def _connect_and_serve(self) -> str:
-        """Returns when the link has ended, with the reason."""
+        """Logs in to the node, and serves the connection until it ends. Returns the reason why it ended."""
         caller = ssh.SshEnvironment(variables=self._spec.variables, directory=self._spec.directory)
         hosts, python = ssh.candidate_hosts(self._claim), self._claim["launch"]["python"]
         for connection, first in self._login.connect_to_hosts(caller, hosts, RELAY_FLAG, python):
@@ -83,7 +83,7 @@ class RemoteCopy:
         events.write_all(self._streams.errors, line)
 
     def _enforce_login_timeout(self) -> None:
-        limit = _TYPING_SECONDS if self._may_ask else ssh.LOGIN_TIMEOUT_SECONDS
+        limit = _TYPING_SECONDS if self._may_prompt else ssh.LOGIN_TIMEOUT_SECONDS
         time.sleep(limit)
         if self._link is None:
             self._abort_connection(f"the login took more than {limit:.0f} s")
@@ -99,7 +99,7 @@ class RemoteCopy:
             terms=self._spec.terms,
             variables=without_login_variables(self._spec.variables),
             routes=self._routes,
-            terminals=outputs + ([0] if self._modes else []),
+            terminals=outputs + ([0] if self._raw_mode else []),
             size=terminal.window_size(),
             patience_s=self._claim["ttl_s"],
         )
@@ -107,7 +107,7 @@ class RemoteCopy:
         start_daemon_thread(lambda: self._send_heartbeats(link))
         start_daemon_thread(lambda: self._watch_ssh_exit(connection, link))
         for message in link.demultiplex(events.read_messages(connection.read_fd, first)):
-            self._unanswered = 0
+            self._unanswered_pings = 0
             if isinstance(message, CopyEnded) and message.is_elsewhere:
                 self._link = None
                 link.close()
@@ -118,22 +118,29 @@ class RemoteCopy:
         return self._link is link
 
     def _send_heartbeats(self, link: SshLink) -> None:
-        """Sends heartbeats. It counts them instead of reading a clock, because this process may have been stopped."""
-        while self._unanswered < HEARTBEATS_PER_LEASE and not self._is_closed and self._link is link:
-            self._unanswered += 1
+        """Pings the relay regularly, and aborts the connection after a whole lease without a reply.
+
+        It counts unanswered pings instead of reading a clock, because this process may have been suspended meanwhile.
+        """
+        while self._unanswered_pings < HEARTBEATS_PER_LEASE and not self._is_closed and self._link is link:
+            self._unanswered_pings += 1
             link.send(LinkPing())
             time.sleep(self._claim["ttl_s"] / HEARTBEATS_PER_LEASE)
         if self._link is link:
             self._abort_connection(f"no answer for {self._claim['ttl_s']:g} s")
 
     def _watch_ssh_exit(self, connection: ssh.SshProcess, link: SshLink) -> None:
-        """Ends the link when ssh ends. The pipes alone do not tell that, if a child of ssh still has them."""
+        """Aborts the connection when ssh exits.
+
+        Its pipes may stay open after that, if a child of ssh has inherited them.
+        """
         connection.process.wait()
         time.sleep(_EXIT_SECONDS)
         if self._link is link:
             self._abort_connection("the ssh connection has ended")
 
     def _post_to_inbox(self, message: JobMessage) -> None:
+        """Posts a report to the job's event queue, unless the copy's exit has already been reported."""
         with self._lock:
             if not self._has_ended:
                 self._has_ended = isinstance(message, CopyEnded)
@@ -156,17 +163,21 @@ class RemoteCopy:
     def _write_output(self, link: SshLink, stream: int) -> None:
         try:
             if not link.receive_stream(stream, self._streams.output_descriptor(stream)):
-                self._problem = Unreachable(
+                self._output_error = Unreachable(
                     f"lost the connection to {self._launch.node_name}; the output is incomplete"
                 )
         except BrokenPipeError:
-            pass  # the command gets SIGPIPE, as it would here
+            pass  # The remote command gets SIGPIPE, as a local command would.
         except OSError as error:
-            self._problem = ShoalError(f"cannot write the command's output: {error.strerror}")
+            self._output_error = ShoalError(f"cannot write the command's output: {error.strerror}")
 
     def _read_input(self) -> bytes:
-        """Reads standard input. In the background it waits, because the command may never want the terminal."""
-        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTTIN])  # a read then fails, and does not stop the job
+        """Reads a chunk of stdin. While this is a background job of the shell, waits until it is in the foreground.
+
+        Reading the terminal would otherwise suspend the whole job, although the command may never need input.
+        """
+        # With SIGTTIN blocked, a read in the background fails with EIO instead of suspending the process.
+        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTTIN])
         while self._streams.input is not None:
             try:
                 return events.read_chunk(self._streams.input)
@@ -179,31 +190,36 @@ class RemoteCopy:
         return b""
 
     def _take_terminal(self) -> None:
-        if self._modes is not None and not self._is_closed:
-            self._modes.enable()
+        """Switches the user's terminal to raw mode if the job is interactive, and sends its size to the relay."""
+        if self._raw_mode is not None and not self._is_closed:
+            self._raw_mode.enable()
         if self._link is not None:
             self._link.send(WindowSize(size=terminal.window_size()))
 
     def send(self, message: JobMessage) -> None:
+        """Sends a control message to the remote keeper, and adjusts the local streams and terminal to match it."""
         link = self._link
         if link is None:
             self._abort_connection("it was not needed any more")
             return
         if isinstance(message, StartCopy):
-            self._outputs = [
+            # The command is about to start, so begin to forward its standard streams.
+            self._output_threads = [
                 start_daemon_thread(partial(self._write_output, link, stream)) for stream in {*self._routes} - {0}
             ]
             self._take_terminal()
             start_daemon_thread(lambda: link.send_stream(0, self._read_input))
             self._has_started = True
         elif isinstance(message, ForwardSignal) and message.name in ("SIGCONT", "SIGWINCH"):
+            # This process has been resumed, or the terminal has been resized.
             link.send(CallerSuspended(is_suspended=False))
             self._take_terminal()
-            if message.name == "SIGWINCH" and self._modes is not None:
-                return  # the command's own terminal signals the new size
+            if message.name == "SIGWINCH" and self._raw_mode is not None:
+                return  # The remote pseudo-terminal sends SIGWINCH to the command by itself.
         elif isinstance(message, CallerSuspended):
-            if self._modes is not None:
-                self._modes.restore()
+            # This process is about to be suspended. Restore the terminal, and wait until the message has been sent.
+            if self._raw_mode is not None:
+                self._raw_mode.restore()
             link.send(message)
             link.flush(_EXIT_SECONDS)
             return
@@ -212,16 +228,16 @@ class RemoteCopy:
     def close(self) -> None:
         """Waits for the rest of the output, and ends ssh. Raises a ShoalError if some output was lost."""
         try:
-            for thread in self._outputs if self._has_started else ():
+            for thread in self._output_threads if self._has_started else ():
                 thread.join()
         finally:
             self._is_closed = True
-            if self._modes is not None:
-                self._modes.restore()
+            if self._raw_mode is not None:
+                self._raw_mode.restore()
             self._abort_connection("exec has ended")
             self._terminate_ssh()
-        if self._has_started and self._problem is not None:
-            raise self._problem
+        if self._has_started and self._output_error is not None:
+            raise self._output_error
 
     def _terminate_ssh(self) -> None:
         if (connection := self._login.stop()) is None:
@@ -229,7 +245,8 @@ class RemoteCopy:
         process = connection.process
         with contextlib.suppress(subprocess.TimeoutExpired):
             process.wait(0 if self._link is None else _EXIT_SECONDS)
-        process.terminate()  # at a password prompt, SIGTERM lets ssh switch the terminal's echo on again
+        # Try SIGTERM before SIGKILL, so that an ssh at a password prompt can turn the terminal's echo back on.
+        process.terminate()
         with contextlib.suppress(subprocess.TimeoutExpired):
             process.wait(_EXIT_SECONDS)
         process.kill()

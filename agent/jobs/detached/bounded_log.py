@@ -1,7 +1,7 @@
-"""`BoundedLog`: the default log of a worker, which may run for months. It keeps the newest lines.
+"""`BoundedLog`: the default log of a worker, which may run for months. It keeps only the newest lines.
 
-The command writes to a pipe, and the keeper is the only writer of the file. So no line is lost while the file is cut,
-and a full disk is no error for the server.
+The command writes to a pipe, and only its keeper process writes the file. So no line is lost while the file is
+shortened, and a full disk causes no write error in the server.
 """
 
 from __future__ import annotations
@@ -13,14 +13,17 @@ import threading
 
 from ..system import events
 
-# Limit of the file's bytes. When it is reached, the older half goes.
+# Maximum size of a worker's log file. When the file reaches this size, its older half is removed.
 MAX_LOG_BYTES = 32 << 20
-# The most that a pipe holds, unless root has raised fs.pipe-max-size.
+# The largest capacity of a Linux pipe, unless root has raised fs.pipe-max-size. So one read empties the pipe.
 _PIPE_BYTES = 1 << 20
 
 
 class BoundedLog:
-    """Copies all that is written to `write_fd` into a file, which must be open for reading and appending."""
+    """A log file of limited size. A thread copies what is written to the pipe `write_fd` into the file.
+
+    The file descriptor must be open for reading and appending.
+    """
 
     def __init__(self, file: int) -> None:
         self._file, self._lock = file, threading.Lock()
@@ -36,7 +39,7 @@ class BoundedLog:
             self.flush()
 
     def flush(self) -> None:
-        """Returns when all that was written so far is in the file, or cannot be stored."""
+        """Moves the data that is waiting in the pipe into the log file. Data that cannot be stored is dropped."""
         with self._lock, contextlib.suppress(OSError):
             data = os.read(self._read_fd, _PIPE_BYTES)
             if (size := os.fstat(self._file).st_size) + len(data) > MAX_LOG_BYTES:

@@ -1,7 +1,7 @@
-"""Lets a process outlive the login that starts it, also where systemd ends a user's processes at logout.
+"""Lets a process outlive the login that starts it, even on systems where systemd kills a user's processes at logout.
 
-logind.conf(5): with KillUserProcesses, a session's scope ends with the session. The user's own systemd ends with the
-last session, unless the user lingers.
+According to logind.conf(5), `KillUserProcesses` stops a session's scope when the session ends. The user's own systemd
+instance stops with the last session, unless lingering is enabled for the user.
 """
 
 from __future__ import annotations
@@ -21,13 +21,14 @@ _NEW_SCOPE = (
     "busctl", "--user", "--timeout=2", "call", "org.freedesktop.systemd1", "/org/freedesktop/systemd1",
     "org.freedesktop.systemd1.Manager", "StartTransientUnit", "ssa(sv)a(sa(sv))",
 )  # fmt: skip
-# systemd refuses the whole list if one of the processes has just ended.
+# Number of attempts to move processes into a new scope. systemd refuses the whole list if one process has just exited.
 _MOVE_TRIES = 30
 _ESCAPED = re.compile(rb"/shoal-[0-9a-f]{16}\.scope")
 _SESSION = r"/session-\w+\.scope"
-# The scopes that logind makes for a login and tmux for a pane. Both have SendSIGHUP=yes (systemd.kill(5)).
+# Matches the cgroups of a login session and of a tmux pane. systemd sends SIGHUP when it stops these scopes, because
+# they have SendSIGHUP=yes (see systemd.kill(5)).
 _HUNG_UP = rf"{_SESSION}|/tmux-spawn-[\w-]+\.scope"
-# The scope of a desktop's terminal or a tmux pane, in the user's own systemd.
+# Matches the cgroup of a desktop terminal or a tmux pane, which is a scope in the user's own systemd instance.
 _TERMINAL = r"/user@.*\.scope"
 _ADVICE = "systemd ends your processes at logout; to keep them, run: loginctl enable-linger"
 
@@ -53,7 +54,10 @@ def is_in_login_scope() -> bool:
 
 
 class SessionScopeEscape:
-    """Moves a process that was warned, and its descendants, out of the session once the user has taken the advice."""
+    """Moves this process and its descendants out of the login session, once the user has enabled lingering.
+
+    It acts only if `warning` is the advice to enable lingering.
+    """
 
     def __init__(self, warning: str) -> None:
         self._tries_left = _MOVE_TRIES if warning == _ADVICE else 0

@@ -1,4 +1,7 @@
-"""The messages between a queue and its runner on one node. A `key` names one copy of one attempt of a task."""
+"""The messages between a job queue and its runner, the process that starts the queue's jobs on one node.
+
+A `key` identifies one copy (rank) of one attempt of a task. The field names are the format on the wire.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ _LOG_PART_BYTES = 1 << 20
 
 
 class OpenRunner(JobMessage, kind="open"):
-    """The first message. The runner checks that `socket` belongs to the agent of `node_id`."""
+    """The job queue's first message to a runner, which then checks that `socket` belongs to the agent of `node_id`."""
 
     queue_id: str
     node_id: str
@@ -22,9 +25,10 @@ class OpenRunner(JobMessage, kind="open"):
 
 
 class RunnerOpened(JobMessage, kind="opened"):
-    """The answer to `OpenRunner`. With a `problem`, the runner ends. `is_elsewhere`: it is on another machine.
+    """A runner's reply to `OpenRunner`. If `problem` is set, the runner exits.
 
-    `release`: that of the runner, and so of the keepers that it forks. Runners tell it since 0.5.
+    `is_elsewhere` means that ssh has reached the wrong machine. `release` is the version of the runner, and so of the
+    keepers that it forks. Runners send it since 0.5.
     """
 
     problem: str = ""
@@ -34,14 +38,19 @@ class RunnerOpened(JobMessage, kind="opened"):
 
 
 class WarningCleared(JobMessage, kind="warning-over"):
-    """The warning of `RunnerOpened` holds no more."""
+    """Tells the job queue that the runner's warning, which it sent in `RunnerOpened`, no longer applies."""
 
 
 class PrepareCopy(JobMessage, kind="prepare"):
-    """Forks a keeper, which adopts the claim and waits for `StartKeeper`. A relative log is in the runner's folder.
+    """Asks a runner to fork a keeper process, which takes over the job's claim and waits for `StartKeeper`.
 
-    `is_local`: `variables` are of this machine. `script` is saved as a file, whose path replaces an argument.
-    `features`: what the release of the runner must have. `agent_release`: the one that the agent asks for, since 0.5.
+    Attributes:
+        is_local: True if the job was submitted on the runner's machine, so that `variables` are its complete
+            environment.
+        log: the log's path. A relative path is in the runner's folder.
+        script: a batch script. It is saved as a file, whose path replaces the command's argument at `script_at`.
+        features: the features that the runner's release must support.
+        agent_release: the release that the node's agent asks for; sent since 0.5.
     """
 
     key: str
@@ -58,7 +67,10 @@ class PrepareCopy(JobMessage, kind="prepare"):
     agent_release: str = ""
 
     def with_directory(self, directory: bytes) -> PrepareCopy:
-        """Returns the order with another working directory. Logs below the first one move along."""
+        """Returns this request with another working directory.
+
+        Log paths inside the old directory move to the new one.
+        """
         old = os.path.join(self.launch.directory, b"")
         log, error_log = (
             os.path.join(directory, path.removeprefix(old)) if path.startswith(old) else path
@@ -68,41 +80,45 @@ class PrepareCopy(JobMessage, kind="prepare"):
 
 
 class StartKeeper(JobMessage, kind="start-copy"):
-    """Starts a prepared copy."""
+    """Tells the keeper process of a prepared copy to start its command."""
 
     key: str
     master_port: int = 0
 
 
 class EndKeeper(JobMessage, kind="end-copy"):
-    """Cancels a copy."""
+    """Asks a runner to cancel one copy (rank) of a job."""
 
     key: str
 
 
 class FollowCopy(JobMessage, kind="follow"):
-    """Asks for the news of a copy that an earlier runner may have started, now and until it has ended."""
+    """Asks a runner to report a copy's status, now and until it exits. An earlier runner may have started the copy."""
 
     key: str
 
 
 class FollowPreviousNode(JobMessage, kind="follow-earlier"):
-    """`FollowCopy` for these copies of the node `node_id`, and all that it has left. Only that machine answers."""
+    """Asks a runner to report the jobs that ran under an earlier node id: those in `keys`, and any others it finds.
+
+    A runner replies only if that node id belonged to its own machine.
+    """
 
     keys: Sequence[str]
     node_id: str
 
 
 class ForgetCopy(JobMessage, kind="forget"):
-    """The queue has stored the end of this copy."""
+    """Tells a runner that the job queue has stored a copy's result, so the copy's files can be removed."""
 
     key: str
 
 
 class RemoveOldLogs(JobMessage, kind="remove-old-logs"):
-    """The tasks of all jobs below `first_kept_job` ended long ago, except `kept_tasks`. Runners obey it since 0.10.
+    """Asks a runner to remove the old logs of all jobs below `first_kept_job`, except those of `kept_tasks`.
 
-    `served_nodes`: the ids of the other nodes that have a runner, and so clean their own folders.
+    `served_nodes` has the ids of the other nodes that have a runner, and so clean their own folders. Runners understand
+    this message since 0.10.
     """
 
     first_kept_job: int
@@ -111,7 +127,10 @@ class RemoveOldLogs(JobMessage, kind="remove-old-logs"):
 
 
 class CopyStatus(JobMessage, kind="news"):
-    """All that is known of a copy. It is also the content of the copy's file, where `pid` is the keeper's."""
+    """The status of one copy (rank) of a job, as a runner reports it and as its status file stores it.
+
+    `pid` is the process id of the copy's keeper.
+    """
 
     key: str
     claim: str = ""
@@ -123,14 +142,14 @@ class CopyStatus(JobMessage, kind="news"):
 
 
 class ReadLog(JobMessage, kind="read-log"):
-    """Asks for the next part of a log."""
+    """Asks a runner for the bytes of a log file from `offset` on."""
 
     path: bytes
     offset: int
 
 
 class LogPart(JobMessage, kind="log-part"):
-    """The answer to `ReadLog`. Without `data` and `problem`, the log ends at `offset`."""
+    """A runner's reply to `ReadLog`. If both `data` and `problem` are empty, the log ends at `offset`."""
 
     path: bytes
     offset: int
@@ -139,10 +158,11 @@ class LogPart(JobMessage, kind="log-part"):
 
 
 def read_log_part(request: ReadLog) -> LogPart:
-    """Reads the part of a log on this machine."""
+    """Reads up to 1 MiB of a local log file. An error is returned in the reply's `problem`, and is not raised."""
     part = LogPart(path=request.path, offset=request.offset)
     try:
-        if not stat.S_ISREG(os.stat(request.path).st_mode):  # /dev/null, or a pipe whose reader would wait
+        # Only a regular file can be read back. /dev/null has no content, and reading a pipe would block.
+        if not stat.S_ISREG(os.stat(request.path).st_mode):
             return part
         with open(request.path, "rb") as log:
             log.seek(request.offset)

@@ -1,4 +1,4 @@
-"""The user's private files of jobs. They lie under the node's id, because homes are often shared by NFS."""
+"""The directories of a user's job state and logs. Each node has its own, because NFS often shares home directories."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from ...errors import StateUnusable
 
 # Seconds for which finished jobs and their default logs are kept.
 RETENTION_SECONDS = 30 * 86400
-# The suffix of an empty file beside a `--log` that its user has put among the default logs.
+# An empty file with this suffix protects a log from the cleanup, if the user's `--log` lies among the default logs.
 KEEP_MARKER_SUFFIX = ".keep"
 
 
@@ -31,7 +31,7 @@ def list_directory(directory: str) -> list[str]:
 
 
 def make_private_directory(path: str) -> None:
-    """Makes a directory and those above it for this user alone. Raises StateUnusable."""
+    """Creates a directory and its missing parents, accessible only to this user. Raises StateUnusable."""
     try:
         if not os.path.isdir(parent := os.path.dirname(path)):
             make_private_directory(parent)
@@ -41,7 +41,10 @@ def make_private_directory(path: str) -> None:
 
 
 def try_lock(descriptor: int) -> bool:
-    """Locks a file until its last descriptor is closed. Returns False if another process has the lock."""
+    """Takes an exclusive lock on a file without blocking. Returns False if another process holds the lock.
+
+    The lock lasts until the last copy of the descriptor is closed.
+    """
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:

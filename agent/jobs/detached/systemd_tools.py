@@ -6,16 +6,17 @@ import shutil
 import subprocess
 
 _OWN_SCOPE = ("systemd-run", "--user", "--scope", "--quiet", "--collect")
-# By default, systemd stops a scope when the kernel kills one of its processes for want of memory, and so all other jobs
-# in it (systemd.scope(5)). An older systemd does not, and refuses the property.
+# By default, systemd stops a whole scope when the OOM killer kills one of its processes, which would stop all other
+# jobs in it (see systemd.scope(5)). OOMPolicy=continue prevents that. An older systemd refuses the property, but does
+# not stop the scope either.
 OOM_POLICY = "OOMPolicy"
 OOM_CONTINUE = "continue"
 
 
 def new_scope_prefix(*wrapper: str) -> list[str]:
-    """Returns the words that run a command in a new scope of the user's systemd; none if that does not work.
+    """Returns the command prefix that runs a program in a new systemd user scope, or [] if that does not work here.
 
-    `wrapper`: a command that runs systemd-run, such as `env` with a variable.
+    `wrapper` is put before systemd-run, for example `env` with a variable.
     """
     plain = [*wrapper, *_OWN_SCOPE]
     for words in ([*plain, f"--property={OOM_POLICY}={OOM_CONTINUE}"], plain):

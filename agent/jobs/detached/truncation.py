@@ -1,8 +1,8 @@
-"""`TruncationWatch`: tells that a file has been emptied, also if the same bytes were written again at once.
+"""`TruncationWatch`: detects that a file was truncated, even if the same bytes were written again at once.
 
 Size, times and content cannot tell that from an append, and inotify reports both alike. But when Linux truncates a
 file, it drops even the private copies of its pages (`truncate_pagecache`). So the watch maps the first page privately,
-changes it, and later looks whether that change is still there. The file itself is never written.
+writes a marker into it, and later checks whether the marker is still there. The file itself is never written.
 """
 
 from __future__ import annotations
@@ -11,29 +11,33 @@ import contextlib
 import mmap
 import os
 
-# No text begins with this byte in UTF-8. A file that does is only missed.
-_CHANGE = b"\xff"
+# The marker that is written over the file's first byte in a private mapping. No UTF-8 text starts with this byte. In a
+# file that does, a truncation merely goes undetected.
+_MARKER = b"\xff"
 
 
 class TruncationWatch:
-    """Watches a file from now on. It sees nothing in a file that is empty or cannot be mapped, or on another system.
+    """Detects whether a file is truncated after this object was created.
 
-    Only the kernel touches the page, through a pipe. For this process, a page beyond the file's end would be SIGBUS.
+    It detects nothing if the file is empty or cannot be mapped, or on a system other than Linux. The mapped page is
+    read and written only through a pipe, because a direct access beyond the end of a truncated file would raise SIGBUS.
     """
 
     def __init__(self, path: bytes) -> None:
         self._page: mmap.mmap | None = None
         with contextlib.suppress(OSError, ValueError), open(path, "rb") as file:
-            page = mmap.mmap(file.fileno(), len(_CHANGE), access=mmap.ACCESS_COPY)
-            _copy_through_pipe(_CHANGE, page)
+            page = mmap.mmap(file.fileno(), len(_MARKER), access=mmap.ACCESS_COPY)
+            _copy_through_pipe(_MARKER, page)
             self._page = page
 
     def was_truncated(self) -> bool:
-        found = bytearray(_CHANGE)
+        found = bytearray(_MARKER)
         if self._page is not None:
-            with contextlib.suppress(OSError):  # the file is empty at present, which its size tells too
+            with contextlib.suppress(
+                OSError
+            ):  # This fails if the file is empty now, which the caller sees by its size.
                 _copy_through_pipe(self._page, found)
-        return bytes(found) != _CHANGE
+        return bytes(found) != _MARKER
 
 
 def _copy_through_pipe(source: bytes | mmap.mmap, target: bytearray | mmap.mmap) -> None:
