@@ -55,15 +55,17 @@ _TIME_LIMIT_MARGIN_SECONDS = 1.0
 def copy_factory(streams: JobStreams) -> CopyFactory:
     """Returns a function that creates a job's local or remote copies with these streams. Only rank 0 gets the input."""
 
-    def make(spec: JobSpec, launch: CopyLaunch, claim: ClaimRow, inbox: EventQueue, rank: int) -> JobCopy:
-        own, is_alone = streams.replace(input=None) if rank else streams, spec.request.get("copies", 1) == 1
+    def make_copy(spec: JobSpec, launch: CopyLaunch, claim: ClaimRow, inbox: EventQueue, rank: int) -> JobCopy:
+        copy_streams = streams.replace(input=None) if rank else streams
+        is_only_copy = spec.request.get("copies", 1) == 1
         if _is_local(claim):
-            return LocalCopy(launch, spec.terms, spec.variables, inbox, LocalExecHooks(own, is_only_copy=is_alone))
+            hooks = LocalExecHooks(copy_streams, is_only_copy=is_only_copy)
+            return LocalCopy(launch, spec.terms, spec.variables, inbox, hooks)
         from .remote_copy import RemoteCopy
 
-        return RemoteCopy(spec, launch, claim, inbox, streams=own, is_only_copy=is_alone)
+        return RemoteCopy(spec, launch, claim, inbox, streams=copy_streams, is_only_copy=is_only_copy)
 
-    return make
+    return make_copy
 
 
 def _is_local(claim: ClaimRow) -> bool:
@@ -80,7 +82,8 @@ class JobRun:
     """
 
     def __init__(self, spec: JobSpec, claims: Sequence[ClaimRow], handover: str, make_copy: CopyFactory) -> None:
-        self._spec, self._make_copy = spec, make_copy
+        self._spec = spec
+        self._make_copy = make_copy
         self._launches = [spec.build_launch(claims, rank, handover) for rank in range(len(claims))]
         self._inbox = EventQueue()
         self._ranks: dict[object, int] = {}
@@ -96,20 +99,24 @@ class JobRun:
         """True if `shoal exec` stopped the job at its time limit, because the keepers had not done so."""
 
     def run(self, *, warn: Callable[[str], None], on_started: Callable[[], None]) -> None:
-        """Returns when every copy has ended. `on_started` is called once the copies hold their claims themselves."""
-        time_up = math.inf
+        """Starts all copies, and returns when every copy has exited.
+
+        `on_started` is called once the copies hold their claims themselves, and have been told to start.
+        """
+        deadline = math.inf
         try:
             with self._inbox.capture_signals(events.FORWARDED_SIGNALS):
                 if self._prepare_copies():
                     self._start_copies(warn)
-                    # A node that tells its `time_s` keeps the limit itself, and may extend it.
+                    # A node that reports `time_s` in its claim enforces the time limit itself, and may extend it.
                     if not all(claim.get("time_s") for claim in self.claims):
-                        time_up = time.monotonic() + (self._spec.terms.time_s or math.inf) + _TIME_LIMIT_MARGIN_SECONDS
+                        deadline = time.monotonic() + (self._spec.terms.time_s or math.inf) + _TIME_LIMIT_MARGIN_SECONDS
                     on_started()
                 while self._running:
-                    self._handle_message(*self._inbox.next_event(time_up - time.monotonic()))
-                    if time.monotonic() >= time_up and self._running:
-                        time_up, self.hit_time_limit = math.inf, not self._is_ending
+                    self._handle_message(*self._inbox.next_event(deadline - time.monotonic()))
+                    if time.monotonic() >= deadline and self._running:
+                        deadline = math.inf
+                        self.hit_time_limit = not self._is_ending
                         self._send_to_copies(EndCopy(cause=TIMEOUT))
         finally:
             self._close_copies()
@@ -117,11 +124,12 @@ class JobRun:
             self.exit_code = TIMEOUT_EXIT_CODE
 
     def _prepare_copies(self) -> bool:
-        """Makes the copies. Returns True when all are ready, and False if one fails or a signal ends the wait."""
-        # Local copies come first: a keeper that is forked while a thread starts ssh would inherit that thread's pipes.
-        order = sorted(range(len(self.claims)), key=lambda rank: not _is_local(self.claims[rank]))
+        """Creates all copies of the job, and waits until they are ready. Returns False after a failure or a signal."""
+        # Create the local copies first. A keeper that is forked while a thread starts ssh would inherit ssh's pipes.
+        ranks = sorted(range(len(self.claims)), key=lambda rank: not _is_local(self.claims[rank]))
         while not self._barrier.is_open and not self._is_ending:
-            for rank in order[len(self._copies) : self._barrier.ready_count + _MAX_CONCURRENT_LOGINS]:
+            # Create further copies only as earlier ones become ready, which limits the number of concurrent logins.
+            for rank in ranks[len(self._copies) : self._barrier.ready_count + _MAX_CONCURRENT_LOGINS]:
                 copy = self._make_copy(self._spec, self._launches[rank], self.claims[rank], self._inbox, rank)
                 self._ranks[copy] = rank
                 self._copies.append(copy)
@@ -165,7 +173,8 @@ class JobRun:
     def _end_copies(self, code: int) -> None:
         """Tells all running copies to stop, and makes `code` the job's exit code. Only the first call has an effect."""
         if not self._is_ending:
-            self._is_ending, self.exit_code = True, code
+            self._is_ending = True
+            self.exit_code = code
             self._send_to_copies(EndCopy())
 
     def _suspend_self(self, number: signal.Signals, *, whole_job: bool) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from ...client.claim import NotReserved
@@ -51,11 +51,15 @@ class JobStarter:
     """
 
     def __init__(self, agent: JobClient, spec: JobSpec, wait_s: float, observer: StartObserver) -> None:
-        self._agent, self._spec, self._observer = agent, spec, observer
+        self._agent = agent
+        self._spec = spec
+        self._observer = observer
         self._began_at = time.monotonic()
         self._deadline = self._began_at + wait_s
         self._backoff = NodeBackoff(never_retry=not wait_s)
-        self._is_first_try, self._saw_arch_mismatch = True, False
+        self._is_first_try = True
+        self._saw_arch_mismatch = False
+        """True if some node was skipped because the program is built for another CPU architecture."""
         self._skips_arch_mismatch = "node" not in spec.request
 
     def reserve_and_run(self, make_copy: CopyFactory) -> JobRun:
@@ -72,71 +76,93 @@ class JobStarter:
                 return run
 
     def _try_once(self, make_copy: CopyFactory) -> JobRun | None:
+        """Reserves claims and runs the job on them. Returns None if the job could not start, and must be retried."""
+        # 1. Request claims, except on nodes that have failed. Stop waiting when such a node is due for a retry.
         now = time.monotonic()
-        faults, is_first, self._is_first_try = self._backoff.active_faults(now), self._is_first_try, False
-        # The request ends when a node is due for another try.
-        seconds = min(self._deadline, self._backoff.next_retry_at(now)) - now
-        request = reserve_arguments(self._spec, new_id(), [*faults]) | wait_arguments(
-            seconds, 0.0 if is_first else now - self._began_at
-        )
-        request["adopt_s"] = max(request.get("ttl_s", 60), _TYPING_SECONDS * self._observer.may_prompt)
+        faults = self._backoff.active_faults(now)
+        waited_s = 0.0 if self._is_first_try else now - self._began_at
+        self._is_first_try = False
+        wait_s = min(self._deadline, self._backoff.next_retry_at(now)) - now
+        request = reserve_arguments(self._spec, new_id(), [*faults]) | wait_arguments(wait_s, waited_s)
+        typing_s = _TYPING_SECONDS if self._observer.may_prompt else 0.0
+        request["adopt_s"] = max(request.get("ttl_s", 60), typing_s)
         try:
             stream, answer = self._agent.wait_for_claims(request, self._observer.on_waiting)
         except NotReserved as refusal:
             return self._handle_refusal(refusal, now)
         except UnknownNode:
-            if not faults or not seconds > 0:
+            if not faults or not wait_s > 0:
                 raise
-            self._backoff = NodeBackoff()  # a node that was left out has been forgotten
+            self._backoff = NodeBackoff()  # The cluster has forgotten one of the nodes to avoid, so start afresh.
             return None
+
+        # 2. Run the job, unless one of the granted nodes cannot run jobs at all.
         with contextlib.closing(stream):
-            claims, spec = answer["claims"], self._spec
-            old = {rank: _TOO_OLD.format(claim["name"]) for rank, claim in enumerate(claims) if "launch" not in claim}
-            deaf = (rank for rank, claim in enumerate(claims) if rank not in old and not claim["launch"]["socket"])
-            unfit = old | {rank: f"{claims[rank]['name']} is a program that runs no jobs" for rank in deaf}
-            ends = {rank: end_with_error(TryAgain(text), skip=True) for rank, text in unfit.items()}
-            if not ends:
+            claims = answer["claims"]
+            node_faults = _faults_of_nodes_without_jobs(claims)
+            if not node_faults:
                 self._observer.on_granted(answer)
+                spec = self._spec
                 spec = spec.replace(variables={**spec.variables, **encode_variables(job_variables(answer))})
                 spec = spec.replace(terms=spec.terms.replace(skips_foreign=self._skips_arch_mismatch))
                 run = JobRun(spec, claims, request["handover"], make_copy)
                 run.run(warn=self._observer.on_warning, on_started=stream.close)
-                ends = {rank: end for rank, end in run.ends.items() if end.skip or end.lacks_files}
-                if not ends or (run.has_started and len(claims) > 1):
+                node_faults = {rank: end for rank, end in run.ends.items() if end.skip or end.lacks_files}
+                # A job with several copies is not retried once it has started.
+                if not node_faults or (run.has_started and len(claims) > 1):
                     return run
-        for rank, end in ends.items():
+
+        # 3. Avoid the faulty nodes in the next try.
+        for rank, end in node_faults.items():
             self._record_node_fault(claims[rank], end)
         return None
 
     def _record_node_fault(self, claim: Mapping[str, Any], end: CopyEnded) -> None:
-        is_news = self._backoff.record_fault(claim["node_id"], claim["name"], end, time.monotonic())
+        """Avoids a node on which the job could not start, and tells the user about it."""
+        is_new_fault = self._backoff.record_fault(claim["node_id"], claim["name"], end, time.monotonic())
         self._saw_arch_mismatch |= end.is_foreign
-        is_last_word = end.lacks_files and "node" in self._spec.request
-        if is_news and not is_last_word:
+        # If the only allowed node lacks the job's files, the final error says so, and a notice would repeat it.
+        becomes_final_error = end.lacks_files and "node" in self._spec.request
+        if is_new_fault and not becomes_final_error:
             self._observer.on_node_skipped(end.error_message)
 
     def _handle_refusal(self, refusal: NotReserved, asked_at: float) -> None:
-        """Raises the final error, or waits until it is time for the next try."""
-        faults, now = self._backoff.active_faults(asked_at), time.monotonic()
+        """Handles a refused reservation: raises the job's final error, or returns when it is time for the next try."""
+        faults = self._backoff.active_faults(asked_at)
+        now = time.monotonic()
+        # The refusal is final if retrying the skipped nodes could not change it.
         if not faults or refusal.verdict == "cancelled" or (refusal.verdict == "busy" and now >= self._deadline):
             raise refusal
+
+        # Waiting does not help if every suitable node lacks the job's files, or has the wrong CPU architecture.
         names_node = "node" in self._spec.request
-        lacking = [*self._backoff.faults_if_all_lack_files([*faults], asked_at, names_node=names_node).values()]
-        if refusal.verdict == "infeasible" and lacking:
-            if (
-                self._saw_arch_mismatch
-            ):  # no node can run the program, so it starts all the same, and fails as in a shell
-                self._skips_arch_mismatch = self._saw_arch_mismatch = False
+        file_faults = [*self._backoff.faults_if_all_lack_files([*faults], asked_at, names_node=names_node).values()]
+        if refusal.verdict == "infeasible" and file_faults:
+            if self._saw_arch_mismatch:
+                # No node can run the program. Start it anyway, so that it fails as it would in a shell.
+                self._skips_arch_mismatch = False
+                self._saw_arch_mismatch = False
                 self._backoff.clear_missing_file_faults()
                 self._deadline = max(self._deadline, now + _RELEASE_SECONDS)
                 return
-            raise Refused("\n".join(fault.reason for fault in lacking), hint=lacking[-1].hint)
+            raise Refused("\n".join(fault.reason for fault in file_faults), hint=file_faults[-1].hint)
+
+        # Otherwise wait until a skipped node is due for a retry, if there is time left.
+        skipped_names = ", ".join(fault.name for fault in faults.values())
         if now >= self._deadline:
             raise NoMatch(
-                f"no other node fits; skipped: {', '.join(fault.name for fault in faults.values())}",
+                f"no other node fits; skipped: {skipped_names}",
                 hint="a node needs a current agent, and `ssh NODE true` must work; see ~/.ssh/config",
             )
-        text = f"waiting for another try on {', '.join(fault.name for fault in faults.values())}"
-        while (left := min(self._deadline, self._backoff.next_retry_at(asked_at)) - time.monotonic()) > 0:
-            self._observer.on_waiting(text, time.monotonic() - self._began_at)
-            time.sleep(min(left, 1.0))
+        while (remaining_s := min(self._deadline, self._backoff.next_retry_at(asked_at)) - time.monotonic()) > 0:
+            self._observer.on_waiting(f"waiting for another try on {skipped_names}", time.monotonic() - self._began_at)
+            time.sleep(min(remaining_s, 1.0))
+
+
+def _faults_of_nodes_without_jobs(claims: Sequence[Mapping[str, Any]]) -> dict[int, CopyEnded]:
+    """Returns an error, by rank, for each claim whose node cannot run jobs: its agent is too old, or has no socket."""
+    reasons = {rank: _TOO_OLD.format(claim["name"]) for rank, claim in enumerate(claims) if "launch" not in claim}
+    for rank, claim in enumerate(claims):
+        if "launch" in claim and not claim["launch"]["socket"]:
+            reasons[rank] = f"{claim['name']} is a program that runs no jobs"
+    return {rank: end_with_error(TryAgain(reason), skip=True) for rank, reason in reasons.items()}

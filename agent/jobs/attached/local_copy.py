@@ -32,7 +32,8 @@ class LocalExecHooks(KeeperHooks):
     """Sets up a keeper process on the node where `shoal exec` runs. Only a job's only copy may take the terminal."""
 
     def __init__(self, streams: JobStreams, *, is_only_copy: bool) -> None:
-        self._streams, self._caller_group = streams, os.getpgrp()
+        self._streams = streams
+        self._caller_group = os.getpgrp()
         is_leader = self._caller_group == os.getpid()
         self._takes_terminal = is_only_copy and is_leader and streams == STANDARD_STREAMS and terminal.is_interactive()
 
@@ -51,7 +52,9 @@ class LocalCopy:
     def __init__(
         self, launch: CopyLaunch, terms: JobTerms, inherited: Variables, inbox: EventQueue, hooks: KeeperHooks
     ) -> None:
-        self._node, self._claim_id, self._was_killed = launch.node_name, launch.claim["claim_id"], False
+        self._node = launch.node_name
+        self._claim_id = launch.claim["claim_id"]
+        self._was_killed = False
         self._keeper = KeeperProcess(launch, terms, inherited, hooks)
         start_daemon_thread(lambda: self._forward_keeper_reports(inbox))
 

@@ -45,18 +45,29 @@ class RemoteCopy:
         streams: JobStreams,
         is_only_copy: bool,
     ) -> None:
-        self._spec, self._launch, self._claim, self._inbox, self._streams = spec, launch, claim, inbox, streams
-        ssh.client_command(spec.variables)  # raises here, where the caller sees it
-        is_only_copy = is_only_copy and streams == STANDARD_STREAMS
-        self._may_prompt = is_only_copy and terminal.foreground_group() == os.getpgrp()
-        self._raw_mode = terminal.RawMode() if is_only_copy and terminal.is_interactive() else None
-        self._routes = [0, 1, 1 if os.path.sameopenfile(streams.output, streams.errors) else 2]
+        """Starts the ssh login in the background."""
+        self._spec = spec
+        self._launch = launch
+        self._claim = claim
+        self._inbox = inbox
+        self._streams = streams
+        ssh.client_command(spec.variables)  # If the ssh command is unusable, raise now and not in a background thread.
+
+        may_use_terminal = is_only_copy and streams == STANDARD_STREAMS
+        self._may_prompt = may_use_terminal and terminal.foreground_group() == os.getpgrp()
+        self._raw_mode = terminal.RawMode() if may_use_terminal and terminal.is_interactive() else None
+        # If stdout and stderr are the same file here, they share one stream, which keeps their output in order.
+        stderr_stream = 1 if os.path.sameopenfile(streams.output, streams.errors) else 2
+        self._routes = [0, 1, stderr_stream]
+
         self._lock = threading.Lock()
         self._login = ssh.NodeLogin(may_prompt=self._may_prompt, on_stderr=self._print_ssh_error)
         self._link: SshLink | None = None
         self._output_threads: list[threading.Thread] = []
         self._output_error: ShoalError | None = None
-        self._has_started = self._has_ended = self._is_closed = False
+        self._has_started = False
+        self._has_ended = False
+        self._is_closed = False
         self._unanswered_pings = 0
         start_daemon_thread(self._run_connection)
         start_daemon_thread(self._enforce_login_timeout)
@@ -89,26 +100,32 @@ class RemoteCopy:
             self._abort_connection(f"the login took more than {limit:.0f} s")
 
     def _serve_link(self, connection: ssh.SshProcess, first: bytes) -> bool:
-        """Carries the messages of one link to its end. Returns False if it has led to another machine."""
+        """Sends the job to the relay, and then receives the relay's messages until the connection ends.
+
+        `first` has the bytes that were already read. Returns False if ssh has reached the wrong machine.
+        """
         link = self._link = SshLink(connection.write_fd)
-        outputs = [
-            stream for stream in sorted({*self._routes} - {0}) if os.isatty(self._streams.output_descriptor(stream))
-        ]
-        order = RelayRequest(
+        output_streams = sorted({*self._routes} - {0})
+        terminals = [stream for stream in output_streams if os.isatty(self._streams.output_descriptor(stream))]
+        if self._raw_mode:
+            terminals.append(0)
+        request = RelayRequest(
             job=self._launch,
             terms=self._spec.terms,
             variables=without_login_variables(self._spec.variables),
             routes=self._routes,
-            terminals=outputs + ([0] if self._raw_mode else []),
+            terminals=terminals,
             size=terminal.window_size(),
             patience_s=self._claim["ttl_s"],
         )
-        link.send(order)
+        link.send(request)
         start_daemon_thread(lambda: self._send_heartbeats(link))
         start_daemon_thread(lambda: self._watch_ssh_exit(connection, link))
+
         for message in link.demultiplex(events.read_messages(connection.read_fd, first)):
             self._unanswered_pings = 0
-            if isinstance(message, CopyEnded) and message.is_elsewhere:
+            is_wrong_machine = isinstance(message, CopyEnded) and message.is_elsewhere
+            if is_wrong_machine:
                 self._link = None
                 link.close()
                 break
@@ -146,17 +163,15 @@ class RemoteCopy:
                 self._has_ended = isinstance(message, CopyEnded)
                 self._inbox.post(self, message)
 
-    def _abort_connection(self, why: str) -> None:
+    def _abort_connection(self, reason: str) -> None:
+        """Closes the connection, and reports the copy as failed unless its exit has already been reported."""
         self._login.stop()
         node = self._launch.node_name
         if self._has_started:
-            self._post_to_inbox(
-                end_with_error(Unreachable(f"lost the connection to {node}, which ends the command: {why}"))
-            )
-        else:
-            self._post_to_inbox(
-                end_with_error(Unreachable(f"cannot start the command on {node} by ssh: {why}"), skip=True)
-            )
+            end = end_with_error(Unreachable(f"lost the connection to {node}, which ends the command: {reason}"))
+        else:  # Nothing has run yet, so the job may skip this node and try another.
+            end = end_with_error(Unreachable(f"cannot start the command on {node} by ssh: {reason}"), skip=True)
+        self._post_to_inbox(end)
         if self._link is not None:
             self._link.close()
 

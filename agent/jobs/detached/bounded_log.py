@@ -26,9 +26,10 @@ class BoundedLog:
     """
 
     def __init__(self, file: int) -> None:
-        self._file, self._lock = file, threading.Lock()
-        self._read_fd, inlet = os.pipe()
-        self.write_fd: int = inlet
+        self._file = file
+        self._lock = threading.Lock()
+        self._read_fd, write_fd = os.pipe()
+        self.write_fd: int = write_fd
         os.set_blocking(self._read_fd, False)
         events.start_daemon_thread(self._copy_loop)
 

@@ -36,16 +36,19 @@ _ADVICE = "systemd ends your processes at logout; to keep them, run: loginctl en
 def logout_survival_prefix() -> tuple[list[str], str]:
     """Returns the words to put before a command so that it survives the logout, and a warning if it will not."""
     cgroups = processes.read_proc_file("self", "cgroup").decode(errors="replace")
-    is_doomed = bool(re.search(_SESSION, cgroups)) and command_output(*_ASK_LOGIND) == b"b true\n"
-    if not is_doomed and "/user@" not in cgroups:
+    is_killed_with_session = bool(re.search(_SESSION, cgroups)) and command_output(*_ASK_LOGIND) == b"b true\n"
+    is_in_user_systemd = "/user@" in cgroups
+    if not is_killed_with_session and not is_in_user_systemd:
         return [], ""
     if not is_linger_enabled():
-        if re.search(_TERMINAL, cgroups):  # no scope survives the logout, but an own one survives an OOM kill
+        # No scope can survive the logout. But a separate scope at least survives an OOM kill in the terminal's scope.
+        if re.search(_TERMINAL, cgroups):
             return new_scope_prefix(), _ADVICE
         return [], _ADVICE
-    if not (words := new_scope_prefix()):
-        return [], "systemd ends your processes at logout, and systemd-run --user does not work" if is_doomed else ""
-    return words, ""
+    prefix = new_scope_prefix()
+    if not prefix and is_killed_with_session:
+        return [], "systemd ends your processes at logout, and systemd-run --user does not work"
+    return prefix, ""
 
 
 def is_in_login_scope() -> bool:
@@ -63,24 +66,29 @@ class SessionScopeEscape:
         self._tries_left = _MOVE_TRIES if warning == _ADVICE else 0
 
     def try_leave_session(self) -> bool:
-        """Returns True once, when all have arrived. systemd moves them only after its answer, and may fail then."""
+        """Asks systemd to move the processes that are still in the session. Returns True once, when all have moved.
+
+        systemd moves the processes only after it has replied, and may fail then. So only a later call sees the success.
+        """
         if not (self._tries_left and is_linger_enabled()):
             return False
-        living = [pid for pid, entry in processes.own_descendants().items() if not entry.is_zombie]
-        cgroups = {pid: processes.read_proc_file(pid, "cgroup") for pid in (os.getpid(), *living)}
-        if not (behind := [pid for pid, text in cgroups.items() if text and not _ESCAPED.search(text)]):
+        descendants = [pid for pid, entry in processes.own_descendants().items() if not entry.is_zombie]
+        cgroups = {pid: processes.read_proc_file(pid, "cgroup") for pid in (os.getpid(), *descendants)}
+        pids_to_move = [pid for pid, text in cgroups.items() if text and not _ESCAPED.search(text)]
+        if not pids_to_move:
             self._tries_left = 0
             return True
         self._tries_left -= 1
-        _move_to_new_scope(behind)
+        _move_to_new_scope(pids_to_move)
         return False
 
 
 def _move_to_new_scope(pids: list[int]) -> bool:
     name = f"shoal-{os.urandom(8).hex()}.scope"
     members = ("PIDs", "au", *map(str, (len(pids), *pids)))
-    ways = (("2", *members, OOM_POLICY, "s", OOM_CONTINUE), ("1", *members))
-    return any(command_output(*_NEW_SCOPE, name, "fail", *properties, "0") is not None for properties in ways)
+    # Each list of properties begins with its length. An older systemd refuses OOMPolicy, so try again without it.
+    attempts = (("2", *members, OOM_POLICY, "s", OOM_CONTINUE), ("1", *members))
+    return any(command_output(*_NEW_SCOPE, name, "fail", *properties, "0") is not None for properties in attempts)
 
 
 def is_linger_enabled() -> bool:

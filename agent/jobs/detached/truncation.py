@@ -33,9 +33,7 @@ class TruncationWatch:
     def was_truncated(self) -> bool:
         found = bytearray(_MARKER)
         if self._page is not None:
-            with contextlib.suppress(
-                OSError
-            ):  # This fails if the file is empty now, which the caller sees by its size.
+            with contextlib.suppress(OSError):  # This fails if the file is empty now, which its size shows too.
                 _copy_through_pipe(self._page, found)
         return bytes(found) != _MARKER
 
