@@ -1,8 +1,8 @@
-"""Decides which task asks for claims next, and takes each granted task to its end.
+"""Decides which task requests claims next, and runs each granted task until it ends.
 
 dispatcher ─┬─ claim_requests                     before the grant: whose turn it is
             │     └─ avoidance ── failing_nodes   and which nodes to avoid
-            └─ prepare_messages                   at the grant: the orders for the copies
+            └─ prepare_messages                   at the grant: the messages that prepare the copies
 """
 
 from .dispatcher import Dispatcher

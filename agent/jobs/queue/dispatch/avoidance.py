@@ -1,4 +1,4 @@
-"""The nodes that a queue's requests avoid, and why. `claim_requests` feeds these records, and reads them. Pure.
+"""Tracks which nodes a queue's requests avoid, and why. `claim_requests` updates and reads these records. No I/O.
 
 A node is avoided for one of five reasons:
 
@@ -10,17 +10,17 @@ A node is avoided for one of five reasons:
     the task has failed there         the task's retry, if another node fits       `TaskAttempt.failed_node_ids`
 
 The peak memory of earlier runs excludes nodes too. The agent applies that rule, and `JobKindFaults` says when to drop
-it.
+the rule.
 
-Avoiding nodes must not keep a job waiting for ever. The queue does not know which nodes fit, so it learns from the
-refusal that no other does. `ClaimRequests.handle_refusal` then gives up one reason at a time. Only one reason can fail
-a job: if its files are missing on every node that fits, waiting would hide a mistake.
+Avoiding nodes must not keep a job waiting forever. The queue does not know which nodes fit, so only a refusal tells it
+that no other node does. `ClaimRequests.handle_refusal` then drops one reason at a time. Only one reason can fail a job:
+if its files are missing on every node that fits, waiting would hide a mistake.
 
 Example: task 0 of an array fails on node `a`. Its retry gets a request that avoids `a`, and task 1 gets a second
 request that does not. If the first is refused because only `a` fits, the retry may go anywhere, and the two requests
 become one again.
 
-Nodes are given by their ids, and times by the steady clock. The records are not stored: after a restart, the queue
+Nodes are given by their ids, and times by the monotonic clock. The records are not stored: after a restart, the queue
 knows only where each task has failed.
 """
 
@@ -35,56 +35,69 @@ from ..attempt import TaskAttempt, describe_exit_code
 from ..batch import DONE, FAILED
 from .failing_nodes import FailingNodes
 
-# Seconds without a grant after which a kind no longer heeds the peak memory of earlier runs. One task that has filled a
-# node's memory would keep the rest of its sweep from that node for a week.
-_PEAK_SECONDS = 300.0
+# Seconds without a grant after which the peak memory of earlier runs no longer excludes nodes for the waiting jobs.
+# Without this timeout, one task that filled a node's memory would keep the rest of its sweep off that node for a week.
+_PEAK_MEMORY_SECONDS = 300.0
 
 
 class JobKindFaults:
-    """The reasons to avoid nodes that all jobs of one kind share."""
+    """The reasons to avoid nodes that apply to all jobs of one kind, which are jobs with equal resource needs."""
 
     def __init__(self) -> None:
         self.backoff: NodeBackoff = NodeBackoff()
-        """The nodes on which a copy could not start."""
-        self._tried_for: dict[str, int] = {}
-        """For each of those nodes, the job that last failed to start there."""
-        self._peaks_until = math.inf
-        """The time from which earlier peaks exclude no node. A grant before that time resets it to infinity."""
+        """The nodes that are avoided for a while because a task could not start on them."""
+        self._last_failed_job: dict[str, int] = {}
+        """By node id, the job that most recently failed to start on that node."""
+        self._use_peak_memory_until = math.inf
+        """The time until which the peak memory of earlier runs excludes nodes.
+
+        A grant before then resets it to infinity.
+        """
 
     def uses_peak_memory(self, now: float) -> bool:
-        return now < self._peaks_until
+        return now < self._use_peak_memory_until
 
     def ignore_peak_memory(self) -> None:
-        self._peaks_until = -math.inf
+        self._use_peak_memory_until = -math.inf
 
     def record_waiting(self, now: float) -> None:
-        """Notes that the kind waits for a grant. Starts the timer of `_PEAK_SECONDS`, unless it is running."""
-        self._peaks_until = min(self._peaks_until, now + _PEAK_SECONDS)
+        """Starts the timeout after which earlier runs' peak memory is ignored, unless it has already started."""
+        self._use_peak_memory_until = min(self._use_peak_memory_until, now + _PEAK_MEMORY_SECONDS)
 
     def record_grant(self, now: float) -> None:
-        """Notes a grant. A kind that has stopped heeding peaks does not begin again."""
+        """Stops the timeout after which earlier runs' peak memory is ignored.
+
+        A timeout that has expired stays expired.
+        """
         if self.uses_peak_memory(now):
-            self._peaks_until = math.inf
+            self._use_peak_memory_until = math.inf
 
     def record_start_failure(
         self, attempt: TaskAttempt, rank: int, end: CopyEnded, now: float, files_timeout_s: float
     ) -> None:
-        """Leaves the node of this copy out. `files_timeout_s`: seconds for which missing files may still come back."""
+        """Avoids the node on which `rank` of an attempt failed to start, for a backoff period.
+
+        `files_timeout_s` is the number of seconds within which missing files may still reappear.
+        """
         node_id = attempt.node_ids[rank]
         self.backoff.record_fault(node_id, attempt.nodes[rank], end, now, files_timeout_s)
-        self._tried_for[node_id] = attempt.job
+        self._last_failed_job[node_id] = attempt.job
 
     def handle_infeasible_request(
         self, job: int, avoided: Sequence[str], asked_at: float, now: float, *, names_node: bool
     ) -> str | None:
-        """Takes the refusal of a request that `avoided` these nodes. Returns why the job fails, or None if it waits on.
+        """Handles a request that no node outside `avoided` can satisfy.
 
-        A job fails only if it has itself found its files missing on each node. The fault may lie with another job of
-        the kind, such as that job's log. So the nodes that only other jobs have tried get another try.
+        Returns why the job fails, or None to keep waiting.
+
+        A job fails only if that job itself has found its files missing on each avoided node. A fault that another job
+        met may be specific to that job, such as its log path. So the nodes that only other jobs have tried are tried
+        again.
         """
         lacking = self.backoff.faults_if_all_lack_files(avoided, asked_at, names_node=names_node)
-        untried = [node_id for node_id in lacking if self._tried_for[node_id] != job]
-        for node_id in untried or lacking:  # if this job fails, the next job of the kind tries them all
+        untried = [node_id for node_id in lacking if self._last_failed_job[node_id] != job]
+        # If this job fails, end the backoff of all the nodes, so that the next job tries each of them.
+        for node_id in untried or lacking:
             self.backoff.end_backoff(node_id, now)
         if lacking and not untried:
             return "; ".join(fault.reason for fault in lacking.values())
@@ -92,25 +105,28 @@ class JobKindFaults:
 
 
 class JobFaults:
-    """The reasons to avoid nodes that belong to one job."""
+    """The reasons to avoid nodes that apply to a single job."""
 
     def __init__(self) -> None:
         self.failing_nodes: FailingNodes = FailingNodes()
-        """The nodes on which the job's tasks fail at once."""
+        """The nodes on which the job's tasks fail right after they start."""
         self.wrong_arch_nodes: dict[str, str] = {}
         """The nodes whose processor cannot run the program, with the reasons."""
         self.skips_wrong_arch: bool = True
-        """False once no node can run the program. Its tasks then start all the same, and fail."""
+        """False once no node's processor can run the program. The job's tasks then start anyway, and fail."""
         self.started_on: set[str] = set()
-        """The nodes on which a task has started, so they can run the program."""
+        """The nodes on which a task of the job has started, and which can therefore run the program."""
         self.has_failed: bool = False
         """True once a task has failed. Until then, all tasks of the job avoid the same nodes."""
         self.unrestricted_retries: set[int] = set()
-        """The tasks whose next retry may return to a node on which it has failed, because no other node fits."""
+        """The tasks whose next retry may return to a node on which the task has failed, because no other node fits."""
 
-    def avoided_nodes(self, now: float, busy: Iterable[str]) -> dict[str, str]:
-        """Returns the nodes that all tasks avoid, with the reasons. `busy`: those on which the job has an attempt."""
-        return self.failing_nodes.avoided_nodes(now, busy) | self.wrong_arch_nodes
+    def avoided_nodes(self, now: float, busy_nodes: Iterable[str]) -> dict[str, str]:
+        """Returns the nodes that all tasks of the job avoid, with the reasons.
+
+        The job is now running on `busy_nodes`.
+        """
+        return self.failing_nodes.avoided_nodes(now, busy_nodes) | self.wrong_arch_nodes
 
     def clear_node_faults(self) -> None:
         self.failing_nodes = FailingNodes()
@@ -134,7 +150,7 @@ class JobFaults:
             self.skips_wrong_arch = False
 
     def record_attempt_end(self, attempt: TaskAttempt, now: float) -> None:
-        """Notes how an attempt has fared on its nodes. Of several copies, only the one that failed counts."""
+        """Records an attempt's success on all of its nodes, or its failure on only the node whose process failed."""
         end = attempt.verdict
         if attempt.task_state == DONE:
             for node_id in attempt.node_ids:

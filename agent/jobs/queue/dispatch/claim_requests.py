@@ -1,32 +1,31 @@
 """`ClaimRequests`: the requests for claims that a job queue has in the nodes' wait queue. It decides whose turn it is.
 
-A job queue may hold 100 000 tasks, but a waiting request is a thread and a connection. So all tasks that the same grant
-would serve share one request, which names the next of them. They are the tasks of one *kind* of job
-(`store.job_kind_digest`) that avoid the same nodes (see `avoidance`). A retry that avoids a node thus has its own
-request, and does not keep other tasks from that node.
+A job queue may hold 100 000 tasks, but a waiting request costs a thread and a connection. So all tasks that the same
+grant would serve share one request, which names the next of them. These are the tasks of one *job kind* (jobs with
+equal needs; `store.job_kind_digest`) that avoid the same nodes (see `avoidance`). A retry that avoids a node thus has
+its own request, and does not keep other tasks from that node.
 
-`reconcile` compares the requests with the tasks that may start, and makes, replaces or withdraws them. A request is:
+`reconcile` compares the requests with the tasks that may start, and makes, replaces or withdraws requests:
 
     state      it begins when                       the next `reconcile`
     unsent     the request is new, or was granted   sends it
     waiting    `reconcile` has sent it              replaces it if its task, its age or its avoided nodes have changed
     paused     it was refused                       sends it after 2 s, or at once if one of those has changed
 
-A grant is open until it is `mark_grant_used` (the task starts) or `release_unused_grant` (the job gets its turn and its
-age back). Meanwhile the request already waits for the next task. An answer to a request that was withdrawn or replaced
-is ignored.
-`release_unused_grant` can also pause the request, for 10 s.
+A grant is pending until `mark_grant_used` (the task starts) or `release_unused_grant` (the job gets its turn and its
+age back; the request can also be paused for 10 s). Meanwhile the request already waits for the next task. An answer to
+a request that was withdrawn or replaced is ignored.
 
 **Turns.** Jobs that have not started a task go first, oldest first. Then comes the array whose last turn is longest
 ago. Within one request, the queue simply names the task whose turn it is. Between two requests the nodes decide, by
-age. So a request for a job that has not started takes over the age of the arrays' requests, and these go behind it.
-Other users notice nothing of that, because the queue's oldest request is as old as before.
+age. So a request for a job that has not started takes over the age of the arrays' requests, which move behind it.
+Other users are not affected, because the queue's oldest request is as old as before.
 
 Example: array 1 has run its task 0, and its request for task 1 has waited for 60 s. Now job 2, of another kind, is
 submitted. Its request gets an age of 60 s, and the array's request starts again at 0 s. Had job 2 been of the same
 kind, the one request would have kept its age, and named job 2 instead.
 
-All pauses and ages are by the steady clock. The wall clock is read only to learn how long ago a job was submitted.
+All pauses and ages use the monotonic clock. The wall clock only tells how long ago a job was submitted.
 """
 
 from __future__ import annotations
@@ -55,60 +54,68 @@ if TYPE_CHECKING:
     from ..waiters import ClaimsRefused, ClaimWaiter
 
 RequestKey = tuple[str, frozenset[str]]
-"""A kind, and the nodes that the job or the task avoids."""
+"""Identifies a request: the job kind (a digest of the jobs' needs), and the ids of the nodes that its tasks avoid."""
 
-# Limit of the kinds in line, and of their requests. Younger kinds wait for their turn in the queue.
+# Maximum numbers of job kinds (groups of jobs with equal needs) that request resources at once, and of their requests.
+# Newer kinds wait in the job queue.
 MAX_KINDS, _MAX_REQUESTS = 64, 128
-# Seconds until a refused request is made again, and between two changes of the number of tasks that a request shows.
-_PAUSE_SECONDS = 2.0
-# Seconds for which claims are held for an attempt whose keepers do not adopt them: a login, and an adoption.
+# Seconds before a refused request is sent again. Also the minimum interval between updates of a request's task count.
+_RESEND_SECONDS = 2.0
+# Seconds for which granted claims are held until the task's processes adopt them. This covers an ssh login and the
+# adoption itself.
 _ADOPT_SECONDS = 60.0
-# Seconds for which the files of a job may be away, as when a share is mounted again, before they count as missing.
-_AWAY_SECONDS = 120.0
-# An age below this many seconds is sent as 0, because it is only the time that the queue took to make the request.
-_MOMENT_SECONDS = 0.05
-# Failed starts in a row after which a job loses its turn. The fault may be its own, such as a log that blocks.
-_FALSE_STARTS = 5
-# Seconds between two looks for jobs that are over.
+# Seconds for which a job's files may be unavailable, as during a remount of a share, before they count as missing.
+_MISSING_FILES_SECONDS = 120.0
+# A request's age below this many seconds is sent as 0, because it is only the time that the queue took to make the
+# request.
+_MIN_AGE_SECONDS = 0.05
+# Consecutive failed starts after which a job goes behind the other jobs. The fault may be the job's own, such as a log
+# file that blocks.
+_MAX_FAILED_STARTS = 5
+# Seconds between two cleanups of the histories of finished jobs.
 _PRUNE_SECONDS = 60.0
 
 
 class _RequestContent(PlainValue):
-    """The task that a request names, and all else whose change makes the queue replace the request."""
+    """What a claim request asks for. When any field changes, the queue replaces the request."""
 
     job: int
     task: int
     avoid: Sequence[str]
     tasks: int
-    """The number of tasks that wait behind the request, with this one."""
+    """The number of tasks that share the request, including the task that it names."""
     since: float
     """The time from which the request's age counts."""
     heeds_peaks: bool = False
+    """True if the request excludes nodes with less free memory than earlier runs of the job used at their peak."""
     spares_retry: bool = False
-    """True if it avoids some nodes only because this task has failed there."""
+    """True if the request avoids some nodes only because the named task has failed on them before."""
 
 
 class _SharedRequest:
-    """One request, which lasts over many grants: as long as any task waits behind it."""
+    """A claim request that tasks with equal needs share.
+
+    It is resent after each grant, as long as any of them waits.
+    """
 
     def __init__(self, key: RequestKey, since: float) -> None:
         self.key: RequestKey = key
         self.kind: str = key[0]
         self.since: float = since
-        """The time from which its age counts. A grant resets it, and `_put_new_jobs_first` moves it."""
+        """The time from which the request's age counts. A grant resets it, and `_put_new_jobs_first` adjusts it."""
         self.waiter: ClaimWaiter | None = None
         """The open call to the agent; None while the request is unsent or paused."""
         self.paused_until: float = -math.inf
         """Before this time, the request is sent again only if it has changed."""
         self.refusal: str = ""
         """The reason of the last refusal since the last grant, to show to the user."""
-        self._ruled_out: frozenset[str] = frozenset()
+        self._last_unusable_nodes: frozenset[str] = frozenset()
         """The value of `unusable_avoided_nodes` from the previous call to the agent.
 
         It is used until `waiter` has a new value.
         """
 
-        # These describe what was last sent.
+        # The next four attributes describe the request as it was last sent to the agent.
         self.asked: _RequestContent = _RequestContent(job=0, task=0, avoid=(), tasks=0, since=since)
         self.args: Mapping[str, Any] = {}
         self.asked_at: float = -math.inf
@@ -125,50 +132,56 @@ class _SharedRequest:
         A fault on one of these nodes therefore does not explain why the job is waiting.
         """
         if self.waiter is None or self.waiter.unusable_avoided_nodes is None:
-            return self._ruled_out
+            return self._last_unusable_nodes
         return self.waiter.unusable_avoided_nodes
 
     def withdraw(self) -> None:
-        self._ruled_out = self.unusable_avoided_nodes
+        self._last_unusable_nodes = self.unusable_avoided_nodes
         if self.waiter is not None:
             self.waiter.close()
         self.waiter = None
 
     def must_send(self, wanted: _RequestContent, now: float) -> bool:
-        """Returns True if the request must be sent now, so that it asks for what is `wanted`."""
+        """Returns True if the request is due to be sent: `wanted` differs from what was sent, or a pause is over."""
         if wanted.replace(tasks=0) != self.asked.replace(tasks=0):
             return True
         if self.waiter is None:
             return now >= self.paused_until
-        # The number of tasks is only shown, so a change of it can wait.
-        return wanted.tasks != self.asked.tasks and now >= self.asked_at + _PAUSE_SECONDS
+        # The task count is only for display, so updates of it are rate-limited.
+        return wanted.tasks != self.asked.tasks and now >= self.asked_at + _RESEND_SECONDS
 
 
 class _JobHistory:
-    """The history of one job. An array has one from its first grant; any other job only after a fault."""
+    """The turns and faults of one job. An array gets a history at its first grant; other jobs only after a fault."""
 
     def __init__(self) -> None:
         self.turn = 0
-        """The number of the job's last turn among all turns of the queue; 0 before its first."""
-        self.false_starts = 0
-        """The attempts in a row that could not start, other than for missing files."""
+        """The sequence number of the job's latest turn; 0 before its first.
+
+        Jobs with lower numbers are served first.
+        """
+        self.failed_starts = 0
+        """The number of consecutive attempts that could not start. Failures due to missing files do not count."""
         self.faults = JobFaults()
 
 
 class _DesiredRequest:
-    """A request that should be waiting: for this `task` of this `job`. `is_new`: the job has not started a task."""
+    """A claim request that should exist, for `task` of `job`. `is_new` is True if the job has not started any task."""
 
-    def __init__(self, job: sqlite3.Row, task: int, *, is_new: bool, spares_retry: bool) -> None:
+    def __init__(self, job: sqlite3.Row, task: int, *, is_new: bool, avoids_nodes_for_retry: bool) -> None:
         self.job = job
         self.task = task
         self.is_new = is_new
-        self.spares_retry = spares_retry
+        self.avoids_nodes_for_retry = avoids_nodes_for_retry
         self.tasks = 0
-        """The number of tasks for which the request stands. `_desired_requests` adds them up."""
+        """The number of tasks that share the request. `_desired_requests` adds them up."""
 
 
 class PendingGrant:
-    """A granted request. The `waiter` holds the claims. `since` and `turn` are given back if nothing comes of it."""
+    """A granted request whose task has not started yet. The `waiter` holds the claims meanwhile.
+
+    If the task does not start, the request's age is restored from `since`, and the job's position from `turn`.
+    """
 
     def __init__(self, request: _SharedRequest, waiter: ClaimWaiter, turn: int) -> None:
         self.waiter: ClaimWaiter = waiter
@@ -181,7 +194,10 @@ class PendingGrant:
 
 
 class ClaimRequests:
-    """The requests of one job queue. `request_claims` sends one. `attempts`: those that are under way, by claim id."""
+    """Manages the requests for claims (leases on resources) of one job queue.
+
+    `request_claims` sends a request to the agent. `attempts` holds the task attempts in progress, by claim id.
+    """
 
     def __init__(  # noqa: PLR0913 - its surroundings
         self,
@@ -201,78 +217,81 @@ class ClaimRequests:
         self._monotonic_clock = monotonic_clock
         self._requests: dict[RequestKey, _SharedRequest] = {}
         self._grants: dict[str, PendingGrant] = {}
-        """The open grants, by claim id."""
-        self._kinds: dict[str, JobKindFaults] = {}
-        """The kinds that have a request or an open grant, or that still leave a node out."""
-        self._jobs: dict[int, _JobHistory] = {}
-        """The jobs that have a history. The store lists each of them apart from the others of its kind."""
+        """The grants whose task has not started yet, by claim id."""
+        self._kind_faults: dict[str, JobKindFaults] = {}
+        """The node faults by job kind, for each kind that has a request or a pending grant, or still avoids a node."""
+        self._histories: dict[int, _JobHistory] = {}
+        """The histories by job id.
+
+        `JobStore.ready_jobs` lists each of these jobs separately, not grouped with similar jobs.
+        """
         self._turns = itertools.count(1)
         self._prune_at = monotonic_clock() + _PRUNE_SECONDS
-        """The time at which the records of finished jobs are next dropped."""
+        """The time at which the histories of finished jobs are next dropped."""
         self.disk_problem: str = ""
         """The error of the store's last write, to show to the user. The dispatcher clears it after a write succeeds."""
         self.remote_dependency_reasons: Mapping[int, str] = {}
-        """By job, the text about the job of another node that it waits for. The dispatcher sets it."""
+        """For each job that depends on a job of another node, the waiting reason to show. The dispatcher sets it."""
 
     @property
     def is_requesting_claims(self) -> bool:
-        return bool(self._kinds)
+        return bool(self._kind_faults)
 
     def reconcile(self) -> None:
-        """Makes the requests match the tasks that may start."""
+        """Creates, replaces and withdraws claim requests, so that they match the tasks that are ready to start."""
         now = self._monotonic_clock()
-        wishes = self._desired_requests(now)
-        for key in self._requests.keys() - wishes.keys():
+        desired_requests = self._desired_requests(now)
+        for key in self._requests.keys() - desired_requests.keys():
             self._requests.pop(key).withdraw()
-        for key, wish in wishes.items():
+        for key, desired in desired_requests.items():
             if key not in self._requests:
-                self._requests[key] = _SharedRequest(key, self._monotonic_submit_time(wish.job, now))
-        self._put_new_jobs_first(wishes, now)
-        for key, wish in wishes.items():
-            self._send_request_if_due(self._requests[key], wish, now)
+                self._requests[key] = _SharedRequest(key, self._monotonic_submit_time(desired.job, now))
+        self._put_new_jobs_first(desired_requests, now)
+        for key, desired in desired_requests.items():
+            self._send_request_if_due(self._requests[key], desired, now)
         self._prune_histories(now)
 
     def _monotonic_submit_time(self, job: sqlite3.Row, now: float) -> float:
-        """Returns the time of a job's submission by the steady clock."""
+        """Returns the time of a job's submission, converted to the monotonic clock."""
         return now - max(0.0, self._wall_clock() - job["submitted_at"])
 
     def _job_history(self, job: int) -> _JobHistory:
-        """Returns a job's record, and creates it if the job has none."""
-        return self._jobs.setdefault(job, _JobHistory())
+        """Returns a job's history, and creates it if the job has none."""
+        return self._histories.setdefault(job, _JobHistory())
 
     def _desired_requests(self, now: float) -> dict[RequestKey, _DesiredRequest]:
         """Returns the requests that should be waiting, in the order of their turns. Each names its first job."""
-        rows = self._store.ready_jobs(ungrouped=self._jobs)
+        rows = self._store.ready_jobs(ungrouped=self._histories)
         kinds = set(itertools.islice(dict.fromkeys(row["kind"] for row in rows), MAX_KINDS))
-        wishes: dict[RequestKey, _DesiredRequest] = {}
+        desired_requests: dict[RequestKey, _DesiredRequest] = {}
         for row in sorted((row for row in rows if row["kind"] in kinds), key=self._turn_order_key):
-            has_failed = row["id"] in self._jobs and self._jobs[row["id"]].faults.has_failed
+            has_failed = row["id"] in self._histories and self._histories[row["id"]].faults.has_failed
             job_avoids = frozenset(self._nodes_avoided_by_job(row["id"], now))
-            if not has_failed and (earlier := wishes.get((row["kind"], job_avoids))) is not None:
+            if not has_failed and (earlier := desired_requests.get((row["kind"], job_avoids))) is not None:
                 earlier.tasks += row["tasks"]  # they all wait behind an earlier job, so none need be read
                 continue
             rest = row["tasks"]
             for task, task_avoids in self._next_tasks(row["id"]):
                 key = (row["kind"], job_avoids | task_avoids)
-                if key not in wishes and len(wishes) < _MAX_REQUESTS:
+                if key not in desired_requests and len(desired_requests) < _MAX_REQUESTS:
                     has_started, _ = self._turn_order_key(row)
-                    wishes[key] = _DesiredRequest(
-                        row, task, is_new=not has_started, spares_retry=not task_avoids <= job_avoids
+                    desired_requests[key] = _DesiredRequest(
+                        row, task, is_new=not has_started, avoids_nodes_for_retry=not task_avoids <= job_avoids
                     )
-                if key in wishes:
-                    wishes[key].tasks += 1 if task_avoids else max(1, rest)  # a retry stands only for itself
+                if key in desired_requests:
+                    desired_requests[key].tasks += 1 if task_avoids else max(1, rest)  # a retry stands only for itself
                 rest -= 1
-        return wishes
+        return desired_requests
 
     def _turn_order_key(self, job: sqlite3.Row) -> tuple[bool, int]:
-        """Returns whether a job has started a task, and when its last turn was. The smaller pair goes first."""
-        turn = self._jobs[job["id"]].turn if job["id"] in self._jobs else 0
+        """Returns a sort key that puts jobs that have not started a task first, then the least recently served job."""
+        turn = self._histories[job["id"]].turn if job["id"] in self._histories else 0
         return bool(turn or job["has_started"]), turn
 
     def _next_tasks(self, job: int) -> Iterator[tuple[int, frozenset[str]]]:
-        """Yields a job's next task, with the nodes that only this task avoids.
+        """Yields a job's next waiting task, with the nodes that the task avoids because it has failed on them.
 
-        If there are any, the first task that has never run follows, because it can use those nodes.
+        If that task avoids any node, also yields the first task that has never run, which can still use those nodes.
         """
         first = self._store.first_task(job, WAITING)
         task_avoids = frozenset(nodes_where_task_failed(first))
@@ -286,44 +305,45 @@ class ClaimRequests:
             yield untried["number"], frozenset()
 
     def _nodes_avoided_by_job(self, job: int, now: float) -> dict[str, str]:
-        if job not in self._jobs:
+        """Returns the ids of the nodes that all tasks of a job avoid, each with the reason."""
+        if job not in self._histories:
             return {}
         busy = (node_id for each in self._attempts.values() if each.job == job for node_id in each.node_ids)
-        return self._jobs[job].faults.avoided_nodes(now, busy)
+        return self._histories[job].faults.avoided_nodes(now, busy)
 
-    def _put_new_jobs_first(self, wishes: Mapping[RequestKey, _DesiredRequest], now: float) -> None:
+    def _put_new_jobs_first(self, desired_requests: Mapping[RequestKey, _DesiredRequest], now: float) -> None:
         """Sets the ages so that the nodes serve the requests in turn. No request becomes older than the oldest."""
-        new = [(self._requests[key], wish) for key, wish in wishes.items() if wish.is_new]
-        if not new or len(wishes) == 1:
+        new = [(self._requests[key], desired) for key, desired in desired_requests.items() if desired.is_new]
+        if not new or len(desired_requests) == 1:
             return
         # A request that now names a new job is at least as old as that job.
-        for request, wish in new:
+        for request, desired in new:
             # A second of tolerance, because the two clocks are not read at the same instant.
-            if (submitted := self._monotonic_submit_time(wish.job, now)) < request.since - 1:
+            if (submitted := self._monotonic_submit_time(desired.job, now)) < request.since - 1:
                 request.since = submitted
         # A started job that would come before any new job gives its age to the first new job, and goes last.
         youngest = max(request.since for request, _ in new)
         first, _ = new[0]
-        for key, wish in wishes.items():
-            if not wish.is_new and (request := self._requests[key]).since < youngest:
+        for key, desired in desired_requests.items():
+            if not desired.is_new and (request := self._requests[key]).since < youngest:
                 first.since = min(first.since, request.since)
                 request.since = now
 
-    def _send_request_if_due(self, request: _SharedRequest, wish: _DesiredRequest, now: float) -> None:
-        """Sends the request, unless the same is waiting already, or was refused a moment ago."""
-        if self._cancel_if_start_lock_released(request, wish.job["id"]):
+    def _send_request_if_due(self, request: _SharedRequest, desired: _DesiredRequest, now: float) -> None:
+        """Sends the request to the agent, unless an identical request is already waiting or was just refused."""
+        if self._cancel_if_start_lock_released(request, desired.job["id"]):
             return
-        job = wish.job
-        kind = self._kinds.setdefault(request.kind, JobKindFaults())
+        job = desired.job
+        kind = self._kind_faults.setdefault(request.kind, JobKindFaults())
         kind.record_waiting(now)
         wanted = _RequestContent(
             job=job["id"],
-            task=wish.task,
+            task=desired.task,
             avoid=sorted({*request.key[1], *kind.backoff.active_faults(now), *self._links.link_errors()}),
-            tasks=wish.tasks,
+            tasks=desired.tasks,
             since=request.since,
             heeds_peaks=bool(job["name"]) and kind.uses_peak_memory(now),
-            spares_retry=wish.spares_retry,
+            spares_retry=desired.avoids_nodes_for_retry,
         )
         if request.must_send(wanted, now):
             self._send_request(request, wanted, job, now)
@@ -344,7 +364,7 @@ class ClaimRequests:
             batch.spec, new_secret()[:8] + self._store.queue_id, [*wanted.avoid], is_submitted=True
         )
         shown = JobId(job=wanted.job, task=wanted.task if job["is_array"] else None)
-        args |= wait_arguments(math.inf, now - request.since if now > request.since + _MOMENT_SECONDS else 0.0)
+        args |= wait_arguments(math.inf, now - request.since if now > request.since + _MIN_AGE_SECONDS else 0.0)
         args |= {"job": str(shown), "tasks": wanted.tasks, "adopt_s": _ADOPT_SECONDS}
         if job["name"] and not wanted.heeds_peaks:
             args |= IGNORE_PEAK_MEMORY
@@ -358,7 +378,10 @@ class ClaimRequests:
         request.paused_until = -math.inf
 
     def _cancel_if_start_lock_released(self, request: _SharedRequest, job: int) -> bool:
-        """Cancels a supervisor's start that has no claim yet, if it was withdrawn or its supervisor has ended."""
+        """Cancels a waiting job whose supervisor has withdrawn it or has exited.
+
+        Returns True if the job was cancelled.
+        """
         if not request.start_lock or not is_lock_file_released(request.start_lock):
             return False
         request.withdraw()
@@ -366,17 +389,19 @@ class ClaimRequests:
         return True
 
     def _prune_histories(self, now: float) -> None:
-        """Drops the records of the kinds that are not needed any more, and of the jobs that are over."""
+        """Drops the fault records of job kinds that are no longer in use, and the histories of finished jobs."""
         in_use = {request.kind for request in self._requests.values()} | {each.key[0] for each in self._grants.values()}
-        for name in self._kinds.keys() - in_use:
-            if not self._kinds[name].backoff.active_faults(now):
-                del self._kinds[name]
-        if now >= self._prune_at and self._jobs:
+        for name in self._kind_faults.keys() - in_use:
+            if not self._kind_faults[name].backoff.active_faults(now):
+                del self._kind_faults[name]
+        if now >= self._prune_at and self._histories:
             self._prune_at = now + _PRUNE_SECONDS
-            self._jobs = {job: self._jobs[job] for job in self._store.unfinished_job_ids() if job in self._jobs}
+            self._histories = {
+                job: self._histories[job] for job in self._store.unfinished_job_ids() if job in self._histories
+            }
 
     def tick(self) -> None:
-        """Lets a retry go anywhere if the other nodes that fit are all down or cordoned."""
+        """Lets a retry return to the nodes on which it failed, if all other suitable nodes are down or cordoned."""
         for request in self._requests.values():
             if (
                 request.asked.spares_retry
@@ -389,50 +414,54 @@ class ClaimRequests:
         self._job_history(asked.job).faults.unrestricted_retries.add(asked.task)
 
     def clear_node_faults(self, kind: str, job: int | None = None) -> None:
-        """Forgets the faults of nodes for a kind, and for a retried `job`. The user may have fixed them."""
-        if kind in self._kinds:
-            self._kinds[kind].backoff.clear_missing_file_faults()
-        if job in self._jobs:
-            self._jobs[job].faults.clear_node_faults()
+        """Forgets the missing-file faults of a job kind, and the node faults of a retried `job`.
+
+        The user may have fixed the causes.
+        """
+        if kind in self._kind_faults:
+            self._kind_faults[kind].backoff.clear_missing_file_faults()
+        if job in self._histories:
+            self._histories[job].faults.clear_node_faults()
 
     def _request_of_waiter(self, waiter: ClaimWaiter) -> _SharedRequest | None:
         return next((request for request in self._requests.values() if request.waiter is waiter), None)
 
     def handle_refusal(self, waiter: ClaimWaiter, refusal: ClaimsRefused) -> None:
-        """Pauses a request, and drops one reason to avoid nodes if that may be what stands in its way.
+        """Pauses a request that the agent has refused. If avoided nodes may be the cause, stops avoiding some of them.
 
         Only a cancellation or missing files end a job, because absent nodes and a stopped agent may come back.
         """
         if (request := self._request_of_waiter(waiter)) is None:
             return
         asked = request.asked
-        kind = self._kinds[request.kind]
+        kind = self._kind_faults[request.kind]
         request.withdraw()
         request.refusal = refusal.reason
-        request.paused_until = self._monotonic_clock() + _PAUSE_SECONDS
+        request.paused_until = self._monotonic_clock() + _RESEND_SECONDS
         if refusal.verdict == CANCELLED:
             self.end_waiting_tasks(JobId(job=asked.job), CANCELLED, "its request in line was cancelled")
-        elif not refusal.verdict:  # an error, and no placement: the agent may have forgotten an avoided node
+        elif not refusal.verdict:
+            # The call failed without a placement decision. The agent may have forgotten a node on the avoid list.
             kind.backoff = NodeBackoff()
-            if asked.job in self._jobs:
-                self._jobs[asked.job].faults.wrong_arch_nodes.clear()
+            if asked.job in self._histories:
+                self._histories[asked.job].faults.wrong_arch_nodes.clear()
         elif asked.spares_retry:
             self._allow_retry_on_any_node(asked)
         elif refusal.verdict == "infeasible":
             self._handle_infeasible_request(request, kind)
 
     def _handle_infeasible_request(self, request: _SharedRequest, kind: JobKindFaults) -> None:
-        """Gives up one reason to avoid nodes at each refusal, and last finds out if the job's files are nowhere.
+        """Relaxes one restriction of a request that no node can satisfy, or fails the job if no node has its files.
 
-        First go the *peaks*, which rule out nodes with less free memory than earlier runs took. Then come the *foreign*
-        nodes, whose processor could not run the job's program.
+        The first restriction to go excludes nodes with less free memory than earlier runs used. The next excludes nodes
+        whose processor could not run the job's program.
         """
         asked = request.asked
-        record = self._jobs.get(asked.job)
+        history = self._histories.get(asked.job)
         if asked.heeds_peaks:
             kind.ignore_peak_memory()
-        elif record is not None and record.faults.wrong_arch_nodes:
-            record.faults.handle_infeasible_request(kind, asked.avoid, request.asked_at)
+        elif history is not None and history.faults.wrong_arch_nodes:
+            history.faults.handle_infeasible_request(kind, asked.avoid, request.asked_at)
         else:
             names_node = "node" in request.args
             why = kind.handle_infeasible_request(
@@ -442,13 +471,16 @@ class ClaimRequests:
                 self.end_waiting_tasks(JobId(job=asked.job), FAILED, why)
 
     def should_skip_wrong_arch(self, grant: PendingGrant) -> bool:
-        """Returns True if a node that cannot run the program should hand the task back, instead of failing it."""
+        """Returns True if a node with the wrong CPU architecture should return the task to the queue, not fail it."""
         if "node" in grant.args:
             return False
-        return grant.job not in self._jobs or self._jobs[grant.job].faults.skips_wrong_arch
+        return grant.job not in self._histories or self._histories[grant.job].faults.skips_wrong_arch
 
     def end_waiting_tasks(self, target: JobId, state: str, reason: str) -> None:
-        """Ends the waiting tasks that an id means. If the disk refuses that, the cause will come up again."""
+        """Moves the waiting tasks of `target` to the final `state`.
+
+        A failed write to the store is not retried here, because the cause for ending the tasks will come up again.
+        """
         try:
             self._store.end_waiting_tasks(target, state, reason, self._wall_clock())
         except StoreUnwritable as error:
@@ -465,40 +497,40 @@ class ClaimRequests:
             return None
         now = self._monotonic_clock()
         is_array = "_" in request.args["job"]  # as in 7_0
-        record = self._job_history(request.asked.job) if is_array else self._jobs.get(request.asked.job)
+        history = self._job_history(request.asked.job) if is_array else self._histories.get(request.asked.job)
         last_turn = 0
-        if record is not None:
-            record.faults.unrestricted_retries.discard(request.asked.task)
-            last_turn = record.turn
-            record.turn = next(self._turns)
+        if history is not None:
+            history.faults.unrestricted_retries.discard(request.asked.task)
+            last_turn = history.turn
+            history.turn = next(self._turns)
         grant = PendingGrant(request, waiter, last_turn)
         self._grants[request.args["claim_id"]] = grant
         request.waiter = None  # the grant has it now, and it stays open to hold the claims
         request.refusal = ""
         request.since = now
-        self._kinds[request.kind].record_grant(now)
+        self._kind_faults[request.kind].record_grant(now)
         return grant
 
     def mark_grant_used(self, attempt: TaskAttempt) -> None:
-        """Notes that the keepers of an attempt hold its claims, and start."""
+        """Completes the grant of an attempt that is starting, and whose processes now hold the claims themselves."""
         grant = self._grants.pop(attempt.claim_id)
-        if attempt.job in self._jobs:
-            self._jobs[attempt.job].false_starts = 0
-            self._jobs[attempt.job].faults.started_on.update(attempt.node_ids)
-        self._kinds[grant.key[0]].backoff.clear_faults(attempt.node_ids)
+        if attempt.job in self._histories:
+            self._histories[attempt.job].failed_starts = 0
+            self._histories[attempt.job].faults.started_on.update(attempt.node_ids)
+        self._kind_faults[grant.key[0]].backoff.clear_faults(attempt.node_ids)
         grant.waiter.close()
 
     def release_unused_grant(self, claim_id: str, *, must_pause: bool = False) -> None:
-        """Gives a grant back, if it is still open. Its job keeps its turn and its age."""
+        """Releases the claims of a grant if it is still pending, and restores the job's turn and the request's age."""
         if (grant := self._grants.pop(claim_id, None)) is None:
             return
         grant.waiter.close()
-        if grant.job in self._jobs:
-            self._jobs[grant.job].turn = grant.turn
+        if grant.job in self._histories:
+            self._histories[grant.job].turn = grant.turn
         if (request := self._requests.get(grant.key)) is not None:
             request.since = min(request.since, grant.since)
             if must_pause:
-                request.paused_until = self._monotonic_clock() + 5 * _PAUSE_SECONDS
+                request.paused_until = self._monotonic_clock() + 5 * _RESEND_SECONDS
 
     def record_start_failure(self, attempt: TaskAttempt, rank: int, end: CopyEnded) -> None:
         """Leaves a node out. Files that are missing for a job that was just submitted are most likely a mistake."""
@@ -506,24 +538,26 @@ class ClaimRequests:
         if end.is_foreign:  # only this job avoids the node, because other jobs of the kind run other programs
             self._job_history(attempt.job).faults.wrong_arch_nodes[attempt.node_ids[rank]] = end.error_message
             return
-        may_come_back = self._store.has_run(attempt.job) or self._wall_clock() > job["submitted_at"] + _AWAY_SECONDS
-        patience = _AWAY_SECONDS if may_come_back else 0.0
-        kind = self._kinds.setdefault(job["kind"], JobKindFaults())
-        kind.record_start_failure(attempt, rank, end, self._monotonic_clock(), patience)
+        may_come_back = (
+            self._store.has_run(attempt.job) or self._wall_clock() > job["submitted_at"] + _MISSING_FILES_SECONDS
+        )
+        files_timeout_s = _MISSING_FILES_SECONDS if may_come_back else 0.0
+        kind = self._kind_faults.setdefault(job["kind"], JobKindFaults())
+        kind.record_start_failure(attempt, rank, end, self._monotonic_clock(), files_timeout_s)
 
     def record_attempt_end(self, attempt: TaskAttempt) -> None:
-        """Notes the end of an attempt, whether or not it has started."""
+        """Updates a job's failure history when an attempt ends, whether or not the attempt had started."""
         end = attempt.verdict
-        is_false_start = (
+        is_failed_start = (
             attempt.task_state == WAITING and end is not None and end.problem is not None and not end.lacks_files
         )
-        if is_false_start:
-            record = self._job_history(attempt.job)
-            record.false_starts += 1
-            if record.false_starts >= _FALSE_STARTS:
-                record.turn = next(self._turns)
-        if attempt.job in self._jobs:
-            self._jobs[attempt.job].faults.record_attempt_end(attempt, self._monotonic_clock())
+        if is_failed_start:
+            history = self._job_history(attempt.job)
+            history.failed_starts += 1
+            if history.failed_starts >= _MAX_FAILED_STARTS:
+                history.turn = next(self._turns)
+        if attempt.job in self._histories:
+            self._histories[attempt.job].faults.record_attempt_end(attempt, self._monotonic_clock())
 
     def waiting_reason(self, job: sqlite3.Row) -> str:
         """Says what the next task of a job waits for."""
@@ -535,12 +569,12 @@ class ClaimRequests:
         failing = self._nodes_avoided_by_job(job["id"], now)
         if 0 < job["max_running"] <= job["starting"] + job["running"]:
             return "; ".join((f"at most {job['max_running']} of its tasks may run at a time", *failing.values()))
-        if (kind := self._kinds.get(job["kind"])) is None:
+        if (kind := self._kind_faults.get(job["kind"])) is None:
             return f"waiting behind {MAX_KINDS} other kinds of your jobs"
         faults = [*failing.values(), *(each.reason for each in kind.backoff.active_faults(now).values())]
         request = self._request_for_job(job, frozenset(failing))
-        ruled_out = frozenset[str]() if request is None else request.unusable_avoided_nodes
-        faults += (problem for node_id, problem in self._links.link_errors().items() if node_id not in ruled_out)
+        unusable_nodes = frozenset[str]() if request is None else request.unusable_avoided_nodes
+        faults += (problem for node_id, problem in self._links.link_errors().items() if node_id not in unusable_nodes)
         if len(faults) > 2:
             faults[2:] = [f"and {len(faults) - 2} more nodes are left out"]
         text = request.waiter.waiting_text if request and request.waiter else ""
@@ -556,13 +590,16 @@ class ClaimRequests:
         return "; ".join(filter(None, (self.disk_problem, text, *faults)))
 
     def next_start_estimate(self, job: int) -> tuple[int, float | None] | None:
-        """Returns the task of a job that stands in line, with the seconds within which it starts if they are known."""
+        """Returns the job's task that is in the nodes' wait queue, and the seconds within which it starts, if known.
+
+        Returns None if the agent has given no forecast for a task of the job.
+        """
         for request in self._requests.values():
             if request.asked.job == job and request.waiter is not None and request.waiter.start_forecast:
                 return request.asked.task, request.waiter.starts_within_s
         return None
 
     def _request_for_job(self, job: sqlite3.Row, avoided: frozenset[str]) -> _SharedRequest | None:
-        """Returns the request that names a job, or else the one behind which it waits."""
+        """Returns the request that names a job, or else the request that the job shares with an earlier job."""
         own = (request for request in self._requests.values() if request.asked.job == job["id"])
         return next(own, self._requests.get((job["kind"], avoided)))

@@ -1,4 +1,4 @@
-"""Turns a grant into the orders that prepare the copies of an attempt: command, variables and logs. No I/O."""
+"""Turns a grant into the messages that prepare the copies of an attempt: command, variables and logs. No I/O."""
 
 from __future__ import annotations
 
@@ -64,7 +64,10 @@ def build_prepare_messages(  # noqa: PLR0913 - the parts of an order
 
 
 def with_cpu_fallback_label(terms: JobTerms, need: Mapping[str, Any]) -> JobTerms:
-    """Marks a supervised worker that is on the CPU for want of a GPU. Only the grant tells that."""
+    """Returns the job's options, with the `ON_CPU` label if a supervised worker runs on the CPU for lack of a GPU.
+
+    The label is added this late because only the grant's `need` tells how the worker runs.
+    """
     labels = terms.labels or {}
     if DIGEST in labels and need.get("way") in SLOW_WAYS and need.get("may_use_gpus", True):
         return terms.replace(labels={**labels, ON_CPU: need["way"]})

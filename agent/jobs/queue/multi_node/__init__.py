@@ -1,1 +1,1 @@
-"""One user's queues on all nodes: the ways to reach them, their common ids, and the takeover of a dead node's."""
+"""One user's job queues across nodes: connections to them, their shared job ids, and takeover from a dead node."""

@@ -1,4 +1,4 @@
-"""The connections to a queue: to one on this node, which is started on demand, and to another node's, through ssh."""
+"""Clients for job queues: `LocalQueue` starts this node's queue on demand, and `RemoteQueue` connects over ssh."""
 
 from __future__ import annotations
 
@@ -32,42 +32,44 @@ from ..process.launch import QueueDiedAtStart, launch_queue
 if TYPE_CHECKING:
     from ....client.client import Client
 
-# The fields of a task that a queue of release 0.3 does not send.
-_UNDEFINED: dict[str, Any] = dict.fromkeys(
+# Defaults for the fields of a task that a queue of release 0.3 does not send.
+_DEFINITION_DEFAULTS: dict[str, Any] = dict.fromkeys(
     ("command", "directory", "demand", "time_s", "options", "gpus", "edited_script", "warnings")
 )
 
-# Limit in seconds to reach a queue. One that is ending holds its lock for a moment, and a new one checks its store.
-_START_SECONDS = 30.0
-_PAUSE_SECONDS = 0.05
-# Limit in seconds for an answer, beyond what a request itself waits.
-_ANSWER_SECONDS = 120.0
-# The same for another node's queue, which may have died meanwhile. The slowest answer, a part of a log, has 45 s.
-_FAR_SECONDS = 60.0
-# Limit of queues that one request may see die.
+# Timeout in seconds for connecting to a local queue. An exiting queue holds its lock for a moment, and a new queue
+# first checks its store.
+_CONNECT_TIMEOUT_SECONDS = 30.0
+_CONNECT_RETRY_SECONDS = 0.05
+# Timeout in seconds for a local queue's answer, in addition to any time that the request asks the queue to wait.
+_LOCAL_TIMEOUT_SECONDS = 120.0
+# Timeout in seconds for the answer of a queue on another node, which may have died. The slowest request, for a part of
+# a log, may take 45 s.
+_REMOTE_TIMEOUT_SECONDS = 60.0
+# Maximum number of times that one request is sent to queue processes that exit before they answer.
 _MAX_CRASHES = 5
-# Limit of queue processes that die at their start. A single death may be a kill, and no fault of the queue.
-_MAX_DEATHS = 3
-# How often one `submit` may replace a queue that has tighter limits, and the seconds for which other clients wait, so
-# that this `submit` starts the next queue.
-_MAX_SUCCESSORS, _SUCCESSOR_SECONDS = 2, 0.5
+# Maximum number of new queue processes that may die at startup. A single death may be a kill, not a fault of the queue.
+_MAX_FAILED_LAUNCHES = 3
+# A `submit` replaces a queue process that has tighter resource limits than its own, at most this many times. Other
+# clients wait this many seconds before they reconnect, so that the `submit` is the one to start the next queue.
+_MAX_REPLACEMENTS, _REPLACEMENT_WAIT_SECONDS = 2, 0.5
 
 
 class QueueClient(ABC):
-    """A queue. `job_id_suffix`: what its ids end with for this caller."""
+    """A client for one job queue. `job_id_suffix`, such as `@NODE`, is appended to the job ids that it lists."""
 
     job_id_suffix: str = ""
 
     @property
     def exists(self) -> bool:
-        """False if the user has never submitted here, so that a listing need not start a queue."""
+        """False if the user has never submitted a job to this queue, so that a listing need not start the queue."""
         return True
 
     def warnings(self) -> list[str]:
         return []
 
     def call(self, request: JobMessage) -> Mapping[str, Any]:
-        """Returns the result of a request of `client_messages`. Raises ShoalError."""
+        """Sends a request from `client_messages` to the queue, and returns the result. Raises ShoalError."""
         answer = self.send_raw_request(request.to_map())
         if answer.error is not None:
             raise from_wire(answer.error)
@@ -83,7 +85,7 @@ class QueueClient(ABC):
             page = self.call(request)
             definitions = {job: _decode_definition(each) for job, each in page.get("definitions", {}).items()}
             for task in page["tasks"]:
-                yield _UNDEFINED | definitions.get(str(task["job"]), {}) | self._decode_task(task)
+                yield _DEFINITION_DEFAULTS | definitions.get(str(task["job"]), {}) | self._decode_task(task)
             if page["next"] is None:
                 return
             request = request.replace(after=page["next"])
@@ -111,14 +113,18 @@ class QueueClient(ABC):
         return {**task, **texts, "logs": logs, "id": task["id"] + self.job_id_suffix}
 
 
-def _decode_definition(given: Mapping[str, Any]) -> dict[str, Any]:
-    return {**given, "command": [*map(os.fsdecode, given["command"])], "directory": os.fsdecode(given["directory"])}
+def _decode_definition(definition: Mapping[str, Any]) -> dict[str, Any]:
+    return {
+        **definition,
+        "command": [*map(os.fsdecode, definition["command"])],
+        "directory": os.fsdecode(definition["directory"]),
+    }
 
 
 class LocalQueue(QueueClient):
-    """This user's queue at the node of an agent. `key` names the directory of another queue on this machine.
+    """A client for this user's job queue on the agent's node. `key` selects another queue's directory on this machine.
 
-    A queue is started only by the node that owns its directory. So the queue of an earlier id of this node can be
+    Only the node that owns a queue's directory starts that queue. So the queue of an earlier id of this node can be
     reached only while it still runs.
     """
 
@@ -156,6 +162,7 @@ class LocalQueue(QueueClient):
 
     @property
     def _may_start_process(self) -> bool:
+        """True if this node owns the queue: it is the node's own queue, or a queue that the node has taken over."""
         return not self._key or (self.exists and self._key.startswith(self.node_id + TAKEOVER_SEPARATOR))
 
     def _send_with_retries(self, request: Mapping[str, Any]) -> tuple[QueueAnswer, int]:
@@ -166,13 +173,13 @@ class LocalQueue(QueueClient):
         call = QueueCall(request=request, caller=SshEnvironment(variables=dict(os.environb), directory=directory))
         for tried in range(_MAX_CRASHES):
             if is_submission(request):
-                call = call.replace(inheritance=read_process_limits() if tried < _MAX_SUCCESSORS else None)
+                call = call.replace(inheritance=read_process_limits() if tried < _MAX_REPLACEMENTS else None)
             elif tried:
-                time.sleep(_SUCCESSOR_SECONDS)
+                time.sleep(_REPLACEMENT_WAIT_SECONDS)
             with self._connect_or_start() as connection:
                 pid = peer_pid(connection)
                 events.send_message(connection.fileno(), call)
-                connection.settimeout(_ANSWER_SECONDS + request.get("seconds", 0))
+                connection.settimeout(_LOCAL_TIMEOUT_SECONDS + request.get("seconds", 0))
                 try:
                     connection.recv(1, socket.MSG_PEEK)
                 except TimeoutError as error:
@@ -186,12 +193,12 @@ class LocalQueue(QueueClient):
         raise Unreachable("your queue ends before it answers", hint=f"see {self._directory}/{LOG_FILE}")
 
     def _connect_or_start(self) -> socket.socket:
-        give_up, deaths = time.monotonic() + _START_SECONDS, 0
+        deadline, failed_launches = time.monotonic() + _CONNECT_TIMEOUT_SECONDS, 0
         while True:
             try:
                 return connect_to_queue(self._directory)
             except OSError as error:
-                if time.monotonic() > give_up:
+                if time.monotonic() > deadline:
                     what = f"cannot reach your queue in {self._directory}: {error}"
                     raise Unreachable(what, hint=f"see {self._directory}/{LOG_FILE}") from None
             if not self._key:
@@ -200,16 +207,17 @@ class LocalQueue(QueueClient):
                 raise Unreachable(f"the queue of {self._directory} does not run")
             try:
                 if not launch_queue(self._directory, self.agent_socket):
-                    time.sleep(_PAUSE_SECONDS)
+                    time.sleep(_CONNECT_RETRY_SECONDS)
             except QueueDiedAtStart:
-                if (deaths := deaths + 1) == _MAX_DEATHS:
+                if (failed_launches := failed_launches + 1) == _MAX_FAILED_LAUNCHES:
                     raise
 
 
 class RemoteQueue(QueueClient):
-    """This user's queue at another node.
+    """A client for this user's job queue on another node, connected over ssh.
 
-    `key`: as for `LocalQueue`. `caller`: whose ssh logs in; by default our own.
+    `key` selects a queue directory other than that node's own. `caller` is the environment in which ssh runs; the
+    default is this process's environment.
     """
 
     def __init__(self, agent: Client, node: str, key: str = "", caller: SshEnvironment | None = None) -> None:
@@ -226,20 +234,24 @@ class RemoteQueue(QueueClient):
 
     @contextlib.contextmanager
     def _disconnect_after(self, seconds: float) -> Generator[None]:
-        """Ends the connection if the block takes longer. ssh waits for hours for a node that has lost its power."""
-        is_over = threading.Event()
-        events.start_daemon_thread(lambda: is_over.wait(seconds) or self._bridge.kill())
+        """Kills the ssh connection if the block takes longer than `seconds`.
+
+        On its own, ssh would wait for hours for a node that has lost power.
+        """
+        block_finished = threading.Event()
+        events.start_daemon_thread(lambda: block_finished.wait(seconds) or self._bridge.kill())
         try:
             yield
-        except TimeoutError as error:  # of a signal handler
-            self._bridge.kill()  # no later request may be carried out, because nothing reads its answer
+        except TimeoutError as error:  # raised by a signal handler of the calling program
+            # Disconnect, so that the remote queue carries out no later request whose answer nobody would read.
+            self._bridge.kill()
             raise InterruptedRead(f"a signal has ended the wait for {self._node}") from error
         finally:
-            is_over.set()
+            block_finished.set()
 
     def send_raw_request(self, request: Mapping[str, Any]) -> QueueAnswer:
         call = KeyedQueueCall(request=request, key=self._key) if self._key else QueueCall(request=request)
-        with self._disconnect_after(_FAR_SECONDS + request.get("seconds", 0)):
+        with self._disconnect_after(_REMOTE_TIMEOUT_SECONDS + request.get("seconds", 0)):
             events.send_message(self._bridge.write_fd, call)
             answer = next(self._bridge.messages, None)
         if not isinstance(answer, QueueAnswer):
@@ -249,11 +261,14 @@ class RemoteQueue(QueueClient):
         return answer
 
 
-def _close_bridge(writing: int, messages: Iterator[JobMessage], owner_pid: int) -> None:
-    """Closes the bridge's input, so that the bridge and ssh exit. A thread reaps ssh, which may hang on a cut link."""
+def _close_bridge(write_fd: int, messages: Iterator[JobMessage], owner_pid: int) -> None:
+    """Closes the input of ssh, so that ssh and the remote process exit.
+
+    A background thread reaps ssh, because ssh may hang if the network is cut.
+    """
     # In a forked child, the pipes were closed at the fork, and their descriptor numbers may now refer to other files.
     if os.getpid() != owner_pid:
         return
-    events.close_descriptors(writing)
-    with contextlib.suppress(ShoalError, RuntimeError):  # no thread starts while Python ends
+    events.close_descriptors(write_fd)
+    with contextlib.suppress(ShoalError, RuntimeError):  # threads cannot start during interpreter shutdown
         events.start_daemon_thread(lambda: list(messages))

@@ -1,10 +1,10 @@
-"""`RemoteDependencyPoller`: follows the jobs of other queues for which jobs of this queue wait (`--after`).
+"""`RemoteDependencyPoller`: polls the jobs of other queues for which jobs of this queue wait (`--after`).
 
-It reads the other queue's store in the shared home, and believes nothing else. That works while the other node is
-down, and after a takeover. The alternative was to hand the new job to the other queue, but then `submit` would need
-that node.
+The poller relies only on the other queue's store in the shared home. That works while the other node is down, and after
+a takeover. The alternative was to hand the new job to the other queue, but then `submit` would need that node.
 
-After a reboot, a queue starts only at its first request. So this module sends one when the other node is back.
+After a reboot, a queue starts only at its first request. So the poller *wakes* the other queue with a request when its
+node is back.
 """
 
 from __future__ import annotations
@@ -29,17 +29,23 @@ from .home_stores import find_home_stores
 if TYPE_CHECKING:
     from ..store import JobStore
 
-# Seconds between two looks, at least.
-_LOOK_SECONDS = 1.0
-# The checks may use these shares of a core and of the wall time. Each check may copy a large store, for days on end.
+# Minimum number of seconds between two polls of the other queues' stores.
+_MIN_POLL_SECONDS = 1.0
+# Maximum shares of one core and of the wall time that polling may use. Each poll may copy a large store, and polling
+# can go on for days.
 _CPU_SHARE, _TIME_SHARE = 0.01, 0.1
-# Seconds until a queue is asked again: after an answer or a refused key, and after any other failure.
-_ASK_SECONDS, _RETRY_SECONDS = 600.0, 15.0
-_AGENT_SECONDS = 10.0
+# Seconds until another node's queue is sent the next wake-up request. The first applies after an answer or a denied ssh
+# login, the second after any other failure.
+_WAKE_SECONDS, _WAKE_RETRY_SECONDS = 600.0, 15.0
+_AGENT_TIMEOUT_SECONDS = 10.0
 
 
 class DependencyResults(JobMessage):
-    """The jobs whose needs are all `met`. By job: the id that has `failed` it, or the `reasons` why it still waits."""
+    """The result of one poll of the dependencies on other nodes' jobs.
+
+    `met` lists the jobs whose remote dependencies are all met. `failed` maps a job to the id of a dependency that
+    failed. `reasons` maps a job that still waits to the explanation for the user.
+    """
 
     met: Sequence[int]
     failed: Mapping[int, str]
@@ -47,20 +53,23 @@ class DependencyResults(JobMessage):
 
 
 class RemoteDependencyPoller:
-    """For the queue in `directory`. `caller` returns the login whose ssh reaches other nodes."""
+    """Polls the jobs of other nodes on which the jobs of the queue in `directory` depend.
+
+    `caller` returns the environment in which ssh runs to reach those nodes.
+    """
 
     def __init__(self, directory: str, agent_socket: str, caller: Callable[[], SshEnvironment]) -> None:
-        self._directory, self._agent_socket, self._caller = directory, agent_socket, caller
-        self._needs: dict[int, list[RemoteDependency]] = {}
-        self._is_looking, self._look_at = False, -math.inf
-        self._ask_at: dict[str, float] = {}
+        self._directory, self._agent_socket, self._get_ssh_environment = directory, agent_socket, caller
+        self._dependencies: dict[int, list[RemoteDependency]] = {}
+        self._is_polling, self._next_poll_at = False, -math.inf
+        self._next_wake_at: dict[str, float] = {}
 
     def tick(self, store: JobStore, inbox: EventQueue) -> None:
         """Begins a look if one is due, in a thread. It posts `DependencyResults`."""
-        if self._is_looking or time.monotonic() < self._look_at:
+        if self._is_polling or time.monotonic() < self._next_poll_at:
             return
-        needs = self._needs = {
-            job: self._needs.get(job)
+        needs = self._dependencies = {
+            job: self._dependencies.get(job)
             or [*map(RemoteDependency.from_map, store.load_batch_or_blank(job).needs_elsewhere)]
             for job in store.jobs_with_remote_dependencies()
         }
@@ -70,16 +79,18 @@ class RemoteDependencyPoller:
             try:
                 inbox.post(self, self.check_dependencies(needs))
             finally:
-                pause = max(_LOOK_SECONDS, time.thread_time() / _CPU_SHARE, (time.monotonic() - began) / _TIME_SHARE)
-                self._look_at = began + pause
-                self._is_looking = False
+                pause = max(
+                    _MIN_POLL_SECONDS, time.thread_time() / _CPU_SHARE, (time.monotonic() - began) / _TIME_SHARE
+                )
+                self._next_poll_at = began + pause
+                self._is_polling = False
 
         if needs:
-            self._is_looking = True
+            self._is_polling = True
             try:
                 start_daemon_thread(work)
             except ShoalError:
-                self._is_looking = False
+                self._is_polling = False
 
     def check_dependencies(self, needs: Mapping[int, Sequence[RemoteDependency]]) -> DependencyResults:
         """Checks the dependencies of each job. A job keeps waiting if the other queue's store cannot be read."""
@@ -111,7 +122,11 @@ class RemoteDependencyPoller:
         return DependencyResults(met=met, failed=failed, reasons=reasons)
 
     def _find_queue(self, need: RemoteDependency, stack: contextlib.ExitStack) -> tuple[SharedHomeQueue | None, str]:
-        """Returns the queue of a job, wherever a takeover has moved it, and the problem that stalls that queue."""
+        """Finds the queue that holds a dependency, even after a takeover, and makes sure that the queue runs.
+
+        Returns the queue, or None if it is not found, and a description of any problem. `stack` closes the opened
+        stores.
+        """
         problem = f"the store of {need.target.node} is not in your home now"
         for store in find_home_stores(os.path.dirname(self._directory)):
             if store.origin.node_id != need.origin_id or store.directory == self._directory:
@@ -129,30 +144,35 @@ class RemoteDependencyPoller:
     def _ensure_queue_runs(self, queue: SharedHomeQueue) -> str:
         """Sends a request that starts the queue if necessary. Returns the reason if its node is down, or else ""."""
         store = queue.store
-        with contextlib.suppress(ShoalError), JobClient(self._agent_socket, _AGENT_SECONDS) as agent:
+        with contextlib.suppress(ShoalError), JobClient(self._agent_socket, _AGENT_TIMEOUT_SECONDS) as agent:
             if not is_alive_or_suspect(host := find_node_row(agent, store.host_id)):
-                self._ask_at.pop(store.key, None)
+                self._next_wake_at.pop(store.key, None)
                 down = host_down_error(agent, store, queue.name, host)
                 return f"{down.message}; {down.hint}"
-            if time.monotonic() >= self._ask_at.get(store.key, -math.inf) and queue.has_unfinished_jobs():
-                twin = SharedHomeQueue(self._agent_socket, agent.hello()["node_id"], store, queue.name, self._caller())
-                self._ask_at[store.key] = time.monotonic() + _ASK_SECONDS
-                start_daemon_thread(lambda: self._wake_queue(twin))  # a login that hangs must not delay the next look
+            if time.monotonic() >= self._next_wake_at.get(store.key, -math.inf) and queue.has_unfinished_jobs():
+                waking_client = SharedHomeQueue(
+                    self._agent_socket, agent.hello()["node_id"], store, queue.name, self._get_ssh_environment()
+                )
+                self._next_wake_at[store.key] = time.monotonic() + _WAKE_SECONDS
+                start_daemon_thread(
+                    lambda: self._wake_queue(waking_client)
+                )  # a login that hangs must not delay the next look
         return ""
 
     def _wake_queue(self, queue: SharedHomeQueue) -> None:
+        """Sends a harmless request, which starts the queue. A failure other than a denied login is retried soon."""
         with contextlib.suppress(ShoalError):
             queue.call(ListJobs(limit=0))
         if queue.problem is not None and not is_login_denied(queue.problem.message):
-            self._ask_at[queue.store.key] = time.monotonic() + _RETRY_SECONDS
+            self._next_wake_at[queue.store.key] = time.monotonic() + _WAKE_RETRY_SECONDS
 
 
 def is_dependency_met(store: JobStore, need: RemoteDependency) -> bool | None:
-    """Returns whether a need is met; None while its job is unfinished. Raises ShoalError after a read error."""
+    """Returns whether a dependency is met, or None while its job is unfinished. Raises ShoalError on a read error."""
     try:
         if not store.is_finished(need.target):
             return None
         counts = store.task_counts(need.target)
-    except NoMatch:  # it ended so long ago that it was removed, and nobody knows how
+    except NoMatch:  # the job ended so long ago that it was removed, so its outcome is unknown
         return not need.must_succeed
     return not need.must_succeed or counts[DONE] == sum(counts.values())

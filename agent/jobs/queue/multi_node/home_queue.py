@@ -1,4 +1,7 @@
-"""`SharedHomeQueue`: a queue whose store lies in this user's home, but is not this node's own."""
+"""`SharedHomeQueue`: a client for a queue whose store is in this user's home, but is not this node's own store.
+
+The *host* of a store is the node that runs its queue (see `home_stores`).
+"""
 
 from __future__ import annotations
 
@@ -25,17 +28,18 @@ if TYPE_CHECKING:
     from .home_stores import StoreLocation
     from .store_snapshot import StoreSnapshot
 
-# Seconds after a failure for which listings come from the store without another login.
+# Seconds after a failed request for which job listings are read from the store, without trying ssh again.
 _RETRY_SECONDS = 60.0
-_AGENT_SECONDS = 10.0
-# Least number of digits that stand for the id of a node that the agent no longer knows.
+_AGENT_TIMEOUT_SECONDS = 10.0
+# Minimum number of leading digits of a node id that identify a node which the agent no longer knows.
 ID_DIGITS = 8
-# Limit of the stores that stay open. A home has one for each node that its user has ever submitted on.
-_OPEN_STORES = 64
-_with_open_store: list[weakref.ref[SharedHomeQueue]] = []
+# Maximum number of job stores to keep open. A home directory has a store for each node its user has ever submitted on.
+_MAX_OPEN_STORES = 64
+_queues_with_open_store: list[weakref.ref[SharedHomeQueue]] = []
 
 
 def find_node_row(agent: Client, node: str) -> Mapping[str, Any] | None:
+    """Returns the agent's record of a node, given by name or id, or None if the agent does not know the node."""
     try:
         return agent.call("show", {"node": node})["node"]
     except UnknownNode:
@@ -47,20 +51,23 @@ def is_alive_or_suspect(node: Mapping[str, Any] | None) -> bool:
 
 
 class SharedHomeQueue(QueueClient):
-    """Asks the queue's process if it is reachable. Otherwise answers from the store, and sets `problem`.
+    """A client for a job queue whose store is in the shared home directory.
 
-    `name`: the NODE in this queue's job ids, such as `17@NODE`. `caller`: as for `RemoteQueue`.
+    Requests go to the queue's process. If that process is unreachable, the client sets `problem`, and answers read-only
+    requests from the store.
+
+    `name` is the NODE in the queue's job ids, such as `17@NODE`. `caller` is the environment in which ssh runs.
     """
 
     def __init__(
         self, agent_socket: str, own_id: str, store: StoreLocation, name: str, caller: SshEnvironment | None = None
     ) -> None:
-        self._agent_socket, self._own_id, self._caller = agent_socket, own_id, caller
+        self._agent_socket, self._own_id, self._ssh_environment = agent_socket, own_id, caller
         self.store: StoreLocation = store
         self.name: str = name
         self.job_id_suffix: str = f"@{name}"
         self.problem: Unreachable | None = None
-        self._live: QueueClient | None = None
+        self._connection: QueueClient | None = None
         self._failed_at = -math.inf
 
     @functools.cached_property
@@ -86,7 +93,7 @@ class SharedHomeQueue(QueueClient):
         return self.snapshot.store.has_unfinished_jobs()
 
     def matches_node(self, node: str) -> bool:
-        """Returns True if `@NODE` in an id can mean this queue."""
+        """Returns True if `node`, the suffix of a job id such as `17@NODE`, can refer to this queue."""
         return node == self.name or (len(node) >= ID_DIGITS and self.store.origin.node_id.startswith(node))
 
     def offline_copy(self, problem: str) -> SharedHomeQueue:
@@ -98,7 +105,10 @@ class SharedHomeQueue(QueueClient):
 
     @property
     def is_expired(self) -> bool:
-        """True if a queue would have removed all its jobs by now. Raises ShoalError if the store cannot be read."""
+        """True if all jobs in the store ended longer ago than the retention period.
+
+        Raises ShoalError on a read error.
+        """
         return not self.has_unfinished_jobs() and self.snapshot.store.last_end_time() < time.time() - RETENTION_SECONDS
 
     def send_raw_request(self, request: Mapping[str, Any]) -> QueueAnswer:
@@ -109,14 +119,14 @@ class SharedHomeQueue(QueueClient):
             if isinstance(message_from_map(request), FetchLog):
                 raise self.problem
         try:
-            self._live = self._live or self._connect_to_process()
-            answer = self._live.send_raw_request(request)
+            self._connection = self._connection or self._connect_to_process()
+            answer = self._connection.send_raw_request(request)
         except (InterruptedRead, KeyboardInterrupt):  # in the middle of an answer, and no fault of the queue
-            self._live = None
+            self._connection = None
             raise
         except ShoalError as error:
             hint = error.hint if isinstance(error, Unreachable) else None
-            self.problem, self._live = Unreachable(error.message, hint=hint), None
+            self.problem, self._connection = Unreachable(error.message, hint=hint), None
             self._failed_at = time.monotonic()
             vars(self).pop("stored", None)
             vars(self).pop("_job_ids", None)
@@ -135,15 +145,19 @@ class SharedHomeQueue(QueueClient):
         store = self.store
         if store.host_id == self._own_id:
             return LocalQueue(self._agent_socket, self._own_id, store.key)
-        with JobClient(self._agent_socket, _AGENT_SECONDS) as agent:
+        with JobClient(self._agent_socket, _AGENT_TIMEOUT_SECONDS) as agent:
             if is_alive_or_suspect(host := find_node_row(agent, store.host_id)):
-                return RemoteQueue(agent, store.host_id, store.key if store.is_taken_over else "", self._caller)
+                return RemoteQueue(
+                    agent, store.host_id, store.key if store.is_taken_over else "", self._ssh_environment
+                )
             if is_of_this_machine(store.directory, self._agent_socket):
                 if is_queue_listening(store.directory):
                     return LocalQueue(self._agent_socket, self._own_id, store.key)
             elif not store.is_taken_over and is_alive_or_suspect(heir := find_node_row(agent, self.name)) and heir:
                 try:
-                    (queue := RemoteQueue(agent, heir["node_id"], store.key, self._caller)).call(ListJobs(limit=0))
+                    (queue := RemoteQueue(agent, heir["node_id"], store.key, self._ssh_environment)).call(
+                        ListJobs(limit=0)
+                    )
                 except InterruptedRead:
                     raise
                 except ShoalError:
@@ -155,13 +169,13 @@ class SharedHomeQueue(QueueClient):
 
 def _track_open_store(queue: SharedHomeQueue) -> None:
     """Drops the oldest open store if there are too many. It closes with its last reader, and opens again on demand."""
-    _with_open_store.append(weakref.ref(queue))
-    if len(_with_open_store) > _OPEN_STORES and (oldest := _with_open_store.pop(0)()) is not None:
+    _queues_with_open_store.append(weakref.ref(queue))
+    if len(_queues_with_open_store) > _MAX_OPEN_STORES and (oldest := _queues_with_open_store.pop(0)()) is not None:
         vars(oldest).pop("stored", None)
 
 
 def host_down_error(agent: JobClient, store: StoreLocation, name: str, host: Mapping[str, Any] | None) -> Unreachable:
-    """Returns the error for a store whose host is not living, with what the user can do."""
+    """Returns the error for a job store whose node is down or gone, with a hint on how to take over its jobs."""
     why, may_take_over = explain_host_absence(agent, store, name, host)
     take_over = f"shoal jobs --take-over {name}"
     if may_take_over:

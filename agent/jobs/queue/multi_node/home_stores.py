@@ -1,8 +1,8 @@
-"""Finds the stores of jobs in this user's home, and says whose each one is. This module does not import sqlite3.
+"""Finds the job stores in this user's home, and the node that each belongs to. This module does not import sqlite3.
 
-A store's directory is named after the node that runs its queue, which is its host: `NODE_ID` for the node's own queue,
-and `NODE_ID+QUEUE_ID` for one that it has taken over. The file `origin` names the node on which the jobs were
-submitted. That node's name stays in their ids.
+A store's *host* is the node that runs its queue. The store's directory is named `NODE_ID` for the host's own queue, and
+`NODE_ID+QUEUE_ID` for a queue that the host has taken over. The file `origin` names the node on which the jobs were
+submitted. That node's name stays in the jobs' ids.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _ORIGIN = "origin"
 
 
 class StoreOrigin(PlainValue):
-    """The node on which the jobs of a store were submitted, and its cluster; "" if that is not known."""
+    """The node on which the jobs of a store were submitted. `cluster` is "" if the node's cluster is unknown."""
 
     node_id: str
     name: str
@@ -28,7 +28,10 @@ class StoreOrigin(PlainValue):
 
 
 class StoreLocation(PlainValue):
-    """A store in the home. `shares_ids`: its queue takes its ids from `JobIdAllocator`, which release 0.3 does not."""
+    """The directory and origin of a job store in the user's home.
+
+    `shares_ids` is True if the store's queue takes its job ids from `JobIdAllocator`. Release 0.3 does not.
+    """
 
     directory: str
     origin: StoreOrigin
@@ -40,6 +43,7 @@ class StoreLocation(PlainValue):
 
     @property
     def host_id(self) -> str:
+        """The id of the node that runs the store's queue."""
         return self.key.partition(TAKEOVER_SEPARATOR)[0]
 
     @property
@@ -56,7 +60,8 @@ def read_store_location(directory: str) -> StoreLocation:
     try:
         with open(os.path.join(directory, _ORIGIN), "rb") as file:
             return StoreLocation(directory=directory, origin=StoreOrigin.from_map(decode(file.read())), shares_ids=True)
-    except (OSError, BadFrame):  # guess the node's name, which is the host name by default
+    except (OSError, BadFrame):
+        # Without a readable origin file, guess that the node is named after its machine, which is the default.
         node_id = os.path.basename(directory).partition(TAKEOVER_SEPARATOR)[0]
         name = os.fsdecode(read_machine_marker(directory)).partition(" ")[0].partition(".")[0]
         return StoreLocation(
@@ -65,7 +70,7 @@ def read_store_location(directory: str) -> StoreLocation:
 
 
 def write_origin(directory: str, origin: StoreOrigin) -> None:
-    """The caller must hold the queue's lock. Raises OSError."""
+    """Writes the store's `origin` file atomically. The caller must hold the queue's lock. Raises OSError."""
     path = os.path.join(directory, _ORIGIN)
     try:
         with open(f"{path}.new", "wb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:

@@ -1,7 +1,7 @@
-"""`JobIdAllocator`: the ids of new jobs, which are unique among all queues that share a home.
+"""`JobIdAllocator`: the ids of new jobs, which are unique among all queues that share a home directory.
 
-A queue takes a number by making an empty file of that name, which only one can do, also on NFS. A counter under a lock
-would be shorter, but a node that dies with the lock would stop `submit` on all others.
+A queue takes an id by creating an empty file of that name. Only one queue can succeed, also on NFS. A counter under a
+lock would be simpler, but a node that died while holding the lock would block `submit` on all other nodes.
 """
 
 from __future__ import annotations
@@ -18,35 +18,38 @@ from ..files import ids_folder
 from ..store import JobStore
 from .home_stores import find_home_stores
 
-# Seconds for which a queue counts on from its last number, without a look at the folder.
-_FRESH_SECONDS = 60.0
-# A number's file is removed once it is this many seconds older than the highest number's. Every queue has listed the
-# folder again by then, so none can take that number a second time.
-_KEPT_SECONDS = 86400.0
+# Seconds for which a queue counts up from its last job id before it lists the shared folder of ids again.
+_RELIST_SECONDS = 60.0
+# A job id's marker file is removed once it is this many seconds older than the file of the highest id. Every queue has
+# listed the folder again by then, so no queue can take the removed id a second time.
+_KEEP_FILE_SECONDS = 86400.0
 
 
 class JobIdAllocator:
-    """The numbers for the queue in `directory`."""
+    """Allocates job ids for the queue in `directory`. The ids are unique among the queues in one home directory."""
 
     def __init__(self, directory: str) -> None:
         self._directory, self._folder = directory, ids_folder(directory)
-        self._last, self._listed_at = 0, -math.inf
+        self._last_id, self._listed_at = 0, -math.inf
 
     def allocate(self, above: int, excluded: int = 0) -> int:
-        """Returns a new number. `above`: the highest of the queue's own store. Raises StoreUnwritable."""
+        """Returns a new job id, other than `excluded`. Raises StoreUnwritable.
+
+        `above` is the highest id in the queue's own store.
+        """
         try:
-            if time.monotonic() > self._listed_at + _FRESH_SECONDS:
-                self._last, self._listed_at = self._highest_taken(), time.monotonic()
-            number = max(above, self._last, self._highest_of_earlier_releases()) + 1
+            if time.monotonic() > self._listed_at + _RELIST_SECONDS:
+                self._last_id, self._listed_at = self._highest_taken(), time.monotonic()
+            number = max(above, self._last_id, self._highest_of_earlier_releases()) + 1
             while number == excluded or not self.mark_taken(number):
                 number += 1
         except OSError as error:
             raise StoreUnwritable(self._folder, error) from None
-        self._last = number
+        self._last_id = number
         return number
 
     def mark_taken(self, number: int) -> bool:
-        """Marks a number as taken. Returns False if it was already. Raises OSError."""
+        """Creates the marker file of a job id. Returns False if the id was already taken. Raises OSError."""
         os.makedirs(self._folder, 0o700, exist_ok=True)
         try:
             os.close(os.open(os.path.join(self._folder, str(number)), os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
@@ -55,12 +58,16 @@ class JobIdAllocator:
         return True
 
     def _highest_taken(self) -> int:
-        """Returns the highest number in the folder, and removes old files. Ages use only the file server's clock."""
+        """Returns the highest job id that has a marker file, and removes old marker files.
+
+        File ages are measured against the highest id's file, so only the file server's clock matters.
+        """
         state_dirs.make_private_directory(self._folder)
         numbers = sorted(int(name) for name in os.listdir(self._folder) if name.isascii() and name.isdigit())
         paths = [os.path.join(self._folder, str(number)) for number in numbers]
-        with contextlib.suppress(OSError, IndexError):  # another queue removes them too
-            oldest_kept = os.stat(paths[-1]).st_mtime - _KEPT_SECONDS
+        # The folder may be empty, and another queue may be removing the same files.
+        with contextlib.suppress(OSError, IndexError):
+            oldest_kept = os.stat(paths[-1]).st_mtime - _KEEP_FILE_SECONDS
             for path in paths:
                 if os.stat(path).st_mtime >= oldest_kept:
                     break

@@ -1,4 +1,4 @@
-"""`StoreSnapshot`: the jobs of another node's queue, read from a shared home without that queue.
+"""`StoreSnapshot`: reads the jobs of another node's queue from the shared home, without that queue's process.
 
 This is the only way to list a dead node's jobs. It also saves an ssh login at a node whose jobs have all ended.
 """
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 
 class _OfflineDispatcher:
-    """A stand-in for the dispatcher of an unreachable queue. It gives `problem` as the reason of every open task."""
+    """Stands in for the dispatcher of an unreachable queue, and reports `problem` for every unfinished task."""
 
     disk_problem = ""
 
@@ -45,13 +45,16 @@ class _OfflineDispatcher:
 
 
 class StoreSnapshot:
-    """The store of a directory as it is now. Raises ShoalError if it cannot be read."""
+    """A read-only view of the job store in a directory. Raises ShoalError if the store cannot be read."""
 
     def __init__(self, directory: str) -> None:
         self.store: JobStore = JobStore(directory, open_database_read_only(directory))
 
     def try_answer(self, request: JobMessage, problem: str) -> dict[str, Any] | None:
-        """Returns None if only the queue can answer. `problem` becomes the reason of each unfinished task."""
+        """Answers a read-only request from the store. Returns None for a request that needs the running queue.
+
+        `problem` is shown as the waiting reason of each unfinished task.
+        """
         if not isinstance(request, ListJobs | ListTasks | AwaitJob):
             return None
         reports = JobReports(self.store, cast("Dispatcher", _OfflineDispatcher(self.store, problem)), time.time())
@@ -59,7 +62,10 @@ class StoreSnapshot:
 
 
 def remove_old_logs_in_home(directory: str, queue_id: str, order: RemoveOldLogs) -> None:
-    """Removes the old logs of the queue in `directory`, and of the home's other queues, which may never run again."""
+    """Removes the old logs of the queue in `directory`, and of the other queues in the same home directory.
+
+    Those other queues may never run again to remove their own logs.
+    """
     folders = runner_folders()
     remove_old_logs(folders.pop(queue_id, []), order)
     for other in find_home_stores(os.path.dirname(directory)):

@@ -1,7 +1,7 @@
-"""Makes this node the host of a store whose own host is gone for good.
+"""Moves a job queue to this node when the node that ran it is gone for good.
 
-The directory is renamed, under its lock. That settles a race between two nodes, and ends the old queue if it should
-wake up. Stores are never merged: the queue keeps its id, by which runners find its attempts.
+The store's directory is renamed while its lock is held. That settles a race between two nodes, and makes the old queue
+exit if it wakes up. Stores are never merged: the queue keeps its id, by which runners find its attempts.
 """
 
 from __future__ import annotations
@@ -20,14 +20,19 @@ from .job_ids import JobIdAllocator
 
 
 def take_over_queue(agent: JobClient, own_id: str, queue: SharedHomeQueue) -> None:
-    """Renames the directory of a queue for this node. The next request starts it here. Raises ShoalError."""
+    """Makes this node responsible for the job queue of a node that is gone, by renaming the queue's directory.
+
+    The next request then starts the queue on this node. Raises ShoalError.
+    """
     store, name = queue.store, queue.name
+    # Refuse while the queue's node is up or may come back.
     if is_alive_or_suspect(host := find_node_row(agent, store.host_id)) and host:
         raise Refused(f"the jobs of {name} need no takeover: {host['name']} is up, and runs them")
     why, is_allowed = explain_host_absence(agent, store, name, host)
     if not is_allowed:
         forget = f"shoal forget {host['name'] if host else name}"
         raise Refused(f"{why}, and may come back", hint=f"if it is gone for good, an administrator runs: {forget}")
+    # Rename the directory under the queue's lock, so that only one node can take the queue over.
     target = state_dirs.node_directory(f"{own_id}{TAKEOVER_SEPARATOR}{queue.snapshot.store.queue_id}")
     try:
         with contextlib.closing(QueueLock(store.directory)) as lock:
@@ -50,7 +55,7 @@ def take_over_queue(agent: JobClient, own_id: str, queue: SharedHomeQueue) -> No
 
 
 def _move_runner_folders_back(moved: str, original: str) -> None:
-    """Moves the runners' folders back to the original directory, because stores refer to the logs by those paths."""
+    """Moves the folders that hold task logs back to the original directory, because stores record the logs' paths."""
     for name in state_dirs.list_directory(moved):
         if os.path.isdir(folder := os.path.join(moved, name)):
             with contextlib.suppress(OSError):

@@ -1,1 +1,1 @@
-"""The queue as a process: how it starts, what it inherits, its lock and socket, and what starts it again."""
+"""The job queue as a process: its launch, what it inherits, its lock and socket, and its restart after a crash."""

@@ -1,4 +1,4 @@
-"""`QueueLock`: the right to write the store of a directory.
+"""`QueueLock`: the file lock that allows one process to write the job store in a directory.
 
 A file server can drop a lock, a home can be mounted again, and a takeover renames the directory. So a lock counts only
 while its path still leads to the locked file.
@@ -15,14 +15,17 @@ from ..files import LOCK_FILE, STORE_FILE, ids_folder
 
 
 class QueueLock:
-    """The lock of a directory; not taken yet."""
+    """The file lock that a process must hold to write the job store in `directory`.
+
+    The constructor does not acquire it.
+    """
 
     def __init__(self, directory: str) -> None:
         self._directory, self._path = directory, os.path.join(directory, LOCK_FILE)
         self.descriptor: int = -1
 
     def acquire(self) -> None:
-        """Takes the lock, or takes it anew. Raises StateInUse or OSError."""
+        """Opens the lock file and locks it, replacing any lock that this object held. Raises StateInUse or OSError."""
         descriptor = os.open(self._path, os.O_RDWR | os.O_CREAT, 0o600)
         self.close()
         self.descriptor = descriptor
@@ -31,6 +34,7 @@ class QueueLock:
 
     @property
     def is_intact(self) -> bool:
+        """True if the lock file's path still leads to the file that this object has open."""
         try:
             return self._is_at_its_path()
         except OSError:
@@ -41,16 +45,17 @@ class QueueLock:
 
     def close(self) -> None:
         if self.descriptor >= 0:
-            with contextlib.suppress(OSError):  # the descriptor is closed in any case
+            with contextlib.suppress(OSError):  # the descriptor is released even if `close` reports an error
                 os.close(self.descriptor)
         self.descriptor = -1
 
 
 def is_store_gone(directory: str, descriptor: int) -> bool:
-    """Returns True if the store was moved or deleted. Raises OSError if the home is away, so that nobody can tell.
+    """Returns True if the job store was moved or deleted. Raises OSError if the home directory is unavailable.
 
-    A home that is not mounted lacks the store too, but also the folder of ids beside its directory. If that is missing,
-    a file of the directory that is still open as `descriptor` shows whether all was deleted.
+    The store is also missing when the home is not mounted, but then the folder of job ids beside `directory` is missing
+    too. In that case `descriptor`, an open file in `directory`, decides: a link count of 0 means that everything was
+    deleted.
     """
     try:
         os.stat(os.path.join(directory, STORE_FILE))

@@ -148,6 +148,7 @@ def write_claim_note(path: bytes, claim_id: str, publishes: str) -> None:
 
 
 def _read_claim_note(descriptor: int) -> dict[str, str]:
+    """Returns {claim id: published name} from a lock file, or {} if the file has no complete line or is unreadable."""
     try:
         text = os.pread(descriptor, _NOTE_BYTES, 0).decode(errors="replace")
     except OSError:

@@ -16,15 +16,16 @@ from ...detached.systemd_tools import command_output, new_scope_prefix
 from ...system import processes
 from ..files import connect_to_queue, peer_pid
 
-_VARIABLE = "SHOAL_QUEUE_SCOPE"
-_USER = "user"
-_REQUEST = f"{_VARIABLE}={_USER}"
+_SCOPE_VARIABLE = "SHOAL_QUEUE_SCOPE"
+_USER_SCOPE = "user"
+_USER_SCOPE_SETTING = f"{_SCOPE_VARIABLE}={_USER_SCOPE}"
 # Outside a login, loginctl needs the user's name.
 _ENABLE_LINGER = "loginctl enable-linger $USER"
 # This directory exists on systems that run systemd (sd_booted(3)).
 _BOOTED = "/run/systemd/system"
-# The values of KillMode with which a stop ends all processes of a service. cron and sshd spare their children.
-_KILLS_ALL = (b"control-group\n", b"mixed\n")
+# The values of systemd's KillMode with which stopping a service kills all its processes. cron and sshd use other
+# values.
+_KILL_ALL_MODES = (b"control-group\n", b"mixed\n")
 
 
 class _SystemdUnit:
@@ -32,36 +33,43 @@ class _SystemdUnit:
 
     def __init__(self, pid: int) -> None:
         cgroups = processes.read_proc_file(pid, "cgroup").decode(errors="replace")
-        # systemd uses cgroup v2, which is listed last, or its own hierarchy of v1. The unused one may be mounted too.
+        # Take the last match: systemd uses either cgroup v2, which is listed last, or its own v1 hierarchy. The
+        # hierarchy that it does not use may be mounted too.
         paths = re.findall(r"(?m)^\d+:(?:name=systemd)?:(/.+)", cgroups)
         path = paths[-1] if paths else ""
         units = [part for part in path.split("/") if part.endswith((".service", ".scope"))]
-        self.is_of_user: bool = len(units) > 1 and units[0].startswith("user@")
+        self.is_user_unit: bool = len(units) > 1 and units[0].startswith("user@")
         """True if the user's own systemd manages the unit."""
-        if self.is_of_user:
+        if self.is_user_unit:
             del units[0]
         self.name: str = units[0] if units else ""
-        """Empty if the process has exited, or is in no unit."""
+        """The unit's name. It is empty if the process has exited, or is in no unit."""
 
     def kills_all_on_stop(self) -> bool:
-        """Returns True for a service whose stop ends all its processes."""
+        """Returns True if the unit is a service, and stopping it kills all its processes."""
         if not self.name.endswith(".service"):
             return False
         systemctl = ["systemctl"]
-        if self.is_of_user:
+        if self.is_user_unit:
             systemctl = [*_user_systemd_prefix(), "systemctl", "--user"]
-        return command_output(*systemctl, "show", "--value", "--property=KillMode", "--", self.name) in _KILLS_ALL
+        return command_output(*systemctl, "show", "--value", "--property=KillMode", "--", self.name) in _KILL_ALL_MODES
 
 
 def check_scope_variable() -> None:
     """Raises UsageError if SHOAL_QUEUE_SCOPE has an unknown value. An empty variable counts as unset."""
-    value = os.environ.get(_VARIABLE, "")
-    if value not in ("", _USER):
-        raise UsageError(f"{_VARIABLE}: expected {_USER!r}, got {value!r}", hint=f"set {_REQUEST}, or unset it")
+    value = os.environ.get(_SCOPE_VARIABLE, "")
+    if value not in ("", _USER_SCOPE):
+        raise UsageError(
+            f"{_SCOPE_VARIABLE}: expected {_USER_SCOPE!r}, got {value!r}",
+            hint=f"set {_USER_SCOPE_SETTING}, or unset it",
+        )
 
 
 def queue_scope_prefix() -> list[str]:
-    """Returns the words to put before the command of a new queue. Raises UsageError."""
+    """Returns the command prefix that starts a new queue in its own systemd scope, or [] for none.
+
+    Raises UsageError.
+    """
     check_scope_variable()
     if words := logout.logout_survival_prefix()[0]:
         return words
@@ -71,11 +79,11 @@ def queue_scope_prefix() -> list[str]:
 
 
 def scope_warnings(node_id: str) -> list[str]:
-    """Returns the reason if the user has asked for a scope, and the queue of this node runs without one."""
+    """Returns a warning with the reason if SHOAL_QUEUE_SCOPE=user is set, but has no effect on this node's queue."""
     if not _is_user_scope_requested():
         return []
     unit = _SystemdUnit(_queue_pid(node_id))
-    if unit.is_of_user and logout.is_linger_enabled() and not unit.kills_all_on_stop():
+    if unit.is_user_unit and logout.is_linger_enabled() and not unit.kills_all_on_stop():
         return []
     if obstacle := _user_scope_obstacle():
         reason = obstacle
@@ -85,38 +93,38 @@ def scope_warnings(node_id: str) -> list[str]:
         reason = f"your job queue already runs in {unit.name}, and stays there until it has no more work"
     else:  # the queue has finished its work meanwhile
         return []
-    return [f"{_REQUEST} has no effect: {reason}"]
+    return [f"{_USER_SCOPE_SETTING} has no effect: {reason}"]
 
 
 def enclosing_service_hints(node_id: str) -> list[str]:
-    """Returns a hint if the queue of this node, and so its jobs on this machine, will stop with a service."""
+    """Returns a hint if this node's queue runs inside a systemd service whose stop would kill its local jobs."""
     pid = _queue_pid(node_id)
     unit = _SystemdUnit(pid)
     if not unit.kills_all_on_stop():
         return []
     danger = f"your jobs on this machine run inside {unit.name}, and are lost when it stops"
-    if unit.is_of_user:
+    if unit.is_user_unit:
         remedy = f"run: {_ENABLE_LINGER}"
     elif _has_private_mounts(pid):
         remedy = "submit your first job over ssh"
-    elif _is_user_scope_requested():  # `scope_warnings` says what is missing
+    elif _is_user_scope_requested():  # no remedy here, because `scope_warnings` explains why the setting has no effect
         return [danger]
     elif logout.is_linger_enabled():
-        remedy = f"set {_REQUEST} in that service"
+        remedy = f"set {_USER_SCOPE_SETTING} in that service"
     else:
-        remedy = f"set {_REQUEST} in that service, and run: {_ENABLE_LINGER}"
+        remedy = f"set {_USER_SCOPE_SETTING} in that service, and run: {_ENABLE_LINGER}"
     return [f"{danger}; to start your next job queue outside it, {remedy}"]
 
 
 def _is_user_scope_requested() -> bool:
-    return os.environ.get(_VARIABLE) == _USER
+    return os.environ.get(_SCOPE_VARIABLE) == _USER_SCOPE
 
 
 def _user_scope_obstacle() -> str:
-    """Returns the reason why this process must not start a queue in a scope, or ""."""
+    """Returns the reason why this process must not start a queue in a systemd user scope, or "" if it may."""
     if not os.path.isdir(_BOOTED):
         return "systemd does not run here"
-    # A scope keeps the mounts. So later jobs would get the service's deleted /tmp, or its read-only disks.
+    # A new scope keeps this process's mounts, so later jobs would inherit a service's deleted /tmp or read-only disks.
     if _has_private_mounts(os.getpid()):
         owner = _SystemdUnit(os.getpid()).name or "this process"
         return f"{owner} has private mounts (such as PrivateTmp), which all your later jobs would inherit"
@@ -126,16 +134,23 @@ def _user_scope_obstacle() -> str:
 
 
 def _has_private_mounts(pid: int) -> bool:
-    """Compares the mount namespace with that of init. Only root may read /proc/1/ns, but a mount's id is unique too."""
+    """Returns True if a process is in a different mount namespace than init.
+
+    Only root may read /proc/1/ns, so this compares the ids of the root mounts, which differ between namespaces.
+    """
     own = _root_mount(pid)
-    if of_init := _root_mount(1):
-        return own[:1] != of_init[:1]
-    # The option hidepid of /proc hides init. systemd makes a service's private mounts slaves of the machine's.
+    if init_mount := _root_mount(1):
+        return own[:1] != init_mount[:1]
+    # Init is hidden by the hidepid option of /proc. Look for a slave mount instead, because systemd makes a service's
+    # private mounts slaves of the machine's mounts.
     return any(field.startswith(b"master:") for field in own)
 
 
 def _root_mount(pid: int) -> list[bytes]:
-    """Returns the fields of `/` in mountinfo, which begin with the mount's id (proc(5)); none for a hidden process."""
+    """Returns the fields of the mountinfo line for `/`, or [] for a hidden process.
+
+    The first is the mount id (proc(5)).
+    """
     for line in processes.read_proc_file(pid, "mountinfo").splitlines():
         fields = line.split()
         if fields[4:5] == [b"/"]:
@@ -144,12 +159,15 @@ def _root_mount(pid: int) -> list[bytes]:
 
 
 def _user_systemd_prefix() -> list[str]:
-    """Returns the words with which a tool finds the user's systemd. A system service lacks this variable."""
+    """Returns a command prefix that sets XDG_RUNTIME_DIR, which tools need in order to find the user's systemd.
+
+    That variable is not set inside a system service.
+    """
     return ["/usr/bin/env", f"XDG_RUNTIME_DIR=/run/user/{os.getuid()}"]
 
 
 def _queue_pid(node_id: str) -> int:
-    """Returns 0 if no queue runs, or if it is outside this container."""
+    """Returns the pid of this node's job queue, or 0 if no queue runs or the queue is outside this container."""
     try:
         with connect_to_queue(state_dirs.node_directory(node_id)) as connection:
             return peer_pid(connection)

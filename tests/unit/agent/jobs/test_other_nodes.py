@@ -101,7 +101,7 @@ def test_the_queue_of_a_node_that_falls_silent_is_given_up(monkeypatch):
     answers = SimpleQueue()
     monkeypatch.setattr(RemoteProcess, "connect", log_in)
     monkeypatch.setattr(RemoteProcess, "kill", lambda _: answers.put(None))
-    monkeypatch.setattr(connections, "_FAR_SECONDS", 0.01)
+    monkeypatch.setattr(connections, "_REMOTE_TIMEOUT_SECONDS", 0.01)
     agent = SimpleNamespace(call=lambda *_: {"node": {"name": "alpha", "node_id": "a"}})
     with pytest.raises(Unreachable, match="lost the connection to alpha"):
         connections.RemoteQueue(agent, "alpha").call(SetTimeLimit(target=JobId(job=1)))
