@@ -56,9 +56,10 @@ if TYPE_CHECKING:
 RequestKey = tuple[str, frozenset[str]]
 """Identifies a request: the job kind (a digest of the jobs' needs), and the ids of the nodes that its tasks avoid."""
 
-# Maximum numbers of job kinds (groups of jobs with equal needs) that request resources at once, and of their requests.
-# Newer kinds wait in the job queue.
-MAX_KINDS, _MAX_REQUESTS = 64, 128
+# Maximum number of job kinds (groups of jobs with equal needs) that request resources at once. Newer kinds wait.
+MAX_KINDS = 64
+# Maximum number of claim requests that one job queue has open at once. Each costs a thread and a connection.
+_MAX_REQUESTS = 128
 # Seconds before a refused request is sent again. Also the minimum interval between updates of a request's task count.
 _RESEND_SECONDS = 2.0
 # Seconds for which granted claims are held until the task's processes adopt them. This covers an ssh login and the
@@ -134,6 +135,18 @@ class _SharedRequest:
         if self.waiter is None or self.waiter.unusable_avoided_nodes is None:
             return self._last_unusable_nodes
         return self.waiter.unusable_avoided_nodes
+
+    def describe_wait(self, job: int) -> str:
+        """Returns what the agent says about the wait, worded for `job`, or "" if the request is not waiting."""
+        if self.waiter is None:
+            return ""
+        if not self.waiter.start_forecast:
+            return self.waiter.waiting_text
+        text = self.waiter.start_forecast if self.asked.job == job else f"behind job {self.asked.job}"
+        # Add the placement rules, because a forecast alone does not explain why the job cannot use free capacity.
+        if rules := among_copies(self.args.get("options", {})):
+            text += f" (with {rules_text(rules)})"
+        return text
 
     def withdraw(self) -> None:
         self._last_unusable_nodes = self.unusable_avoided_nodes
@@ -260,28 +273,37 @@ class ClaimRequests:
         return self._histories.setdefault(job, _JobHistory())
 
     def _desired_requests(self, now: float) -> dict[RequestKey, _DesiredRequest]:
-        """Returns the requests that should be waiting, in the order of their turns. Each names its first job."""
-        rows = self._store.ready_jobs(ungrouped=self._histories)
-        kinds = set(itertools.islice(dict.fromkeys(row["kind"] for row in rows), MAX_KINDS))
-        desired_requests: dict[RequestKey, _DesiredRequest] = {}
-        for row in sorted((row for row in rows if row["kind"] in kinds), key=self._turn_order_key):
-            has_failed = row["id"] in self._histories and self._histories[row["id"]].faults.has_failed
-            job_avoids = frozenset(self._nodes_avoided_by_job(row["id"], now))
-            if not has_failed and (earlier := desired_requests.get((row["kind"], job_avoids))) is not None:
-                earlier.tasks += row["tasks"]  # they all wait behind an earlier job, so none need be read
+        """Returns the claim requests that should exist, in the order in which they should be served.
+
+        Tasks share a request if their jobs are of one kind (have equal needs) and they avoid the same nodes. Each
+        request names the first of its tasks, and counts all of them.
+        """
+        jobs = self._store.ready_jobs(ungrouped=self._histories)
+        oldest_kinds = set(itertools.islice(dict.fromkeys(job["kind"] for job in jobs), MAX_KINDS))
+        admitted_jobs = (job for job in jobs if job["kind"] in oldest_kinds)
+        requests: dict[RequestKey, _DesiredRequest] = {}
+        for job in sorted(admitted_jobs, key=self._turn_order_key):
+            has_failed = job["id"] in self._histories and self._histories[job["id"]].faults.has_failed
+            job_avoids = frozenset(self._nodes_avoided_by_job(job["id"], now))
+            # Without a failure, all tasks of the job can join an earlier job's request, and need not be read from disk.
+            earlier = requests.get((job["kind"], job_avoids))
+            if earlier is not None and not has_failed:
+                earlier.tasks += job["tasks"]
                 continue
-            rest = row["tasks"]
-            for task, task_avoids in self._next_tasks(row["id"]):
-                key = (row["kind"], job_avoids | task_avoids)
-                if key not in desired_requests and len(desired_requests) < _MAX_REQUESTS:
-                    has_started, _ = self._turn_order_key(row)
-                    desired_requests[key] = _DesiredRequest(
-                        row, task, is_new=not has_started, avoids_nodes_for_retry=not task_avoids <= job_avoids
+            remaining_tasks = job["tasks"]
+            for task, task_avoids in self._next_tasks(job["id"]):
+                key = (job["kind"], job_avoids | task_avoids)
+                if key not in requests and len(requests) < _MAX_REQUESTS:
+                    has_started, _ = self._turn_order_key(job)
+                    requests[key] = _DesiredRequest(
+                        job, task, is_new=not has_started, avoids_nodes_for_retry=not task_avoids <= job_avoids
                     )
-                if key in desired_requests:
-                    desired_requests[key].tasks += 1 if task_avoids else max(1, rest)  # a retry stands only for itself
-                rest -= 1
-        return desired_requests
+                if key in requests:
+                    # A retry that avoids nodes counts only itself. Any other task also counts the job's remaining
+                    # tasks.
+                    requests[key].tasks += 1 if task_avoids else max(1, remaining_tasks)
+                remaining_tasks -= 1
+        return requests
 
     def _turn_order_key(self, job: sqlite3.Row) -> tuple[bool, int]:
         """Returns a sort key that puts jobs that have not started a task first, then the least recently served job."""
@@ -312,21 +334,28 @@ class ClaimRequests:
         return self._histories[job].faults.avoided_nodes(now, busy)
 
     def _put_new_jobs_first(self, desired_requests: Mapping[RequestKey, _DesiredRequest], now: float) -> None:
-        """Sets the ages so that the nodes serve the requests in turn. No request becomes older than the oldest."""
+        """Adjusts the requests' ages so that new jobs, which have not started a task, are served before started jobs.
+
+        The nodes serve the oldest request first. Ages only move between this queue's requests, or go back to a job's
+        submission.
+        """
         new = [(self._requests[key], desired) for key, desired in desired_requests.items() if desired.is_new]
         if not new or len(desired_requests) == 1:
             return
-        # A request that now names a new job is at least as old as that job.
+        # Make each request for a new job at least as old as that job.
         for request, desired in new:
-            # A second of tolerance, because the two clocks are not read at the same instant.
-            if (submitted := self._monotonic_submit_time(desired.job, now)) < request.since - 1:
-                request.since = submitted
-        # A started job that would come before any new job gives its age to the first new job, and goes last.
-        youngest = max(request.since for request, _ in new)
-        first, _ = new[0]
+            submitted_at = self._monotonic_submit_time(desired.job, now)
+            # Allow a second of tolerance, because the wall clock and the monotonic clock are not read at the same
+            # instant.
+            if submitted_at < request.since - 1:
+                request.since = submitted_at
+        # If a started job's request is older than some new job's, give its age to the first new job, and put it last.
+        youngest_new_since = max(request.since for request, _ in new)
+        first_new, _ = new[0]
         for key, desired in desired_requests.items():
-            if not desired.is_new and (request := self._requests[key]).since < youngest:
-                first.since = min(first.since, request.since)
+            request = self._requests[key]
+            if not desired.is_new and request.since < youngest_new_since:
+                first_new.since = min(first_new.since, request.since)
                 request.since = now
 
     def _send_request_if_due(self, request: _SharedRequest, desired: _DesiredRequest, now: float) -> None:
@@ -349,7 +378,7 @@ class ClaimRequests:
             self._send_request(request, wanted, job, now)
 
     def _send_request(self, request: _SharedRequest, wanted: _RequestContent, job: sqlite3.Row, now: float) -> None:
-        """Withdraws the request, and asks anew with the age that it has."""
+        """Withdraws the request from the agent, and sends it again with the `wanted` content and the same age."""
         request.withdraw()
         try:
             batch = self._store.load_batch(wanted.job)
@@ -359,18 +388,22 @@ class ClaimRequests:
         request.start_lock = batch.tie
         if self._cancel_if_start_lock_released(request, wanted.job):
             return
+
         # The claim's id ends with the queue's id, because a job's number does not identify its queue.
-        args = reserve_arguments(
-            batch.spec, new_secret()[:8] + self._store.queue_id, [*wanted.avoid], is_submitted=True
-        )
-        shown = JobId(job=wanted.job, task=wanted.task if job["is_array"] else None)
-        args |= wait_arguments(math.inf, now - request.since if now > request.since + _MIN_AGE_SECONDS else 0.0)
-        args |= {"job": str(shown), "tasks": wanted.tasks, "adopt_s": _ADOPT_SECONDS}
+        claim_id = new_secret()[:8] + self._store.queue_id
+        args = reserve_arguments(batch.spec, claim_id, [*wanted.avoid], is_submitted=True)
+        shown_id = JobId(job=wanted.job, task=wanted.task if job["is_array"] else None)
+        age_s = now - request.since if now > request.since + _MIN_AGE_SECONDS else 0.0
+        args |= wait_arguments(math.inf, age_s)
+        args |= {"job": str(shown_id), "tasks": wanted.tasks, "adopt_s": _ADOPT_SECONDS}
         if job["name"] and not wanted.heeds_peaks:
             args |= IGNORE_PEAK_MEMORY
+
+        # If a supervisor submitted the job, tell it the claim's id through its lock file before the claim can exist.
         has_one_claim = not job["is_array"] and args.get("copies", 1) == 1
         if batch.tie and has_one_claim:
             write_claim_note(batch.tie, args["claim_id"], batch.spec.terms.publish)
+
         request.waiter = self._request_claims(args)
         request.asked = wanted
         request.args = args
@@ -390,15 +423,15 @@ class ClaimRequests:
 
     def _prune_histories(self, now: float) -> None:
         """Drops the fault records of job kinds that are no longer in use, and the histories of finished jobs."""
-        in_use = {request.kind for request in self._requests.values()} | {each.key[0] for each in self._grants.values()}
-        for name in self._kind_faults.keys() - in_use:
-            if not self._kind_faults[name].backoff.active_faults(now):
-                del self._kind_faults[name]
+        requested_kinds = {request.kind for request in self._requests.values()}
+        granted_kinds = {grant.key[0] for grant in self._grants.values()}
+        for kind in self._kind_faults.keys() - requested_kinds - granted_kinds:
+            if not self._kind_faults[kind].backoff.active_faults(now):
+                del self._kind_faults[kind]
         if now >= self._prune_at and self._histories:
             self._prune_at = now + _PRUNE_SECONDS
-            self._histories = {
-                job: self._histories[job] for job in self._store.unfinished_job_ids() if job in self._histories
-            }
+            unfinished = self._store.unfinished_job_ids()
+            self._histories = {job: self._histories[job] for job in unfinished if job in self._histories}
 
     def tick(self) -> None:
         """Lets a retry return to the nodes on which it failed, if all other suitable nodes are down or cordoned."""
@@ -487,25 +520,28 @@ class ClaimRequests:
             self.disk_problem = error.message
 
     def accept_grant(self, waiter: ClaimWaiter) -> PendingGrant | None:
-        """Returns None if the request was withdrawn meanwhile.
+        """Records that the agent has granted a request. Returns None if the request was withdrawn meanwhile.
 
-        Any other grant ends with `mark_grant_used` or `release_unused_grant`.
+        The caller must finish a returned grant with `mark_grant_used` or `release_unused_grant`.
         """
-        if (request := self._request_of_waiter(waiter)) is None or self._cancel_if_start_lock_released(
-            request, request.asked.job
-        ):
+        request = self._request_of_waiter(waiter)
+        if request is None or self._cancel_if_start_lock_released(request, request.asked.job):
             return None
         now = self._monotonic_clock()
-        is_array = "_" in request.args["job"]  # as in 7_0
+
+        # The job has now had its turn, so it goes behind the other jobs.
+        is_array = "_" in request.args["job"]  # the id of an array's task looks like 7_0
         history = self._job_history(request.asked.job) if is_array else self._histories.get(request.asked.job)
-        last_turn = 0
+        previous_turn = 0
         if history is not None:
             history.faults.unrestricted_retries.discard(request.asked.task)
-            last_turn = history.turn
+            previous_turn = history.turn
             history.turn = next(self._turns)
-        grant = PendingGrant(request, waiter, last_turn)
+
+        grant = PendingGrant(request, waiter, previous_turn)
         self._grants[request.args["claim_id"]] = grant
-        request.waiter = None  # the grant has it now, and it stays open to hold the claims
+        # Reset the request for its next task. The waiter now belongs to the grant, and stays open to hold the claims.
+        request.waiter = None
         request.refusal = ""
         request.since = now
         self._kind_faults[request.kind].record_grant(now)
@@ -533,15 +569,17 @@ class ClaimRequests:
                 request.paused_until = self._monotonic_clock() + 5 * _RESEND_SECONDS
 
     def record_start_failure(self, attempt: TaskAttempt, rank: int, end: CopyEnded) -> None:
-        """Leaves a node out. Files that are missing for a job that was just submitted are most likely a mistake."""
+        """Makes later requests avoid the node on which `rank` of an attempt could not start."""
         job = self._store.job_row(JobId(job=attempt.job))
-        if end.is_foreign:  # only this job avoids the node, because other jobs of the kind run other programs
+        # A wrong CPU architecture affects only this job, because jobs with the same needs may run other programs.
+        if end.is_foreign:
             self._job_history(attempt.job).faults.wrong_arch_nodes[attempt.node_ids[rank]] = end.error_message
             return
-        may_come_back = (
+        # Do not wait for the missing files of a job that was just submitted and never ran: they are likely a mistake.
+        files_may_return = (
             self._store.has_run(attempt.job) or self._wall_clock() > job["submitted_at"] + _MISSING_FILES_SECONDS
         )
-        files_timeout_s = _MISSING_FILES_SECONDS if may_come_back else 0.0
+        files_timeout_s = _MISSING_FILES_SECONDS if files_may_return else 0.0
         kind = self._kind_faults.setdefault(job["kind"], JobKindFaults())
         kind.record_start_failure(attempt, rank, end, self._monotonic_clock(), files_timeout_s)
 
@@ -560,31 +598,29 @@ class ClaimRequests:
             self._histories[attempt.job].faults.record_attempt_end(attempt, self._monotonic_clock())
 
     def waiting_reason(self, job: sqlite3.Row) -> str:
-        """Says what the next task of a job waits for."""
-        if needed := self._store.unmet_dependencies(job["id"]):
-            return f"waiting for job {', '.join(map(str, needed))}"
+        """Returns a text for the user that explains why the next task of a job has not started."""
+        # First check the reasons for which the job is not requesting resources at all.
+        if dependencies := self._store.unmet_dependencies(job["id"]):
+            return f"waiting for job {', '.join(map(str, dependencies))}"
         if self._store.jobs_with_remote_dependencies(job["id"]):
             return self.remote_dependency_reasons.get(job["id"], "waiting for a job of another node")
         now = self._monotonic_clock()
-        failing = self._nodes_avoided_by_job(job["id"], now)
+        avoided = self._nodes_avoided_by_job(job["id"], now)
         if 0 < job["max_running"] <= job["starting"] + job["running"]:
-            return "; ".join((f"at most {job['max_running']} of its tasks may run at a time", *failing.values()))
-        if (kind := self._kind_faults.get(job["kind"])) is None:
+            return "; ".join((f"at most {job['max_running']} of its tasks may run at a time", *avoided.values()))
+        kind = self._kind_faults.get(job["kind"])
+        if kind is None:
             return f"waiting behind {MAX_KINDS} other kinds of your jobs"
-        faults = [*failing.values(), *(each.reason for each in kind.backoff.active_faults(now).values())]
-        request = self._request_for_job(job, frozenset(failing))
+
+        # List up to two node faults. Skip the connection errors of nodes that the job could not use anyway.
+        faults = [*avoided.values(), *(fault.reason for fault in kind.backoff.active_faults(now).values())]
+        request = self._request_for_job(job, frozenset(avoided))
         unusable_nodes = frozenset[str]() if request is None else request.unusable_avoided_nodes
-        faults += (problem for node_id, problem in self._links.link_errors().items() if node_id not in unusable_nodes)
+        faults += (error for node_id, error in self._links.link_errors().items() if node_id not in unusable_nodes)
         if len(faults) > 2:
             faults[2:] = [f"and {len(faults) - 2} more nodes are left out"]
-        text = request.waiter.waiting_text if request and request.waiter else ""
-        if request and request.waiter and request.waiter.start_forecast:
-            text = (
-                request.waiter.start_forecast if request.asked.job == job["id"] else f"behind job {request.asked.job}"
-            )
-            # Unlike the agent's full text, a prospect does not say why free capacity is of no use to the job.
-            if rules := among_copies(request.args.get("options", {})):
-                text += f" (with {rules_text(rules)})"
+
+        text = request.describe_wait(job["id"]) if request else ""
         if not (text or faults):
             text = (request and request.refusal) or "waiting for its turn"
         return "; ".join(filter(None, (self.disk_problem, text, *faults)))

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from ..attempt import TaskAttempt
 
 
-def build_prepare_messages(  # noqa: PLR0913 - the parts of an order
+def build_prepare_messages(  # noqa: PLR0913 - each argument supplies a part of the messages
     batch: BatchJob,
     task: sqlite3.Row,
     attempt: TaskAttempt,
@@ -27,40 +27,52 @@ def build_prepare_messages(  # noqa: PLR0913 - the parts of an order
     *,
     login_variables: Variables | None,
 ) -> list[PrepareCopy]:
-    """Returns the orders by rank. `answer`: that of `reserve`. Raises BadFrame if no link could carry them.
+    """Returns a message for each rank of an attempt, which tells the rank's node what to run and where to log.
 
-    `login_variables`: as for `Dispatcher`.
+    `answer` is the agent's answer to `reserve`. `login_variables`, if given, replace the submitter's login variables on
+    the queue's own node. Raises BadFrame if a message cannot be encoded, for example because it is too large.
     """
-    claims, number = answer["claims"], task["attempt"] + 1
-    spec, named = batch.task_spec(attempt.job, attempt.task, task["line"], number)
-    shown = JobId(job=attempt.job, task=attempt.task if batch.is_array else None)
-    local = spec.variables if login_variables is None else replace_login_variables(spec.variables, login_variables)
-    orders: list[PrepareCopy] = []
+    claims = answer["claims"]
+    attempt_number = task["attempt"] + 1
+    spec, task_variables = batch.task_spec(attempt.job, attempt.task, task["line"], attempt_number)
+    shown_id = JobId(job=attempt.job, task=attempt.task if batch.is_array else None)
+    local_variables = spec.variables
+    if login_variables is not None:
+        local_variables = replace_login_variables(spec.variables, login_variables)
+
+    messages: list[PrepareCopy] = []
     for rank, claim in enumerate(claims):
-        launch, is_local = spec.build_launch(claims, rank, handover), claim["node_id"] == claim["holder"]
-        fields = {"job": attempt.job, "task": attempt.task, "rank": rank, "attempt": number}
-        fields |= {"name": spec.name or "job", "node": claim["name"]}
+        launch = spec.build_launch(claims, rank, handover)
+        assigned_variables = {**launch.assigned, **task_variables, **encode_variables(job_variables(answer))}
+        is_local = claim["node_id"] == claim["holder"]
+
+        # Collect the placeholders for the log's path, and the lines with which the log begins.
+        placeholders = {"job": attempt.job, "task": attempt.task, "rank": rank, "attempt": attempt_number}
+        placeholders |= {"name": spec.name or "job", "node": claim["name"]}
+        rank_suffix = f".{rank}" if len(claims) > 1 else ""
+        default_log = f"{shown_id}{rank_suffix}.log".encode()
         notes = job_notes(answer, spec.request)
-        if number > 1:
-            notes = [f"attempt {number} on {claim['name']}", *notes]
-        default = f"{shown}{f'.{rank}' if len(claims) > 1 else ''}.log".encode()
-        order = PrepareCopy(
+        if attempt_number > 1:
+            notes = [f"attempt {attempt_number} on {claim['name']}", *notes]
+
+        message = PrepareCopy(
             key=attempt.copy_key(rank),
-            launch=launch.replace(assigned={**launch.assigned, **named, **encode_variables(job_variables(answer))}),
+            launch=launch.replace(assigned=assigned_variables),
             terms=with_cpu_fallback_label(spec.terms, answer.get("need") or {}),
-            variables=local if is_local else without_login_variables(spec.variables),
+            variables=local_variables if is_local else without_login_variables(spec.variables),
             is_local=is_local,
-            log=batch.log_path(batch.log, fields) if batch.log else default,
-            error_log=batch.error_log and batch.log_path(batch.error_log, fields),
+            log=batch.log_path(batch.log, placeholders) if batch.log else default_log,
+            error_log=batch.error_log and batch.log_path(batch.error_log, placeholders),
             heading="".join(f"shoal: {note}\n" for note in notes),
             script=batch.script,
             script_at=batch.script_at,
             features=spec.required_features,
             agent_release=claim["launch"].get("version", ""),
         )
-        encode(order.to_map(), REPLY_BYTES)  # in the link's own thread, this error would silence the node for all jobs
-        orders.append(order)
-    return orders
+        # Check the encoding now. In the thread that sends to the node, an error would cut the node off for all jobs.
+        encode(message.to_map(), REPLY_BYTES)
+        messages.append(message)
+    return messages
 
 
 def with_cpu_fallback_label(terms: JobTerms, need: Mapping[str, Any]) -> JobTerms:

@@ -50,9 +50,10 @@ _REMOTE_TIMEOUT_SECONDS = 60.0
 _MAX_CRASHES = 5
 # Maximum number of new queue processes that may die at startup. A single death may be a kill, not a fault of the queue.
 _MAX_FAILED_LAUNCHES = 3
-# A `submit` replaces a queue process that has tighter resource limits than its own, at most this many times. Other
-# clients wait this many seconds before they reconnect, so that the `submit` is the one to start the next queue.
-_MAX_REPLACEMENTS, _REPLACEMENT_WAIT_SECONDS = 2, 0.5
+# Maximum number of times that one `submit` may replace a queue process that has tighter resource limits than its own.
+_MAX_REPLACEMENTS = 2
+# Seconds for which other clients wait after a queue exits, so that a `submit` that replaces it starts the next queue.
+_REPLACEMENT_WAIT_SECONDS = 0.5
 
 
 class QueueClient(ABC):
@@ -79,11 +80,14 @@ class QueueClient(ABC):
     def send_raw_request(self, request: Mapping[str, Any]) -> QueueAnswer: ...
 
     def list_tasks(self, target: JobId | None) -> Iterator[dict[str, Any]]:
-        """Yields the tasks of an id, or all, with their paths and lines as text."""
+        """Yields the tasks of `target`, or all tasks if it is None.
+
+        Paths and commands are decoded from bytes to text.
+        """
         request = ListTasks(target=target)
         while True:
             page = self.call(request)
-            definitions = {job: _decode_definition(each) for job, each in page.get("definitions", {}).items()}
+            definitions = {job: _decode_definition(raw) for job, raw in page.get("definitions", {}).items()}
             for task in page["tasks"]:
                 yield _DEFINITION_DEFAULTS | definitions.get(str(task["job"]), {}) | self._decode_task(task)
             if page["next"] is None:
@@ -91,13 +95,15 @@ class QueueClient(ABC):
             request = request.replace(after=page["next"])
 
     def read_log(self, log: Mapping[str, str], offset: int = 0) -> Iterator[bytes]:
-        """Yields the rest of one of a task's `logs`. If its node is away, a shared file system may have it."""
+        """Yields the content of a log from `offset` on, in chunks. `log` is an entry of a task's `logs`."""
         request = FetchLog(node_id=log["node_id"], node=log["node"], path=os.fsencode(log["path"]), offset=offset)
         while True:
             try:
                 part = self.call(request)
             except Unreachable as error:
-                if (part := read_log_part(ReadLog(path=request.path, offset=request.offset)).to_map())["problem"]:
+                # The log's node is unreachable, but the file may be on a shared file system. Try to read it locally.
+                part = read_log_part(ReadLog(path=request.path, offset=request.offset)).to_map()
+                if part["problem"]:
                     raise
                 raise_if_interrupted(error)
             if part["problem"]:
@@ -131,7 +137,8 @@ class LocalQueue(QueueClient):
     def __init__(self, agent_socket: str, node_id: str, key: str = "") -> None:
         self.agent_socket: str = os.path.abspath(agent_socket)
         self.node_id: str = node_id
-        self._key, self._directory = key, state_dirs.node_directory(key or node_id)
+        self._key = key
+        self._directory = state_dirs.node_directory(key or node_id)
         self._has_tried_to_replace = False
 
     @property
@@ -142,21 +149,22 @@ class LocalQueue(QueueClient):
         return list(damaged_store_warnings(self._directory))
 
     def send_raw_request(self, request: Mapping[str, Any]) -> QueueAnswer:
-        """Sends a request, and then replaces a queue of an older release. A request that it did not know is resent."""
+        """Sends a request. If the answer comes from a queue process of an older release, may replace that process."""
         answer, pid = self._send_with_retries(request)
-        if not (pid and self._may_start_process and is_older(answer.release, __version__)):
+        is_outdated = pid and self._may_start_process and is_older(answer.release, __version__)
+        if not is_outdated:
             return answer
         from ..process.compat_replacement import should_replace_older_queue
 
-        if answer.error is not None and answer.error["kind"] == UnknownCall.kind:
-            if should_replace_older_queue(pid, is_needed=True):
+        if answer.error is not None:
+            # If the old queue does not know the request, replace the queue and send the request again.
+            if answer.error["kind"] == UnknownCall.kind and should_replace_older_queue(pid, is_needed=True):
                 launch_queue(self._directory, self.agent_socket, replaced_pid=pid)
-                return self._send_with_retries(request)[0]
-        elif (
-            answer.error is None and not self._has_tried_to_replace and should_replace_older_queue(pid, is_needed=False)
-        ):
+                answer, _ = self._send_with_retries(request)
+        elif not self._has_tried_to_replace and should_replace_older_queue(pid, is_needed=False):
             self._has_tried_to_replace = True
-            with contextlib.suppress(ShoalError, OSError):  # the answer stands, and may be the id of a new job
+            # Ignore a failed replacement: the caller must still get the answer, which may hold the id of a new job.
+            with contextlib.suppress(ShoalError, OSError):
                 launch_queue(self._directory, self.agent_socket, replaced_pid=pid)
         return answer
 
@@ -166,50 +174,61 @@ class LocalQueue(QueueClient):
         return not self._key or (self.exists and self._key.startswith(self.node_id + TAKEOVER_SEPARATOR))
 
     def _send_with_retries(self, request: Mapping[str, Any]) -> tuple[QueueAnswer, int]:
-        """Returns the answer, and the pid of the queue that gave it."""
-        directory = b"/"
+        """Sends a request, and resends it if the queue exits before answering.
+
+        Returns the answer and the queue's pid.
+        """
+        working_directory = b"/"
         with contextlib.suppress(OSError):
-            directory = os.getcwdb()
-        call = QueueCall(request=request, caller=SshEnvironment(variables=dict(os.environb), directory=directory))
-        for tried in range(_MAX_CRASHES):
+            working_directory = os.getcwdb()
+        ssh_environment = SshEnvironment(variables=dict(os.environb), directory=working_directory)
+        call = QueueCall(request=request, caller=ssh_environment)
+        for retries in range(_MAX_CRASHES):
+            # A submission carries our process limits. A queue with tighter limits then exits, so that we can start a
+            # new queue. Other requests wait before a retry, to let the submitter start that queue.
             if is_submission(request):
-                call = call.replace(inheritance=read_process_limits() if tried < _MAX_REPLACEMENTS else None)
-            elif tried:
+                call = call.replace(inheritance=read_process_limits() if retries < _MAX_REPLACEMENTS else None)
+            elif retries:
                 time.sleep(_REPLACEMENT_WAIT_SECONDS)
             with self._connect_or_start() as connection:
                 pid = peer_pid(connection)
                 events.send_message(connection.fileno(), call)
                 connection.settimeout(_LOCAL_TIMEOUT_SECONDS + request.get("seconds", 0))
                 try:
-                    connection.recv(1, socket.MSG_PEEK)
+                    connection.recv(1, socket.MSG_PEEK)  # wait for the answer's first byte, without consuming it
                 except TimeoutError as error:
                     if is_from_signal_handler(error, connection):
                         raise InterruptedRead("a signal has ended the wait for your queue") from error
                     raise Unreachable("your queue does not answer", hint=f"see {self._directory}/{LOG_FILE}") from None
                 except OSError:
                     continue
-                if isinstance(answer := next(events.read_messages(connection.fileno()), None), QueueAnswer):
+                answer = next(events.read_messages(connection.fileno()), None)
+                if isinstance(answer, QueueAnswer):
                     return answer, pid
         raise Unreachable("your queue ends before it answers", hint=f"see {self._directory}/{LOG_FILE}")
 
     def _connect_or_start(self) -> socket.socket:
-        deadline, failed_launches = time.monotonic() + _CONNECT_TIMEOUT_SECONDS, 0
+        """Connects to the queue's socket. If no queue listens and this node owns the queue, launches it first."""
+        deadline = time.monotonic() + _CONNECT_TIMEOUT_SECONDS
+        failed_launches = 0
         while True:
             try:
                 return connect_to_queue(self._directory)
             except OSError as error:
                 if time.monotonic() > deadline:
-                    what = f"cannot reach your queue in {self._directory}: {error}"
-                    raise Unreachable(what, hint=f"see {self._directory}/{LOG_FILE}") from None
-            if not self._key:
+                    message = f"cannot reach your queue in {self._directory}: {error}"
+                    raise Unreachable(message, hint=f"see {self._directory}/{LOG_FILE}") from None
+            is_nodes_own_queue = not self._key
+            if is_nodes_own_queue:
                 state_dirs.make_private_directory(self._directory)
             elif not self._may_start_process:
                 raise Unreachable(f"the queue of {self._directory} does not run")
             try:
                 if not launch_queue(self._directory, self.agent_socket):
-                    time.sleep(_CONNECT_RETRY_SECONDS)
+                    time.sleep(_CONNECT_RETRY_SECONDS)  # another process holds the queue's lock
             except QueueDiedAtStart:
-                if (failed_launches := failed_launches + 1) == _MAX_FAILED_LAUNCHES:
+                failed_launches += 1
+                if failed_launches == _MAX_FAILED_LAUNCHES:
                     raise
 
 
@@ -224,7 +243,9 @@ class RemoteQueue(QueueClient):
         from ..remote_process import RemoteProcess
 
         row = agent.call("show", {"node": node})["node"]
-        self._node, self._key, self._bridge = row["name"], key, RemoteProcess(node)
+        self._node = row["name"]
+        self._key = key
+        self._bridge = RemoteProcess(node)
         self.job_id_suffix: str = f"@{row['name'] if node == row['node_id'] else node}"
         with self._disconnect_after(LOGIN_TIMEOUT_SECONDS):
             self._bridge.connect(

@@ -34,9 +34,10 @@ _MIN_POLL_SECONDS = 1.0
 # Maximum shares of one core and of the wall time that polling may use. Each poll may copy a large store, and polling
 # can go on for days.
 _CPU_SHARE, _TIME_SHARE = 0.01, 0.1
-# Seconds until another node's queue is sent the next wake-up request. The first applies after an answer or a denied ssh
-# login, the second after any other failure.
-_WAKE_SECONDS, _WAKE_RETRY_SECONDS = 600.0, 15.0
+# Seconds between the requests that make sure that another node's queue runs. Also applies after a denied ssh login.
+_WAKE_SECONDS = 600.0
+# Seconds until a failed request to start another node's queue is retried, unless the ssh login was denied.
+_WAKE_RETRY_SECONDS = 15.0
 _AGENT_TIMEOUT_SECONDS = 10.0
 
 
@@ -59,64 +60,74 @@ class RemoteDependencyPoller:
     """
 
     def __init__(self, directory: str, agent_socket: str, caller: Callable[[], SshEnvironment]) -> None:
-        self._directory, self._agent_socket, self._get_ssh_environment = directory, agent_socket, caller
+        self._directory = directory
+        self._agent_socket = agent_socket
+        self._get_ssh_environment = caller
         self._dependencies: dict[int, list[RemoteDependency]] = {}
-        self._is_polling, self._next_poll_at = False, -math.inf
+        self._is_polling = False
+        self._next_poll_at = -math.inf
         self._next_wake_at: dict[str, float] = {}
 
     def tick(self, store: JobStore, inbox: EventQueue) -> None:
-        """Begins a look if one is due, in a thread. It posts `DependencyResults`."""
+        """Starts a poll in a background thread if one is due. The thread posts `DependencyResults` to `inbox`."""
         if self._is_polling or time.monotonic() < self._next_poll_at:
             return
-        needs = self._dependencies = {
-            job: self._dependencies.get(job)
-            or [*map(RemoteDependency.from_map, store.load_batch_or_blank(job).needs_elsewhere)]
+        # Load each job's dependencies from the store only once, and keep them while the job waits.
+        dependencies = {
+            job: self._dependencies.get(job) or _load_remote_dependencies(store, job)
             for job in store.jobs_with_remote_dependencies()
         }
+        self._dependencies = dependencies
 
-        def work() -> None:
-            began = time.monotonic()
+        def poll() -> None:
+            started_at = time.monotonic()
             try:
-                inbox.post(self, self.check_dependencies(needs))
+                inbox.post(self, self.check_dependencies(dependencies))
             finally:
-                pause = max(
-                    _MIN_POLL_SECONDS, time.thread_time() / _CPU_SHARE, (time.monotonic() - began) / _TIME_SHARE
-                )
-                self._next_poll_at = began + pause
+                # Space the polls so that they stay within their shares of CPU time and wall time.
+                cpu_s = time.thread_time()
+                elapsed_s = time.monotonic() - started_at
+                self._next_poll_at = started_at + max(_MIN_POLL_SECONDS, cpu_s / _CPU_SHARE, elapsed_s / _TIME_SHARE)
                 self._is_polling = False
 
-        if needs:
+        if dependencies:
             self._is_polling = True
             try:
-                start_daemon_thread(work)
+                start_daemon_thread(poll)
             except ShoalError:
                 self._is_polling = False
 
-    def check_dependencies(self, needs: Mapping[int, Sequence[RemoteDependency]]) -> DependencyResults:
-        """Checks the dependencies of each job. A job keeps waiting if the other queue's store cannot be read."""
+    def check_dependencies(self, dependencies: Mapping[int, Sequence[RemoteDependency]]) -> DependencyResults:
+        """Checks each job's dependencies against the stores of the other queues.
+
+        A job keeps waiting if the other queue's store cannot be read.
+        """
         met: list[int] = []
         failed: dict[int, str] = {}
         reasons: dict[int, str] = {}
-        by_queue = {need.queue_id: need for each in needs.values() for need in each}
+        # One dependency for each queue is enough to find that queue, so each queue is looked up only once.
+        by_queue = {dependency.queue_id: dependency for of_job in dependencies.values() for dependency in of_job}
         with contextlib.ExitStack() as stack:
-            found = {queue_id: self._find_queue(need, stack) for queue_id, need in by_queue.items()}
-            for job, own_needs in needs.items():
-                open_ids: list[str] = []
+            queues = {queue_id: self._find_queue(dependency, stack) for queue_id, dependency in by_queue.items()}
+            for job, job_dependencies in dependencies.items():
+                pending_ids: list[str] = []
                 problems: list[str] = []
-                for need in own_needs:
-                    queue, problem = found[need.queue_id]
-                    try:
-                        is_met = None if queue is None else is_dependency_met(queue.snapshot.store, need)
-                    except ShoalError as error:
-                        is_met, problem = None, error.message
+                for dependency in job_dependencies:
+                    queue, problem = queues[dependency.queue_id]
+                    is_met = None  # None means that the outcome is not known yet
+                    if queue is not None:
+                        try:
+                            is_met = is_dependency_met(queue.snapshot.store, dependency)
+                        except ShoalError as error:
+                            problem = error.message
                     if is_met is None:
-                        open_ids.append(str(need.target))
+                        pending_ids.append(str(dependency.target))
                         problems.append(problem)
                     elif not is_met:
-                        failed.setdefault(job, str(need.target))
-                if open_ids:
-                    waits = f"waiting for job {', '.join(open_ids)}"
-                    reasons[job] = "; ".join((waits, *filter(None, dict.fromkeys(problems))))
+                        failed.setdefault(job, str(dependency.target))
+                if pending_ids:
+                    distinct_problems = filter(None, dict.fromkeys(problems))
+                    reasons[job] = "; ".join((f"waiting for job {', '.join(pending_ids)}", *distinct_problems))
                 elif job not in failed:
                     met.append(job)
         return DependencyResults(met=met, failed=failed, reasons=reasons)
@@ -142,21 +153,24 @@ class RemoteDependencyPoller:
         return None, problem
 
     def _ensure_queue_runs(self, queue: SharedHomeQueue) -> str:
-        """Sends a request that starts the queue if necessary. Returns the reason if its node is down, or else ""."""
+        """Sends another node's queue a request from time to time, which starts the queue if it is not running.
+
+        Returns an explanation if the queue's node is down, or else "".
+        """
         store = queue.store
         with contextlib.suppress(ShoalError), JobClient(self._agent_socket, _AGENT_TIMEOUT_SECONDS) as agent:
-            if not is_alive_or_suspect(host := find_node_row(agent, store.host_id)):
+            host = find_node_row(agent, store.host_id)
+            if not is_alive_or_suspect(host):
                 self._next_wake_at.pop(store.key, None)
-                down = host_down_error(agent, store, queue.name, host)
-                return f"{down.message}; {down.hint}"
-            if time.monotonic() >= self._next_wake_at.get(store.key, -math.inf) and queue.has_unfinished_jobs():
-                waking_client = SharedHomeQueue(
-                    self._agent_socket, agent.hello()["node_id"], store, queue.name, self._get_ssh_environment()
-                )
+                error = host_down_error(agent, store, queue.name, host)
+                return f"{error.message}; {error.hint}"
+            is_wake_due = time.monotonic() >= self._next_wake_at.get(store.key, -math.inf)
+            if is_wake_due and queue.has_unfinished_jobs():
+                own_id = agent.hello()["node_id"]
+                client = SharedHomeQueue(self._agent_socket, own_id, store, queue.name, self._get_ssh_environment())
                 self._next_wake_at[store.key] = time.monotonic() + _WAKE_SECONDS
-                start_daemon_thread(
-                    lambda: self._wake_queue(waking_client)
-                )  # a login that hangs must not delay the next look
+                # Use a separate thread, so that a hanging ssh login does not delay the next poll.
+                start_daemon_thread(lambda: self._wake_queue(client))
         return ""
 
     def _wake_queue(self, queue: SharedHomeQueue) -> None:
@@ -167,12 +181,16 @@ class RemoteDependencyPoller:
             self._next_wake_at[queue.store.key] = time.monotonic() + _WAKE_RETRY_SECONDS
 
 
-def is_dependency_met(store: JobStore, need: RemoteDependency) -> bool | None:
+def _load_remote_dependencies(store: JobStore, job: int) -> list[RemoteDependency]:
+    return [RemoteDependency.from_map(fields) for fields in store.load_batch_or_blank(job).needs_elsewhere]
+
+
+def is_dependency_met(store: JobStore, dependency: RemoteDependency) -> bool | None:
     """Returns whether a dependency is met, or None while its job is unfinished. Raises ShoalError on a read error."""
     try:
-        if not store.is_finished(need.target):
+        if not store.is_finished(dependency.target):
             return None
-        counts = store.task_counts(need.target)
+        counts = store.task_counts(dependency.target)
     except NoMatch:  # the job ended so long ago that it was removed, so its outcome is unknown
-        return not need.must_succeed
-    return not need.must_succeed or counts[DONE] == sum(counts.values())
+        return not dependency.must_succeed
+    return not dependency.must_succeed or counts[DONE] == sum(counts.values())

@@ -62,7 +62,9 @@ class SharedHomeQueue(QueueClient):
     def __init__(
         self, agent_socket: str, own_id: str, store: StoreLocation, name: str, caller: SshEnvironment | None = None
     ) -> None:
-        self._agent_socket, self._own_id, self._ssh_environment = agent_socket, own_id, caller
+        self._agent_socket = agent_socket
+        self._own_id = own_id
+        self._ssh_environment = caller
         self.store: StoreLocation = store
         self.name: str = name
         self.job_id_suffix: str = f"@{name}"
@@ -100,7 +102,8 @@ class SharedHomeQueue(QueueClient):
         """Returns a copy that answers listings from the store, without an ssh login."""
         twin = copy.copy(self)
         _track_open_store(twin)
-        twin.problem, twin._failed_at = Unreachable(problem), math.inf  # noqa: SLF001
+        twin.problem = Unreachable(problem)
+        twin._failed_at = math.inf  # noqa: SLF001
         return twin
 
     @property
@@ -112,25 +115,32 @@ class SharedHomeQueue(QueueClient):
         return not self.has_unfinished_jobs() and self.snapshot.store.last_end_time() < time.time() - RETENTION_SECONDS
 
     def send_raw_request(self, request: Mapping[str, Any]) -> QueueAnswer:
-        is_recent = time.monotonic() < self._failed_at + _RETRY_SECONDS
-        if self.problem is not None and is_recent:
-            if (answer := self._answer_from_snapshot(request, self.problem.message)) is not None:
+        """Sends a request to the queue's process. If that fails, answers a read-only request from the store on disk."""
+        # Shortly after a failure, do not try to connect again just for a listing or a log.
+        has_failed_recently = time.monotonic() < self._failed_at + _RETRY_SECONDS
+        if self.problem is not None and has_failed_recently:
+            answer = self._answer_from_snapshot(request, self.problem.message)
+            if answer is not None:
                 return answer
             if isinstance(message_from_map(request), FetchLog):
                 raise self.problem
         try:
             self._connection = self._connection or self._connect_to_process()
             answer = self._connection.send_raw_request(request)
-        except (InterruptedRead, KeyboardInterrupt):  # in the middle of an answer, and no fault of the queue
+        except (InterruptedRead, KeyboardInterrupt):
+            # An interrupt is not the queue's fault. But drop the connection, which may be in the middle of an answer.
             self._connection = None
             raise
         except ShoalError as error:
             hint = error.hint if isinstance(error, Unreachable) else None
-            self.problem, self._connection = Unreachable(error.message, hint=hint), None
+            self.problem = Unreachable(error.message, hint=hint)
+            self._connection = None
             self._failed_at = time.monotonic()
+            # Clear the cached properties, so that the store is read afresh.
             vars(self).pop("stored", None)
             vars(self).pop("_job_ids", None)
-            if (answer := self._answer_from_snapshot(request, error.message)) is None:
+            answer = self._answer_from_snapshot(request, error.message)
+            if answer is None:
                 raise self.problem from None
             return answer
         self.problem = None
@@ -141,37 +151,48 @@ class SharedHomeQueue(QueueClient):
         return None if result is None else QueueAnswer(result=result)
 
     def _connect_to_process(self) -> QueueClient:
-        """Connects to the queue. A node that came back with a new id may still run the queue of its old id."""
+        """Returns a client for the queue's process, on this machine or over ssh.
+
+        Raises ShoalError if it is unreachable.
+        """
         store = self.store
         if store.host_id == self._own_id:
             return LocalQueue(self._agent_socket, self._own_id, store.key)
         with JobClient(self._agent_socket, _AGENT_TIMEOUT_SECONDS) as agent:
-            if is_alive_or_suspect(host := find_node_row(agent, store.host_id)):
-                return RemoteQueue(
-                    agent, store.host_id, store.key if store.is_taken_over else "", self._ssh_environment
-                )
+            host = find_node_row(agent, store.host_id)
+            if is_alive_or_suspect(host):
+                key = store.key if store.is_taken_over else ""
+                return RemoteQueue(agent, store.host_id, key, self._ssh_environment)
+
+            # The queue's node id is gone, but its machine may have come back under a new id and still run the queue.
             if is_of_this_machine(store.directory, self._agent_socket):
                 if is_queue_listening(store.directory):
                     return LocalQueue(self._agent_socket, self._own_id, store.key)
-            elif not store.is_taken_over and is_alive_or_suspect(heir := find_node_row(agent, self.name)) and heir:
-                try:
-                    (queue := RemoteQueue(agent, heir["node_id"], store.key, self._ssh_environment)).call(
-                        ListJobs(limit=0)
-                    )
-                except InterruptedRead:
-                    raise
-                except ShoalError:
-                    pass
-                else:
-                    return queue
+            elif not store.is_taken_over:
+                same_name_node = find_node_row(agent, self.name)
+                if same_name_node and is_alive_or_suspect(same_name_node):
+                    try:
+                        queue = RemoteQueue(agent, same_name_node["node_id"], store.key, self._ssh_environment)
+                        queue.call(ListJobs(limit=0))  # fails unless the queue runs on that node
+                    except InterruptedRead:
+                        raise
+                    except ShoalError:
+                        pass
+                    else:
+                        return queue
             raise host_down_error(agent, store, self.name, host)
 
 
 def _track_open_store(queue: SharedHomeQueue) -> None:
-    """Drops the oldest open store if there are too many. It closes with its last reader, and opens again on demand."""
+    """Records that a queue's store is open, and drops the oldest open store if there are too many.
+
+    A dropped store closes when its last reader is done, and is reopened on demand.
+    """
     _queues_with_open_store.append(weakref.ref(queue))
-    if len(_queues_with_open_store) > _MAX_OPEN_STORES and (oldest := _queues_with_open_store.pop(0)()) is not None:
-        vars(oldest).pop("stored", None)
+    if len(_queues_with_open_store) > _MAX_OPEN_STORES:
+        oldest = _queues_with_open_store.pop(0)()
+        if oldest is not None:
+            vars(oldest).pop("stored", None)
 
 
 def host_down_error(agent: JobClient, store: StoreLocation, name: str, host: Mapping[str, Any] | None) -> Unreachable:
@@ -187,17 +208,22 @@ def host_down_error(agent: JobClient, store: StoreLocation, name: str, host: Map
 def explain_host_absence(
     agent: JobClient, store: StoreLocation, name: str, host: Mapping[str, Any] | None
 ) -> tuple[str, bool]:
-    """Says what became of a store's host that is not living, and whether that allows a takeover."""
+    """Returns a text on why the node that ran a store's queue is absent, and whether its jobs may be taken over.
+
+    `host` is the agent's record of that node, or None if the agent has no record.
+    """
     status = agent.call("status")
-    missed = next((peer for peer in missing_peers(status) if peer.get("node_id") == store.host_id), None)
-    known = host or missed
-    if known is not None and known.get("name"):
-        name = known["name"]
+    missing_peer = next((peer for peer in missing_peers(status) if peer.get("node_id") == store.host_id), None)
+    record = host or missing_peer
+    if record is not None and record.get("name"):
+        name = record["name"]
     elif store.is_taken_over:
         name = f"the node that took over from {name}"
+
     if is_of_this_machine(store.directory, agent.socket_path) or is_alive_or_suspect(find_node_row(agent, name)):
         return f"{name} has come back with a new id", True
-    if known is None:
-        is_forgotten = store.host_id in status.get("forgotten", ())  # an agent knows that only for some time
+    if record is None:
+        is_forgotten = store.host_id in status.get("forgotten", ())  # an agent lists forgotten nodes only for a while
         return f"{name} {'was forgotten' if is_forgotten else 'is not in the cluster'}", True
-    return f"{name} {'has left' if known.get('state') == 'left' else 'is down'}", "died_at" in known  # over a day ago
+    is_gone_for_over_a_day = "died_at" in record
+    return f"{name} {'has left' if record.get('state') == 'left' else 'is down'}", is_gone_for_over_a_day

@@ -29,8 +29,10 @@ class JobIdAllocator:
     """Allocates job ids for the queue in `directory`. The ids are unique among the queues in one home directory."""
 
     def __init__(self, directory: str) -> None:
-        self._directory, self._folder = directory, ids_folder(directory)
-        self._last_id, self._listed_at = 0, -math.inf
+        self._directory = directory
+        self._folder = ids_folder(directory)
+        self._last_id = 0
+        self._listed_at = -math.inf
 
     def allocate(self, above: int, excluded: int = 0) -> int:
         """Returns a new job id, other than `excluded`. Raises StoreUnwritable.
@@ -39,7 +41,8 @@ class JobIdAllocator:
         """
         try:
             if time.monotonic() > self._listed_at + _RELIST_SECONDS:
-                self._last_id, self._listed_at = self._highest_taken(), time.monotonic()
+                self._last_id = self._highest_taken()
+                self._listed_at = time.monotonic()
             number = max(above, self._last_id, self._highest_of_earlier_releases()) + 1
             while number == excluded or not self.mark_taken(number):
                 number += 1

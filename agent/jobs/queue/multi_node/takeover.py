@@ -24,9 +24,11 @@ def take_over_queue(agent: JobClient, own_id: str, queue: SharedHomeQueue) -> No
 
     The next request then starts the queue on this node. Raises ShoalError.
     """
-    store, name = queue.store, queue.name
+    store = queue.store
+    name = queue.name
     # Refuse while the queue's node is up or may come back.
-    if is_alive_or_suspect(host := find_node_row(agent, store.host_id)) and host:
+    host = find_node_row(agent, store.host_id)
+    if host and is_alive_or_suspect(host):
         raise Refused(f"the jobs of {name} need no takeover: {host['name']} is up, and runs them")
     why, is_allowed = explain_host_absence(agent, store, name, host)
     if not is_allowed:

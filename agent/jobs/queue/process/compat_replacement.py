@@ -39,15 +39,17 @@ def should_replace_older_queue(pid: int, *, is_needed: bool) -> bool:
     if sys.platform != "linux":
         return is_needed
     try:
-        queue, own = read_process_limits(pid), read_process_limits()
+        queue_limits = read_process_limits(pid)
+        own_limits = read_process_limits()
         with open(f"/proc/{pid}/environ", "rb") as file:
             queue_had_ssh_agent = b"\0SSH_AUTH_SOCK=" in b"\0" + file.read()
     except OSError:
         return False
-    if queue.namespaces != own.namespaces:
+    if queue_limits.namespaces != own_limits.namespaces:
         return False
     can_log_in = bool(ssh_agent_started_at(os.environb)) or not queue_had_ssh_agent
-    return is_needed or (can_log_in and not should_replace_for_limits(own, queue))
+    would_tighten_limits = should_replace_for_limits(own_limits, queue_limits)
+    return is_needed or (can_log_in and not would_tighten_limits)
 
 
 def stop_queue_and_take_lock(pid: int, directory: str, lock: QueueLock) -> None:

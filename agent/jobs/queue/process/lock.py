@@ -21,7 +21,8 @@ class QueueLock:
     """
 
     def __init__(self, directory: str) -> None:
-        self._directory, self._path = directory, os.path.join(directory, LOCK_FILE)
+        self._directory = directory
+        self._path = os.path.join(directory, LOCK_FILE)
         self.descriptor: int = -1
 
     def acquire(self) -> None:
