@@ -137,7 +137,7 @@ class SharedHomeQueue(QueueClient):
             self._connection = None
             self._failed_at = time.monotonic()
             # Clear the cached properties, so that the store is read afresh.
-            vars(self).pop("stored", None)
+            vars(self).pop("snapshot", None)
             vars(self).pop("_job_ids", None)
             answer = self._answer_from_snapshot(request, error.message)
             if answer is None:
@@ -192,7 +192,7 @@ def _track_open_store(queue: SharedHomeQueue) -> None:
     if len(_queues_with_open_store) > _MAX_OPEN_STORES:
         oldest = _queues_with_open_store.pop(0)()
         if oldest is not None:
-            vars(oldest).pop("stored", None)
+            vars(oldest).pop("snapshot", None)
 
 
 def host_down_error(agent: JobClient, store: StoreLocation, name: str, host: Mapping[str, Any] | None) -> Unreachable:

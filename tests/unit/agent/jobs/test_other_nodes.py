@@ -1,6 +1,7 @@
 """Job commands whose queue or task is on another node, which may be out of reach."""
 
 import os
+import weakref
 from queue import SimpleQueue
 from types import SimpleNamespace
 
@@ -14,7 +15,7 @@ from shoal.agent.jobs.queue.batch import BatchJob, JobId
 from shoal.agent.jobs.queue.client import QueueFinder
 from shoal.agent.jobs.queue.client_messages import SetTimeLimit
 from shoal.agent.jobs.queue.dispatch import Dispatcher
-from shoal.agent.jobs.queue.multi_node import connections
+from shoal.agent.jobs.queue.multi_node import connections, home_queue
 from shoal.agent.jobs.queue.multi_node.home_queue import SharedHomeQueue
 from shoal.agent.jobs.queue.multi_node.home_stores import read_store_location
 from shoal.agent.jobs.queue.remote_process import RemoteProcess
@@ -127,3 +128,29 @@ def test_after_a_takeover_tasks_and_ssh_get_the_login_of_the_new_host(queue, spe
     monkeypatch.setenv("TMPDIR", "/new")
     for_ssh = server._initial_ssh_environment(queue.store, is_taken_over=True).variables
     assert (for_ssh[b"TMPDIR"], for_ssh[b"SEED"]) == (b"/new", b"1")
+
+
+def test_a_listing_after_a_failed_request_reads_the_store_afresh(queue, monkeypatch):
+    def refuse(_self):
+        raise Unreachable("ssh ended with 255")
+
+    monkeypatch.setattr(SharedHomeQueue, "_connect_to_process", refuse)
+    queue.submit()
+    other = SharedHomeQueue("", "here", read_store_location(queue.directory), "alpha")
+    assert not other.has_job(2)
+    stale = other.snapshot
+    queue.submit()
+    assert [task["id"] for task in other.list_tasks(None)] == ["1@alpha", "2@alpha"]
+    assert other.has_job(2)
+    assert other.snapshot is not stale
+
+
+def test_the_oldest_store_is_dropped_when_too_many_are_open(queue, monkeypatch):
+    monkeypatch.setattr(home_queue, "_MAX_OPEN_STORES", 1)
+    monkeypatch.setattr(home_queue, "_queues_with_open_store", [])
+    queue.submit()
+    first, second = (SharedHomeQueue("", "here", read_store_location(queue.directory), "alpha") for _ in range(2))
+    opened = weakref.ref(first.snapshot)
+    assert second.has_job(1)
+    assert opened() is None
+    assert first.has_job(1)
