@@ -83,7 +83,7 @@ class FakeDriver:
         """Sets what the driver reports from now on. `kernel`: the version of its module.
 
         `driver`: `error`, with which the library refuses to start; by a function's name, its error or `HANGS`;
-        `open_ms`, which the first session takes to open; `is_before_0_3`, for the earlier list of processes.
+        `open_ms`, which the first session takes to open; `is_old`, for the earlier list of processes.
         """
         lines = [*_lines(0, {"count": len(gpus), "kernel": kernel, **driver})]
         buses = [facts.get("bus", 0xE0 + at) for at, facts in enumerate(gpus)]

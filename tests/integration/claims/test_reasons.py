@@ -52,7 +52,7 @@ async def test_a_node_that_does_not_answer_is_not_called_full(open_lab, monkeypa
 
 
 async def test_a_search_that_runs_out_of_tries_says_so(open_lab, monkeypatch):
-    monkeypatch.setattr(search, "TRIES", 1)
+    monkeypatch.setattr(search, "MAX_NODES_TO_ASK", 1)
     async with open_lab(a=1, b=1) as lab:
 
         async def full_disk(*_):

@@ -45,7 +45,7 @@ async def test_the_first_agent_of_a_joint_restart_lists_the_workers_that_it_knew
             return [(worker.node, worker.handle, worker.state) for worker in client.workers("chat")]
 
     async with open_lab(desk=0, box=0) as lab:
-        with lab["box"]._handle.runtimes.published(Runtime(name="chat", instance="w", handle="h:1")):
+        with lab["box"]._handle.runtimes.register(Runtime(name="chat", instance="w", handle="h:1")):
             await lab.until(lambda: lab["desk"].workers("chat"))
             await lab.stop("desk")
         await lab.stop("box")

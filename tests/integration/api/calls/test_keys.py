@@ -49,7 +49,7 @@ async def test_a_key_is_installed_used_and_removed(answer, sealed):
     assert (await answer("keys_remove", id=key_id(NEW), force=True))["kind"] == "refused", (
         "the only key cannot be removed"
     )
-    sealed.drop()
+    sealed.drop_removed_keys()
     assert sealed.ring.keys == (NEW,)
 
 
