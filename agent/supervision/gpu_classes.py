@@ -18,8 +18,8 @@ if TYPE_CHECKING:
 class GpuClassifier:
     """Tells whether a service's workers have fast GPUs or small ones (such as integrated graphics).
 
-    `fast_gpu_requirement` is the workers' requirement, narrowed to nodes with a fast GPU. It is "" if the workers need
-    no GPU, or if the user's requirement already chooses the hardware.
+    `fast_gpu_requirement` is the workers' requirement, narrowed to nodes with a fast GPU. It is "" if the workers
+    use no GPU, or if the user's requirement is invalid or already chooses the hardware.
     """
 
     def __init__(self, client: AnyClient, request: Mapping[str, Any]) -> None:

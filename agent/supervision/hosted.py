@@ -74,7 +74,8 @@ class SupervisorContextManager:
     def _run_supervisor(self, loop: HostLoop | None, abandoned: Future[None]) -> Generator[Supervisor]:
         """Runs the supervisor during the block.
 
-        Completing the future `abandoned` closes its own client, which disables it.
+        Without an embedded agent, completing the future `abandoned` closes the supervisor's client. The supervisor can
+        then no longer see the service, and so decides nothing.
         """
         with contextlib.ExitStack() as stack:
             agent = self._embedded
@@ -112,9 +113,6 @@ class SupervisorContextManager:
 
 
 def _await_start_in_host_loop(loop: HostLoop, started: Awaitable[object]) -> object:
-    """Runs an async `start` function as a task of the program's event loop.
-
-    Blocks this thread until it has finished.
-    """
+    """Runs an async `start` function as a task of the program's event loop, and blocks until the task has finished."""
     start = interruptible_start()
     return loop.run(started, first=start and start.runs_here)

@@ -1,4 +1,4 @@
-"""Tracks the claims of workers that are no longer listed, so that `--stop-first` never runs two workers at once.
+"""Tracks the claims of workers that are no longer listed, so that `--stop-first` can wait until they have stopped.
 
 A cancelled worker leaves the list at once, but keeps its claim while it saves its state: the claim *lingers*. Gossip
 does not carry claims, so a thread polls the claim's node. An unanswered query proves nothing. While the node's agent is
@@ -110,7 +110,7 @@ class LingeringClaimTracker:
     def _fetch_survival_time(self, claim: WorkerClaim) -> None:
         """Records the address of the claim's agent, and how long its worker could outlive that agent.
 
-        Retries on errors.
+        It blocks, and retries after each error while the claim is still tracked.
         """
         while self._is_running() and claim in self._survival_seconds:
             with contextlib.suppress(ShoalError):
@@ -134,7 +134,11 @@ class LingeringClaimTracker:
             time.sleep(_POLL_SECONDS)
 
     def _may_worker_still_run(self, claim: WorkerClaim, liveness: MachineLiveness) -> bool:
-        """Returns False once the worker has surely stopped, or its node was forgotten."""
+        """Returns False once the supervisor need no longer wait for this claim's worker to stop.
+
+        That is when the claim has ended, the node is forgotten, its machine is down, or its agent has been gone for
+        longer than the worker can survive.
+        """
         try:
             address = self._address_if_agent_down(claim.node_id)
         except NoMatch:
@@ -153,20 +157,21 @@ class LingeringClaimTracker:
         return liveness.may_worker_still_run(survival_s, time.monotonic())
 
     def _is_cut_off(self, node_id: str) -> bool:
-        """Returns True if the local node is isolated from this node.
+        """Returns True if the local node has lost contact with the cluster, and `node_id` is some other node.
 
-        An isolated node keeps listing the others' workers.
+        An isolated node declares no other node dead, so it keeps listing their workers.
         """
         return self._isolated_node_id not in (None, node_id)
 
     def _address_if_agent_down(self, node_id: str) -> str | None:
         """Returns the node's address if its agent is dead, gone or cut off, else None.
 
-        Raises NoMatch if it was forgotten.
+        Raises NoMatch if the node was forgotten, or if neither the local agent nor this tracker knows its address.
         """
         try:
             node = self._client.show(node_id)
-        except NoMatch:  # The node is not always forgotten: after a restart, the local agent knows no absent nodes.
+        except NoMatch:
+            # An unknown node need not be a forgotten one: after a restart, the local agent knows no absent nodes.
             address = self._agent_addresses.get(node_id)
             if address is None or node_id in self._client.status().get("forgotten", ()):
                 raise

@@ -36,9 +36,9 @@ class StartRecord:
 
 
 class StartRecords:
-    """The pending and the recent starts of one service.
+    """Keeps a record of each pending or recent attempt to launch a worker of one service.
 
-    Several threads use them, so every loop iterates over a copy.
+    Several threads use the records, so every loop iterates over a copy.
     """
 
     def __init__(self, name: str, count: int) -> None:

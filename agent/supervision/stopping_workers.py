@@ -107,9 +107,9 @@ class StoppingWorkers:
         )
 
     def track_grace_period(self, worker: Worker, *, on_end: Callable[[], None]) -> None:
-        """Tracks an unlisted worker until its grace period is over.
+        """Tracks an unlisted worker until its grace period is over, and then calls `on_end`.
 
-        Then calls `on_end`, because the agent sends no event.
+        The callback is needed because the agent sends no event at the end of a grace period.
         """
         self._start_wait_thread(
             _StopWait(_WaitKind.IN_GRACE, worker),

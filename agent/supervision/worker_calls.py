@@ -232,13 +232,13 @@ def _read_view_after_conflicts_clear(
 ) -> ServiceView:
     """Returns the service's view.
 
-    If a conflicting supervisor is listed, first waits up to 2 s: it may have just exited.
+    If a conflicting supervisor is listed, it first waits up to 2 s, because that supervisor may have just exited.
     """
     deadline = time.monotonic() + GOSSIP_SETTLE_SECONDS
     while True:
         listing = client.workers(name)
         view = view_for_user(listing, user)
-        # Ignore conflicting supervisors on other nodes. An isolated node would never learn that they have exited.
+        # An isolated node never learns that supervisors on other nodes have exited, so it ignores conflicts with them.
         if listing.picture.isolated:
             local_node_id = client.show().node_id
             view = view._replace(

@@ -131,8 +131,8 @@ class NodeFailureTracker:
     def penalize(self, node_id: str | None, now: float, *, is_crash: bool = False) -> None:
         """Makes a node less preferred for new workers.
 
-        A crash gets only half a penalty, so a single crash has no effect. The worker may merely have been cancelled by
-        a user, and avoiding its node would leave the workers unevenly spread, which is never corrected.
+        A crash gets only half a penalty, so one crash alone does not lower the node's rank. A user may merely have
+        cancelled the worker, and avoiding its node would leave the workers unevenly spread, which is never corrected.
         """
         record = self._record_of(node_id)
         added_penalty = 0.5 if is_crash else 1

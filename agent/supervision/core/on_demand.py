@@ -90,7 +90,7 @@ class _Retrying:
 
 @dataclass(frozen=True)
 class _BackedOff:
-    """The state after the model has failed to load. It lasts until a worker succeeds, even if the backoff is over."""
+    """The state from the first backoff after failed loads until a worker succeeds. It outlasts the backoff itself."""
 
     seconds: int
     """The length of the latest backoff."""
@@ -264,9 +264,10 @@ class OnDemandController:
     def handle_job_failure(
         self, start_number: int, failure: StartFailure, listed: Iterable[ObservedWorker], now: float
     ) -> bool:
-        """Counts a failed job as a failed load, unless the job's worker was stable. Returns True if it was counted.
+        """Counts a failed job as a failed load of the model. Returns True if it was counted.
 
-        The job's worker may still be among the `listed` workers, or may have just vanished.
+        The job counts only if its worker is among the `listed` workers or has just vanished, and was neither stable nor
+        told to stop.
         """
         for observed in (*listed, self._vanished.observed):
             if observed is None or not _is_failed_load(observed, start_number, failure):
@@ -285,9 +286,10 @@ class OnDemandController:
     def record_failed_load(
         self, node_id: str | None, revision: Revision, now: float, exit_result: StartFailure | None = None
     ) -> None:
-        """Records that the model has failed to load, and either retries at once on another node or begins a backoff.
+        """Records that the model has failed to load, and begins a retry or a backoff unless a stable worker serves.
 
-        Pass the job's failure as `exit_result` if the worker exited while loading. Only such a load is retried at once.
+        Pass the job's failure as `exit_result` if the worker exited while loading. Only such a load is retried at once,
+        and only if there has been no backoff since the last success.
         """
         self._failures.record_failed_load(node_id, now)
         if self._has_stable_worker:
@@ -343,7 +345,7 @@ class OnDemandController:
         has_worker = any(sets)
         labels: dict[str, Label] = {
             IDLE: self._idle_seconds,
-            # Publish a count of 0 while there is no worker, or a standby of an earlier release would start one.
+            # A standby of an earlier release starts workers up to the published count. So it is 0 without a worker.
             COUNT: 1 if has_worker else 0,
             **self._demand_state(sets, now).labels,
         }

@@ -143,6 +143,7 @@ class RollingUpdate:
         # 1. Update the timers. The wait for a new worker counts only while capacity is free and a start is allowed.
         if self._vacancy_timer.is_running and (has_unlisted_claims or not may_begin_step):
             self._vacancy_timer.restart(now)
+        # After the second failure, the abort may wait from this time until gossip shows the failed worker's GPU free.
         if has_unlisted_claims or sets.stopping or not self.has_canary_failed_twice:
             self._last_claim_at = now
 

@@ -160,7 +160,10 @@ class WorkerStarter:
     def update_from_view(
         self, handovers: Mapping[int, WorkerClaim], topology: Mapping[str, NodeTopology], now: float
     ) -> None:
-        """Stores the arguments, and records the node of each queued start that has reserved resources for an actor."""
+        """Stores the latest view's handed-over claims and failure domains.
+
+        A queued start that has handed a claim to an actor has left the wait queue, so it gets that claim's node.
+        """
         self._handovers = handovers
         self._topology = topology
         for start in self.queued_starts:
@@ -246,7 +249,8 @@ class WorkerStarter:
         starts_on_node = [start.number for start in self.placed_starts if start.node_id == worker.node_id]
         queued_starts = [start.number for start in self.queued_starts]
 
-        # 1. Take the oldest start on the worker's node, or else the queued start. Skip starts whose claim is known.
+        # 1. Take the oldest start on the worker's node, or else the queued start. Skip the starts whose worker would be
+        #    recognised by its claim.
         for number in starts_on_node + queued_starts:
             if number not in origins.identified_starts:
                 return number

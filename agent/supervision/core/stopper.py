@@ -54,7 +54,7 @@ class WorkerStopper:
         self._tracker = tracker
         self._start_timeout_s = start_timeout_s
         self._next_overdue_stop_at = -math.inf
-        """The earliest time at which another unhealthy worker may be stopped. It applies only if none serves."""
+        """While no worker of the service serves, the earliest time at which another unhealthy worker may be stopped."""
 
     def revoke_lost_stops(self, now: float) -> None:
         """Keeps a worker after all if its stop request was lost, it still serves, and too few other workers serve."""
@@ -108,7 +108,7 @@ class WorkerStopper:
         }
 
     def stop_worker(self, observed: ObservedWorker, cause: StopCause, now: float) -> None:
-        """Emits the action that stops a worker, and logs why. An early failure also penalizes the worker's node."""
+        """Emits the action that stops a worker, and logs why. A failure before it is stable counts against its node."""
         has_failed = cause in _FAILURE_CAUSES
         if has_failed and not observed.is_stable:
             self._tracker.record_failure(observed.worker.node_id, observed.revision, now)

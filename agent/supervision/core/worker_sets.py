@@ -77,7 +77,10 @@ class ObservedWorker:
     If such a worker fails, neither an exception nor a failed job reports that.
     """
     start_number: int | None = None
-    """The number of the `StartWorker` action that launched the worker; None for another supervisor's or command's."""
+    """The number of the `StartWorker` action that launched the worker.
+
+    It is None if the worker matches no start of this supervisor, or runs another command.
+    """
     was_idle: bool = False
     """True if this on-demand worker has at some time been ready while it had no request."""
     has_repeat_use: bool = False

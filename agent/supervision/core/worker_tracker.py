@@ -194,7 +194,7 @@ class WorkerTracker:
         return was_surplus or has_reached_time_limit or has_other_revision or is_newer_supervisor_active
 
     def record_failure(self, node_id: str | None, revision: Revision, now: float, *, has_served: bool = False) -> None:
-        """Records that a worker has failed before it became stable. That causes a backoff, and may abort an update."""
+        """Records that a worker has failed before it became stable. That may cause a backoff, or abort an update."""
         if self._on_demand.is_on_demand:
             self._on_demand.record_failed_load(node_id, revision, now)
         else:
