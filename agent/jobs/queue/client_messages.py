@@ -34,7 +34,7 @@ class QueueCall(JobMessage, kind="call"):
     """The envelope of a client's request to its job queue.
 
     `caller` is the client's ssh environment, which the queue uses for its next ssh logins. `inheritance` holds the
-    client's process limits. A queue with stricter limits exits without an answer, so that the client starts a new
+    client's process limits. A queue with stricter limits may exit without an answer, so that the client starts a new
     queue.
     """
 
@@ -159,11 +159,10 @@ class ListTasks(JobMessage, kind="tasks"):
 
 
 class CancelJobs(JobMessage, kind="cancel"):
-    """Cancels `target`.
+    """Cancels the job or task `target`.
 
-    Without a target, cancels the unfinished jobs called `name`, or all unfinished jobs if `name` is None.
-
-    The answer's `cancelled` maps each id to the number of its cancelled tasks.
+    Without a target, cancels the unfinished jobs called `name`, or all unfinished jobs if `name` is None. The answer's
+    `cancelled` maps each id to the number of its cancelled tasks.
     """
 
     target: JobId | None = None

@@ -1,6 +1,6 @@
 """`QueueRequestHandler`: answers the requests of `client_messages`.
 
-The handler never blocks. The queue's event loop calls it again for each request until there is a result.
+The handler does not wait for jobs or nodes. The queue's event loop calls it again until a request has a result.
 """
 
 from __future__ import annotations

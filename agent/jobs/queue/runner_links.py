@@ -107,7 +107,10 @@ class _NodeLink:
         self.release = ""
         """The shoal release of the queue's runner process on the node."""
         self.relogin_release = ""
-        """The release that the node's agent had at the last login. Only a newer release causes a login to upgrade."""
+        """The release of the node's agent when a login was last tried.
+
+        The queue logs in again to replace an outdated runner process only once the agent has a newer release.
+        """
         self.unanswered_pings = 0
         self.denied_logins = 0
         self.backoff_s = 0.0
@@ -163,7 +166,8 @@ class RunnerLinks:
         now = time.monotonic()
         if not node.is_down or now < node.failed_at + min(max_backoff_s, node.backoff_s):
             return
-        # After a denied login, rarely cut the backoff short, because too many failures get this machine banned.
+        # Limit how often the backoff after a denied login is cut short, because repeated denials can get this machine
+        # banned.
         if node.denied_logins and now < node.failed_at + node.backoff_s:
             if now < node.forced_login_at + _FORCED_LOGIN_INTERVAL_SECONDS:
                 return
@@ -178,8 +182,8 @@ class RunnerLinks:
     def send(self, node_id: str, message: JobMessage) -> bool:
         """Sends a message to the queue's runner process on a node. Returns False if there is no connection.
 
-        A `PrepareCopy` is not sent to an outdated runner. Instead, a status is posted which says that the copy was
-        skipped, so that its task waits again.
+        A `PrepareCopy` is held back while an outdated runner is being replaced, or if the runner lacks a feature that
+        the job needs. The copy is then reported as skipped, so that its task waits again.
         """
         node = self._nodes.get(node_id)
         if node is None or node.open is None or node.open.writer is None:
@@ -206,8 +210,8 @@ class RunnerLinks:
         """
         if node.warning or not is_older(node.release, request.agent_release):
             return ""
-        # Log in only once for each new release of the agent. Test for "" separately, because `is_older` is False for
-        # it.
+        # Log in only once for each new release of the agent. An empty `relogin_release` needs its own test, because
+        # `is_older` is False for an unknown release.
         if not node.relogin_release or is_older(node.relogin_release, request.agent_release):
             node.relogin_release = request.agent_release
             self._start_login(node_id, node)

@@ -124,7 +124,7 @@ class JobFaults:
     def avoided_nodes(self, now: float, busy_nodes: Iterable[str]) -> dict[str, str]:
         """Returns the nodes that all tasks of the job avoid, with the reasons.
 
-        The job is now running on `busy_nodes`.
+        `busy_nodes` are the nodes on which a task of the job is starting or running.
         """
         return self.failing_nodes.avoided_nodes(now, busy_nodes) | self.wrong_arch_nodes
 

@@ -96,7 +96,7 @@ class _RequestContent(PlainValue):
 class _SharedRequest:
     """A claim request that tasks with equal needs share.
 
-    It is resent after each grant, as long as any of them waits.
+    The request is sent again after each grant, as long as any of those tasks waits.
     """
 
     def __init__(self, key: RequestKey, since: float) -> None:
@@ -299,8 +299,8 @@ class ClaimRequests:
                         job, task, is_new=not has_started, avoids_nodes_for_retry=not task_avoids <= job_avoids
                     )
                 if key in requests:
-                    # A retry that avoids nodes counts only itself. Any other task also counts the job's remaining
-                    # tasks.
+                    # A retry that avoids nodes adds only itself to the request's task count. Any other task stands for
+                    # all remaining tasks of its job.
                     requests[key].tasks += 1 if task_avoids else max(1, remaining_tasks)
                 remaining_tasks -= 1
         return requests
@@ -399,7 +399,8 @@ class ClaimRequests:
         if job["name"] and not wanted.heeds_peaks:
             args |= IGNORE_PEAK_MEMORY
 
-        # If a supervisor submitted the job, tell it the claim's id through its lock file before the claim can exist.
+        # If a supervisor submitted the job and the job needs only one claim, write the claim's id into the supervisor's
+        # lock file before the claim can exist.
         has_one_claim = not job["is_array"] and args.get("copies", 1) == 1
         if batch.tie and has_one_claim:
             write_claim_note(batch.tie, args["claim_id"], batch.spec.terms.publish)

@@ -133,7 +133,7 @@ class RemoteDependencyPoller:
         return DependencyResults(met=met, failed=failed, reasons=reasons)
 
     def _find_queue(self, need: RemoteDependency, stack: contextlib.ExitStack) -> tuple[SharedHomeQueue | None, str]:
-        """Finds the queue that holds a dependency, even after a takeover, and makes sure that the queue runs.
+        """Finds the queue that holds a dependency, even after a takeover, and tries to keep that queue running.
 
         Returns the queue, or None if it is not found, and a description of any problem. `stack` closes the opened
         stores.
@@ -155,7 +155,7 @@ class RemoteDependencyPoller:
     def _ensure_queue_runs(self, queue: SharedHomeQueue) -> str:
         """Sends another node's queue a request from time to time, which starts the queue if it is not running.
 
-        Returns an explanation if the queue's node is down, or else "".
+        A queue without unfinished jobs gets no request. Returns an explanation if the queue's node is down, or else "".
         """
         store = queue.store
         with contextlib.suppress(ShoalError), JobClient(self._agent_socket, _AGENT_TIMEOUT_SECONDS) as agent:

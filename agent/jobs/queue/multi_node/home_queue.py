@@ -153,7 +153,7 @@ class SharedHomeQueue(QueueClient):
     def _connect_to_process(self) -> QueueClient:
         """Returns a client for the queue's process, on this machine or over ssh.
 
-        Raises ShoalError if it is unreachable.
+        Raises ShoalError if the process is unreachable.
         """
         store = self.store
         if store.host_id == self._own_id:

@@ -24,7 +24,7 @@ _ENABLE_LINGER = "loginctl enable-linger $USER"
 # This directory exists on systems that run systemd (sd_booted(3)).
 _BOOTED = "/run/systemd/system"
 # The values of systemd's KillMode with which stopping a service kills all its processes. cron and sshd use other
-# values.
+# values, so their children survive a stop.
 _KILL_ALL_MODES = (b"control-group\n", b"mixed\n")
 
 
@@ -149,7 +149,7 @@ def _has_private_mounts(pid: int) -> bool:
 def _root_mount(pid: int) -> list[bytes]:
     """Returns the fields of the mountinfo line for `/`, or [] for a hidden process.
 
-    The first is the mount id (proc(5)).
+    The first field is the mount's id; see proc(5).
     """
     for line in processes.read_proc_file(pid, "mountinfo").splitlines():
         fields = line.split()
