@@ -54,4 +54,4 @@ async def test_the_first_agent_of_a_joint_restart_lists_the_workers_that_it_knew
         await lab.start("box")
         while await trio.to_thread.run_sync(listed):  # noqa: ASYNC110 - the agent has no event for it
             await trio.sleep(0.02)
-        assert desk.clock() < RESTART_SECONDS, "the node's own news ends it, and not the time"
+        assert desk.vitals_time() < RESTART_SECONDS, "the node's own news ends it, and not the time"
