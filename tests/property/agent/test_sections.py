@@ -111,7 +111,7 @@ def test_what_was_encoded_comes_back(payload):
 def test_what_a_later_version_appends_is_passed_over(payload, more):
     fields = msgpack.unpackb(payload.encode(), strict_map_key=False)
     # A later version appends after the optional fields, which `encode` leaves out when they are empty.
-    fields += {RecordPayload: [None, []], SchedulePayload: ["", None, None]}.get(type(payload), [])
+    fields += {RecordPayload: [None, [], ""], SchedulePayload: ["", None, None, None]}.get(type(payload), [])
     assert type(payload).decode(msgpack.packb([*fields, *more])) == payload
 
 
