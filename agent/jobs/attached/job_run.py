@@ -76,8 +76,9 @@ class JobRun:
     """One try to run a job's copies under claims that have been granted.
 
     Attributes:
-        ends: the exit report of each copy that exited without being told to, by rank, in the order of their exits.
-        exit_code: the exit code of the first copy that failed, or 0.
+        ends: the exit report of each copy by rank, in the order of their exits. It omits the copies that exited after
+            another copy had failed, or after a signal had aborted the start.
+        exit_code: the exit code of the first copy that failed, or that of an aborting signal or a timeout, or 0.
         has_started: True if the copies were told to start their commands.
     """
 

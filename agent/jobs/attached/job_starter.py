@@ -130,7 +130,7 @@ class JobStarter:
         """Handles a refused reservation: raises the job's final error, or returns when it is time for the next try."""
         faults = self._backoff.active_faults(asked_at)
         now = time.monotonic()
-        # The refusal is final if retrying the skipped nodes could not change it.
+        # The refusal is final if no node was skipped, the request was cancelled, or the wait for busy nodes timed out.
         if not faults or refusal.verdict == "cancelled" or (refusal.verdict == "busy" and now >= self._deadline):
             raise refusal
 

@@ -29,7 +29,10 @@ STANDARD_STREAMS = JobStreams()
 
 
 class LocalExecHooks(KeeperHooks):
-    """Sets up a keeper process on the node where `shoal exec` runs. Only a job's only copy may take the terminal."""
+    """Sets up a keeper process on the node where `shoal exec` runs.
+
+    The command may take the terminal only if the job has no other copies (`is_only_copy`).
+    """
 
     def __init__(self, streams: JobStreams, *, is_only_copy: bool) -> None:
         self._streams = streams

@@ -32,7 +32,8 @@ _BACKGROUND_SECONDS = 0.2
 class RemoteCopy:
     """A copy of a job on another node, reached by ssh. It posts the remote keeper's reports to the queue `inbox`.
 
-    The command's standard streams are connected to `streams`. Only a job's only copy may take the terminal.
+    The command's standard streams are connected to `streams`. The command may take the terminal only if the job has no
+    other copies (`is_only_copy`).
     """
 
     def __init__(  # noqa: PLR0913 - all of a copy

@@ -424,8 +424,8 @@ class _KeeperLoop:
     def _handle_message(self, message: JobMessage | None, now: float, *, is_from_parent: bool) -> None:
         """Acts on a request from the parent process, or on a signal that this process has received.
 
-        A signal arrives as `ForwardSignal`, and is normally passed on to the command. But a signal that is sent
-        directly to the keeper of a detached job stops that job.
+        A signal arrives as `ForwardSignal`, and is normally passed on to the command. But a terminating signal that
+        is sent directly to the keeper of a detached job stops that job.
         """
         deadlines = self._deadlines
         match message:
@@ -540,9 +540,8 @@ class _KeeperLoop:
             case KeeperStep.FINISH:
                 command.pipes.flush()
                 if command.containers.may_survive:
-                    _warn_in_background(_CONTAINER_SURVIVES_WARNING.format(node=self._launch.node_name)).join(
-                        _WARNING_TIMEOUT_SECONDS
-                    )
+                    warning = _CONTAINER_SURVIVES_WARNING.format(node=self._launch.node_name)
+                    _warn_in_background(warning).join(_WARNING_TIMEOUT_SECONDS)
 
         # If some processes have not been sent SIGTERM yet, schedule the next check of them.
         may_spare_processes = step in (KeeperStep.TERMINATE, KeeperStep.TERMINATE_SPARED, KeeperStep.END_SPARING)
@@ -583,8 +582,8 @@ class _KeeperLoop:
             run_environment.remove_tmpdir(self._tmpdir)
         events.send_message(self._report_fd, end)
 
-        # If the agent did not respond, a detached job retries the release. Otherwise the agent would restart with the
-        # claim, and withhold the GPUs from a replacement job until the lease expires.
+        # If the agent did not respond, a detached job retries the release, except during a shutdown. Without the retry,
+        # the agent would come back with the claim, and withhold the GPUs from a replacement until the lease expires.
         must_release = release_response is None and self._hooks.is_detached and not self._deadlines.is_shutting_down
         self._retry_store_and_release(end, is_stored=is_stored, must_release=must_release)
 

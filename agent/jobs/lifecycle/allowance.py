@@ -24,7 +24,7 @@ _MARGIN_FRACTION = 0.02
 # Changes in memory use below this fraction of the node's memory are ignored as noise.
 _NOISE_FRACTION = 0.002
 # Seconds without growth after which a job's memory use is accepted as normal. Some nodes never have plenty of free
-# memory, so jobs there have no other way to earn an allowance.
+# memory, and their long-running jobs must be able to earn an allowance too.
 _PLATEAU_SECONDS = 600.0
 # The minimum fraction of its age that a job must go without growth before its memory use is accepted as normal.
 # Without this rule, a job that leaks once in each epoch would have every increase accepted.

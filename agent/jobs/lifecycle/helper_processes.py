@@ -73,7 +73,10 @@ def find_helpers(job_processes: ProcessTable, launchers: Container[int]) -> dict
 
 
 def may_save_on_sigterm(pid: int) -> bool:
-    """Returns True if the process has a SIGTERM handler, and so might save its work before it exits."""
+    """Returns True if the process has a SIGTERM handler, and so might save its work before it exits.
+
+    Returns False for data loaders and for known services, because their handlers only make them exit.
+    """
     if not processes.handles_signal(pid, signal.SIGTERM):
         return False
     return processes.process_name(pid) not in (_DATA_LOADER_NAME, *_SERVICE_NAMES)
@@ -111,11 +114,10 @@ class SparedHelpers:
                 return True
             if helper not in saving_helpers:  # SIGTERM would only kill the helper, perhaps in the middle of a save
                 return True
+            is_helper_busy = idle_s[helper] < _RECENTLY_BUSY_SECONDS
             if program in waiting_for_child:  # the program only waits, so the helper is the real trainer
                 max_idle_s = 1.0
-            elif (
-                idle_s[helper] < _RECENTLY_BUSY_SECONDS
-            ):  # a busy helper is the real trainer, or is loading the last batch
+            elif is_helper_busy:  # a busy helper is the real trainer, or is loading the last batch
                 max_idle_s = 10.0
             else:  # the program may be idle because it waits for its checkpoint to be stored
                 max_idle_s = 30.0

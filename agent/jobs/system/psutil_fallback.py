@@ -1,4 +1,6 @@
-"""Uses psutil to get the information that Linux has in /proc. Without root, macOS reveals little of other users.
+"""Uses psutil to get the information that Linux has in /proc.
+
+Without root, macOS reveals most of that information only for the user's own processes.
 
 Never import this module on Linux, where psutil would only add start time and memory to every job.
 """

@@ -53,8 +53,8 @@ _LOGIN_DENIED = re.compile(
 )
 # The SSH_ASKPASS script for a non-interactive login. It is needed because BatchMode does not apply to the second ssh
 # that ProxyJump or ProxyCommand starts, and that ssh would send an empty password if SSH_ASKPASS merely failed.
-# So the script kills the ssh that prompts. It only fails where that is harmless, as at a prompt for a passphrase or
-# about a host key: ssh then tries its next key, or refuses the host.
+# So the script kills the ssh that prompts. Where a missing answer is harmless, as for a passphrase or a host key, the
+# script just exits with 1: ssh then tries its next key, or refuses the host.
 _ASKPASS_SCRIPT = b"""#!/bin/sh
 case $SSH_ASKPASS_PROMPT$1 in none* | confirm* | "Enter passphrase"* | "Enter PIN"* | *"(yes/no"*) exit 1 ;; esac
 echo "Permission denied: a jump host has refused the key, and asks for a password" >&2
@@ -174,7 +174,10 @@ def _proc_fd_path(pid: int, file_path: str) -> bytes:
 
 
 def candidate_hosts(claim: Mapping[str, Any]) -> list[str]:
-    """Returns the hosts to give to ssh for a claim's node: first its name, which ssh's files know, then its address."""
+    """Returns the hosts to give to ssh for a claim's node: first its name, and then its address.
+
+    The name comes first because ~/.ssh/config and known_hosts know it. A host with unsafe characters is left out.
+    """
     candidates = ((_SAFE_NAME, claim["name"]), (_SAFE_ADDRESS, host_of_address(claim["addr"])))
     return [host for pattern, host in candidates if pattern.fullmatch(host)]
 
@@ -183,6 +186,7 @@ def interpreter_stdin_lines(python: str) -> bytes:
     """Returns the two input lines for the remote start script: a Python interpreter, and a path whose owner to verify.
 
     The second line is empty if `python` is this process's own interpreter, because the user has chosen that one.
+    Both lines are empty if `python` is not an absolute path, or contains a line break.
     """
     if not python.startswith("/") or "\n" in python:
         return b"\n\n"
