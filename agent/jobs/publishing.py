@@ -1,4 +1,7 @@
-"""`publish`: makes a server that already runs on this node a worker. It has a keeper's checks, but no claim."""
+"""Implements `publish`, which registers a server that already runs on this node as a worker.
+
+The server gets the same health checks as a job's worker, but no resources are claimed for it.
+"""
 
 from __future__ import annotations
 
@@ -16,10 +19,10 @@ from .model.options import JobOptions
 from .model.spec import JobTerms
 from .preparing.build_spec import validated_worker_terms
 
-# Seconds for which an earlier publication of the same port may still be listed after its end.
-_LEAVING_SECONDS = 2.0
-# Limit in seconds for the agent to list the worker.
-_LISTING_SECONDS = 15.0
+# Seconds to wait for a withdrawn worker with the same port to disappear from the list of workers.
+_WITHDRAWAL_WAIT_SECONDS = 2.0
+# Timeout in seconds for the agent to list the new worker.
+_LISTING_TIMEOUT_SECONDS = 15.0
 
 
 class PublishedServer:
@@ -39,7 +42,7 @@ class PublishedServer:
 def validated_server_terms(
     name: str, port: int | None, health: str | None, labels: Mapping[str, object] | None = None
 ) -> JobTerms:
-    """Checks the arguments of `publish`. Raises BadArgument."""
+    """Validates the arguments of `publish`, and returns them as `JobTerms`. Raises BadArgument."""
     if port is None:
         raise BadArgument("the server's port is missing", hint="give it with --port N", path="port")
     return JobTerms().replace(
@@ -66,35 +69,40 @@ def publish(  # noqa: PLR0913 - the options of the command
     Raises:
         Refused: this port is already published under the name, or the node has too many workers.
     """
-    terms, news = validated_server_terms(name, port, health, labels), threading.Condition()
+    terms, state_changed = validated_server_terms(name, port, health, labels), threading.Condition()
 
-    def changed() -> None:
-        with news:
-            news.notify_all()
+    def notify_waiters() -> None:
+        with state_changed:
+            state_changed.notify_all()
 
-    def tell(text: str) -> None:
+    def report_safely(text: str) -> None:
         with contextlib.suppress(Exception):  # a closed pipe or a faulty callback must not stop the checks
             if report is not None:
                 report(text)
 
     with JobClient(socket_path) as agent:
         _check_not_yet_published(agent, name, port)
-        worker = PublishedWorker(agent, terms, "", changed, tell)
+        worker = PublishedWorker(agent, terms, "", notify_waiters, report_safely)
         try:
-            with news:
-                if not news.wait_for(lambda: worker.publications.is_listed or worker.failure, _LISTING_SECONDS):
+            with state_changed:
+                if not state_changed.wait_for(
+                    lambda: worker.publications.is_listed or worker.failure, _LISTING_TIMEOUT_SECONDS
+                ):
                     raise TryAgain(f"cannot publish {name}: this node has no address, or its agent does not answer")
             if worker.failure:
                 raise Refused(worker.failure)
             worker.start_health_checks(port, knows_port=True)
-            yield PublishedServer(worker, news)
+            yield PublishedServer(worker, state_changed)
         finally:
             worker.withdraw()
 
 
 def _check_not_yet_published(agent: JobClient, name: str, port: int) -> None:
-    """The agent would take a second publisher for another edition of the first."""
-    own, until = (agent.hello()["node_id"], instance_name_for_port(port)), time.monotonic() + _LEAVING_SECONDS
+    """Raises Refused if this node already publishes `port` under `name`.
+
+    The agent would not refuse the duplicate. It would treat it as a new version of the existing worker.
+    """
+    own, until = (agent.hello()["node_id"], instance_name_for_port(port)), time.monotonic() + _WITHDRAWAL_WAIT_SECONDS
     while any((each.node_id, each.instance) == own and each.state != "suspect" for each in agent.workers(name)):
         if time.monotonic() > until:
             raise Refused(f"port {port} of this node is already published as {name}")

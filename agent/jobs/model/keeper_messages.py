@@ -1,6 +1,7 @@
-"""What a keeper is told, and what it reports. Release 0.2 has the same kinds, with fewer fields.
+"""The messages to and from a keeper, the process that holds a claim and runs one copy (rank) of a job's command.
 
 A keeper reports `CopyReady` when it holds its claim, `CopyStarted` after `StartCopy`, and exactly one `CopyEnded`.
+Release 0.2 has the same message kinds, with fewer fields.
 """
 
 from __future__ import annotations
@@ -11,9 +12,9 @@ from typing import Any
 from ...errors import Refused, ShoalError
 from .plain import JobMessage, PlainValue
 
-# Why shoal ended a command. Each is also the state of a task that ended so.
+# The causes for which shoal ends a command. Each is also the final state of a task that was ended for that cause.
 TIMEOUT, CANCELLED, LOST, FAILED = "timeout", "cancelled", "lost", "failed"
-# The exit codes of timeout(1), and of shells for signal N, which they add to this.
+# timeout(1) exits with 124 at the time limit. Shells report a command that signal N killed as 128 + N.
 TIMEOUT_EXIT_CODE, SIGNAL_EXIT_BASE = 124, 128
 LEFTOVER_PROCESSES_WARNING = (
     "shoal stopped processes that the command left behind; if they should finish, end the script with `wait`"
@@ -21,10 +22,10 @@ LEFTOVER_PROCESSES_WARNING = (
 
 
 class LogSpan(PlainValue):
-    """The bytes of a log that were written while one command ran. `end` is None as long as it runs.
+    """The range of bytes in a log file that was written while one command ran. `end` is None while it runs.
 
-    `is_mixed`: some of them did not come through the command's output.
-    `mark`: two offsets around `start`, and the CRC-32 of the bytes between them. If those change, the file was emptied.
+    `is_mixed` is True if something other than the command's output also wrote into the range. `mark` holds two offsets
+    around `start`, and the CRC-32 of the bytes between them. If those bytes change, the file has been truncated.
     """
 
     start: int = 0
@@ -34,9 +35,10 @@ class LogSpan(PlainValue):
 
 
 class StartCopy(JobMessage, kind="start"):
-    """Starts the command. `master_port`: that of copy 0, for a distributed job.
+    """Tells the keeper to start the command.
 
-    `measure`: sample its memory. From release 0.9 on, a keeper always does.
+    In a distributed job, `master_port` is the port on which rank 0 listens. `measure` asks the keeper to sample the
+    command's memory use; keepers of release 0.9 and later always do.
     """
 
     measure: bool = False
@@ -44,29 +46,33 @@ class StartCopy(JobMessage, kind="start"):
 
 
 class ForwardSignal(JobMessage, kind="signal"):
-    """A signal for this process, or for the command. It goes by name, because numbers differ between systems."""
+    """Forwards a signal to the receiver or its command. It is sent by name, because numbers differ between systems."""
 
     name: str
 
 
 class EndCopy(JobMessage, kind="end"):
-    """Ends the command, with its grace. Without a `cause`, another copy has failed, or the caller is gone."""
+    """Tells the keeper to stop the command, with the usual grace period.
+
+    An empty `cause` means that another copy of the job has failed, or that the process which started the job is gone.
+    """
 
     cause: str = ""
 
 
 class CopyReady(JobMessage, kind="ready"):
-    """The keeper holds the claim. `master_port` is free on its node."""
+    """Reports that the keeper holds the claim. In a distributed job, `master_port` is a free port on its node."""
 
     master_port: int = 0
     warning: str = ""
 
 
 class CopyStarted(JobMessage, kind="started"):
-    """The command starts now. `at`: by the node's wall clock. `keeper`: the `process_fingerprint` of that process.
+    """Reports that the command is starting.
 
-    `edited_script`: the job's script, if it is no longer as it was at `submit`.
-    `tmpdir`: the job's temporary directory, which a runner removes if the keeper is killed.
+    `at` is the start time by the node's wall clock. `keeper` is the `process_fingerprint` of the keeper process.
+    `edited_script` names the job's script if that has changed since `submit`. `tmpdir` is the job's temporary
+    directory, which the runner removes if the keeper is killed.
     """
 
     at: float
@@ -77,18 +83,23 @@ class CopyStarted(JobMessage, kind="started"):
 
 
 class CopySuspended(JobMessage, kind="stopped"):
-    """The command was stopped by the signal `name`. `whole_job`: the caller's process group must stop too."""
+    """Reports that the signal `name` has suspended the command.
+
+    With `whole_job`, `shoal exec` must suspend its whole process group, and not only itself.
+    """
 
     name: str
     whole_job: bool
 
 
 class CopyEnded(JobMessage, kind="ended"):
-    """No process of the command is left. `problem`: a failure of shoal, as on the wire. `cause`: why shoal ended it.
+    """Reports that all processes of the command have exited, or that the command could not be started.
 
-    `skip`: nothing has run, and another node may do. `is_elsewhere`: ssh has led to another machine.
-    `wall_ms` is None if the command never started. `reason`: for the cause `FAILED`, why its worker counts as failed;
-    for `CANCELLED`, why an on-demand worker was stopped.
+    `problem` is an error of shoal itself, in wire format. `cause` says why shoal ended the command. For the cause
+    `FAILED`, `reason` says why the worker counts as failed; for `CANCELLED`, why an on-demand worker was stopped.
+
+    `skip` means that nothing has run, so another node may be tried. `is_elsewhere` means that ssh reached a different
+    machine than the claimed node. `wall_ms` is None if the command never started.
     """
 
     code: int
@@ -98,18 +109,18 @@ class CopyEnded(JobMessage, kind="ended"):
     skip: bool = False
     is_elsewhere: bool = False
     is_foreign: bool = False
-    """The program is built for another processor. That also counts as `lacks_files`."""
+    """True if the program is built for another CPU architecture. `lacks_files` is then True as well."""
     wall_ms: int | None = None
     peak_mb: int = 0
     peak_gpu_mb: int | None = None
     time_s: float | None = None
-    """The time limit with its extensions."""
+    """The time limit in seconds, including any extensions."""
     strayed: str = ""
-    """What the command took of GPUs that it was not given, in words."""
+    """The warning text if the command used GPUs that were not assigned to it."""
     memory_warning: str = ""
-    """That the command exceeded its claimed memory, or failed when its node ran out of memory, in words."""
+    """The warning text if the command exceeded its claimed memory, or failed when its node ran out of memory."""
     left_processes: bool = False
-    """The command exited by itself, and shoal stopped processes that it left behind."""
+    """True if the command exited by itself, and shoal stopped processes that it left behind."""
     log: LogSpan | None = None
 
     @property
@@ -118,11 +129,11 @@ class CopyEnded(JobMessage, kind="ended"):
 
     @property
     def lacks_files(self) -> bool:
-        """True if the node has no directory or virtual environment for the job, which seldom changes by itself."""
+        """True if the node lacks the job's directory or virtual environment. A retry on that node seldom helps."""
         return self.problem is not None and self.problem["kind"] == Refused.kind
 
     def gpu_overuse_warning(self, claimed_mb: int) -> str:
-        """Returns a warning if the command took more memory of a GPU than its claim had; otherwise ""."""
+        """Returns a warning if the command used an unassigned GPU, or more GPU memory than it claimed; else ""."""
         if self.strayed:
             return self.strayed
         if not 0 < claimed_mb < (self.peak_gpu_mb or 0):
@@ -131,7 +142,7 @@ class CopyEnded(JobMessage, kind="ended"):
 
 
 def stray_gpu_warning(stray_gpus: Sequence[Mapping[str, int]]) -> str:
-    """Returns the warning for the field `stray_gpus` of a claim; empty if it has none."""
+    """Returns a warning that lists the GPUs which a job used without having claimed them, or "" if there are none."""
     taken = " and ".join(
         (f"{gpu['memory_mb']}MiB of " if gpu["memory_mb"] else "") + f"GPU {gpu['index']}" for gpu in stray_gpus
     )
@@ -139,15 +150,18 @@ def stray_gpu_warning(stray_gpus: Sequence[Mapping[str, int]]) -> str:
 
 
 class LinkPing(JobMessage, kind="ping"):
-    """Asks the far end of a link for `LinkPong`."""
+    """Asks the process at the other end of an ssh connection to reply with `LinkPong`."""
 
 
 class LinkPong(JobMessage, kind="alive"):
-    """The far end of a link still answers."""
+    """The reply to `LinkPing`. It shows that the remote process is still responsive."""
 
 
 class StartBarrier:
-    """Opens when all copies of a job are ready. None starts before, so a node that fails costs only a new request."""
+    """A barrier that opens when all copies (ranks) of a job are ready to start.
+
+    No copy starts earlier. So if a node fails before then, nothing has run, and the job only has to request new claims.
+    """
 
     def __init__(self, copies: int) -> None:
         self._copies = copies
@@ -174,4 +188,5 @@ class StartBarrier:
 
 
 def end_with_error(error: ShoalError, *, skip: bool = False) -> CopyEnded:
+    """Returns the final report for a copy that `error` has ended. `skip` means that another node may be tried."""
     return CopyEnded(code=error.exit_code, problem=error.to_wire(), skip=skip)

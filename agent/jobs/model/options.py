@@ -1,4 +1,4 @@
-"""`JobOptions`: a job as a user describes it. The command line and Python both begin with this value. No I/O."""
+"""Defines `JobOptions`, a job as the user describes it on the command line or in Python. No I/O."""
 
 from __future__ import annotations
 
@@ -18,9 +18,10 @@ _DURATION_OPTIONS = ("time", "grace", "ttl", "health_time", "drain_time")
 
 
 class JobOptions(PlainValue):
-    """The keywords of `submit`, each in one form. Times are seconds. None leaves an option to a script or a default.
+    """The keyword arguments of `submit`, normalized. Durations are in seconds.
 
-    Amounts stay as they were typed, because the agent reads them for every client.
+    None means that the user has not set the option, so an `#SBATCH` line or a default applies. Resource amounts stay as
+    they were typed, because the agent parses them for every client.
     """
 
     command: Sequence[str]
@@ -73,7 +74,7 @@ class JobOptions(PlainValue):
 
     @property
     def request(self) -> dict[str, Any]:
-        """The demand and the choice of nodes, as arguments of `reserve`. Raises BadArgument."""
+        """The requested resources and placement options, as arguments of `reserve`. Raises BadArgument."""
         check_for_job(self.rules, self.copies)
         return self.demand | requests.given(
             requirement=self.require,
@@ -85,12 +86,12 @@ class JobOptions(PlainValue):
         )
 
     def with_defaults(self, **values: object) -> JobOptions:
-        """Fills in the options that the user has not set. Empty values and 0 are left out."""
+        """Returns a copy with `values` for the options that the user has not set. Empty values and 0 are ignored."""
         return self.replace(**{name: value for name, value in values.items() if value and getattr(self, name) is None})
 
 
 def parse_job_options(command: Iterable[object], **keywords: Any) -> JobOptions:
-    """Reads the keywords of `submit` in any form that it takes. Raises BadArgument."""
+    """Normalizes the keyword arguments of `submit`, which accept several types each. Raises BadArgument."""
     given = {name: value for name, value in keywords.items() if value is not None}
     for name, value in (("command", command), ("each_line", given.get("each_line"))):
         if isinstance(value, str | bytes | os.PathLike):
@@ -111,7 +112,7 @@ def parse_job_options(command: Iterable[object], **keywords: Any) -> JobOptions:
 
 
 def as_list(value: Any) -> list[Any]:
-    """Returns the value of a keyword that takes one thing or several."""
+    """Returns an iterable's items as a list. A string or any other single value becomes a list of one item."""
     return [value] if isinstance(value, str) or not hasattr(value, "__iter__") else [*value]
 
 

@@ -1,7 +1,7 @@
-"""The bases of this package's values and messages. They travel and are stored as maps, so they can grow.
+"""Base classes for the values and messages of jobs. They are sent and stored as maps, so fields can be added.
 
-A reader ignores fields and kinds that it does not know, and a field that is added later must have a default. attrs and
-dataclasses would do this too, but importing either takes a fifth of the time of `shoal exec`.
+A reader ignores unknown fields and message kinds, and a field that is added later must have a default. attrs and
+dataclasses could do this too, but importing either takes a fifth of the run time of `shoal exec`.
 """
 
 from __future__ import annotations
@@ -11,15 +11,15 @@ from typing import Any, ClassVar, Self, dataclass_transform
 
 from ...errors import BadFrame
 
-_CLASSES: dict[str, type[PlainValue]] = {}
-_KINDS: dict[str, type[JobMessage]] = {}
+_CLASSES_BY_NAME: dict[str, type[PlainValue]] = {}
+_MESSAGE_CLASSES_BY_KIND: dict[str, type[JobMessage]] = {}
 
 
 @dataclass_transform(kw_only_default=True, frozen_default=True)
 class PlainValue:  # noqa: PLW1641 - its fields may be lists
-    """A value whose annotations are its fields.
+    """A record, like a dataclass, that converts to and from a map. The class's annotations declare its fields.
 
-    Each is what msgpack can carry, or is annotated as another `PlainValue`.
+    Each field holds a value that msgpack can encode, or is annotated as another `PlainValue`.
     """
 
     _types: ClassVar[Mapping[str, str]] = {}
@@ -29,7 +29,7 @@ class PlainValue:  # noqa: PLW1641 - its fields may be lists
             **cls._types,
             **{name: kind for name, kind in cls.__annotations__.items() if "ClassVar" not in kind},
         }
-        _CLASSES[cls.__name__] = cls
+        _CLASSES_BY_NAME[cls.__name__] = cls
 
     def __init__(self, **fields: object) -> None:
         if not fields.keys() <= self._types.keys():
@@ -46,7 +46,7 @@ class PlainValue:  # noqa: PLW1641 - its fields may be lists
         return type(self)(**vars(self) | changes)
 
     def to_map(self) -> dict[str, Any]:
-        """Leaves out what is None, which readers of release 0.2 expect."""
+        """Returns the fields as a map. Fields that are None are omitted, as readers of release 0.2 expect."""
         return {
             name: value.to_map() if isinstance(value, PlainValue) else value
             for name in self._types
@@ -55,26 +55,29 @@ class PlainValue:  # noqa: PLW1641 - its fields may be lists
 
     @classmethod
     def from_map(cls, mapping: Mapping[str, Any]) -> Self:
-        """Reads the result of `to_map`, also that of other releases. Raises BadFrame if a needed field is missing."""
+        """Builds a value from a map that `to_map` of any release wrote.
+
+        Raises BadFrame if a required field is missing.
+        """
         fields: dict[str, object] = {}
-        for name, kind in cls._types.items():
+        for name, annotation in cls._types.items():
             if name in mapping:
-                inner = _CLASSES.get(kind.removesuffix(" | None"))
-                fields[name] = mapping[name] if inner is None else inner.from_map(mapping[name])
+                nested_class = _CLASSES_BY_NAME.get(annotation.removesuffix(" | None"))
+                fields[name] = mapping[name] if nested_class is None else nested_class.from_map(mapping[name])
             elif not hasattr(cls, name):
                 raise BadFrame(f"{cls.__name__} lacks the field {name!r}")
         return cls(**fields)
 
 
 class JobMessage(PlainValue):
-    """A message between two processes of this package. The class statement names its `kind` on the wire."""
+    """A message between two job processes. A subclass declares its type on the wire with the class keyword `kind`."""
 
     _kind: ClassVar[str] = ""
 
     def __init_subclass__(cls, kind: str = "") -> None:
         super().__init_subclass__()
         cls._kind = kind
-        if kind and _KINDS.setdefault(kind, cls) is not cls:
+        if kind and _MESSAGE_CLASSES_BY_KIND.setdefault(kind, cls) is not cls:
             raise TypeError(f"two messages have the kind {kind!r}")
 
     def to_map(self) -> dict[str, Any]:
@@ -82,5 +85,5 @@ class JobMessage(PlainValue):
 
 
 def message_from_map(mapping: Mapping[str, Any]) -> JobMessage:
-    """Returns the message in a map. One of an unknown kind becomes a bare `JobMessage`, which no reader matches."""
-    return _KINDS.get(mapping.get("kind", ""), JobMessage).from_map(mapping)
+    """Decodes a message from a map. An unknown kind yields a bare `JobMessage`, which matches no receiver's handler."""
+    return _MESSAGE_CLASSES_BY_KIND.get(mapping.get("kind", ""), JobMessage).from_map(mapping)

@@ -1,5 +1,6 @@
-"""A job as a value, one copy of it under a claim, and the environment that the copy gets. Nothing here does I/O.
+"""Describes a job (`JobSpec`), the launch of one of its copies (`CopyLaunch`), and that copy's environment. No I/O.
 
+A copy is one rank of a job, and runs under one claim. The caller is the process that submitted or started the job.
 Arguments, paths and variables are bytes, so that they arrive unchanged on a node with another locale.
 """
 
@@ -18,27 +19,29 @@ from .plain import PlainValue
 Variables = Mapping[bytes, bytes]
 ClaimRow = Mapping[str, Any]
 
-# Seconds from SIGTERM to SIGKILL: Slurm's KillWait, for which programs write their checkpoints.
+# Default seconds from SIGTERM to SIGKILL. It equals Slurm's KillWait, within which programs expect to save a
+# checkpoint.
 GRACE_SECONDS = 30.0
-# The least seconds from the withdrawal of a worker to its SIGTERM, in which gossip tells the callers.
+# Minimum seconds between unpublishing a worker and sending it SIGTERM, so that gossip can inform its clients.
 WITHDRAW_SECONDS = 2.0
-# Limit in seconds for which SIGTERM waits for a worker's running requests. A long answer of a model takes a minute.
+# Default timeout in seconds for a worker's running requests before SIGTERM. A model's long response takes a minute.
 DRAIN_SECONDS = 120.0
-# The default lease of a supervised command: five minutes without its agent, plus the time since the last renewal and
-# the notice in which the command ends.
+# Default lease time in seconds for a supervised command. It lets the command survive five minutes without its agent.
+# The other 30 s cover the time since the last renewal, and the time to stop the command.
 SUPERVISED_TTL_SECONDS = 330
-# Stands for the port in the arguments of a worker. A shell's `${port}` is something else.
+# Matches `{port}` in a worker's arguments, which shoal replaces with the port. It does not match a shell's `${port}`.
 PORT_PLACEHOLDER = rb"(?<!\$)\{port\}"
-# Asks for a script to run in place. It is a variable, because an older queue passes those on, but drops a new field.
+# This variable asks to run a script from its original path, and not from the queue's copy. It is not a field, because
+# an older queue passes variables on, but drops unknown fields.
 IN_PLACE_VARIABLE = b"SHOAL_IN_PLACE"
-# The file in SHOAL_TMPDIR by which a Slurm script says that it has requeued its own job, and so is not done.
+# `scontrol requeue` in a Slurm script creates this file in SHOAL_TMPDIR, so that the job does not count as done.
 REQUEUE_MARKER_FILE = "requeued"
-# Variables that a command never inherits: they are about the job from which it was started.
+# When one job starts another, the new job must not inherit these variables, because they describe the parent job.
 _PARENT_JOB_VARIABLES = frozenset(
     b"SHOAL_" + name
     for name in (b"RANK", b"WORLD_SIZE", b"HOSTS", b"ADDRESSES", b"JOB", b"TASK", b"ATTEMPT", b"STEP", b"TMPDIR")
 ) | {IN_PLACE_VARIABLE}
-# Variables that describe the caller's machine or login. On another node, the values of the login there apply.
+# Variables that describe a machine or login session. A job on another node gets them from its login on that node.
 _LOGIN_VARIABLES = frozenset(
     {
         b"HOME", b"USER", b"LOGNAME", b"SHELL", b"MAIL", b"HOST", b"HOSTNAME", b"TMPDIR", b"DISPLAY", b"XAUTHORITY",
@@ -46,48 +49,55 @@ _LOGIN_VARIABLES = frozenset(
     }
 )  # fmt: skip
 _LOGIN_VARIABLE_PREFIXES = (b"SSH_", b"DBUS_", b"XDG_RUNTIME_", b"XDG_SESSION_")
-_AMOUNTS = ("cpus", "memory", "gpus", "gpu_memory")
+_AMOUNT_ARGUMENTS = ("cpus", "memory", "gpus", "gpu_memory")
 
 
 class JobTerms(PlainValue):
-    """How each copy of a command runs. `limits`: the caller's soft limits, by their names in `resource`.
-
-    `venv`: the caller's virtual environment. `needs_venv`: the command lies in it.
-    `warning_signal`: the name of a signal, such as SIGUSR1, that comes `warning_s` before the time limit. It goes to
-    what `srun` started, or with `warns_shell` to the command's first process alone.
-    `has_tmpdir`: the command gets a private directory as `SHOAL_TMPDIR`, which is removed after its end.
-    `publish`: the name under which the command is a worker. `health`: the path whose GET says if it serves.
-    `labels`: those of the worker. `port`: its fixed port, or 0 for a free one.
-    `health_time_s`: for how long it may fail its check. `drain_time_s`: for how long SIGTERM waits for its requests.
-    `script`: the file of the user's code, as the command names it. `script_sum`: its checksum at `submit`.
-    `follows_home`: the directory is the caller's home, and stands for the home of the login on each node.
-    `skips_foreign`: the keeper refuses a foreign program (see `executables`), because its caller can try another node.
-    """
+    """The run options of a job: time limits, process settings, and how its command is published as a worker."""
 
     time_s: float | None = None
     grace_s: float = GRACE_SECONDS
     umask: int | None = None
+    # The submitting process's soft resource limits, by their names in the `resource` module.
     limits: Mapping[str, int] | None = None
+    # The path of the submitting process's virtual environment.
     venv: bytes = b""
+    # True if the command's program is inside the virtual environment `venv`.
     needs_venv: bool = False
+    # The name of a signal, such as SIGUSR1, to send `warning_s` seconds before the time limit.
     warning_signal: str = ""
     warning_s: float = 0.0
+    # If True, `warning_signal` goes only to the command's first process. If False, it goes to what `srun` started.
     warns_shell: bool = False
+    # If True, the command gets a private directory as SHOAL_TMPDIR, which is removed when the command has ended.
     has_tmpdir: bool = False
+    # The service name under which the command is published as a worker; empty for an ordinary job.
     publish: str = ""
+    # The URL path of the worker's HTTP health check.
     health: str = ""
+    # The labels that are published with the worker.
     labels: Mapping[str, Any] | None = None
+    # The worker's fixed port, or 0 to choose a free port.
     port: int = 0
+    # Seconds for which the worker may fail its health check.
     health_time_s: float | None = None
+    # Maximum seconds to wait for the worker's running requests before sending SIGTERM.
     drain_time_s: float | None = None
+    # The path of the user's script, as the command names it.
     script: bytes = b""
+    # The checksum of `script` at submission, by which a later edit is detected.
     script_sum: int | None = None
+    # True if the job was started in the user's home directory. It then runs in the user's home on each node.
     follows_home: bool = False
+    # If True, a program that is built for another CPU architecture is refused, so that another node can be tried.
     skips_foreign: bool = False
 
     @property
     def stop_timeout_s(self) -> float:
-        """The seconds that the claim must last after a cancel or the time limit."""
+        """The longest time that stopping the command can take.
+
+        Its claim must last this long after a cancel or timeout.
+        """
         return self.grace_s + self.longest_drain_s
 
     @property
@@ -105,7 +115,10 @@ class JobTerms(PlainValue):
 
     @property
     def needs_serving_feature(self) -> bool:
-        """True if a keeper of release 0.4 would run it wrongly. Until an update, shoal's own labels may be missing."""
+        """True if the job uses worker options that release 0.4 would ignore.
+
+        shoal's own labels do not count, except for the revision: a worker can do without them until it is updated.
+        """
         labels = self.labels or {}
         has_labels = labels.get(REVISION) or any(not key.startswith("shoal.") for key in labels)
         return bool(has_labels or self.port or self.health_time_s or self.drain_time_s is not None)
@@ -115,7 +128,7 @@ class JobTerms(PlainValue):
 
 
 class JobSpec(PlainValue):
-    """All that a job is. `request`: the arguments of `reserve` that say which claims it needs."""
+    """The full description of a job. `request` holds the arguments of `reserve` that ask for the job's resources."""
 
     arguments: Sequence[bytes]
     directory: bytes
@@ -127,7 +140,7 @@ class JobSpec(PlainValue):
 
     @property
     def required_features(self) -> list[str]:
-        """The names in `FEATURES` that the release of each node must have. An older keeper ignores unknown terms."""
+        """The keys of `FEATURES` that each node must support, because an older release ignores unknown options."""
         names: list[str] = []
         if self.is_distributed:
             names.append("distributed")
@@ -140,7 +153,10 @@ class JobSpec(PlainValue):
         return names
 
     def build_launch(self, claims: Sequence[ClaimRow], rank: int, handover: str) -> CopyLaunch:
-        """Returns the copy that runs under `claims[rank]`."""
+        """Returns what is needed to start the job's copy with this rank, which runs under `claims[rank]`.
+
+        `handover` is the secret with which the process on the claimed node takes over the claim.
+        """
         claim = claims[rank]
         assigned = set_by_claim(claim, without_claim(_decode_variables(self.variables)))
         assigned |= {"SHOAL_NODE": claim["name"], "SHOAL_CLAIM": claim["claim_id"]}
@@ -148,23 +164,24 @@ class JobSpec(PlainValue):
             assigned |= _group_variables(claims, rank)
         if self.is_distributed:
             assigned |= _torch_variables(claims, rank)
-        held = {"claim_id": claim["claim_id"], "node": claim["node_id"], "fence": claim["fence"]}
+        claim_fields = {"claim_id": claim["claim_id"], "node": claim["node_id"], "fence": claim["fence"]}
         if "version" in claim["launch"]:  # 0.2.0 states no version, and its keeper refuses any further field
-            held["memory_mb"] = claim.get("memory_mb", 0)
+            claim_fields["memory_mb"] = claim.get("memory_mb", 0)
         return CopyLaunch(
             arguments=self.arguments,
             directory=self.directory,
             assigned=encode_variables(assigned),
-            claim=held,
+            claim=claim_fields,
             handover=handover,
             socket=claim["launch"]["socket"],
         )
 
 
 class CopyLaunch(PlainValue):
-    """One copy of a command. `assigned`: the variables that shoal sets. `socket`: that of the claim's agent.
+    """What a node needs to start one copy (rank) of a job.
 
-    The relay of release 0.2 fails on any further field here, so new ones belong in `JobTerms`.
+    `assigned` holds the environment variables that shoal sets. `socket` is the API socket of the agent that granted the
+    claim. Add new fields to `JobTerms` instead, because release 0.2 fails on an unknown field here.
     """
 
     arguments: Sequence[bytes]
@@ -186,10 +203,11 @@ class CopyLaunch(PlainValue):
         return self.assigned[b"SHOAL_ADDRESSES"].decode().split(",")[int(self.assigned[b"SHOAL_RANK"])]
 
     def with_port(self, port: bytes) -> CopyLaunch:
-        """Returns the copy with this in place of `{port}` in its arguments."""
+        """Returns this launch with `{port}` in its arguments replaced by `port`."""
         return self.replace(arguments=[re.sub(PORT_PLACEHOLDER, port, word) for word in self.arguments])
 
     def build_environment(self, inherited: Variables) -> dict[bytes, bytes]:
+        """Returns the command's environment: `inherited` without the variables of a parent job, plus shoal's own."""
         dropped = _PARENT_JOB_VARIABLES | {b"LOCAL_RANK"} if self.cluster_host else _PARENT_JOB_VARIABLES
         kept = {
             name: value
@@ -211,13 +229,16 @@ def _group_variables(claims: Sequence[ClaimRow], rank: int) -> dict[str, str]:
     return {
         "SHOAL_RANK": str(rank),
         "SHOAL_WORLD_SIZE": str(len(claims)),
-        "SHOAL_HOSTS": ",".join(each["name"] for each in claims),
-        "SHOAL_ADDRESSES": ",".join(host_of_address(each["addr"]) for each in claims),
+        "SHOAL_HOSTS": ",".join(claim["name"] for claim in claims),
+        "SHOAL_ADDRESSES": ",".join(host_of_address(claim["addr"]) for claim in claims),
     }
 
 
 def _torch_variables(claims: Sequence[ClaimRow], rank: int) -> dict[str, str]:
-    """Each copy is a node to PyTorch, because it sees only its own GPUs. torchrun reads `PET_FLAG` for `--flag`."""
+    """Returns the environment variables that torch.distributed and torchrun read, for the copy with this rank.
+
+    PyTorch treats each copy as a node, because a copy sees only its own GPUs. torchrun reads `PET_FLAG` for `--flag`.
+    """
     master, gpus = host_of_address(claims[0]["addr"]), len(claims[rank]["gpus"])
     variables: dict[str, object] = {
         **dict.fromkeys(("RANK", "NODE_RANK", "PET_NODE_RANK"), rank),
@@ -231,8 +252,8 @@ def _torch_variables(claims: Sequence[ClaimRow], rank: int) -> dict[str, str]:
 
 
 def requests_no_resources(request: Mapping[str, Any]) -> bool:
-    """Returns True if no amount is above 0, as in `--gpus 0`."""
-    amounts = (*(request.get(name, 0) for name in _AMOUNTS), *request.get("resources", {}).values())
+    """Returns True if the request asks for no amount above 0 of any resource, as with `--gpus 0` alone."""
+    amounts = (*(request.get(name, 0) for name in _AMOUNT_ARGUMENTS), *request.get("resources", {}).values())
     return set("123456789").isdisjoint("".join(map(str, amounts)))
 
 
@@ -242,7 +263,10 @@ def host_of_address(address: str) -> str:
 
 
 def without_login_variables(variables: Variables) -> dict[bytes, bytes]:
-    """Returns the caller's variables that go along to another node, so that a virtual environment stays active."""
+    """Returns the variables without those that describe a machine or login session, such as HOME and DISPLAY.
+
+    The remaining variables are sent to other nodes, so that a virtual environment stays active there.
+    """
     return {
         name: value
         for name, value in variables.items()
@@ -251,13 +275,13 @@ def without_login_variables(variables: Variables) -> dict[bytes, bytes]:
 
 
 def replace_login_variables(variables: Variables, login: Variables) -> dict[bytes, bytes]:
-    """Returns the variables with those that describe a machine or login taken from `login`."""
+    """Returns `variables`, but takes the machine-specific ones, such as HOME and DISPLAY, from `login`."""
     others = without_login_variables(login)
     return without_login_variables(variables) | {name: value for name, value in login.items() if name not in others}
 
 
 def merge_variables(login: Variables, caller: Variables) -> dict[bytes, bytes]:
-    """Returns the variables of a login, overlaid with the caller's. PATH has the directories of both."""
+    """Merges two environments. `caller` overrides `login`, except that PATH gets the directories of both."""
     variables = {**login, **caller}
     if b"PATH" in login and b"PATH" in caller:
         variables[b"PATH"] = b":".join(dict.fromkeys([*caller[b"PATH"].split(b":"), *login[b"PATH"].split(b":")]))

@@ -1,4 +1,7 @@
-"""Makes the `JobSpec` for a command as this process would run it. exec, submit and Python's `submit` share it."""
+"""Builds the `JobSpec` for a command, with this process's directory and environment, and warns of likely mistakes.
+
+`shoal exec`, `shoal submit` and Python's `submit` share this module.
+"""
 
 from __future__ import annotations
 
@@ -21,28 +24,32 @@ if TYPE_CHECKING:
     from ...client.client import Client
     from ..model.options import JobOptions
 
-# Limit of a made-up note, which must fit a table.
-_NOTE_CHARACTERS = 32
-# The end of a path such as `lr=0.1/train.sh`, but not of a URL. The file may be on another node, or be built later.
-_PATH_OF_SCRIPT = re.compile(r"[^/]/[\w.-]+\.\w+$")
-# Bytes at the beginning of a script in which its first `#SBATCH` line is expected.
-_HEAD_BYTES = 4096
-# A job that a Slurm script submits must not take that script's definitions for its own.
-_OF_SLURM_SCRIPTS = (b"SHOAL_SLURM", b"SHOAL_SCRIPT_PID", IN_PLACE_VARIABLE)
-_OF_SLURM = re.compile(rb"^[^#\n]*?(?:(?<![\w.-])(srun)\s|\$\{?(SLURM_\w++)(?!:?[-=+]))", re.MULTILINE)
-# Visible ASCII, as a request's line needs it. The first slash may be missing, unless a scheme or port stands there.
+# Maximum length of the command summary that describes an unnamed job. It must fit a table's column.
+_MAX_SUMMARY_CHARACTERS = 32
+# Matches the end of a script's path, such as `lr=0.1/train.sh`, but not of a URL. A pattern is needed because the file
+# may exist only on another node, or be built later.
+_SCRIPT_PATH_PATTERN = re.compile(r"[^/]/[\w.-]+\.\w+$")
+# Number of bytes at the start of a script that are searched for an `#SBATCH` line.
+_SCRIPT_HEAD_BYTES = 4096
+# Variables that shoal sets for a Slurm script. They are removed from any job that such a script submits.
+_SLURM_SCRIPT_VARIABLES = (b"SHOAL_SLURM", b"SHOAL_SCRIPT_PID", IN_PLACE_VARIABLE)
+# Matches a call of `srun`, or a `$SLURM_...` variable without a default value, outside comments.
+_SLURM_USE_PATTERN = re.compile(rb"^[^#\n]*?(?:(?<![\w.-])(srun)\s|\$\{?(SLURM_\w++)(?!:?[-=+]))", re.MULTILINE)
+# A health check's path must be visible ASCII, as in an HTTP request line. The leading slash is optional, but the path
+# must not begin with a scheme or a port.
 _HEALTH_PATH = r"(?![^/?]*:|//)[!-~]{1,1024}"
-_OF_WORKERS = {
+# The options that are valid only with `publish`, each with its name in the error message.
+_WORKER_ONLY_OPTIONS = {
     "health": "a health check",
     "labels": "a label",
     "port": "a fixed port",
     "health_time": "a health time",
     "drain_time": "a drain time",
 }
-# Limit of a health time or a drain time. A claim outlasts its cancel by the second.
-_LONGEST_LIMIT_SECONDS = 86400
-# Limit of a worker's labels. A publication has 32, and shoal adds its own.
-_MOST_LABELS = 24
+# Maximum seconds for `health_time` and `drain_time`. A cancelled job keeps its claim for up to the drain time.
+_MAX_WORKER_DURATION_SECONDS = 86400
+# Maximum number of labels that a user may give a worker. A worker can have 32 in all, and shoal adds some itself.
+_MAX_USER_LABELS = 24
 
 
 def build_job_spec(agent: Client, options: JobOptions, *, reads_command: bool = True) -> JobSpec:
@@ -63,7 +70,7 @@ def build_job_spec(agent: Client, options: JobOptions, *, reads_command: bool = 
         task = task | {"workload_class": name}
     arguments = [os.fsencode(word) for word in command]
     directory = directory or run_environment.working_directory()
-    variables = {key: value for key, value in given.items() if key not in _OF_SLURM_SCRIPTS}
+    variables = {key: value for key, value in given.items() if key not in _SLURM_SCRIPT_VARIABLES}
     note = (
         name
         or options.publish
@@ -86,12 +93,15 @@ def build_job_spec(agent: Client, options: JobOptions, *, reads_command: bool = 
 
 
 def validated_worker_terms(options: JobOptions) -> dict[str, object]:
-    """Returns the `JobTerms` that make the command a worker. Raises BadArgument."""
+    """Validates the worker options, and returns them as fields of `JobTerms`; {} without `publish`.
+
+    Raises BadArgument.
+    """
     if options.publish is None:
-        for name, what in _OF_WORKERS.items():
+        for name, description in _WORKER_ONLY_OPTIONS.items():
             if getattr(options, name) is not None:
                 hint = "add --publish NAME, or in Python publish=NAME"
-                raise BadArgument(f"{what} is only for a worker, which needs a name", hint=hint, path=name)
+                raise BadArgument(f"{description} is only for a worker, which needs a name", hint=hint, path=name)
         return {}
     try:
         name = check_name(options.publish, "publish")
@@ -110,26 +120,29 @@ def validated_worker_terms(options: JobOptions) -> dict[str, object]:
 
 
 def _validated_duration(seconds: object, name: str, minimum: int) -> float | None:
-    if seconds is None or (isinstance(seconds, int | float) and minimum <= seconds <= _LONGEST_LIMIT_SECONDS):
+    if seconds is None or (isinstance(seconds, int | float) and minimum <= seconds <= _MAX_WORKER_DURATION_SECONDS):
         return seconds
     raise BadArgument(f"argument {name}: expected a time from {minimum}s to 24h, got {short_repr(seconds)}", path=name)
 
 
 def validated_labels(labels: object) -> dict[str, Any]:
-    """Returns the labels of a worker. Raises BadArgument now, where its agent would refuse them after the wait."""
+    """Validates a worker's labels, and returns them. Raises BadArgument.
+
+    The agent validates them too, but only when the job starts, which may be after a long wait.
+    """
     if labels is None:
         return {}
     from ....capabilities.values.values import check_key, check_value
 
-    pairs = map_of(Check(check_key, {}), Check(check_value, {}), max_items=_MOST_LABELS)
+    check_labels = map_of(Check(check_key, {}), Check(check_value, {}), max_items=_MAX_USER_LABELS)
     try:
-        return dict(pairs(requests.plain(labels), "labels"))
+        return dict(check_labels(requests.plain(labels), "labels"))
     except ValueRefused as error:
         raise BadArgument(f"argument {error}", path="labels") from None
 
 
 def validated_health_path(health: object) -> str:
-    """Returns the path of a health check as it is meant, or "" for None. Raises BadArgument."""
+    """Returns the URL path of a health check with a leading slash, or "" for None. Raises BadArgument."""
     if health is None:
         return ""
     if not isinstance(health, str) or not re.fullmatch(_HEALTH_PATH, health):
@@ -142,32 +155,36 @@ def validated_health_path(health: object) -> str:
 
 
 def port_placeholder_warnings(spec: JobSpec) -> list[str]:
-    """Returns a warning if `{port}` stays in the command. It is no error, because a program may mean it so."""
+    """Returns a warning if the command has `{port}`, but the job is no worker, so that shoal will not replace it.
+
+    This is not an error, because the program may expect the literal text.
+    """
     if spec.terms.publish or not any(re.search(PORT_PLACEHOLDER, word) for word in spec.arguments):
         return []
     return ["{port} is replaced only with --publish NAME, so the command gets it as it is; SHOAL_PORT has a free port"]
 
 
 def may_run_without_inferred_needs(agent: Client, spec: JobSpec, *, has_model: bool) -> bool:
-    """Returns True if the job is an engine's command that may work although no node has what was read from it.
+    """Returns True if an inference engine may work although no node has the resources inferred from its command line.
 
-    ollama may ask a server elsewhere, and llama.cpp maps a file that exceeds the memory. vLLM needs its GPUs, except on
-    nodes that have none, where it is a build for the CPU, or if it offloads a model that the user has named.
+    ollama may use a remote server, and llama.cpp can mmap a model that exceeds the memory. vLLM does need its GPUs,
+    with two exceptions. If the nodes have no GPU, it is a CPU build. Or the user has named the model, and vLLM offloads
+    part of it to the CPU.
     """
     words = spec.request.get("task", {}).get("command")
     if words is None:
         return False
     from ....capabilities.engines.commands import VLLM, parse_engine_command
 
-    if (found := parse_engine_command(words)) is None or found.engine != VLLM:
+    if (engine_command := parse_engine_command(words)) is None or engine_command.engine != VLLM:
         return True
-    if has_model and "--cpu-offload-gb" in found.unread:
+    if has_model and "--cpu-offload-gb" in engine_command.unread:
         return True
     if node := spec.request.get("node"):
         return not agent.show(node).get("gpu_count")
     requirement = spec.request.get("requirement", "")
     nodes = without_closed_nodes(agent, requirement, agent.members(requirement, labels=["gpu_count"]))
-    return not any(each.get("gpu_count") for each in nodes)
+    return not any(member.get("gpu_count") for member in nodes)
 
 
 def ignored_sbatch_warnings(spec: JobSpec) -> list[str]:
@@ -177,11 +194,11 @@ def ignored_sbatch_warnings(spec: JobSpec) -> list[str]:
             path = os.path.join(spec.directory, word)
             if os.path.isfile(path):
                 with open(path, "rb") as file:
-                    head = file.read(_HEAD_BYTES)
+                    head = file.read(_SCRIPT_HEAD_BYTES)
                 if b"\n#SBATCH" in b"\n" + head:
                     name = os.fsdecode(word)
                     return [f"the #SBATCH lines of {name} are not read here; only this reads them: shoal submit {name}"]
-                if head.startswith(b"#!") and (used := _OF_SLURM.search(head)):
+                if head.startswith(b"#!") and (used := _SLURM_USE_PATTERN.search(head)):
                     name, what = os.fsdecode(word), os.fsdecode(used[1] or used[2])
                     return [f"{name} uses {what}, which only a script with an #SBATCH line gets"]
     return []
@@ -189,11 +206,11 @@ def ignored_sbatch_warnings(spec: JobSpec) -> list[str]:
 
 def _program_exists(program: bytes, directory: bytes, variables: Mapping[bytes, bytes]) -> bool:
     folders = [b""] if b"/" in program else variables.get(b"PATH", os.fsencode(os.defpath)).split(b":")
-    return any(os.path.isfile(os.path.join(directory, each, program)) for each in folders)
+    return any(os.path.isfile(os.path.join(directory, folder, program)) for folder in folders)
 
 
 def missing_program_warnings(spec: JobSpec) -> list[str]:
-    """Returns a warning if the command's program is not on this machine. The job's node may have it."""
+    """Returns a warning if the command's program is not on this machine. It is no error: the job's node may have it."""
     program = spec.arguments[0]
     if b"{}" in program or _program_exists(program, spec.directory, spec.variables):
         return []
@@ -210,12 +227,12 @@ def missing_program_warnings(spec: JobSpec) -> list[str]:
 
 
 def command_summary(command: Sequence[str], *, program_exists: bool) -> str:
-    """Returns the program and its script, such as `python train.py`. Other arguments may be secret."""
+    """Returns a short description such as `python train.py`. Other arguments are omitted, as they may hold secrets."""
     program = command[0]
     is_path_in_array = "{}" in program and " " not in program
-    is_path = program_exists or is_path_in_array or _PATH_OF_SCRIPT.search(program)
+    is_path = program_exists or is_path_in_array or _SCRIPT_PATH_PATTERN.search(program)
     if not is_path:  # by mistake, it may be TOKEN=VALUE, or a whole command line in quotes
         program = re.sub(r"(?s)(^\w+|\s[\w.-]+)=.*", r"\1=...", program)
     words = [program, *filter(os.path.isfile, command[1:2])]
-    note = " ".join(word.rpartition("/")[2] for word in words)[:_NOTE_CHARACTERS]
+    note = " ".join(word.rpartition("/")[2] for word in words)[:_MAX_SUMMARY_CHARACTERS]
     return "".join(c if c.isprintable() else "\N{REPLACEMENT CHARACTER}" for c in note)

@@ -1,4 +1,4 @@
-"""Leaves out of a list of members the nodes whose `only_for` keeps a job away."""
+"""Filters out closed nodes: those whose `only_for` setting reserves them for other work than this job."""
 
 from __future__ import annotations
 
@@ -9,18 +9,20 @@ if TYPE_CHECKING:
     from ...client.client import Client
     from ...client.values import Node
 
-# Limit of the excluded nodes that `explain` lists.
-_EXPLAINED_NODES = 1000
+# Maximum number of excluded nodes to request from the agent's `explain` call.
+_MAX_EXPLAINED_NODES = 1000
 
 
 def without_closed_nodes(agent: Client, requirement: str, members: Iterable[Node]) -> list[Node]:
-    """Returns the nodes that take any work, or that the requirement asks for.
+    """Returns `members` without the nodes whose `only_for` setting rejects work with this requirement.
 
-    `find` cannot tell, because it also leaves out the nodes that are down or cordoned, for which a job would wait.
+    This uses `explain`, because `find` also omits nodes that are down or cordoned, and a job would wait for those.
     """
     nodes = list(members)
     if not any(node.only_for for node in nodes):
         return nodes
-    excluded = agent.call("explain", {"requirement": requirement, "limit": _EXPLAINED_NODES})["explanation"]["excluded"]
+    excluded = agent.call("explain", {"requirement": requirement, "limit": _MAX_EXPLAINED_NODES})["explanation"][
+        "excluded"
+    ]
     closed = {row["node_id"] for row in excluded if any(reason["kind"] == "only_for" for reason in row["reasons"])}
     return [node for node in nodes if node.node_id not in closed]

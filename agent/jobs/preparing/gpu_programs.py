@@ -1,6 +1,6 @@
-"""Programs that need a GPU or take a whole one, and the warnings for a job whose claim will not do for them.
+"""Recognizes programs that need a GPU or fill a whole one, and warns if the job's request does not suit them.
 
-It looks for their names in the command and in its shell script, and reads hardly any of their flags.
+It searches the command and its shell script for the programs' names, and parses hardly any of their flags.
 """
 
 from __future__ import annotations
@@ -19,20 +19,26 @@ if TYPE_CHECKING:
     from ..model.options import JobOptions
     from ..model.spec import JobSpec
 
-# Limit of the bytes that are read of a script.
-_SCRIPT_BYTES = 1 << 16
-_ALL_GPUS = r"""\b(?:docker|podman)\b[^;&|\n]{0,2000}--gpus[= ]+["']?all\b"""
-# Commands to which a program's name is only a text, and comments.
-_MENTION = r"(?:^|(?<=[\s;&|(]))(?:#.*|(?:echo|printf|grep|pgrep|pkill|killall|which)\s[^;&|\n]*)"
-# DeepSpeed's launcher, where a command begins or before a script. Elsewhere the word is a package, folder or strategy.
+# Maximum number of bytes that are read from a job's script.
+_MAX_SCRIPT_BYTES = 1 << 16
+_ALL_GPUS_PATTERN = r"""\b(?:docker|podman)\b[^;&|\n]{0,2000}--gpus[= ]+["']?all\b"""
+# Matches comments, and commands such as `echo` or `pkill`, which mention a program without running it.
+_MENTION_PATTERN = r"(?:^|(?<=[\s;&|(]))(?:#.*|(?:echo|printf|grep|pgrep|pkill|killall|which)\s[^;&|\n]*)"
+# Matches the shell text after which a program's name can follow, such as `;`, `exec` or `NAME=value`.
 _COMMAND_START = r"(?:^|[;&|(] ?|\b(?:exec|env|s?run|time|then|else|do|sh -c) )(?:[\w-]+=\S* )*"
-_DEEPSPEED = rf"(?m){_COMMAND_START}(?:\S*bin/)?deepspeed | deepspeed \S+\.py\b"
+# Matches `deepspeed` as a launcher: at the start of a command, or before a Python script. In other positions, the word
+# names a package, a directory or a training strategy.
+_DEEPSPEED_PATTERN = rf"(?m){_COMMAND_START}(?:\S*bin/)?deepspeed | deepspeed \S+\.py\b"
 
-_TORCHRUN = r"\b(?:torchrun|torch\.distributed\.run) [^;&|\n]*"
+_TORCHRUN_PATTERN = r"\b(?:torchrun|torch\.distributed\.run) [^;&|\n]*"
 
 
 class _GpuProgram(PlainValue):
-    """`limit`: the flag without which it fills a card. `least_compute`: of NVIDIA's cards; 705 is 7.5."""
+    """A model server that needs a GPU, with the `commands` by which it is recognized.
+
+    `limit` is the flag that limits its GPU memory; without that flag, it fills the GPU. `least_compute` is the minimum
+    NVIDIA compute capability, where 705 means 7.5.
+    """
 
     name: str
     commands: tuple[str, ...]
@@ -40,7 +46,7 @@ class _GpuProgram(PlainValue):
     least_compute: int = 0
 
 
-_PROGRAMS = (
+_GPU_PROGRAMS = (
     _GpuProgram(
         name="vLLM",
         commands=("vllm serve", "vllm.entrypoints."),
@@ -64,10 +70,10 @@ def check_gpu_needs(agent: Client, options: JobOptions, spec: JobSpec) -> tuple[
         and program.least_compute
         and (is_read or options.model or options.gpu_memory or _requested_gpus(options))
     ):
-        from .gpu_requirement import require_compute_capability, too_old_text  # slow to import
+        from .gpu_requirement import gpus_too_old_message, require_compute_capability  # slow to import
 
         if (narrowed := require_compute_capability(agent, options, program.least_compute)) is None:
-            warnings.append(too_old_text(program.name, program.least_compute))
+            warnings.append(gpus_too_old_message(program.name, program.least_compute))
         elif narrowed.require:
             spec = spec.replace(request={**spec.request, "requirement": narrowed.require})
     return spec, warnings
@@ -81,57 +87,62 @@ def job_container_warnings(spec: JobSpec) -> list[str]:
     from .container_warnings import container_warnings  # slow to import
 
     arguments = [os.fsdecode(word) for word in spec.arguments]
-    return container_warnings(arguments, re.sub(_MENTION, "", text), is_worker=bool(spec.terms.publish))
+    return container_warnings(arguments, re.sub(_MENTION_PATTERN, "", text), is_worker=bool(spec.terms.publish))
 
 
 def launcher_warnings(spec: JobSpec) -> list[str]:
-    """Returns the warning about a launcher that ignores the variables of --distributed."""
+    """Returns a warning if a distributed job uses a launcher that would make each copy train alone.
+
+    `torchrun --standalone`, and `deepspeed` without a hostfile, ignore the variables that --distributed sets.
+    """
     if not spec.is_distributed or spec.request.get("copies", 1) == 1:
         return []
-    text = re.sub(_MENTION, "", _command_and_script_text(spec))
-    torchruns = re.findall(_TORCHRUN, text)
+    text = re.sub(_MENTION_PATTERN, "", _command_and_script_text(spec))
+    torchruns = re.findall(_TORCHRUN_PATTERN, text)
     has_joining_torchrun = any("--standalone" not in command.partition(".py ")[0] for command in torchruns)
     if has_joining_torchrun or re.search(r"(?i:hostfile)|deepspeed.* -H|accelerate.launch", text):
         return []
     if torchruns:
         return ["with torchrun --standalone, each copy trains alone; leave out --standalone"]
-    if re.search(_DEEPSPEED, text):
+    if re.search(_DEEPSPEED_PATTERN, text):
         return ["with deepspeed and no hostfile, each copy trains alone; start the script with torchrun instead"]
     return []
 
 
 def thread_count_hints(spec: JobSpec) -> list[str]:
-    """Returns the hint for a job in which each of torchrun's ranks would start a thread for each of the job's CPUs.
+    """Returns a hint if each torchrun rank would start one thread per CPU of the job, and so oversubscribe the CPUs.
 
-    torchrun gives each of several ranks one thread, but only if OMP_NUM_THREADS is unset, and a claim of CPUs sets it.
+    torchrun limits each of several ranks to one thread only if OMP_NUM_THREADS is unset. But shoal sets that variable
+    for a job that claims CPUs.
     """
     text = _command_and_script_text(spec)
     if "torch" not in text:
         return []
-    text = re.sub(_MENTION, "", text)
+    text = re.sub(_MENTION_PATTERN, "", text)
     inherited = without_claim({os.fsdecode(name): os.fsdecode(value) for name, value in spec.variables.items()})
     if "OMP_NUM_THREADS" in inherited or "OMP_NUM_THREADS" in text:
         return []
-    ranks = max((_torchrun_rank_count(command, spec) for command in re.findall(_TORCHRUN, text)), default=0)
-    if ranks < 2 or (threads := _whole_amount(spec, "cpus")) < 2:
+    ranks = max((_torchrun_rank_count(command, spec) for command in re.findall(_TORCHRUN_PATTERN, text)), default=0)
+    if ranks < 2 or (threads := _requested_whole_units(spec, "cpus")) < 2:
         return []
     advice = f"to share the CPUs among {ranks} ranks, set OMP_NUM_THREADS={max(1, threads // ranks)}"
     return [f"each of torchrun's ranks starts {threads} threads; {advice}"]
 
 
 def _torchrun_rank_count(torchrun: str, spec: JobSpec) -> int:
-    """Returns the number of ranks that a torchrun command starts in one copy."""
+    """Returns the number of processes that this torchrun command starts in each copy of the job."""
     flag = re.search(r"""--nproc[-_]per[-_]node[= ]["']?([0-9]{0,6})""", torchrun.partition(".py ")[0])
     if flag is None and not spec.is_distributed:
         return 1
     if flag is not None and flag[1]:
         return int(flag[1])
-    return _whole_amount(spec, "gpus")  # as with --distributed; `gpu`, `auto` or a shell variable usually mean the same
+    # Assume one process per GPU. --distributed sets that, and `gpu`, `auto` or a shell variable usually mean it too.
+    return _requested_whole_units(spec, "gpus")
 
 
-def _whole_amount(spec: JobSpec, name: str) -> int:
-    """Returns the whole CPUs or GPUs that one copy asks for; 0 if the amount is missing or invalid."""
-    # The parser of amounts imports attrs, which would delay the command. A hint needs only the usual forms.
+def _requested_whole_units(spec: JobSpec, name: str) -> int:
+    """Returns the requested "cpus" or "gpus" per copy of the job, rounded down; 0 if missing or invalid."""
+    # Parse only the usual forms, which is enough for a hint. The full parser imports attrs, which slows the command.
     amount = re.fullmatch(r"([0-9]{1,9})(m|[.,][0-9]*)?", str(spec.request.get(name, 0)))
     if amount is None:
         return 0
@@ -141,44 +152,50 @@ def _whole_amount(spec: JobSpec, name: str) -> int:
 
 
 def warnings_for_python_api(spec: JobSpec, warnings: list[str]) -> list[str]:
-    """Returns those of the containers' warnings that every release has issued in Python, for the same commands."""
+    """Selects the container warnings that Python's `submit` issues: only the warning about `--gpus all`.
+
+    Earlier releases issued only that warning, and a new one would break programs that run with `-W error`.
+    """
     return [
         text
         for text in warnings
-        if text.startswith("with --gpus all,") and re.search(_ALL_GPUS, _command_and_script_text(spec))
+        if text.startswith("with --gpus all,") and re.search(_ALL_GPUS_PATTERN, _command_and_script_text(spec))
     ]
 
 
 def cpu_fallback_server_name(spec: JobSpec) -> str:
-    """Returns the name of the job's server if that runs on the CPU without an error when it gets no GPU, or ""."""
+    """Returns the name of the job's model server if it silently falls back to the CPU without a GPU; else ""."""
     found = re.search(
-        r"\b(?:llama-server|transformers serve)(?!\S)", re.sub(_MENTION, "", _command_and_script_text(spec))
+        r"\b(?:llama-server|transformers serve)(?!\S)", re.sub(_MENTION_PATTERN, "", _command_and_script_text(spec))
     )
     return found[0] if found else ""
 
 
 def _find_gpu_program(text: str) -> _GpuProgram | None:
-    for program in _PROGRAMS:
-        if any(command in text and command in re.sub(_MENTION, "", text) for command in program.commands):
+    for program in _GPU_PROGRAMS:
+        if any(command in text and command in re.sub(_MENTION_PATTERN, "", text) for command in program.commands):
             return program
     return None
 
 
 def _gpu_amount_warnings(program: _GpuProgram | None, options: JobOptions, text: str) -> list[str]:
-    """Returns the warning for a command that the agent does not read."""
+    """Returns a warning if the job requests no GPU, or only a share of one, but its program needs more.
+
+    This is only for commands from which the agent does not infer the job's needs.
+    """
     gpus = _requested_gpus(options)
-    if gpus is not None and not 0 < gpus < 1:  # the user has asked for none, or for whole ones
+    if gpus is not None and not 0 < gpus < 1:  # the user has explicitly asked for no GPU, or for whole GPUs
         return []
-    is_stated = bool(gpus or options.gpu_memory)
-    if program and not (is_stated or options.model):
+    has_gpu_amount = bool(gpus or options.gpu_memory)
+    if program and not (has_gpu_amount or options.model):
         return [f"{program.name} gets no GPU; add --gpus 1, or as many as it uses (--gpus 0 for the CPU)"]
-    if program and program.limit and not is_stated:
+    if program and program.limit and not has_gpu_amount:
         advice = "add --gpus 1, or as many as it uses"
         return [f"--model claims only what the model needs, but {program.name} fills each GPU; {advice}"]
     if program and program.limit and program.limit not in text.lower().replace("_", "-"):
         limit = f"{program.limit} {gpus:g}" if gpus else program.limit
         return [f"the job gets a share of a GPU, but {program.name} fills it; give it {limit}, or ask for --gpus 1"]
-    if not program and options.publish and options.model and not is_stated:
+    if not program and options.publish and options.model and not has_gpu_amount:
         return ["with --model, workers may share a GPU; if this command fills one, as vLLM does, add --gpus 1"]
     return []
 
@@ -186,18 +203,21 @@ def _gpu_amount_warnings(program: _GpuProgram | None, options: JobOptions, text:
 def _requested_gpus(options: JobOptions) -> float | None:
     try:
         return None if options.gpus is None else float(str(options.gpus).replace(",", "."))
-    except ValueError:  # the agent judges it
+    except ValueError:  # the agent validates the amount later
         return 1
 
 
 def _command_and_script_text(spec: JobSpec) -> str:
-    """Returns the command as a line, and the lines of a shell script among its first words, as in `env bash job.sh`."""
+    """Returns the job's command line, followed by the lines of its shell script without comment lines.
+
+    The script may be any of the command's first three words, as in `env bash job.sh`.
+    """
     parts = [b" ".join(spec.arguments)]
     for word in spec.arguments[:3]:
         with contextlib.suppress(OSError, ValueError):
             if os.path.isfile(path := os.path.join(spec.directory, word)):
                 with open(path, "rb") as file:
-                    lines = file.read(_SCRIPT_BYTES).removeprefix(b"\xef\xbb\xbf").splitlines()
+                    lines = file.read(_MAX_SCRIPT_BYTES).removeprefix(b"\xef\xbb\xbf").splitlines()
                 if word.endswith(b".sh") or (lines and lines[0].startswith(b"#!") and _is_shell_shebang(lines[0])):
                     parts += (line for line in lines if not line.lstrip().startswith(b"#"))
     lines = os.fsdecode(b"\n".join(parts)).replace("\\\n", " ").split("\n")

@@ -1,6 +1,7 @@
-"""Narrows a job's requirement to the cards that it implies: those that vLLM runs on, or a Slurm script's GPU type.
+"""Restricts a job's requirement to suitable GPUs: those that vLLM supports, or the type that a Slurm script names.
 
-A model or compute capability in the user's own requirement wins. If the nodes have no such card, nothing is added.
+A GPU model or compute capability in the user's own requirement takes precedence. If no node has a suitable GPU, the
+requirement is left unchanged.
 """
 
 from __future__ import annotations
@@ -16,11 +17,14 @@ from ...client.client import Client
 from ..model.options import JobOptions
 from .closed_nodes import without_closed_nodes
 
-too_old_text = gpu_constraints.gpus_too_old_message
+gpus_too_old_message = gpu_constraints.gpus_too_old_message
 
 
 def require_compute_capability(agent: Client, options: JobOptions, minimum: int) -> JobOptions | None:
-    """Returns the options for cards of this compute capability, or of another vendor. None: all cards are too old."""
+    """Returns the options, restricted to NVIDIA GPUs of at least this compute capability and other vendors' GPUs.
+
+    Returns None if all GPUs that the job could get are too old.
+    """
     found, own = _candidate_gpus(agent, options), _parsed_requirement(options)
     if (usable := gpu_constraints.with_min_compute(own, found, minimum)) is None:
         return None
@@ -28,7 +32,10 @@ def require_compute_capability(agent: Client, options: JobOptions, minimum: int)
 
 
 def require_gpu_type(agent: Client, options: JobOptions, gpu_type: str) -> JobOptions | None:
-    """Returns the options for the cards of a type of Slurm's. None: the job's nodes have no such card."""
+    """Returns the options, restricted to the GPU models that match a Slurm GPU type such as `a100`.
+
+    Returns None if no node for the job has such a GPU. A requirement that already selects a model is left unchanged.
+    """
     models = sorted(
         {
             card.model
@@ -46,9 +53,10 @@ def require_gpu_type(agent: Client, options: JobOptions, gpu_type: str) -> JobOp
 
 
 def requirement_warnings(text: str, *, has_no_gpu: bool) -> list[str]:
+    """Returns warnings if `--require` has a number without a unit, or asks for a GPU that the job does not claim."""
     try:
         requirement = parse_requirement(text)
-    except RequirementError:  # the agent reports it
+    except RequirementError:  # the agent reports the invalid requirement later
         return []
     hints = [str(warning) for warning in review(requirement, ()) if warning.kind is WarningKind.NO_UNIT]
     if has_no_gpu and any(map(gpu_constraints.needs_gpu, requirement.constraints)):

@@ -1,7 +1,8 @@
-"""Notices a program that writes one script anew for each job, although an earlier job may still read that file.
+"""Detects a program that rewrites the same script file for each job, while an earlier job may still read the file.
 
-A script that runs in place is compared with the job's copy only before its start. The interpreter reads the file a
-moment later, and `multiprocessing` reads it again for each child. Python's `submit` warns by this module.
+A script that runs from its original path is compared with the job's stored copy only before it starts. The interpreter
+reads the file a moment later, and `multiprocessing` reads it again for each child. Python's `submit` issues the
+warning.
 """
 
 from __future__ import annotations
@@ -18,19 +19,24 @@ from ..keeper.in_place import is_executable_with_content
 if TYPE_CHECKING:
     from ..queue.batch import BatchJob
 
-# The last jobs of this process that may run in place: the script's path, the hash of its text, and `Job.wait`.
-_submitted: deque[tuple[bytes, int, Callable[[float], object]]] = deque(maxlen=1000)
+# The latest jobs that this process submitted and that may run their script from its original path. Each entry has the
+# script's path, the hash of its text, and the job's `wait` method.
+_submitted_scripts: deque[tuple[bytes, int, Callable[[float], object]]] = deque(maxlen=1000)
 
 
 def remember_script(batch: BatchJob, wait: Callable[[float], object]) -> None:
+    """Records a submitted job for `rewritten_script_warnings`, if the job may run its script from the original path."""
     if batch.script and is_executable_with_content(path := _script_path(batch), batch.script):
-        _submitted.append((path, hash(batch.script), wait))
+        _submitted_scripts.append((path, hash(batch.script), wait))
 
 
 def rewritten_script_warnings(batch: BatchJob) -> list[str]:
-    """Returns a warning if an unfinished job has this script with another text. It is the same for a whole sweep."""
+    """Returns a warning if the script has changed since an earlier job, which is still unfinished, was submitted.
+
+    The text names no job, so a loop of submissions gets the same warning each time.
+    """
     path = _script_path(batch) if batch.script else b""
-    for entry in reversed(_submitted.copy()):
+    for entry in reversed(_submitted_scripts.copy()):
         if entry[0] != path or entry[1] == hash(batch.script):
             continue
         try:
@@ -41,7 +47,7 @@ def rewritten_script_warnings(batch: BatchJob) -> list[str]:
         except ShoalError:
             pass
         with contextlib.suppress(ValueError):  # another thread was first
-            _submitted.remove(entry)
+            _submitted_scripts.remove(entry)
     return []
 
 

@@ -1,4 +1,4 @@
-"""The one way from `JobOptions` to a job for the queue, for `submit` and `supervise`, as commands and in Python."""
+"""Turns `JobOptions` into a job for the queue. `submit` and `supervise` use it, both as commands and in Python."""
 
 from __future__ import annotations
 
@@ -20,9 +20,11 @@ if TYPE_CHECKING:
 
 
 class Submission(PlainValue):
-    """A job that is ready for the queue. `tasks`: the indices or lines of an array, or None for a single job.
+    """A job that is ready to be queued, with the warnings about it.
 
-    `python_warnings`: those of the `warnings` that Python's `submit` issues. Add none: `-W error` would raise it.
+    `tasks` holds the indices or input lines of a job array, or None for a single job. `python_warnings` is the subset
+    of `warnings` that Python's `submit` issues. Do not add to that subset: under `-W error`, a new warning would break
+    a working program.
     """
 
     batch: BatchJob
@@ -34,16 +36,17 @@ class Submission(PlainValue):
 def build_submission(
     agent: JobClient, options: JobOptions, lines_from: str = "each_line", *, in_place: bool = True
 ) -> Submission:
-    """Returns the job, and queues nothing. Raises UsageError.
+    """Builds a job from the options and any `#SBATCH` lines, and collects warnings. It queues nothing.
 
-    `lines_from` names the lines in an error. `in_place`: a script's copy is only for a node that lacks the file.
+    `lines_from` is the name by which error messages refer to the source of `each_line`. With `in_place`, a script runs
+    from its original path, and the queue's copy is only for nodes that lack the file. Raises UsageError.
     """
     if isinstance(options.array, str):
         ranges, limit = split_array_spec(options.array)
         options = options.replace(array=ranges).with_defaults(max_running=limit)
     if script := find_job_script(options):
         options = script.apply_gpu_type(agent, script.apply_node_lists(agent, script.apply_directives(options)))
-    spec, of_gpus = check_gpu_needs(agent, options, build_job_spec(agent, options))
+    spec, gpu_warnings = check_gpu_needs(agent, options, build_job_spec(agent, options))
     if script and in_place:
         spec = spec.replace(variables={**spec.variables, IN_PLACE_VARIABLE: b"1"})
     batch = BatchJob(
@@ -59,7 +62,12 @@ def build_submission(
     if script:
         batch = script.attach_to_batch(batch, tasks)
     of_script = script.warnings if script else ignored_sbatch_warnings(batch.spec)
-    warnings = [*of_script, *of_gpus, *missing_program_warnings(batch.spec), *port_placeholder_warnings(batch.spec)]
+    warnings = [
+        *of_script,
+        *gpu_warnings,
+        *missing_program_warnings(batch.spec),
+        *port_placeholder_warnings(batch.spec),
+    ]
     containers = job_container_warnings(spec)
     of_all_gpus = warnings_for_python_api(spec, containers)
     printed = warnings + containers + launcher_warnings(spec)
@@ -69,7 +77,10 @@ def build_submission(
 
 
 def find_job_script(options: JobOptions) -> JobScript | None:
-    """Returns the command's script, if it is one that the queue copies. Raises UsageError."""
+    """Returns the script that the command starts, if the queue must store a copy of it; else None.
+
+    Raises UsageError.
+    """
     if not options.command or not os.path.isfile(os.path.join(options.cwd or "", options.command[0])):
         return None
     from .slurm.script import load_job_script  # slow to import

@@ -1,1 +1,1 @@
-"""Scripts that were written for Slurm. `script` turns one into a job, with the help of the other modules."""
+"""Runs scripts that were written for Slurm. The module `script` turns such a script into a job, and uses the others."""

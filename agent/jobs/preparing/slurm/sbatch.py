@@ -1,7 +1,10 @@
-"""Reads the `#SBATCH` lines of a script, with the meanings of sbatch(1), as values for `submit`'s options. No I/O.
+"""Parses the `#SBATCH` lines of a script, as sbatch(1) defines them, into values for `submit`'s options. No I/O.
 
-The directives that mean nothing without Slurm share one warning. One whose loss may change the result gets its own. One
-that shoal cannot read, or whose loss would change the order of jobs, is an error.
+Directives that mean nothing without Slurm are listed in one warning. An ignored directive that may change the result
+gets its own warning. A directive that shoal cannot parse, or without which jobs would run in another order, is an
+error.
+
+The value parsers raise ValueError with a description of the expected form, which becomes part of the error message.
 """
 
 from __future__ import annotations
@@ -19,12 +22,12 @@ from ...queue.batch import parse_job_id, split_array_spec
 
 DIRECTIVE_PATTERN = re.compile(r"^[^\S\n]*#SBATCH(?!\w)", re.MULTILINE | re.IGNORECASE)
 
-_SHORT = {
+_LONG_NAME_BY_LETTER = {
     "a": "array", "c": "cpus-per-task", "d": "dependency", "D": "chdir", "e": "error", "G": "gpus", "J": "job-name",
     "n": "ntasks", "N": "nodes", "o": "output", "t": "time", "w": "nodelist", "x": "exclude",
 }  # fmt: skip
-# Directives whose loss may change a job's result, and what shoal has for them.
-_INSTEAD = {
+# Unsupported directives that may change a job's result, each with the advice that its warning gives.
+_ADVICE_BY_UNSUPPORTED_OPTION = {
     **dict.fromkeys(("--constraint", "-C"), "shoal submit has --require"),
     **dict.fromkeys(("--licenses", "-L"), "shoal submit has --resource"),
     **dict.fromkeys(("--begin", "-b", "--hold", "-H"), "the job starts as soon as it can"),
@@ -33,16 +36,17 @@ _INSTEAD = {
     "--tres-per-task": "write --gpus-per-task or --cpus-per-task",
     "--exclusive": "ask for all CPUs or GPUs of a node",
 }
-_TIME = re.compile(r"(?:([0-9]{1,6})-)?([0-9]{1,9}(?::[0-9]{1,9}){0,2})")
-_SIZE = re.compile(r"([0-9]{1,15}(?:\.[0-9]{1,9})?)(?:([KMGT])(?:I?B)?)?", re.IGNORECASE)
-_MEBIBYTES = {"K": 1 / 1024, "M": 1, "G": 1 << 10, "T": 1 << 20}
-_LONGEST_DAYS = 366
-_SIGNAL = re.compile(r"(?:([RB]{1,2}):)?(?:SIG)?(\w{1,12})(?:@([0-9]{1,5}))?", re.IGNORECASE)
-_SIGNAL_SECONDS = 60
-_HOST = re.compile(r"(?:[^\s,\[\]]++|\[[0-9,-]++\])++")
+_TIME_PATTERN = re.compile(r"(?:([0-9]{1,6})-)?([0-9]{1,9}(?::[0-9]{1,9}){0,2})")
+_SIZE_PATTERN = re.compile(r"([0-9]{1,15}(?:\.[0-9]{1,9})?)(?:([KMGT])(?:I?B)?)?", re.IGNORECASE)
+_MEBIBYTES_BY_UNIT = {"K": 1 / 1024, "M": 1, "G": 1 << 10, "T": 1 << 20}
+_MAX_TIME_LIMIT_DAYS = 366
+_SIGNAL_PATTERN = re.compile(r"(?:([RB]{1,2}):)?(?:SIG)?(\w{1,12})(?:@([0-9]{1,5}))?", re.IGNORECASE)
+# Seconds before the time limit at which `--signal` is sent, if the directive gives no time.
+_DEFAULT_SIGNAL_LEAD_SECONDS = 60
+_HOST_PATTERN = re.compile(r"(?:[^\s,\[\]]++|\[[0-9,-]++\])++")
 _MAX_HOSTS = 10_000
-# One slip in a name of four letters is this similar.
-_SLIP = 0.75
+# Minimum similarity at which an unknown option counts as a typo. One wrong letter in a name of four scores 0.75.
+_MIN_TYPO_SIMILARITY = 0.75
 
 
 def parse_whole_number(value: object) -> int | None:
@@ -62,55 +66,59 @@ def _parse_positive_count(text: str) -> int:
 
 
 def _parse_time_limit(text: str) -> int | None:
+    """Returns a Slurm time limit in seconds, or None for no limit."""
     if text.lower() in ("unlimited", "infinite", "-1"):
         return None
-    if (found := _TIME.fullmatch(text)) is None:
+    if (found := _TIME_PATTERN.fullmatch(text)) is None:
         raise ValueError("minutes, MM:SS, HH:MM:SS, D-HH, D-HH:MM or D-HH:MM:SS")
     parts = found[2].split(":")
     lengths = (3600, 60, 1) if found[1] or len(parts) == 3 else (60, 1)
     seconds = int(found[1] or 0) * 86400 + sum(int(part) * length for part, length in zip(parts, lengths, strict=False))
-    if seconds > _LONGEST_DAYS * 86400:
-        raise ValueError(f"a time of up to {_LONGEST_DAYS} days")
+    if seconds > _MAX_TIME_LIMIT_DAYS * 86400:
+        raise ValueError(f"a time of up to {_MAX_TIME_LIMIT_DAYS} days")
     return seconds or None
 
 
 def parse_mebibytes(text: str) -> int:
-    if (found := _SIZE.fullmatch(text)) is None:
+    if (found := _SIZE_PATTERN.fullmatch(text)) is None:
         raise ValueError("a size such as 4000 (MiB), 500M or 16G")
-    return math.ceil(float(found[1]) * _MEBIBYTES[(found[2] or "M").upper()])
+    return math.ceil(float(found[1]) * _MEBIBYTES_BY_UNIT[(found[2] or "M").upper()])
 
 
 def _parse_signal(text: str) -> tuple[str, int, bool]:
-    """Returns the name of the signal, its seconds before the time limit, and True if it is for the shell alone."""
-    found = _SIGNAL.fullmatch(text)
+    """Parses `--signal`. Returns the signal's name, the seconds before the time limit, and whether `B:` is given.
+
+    With `B:`, only the script's shell gets the signal.
+    """
+    found = _SIGNAL_PATTERN.fullmatch(text)
     names = {word: each.name for each in signal.Signals for word in (str(each.value), each.name.removeprefix("SIG"))}
     if found is None or found[2].upper() not in names:
         raise ValueError("a signal such as USR1@120 or B:USR1@120")
-    return names[found[2].upper()], int(found[3] or _SIGNAL_SECONDS), "B" in (found[1] or "").upper()
+    return names[found[2].upper()], int(found[3] or _DEFAULT_SIGNAL_LEAD_SECONDS), "B" in (found[1] or "").upper()
 
 
 def _parse_hostlist(text: str) -> list[str]:
-    """Returns the names in a list such as `login,gpu[01-03,7],rack[1-2]n[1-4]`."""
-    if _HOST.sub("", text).replace(",", "").strip():
+    """Expands a Slurm host list, such as `login,gpu[01-03,7],rack[1-2]n[1-4]`, into host names."""
+    if _HOST_PATTERN.sub("", text).replace(",", "").strip():
         raise ValueError("names such as gpu1,gpu[02-04]")
     names: list[str] = []
-    for host in _HOST.findall(text):
+    for host in _HOST_PATTERN.findall(text):
         first, *pieces = re.split(r"[\[\]]", host)
-        begun = [first]
-        for ranges, after in zip(pieces[::2], pieces[1::2], strict=True):
-            numbers = _expand_number_ranges(ranges, (_MAX_HOSTS - len(names)) // len(begun))
-            begun = [f"{start}{number}{after}" for start in begun for number in numbers]
-        names += begun
+        prefixes = [first]
+        for ranges, suffix in zip(pieces[::2], pieces[1::2], strict=True):
+            numbers = _expand_number_ranges(ranges, (_MAX_HOSTS - len(names)) // len(prefixes))
+            prefixes = [f"{start}{number}{suffix}" for start in prefixes for number in numbers]
+        names += prefixes
     return names
 
 
-def _expand_number_ranges(ranges: str, most: int) -> list[str]:
-    """Returns the numbers in `01-03,7`, each as wide as the first of its range."""
+def _expand_number_ranges(ranges: str, max_count: int) -> list[str]:
+    """Expands ranges such as `01-03,7` into numbers, each zero-padded to the width of its range's first number."""
     numbers: list[str] = []
     for part in ranges.split(","):
         first, _, last = part.partition("-")
         low, high = _parse_count(first), _parse_count(last or first)
-        if not low <= high < low + most - len(numbers):
+        if not low <= high < low + max_count - len(numbers):
             raise ValueError(f"rising ranges, with at most {_MAX_HOSTS} names")
         numbers += (f"{number:0{len(first)}}" for number in range(low, high + 1))
     return numbers
@@ -131,13 +139,16 @@ def _parse_dependency(text: str) -> dict[str, list[str]]:
 
 
 def _parse_gpus(text: str) -> tuple[int, list[str], list[str]]:
-    """Returns the number of GPUs in `[type:]number,...`, their types, and what shoal leaves out."""
+    """Parses `[type:]count,...`.
+
+    Returns the total GPU count, the GPU types, and an empty list, to match `_parse_gres`.
+    """
     entries = [entry.rpartition(":") for entry in text.split(",")]
     return sum(_parse_count(number) for _, _, number in entries), [kind for kind, _, _ in entries if kind], []
 
 
 def _parse_gres(text: str) -> tuple[int, list[str], list[str]]:
-    """Reads `name[:type][:count],...` as `_parse_gpus` does."""
+    """Parses `name[:type][:count],...`. Returns the GPU count, the GPU types, and the ignored non-GPU entries."""
     total, types, left_out = 0, list[str](), list[str]()
     for entry in text.split(","):
         name, *rest = entry.removeprefix("gres/").removeprefix("gres:").split(":")
@@ -152,7 +163,7 @@ def _parse_gres(text: str) -> tuple[int, list[str], list[str]]:
     return total, types, left_out
 
 
-_READERS: dict[str, Callable[[str], object]] = {
+_PARSER_BY_DIRECTIVE: dict[str, Callable[[str], object]] = {
     **dict.fromkeys(
         ("cpus-per-task", "cpus-per-gpu", "ntasks", "ntasks-per-node", "ntasks-per-gpu"), _parse_positive_count
     ),
@@ -168,21 +179,24 @@ _READERS: dict[str, Callable[[str], object]] = {
     **dict.fromkeys(("nodelist", "exclude"), _parse_hostlist),
     "dependency": _parse_dependency,
 }
-# A script runs without these, so one that cannot be read gives only a warning.
-_OPTIONAL = ("signal", "export", "nodelist", "exclude", "ntasks-per-gpu")
+# A script can run without these directives, so an invalid value gives a warning instead of an error.
+_OPTIONAL_DIRECTIVES = ("signal", "export", "nodelist", "exclude", "ntasks-per-gpu")
 
 
 class SbatchDirectives:
-    """The directives of a script. `values`: by their long names; a later line wins. Raises UsageError."""
+    """The parsed `#SBATCH` lines of a script. The constructor raises UsageError for an invalid line.
+
+    `values` maps each directive's long name to its value. If a directive is repeated, the last one wins.
+    """
 
     def __init__(self, text: str, path: str) -> None:
         self.values: dict[str, Any] = {}
         self.warnings: list[str] = []
         self.gpu_types: dict[str, list[str]] = {}
-        """The types of GPUs that each directive names."""
+        """The GPU types that the script asks for, by the name of the directive that gives them."""
         self._path = path
-        self._numbers: dict[str, int] = {}
-        self._harmless: list[str] = []
+        self._line_numbers: dict[str, int] = {}
+        self._harmless_options: list[str] = []
         is_header = True
         for number, line in enumerate(text.split("\n"), 1):
             if not DIRECTIVE_PATTERN.match(line):
@@ -193,54 +207,58 @@ class SbatchDirectives:
                 self.warn_at_line(number, "ignored, as by Slurm: #SBATCH must begin the line, in capitals")
             else:
                 self._parse_line(number, line.removeprefix("#SBATCH"))
-        if self._harmless:
-            self.warnings.append(f"{path}: ignored: {', '.join(dict.fromkeys(self._harmless))}")
+        if self._harmless_options:
+            self.warnings.append(f"{path}: ignored: {', '.join(dict.fromkeys(self._harmless_options))}")
 
     def warn_about_directive(self, name: str, text: str) -> None:
-        """Adds a warning about the directive with this long name."""
-        self.warn_at_line(self._numbers[name], text)
+        """Adds a warning that cites the line of the directive with the long option name `name`."""
+        self.warn_at_line(self._line_numbers[name], text)
 
-    def warn_at_line(self, number: int, text: str) -> None:
-        self.warnings.append(f"line {number} of {self._path}: {text}")
+    def warn_at_line(self, line_number: int, text: str) -> None:
+        self.warnings.append(f"line {line_number} of {self._path}: {text}")
 
-    def _parse_line(self, number: int, text: str) -> None:
+    def _parse_line(self, line_number: int, text: str) -> None:
         try:
             for option, value in _split_options(text):
-                self._apply_option(number, option, value)
+                self._apply_option(line_number, option, value)
         except ValueError as error:
-            raise UsageError(f"line {number} of {self._path}: {error}") from None
+            raise UsageError(f"line {line_number} of {self._path}: {error}") from None
         except ShoalError as error:
-            raise UsageError(f"line {number} of {self._path}: {error.message}", hint=error.hint) from None
+            raise UsageError(f"line {line_number} of {self._path}: {error.message}", hint=error.hint) from None
 
-    def _apply_option(self, number: int, option: str, text: str) -> None:
+    def _apply_option(self, line_number: int, option: str, text: str) -> None:
+        """Parses one option of an `#SBATCH` line into `values`, or warns that the option is ignored."""
         if option in ("--requeue", "--no-requeue"):
             self.values["requeue"] = option == "--requeue"
             return
         if (name := _long_option_name(option)) is None:
-            if option in _INSTEAD:
-                self.warn_at_line(number, f"{option} is ignored; {_INSTEAD[option]}")
-            elif close := _suggest_option_name(option):
-                self.warn_at_line(number, f"{option} is ignored; did you mean --{close}?")
+            if option in _ADVICE_BY_UNSUPPORTED_OPTION:
+                self.warn_at_line(line_number, f"{option} is ignored; {_ADVICE_BY_UNSUPPORTED_OPTION[option]}")
+            elif suggestion := _suggest_option_name(option):
+                self.warn_at_line(line_number, f"{option} is ignored; did you mean --{suggestion}?")
             else:
-                self._harmless.append(option)
+                self._harmless_options.append(option)
             return
         try:
             value: Any = _parse_option_value(name, option, text)
         except ValueError as error:
-            if name not in _OPTIONAL:
+            if name not in _OPTIONAL_DIRECTIVES:
                 raise
-            self.warn_at_line(number, f"{error}; it is ignored")
+            self.warn_at_line(line_number, f"{error}; it is ignored")
             return
-        if _READERS[name] in (_parse_gpus, _parse_gres):
-            value, self.gpu_types[name], left_out = value
-            for part in left_out:
-                self.warn_at_line(number, f"{part} is ignored; shoal submit has --require and --resource")
+        if _PARSER_BY_DIRECTIVE[name] in (_parse_gpus, _parse_gres):
+            value, self.gpu_types[name], ignored_entries = value
+            for part in ignored_entries:
+                self.warn_at_line(line_number, f"{part} is ignored; shoal submit has --require and --resource")
         elif name.startswith("mem") and not value:
-            self.warn_at_line(number, f"{option}=0, all memory of a node, is ignored; name an amount")
-        self.values[name], self._numbers[name] = value, number
+            self.warn_at_line(line_number, f"{option}=0, all memory of a node, is ignored; name an amount")
+        self.values[name], self._line_numbers[name] = value, line_number
 
     def resources_per_node(self, cpus: int | None, gpus: int | None) -> tuple[int, int, int]:
-        """Returns the CPUs, GPUs and MiB of the one node that runs the script. The arguments outrank the directives."""
+        """Returns the CPUs, GPUs and MiB of memory that the script needs on one node.
+
+        `cpus` and `gpus` override the script's directives, unless they are None.
+        """
         get = self.values.get
         nodes, tasks = get("nodes", 1), self.tasks_per_node
         if gpus is None:
@@ -252,12 +270,12 @@ class SbatchDirectives:
 
     @property
     def tasks_per_node(self) -> int:
-        """The number of Slurm's tasks on one node."""
+        """The number of Slurm tasks (processes) that the script asks for on each node."""
         get = self.values.get
         return get("ntasks-per-node") or math.ceil(get("ntasks", 1) / get("nodes", 1))
 
     def srun_defaults(self, gpus: int) -> tuple[int | None, int, int]:
-        """Returns what `srun` starts by default: the tasks if they are given, else the nodes and the tasks on each."""
+        """Returns the default counts for `srun`: total tasks (None if not given), nodes, and tasks per node."""
         get = self.values.get
         return get("ntasks"), get("nodes", 1), get("ntasks-per-node") or get("ntasks-per-gpu", 0) * gpus or 1
 
@@ -266,13 +284,13 @@ def _parse_option_value(name: str, option: str, text: str) -> object:
     if not text:
         raise ValueError(f"{option} has no value")
     try:
-        return _READERS[name](text)
+        return _PARSER_BY_DIRECTIVE[name](text)
     except ValueError as error:
         raise ValueError(f"{option}: expected {error}, got {text!r}") from None
 
 
 def _split_options(text: str) -> Iterator[tuple[str, str]]:
-    """Yields the options of one directive with their values. Raises ValueError."""
+    """Yields each option of one `#SBATCH` line with its value, which is "" if it has none. Raises ValueError."""
     try:
         words = shlex.split(text.replace("\N{NO-BREAK SPACE}", " "), comments=True)[::-1]
     except ValueError:
@@ -286,25 +304,40 @@ def _split_options(text: str) -> Iterator[tuple[str, str]]:
 
 
 def _long_option_name(option: str) -> str | None:
-    """Returns the name of an option that shoal reads. sbatch takes any unique beginning, such as `--depend`."""
+    """Returns the long name of an option, or None if shoal does not support it.
+
+    Like sbatch, this accepts a unique prefix, such as `--depend`.
+    """
     if not option.startswith("--"):
-        return _SHORT.get(option[1])
+        return _LONG_NAME_BY_LETTER.get(option[1])
     name = option[2:].replace("_", "-")
     name = "ntasks-per-node" if name == "tasks-per-node" else name
-    begun = [name] if name in _READERS else [each for each in _READERS if len(name) > 2 and each.startswith(name)]
+    begun = (
+        [name]
+        if name in _PARSER_BY_DIRECTIVE
+        else [each for each in _PARSER_BY_DIRECTIVE if len(name) > 2 and each.startswith(name)]
+    )
     return begun[0] if len(begun) == 1 and name != "node" else None
 
 
 def _suggest_option_name(option: str) -> str | None:
-    """Returns the name that an unknown option misses by a slip. Slurm would refuse it, so it is not harmless."""
+    """Returns the supported option of which `option` is probably a typo, or None.
+
+    Slurm would refuse a misspelled option, so it must not be ignored as harmless.
+    """
     name = option.removeprefix("--")
-    if name == "ntasks-per-core":  # the one option of Slurm's own that is so close to another
+    if name == "ntasks-per-core":  # a real Slurm option, which would pass for a typo of ntasks-per-node
         return None
-    return closest_match(name, [each for each in _READERS if abs(len(each) - len(name)) <= 1], _SLIP)
+    return closest_match(
+        name, [each for each in _PARSER_BY_DIRECTIVE if abs(len(each) - len(name)) <= 1], _MIN_TYPO_SIMILARITY
+    )
 
 
 def convert_log_pattern(pattern: str, *, name: str, user: str, is_array: bool) -> str:
-    """Returns a file name pattern of Slurm's as one of `--log`. With a backslash, Slurm replaces nothing."""
+    """Converts a Slurm filename pattern, such as `%x-%j.out`, to the format of `--log`.
+
+    As in Slurm, a backslash anywhere in the pattern turns off all replacements.
+    """
 
     def escaped(text: str) -> str:
         return text.replace("{", "{{").replace("}", "}}")

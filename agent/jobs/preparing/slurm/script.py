@@ -1,4 +1,4 @@
-"""`shoal submit job.sh`: a script that is copied into the queue, and whose `#SBATCH` lines fill in the options."""
+"""Implements `shoal submit job.sh`: the script is copied into the queue, and its `#SBATCH` lines supply options."""
 
 from __future__ import annotations
 
@@ -17,15 +17,16 @@ from ..build_spec import command_summary
 from . import script_warnings, shell
 from .sbatch import DIRECTIVE_PATTERN, SbatchDirectives, convert_log_pattern, parse_mebibytes, parse_whole_number
 
-# Limit of a script. It is stored with the job, and sent with each task.
-_SCRIPT_BYTES = 1 << 20
-_TASK_VARIABLE = "SLURM_ARRAY_TASK_ID"
-# Limit of the times that `--requeue` runs a lost task again, so that a task which crashes its nodes comes to an end.
-_REQUEUES = 5
+# Maximum size of a script in bytes. The script is stored with the job, and sent with each task.
+_MAX_SCRIPT_BYTES = 1 << 20
+_TASK_ID_VARIABLE = "SLURM_ARRAY_TASK_ID"
+# Maximum number of times that `--requeue` reruns a lost task, so that a task which crashes its nodes cannot loop
+# forever.
+_MAX_REQUEUES = 5
 
 
 class JobScript:
-    """The text of a script, with LF as its line end. Raises UsageError."""
+    """A job's script with its parsed `#SBATCH` lines. `text` must have LF line endings. Raises UsageError."""
 
     def __init__(self, path: str, text: str) -> None:
         first = text.lstrip().partition("\n")[0]
@@ -33,7 +34,7 @@ class JobScript:
             raise UsageError(f"line 1 of {path}: expected the program that runs the script, such as #!/bin/bash")
         self._path, self._text, self._directives = path, text, SbatchDirectives(text, path)
         self._name, self._amounts = os.path.basename(path), (1, 0, 0)
-        # As in Linux, all that follows the program is one argument.
+        # Split the `#!` line as Linux does: everything after the program is a single argument.
         self._interpreter = first[2:].strip().split(None, 1)
 
     @property
@@ -41,14 +42,14 @@ class JobScript:
         return self._directives.warnings
 
     def misplaced_flag_warnings(self, arguments: Sequence[str], flags: Container[str]) -> list[str]:
-        """Returns a warning if arguments of a Slurm script look like `flags` that were meant to outrank its lines."""
+        """Returns a warning if shoal's `flags` follow a Slurm script's name, where they go to the script instead."""
         names = dict.fromkeys(word.partition("=")[0] for word in arguments)
-        if not (late := [name for name in names if name in flags]) or not DIRECTIVE_PATTERN.search(self._text):
+        if not (misplaced := [name for name in names if name in flags]) or not DIRECTIVE_PATTERN.search(self._text):
             return []
-        return [f"{self._path} gets {', '.join(late)} among its arguments; flags for shoal go before the script"]
+        return [f"{self._path} gets {', '.join(misplaced)} among its arguments; flags for shoal go before the script"]
 
     def apply_directives(self, options: JobOptions) -> JobOptions:
-        """Sets the options that the user has not set, and makes the interpreter the command."""
+        """Fills in unset options from the `#SBATCH` lines, and puts the script's interpreter before the command."""
         values = self._directives.values
         cpus, gpus, memory = self._directives.resources_per_node(
             parse_whole_number(options.cpus), parse_whole_number(options.gpus)
@@ -88,46 +89,59 @@ class JobScript:
         return [f"{self._path} asks for {nodes} nodes, but its copies may share a node; use --strategy strict_spread"]
 
     def apply_node_lists(self, agent: JobClient, options: JobOptions) -> JobOptions:
-        """Adds `--nodelist` and `--exclude` to the options, as far as they name nodes of this cluster."""
+        """Returns the options with the script's `--nodelist` and `--exclude` applied as placement constraints.
+
+        Names that are not in this cluster are ignored with a warning. If the user has chosen a node, neither list
+        applies.
+        """
         values = self._directives.values
         if not values.keys() & {"nodelist", "exclude"}:
             return options
-        known = {node.name for node in agent.members(labels=False)} | set(agent.missing_node_names())
-        named: dict[str, list[str]] = {"nodelist": [], "exclude": []}
+        cluster_nodes = {node.name for node in agent.members(labels=False)} | set(agent.missing_node_names())
+        node_lists: dict[str, list[str]] = {"nodelist": [], "exclude": []}
         for directive, flag in (("nodelist", "--on"), ("exclude", "--avoid")):
-            named[directive] = [name for name in values.get(directive, ()) if name in known]
-            if unknown := [name for name in values.get(directive, ()) if name not in known]:
+            node_lists[directive] = [name for name in values.get(directive, ()) if name in cluster_nodes]
+            if unknown := [name for name in values.get(directive, ()) if name not in cluster_nodes]:
                 shown = ", ".join(unknown[:3]) + (", ..." if len(unknown) > 3 else "")
                 text = f"--{directive} is ignored for {shown}, which this cluster lacks; shoal submit has {flag}"
                 self._directives.warn_about_directive(directive, text)
         if options.node is not None:
             return options
-        if named["exclude"]:
-            options = options.replace(rules={"avoid": named["exclude"], **options.rules})
-        if len(named["nodelist"]) == 1:
-            return options.replace(node=named["nodelist"][0])
-        if named["nodelist"]:
-            listed = "node.name in ({})".format(", ".join(f'"{name}"' for name in named["nodelist"]))
+        if node_lists["exclude"]:
+            options = options.replace(rules={"avoid": node_lists["exclude"], **options.rules})
+        if len(node_lists["nodelist"]) == 1:
+            return options.replace(node=node_lists["nodelist"][0])
+        if node_lists["nodelist"]:
+            listed = "node.name in ({})".format(", ".join(f'"{name}"' for name in node_lists["nodelist"]))
             return options.replace(require=f"({options.require}), {listed}" if options.require else listed)
         return options
 
     def apply_gpu_type(self, agent: JobClient, options: JobOptions) -> JobOptions:
-        """Adds the type of `--gres=gpu:TYPE:N` to the requirement, if the job's nodes have such cards."""
-        types = {kind: directive for directive, kinds in self._directives.gpu_types.items() for kind in kinds}
-        if not types or not self._amounts[1]:
+        """Adds the GPU type of `--gres=gpu:TYPE:N` to the job's requirement, or warns that the type is ignored."""
+        directive_by_type = {
+            kind: directive for directive, kinds in self._directives.gpu_types.items() for kind in kinds
+        }
+        if not directive_by_type or not self._amounts[1]:
             return options
         from ..gpu_requirement import require_gpu_type  # slow to import
 
-        if len(types) == 1 and (narrowed := require_gpu_type(agent, options, next(iter(types)))) is not None:
+        if (
+            len(directive_by_type) == 1
+            and (narrowed := require_gpu_type(agent, options, next(iter(directive_by_type)))) is not None
+        ):
             return narrowed
-        why = "no node for the job has it" if len(types) == 1 else "the script names several"
-        for kind, directive in types.items():
+        why = "no node for the job has it" if len(directive_by_type) == 1 else "the script names several"
+        for kind, directive in directive_by_type.items():
             text = f"the GPU type {kind} is ignored, because {why}; shoal submit has --require 'gpu[model=...]'"
             self._directives.warn_about_directive(directive, text)
         return options
 
     def attach_to_batch(self, batch: BatchJob, tasks: Sequence[int] | Sequence[bytes] | None) -> BatchJob:
-        """Returns the job of the filled-in options with the copy of the script, and all that no option expresses."""
+        """Returns `batch` with a copy of the script, Slurm's variables, and the directives not yet applied.
+
+        Call `apply_directives` first. `tasks` holds the indices or input lines of a job array, or None for a single
+        job.
+        """
         values, spec = self._directives.values, batch.spec
         directory = os.path.join(spec.directory, os.fsencode(os.path.expanduser(values.get("chdir", ""))))
         exported = {"SLURM_SUBMIT_DIR": os.fsdecode(spec.directory), **values.get("export", {})}
@@ -137,7 +151,7 @@ class JobScript:
         numbers = indices or range(len(tasks or ()))
         if numbers:
             exported |= shell.array_bound_variables(numbers)
-        visible = [*exported] if tasks is None else [*exported, _TASK_VARIABLE]
+        visible = [*exported] if tasks is None else [*exported, _TASK_ID_VARIABLE]
 
         # The job runs a copy of the script, so only an edit of the code that it starts can matter.
         text = self._text
@@ -181,8 +195,8 @@ class JobScript:
             ),
             script=text.encode(errors="surrogateescape"),
             script_at=len(self._interpreter),
-            task_variables=[_TASK_VARIABLE.encode()],
-            requeues=_REQUEUES if values.get("requeue") else 0,
+            task_variables=[_TASK_ID_VARIABLE.encode()],
+            requeues=_MAX_REQUEUES if values.get("requeue") else 0,
             after=needed.get("afterok", batch.after),
             after_any=needed.get("afterany", batch.after_any),
         )
@@ -200,10 +214,13 @@ def _has_node_for_each_copy(options: JobOptions) -> bool:
 
 
 def load_job_script(path: str, directory: str = "") -> JobScript | None:
-    """Returns the script at `path` if it has `#SBATCH` lines, or could not run as a program. Raises UsageError."""
+    """Loads the script at `path` if it has `#SBATCH` lines, or if Linux could not execute it directly.
+
+    Returns None for any other file, which then runs as an ordinary command. Raises UsageError.
+    """
     try:
         with open(os.path.join(directory, path), "rb") as file:
-            data = file.read(_SCRIPT_BYTES + 1)
+            data = file.read(_MAX_SCRIPT_BYTES + 1)
     except OSError:
         return None
     text = _decode_script(data.replace(SLURM_PROLOGUE.encode(), b"", 1))  # a job may submit its own copy
@@ -213,15 +230,18 @@ def load_job_script(path: str, directory: str = "") -> JobScript | None:
     is_script = text.lstrip().startswith("#!") or path.endswith(".sh")
     # Linux cannot run a script whose first line has what Windows adds.
     is_from_windows = text.startswith("#!") and not data.startswith(first.encode(errors="surrogateescape") + b"\n")
-    if not (DIRECTIVE_PATTERN.search(text) or (is_script and (is_from_windows or not _is_program(path, directory)))):
+    if not (DIRECTIVE_PATTERN.search(text) or (is_script and (is_from_windows or not _is_executable(path, directory)))):
         return None
-    if len(data) > _SCRIPT_BYTES:
-        raise UsageError(f"{path} is larger than the limit of {_SCRIPT_BYTES} bytes for a script")
+    if len(data) > _MAX_SCRIPT_BYTES:
+        raise UsageError(f"{path} is larger than the limit of {_MAX_SCRIPT_BYTES} bytes for a script")
     return JobScript(path, text)
 
 
 def _decode_script(data: bytes) -> str:
-    """Undoes what Windows adds. Other bytes stay, because a script may be in any encoding, or end in an archive."""
+    """Decodes a script, and removes the byte order mark and CR line endings that Windows editors add.
+
+    All other bytes are preserved, because a script may use any encoding, or have an archive appended.
+    """
     from .....capabilities.support.saved_text import encoding_from_bom
 
     encoding = encoding_from_bom(data)
@@ -231,7 +251,7 @@ def _decode_script(data: bytes) -> str:
     return text.replace("\r\n" if "\n" in text else "\r", "\n")
 
 
-def _is_program(path: str, directory: str) -> bool:
+def _is_executable(path: str, directory: str) -> bool:
     import shutil
 
     return shutil.which(os.path.join(directory, path) if "/" in path else path) is not None

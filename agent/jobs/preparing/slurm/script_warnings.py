@@ -1,6 +1,6 @@
-"""Finds the uses of Slurm in a script that shoal cannot serve, so that `submit` warns before the job waits a night.
+"""Finds the Slurm features in a script that shoal cannot emulate, so that `submit` warns before the job is queued.
 
-It reads lines with patterns, and is no parser of the shell. So it only ever warns.
+It matches lines against regular expressions, and does not parse shell syntax. It can be wrong, so it only warns.
 """
 
 from __future__ import annotations
@@ -11,61 +11,68 @@ from collections.abc import Collection, Iterator
 
 from .shell import SEVERAL_TASKS_ADVICE, SRUN_SWITCHES, UNSUPPORTED_SRUN_OPTIONS
 
-# Limits of the files that a script names and that are read: their number, and the bytes of each.
-_FILES, _FILE_BYTES = 20, 1 << 18
-# Limit of the characters that are read of a line. The patterns take quadratic time, and a longer line is data.
-_LINE_CHARACTERS = 4096
-_NAME = re.compile(r"\bSLURMD?_[A-Z0-9_]+")
-# A use with a default, as in ${SLURM_NTASKS:-1}, works without the variable.
-_USE = re.compile(r"\$\{?(SLURMD?_\w++)(?!:?[-=+])")
-# A variable that Python or Perl reads. With a default, as in `environ.get`, the program goes wrong without a word.
-_READ = re.compile(
+# Of the files that a script refers to, at most this many are checked, and at most this many bytes of each.
+_MAX_FILES, _MAX_FILE_BYTES = 20, 1 << 18
+# Maximum number of characters checked in a line. The patterns take quadratic time, and a longer line is data, not code.
+_MAX_LINE_CHARACTERS = 4096
+_SLURM_VARIABLE_NAME = re.compile(r"\bSLURMD?_[A-Z0-9_]+")
+# Matches a shell's use of a Slurm variable, except with a default: ${SLURM_NTASKS:-1} works without the variable.
+_SHELL_VARIABLE_USE = re.compile(r"\$\{?(SLURMD?_\w++)(?!:?[-=+])")
+# Matches Python or Perl code that reads a Slurm variable. Reads with a default, such as `environ.get`, count too,
+# because the program would silently do the wrong thing.
+_PROGRAM_VARIABLE_READ = re.compile(
     r"""(?:environ\[|ENV\{|environ\.get\(|getenv\(|(?=\\?["']\w+\\?["'] (?:not )?in (?:os\.)?environ))"""
     r"""\s*\\?["']?(SLURMD?_\w+)"""
 )
-_ASSIGNED = re.compile(r"\b(SLURMD?_\w+)=")
-_EXPORT = re.compile(r"\bexport\s[^;&|\n]*")
-_SRUN = re.compile(r"(?<![\w.$-])srun(?=[\s\"'])")
-# These run a program, and know no function of the shell.
-_BEHIND = re.compile(
+_VARIABLE_ASSIGNMENT = re.compile(r"\b(SLURMD?_\w+)=")
+_EXPORT_COMMAND = re.compile(r"\bexport\s[^;&|\n]*")
+_SRUN_CALL = re.compile(r"(?<![\w.$-])srun(?=[\s\"'])")
+# Matches `srun` after a path or a wrapper such as `timeout`. Those run a program, and cannot call a shell function.
+_WRAPPED_SRUN = re.compile(
     r"(/(?:s?bin/time|(?=srun))|\b(?:timeout|nohup|env|exec|command(?! -[vV])|nice|stdbuf|setsid|xargs|parallel|taskset"
     r"|sh -c)\s)[^;&|]*?srun\s"
 )
-_OTHER_SHELL = re.compile(r"\b(?:sh|dash|zsh|ksh)\s+-\w*c\s+'[^']*")
-# The options of srun, up to its command: switches, options that include their value, and those that it follows.
+_NON_BASH_COMMAND = re.compile(r"\b(?:sh|dash|zsh|ksh)\s+-\w*c\s+'[^']*")
+# The regular expression for srun's options that take no value.
 _SWITCH = SRUN_SWITCHES.replace("*", r"\S*")
-_OPTIONS = re.compile(rf"(?<![\w.$-])srun(?=\s)((?:\s+(?:(?:{_SWITCH})(?!\S)|--\S+=\S*|-\w\S+|-\S+\s+\S+))*+)")
-_TASKS = re.compile(r"\s(?:-n\s*|--ntasks[=\s])([0-9]{1,9})\b")
-_REFUSED = re.compile(rf"\s({UNSUPPORTED_SRUN_OPTIONS})(?![\w-])")
-_ON_NODE = re.compile(r"\s(-w|--nodelist|-r|--relative)")
-# The rest of a command, up to an `&` that is no part of `&&` or of a redirection.
+# Matches `srun`, and captures all its options up to the command, with their values.
+_SRUN_OPTIONS = re.compile(rf"(?<![\w.$-])srun(?=\s)((?:\s+(?:(?:{_SWITCH})(?!\S)|--\S+=\S*|-\w\S+|-\S+\s+\S+))*+)")
+_NTASKS_OPTION = re.compile(r"\s(?:-n\s*|--ntasks[=\s])([0-9]{1,9})\b")
+_UNSUPPORTED_OPTION = re.compile(rf"\s({UNSUPPORTED_SRUN_OPTIONS})(?![\w-])")
+_NODE_CHOICE_OPTION = re.compile(r"\s(-w|--nodelist|-r|--relative)")
+# Matches the remainder of a background command, up to its `&`. An `&` in `&&` or in a redirection does not count.
 _IN_BACKGROUND = re.compile(r"""(?:"[^"]*"|'[^']*'|&&|[<>|]&|&>|;\s*[})]|[^;&"'])*+&""")
-# This machine's name as the value of a variable or flag. In a message, each copy's own name is what is meant.
-_OWN_HOST = re.compile(r"(?:\$\(|`)\s*(?:/\S*/)?hostname\b")
-_MESSAGE = re.compile(r"\b(?:echo|printf)\s[^;&|]*")
-_FIRST_NODE = "with --distributed, $MASTER_ADDR is the address of the first"
-_INSTEAD = {
+# Matches `$(hostname)`, which gives a different name on each node of a job.
+_HOSTNAME_SUBSTITUTION = re.compile(r"(?:\$\(|`)\s*(?:/\S*/)?hostname\b")
+# Matches `echo` and `printf` commands. `$(hostname)` is harmless in them, because it is only printed.
+_PRINT_COMMAND = re.compile(r"\b(?:echo|printf)\s[^;&|]*")
+_MASTER_ADDR_ADVICE = "with --distributed, $MASTER_ADDR is the address of the first"
+# Slurm commands that shoal lacks, each with the advice that its warning gives.
+_COMMAND_ADVICE = {
     "sbatch": "use shoal submit",
     "scancel": "use shoal cancel",
     "scontrol requeue": "to run again, submit with --retries",
     **dict.fromkeys(("scontrol", "squeue", "sacct", "sstat", "seff"), "remove it, or use shoal jobs"),
     "sinfo": "use shoal members",
 }
-_COMMAND = re.compile(
-    rf"""(?:^|[;&|(`]|\b(?:then|do|else)\s|\btrap\s+['"])\s*({"|".join(_INSTEAD)})(?! show hostname)(?:\s|$)"""
+_SLURM_COMMAND = re.compile(
+    rf"""(?:^|[;&|(`]|\b(?:then|do|else)\s|\btrap\s+['"])\s*({"|".join(_COMMAND_ADVICE)})(?! show hostname)(?:\s|$)"""
 )
-_FILE = re.compile(r"(?:(?<![\w.])(\.|source|bash|sh)\s+(?:-\w+\s+)?)?(?<![\w.~/-])([\w.~/-]+\.(?:py|sh|bash|pl))\b")
-_FOLDER = re.compile(r""""?\$\{?(HOME|PWD|SLURM_SUBMIT_DIR)\}?"?(?=/)""")
-# A comment after a command. One with a quote may be the rest of a string.
-_COMMENT = re.compile(r"""\s#[^"'#]*$""")
+# Matches the path of a shell, Python or Perl script. The first group is the `source`, `.`, `bash` or `sh` before it.
+_SCRIPT_PATH = re.compile(
+    r"(?:(?<![\w.])(\.|source|bash|sh)\s+(?:-\w+\s+)?)?(?<![\w.~/-])([\w.~/-]+\.(?:py|sh|bash|pl))\b"
+)
+_DIRECTORY_VARIABLE = re.compile(r""""?\$\{?(HOME|PWD|SLURM_SUBMIT_DIR)\}?"?(?=/)""")
+# Matches a comment at the end of a line. Text with a quote is not matched, because its `#` may be inside a string.
+_TRAILING_COMMENT = re.compile(r"""\s#[^"'#]*$""")
 
 
 def _code_lines(text: str) -> Iterator[tuple[int, str]]:
-    """Yields the lines that are no comments with their numbers. A line that ends in a backslash includes the next."""
+    """Yields the line number and text of each line, without comments. Lines continued by a backslash are joined."""
     number = 1
     for line in re.split(r"(?<!\\)\n", text):
         if not line.lstrip().startswith("#"):
-            yield number, _COMMENT.sub("", line.replace("\\\n", " ")[:_LINE_CHARACTERS])
+            yield number, _TRAILING_COMMENT.sub("", line.replace("\\\n", " ")[:_MAX_LINE_CHARACTERS])
         number += line.count("\n") + 1
 
 
@@ -78,24 +85,34 @@ def shell_script_warnings(
     None reads none. `steps`: the tasks that `srun` starts by default, and the copies of the job.
     """
     found: dict[str, int] = {}
-    exported = {*exported, *_NAME.findall(" ".join(_EXPORT.findall(text)).replace("$SLURM", "").replace("{SLURM", ""))}
-    known, files = {*exported, *shell_only, *_ASSIGNED.findall(text)}, set[str]()
+    exported = {
+        *exported,
+        *_SLURM_VARIABLE_NAME.findall(
+            " ".join(_EXPORT_COMMAND.findall(text)).replace("$SLURM", "").replace("{SLURM", "")
+        ),
+    }
+    known, files = {*exported, *shell_only, *_VARIABLE_ASSIGNMENT.findall(text)}, set[str]()
     code = "\n".join(line for _, line in _code_lines(text))
-    is_only_step = len(_SRUN.findall(code)) == 1 and not re.search(r"(?m)(?:^|;)[ \t]*do\s", code)
+    is_only_step = len(_SRUN_CALL.findall(code)) == 1 and not re.search(r"(?m)(?:^|;)[ \t]*do\s", code)
     for number, line in _code_lines(text):
-        warnings = [f"{name} will be empty" for name in _USE.findall(line) if name not in known]
+        warnings = [f"{name} will be empty" for name in _SHELL_VARIABLE_USE.findall(line) if name not in known]
         warnings += (
             f"only this script and bash see {name}; for other programs, add: export {name}"
-            for name in (*_READ.findall(line), *_USE.findall(" ".join(_OTHER_SHELL.findall(line))))
+            for name in (
+                *_PROGRAM_VARIABLE_READ.findall(line),
+                *_SHELL_VARIABLE_USE.findall(" ".join(_NON_BASH_COMMAND.findall(line))),
+            )
             if name in shell_only and name not in exported
         )
-        warnings += (f"{name} will not be set" for name in _READ.findall(line) if name not in known)
-        if steps[1] > 1 and _OWN_HOST.search(_MESSAGE.sub("", line)):
-            warnings.append(f"each copy runs this script, so $(hostname) differs between them; {_FIRST_NODE}")
-        warnings += (f"shoal has no {name}; {_INSTEAD[name]}" for name in _COMMAND.findall(line))
+        warnings += (f"{name} will not be set" for name in _PROGRAM_VARIABLE_READ.findall(line) if name not in known)
+        if steps[1] > 1 and _HOSTNAME_SUBSTITUTION.search(_PRINT_COMMAND.sub("", line)):
+            warnings.append(f"each copy runs this script, so $(hostname) differs between them; {_MASTER_ADDR_ADVICE}")
+        warnings += (f"shoal has no {name}; {_COMMAND_ADVICE[name]}" for name in _SLURM_COMMAND.findall(line))
         warnings += _srun_warnings(line, *steps, is_only_step=is_only_step)
-        for runner, path in _FILE.findall(_FOLDER.sub(lambda folder: "~" if folder[1] == "HOME" else ".", line)):
-            if directory is None or path in files or len(files) == _FILES:
+        for runner, path in _SCRIPT_PATH.findall(
+            _DIRECTORY_VARIABLE.sub(lambda folder: "~" if folder[1] == "HOME" else ".", line)
+        ):
+            if directory is None or path in files or len(files) == _MAX_FILES:
                 continue
             files.add(path)
             named = _read_text_or_empty(os.path.join(directory, os.path.expanduser(path)))
@@ -110,17 +127,17 @@ def shell_script_warnings(
 
 
 def _srun_warnings(line: str, tasks: int, copies: int, *, is_only_step: bool) -> list[str]:
-    if behind := _BEHIND.search(line):
+    if behind := _WRAPPED_SRUN.search(line):
         what = "a path" if behind[1] == "/" else behind[1].strip()
         return [f"srun is a function of the shell, and is not found behind {what}; leave srun out"]
-    if not (options := _OPTIONS.search(line)):
+    if not (options := _SRUN_OPTIONS.search(line)):
         return []
-    if refused := _REFUSED.search(options[1]):
+    if refused := _UNSUPPORTED_OPTION.search(options[1]):
         return [f"shoal has no srun {refused[1]}, so it will fail the job"]
-    if (int(given[1]) if (given := _TASKS.search(options[1])) else tasks) > copies:
+    if (int(given[1]) if (given := _NTASKS_OPTION.search(options[1])) else tasks) > copies:
         return [f"srun of several tasks will fail the job; {SEVERAL_TASKS_ADVICE}"]
-    if copies > 1 and (chosen := _ON_NODE.search(options[1])):
-        return [f"srun {chosen[1]} is ignored, and each copy runs this step on its own node; {_FIRST_NODE}"]
+    if copies > 1 and (chosen := _NODE_CHOICE_OPTION.search(options[1])):
+        return [f"srun {chosen[1]} is ignored, and each copy runs this step on its own node; {_MASTER_ADDR_ADVICE}"]
     if not _IN_BACKGROUND.match(line, options.end()):
         return []
     if re.search(r"\s(--gres|--gpus|-G)", options[1]):
@@ -131,17 +148,17 @@ def _srun_warnings(line: str, tasks: int, copies: int, *, is_only_step: bool) ->
 
 
 def program_warnings(text: str, exported: Collection[str], shell_only: Collection[str] = ()) -> dict[str, int]:
-    """Returns the warnings for a script that gets only the exported variables.
+    """Returns warnings for a program that uses `srun` or an unexported Slurm variable, each with its first line number.
 
-    `shell_only`: those that its caller has.
+    `shell_only` names the variables that the calling shell script has, and could export.
     """
     found: dict[str, int] = {}
     for number, line in _code_lines(text):
-        for name in (*_USE.findall(line), *_READ.findall(line)):
+        for name in (*_SHELL_VARIABLE_USE.findall(line), *_PROGRAM_VARIABLE_READ.findall(line)):
             if name not in exported:
                 advice = f"; in the job's script, add: export {name}" if name in shell_only else ""
                 found.setdefault(f"{name} will not be set{advice}", number)
-        if _SRUN.search(line):
+        if _SRUN_CALL.search(line):
             found.setdefault("srun will not be found; only a shell script with #SBATCH lines has it", number)
     return found
 
@@ -150,7 +167,7 @@ def _read_text_or_empty(path: str) -> str:
     try:
         if os.path.isfile(path):
             with open(path, "rb") as file:
-                return file.read(_FILE_BYTES).decode(errors="replace")
+                return file.read(_MAX_FILE_BYTES).decode(errors="replace")
     except OSError:
         pass
     return ""

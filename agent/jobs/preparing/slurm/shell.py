@@ -1,11 +1,12 @@
-"""Gives a shell script Slurm's variables and `srun`, in a way that the programs which it starts cannot see. No I/O.
+"""Emulates Slurm's variables and `srun` for a shell script, but hides them from the programs that it starts. No I/O.
 
-Lightning and JAX take an exported SLURM_NTASKS or SLURM_JOB_ID for a Slurm cluster, and submitit an `srun` on the PATH.
-So the variables are the shell's own, and `srun` is a shell function. Their definitions travel in the variable
-SHOAL_SLURM, which the copy of the script evaluates at the start of its second line. That keeps its line numbers, and
-needs nothing of the node's release. A bash that the script starts evaluates them too, through BASH_ENV.
+Lightning and JAX assume a Slurm cluster if SLURM_NTASKS or SLURM_JOB_ID is exported, and submitit does if `srun` is on
+the PATH. So the variables are not exported, and `srun` is a shell function. Their definitions are passed in the
+variable SHOAL_SLURM, which the copy of the script evaluates at the start of its second line. That keeps the script's
+line numbers, and works with any release on the node. A bash that the script starts evaluates the definitions too,
+through BASH_ENV.
 
-No library detects Slurm by SLURM_TMPDIR or an array's bounds, and a program goes wrong without them. They are exported.
+SLURM_TMPDIR and an array's bounds are exported. No library detects Slurm by them, and programs go wrong without them.
 """
 
 from __future__ import annotations
@@ -22,11 +23,13 @@ from ...model.spec import REQUEUE_MARKER_FILE
 if TYPE_CHECKING:
     from .sbatch import SbatchDirectives
 
-# Digits that an array's index takes in SLURM_JOB_ID. Six keep the id below 2**32 for 4000 jobs, as a seed must be.
+# Number of digits for the array index at the end of SLURM_JOB_ID. Scripts use the id as a random seed, which must be
+# below 2**32; six digits allow that for 4000 jobs. The larger width is for arrays whose indices do not fit six digits.
 _INDEX_DIGITS, _LARGE_INDEX_DIGITS = 6, 16
 
-# A step may run in a subshell, whose exit would not end the script. So it sends SIGSYS, which no script uses.
-_SETUP = r"""
+# Shell code that creates the temporary directory, sets BASH_ENV, and makes the script exit on SIGSYS. A refused `srun`
+# sends that signal, which no script uses, because `exit` in a subshell would not end the script.
+_SHELL_SETUP_CODE = r"""
 if [ -z "${SHOAL_SCRIPT_PID-}" ]; then
     SHOAL_TMPDIR=${SHOAL_TMPDIR:-$(mktemp -d 2>&9)} && mkdir -p "$SHOAL_TMPDIR/tmp" 2>&9 || exit
     export SHOAL_TMPDIR SHOAL_SCRIPT_PID=$$ SLURM_TMPDIR="$SHOAL_TMPDIR/tmp"
@@ -37,11 +40,13 @@ fi
 [ "$SHOAL_SCRIPT_PID" != $$ ] || trap 'exit 2' SYS
 """
 
-# In `srun ... &`, `$!` is a subshell. It passes signals on, as Slurm's srun does. Its `wait` must stand in
-# the same redirection as its `&`, or zsh loses the exit code of a quick command.
-# That subshell outlives SIGTERM. So the keeper tells it of a stop by SIGURG, or a loop in it would start the next run.
-# A script that requeues its own job goes on, because its trap may yet wait for a checkpoint.
-_FUNCTIONS = r"""
+# Shell functions that emulate `srun` and `scontrol`.
+# - In `srun ... &`, `$!` is a subshell, which forwards signals to the command as Slurm's srun does. Its `wait` must be
+#   inside the same redirection as its `&`, or zsh loses the exit code of a quick command.
+# - That subshell survives SIGTERM. So shoal sends it SIGURG when the job is stopped; otherwise a loop in the subshell
+#   would start its next command.
+# - After `scontrol requeue` of its own job, the script continues, because its trap may still wait for a checkpoint.
+_SHELL_FUNCTIONS = r"""
 srun() {
     { case $- in *x*) shoal_trace=-x ;; *) shoal_trace=+x ;; esac; set +x; } 2>/dev/null
     shoal_code=0
@@ -129,13 +134,13 @@ scontrol() {
     return 127
 }
 """
-# Options of srun that take no following word, as a pattern of the shell.
+# A shell `case` pattern for the options of srun that do not take the next word as their value.
 SRUN_SWITCHES = (
     "--bcast|--compress|--contiguous|--disable-status|--exact|--exclusive|--immediate|--kill-on-bad-exit|--label|"
     "--multi-prog|--nice|--no-*|--overcommit|--overlap|--oversubscribe|--preserve-env|--propagate|--pty|--quiet|"
     "--quit-on-interrupt|--resv-ports|--spread-job|--unbuffered|--verbose|--whole|--x11|-[EHIKOQXZklsuv]*"
 )
-# Options of srun without which it would run something else. `--environment` names a container too.
+# Options of srun that shoal refuses, because ignoring them would run something else. `--environment` names a container.
 UNSUPPORTED_SRUN_OPTIONS = "--multi-prog|--container|--container-image|--environment"
 SEVERAL_TASKS_ADVICE = (
     "shoal starts one for each copy. For one process a GPU, use torchrun with --ntasks=1; "
@@ -144,20 +149,25 @@ SEVERAL_TASKS_ADVICE = (
 
 
 def with_prologue(text: str) -> str:
+    """Inserts the code that loads the Slurm emulation right after the script's `#!` line, without adding a line."""
     first, line_end, rest = text.lstrip().partition("\n")
     return f"{text[: len(text) - len(text.lstrip())]}{first}{line_end}{SLURM_PROLOGUE if line_end else ''}{rest}"
 
 
 def shell_definitions(variables: Mapping[str, str], directives: SbatchDirectives, gpus: int) -> str:
-    """Returns the value of SHOAL_SLURM. The values of `variables` are words of the shell."""
-    tasks, nodes, each = directives.srun_defaults(gpus)
-    # A bash that the script starts keeps what the script has exported, such as SLURM_JOB_NAME=bash for Lightning.
+    """Returns the shell code that defines Slurm's variables, `srun` and `scontrol`. It is passed in SHOAL_SLURM.
+
+    The values of `variables` are inserted as shell syntax, so they must already be quoted.
+    """
+    tasks, nodes, tasks_per_node = directives.srun_defaults(gpus)
+    # Assign only unset variables, so that a nested bash keeps the script's exports, such as Lightning's SLURM_JOB_NAME.
     assignments = "".join(f'[ -n "${{{name}+set}}" ] || {name}={value}\n' for name, value in variables.items())
-    assignments += '[ "$SLURM_RESTART_COUNT" != 0 ] || unset SLURM_RESTART_COUNT\n'  # scripts resume if it is set
-    assignments += f"shoal_tasks={tasks or ''} shoal_nodes={nodes} shoal_each={each}"
-    functions = _FUNCTIONS.replace("@SWITCHES@", SRUN_SWITCHES).replace("@REFUSED@", UNSUPPORTED_SRUN_OPTIONS)
+    # Unset the restart count in the first attempt, because scripts resume from a checkpoint if it is set.
+    assignments += '[ "$SLURM_RESTART_COUNT" != 0 ] || unset SLURM_RESTART_COUNT\n'
+    assignments += f"shoal_tasks={tasks or ''} shoal_nodes={nodes} shoal_each={tasks_per_node}"
+    functions = _SHELL_FUNCTIONS.replace("@SWITCHES@", SRUN_SWITCHES).replace("@REFUSED@", UNSUPPORTED_SRUN_OPTIONS)
     return (
-        _SETUP
+        _SHELL_SETUP_CODE
         + assignments
         + functions.replace("@SEVERAL@", SEVERAL_TASKS_ADVICE).replace("@REQUEUED@", REQUEUE_MARKER_FILE)
     )
@@ -166,7 +176,10 @@ def shell_definitions(variables: Mapping[str, str], directives: SbatchDirectives
 def slurm_job_variables(
     directives: SbatchDirectives, name: str, user: str, amounts: tuple[int, int, int]
 ) -> dict[str, str]:
-    """Returns Slurm's variables as words of the shell. They say what the job has: CPUs, GPUs and MiB on each node."""
+    """Returns the SLURM_* variables that describe the job. Each value is a shell expression, evaluated on the node.
+
+    `amounts` holds the job's CPUs, GPUs and MiB of memory on each node.
+    """
     cpus, gpus, memory = amounts
     nodes, rank, tasks = "${SHOAL_WORLD_SIZE:-1}", "${SHOAL_RANK:-0}", directives.tasks_per_node
     variables = {
@@ -196,21 +209,24 @@ def slurm_job_variables(
     return variables
 
 
-def array_id_variables(numbers: Sequence[int], number: str) -> dict[str, str]:
-    """Returns the ids in an array with these task numbers. `number`: the word of the shell for the running one."""
-    digits = _INDEX_DIGITS if max(numbers) < 10**_INDEX_DIGITS else _LARGE_INDEX_DIGITS
+def array_id_variables(indices: Sequence[int], current_index: str) -> dict[str, str]:
+    """Returns Slurm's job id variables for a task of a job array, as shell expressions.
+
+    `indices` holds the indices of all tasks. `current_index` is the shell expression for the running task's index.
+    """
+    digits = _INDEX_DIGITS if max(indices) < 10**_INDEX_DIGITS else _LARGE_INDEX_DIGITS
     return {
-        **dict.fromkeys(("SLURM_JOB_ID", "SLURM_JOBID"), f"$SHOAL_JOB$(printf %0{digits}d {number})"),
+        **dict.fromkeys(("SLURM_JOB_ID", "SLURM_JOBID"), f"$SHOAL_JOB$(printf %0{digits}d {current_index})"),
         "SLURM_ARRAY_JOB_ID": "$SHOAL_JOB",
     }
 
 
-def array_bound_variables(numbers: Sequence[int]) -> dict[str, str]:
-    """Returns the variables by which a program picks its share of the data."""
-    steps = {later - earlier for earlier, later in itertools.pairwise(sorted(numbers))}
+def array_bound_variables(indices: Sequence[int]) -> dict[str, str]:
+    """Returns Slurm's variables for a job array's size and index range, by which a task picks its share of the data."""
+    steps = {later - earlier for earlier, later in itertools.pairwise(sorted(indices))}
     return {
-        "SLURM_ARRAY_TASK_COUNT": str(len(numbers)),
-        "SLURM_ARRAY_TASK_MIN": str(min(numbers)),
-        "SLURM_ARRAY_TASK_MAX": str(max(numbers)),
+        "SLURM_ARRAY_TASK_COUNT": str(len(indices)),
+        "SLURM_ARRAY_TASK_MIN": str(min(indices)),
+        "SLURM_ARRAY_TASK_MAX": str(max(indices)),
         "SLURM_ARRAY_TASK_STEP": str(steps.pop() if len(steps) == 1 else 1),
     }
