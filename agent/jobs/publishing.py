@@ -29,7 +29,8 @@ class PublishedServer:
     """A server during the block of `publish`."""
 
     def __init__(self, worker: PublishedWorker, changed: threading.Condition) -> None:
-        self._worker, self._news = worker, changed
+        self._worker = worker
+        self._news = changed  # notified whenever the worker's state changes
 
     def wait(self, timeout: float | str | None = None) -> bool:
         """Waits until the worker is ready. Returns False after the timeout."""
@@ -69,7 +70,8 @@ def publish(  # noqa: PLR0913 - the options of the command
     Raises:
         Refused: this port is already published under the name, or the node has too many workers.
     """
-    terms, state_changed = validated_server_terms(name, port, health, labels), threading.Condition()
+    terms = validated_server_terms(name, port, health, labels)
+    state_changed = threading.Condition()
 
     def notify_waiters() -> None:
         with state_changed:
@@ -102,8 +104,11 @@ def _check_not_yet_published(agent: JobClient, name: str, port: int) -> None:
 
     The agent would not refuse the duplicate. It would treat it as a new version of the existing worker.
     """
-    own, until = (agent.hello()["node_id"], instance_name_for_port(port)), time.monotonic() + _WITHDRAWAL_WAIT_SECONDS
-    while any((each.node_id, each.instance) == own and each.state != "suspect" for each in agent.workers(name)):
-        if time.monotonic() > until:
+    identity = (agent.hello()["node_id"], instance_name_for_port(port))
+    deadline = time.monotonic() + _WITHDRAWAL_WAIT_SECONDS
+    while any(
+        (worker.node_id, worker.instance) == identity and worker.state != "suspect" for worker in agent.workers(name)
+    ):
+        if time.monotonic() > deadline:
             raise Refused(f"port {port} of this node is already published as {name}")
         time.sleep(0.1)

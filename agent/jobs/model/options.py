@@ -92,23 +92,29 @@ class JobOptions(PlainValue):
 
 def parse_job_options(command: Iterable[object], **keywords: Any) -> JobOptions:
     """Normalizes the keyword arguments of `submit`, which accept several types each. Raises BadArgument."""
-    given = {name: value for name, value in keywords.items() if value is not None}
-    for name, value in (("command", command), ("each_line", given.get("each_line"))):
+    fields = {name: value for name, value in keywords.items() if value is not None}
+    for name, value in (("command", command), ("each_line", fields.get("each_line"))):
         if isinstance(value, str | bytes | os.PathLike):
             raise BadArgument(f"argument {name}: expected a list of texts, got one text", path=name)
-    if (require := requests.one_requirement(given.pop("requirement", None), given.get("require"))) is not None:
-        given["require"] = requests.requirement_text(require)
-    given["rules"] = read_rules(given.pop("options", None), as_list(requests.plain(given.pop("avoid", ()))))
-    for name, value in given.items():
+
+    # `requirement` is an alias of `require`.
+    requirement = requests.one_requirement(fields.pop("requirement", None), fields.get("require"))
+    if requirement is not None:
+        fields["require"] = requests.requirement_text(requirement)
+    # The keywords `options` and `avoid` together make up the placement rules.
+    avoided_nodes = as_list(requests.plain(fields.pop("avoid", ())))
+    fields["rules"] = read_rules(fields.pop("options", None), avoided_nodes)
+
+    for name, value in fields.items():
         if name in _DURATION_OPTIONS:
-            given[name] = requests.duration(value, name)
+            fields[name] = requests.duration(value, name)
         elif name in ("cwd", "log", "error_log"):
-            given[name] = os.fsdecode(value) or None
+            fields[name] = os.fsdecode(value) or None
         elif name in ("after", "after_any"):
-            given[name] = [str(job) for job in as_list(value)]
+            fields[name] = [str(job) for job in as_list(value)]
         elif name == "each_line":
-            given[name] = (str(line).removeprefix("\ufeff").rstrip("\r\n") for line in value)
-    return JobOptions(command=[_argument_text(each) for each in command], **given)
+            fields[name] = (str(line).removeprefix("\ufeff").rstrip("\r\n") for line in value)
+    return JobOptions(command=[_argument_text(argument) for argument in command], **fields)
 
 
 def as_list(value: Any) -> list[Any]:
@@ -116,5 +122,5 @@ def as_list(value: Any) -> list[Any]:
     return [value] if isinstance(value, str) or not hasattr(value, "__iter__") else [*value]
 
 
-def _argument_text(given: Any) -> str:
-    return os.fsdecode(given) if hasattr(given, "__fspath__") else str(given)
+def _argument_text(argument: Any) -> str:
+    return os.fsdecode(argument) if hasattr(argument, "__fspath__") else str(argument)

@@ -117,7 +117,7 @@ class JobTerms(PlainValue):
     def needs_serving_feature(self) -> bool:
         """True if the job uses worker options that release 0.4 would ignore.
 
-        shoal's own labels do not count, except for the revision: a worker can do without them until it is updated.
+        shoal's own labels count only once the revision is above 0. Before an update, a worker can do without them.
         """
         labels = self.labels or {}
         has_labels = labels.get(REVISION) or any(not key.startswith("shoal.") for key in labels)
@@ -165,7 +165,7 @@ class JobSpec(PlainValue):
         if self.is_distributed:
             assigned |= _torch_variables(claims, rank)
         claim_fields = {"claim_id": claim["claim_id"], "node": claim["node_id"], "fence": claim["fence"]}
-        if "version" in claim["launch"]:  # 0.2.0 states no version, and its keeper refuses any further field
+        if "version" in claim["launch"]:  # a node without a version runs 0.2.0, which refuses this field
             claim_fields["memory_mb"] = claim.get("memory_mb", 0)
         return CopyLaunch(
             arguments=self.arguments,
@@ -239,14 +239,16 @@ def _torch_variables(claims: Sequence[ClaimRow], rank: int) -> dict[str, str]:
 
     PyTorch treats each copy as a node, because a copy sees only its own GPUs. torchrun reads `PET_FLAG` for `--flag`.
     """
-    master, gpus = host_of_address(claims[0]["addr"]), len(claims[rank]["gpus"])
+    master_host = host_of_address(claims[0]["addr"])
+    gpu_count = len(claims[rank]["gpus"])
     variables: dict[str, object] = {
         **dict.fromkeys(("RANK", "NODE_RANK", "PET_NODE_RANK"), rank),
         **dict.fromkeys(("WORLD_SIZE", "PET_NNODES"), len(claims)),
-        **dict.fromkeys(("MASTER_ADDR", "PET_MASTER_ADDR"), master),
-        "PET_NPROC_PER_NODE": max(1, gpus),
+        **dict.fromkeys(("MASTER_ADDR", "PET_MASTER_ADDR"), master_host),
+        "PET_NPROC_PER_NODE": max(1, gpu_count),
     }
-    if gpus <= 1:  # with more, a launcher starts a process for each; Lightning does so only without LOCAL_RANK
+    # With several GPUs, leave LOCAL_RANK unset: Lightning starts a process per GPU only if that variable is missing.
+    if gpu_count <= 1:
         variables |= {"LOCAL_RANK": 0, "LOCAL_WORLD_SIZE": 1}
     return {name: str(value) for name, value in variables.items()}
 
@@ -254,6 +256,7 @@ def _torch_variables(claims: Sequence[ClaimRow], rank: int) -> dict[str, str]:
 def requests_no_resources(request: Mapping[str, Any]) -> bool:
     """Returns True if the request asks for no amount above 0 of any resource, as with `--gpus 0` alone."""
     amounts = (*(request.get(name, 0) for name in _AMOUNT_ARGUMENTS), *request.get("resources", {}).values())
+    # Amounts may still be text such as "0GiB", so look for a nonzero digit.
     return set("123456789").isdisjoint("".join(map(str, amounts)))
 
 

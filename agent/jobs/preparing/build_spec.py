@@ -53,41 +53,56 @@ _MAX_USER_LABELS = 24
 
 
 def build_job_spec(agent: Client, options: JobOptions, *, reads_command: bool = True) -> JobSpec:
-    """Returns the job. `reads_command`: the command of an engine tells what the job needs."""
-    command, name, model = options.command, options.name, options.model
+    """Builds a job's full description from the user's options and this process's directory and environment.
+
+    With `reads_command`, the resource needs of an inference engine such as vLLM are inferred from its command line.
+    """
+    command = options.command
     if not command:
         example = "llama-server -m model.gguf --host 0.0.0.0 --port {port}" if options.publish else "python train.py"
         raise UsageError("no command was given", hint=f"put it after --, as in: --gpus 1 -- {example}")
-    as_worker = validated_worker_terms(options)
+    worker_terms = validated_worker_terms(options)
     directory = os.fsencode(os.path.abspath(options.cwd)) if options.cwd else None
-    given = os.environb if options.env is None else encode_variables(options.env)
-    request, words = options.request, command if reads_command else ()
-    task = job_task(words, model, options.context, request, agent.hello, directory=directory, variables=given) or {}
-    # A job without amounts still takes something, so that a loop of such jobs does not pile up on one node.
-    if model is None and requests_no_resources(request):
+    environment = os.environb if options.env is None else encode_variables(options.env)
+
+    # Build the resource request. Its `task` describes the workload, so that the agent can work out what it needs.
+    request = options.request
+    engine_command = command if reads_command else ()
+    task = job_task(
+        engine_command, options.model, options.context, request, agent.hello, directory=directory, variables=environment
+    )
+    task = task or {}
+    # A job that requests nothing gets one CPU by default, so that many such jobs do not pile up on one node.
+    if options.model is None and requests_no_resources(request):
         request.setdefault("cpus", 1)
-    if name:
-        task = task | {"workload_class": name}
+    if options.name:
+        task = task | {"workload_class": options.name}
+
     arguments = [os.fsencode(word) for word in command]
     directory = directory or run_environment.working_directory()
-    variables = {key: value for key, value in given.items() if key not in _SLURM_SCRIPT_VARIABLES}
-    note = (
-        name
+    variables = {key: value for key, value in environment.items() if key not in _SLURM_SCRIPT_VARIABLES}
+    # The note identifies the job in listings.
+    request["note"] = (
+        options.name
         or options.publish
         or command_summary(command, program_exists=_program_exists(arguments[0], directory, variables))
     )
-    request |= {"note": note} | ({"task": task} if task else {})
-    terms = run_environment.capture_caller_terms(arguments[0], directory, variables).replace(
-        time_s=options.time, **as_worker
-    )
+    if task:
+        request["task"] = task
+
+    # Collect the run options, including what the job inherits from this process, such as its umask.
+    terms = run_environment.capture_caller_terms(arguments[0], directory, variables)
+    terms = terms.replace(time_s=options.time, **worker_terms)
     terms = run_environment.with_script_checksum(terms, arguments, directory)
+    if options.grace is not None:
+        terms = terms.replace(grace_s=options.grace)
     return JobSpec(
         arguments=arguments,
         directory=directory,
         variables=variables,
         request=request,
-        terms=terms if options.grace is None else terms.replace(grace_s=options.grace),
-        name=name or "",
+        terms=terms,
+        name=options.name or "",
         is_distributed=options.distributed,
     )
 
@@ -188,19 +203,24 @@ def may_run_without_inferred_needs(agent: Client, spec: JobSpec, *, has_model: b
 
 
 def ignored_sbatch_warnings(spec: JobSpec) -> list[str]:
-    """Returns a warning if the command, or its first argument, is a script for Slurm. It would run without its GPUs."""
+    """Returns a warning if an ordinary command runs a script that was written for Slurm, as in `bash job.sh`.
+
+    The script's `#SBATCH` lines are not read in that case, so it would run without its GPUs, `srun` and SLURM_*
+    variables.
+    """
     for word in spec.arguments[:2]:
         with contextlib.suppress(OSError, ValueError):
             path = os.path.join(spec.directory, word)
-            if os.path.isfile(path):
-                with open(path, "rb") as file:
-                    head = file.read(_SCRIPT_HEAD_BYTES)
-                if b"\n#SBATCH" in b"\n" + head:
-                    name = os.fsdecode(word)
-                    return [f"the #SBATCH lines of {name} are not read here; only this reads them: shoal submit {name}"]
-                if head.startswith(b"#!") and (used := _SLURM_USE_PATTERN.search(head)):
-                    name, what = os.fsdecode(word), os.fsdecode(used[1] or used[2])
-                    return [f"{name} uses {what}, which only a script with an #SBATCH line gets"]
+            if not os.path.isfile(path):
+                continue
+            with open(path, "rb") as file:
+                head = file.read(_SCRIPT_HEAD_BYTES)
+            name = os.fsdecode(word)
+            if b"\n#SBATCH" in b"\n" + head:
+                return [f"the #SBATCH lines of {name} are not read here; only this reads them: shoal submit {name}"]
+            if head.startswith(b"#!") and (slurm_use := _SLURM_USE_PATTERN.search(head)):
+                srun, variable = slurm_use.groups()
+                return [f"{name} uses {os.fsdecode(srun or variable)}, which only a script with an #SBATCH line gets"]
     return []
 
 
@@ -231,7 +251,8 @@ def command_summary(command: Sequence[str], *, program_exists: bool) -> str:
     program = command[0]
     is_path_in_array = "{}" in program and " " not in program
     is_path = program_exists or is_path_in_array or _SCRIPT_PATH_PATTERN.search(program)
-    if not is_path:  # by mistake, it may be TOKEN=VALUE, or a whole command line in quotes
+    if not is_path:
+        # Hide values after `=`. By mistake, the first word may be TOKEN=VALUE, or a whole command line in quotes.
         program = re.sub(r"(?s)(^\w+|\s[\w.-]+)=.*", r"\1=...", program)
     words = [program, *filter(os.path.isfile, command[1:2])]
     note = " ".join(word.rpartition("/")[2] for word in words)[:_MAX_SUMMARY_CHARACTERS]

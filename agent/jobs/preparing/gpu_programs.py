@@ -60,22 +60,26 @@ _GPU_PROGRAMS = (
 
 
 def check_gpu_needs(agent: Client, options: JobOptions, spec: JobSpec) -> tuple[JobSpec, list[str]]:
-    """Returns the job of these options, kept from cards that its program cannot use, and the warnings about it."""
+    """Checks the job's GPU request against what its program, such as vLLM, is known to need.
+
+    Returns the job, restricted to GPUs that are new enough for the program, and any warnings.
+    """
     text = _command_and_script_text(spec)
     program = _find_gpu_program(text)
-    is_read = "command" in spec.request.get("task", {})
-    warnings = [] if is_read else _gpu_amount_warnings(program, options, text)
-    if (
-        program
-        and program.least_compute
-        and (is_read or options.model or options.gpu_memory or _requested_gpus(options))
-    ):
+    are_needs_inferred = "command" in spec.request.get("task", {})  # the agent infers them from the command line
+    warnings = [] if are_needs_inferred else _gpu_amount_warnings(program, options, text)
+    if not program or not program.least_compute:
+        return spec, warnings
+
+    may_get_gpu = are_needs_inferred or options.model or options.gpu_memory or _requested_gpus(options)
+    if may_get_gpu:
         from .gpu_requirement import gpus_too_old_message, require_compute_capability  # slow to import
 
-        if (narrowed := require_compute_capability(agent, options, program.least_compute)) is None:
+        restricted = require_compute_capability(agent, options, program.least_compute)
+        if restricted is None:
             warnings.append(gpus_too_old_message(program.name, program.least_compute))
-        elif narrowed.require:
-            spec = spec.replace(request={**spec.request, "requirement": narrowed.require})
+        elif restricted.require:
+            spec = spec.replace(request={**spec.request, "requirement": restricted.require})
     return spec, warnings
 
 

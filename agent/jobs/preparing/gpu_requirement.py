@@ -25,10 +25,14 @@ def require_compute_capability(agent: Client, options: JobOptions, minimum: int)
 
     Returns None if all GPUs that the job could get are too old.
     """
-    found, own = _candidate_gpus(agent, options), _parsed_requirement(options)
-    if (usable := gpu_constraints.with_min_compute(own, found, minimum)) is None:
+    gpus = _candidate_gpus(agent, options)
+    requirement = _parsed_requirement(options)
+    restricted = gpu_constraints.with_min_compute(requirement, gpus, minimum)
+    if restricted is None:
         return None
-    return options if usable is own else options.replace(require=str(usable))
+    if restricted is requirement:
+        return options
+    return options.replace(require=str(restricted))
 
 
 def require_gpu_type(agent: Client, options: JobOptions, gpu_type: str) -> JobOptions | None:
@@ -36,20 +40,14 @@ def require_gpu_type(agent: Client, options: JobOptions, gpu_type: str) -> JobOp
 
     Returns None if no node for the job has such a GPU. A requirement that already selects a model is left unchanged.
     """
-    models = sorted(
-        {
-            card.model
-            for card in _candidate_gpus(agent, options)
-            if card.model and model_matches_name(card.model, gpu_type)
-        }
-    )
-    if gpu_constraints.selects_gpu_model(own := _parsed_requirement(options)):
+    gpus = _candidate_gpus(agent, options)
+    models = sorted({gpu.model for gpu in gpus if gpu.model and model_matches_name(gpu.model, gpu_type)})
+    requirement = _parsed_requirement(options)
+    if gpu_constraints.selects_gpu_model(requirement):
         return options
-    return (
-        options.replace(require=str(gpu_constraints.with_gpu_condition(own, OneOf("model", models))))
-        if models
-        else None
-    )
+    if not models:
+        return None
+    return options.replace(require=str(gpu_constraints.with_gpu_condition(requirement, OneOf("model", models))))
 
 
 def requirement_warnings(text: str, *, has_no_gpu: bool) -> list[str]:

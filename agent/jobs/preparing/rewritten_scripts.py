@@ -37,16 +37,18 @@ def rewritten_script_warnings(batch: BatchJob) -> list[str]:
     """
     path = _script_path(batch) if batch.script else b""
     for entry in reversed(_submitted_scripts.copy()):
-        if entry[0] != path or entry[1] == hash(batch.script):
+        earlier_path, earlier_hash, wait_for_job = entry
+        if earlier_path != path or earlier_hash == hash(batch.script):
             continue
         try:
-            entry[2](0)
-        except DeadlinePassed:
+            wait_for_job(0)
+        except DeadlinePassed:  # the earlier job is unfinished
             what = f"{os.fsdecode(path)} has changed while an earlier job of it is unfinished and may run the new text"
             return [f"{what}; give each job its own file, or remove the executable bit, so that each job runs a copy"]
         except ShoalError:
             pass
-        with contextlib.suppress(ValueError):  # another thread was first
+        # Forget the earlier job, which has ended or cannot be queried. Another thread may have removed it already.
+        with contextlib.suppress(ValueError):
             _submitted_scripts.remove(entry)
     return []
 

@@ -41,11 +41,17 @@ def build_submission(
     `lines_from` is the name by which error messages refer to the source of `each_line`. With `in_place`, a script runs
     from its original path, and the queue's copy is only for nodes that lack the file. Raises UsageError.
     """
+    # Complete the options from the array's `%N` suffix and from the script's directives.
     if isinstance(options.array, str):
         ranges, limit = split_array_spec(options.array)
         options = options.replace(array=ranges).with_defaults(max_running=limit)
-    if script := find_job_script(options):
-        options = script.apply_gpu_type(agent, script.apply_node_lists(agent, script.apply_directives(options)))
+    script = find_job_script(options)
+    if script:
+        options = script.apply_directives(options)
+        options = script.apply_node_lists(agent, options)
+        options = script.apply_gpu_type(agent, options)
+
+    # Build the job.
     spec, gpu_warnings = check_gpu_needs(agent, options, build_job_spec(agent, options))
     if script and in_place:
         spec = spec.replace(variables={**spec.variables, IN_PLACE_VARIABLE: b"1"})
@@ -61,19 +67,21 @@ def build_submission(
     tasks = _array_tasks(options, batch.spec.arguments, lines_from)
     if script:
         batch = script.attach_to_batch(batch, tasks)
-    of_script = script.warnings if script else ignored_sbatch_warnings(batch.spec)
-    warnings = [
-        *of_script,
+
+    # Collect the warnings. The command line prints all of them, and Python's `submit` issues a subset.
+    script_warnings = script.warnings if script else ignored_sbatch_warnings(batch.spec)
+    common_warnings = [
+        *script_warnings,
         *gpu_warnings,
         *missing_program_warnings(batch.spec),
         *port_placeholder_warnings(batch.spec),
     ]
-    containers = job_container_warnings(spec)
-    of_all_gpus = warnings_for_python_api(spec, containers)
-    printed = warnings + containers + launcher_warnings(spec)
+    container_warnings = job_container_warnings(spec)
+    python_warnings = common_warnings + warnings_for_python_api(spec, container_warnings)
+    all_warnings = common_warnings + container_warnings + launcher_warnings(spec)
     if script:
-        printed += script.shared_node_warnings(options)
-    return Submission(batch=batch, tasks=tasks, warnings=printed, python_warnings=warnings + of_all_gpus)
+        all_warnings += script.shared_node_warnings(options)
+    return Submission(batch=batch, tasks=tasks, warnings=all_warnings, python_warnings=python_warnings)
 
 
 def find_job_script(options: JobOptions) -> JobScript | None:

@@ -69,11 +69,15 @@ def _parse_time_limit(text: str) -> int | None:
     """Returns a Slurm time limit in seconds, or None for no limit."""
     if text.lower() in ("unlimited", "infinite", "-1"):
         return None
-    if (found := _TIME_PATTERN.fullmatch(text)) is None:
+    match = _TIME_PATTERN.fullmatch(text)
+    if match is None:
         raise ValueError("minutes, MM:SS, HH:MM:SS, D-HH, D-HH:MM or D-HH:MM:SS")
-    parts = found[2].split(":")
-    lengths = (3600, 60, 1) if found[1] or len(parts) == 3 else (60, 1)
-    seconds = int(found[1] or 0) * 86400 + sum(int(part) * length for part, length in zip(parts, lengths, strict=False))
+    days, clock_time = match.groups()
+    parts = clock_time.split(":")
+    # The first part is hours if days or all three parts are given, and minutes in the other forms.
+    unit_seconds = (3600, 60, 1) if days or len(parts) == 3 else (60, 1)
+    seconds = int(days or 0) * 86400
+    seconds += sum(int(part) * unit for part, unit in zip(parts, unit_seconds, strict=False))
     if seconds > _MAX_TIME_LIMIT_DAYS * 86400:
         raise ValueError(f"a time of up to {_MAX_TIME_LIMIT_DAYS} days")
     return seconds or None
@@ -149,18 +153,24 @@ def _parse_gpus(text: str) -> tuple[int, list[str], list[str]]:
 
 def _parse_gres(text: str) -> tuple[int, list[str], list[str]]:
     """Parses `name[:type][:count],...`. Returns the GPU count, the GPU types, and the ignored non-GPU entries."""
-    total, types, left_out = 0, list[str](), list[str]()
+    gpu_count = 0
+    gpu_types: list[str] = []
+    ignored_entries: list[str] = []
     for entry in text.split(","):
-        name, *rest = entry.removeprefix("gres/").removeprefix("gres:").split(":")
+        name, *fields = entry.removeprefix("gres/").removeprefix("gres:").split(":")
         if name.lower() == "gpu":
-            has_count = len(rest) > 1 or (rest and not re.search("[A-Za-z]", rest[0]))
-            count, kinds, _ = _parse_gpus(":".join(rest if has_count else [*rest, "1"]))
-            total, types = total + count, types + kinds
+            # A single field is a count if it has no letters, and a type if it has some. The default count is 1.
+            has_count = len(fields) > 1 or (fields and not re.search("[A-Za-z]", fields[0]))
+            if not has_count:
+                fields.append("1")
+            count, types, _ = _parse_gpus(":".join(fields))
+            gpu_count += count
+            gpu_types += types
         elif not re.fullmatch(r"[\w-]+", name):
             raise ValueError("gpu, gpu:COUNT or gpu:TYPE:COUNT")
         else:
-            left_out.append(entry)
-    return total, types, left_out
+            ignored_entries.append(entry)
+    return gpu_count, gpu_types, ignored_entries
 
 
 _PARSER_BY_DIRECTIVE: dict[str, Callable[[str], object]] = {
@@ -190,6 +200,7 @@ class SbatchDirectives:
     """
 
     def __init__(self, text: str, path: str) -> None:
+        """Parses the `#SBATCH` lines in `text`. `path` names the script in messages."""
         self.values: dict[str, Any] = {}
         self.warnings: list[str] = []
         self.gpu_types: dict[str, list[str]] = {}
@@ -197,16 +208,18 @@ class SbatchDirectives:
         self._path = path
         self._line_numbers: dict[str, int] = {}
         self._harmless_options: list[str] = []
-        is_header = True
-        for number, line in enumerate(text.split("\n"), 1):
+        is_before_first_command = True
+        for line_number, line in enumerate(text.split("\n"), 1):
             if not DIRECTIVE_PATTERN.match(line):
-                is_header = is_header and line.lstrip()[:1] in ("", "#")
-            elif not is_header:
-                self.warn_at_line(number, "ignored, as by Slurm: #SBATCH after the first command")
+                is_blank_or_comment = line.lstrip()[:1] in ("", "#")
+                if not is_blank_or_comment:
+                    is_before_first_command = False
+            elif not is_before_first_command:
+                self.warn_at_line(line_number, "ignored, as by Slurm: #SBATCH after the first command")
             elif not line.startswith("#SBATCH"):
-                self.warn_at_line(number, "ignored, as by Slurm: #SBATCH must begin the line, in capitals")
+                self.warn_at_line(line_number, "ignored, as by Slurm: #SBATCH must begin the line, in capitals")
             else:
-                self._parse_line(number, line.removeprefix("#SBATCH"))
+                self._parse_line(line_number, line.removeprefix("#SBATCH"))
         if self._harmless_options:
             self.warnings.append(f"{path}: ignored: {', '.join(dict.fromkeys(self._harmless_options))}")
 
@@ -292,15 +305,21 @@ def _parse_option_value(name: str, option: str, text: str) -> object:
 def _split_options(text: str) -> Iterator[tuple[str, str]]:
     """Yields each option of one `#SBATCH` line with its value, which is "" if it has none. Raises ValueError."""
     try:
-        words = shlex.split(text.replace("\N{NO-BREAK SPACE}", " "), comments=True)[::-1]
+        words = shlex.split(text.replace("\N{NO-BREAK SPACE}", " "), comments=True)
     except ValueError:
         raise ValueError("a quote is not closed, or the line ends with a backslash") from None
+    words.reverse()  # so that `pop` takes the next word
     while words:
-        found = re.fullmatch(r"(--[A-Za-z][\w-]*(?==|$)|-[A-Za-z])=?(.*)", word := words.pop())
-        if found is None:
+        word = words.pop()
+        # Split `--time=30` or `-t30` into the option and its attached value.
+        match = re.fullmatch(r"(--[A-Za-z][\w-]*(?==|$)|-[A-Za-z])=?(.*)", word)
+        if match is None:
             raise ValueError(f"expected an option such as --time=30, got {word!r}")
-        option, value = found.groups()
-        yield option, words.pop() if not value and words and not re.match("--?[A-Za-z]", words[-1]) else value
+        option, value = match.groups()
+        # Without an attached value, the next word is the value, unless that word is another option.
+        if not value and words and not re.match("--?[A-Za-z]", words[-1]):
+            value = words.pop()
+        yield option, value
 
 
 def _long_option_name(option: str) -> str | None:
@@ -311,13 +330,14 @@ def _long_option_name(option: str) -> str | None:
     if not option.startswith("--"):
         return _LONG_NAME_BY_LETTER.get(option[1])
     name = option[2:].replace("_", "-")
-    name = "ntasks-per-node" if name == "tasks-per-node" else name
-    begun = (
-        [name]
-        if name in _PARSER_BY_DIRECTIVE
-        else [each for each in _PARSER_BY_DIRECTIVE if len(name) > 2 and each.startswith(name)]
-    )
-    return begun[0] if len(begun) == 1 and name != "node" else None
+    if name == "tasks-per-node":
+        name = "ntasks-per-node"
+    if name in _PARSER_BY_DIRECTIVE:
+        return name
+    if len(name) <= 2 or name == "node":
+        return None
+    completions = [directive for directive in _PARSER_BY_DIRECTIVE if directive.startswith(name)]
+    return completions[0] if len(completions) == 1 else None
 
 
 def _suggest_option_name(option: str) -> str | None:
@@ -339,16 +359,30 @@ def convert_log_pattern(pattern: str, *, name: str, user: str, is_array: bool) -
     As in Slurm, a backslash anywhere in the pattern turns off all replacements.
     """
 
-    def escaped(text: str) -> str:
+    def escape_braces(text: str) -> str:
         return text.replace("{", "{{").replace("}", "}}")
 
-    def field(found: re.Match[str]) -> str:
-        width = f":0{min(int(found[1]), 9)}" if found[1].strip("0") else ""
-        job, task, rank = (f"{{{each}{width}}}" for each in ("job", "task", "rank"))
-        own = f"{job}_{{task}}" if is_array else job  # in Slurm, each task of an array has an id of its own
-        fields = {"A": job, "a": task, "j": own, "J": own, "t": rank, "n": rank, "N": "{node}", "s": "batch", "%": "%"}
-        return (fields | {"x": escaped(name.replace("/", "_")), "u": escaped(user)}).get(found[2], found[0])
+    def convert_placeholder(match: re.Match[str]) -> str:
+        """Converts one placeholder, such as `%4a`, to a format field such as `{task:04}`. Unknown letters stay."""
+        width, letter = match.groups()
+        padding = f":0{min(int(width), 9)}" if width.strip("0") else ""
+        job, task, rank = (f"{{{field}{padding}}}" for field in ("job", "task", "rank"))
+        unique_id = f"{job}_{{task}}" if is_array else job  # Slurm gives each task of an array its own job id
+        replacements = {
+            "A": job,
+            "a": task,
+            "j": unique_id,
+            "J": unique_id,
+            "t": rank,
+            "n": rank,
+            "N": "{node}",
+            "s": "batch",
+            "%": "%",
+            "x": escape_braces(name.replace("/", "_")),
+            "u": escape_braces(user),
+        }
+        return replacements.get(letter, match[0])
 
     if "\\" in pattern:
-        return escaped(pattern.replace("\\", ""))
-    return re.sub(r"%([0-9]{0,3})(.)", field, escaped(pattern))
+        return escape_braces(pattern.replace("\\", ""))
+    return re.sub(r"%([0-9]{0,3})(.)", convert_placeholder, escape_braces(pattern))

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Container, Sequence
+from collections.abc import Container, Iterator, Sequence
 
 from ....errors import UsageError
 from ...claiming.agent_client import JobClient
 from ...keeper.in_place import SLURM_PROLOGUE, posix_shell_name
 from ...keeper.run_environment import with_script_checksum
 from ...model.options import JobOptions
-from ...model.spec import encode_variables
+from ...model.spec import JobTerms, encode_variables
 from ...queue.batch import BatchJob
 from ..build_spec import command_summary
 from . import script_warnings, shell
@@ -29,13 +29,17 @@ class JobScript:
     """A job's script with its parsed `#SBATCH` lines. `text` must have LF line endings. Raises UsageError."""
 
     def __init__(self, path: str, text: str) -> None:
-        first = text.lstrip().partition("\n")[0]
-        if not first.startswith("#!") or not first[2:].strip():
+        shebang = text.lstrip().partition("\n")[0]
+        if not shebang.startswith("#!") or not shebang[2:].strip():
             raise UsageError(f"line 1 of {path}: expected the program that runs the script, such as #!/bin/bash")
-        self._path, self._text, self._directives = path, text, SbatchDirectives(text, path)
-        self._name, self._amounts = os.path.basename(path), (1, 0, 0)
+        self._path = path
+        self._text = text
+        self._directives = SbatchDirectives(text, path)
+        self._name = os.path.basename(path)
+        # The job's CPUs, GPUs and MiB of memory on each node. `apply_directives` sets them.
+        self._amounts = (1, 0, 0)
         # Split the `#!` line as Linux does: everything after the program is a single argument.
-        self._interpreter = first[2:].strip().split(None, 1)
+        self._interpreter = shebang[2:].strip().split(None, 1)
 
     @property
     def warnings(self) -> list[str]:
@@ -51,14 +55,15 @@ class JobScript:
     def apply_directives(self, options: JobOptions) -> JobOptions:
         """Fills in unset options from the `#SBATCH` lines, and puts the script's interpreter before the command."""
         values = self._directives.values
-        cpus, gpus, memory = self._directives.resources_per_node(
+        cpus, gpus, memory_mib = self._directives.resources_per_node(
             parse_whole_number(options.cpus), parse_whole_number(options.gpus)
         )
         if options.memory:
-            memory = 0
-            with contextlib.suppress(ValueError):  # the agent judges the flag; this is only for SLURM_MEM_PER_NODE
-                memory = parse_mebibytes(str(options.memory))
-        self._amounts = cpus, gpus, memory
+            # Parse the user's --memory only to set SLURM_MEM_PER_NODE. The agent validates the flag later.
+            memory_mib = 0
+            with contextlib.suppress(ValueError):
+                memory_mib = parse_mebibytes(str(options.memory))
+        self._amounts = cpus, gpus, memory_mib
         if values.get("nodes", 1) > 1 and (options.copies or 1) == 1:
             self._directives.warn_about_directive(
                 "nodes",
@@ -68,18 +73,22 @@ class JobScript:
         options = options.with_defaults(
             cpus=str(cpus),
             gpus=gpus,
-            memory=memory and f"{memory}MiB",
+            memory=f"{memory_mib}MiB" if memory_mib else None,
             time=values.get("time"),
             name=values.get("job-name"),
-            array=options.each_line is None and array,
+            array=array if options.each_line is None else None,
             max_running=max_running,
         )
-        about = {"name": options.name or self._name, "user": _user_name()}
+
+        # Convert the log paths last, because they depend on the job's name and on whether the job is an array.
+        name = options.name or self._name
+        user = _user_name()
         is_array = options.array is not None or options.each_line is not None
-        log, errors = (
-            convert_log_pattern(values.get(name, ""), **about, is_array=is_array) for name in ("output", "error")
+        options = options.with_defaults(
+            log=convert_log_pattern(values.get("output", ""), name=name, user=user, is_array=is_array),
+            error_log=convert_log_pattern(values.get("error", ""), name=name, user=user, is_array=is_array),
         )
-        return options.with_defaults(log=log, error_log=errors).replace(command=[*self._interpreter, *options.command])
+        return options.replace(command=[*self._interpreter, *options.command])
 
     def shared_node_warnings(self, options: JobOptions) -> list[str]:
         """Returns a warning if the script asks for several nodes, and its copies may still share a node."""
@@ -119,20 +128,23 @@ class JobScript:
     def apply_gpu_type(self, agent: JobClient, options: JobOptions) -> JobOptions:
         """Adds the GPU type of `--gres=gpu:TYPE:N` to the job's requirement, or warns that the type is ignored."""
         directive_by_type = {
-            kind: directive for directive, kinds in self._directives.gpu_types.items() for kind in kinds
+            gpu_type: directive for directive, types in self._directives.gpu_types.items() for gpu_type in types
         }
-        if not directive_by_type or not self._amounts[1]:
+        _, gpus, _ = self._amounts
+        if not directive_by_type or not gpus:
             return options
         from ..gpu_requirement import require_gpu_type  # slow to import
 
-        if (
-            len(directive_by_type) == 1
-            and (narrowed := require_gpu_type(agent, options, next(iter(directive_by_type)))) is not None
-        ):
-            return narrowed
-        why = "no node for the job has it" if len(directive_by_type) == 1 else "the script names several"
-        for kind, directive in directive_by_type.items():
-            text = f"the GPU type {kind} is ignored, because {why}; shoal submit has --require 'gpu[model=...]'"
+        if len(directive_by_type) == 1:
+            (gpu_type,) = directive_by_type
+            restricted = require_gpu_type(agent, options, gpu_type)
+            if restricted is not None:
+                return restricted
+            reason = "no node for the job has it"
+        else:
+            reason = "the script names several"
+        for gpu_type, directive in directive_by_type.items():
+            text = f"the GPU type {gpu_type} is ignored, because {reason}; shoal submit has --require 'gpu[model=...]'"
             self._directives.warn_about_directive(directive, text)
         return options
 
@@ -142,53 +154,53 @@ class JobScript:
         Call `apply_directives` first. `tasks` holds the indices or input lines of a job array, or None for a single
         job.
         """
-        values, spec = self._directives.values, batch.spec
+        values = self._directives.values
+        spec = batch.spec
+        cpus, gpus, _ = self._amounts
         directory = os.path.join(spec.directory, os.fsencode(os.path.expanduser(values.get("chdir", ""))))
+
+        # Collect the variables that the script and all its child processes get.
         exported = {"SLURM_SUBMIT_DIR": os.fsdecode(spec.directory), **values.get("export", {})}
         if "cpus-per-task" in values:
-            exported["SLURM_CPUS_PER_TASK"] = str(max(1, self._amounts[0] // self._directives.tasks_per_node))
-        indices = [each for each in tasks or () if isinstance(each, int)]
-        numbers = indices or range(len(tasks or ()))
-        if numbers:
-            exported |= shell.array_bound_variables(numbers)
-        visible = [*exported] if tasks is None else [*exported, _TASK_ID_VARIABLE]
+            exported["SLURM_CPUS_PER_TASK"] = str(max(1, cpus // self._directives.tasks_per_node))
+        explicit_indices = [task for task in tasks or () if isinstance(task, int)]
+        task_indices = explicit_indices or range(len(tasks or ()))  # an array of lines is numbered from 0
+        if task_indices:
+            exported |= shell.array_bound_variables(task_indices)
+        exported_names = [*exported] if tasks is None else [*exported, _TASK_ID_VARIABLE]
 
-        # The job runs a copy of the script, so only an edit of the code that it starts can matter.
+        # To detect later edits, checksum the Python code that the script starts. The job has a copy of the script
+        # itself.
+        terms = with_script_checksum(spec.terms, _python_paths_in(self._text), directory)
+
+        # A shell script also gets `srun` and more Slurm variables. Warn of the Slurm features that are still missing.
         text = self._text
-        words = (word for line in text.splitlines() if not line.lstrip().startswith("#") for word in line.split())
-        terms = with_script_checksum(
-            spec.terms, (os.fsencode(word) for word in words if word.endswith(".py")), directory
-        )
         if posix_shell_name(self._interpreter):
-            own = shell.slurm_job_variables(self._directives, spec.name or self._name, _user_name(), self._amounts)
-            if numbers:
-                own |= shell.array_id_variables(numbers, '"$SHOAL_TASK"' if indices else '"${SHOAL_TASK_NUMBER:-0}"')
-            exported["SHOAL_SLURM"] = shell.shell_definitions(own, self._directives, self._amounts[1])
-            given, nodes, each = self._directives.srun_defaults(self._amounts[1])
-            steps = given or nodes * each, spec.request.get("copies", 1)
-            found = script_warnings.shell_script_warnings(
-                text, [*visible, "SLURM_TMPDIR"], own, os.fsdecode(directory), steps=steps
+            name = spec.name or self._name
+            shell_variables = shell.slurm_job_variables(self._directives, name, _user_name(), self._amounts)
+            if task_indices:
+                current_index = '"$SHOAL_TASK"' if explicit_indices else '"${SHOAL_TASK_NUMBER:-0}"'
+                shell_variables |= shell.array_id_variables(task_indices, current_index)
+            exported["SHOAL_SLURM"] = shell.shell_definitions(shell_variables, self._directives, gpus)
+            total_tasks, nodes, tasks_per_node = self._directives.srun_defaults(gpus)
+            steps = (total_tasks or nodes * tasks_per_node, spec.request.get("copies", 1))
+            line_by_warning = script_warnings.shell_script_warnings(
+                text, [*exported_names, "SLURM_TMPDIR"], shell_variables, os.fsdecode(directory), steps=steps
             )
-            text, terms = shell.with_prologue(text), terms.replace(has_tmpdir=True)
+            text = shell.with_prologue(text)
+            terms = terms.replace(has_tmpdir=True)
         else:
-            found = script_warnings.program_warnings(text, visible)
-        for warning, number in found.items():
-            self._directives.warn_at_line(number, warning)
-        if "signal" in values:
-            name, seconds, is_for_shell = values["signal"]
-            terms = terms.replace(warning_signal=name, warning_s=seconds, warns_shell=is_for_shell)
-            if terms.time_s is None:
-                self._directives.warn_about_directive("signal", "--signal never comes, because the job has no --time")
+            line_by_warning = script_warnings.program_warnings(text, exported_names)
+        for warning, line_number in line_by_warning.items():
+            self._directives.warn_at_line(line_number, warning)
+        terms = self._apply_signal_directive(terms)
 
-        if not spec.name and not terms.publish:  # else a script with `#!/usr/bin/env bash` would be listed as "env"
-            named = " ".join(self._interpreter).split()
-            program = [word for word in named if not word.startswith("-") and os.path.basename(word) != "env"][:1]
-            note = command_summary([*program, self._path], program_exists=all(map(os.path.isfile, program)))
-            spec = spec.replace(request={**spec.request, "note": note})
-
-        # Those of a surrounding allocation would make Lightning and others take shoal for Slurm.
+        if not spec.name and not terms.publish:
+            spec = spec.replace(request={**spec.request, "note": self._summary_for_listings()})
+        # Drop inherited SLURM* variables, which would make Lightning and other libraries assume a real Slurm job.
         variables = {name: value for name, value in spec.variables.items() if not name.startswith(b"SLURM")}
-        needed: dict[str, Sequence[str]] = {} if batch.after or batch.after_any else values.get("dependency", {})
+        # The user's --after and --after-any override the script's --dependency.
+        dependencies: dict[str, Sequence[str]] = {} if batch.after or batch.after_any else values.get("dependency", {})
         return batch.replace(
             spec=spec.replace(
                 variables=variables | encode_variables(exported), directory=os.path.normpath(directory), terms=terms
@@ -197,9 +209,31 @@ class JobScript:
             script_at=len(self._interpreter),
             task_variables=[_TASK_ID_VARIABLE.encode()],
             requeues=_MAX_REQUEUES if values.get("requeue") else 0,
-            after=needed.get("afterok", batch.after),
-            after_any=needed.get("afterany", batch.after_any),
+            after=dependencies.get("afterok", batch.after),
+            after_any=dependencies.get("afterany", batch.after_any),
         )
+
+    def _apply_signal_directive(self, terms: JobTerms) -> JobTerms:
+        """Adds the script's `--signal` to the job's run options, and warns if the job has no time limit."""
+        if "signal" not in self._directives.values:
+            return terms
+        name, seconds, is_for_shell = self._directives.values["signal"]
+        if terms.time_s is None:
+            self._directives.warn_about_directive("signal", "--signal never comes, because the job has no --time")
+        return terms.replace(warning_signal=name, warning_s=seconds, warns_shell=is_for_shell)
+
+    def _summary_for_listings(self) -> str:
+        """Returns a description such as `bash job.sh`. It skips the `env` of `#!/usr/bin/env bash`, and any flags."""
+        words = " ".join(self._interpreter).split()
+        program = [word for word in words if not word.startswith("-") and os.path.basename(word) != "env"][:1]
+        return command_summary([*program, self._path], program_exists=all(map(os.path.isfile, program)))
+
+
+def _python_paths_in(script_text: str) -> Iterator[bytes]:
+    """Yields the words of a script that end in `.py`, except in comment lines."""
+    for line in script_text.splitlines():
+        if not line.lstrip().startswith("#"):
+            yield from (os.fsencode(word) for word in line.split() if word.endswith(".py"))
 
 
 def _has_node_for_each_copy(options: JobOptions) -> bool:
@@ -223,15 +257,21 @@ def load_job_script(path: str, directory: str = "") -> JobScript | None:
             data = file.read(_MAX_SCRIPT_BYTES + 1)
     except OSError:
         return None
-    text = _decode_script(data.replace(SLURM_PROLOGUE.encode(), b"", 1))  # a job may submit its own copy
-    first = text.partition("\n")[0]
-    if "\0" in first:
+    # A running job may resubmit its own copy of the script, so remove the code that shoal inserted into that copy.
+    text = _decode_script(data.replace(SLURM_PROLOGUE.encode(), b"", 1))
+    first_line = text.partition("\n")[0]
+    if "\0" in first_line:  # a binary file
         return None
-    is_script = text.lstrip().startswith("#!") or path.endswith(".sh")
-    # Linux cannot run a script whose first line has what Windows adds.
-    is_from_windows = text.startswith("#!") and not data.startswith(first.encode(errors="surrogateescape") + b"\n")
-    if not (DIRECTIVE_PATTERN.search(text) or (is_script and (is_from_windows or not _is_executable(path, directory)))):
-        return None
+    if not DIRECTIVE_PATTERN.search(text):
+        is_script = text.lstrip().startswith("#!") or path.endswith(".sh")
+        if not is_script:
+            return None
+        # Linux cannot execute a script whose `#!` line has a byte order mark or a CR from a Windows editor.
+        is_from_windows = text.startswith("#!") and not data.startswith(
+            first_line.encode(errors="surrogateescape") + b"\n"
+        )
+        if not is_from_windows and _is_executable(path, directory):
+            return None
     if len(data) > _MAX_SCRIPT_BYTES:
         raise UsageError(f"{path} is larger than the limit of {_MAX_SCRIPT_BYTES} bytes for a script")
     return JobScript(path, text)

@@ -79,70 +79,102 @@ def _code_lines(text: str) -> Iterator[tuple[int, str]]:
 def shell_script_warnings(
     text: str, exported: Collection[str], shell_only: Collection[str], directory: str | None, *, steps: tuple[int, int]
 ) -> dict[str, int]:
-    """Returns warnings, each with its first line.
+    """Returns warnings about the Slurm features in a shell script that shoal lacks, each with its first line number.
 
-    `shell_only`: the variables that only the shell has. `directory`: where the files that the script names are read;
-    None reads none. `steps`: the tasks that `srun` starts by default, and the copies of the job.
+    shoal exports the Slurm variables in `exported`, and sets those in `shell_only` without exporting them. Other
+    scripts that the script refers to are read from `directory` and checked too, unless that is None. `steps` holds the
+    number of tasks that `srun` starts by default, and the number of copies (ranks) of the job.
     """
-    found: dict[str, int] = {}
-    exported = {
-        *exported,
-        *_SLURM_VARIABLE_NAME.findall(
-            " ".join(_EXPORT_COMMAND.findall(text)).replace("$SLURM", "").replace("{SLURM", "")
-        ),
-    }
-    known, files = {*exported, *shell_only, *_VARIABLE_ASSIGNMENT.findall(text)}, set[str]()
+    default_tasks, copies = steps
+    exported = {*exported, *_names_exported_by_script(text)}
+    defined = {*exported, *shell_only, *_VARIABLE_ASSIGNMENT.findall(text)}
     code = "\n".join(line for _, line in _code_lines(text))
+    # A single `srun` in a script without loops runs only once.
     is_only_step = len(_SRUN_CALL.findall(code)) == 1 and not re.search(r"(?m)(?:^|;)[ \t]*do\s", code)
-    for number, line in _code_lines(text):
-        warnings = [f"{name} will be empty" for name in _SHELL_VARIABLE_USE.findall(line) if name not in known]
-        warnings += (
-            f"only this script and bash see {name}; for other programs, add: export {name}"
-            for name in (
-                *_PROGRAM_VARIABLE_READ.findall(line),
-                *_SHELL_VARIABLE_USE.findall(" ".join(_NON_BASH_COMMAND.findall(line))),
-            )
-            if name in shell_only and name not in exported
-        )
-        warnings += (f"{name} will not be set" for name in _PROGRAM_VARIABLE_READ.findall(line) if name not in known)
-        if steps[1] > 1 and _HOSTNAME_SUBSTITUTION.search(_PRINT_COMMAND.sub("", line)):
+
+    first_line_by_warning: dict[str, int] = {}
+    checked_paths: set[str] = set()
+    for line_number, line in _code_lines(text):
+        warnings = _variable_warnings(line, defined, exported, shell_only)
+        if copies > 1 and _HOSTNAME_SUBSTITUTION.search(_PRINT_COMMAND.sub("", line)):
             warnings.append(f"each copy runs this script, so $(hostname) differs between them; {_MASTER_ADDR_ADVICE}")
         warnings += (f"shoal has no {name}; {_COMMAND_ADVICE[name]}" for name in _SLURM_COMMAND.findall(line))
-        warnings += _srun_warnings(line, *steps, is_only_step=is_only_step)
-        for runner, path in _SCRIPT_PATH.findall(
-            _DIRECTORY_VARIABLE.sub(lambda folder: "~" if folder[1] == "HOME" else ".", line)
-        ):
-            if directory is None or path in files or len(files) == _MAX_FILES:
+        warnings += _srun_warnings(line, default_tasks, copies, is_only_step=is_only_step)
+
+        # Check the scripts that this line refers to. Only bash and sourced scripts get the Slurm emulation.
+        for shell_command, path in _referenced_scripts(line):
+            if directory is None or path in checked_paths or len(checked_paths) == _MAX_FILES:
                 continue
-            files.add(path)
-            named = _read_text_or_empty(os.path.join(directory, os.path.expanduser(path)))
-            if runner == "sh" or not (runner or "bash" in named.partition("\n")[0]):
-                inner = program_warnings(named, exported, shell_only)
+            checked_paths.add(path)
+            inner_text = _read_text_or_empty(os.path.join(directory, os.path.expanduser(path)))
+            has_bash_shebang = "bash" in inner_text.partition("\n")[0]
+            if shell_command in (".", "source", "bash") or (not shell_command and has_bash_shebang):
+                inner_warnings = shell_script_warnings(inner_text, exported, defined, None, steps=steps)
             else:
-                inner = shell_script_warnings(named, exported, known, None, steps=steps)
-            warnings += (f"{path}: {warning}" for warning in inner)
+                inner_warnings = program_warnings(inner_text, exported, shell_only)
+            warnings += (f"{path}: {warning}" for warning in inner_warnings)
         for warning in warnings:
-            found.setdefault(warning, number)
-    return found
+            first_line_by_warning.setdefault(warning, line_number)
+    return first_line_by_warning
 
 
-def _srun_warnings(line: str, tasks: int, copies: int, *, is_only_step: bool) -> list[str]:
-    if behind := _WRAPPED_SRUN.search(line):
-        what = "a path" if behind[1] == "/" else behind[1].strip()
-        return [f"srun is a function of the shell, and is not found behind {what}; leave srun out"]
-    if not (options := _SRUN_OPTIONS.search(line)):
+def _names_exported_by_script(text: str) -> list[str]:
+    """Returns the Slurm variables that the script's `export` commands export, but not those that they only read."""
+    exports = " ".join(_EXPORT_COMMAND.findall(text))
+    return _SLURM_VARIABLE_NAME.findall(exports.replace("$SLURM", "").replace("{SLURM", ""))
+
+
+def _variable_warnings(
+    line: str, defined: Collection[str], exported: Collection[str], shell_only: Collection[str]
+) -> list[str]:
+    """Returns warnings for Slurm variables in a line that are undefined, or not exported to their reader."""
+    read_by_programs = _PROGRAM_VARIABLE_READ.findall(line)
+    used_by_other_shells = _SHELL_VARIABLE_USE.findall(" ".join(_NON_BASH_COMMAND.findall(line)))
+    warnings = [f"{name} will be empty" for name in _SHELL_VARIABLE_USE.findall(line) if name not in defined]
+    warnings += (
+        f"only this script and bash see {name}; for other programs, add: export {name}"
+        for name in (*read_by_programs, *used_by_other_shells)
+        if name in shell_only and name not in exported
+    )
+    warnings += (f"{name} will not be set" for name in read_by_programs if name not in defined)
+    return warnings
+
+
+def _referenced_scripts(line: str) -> list[tuple[str, str]]:
+    """Returns a pair for each script in a line: the `.`, `source`, `bash` or `sh` before it (or ""), and its path."""
+    expanded = _DIRECTORY_VARIABLE.sub(lambda variable: "~" if variable[1] == "HOME" else ".", line)
+    return _SCRIPT_PATH.findall(expanded)
+
+
+def _srun_warnings(line: str, default_tasks: int, copies: int, *, is_only_step: bool) -> list[str]:
+    """Returns a warning if a line calls `srun` in a way that shoal's shell function cannot emulate.
+
+    `copies` is the job's number of copies (ranks). `is_only_step` is True if the script runs `srun` only once.
+    """
+    if wrapped := _WRAPPED_SRUN.search(line):
+        wrapper = "a path" if wrapped[1] == "/" else wrapped[1].strip()
+        return [f"srun is a function of the shell, and is not found behind {wrapper}; leave srun out"]
+    srun_call = _SRUN_OPTIONS.search(line)
+    if not srun_call:
         return []
-    if refused := _UNSUPPORTED_OPTION.search(options[1]):
-        return [f"shoal has no srun {refused[1]}, so it will fail the job"]
-    if (int(given[1]) if (given := _NTASKS_OPTION.search(options[1])) else tasks) > copies:
+    options = srun_call[1]
+    if unsupported := _UNSUPPORTED_OPTION.search(options):
+        return [f"shoal has no srun {unsupported[1]}, so it will fail the job"]
+    ntasks_option = _NTASKS_OPTION.search(options)
+    tasks = int(ntasks_option[1]) if ntasks_option else default_tasks
+    if tasks > copies:
         return [f"srun of several tasks will fail the job; {SEVERAL_TASKS_ADVICE}"]
-    if copies > 1 and (chosen := _NODE_CHOICE_OPTION.search(options[1])):
-        return [f"srun {chosen[1]} is ignored, and each copy runs this step on its own node; {_MASTER_ADDR_ADVICE}"]
-    if not _IN_BACKGROUND.match(line, options.end()):
+    if copies > 1 and (node_option := _NODE_CHOICE_OPTION.search(options)):
+        return [
+            f"srun {node_option[1]} is ignored, and each copy runs this step on its own node; {_MASTER_ADDR_ADVICE}"
+        ]
+
+    # The remaining warnings are about `srun ... &`, whose commands share all resources of the job under shoal.
+    if not _IN_BACKGROUND.match(line, srun_call.end()):
         return []
-    if re.search(r"\s(--gres|--gpus|-G)", options[1]):
+    if re.search(r"\s(--gres|--gpus|-G)", options):
         return ["each srun sees all GPUs of the job; for one GPU each, submit an --array"]
-    if is_only_step:  # as in `srun train & wait`, which lets the shell take signals
+    if is_only_step:  # a single `srun train & wait` is harmless, and lets the shell handle signals
         return []
     return ["each srun in the background starts at once, free CPUs or not; submit an --array with --max-running"]
 

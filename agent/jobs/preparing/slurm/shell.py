@@ -181,7 +181,9 @@ def slurm_job_variables(
     `amounts` holds the job's CPUs, GPUs and MiB of memory on each node.
     """
     cpus, gpus, memory = amounts
-    nodes, rank, tasks = "${SHOAL_WORLD_SIZE:-1}", "${SHOAL_RANK:-0}", directives.tasks_per_node
+    nodes = "${SHOAL_WORLD_SIZE:-1}"
+    rank = "${SHOAL_RANK:-0}"
+    tasks = directives.tasks_per_node
     variables = {
         **dict.fromkeys(("SLURM_JOB_ID", "SLURM_JOBID"), "$SHOAL_JOB"),
         **dict.fromkeys(("SLURM_JOB_NODELIST", "SLURM_NODELIST"), "${SHOAL_HOSTS:-$SHOAL_NODE}"),
