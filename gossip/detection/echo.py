@@ -13,7 +13,7 @@ from ..wire import items
 from ..wire.frames import PAYLOAD_BYTES
 from ..wire.messages import Ack
 
-# Limit of unanswered echoes that are remembered. Without it, the echoes to silent members would fill the memory.
+# Maximum number of diagnostic pings remembered, so that unanswered pings cannot fill the memory.
 _MAX_OPEN = 512
 
 
@@ -23,12 +23,13 @@ class DiagnosticPings:
     def __init__(self, core: NodeCore) -> None:
         self._core = core
         self._sent: dict[int, bool] = {}
+        """Whether each remembered ping was acked, by request id."""
 
     def send_ping(self, node_id: bytes, now: float, *, full: bool) -> int | None:
-        """Sends a ping and returns its number for `take_is_acked`, or None if the member is unknown.
+        """Sends a diagnostic ping. Returns its request id, or None if the member or its address is unknown.
 
-        With `full`, the ping is as large as the largest datagram of this node. The answer may be shorter, so this tests
-        only the outgoing direction.
+        With `full`, the ping is padded to the largest datagram size. The ack may be shorter, so padding tests only the
+        outgoing direction.
         """
         core = self._core
         entry = core.table.get(node_id)
@@ -43,10 +44,10 @@ class DiagnosticPings:
         return number
 
     def on_ack(self, ack: Ack) -> None:
-        """Records an ack, if it answers an echo."""
+        """Marks the diagnostic ping that this ack answers as acked. Ignores other acks."""
         if ack.request_id in self._sent:
             self._sent[ack.request_id] = True
 
     def take_is_acked(self, number: int) -> bool:
-        """Returns whether the answer arrived. An answered echo is then forgotten."""
+        """Returns whether the ping with request id `number` was acked, and forgets the ping if so."""
         return self._sent.get(number, False) and self._sent.pop(number)

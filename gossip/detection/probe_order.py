@@ -9,8 +9,9 @@ The aim is that some member probes a crashed node soon. Alternatives, for N memb
 
 A suspected member is skipped: its successor becomes the neighbour. So the ring closes after the first failed probe.
 
-A hostile member can invent thousands of ids, and a round over all of them would last for hours. In a crowded table, the
-neighbour's probe goes to the members that this node has heard, in turn, so that real members still probe each other.
+A hostile member can invent thousands of ids, and a round over all of them would last for hours. So if the table has
+refused an id recently, the neighbour's probe goes to the members that this node has heard, in turn. Real members then
+still probe each other.
 
 The turns follow the order of the ids too, from a random start. So a node stores only the last target, and members that
 join or leave do not change the turns of others. Ids are random, so neighbours are rarely in the same rack.
@@ -36,10 +37,10 @@ class ProbeOrder:
         self._last = core.rng.randbytes(NODE_ID_BYTES)
         """The last target of the round-robin over all members."""
         self._last_in_contact = self._last
-        """The last target of the round-robin over members that this node has heard from (crowded table only)."""
+        """The last target of the round-robin over members that have sent packets. Used while ids may be invented."""
 
     def next_target(self, now: float) -> bytes | None:
-        """Returns the member to probe now, or None if no other member is living."""
+        """Returns the member to probe now, or None if no other member is alive or suspect."""
         living = self._core.table.living
         self._neighbour_is_next = not self._neighbour_is_next
         if not self._neighbour_is_next:
@@ -52,7 +53,10 @@ class ProbeOrder:
         return target
 
     def _successor_target(self, now: float) -> bytes | None:
-        """Returns this node's successor on the ring; in a crowded table, the next member that it has heard from."""
+        """Returns the next alive member after this node on the ring of ids.
+
+        While the table may hold invented ids, takes turns among the members that have sent this node a packet instead.
+        """
         core = self._core
         if not core.member_limits.has_refused_recently(now):
             return self._next_alive_after(core.identity.node_id)
@@ -61,7 +65,7 @@ class ProbeOrder:
         return in_contact
 
     def _next_alive_after(self, node_id: bytes, *, in_contact: bool = False) -> bytes | None:
-        """Returns the next member on the ring that is shown alive."""
+        """Returns the next alive member on the ring of ids. With `in_contact`, skips members never heard from."""
         table = self._core.table
         for entry in table.entries(table.living.iter_after(node_id)):
             if entry.state is State.ALIVE and (entry.last_contact > NEVER or not in_contact):

@@ -24,17 +24,17 @@ from ..state.core import NodeCore
 from ..state.member_entry import MemberEntry, RttEstimate
 from ..values.effects import ConnectionRefused, Outcome
 
-# Weights of a new sample in the estimate and in its deviation, as in TCP (RFC 6298).
-_GAIN, _SPREAD_GAIN = 1 / 8, 1 / 4
+# Weights of a new sample in the smoothed round-trip time and in its mean deviation, as in TCP (RFC 6298).
+_GAIN, _DEVIATION_GAIN = 1 / 8, 1 / 4
 # Bounds of the adaptive deadline for a direct ack, as multiples of `probe_timeout`.
 _SHORTEST_DIRECT, _LONGEST_DIRECT = 0.2, 4.0
-# Largest share of a probe interval to wait for a direct ack. The relays need the rest.
+# Largest share of a probe interval to wait for a direct ack. The indirect probe needs the remaining time.
 _DIRECT_SHARE = 0.75
 
 
 @attrs.define(eq=False)
 class ProbeRound:
-    """The state of one round."""
+    """The state of one probe of one member: the direct ping, and the indirect probe that follows if no ack comes."""
 
     request_id: int
     target: bytes
@@ -43,45 +43,49 @@ class ProbeRound:
     was_silent: bool
     """True if this node had not heard the target for 30 s when the round began (see `sweep`)."""
     is_roll_call: bool = False
-    """True if the round is part of a roll call."""
+    """True if this is an extra probe of a ring successor, started to confirm suspicions quickly (see `roll_call`)."""
     is_indirect: bool = False
     """True after the indirect probe began: ping requests to relays, and the ping over TCP."""
     relays: set[bytes] = attrs.Factory(set[bytes])
     nacks: set[bytes] = attrs.Factory(set[bytes])
+    """Ids of the relays that reported that they could not reach the target."""
     tcp_outcome: Outcome | None = None
     """Result of the TCP fallback: the frame of an ack, a refusal, or a timeout. None until there is a result."""
     target_restarted: bool = False
-    """True if a later run of the target answered over TCP. The ping over UDP then found no agent."""
+    """True if the target answered over TCP with a newer generation. Its restart explains the unanswered UDP ping."""
     is_done: bool = False
     awaits_nack: bool = False
-    """True if this round of a roll call ended without any nack, and no ack has come since."""
+    """True if this roll-call probe failed without any nack or later ack. A late nack may still justify a suspicion."""
     send_failed: bool = False
     """True if the ping never left this machine (see `route_outages`)."""
     is_reset_doubtful: bool = False
-    """True if a reset in this round may not have come from the target's machine."""
+    """True if a TCP reset during this probe may have come from a filter or another node, and not from the target."""
 
     def have_indirect_probes_failed(self, *, tcp_asked: bool) -> bool:
         """Returns whether all relays and the TCP fallback have failed, so that a longer wait cannot help."""
-        refused = not tcp_asked or (self.tcp_outcome is not None and not isinstance(self.tcp_outcome, bytes))
-        return bool(self.relays) and self.nacks >= self.relays and refused
+        has_tcp_failed = not tcp_asked or (self.tcp_outcome is not None and not isinstance(self.tcp_outcome, bytes))
+        return bool(self.relays) and self.nacks >= self.relays and has_tcp_failed
 
     def is_connection_refused(self, last_contact: float) -> bool:
-        """Returns whether the target's machine said that no agent listens. `last_contact`: the target's last packet."""
+        """Returns whether the target's machine reset the TCP connection, which shows that no agent listens there.
+
+        `last_contact` is the time of the target's last packet. A packet since the ping disproves the reset.
+        """
         reset = isinstance(self.tcp_outcome, ConnectionRefused) and self.tcp_outcome.closed
         return reset and not self.is_reset_doubtful and not self.send_failed and last_contact <= self.sent_at
 
 
 def direct_ack_timeout(core: NodeCore, entry: MemberEntry) -> float:
-    """Returns the seconds to wait for the direct ack of a member, derived from its round trips, within bounds.
+    """Returns the seconds to wait for a member's direct ack, derived from its round-trip times, within bounds.
 
-    For a member without round trips, those of all others are used. A wait that is too short only asks relays and TCP
-    early.
+    A member without measurements gets the estimate over all members. A timeout that is too short does little harm: it
+    only starts the indirect probe early.
     """
     settings = core.settings
     wait = settings.probe_timeout
     if estimate := entry.rtt or core.rtt:
-        rtt, spread = estimate
-        wait = rtt + 4 * spread
+        rtt, deviation = estimate
+        wait = rtt + 4 * deviation
         wait = min(max(wait, _SHORTEST_DIRECT * settings.probe_timeout), _LONGEST_DIRECT * settings.probe_timeout)
     return min(wait, _DIRECT_SHARE * settings.probe_interval) * core.health.multiplier
 
@@ -90,5 +94,5 @@ def add_rtt_sample(estimate: RttEstimate | None, sample: float) -> RttEstimate:
     """Returns the estimate after one more round trip of `sample` seconds."""
     if estimate is None:
         return sample, sample / 2
-    rtt, spread = estimate
-    return rtt + _GAIN * (sample - rtt), spread + _SPREAD_GAIN * (abs(rtt - sample) - spread)
+    rtt, deviation = estimate
+    return rtt + _GAIN * (sample - rtt), deviation + _DEVIATION_GAIN * (abs(rtt - sample) - deviation)

@@ -1,4 +1,4 @@
-"""Probing: pings one member each interval, then asks relays and TCP, then accuses the member if a witness agrees.
+"""Probing: pings one member each interval, then tries relays and TCP, then suspects the member if a relay nacks.
 
     ping ------------------ direct deadline ------------------ end of the round
          ack: alive                          relays ping it too, TCP is tried
@@ -8,10 +8,10 @@
 Rounds overlap, one for each target, so a dead target does not delay the next probe. `probe_order` chooses the targets;
 `sweep` and `membership/roll_call` add more after failures.
 
-A single lost ping must not accuse a member. Repeating it would use the same path, so SWIM asks relays. TCP is tried
-too, as in memberlist, because some networks drop only UDP. In Lifeguard, missing nacks only make this node's timeouts
-longer. Here an accusation needs a nack, the "witness", as proof that this node still receives packets. Otherwise a node
-that receives nothing would accuse one healthy member after the other.
+A single lost ping must not make a member suspect. Repeating it would use the same path, so SWIM asks other members, the
+*relays*, to ping the target (ping-req). TCP is tried too, as in memberlist, because some networks drop only UDP. In
+Lifeguard, missing nacks only make this node's timeouts longer. Here a suspicion needs a nack, as proof that this node
+still receives packets. Otherwise a node that receives nothing would suspect one healthy member after the other.
 
 `engine/periodic_tasks` starts the rounds; `engine/dispatch` passes in their timers and answers.
 """
@@ -41,18 +41,18 @@ from .probe_round import ProbeRound, add_rtt_sample, direct_ack_timeout
 from .route_outages import RouteOutageTracker
 from .sweep import SilentMemberSweep, is_silent
 
-# Acks up to this late still update the round-trip estimate. Otherwise a slow peer would always get a deadline that it
-# cannot meet.
+# Seconds for which a late ack still updates the round-trip estimate. If late acks were ignored, a slow peer would
+# always get a timeout that it cannot meet.
 _LATE_SECONDS = 10.0
-# Probe intervals after its ping within which a round of a roll call still takes a nack as its witness.
-_WITNESS_INTERVALS = 3
-# Share of the remaining round that a relay may take, so that its nack arrives in time.
+# Probe intervals after the ping in which a late nack can still make the target of a failed roll-call probe suspect.
+_LATE_NACK_INTERVALS = 3
+# Share of a probe's remaining time that a relay may wait for the target, so that the relay's nack arrives in time.
 _RELAY_SHARE = 0.8
-# Relays heard within the first of these times are preferred, then those heard within the second.
+# Indirect probes prefer relays that sent a packet within the last second, then those within the last 10 seconds.
 _RECENT_SECONDS = (1.0, 10.0)
-# Limit of remembered silent relays, to bound memory. A forgotten relay may worsen the local health a second time.
-_MAX_MISSED = 1024
-_MAX_DRAWS = 8  # attempts in one tick to find a target that is not being probed already
+# Maximum number of unresponsive relays remembered. A forgotten relay may raise the local health multiplier again.
+_MAX_SILENT_RELAYS = 1024
+_MAX_DRAWS = 8  # attempts per probe interval to find a target that is not being probed already
 
 
 class Prober:
@@ -76,15 +76,17 @@ class Prober:
         self._member_updater = member_updater
         self._roll_call = roll_call
         self._probes: dict[int, ProbeRound] = {}
+        """Recent probe rounds by request id, oldest first. Finished rounds stay for a while, to match late acks."""
         self._in_flight: dict[bytes, ProbeRound] = {}
+        """The unfinished probe round of each target, by node id."""
         self._order = ProbeOrder(core)
         self._sweep = SilentMemberSweep(core)
         self._route_outages = RouteOutageTracker(core)
-        self._missed: dict[bytes, float] = {}
-        """Time when each silent relay last failed to send a nack."""
+        self._nack_missed_at: dict[bytes, float] = {}
+        """Time when each relay last answered a ping request with neither an ack nor a nack, by node id."""
 
     def start_next_probes(self, now: float) -> None:
-        """Handles the probe timer: begins the next round."""
+        """Starts the probes of one protocol period: extra probes of long-silent members, and one regular probe."""
         self._drop_old_rounds(now)
         for target in self._sweep.next_targets(now):
             if target not in self._in_flight:
@@ -99,7 +101,7 @@ class Prober:
                 return
 
     def start_roll_call(self, now: float) -> None:
-        """Handles the timer of a roll call: begins its first rounds."""
+        """Starts a roll call: extra probes of this node's ring successors, which confirm suspicions quickly."""
         self._roll_call.choose_targets(now)
         for _ in range(self._core.settings.max_accusers):
             self._probe_next_in_roll_call(now)
@@ -113,7 +115,10 @@ class Prober:
                     return
 
     def on_icmp_error(self, to: Address) -> None:
-        """Records an ICMP error for a datagram to this address, other than "port closed" from the target itself."""
+        """Records an ICMP error, other than "port unreachable" from the target itself, for a datagram sent to `to`.
+
+        Running probes of that address then distrust a TCP reset, which may come from a router or filter.
+        """
         for probe in self._in_flight.values():
             if self._core.table.address_of(probe.target) == to:
                 probe.is_reset_doubtful = True
@@ -123,7 +128,7 @@ class Prober:
         for request, probe in list(self._probes.items()):
             if probe.sent_at > limit:
                 return
-            self._close_round(probe)  # still open after a pause; its target would never be probed again
+            self._close_round(probe)  # a round left open by a process pause would block further probes of its target
             del self._probes[request]
 
     def _start_round(self, target: bytes, now: float) -> None:
@@ -141,28 +146,33 @@ class Prober:
         core.set_timer(Purpose.DIRECT, direct_ack_timeout(core, entry), number=probe.request_id)
 
     def build_ping(self, entry: MemberEntry, request_id: int, now: float) -> bytes:
-        """Returns a ping to a member. News and vitals of others fill the rest of the packet."""
+        """Returns a ping to a member, with queued updates and other members' vitals piggybacked on it."""
         ping = self._core.pack_ping(entry.status, request_id, now)
-        # News for a member that probably does not exist would be lost, and would flood the owner of its address.
+        # Piggyback nothing for a member that probably does not exist: the updates would be lost, and would flood
+        # whoever owns its address.
         if self._is_sweep_target(entry, now):
             return ping
         free_bytes = PAYLOAD_BYTES - wire.PING_BYTES - VITALS_BYTES - len(self._core.own_address_item())
-        news = self._broadcaster.take_broadcasts(free_bytes)
-        news += self._direct_updater.advert_items(free_bytes - sum(map(len, news)), now)
+        updates = self._broadcaster.take_broadcasts(free_bytes)
+        updates += self._direct_updater.advert_items(free_bytes - sum(map(len, updates)), now)
         return b"".join(
-            (ping, *news, *self._vitals.take_vitals_to_relay(entry.node_id, free_bytes - sum(map(len, news)), now))
+            (
+                ping,
+                *updates,
+                *self._vitals.take_vitals_to_relay(entry.node_id, free_bytes - sum(map(len, updates)), now),
+            )
         )
 
     def _is_sweep_target(self, entry: MemberEntry, now: float) -> bool:
         return is_silent(entry, now) and self._sweep.is_running
 
     def running_round(self, request_id: int) -> ProbeRound | None:
-        """Returns the round with this request id, or None if it has ended."""
+        """Returns the probe round with this request id, or None if the round is unknown or has ended."""
         probe = self._probes.get(request_id)
         return None if probe is None or probe.is_done else probe
 
     def start_indirect_probe(self, request_id: int, now: float) -> None:
-        """Handles the deadline of the direct ack: asks relays to ping the target, and pings the target over TCP."""
+        """Asks other members (relays) to ping a target that has not acked in time, and pings it over TCP too."""
         probe = self.running_round(request_id)
         if probe is None or probe.is_indirect:
             return
@@ -175,30 +185,32 @@ class Prober:
             self._close_round(probe)
             return
         if probe.is_roll_call:
-            # A request id of its own, because an ack to the round's would count as a slow round trip.
+            # Ping the target again, under a new request id: an ack to the first id would count as a slow round trip.
             core.send_datagram(
                 core.pack_ping(entry.status, core.new_request_id(), now, with_vitals=False), entry.status.address
             )
-        stretch = core.health.multiplier
-        end = min(probe.sent_at + settings.probe_interval * stretch, now + settings.probe_timeout * stretch)
-        left = max(end - now, 0.0)
-        wait_ms = min(int(left * _RELAY_SHARE * 1000), 0xFFFF)
+        multiplier = core.health.multiplier
+        end = min(probe.sent_at + settings.probe_interval * multiplier, now + settings.probe_timeout * multiplier)
+        seconds_left = max(end - now, 0.0)
+        wait_ms = min(int(seconds_left * _RELAY_SHARE * 1000), 0xFFFF)
         for relay in self._choose_relays(probe.target, now)[: 1 if self._is_sweep_target(entry, now) else None]:
             probe.relays.add(relay.node_id)
-            ask = (probe.target, entry.status.generation, wait_ms)
+            target_fields = (probe.target, entry.status.generation, wait_ms)
             if relay.status.address is not None:
-                asking = wire.pack_ping_request(request_id, core.sender_status, ask, entry.status.address)
-                news = self._broadcaster.take_broadcasts(PAYLOAD_BYTES - len(asking))
-                core.send_datagram(b"".join((asking, *news)), relay.status.address)
+                ping_request = wire.pack_ping_request(
+                    request_id, core.sender_status, target_fields, entry.status.address
+                )
+                updates = self._broadcaster.take_broadcasts(PAYLOAD_BYTES - len(ping_request))
+                core.send_datagram(b"".join((ping_request, *updates)), relay.status.address)
         if settings.tcp_fallback:
             token = Token(Purpose.FALLBACK, number=request_id)
-            core.send_tcp_request(token, entry.status.address, self.build_ping(entry, request_id, now), left)
-        core.set_timer(Purpose.ROUND, left, number=request_id)
+            core.send_tcp_request(token, entry.status.address, self.build_ping(entry, request_id, now), seconds_left)
+        core.set_timer(Purpose.ROUND, seconds_left, number=request_id)
 
     def _choose_relays(self, target: bytes, now: float) -> list[MemberEntry]:
-        """Returns the relays to ask: members shown alive, those heard recently first.
+        """Returns the alive members that should ping `target` for this node, preferring those heard from recently.
 
-        After many deaths at once, the members heard recently are those that can answer.
+        After many deaths at once, the members heard from recently are the ones that can still answer.
         """
         core, wanted = self._core, self._core.settings.relays
         recent = [node_id for node_id in core.recent_senders if node_id != target]
@@ -209,18 +221,22 @@ class Prober:
         return usable[:wanted]
 
     def _is_silent_relay(self, entry: MemberEntry) -> bool:
-        """Returns whether this relay failed to send a nack and was not heard since."""
-        return entry.last_contact < self._missed.get(entry.node_id, NEVER)
+        """Returns whether this member left a ping request unanswered, and has sent no packet since."""
+        return entry.last_contact < self._nack_missed_at.get(entry.node_id, NEVER)
 
     def on_ack(self, ack: Ack, source: Address | None, now: float) -> None:
-        """Ends the probe round that this ack answers. `source`: the ack's source address; None for a relayed ack."""
+        """Ends the probe round that this ack answers, as a success.
+
+        `source` is the ack's source address, or None for a relayed ack. A direct ack also gives a round-trip sample,
+        verifies the address, and shows that UDP works.
+        """
         probe = self._probes.get(ack.request_id)
         if probe is None or ack.sender.node_id != probe.target or ack.sender.generation < probe.generation:
             return
         probe.awaits_nack = False
         self._route_outages.on_ack(probe.target)
         if self._core.table.get(probe.target) is None:
-            return  # removed since the ping
+            return  # the target was removed from the table after the ping was sent
         entry = self._core.table.get_for_update(probe.target)
         if source is not None:
             self._record_rtt(entry, now - probe.sent_at)
@@ -247,13 +263,14 @@ class Prober:
         if probe is None or nack.sender.node_id not in probe.relays:
             return
         probe.nacks.add(nack.sender.node_id)
-        # A roll call keeps all nodes busy at once, so nacks often come a little late. Its target is probed only once.
-        if probe.awaits_nack and now < probe.sent_at + _WITNESS_INTERVALS * self._core.settings.probe_interval:
+        # Accept a late nack for a roll-call probe, because its target is probed only once. A roll call keeps all nodes
+        # busy at the same time, so nacks are often a little late.
+        if probe.awaits_nack and now < probe.sent_at + _LATE_NACK_INTERVALS * self._core.settings.probe_interval:
             self._suspect_if_justified(probe, now)
         self._end_round_if_failed(probe, now)
 
     def on_not_me(self, message: NotMeReply, now: float) -> None:
-        """Handles the answer that another node has the target's address. No direct ack will come."""
+        """Starts the indirect probe at once, because another node has answered at the target's address."""
         probe = self._probes.get(message.request_id)
         if probe is not None:
             probe.is_reset_doubtful = True
@@ -279,7 +296,11 @@ class Prober:
             self.end_unacked_round(probe.request_id, now)
 
     def end_unacked_round(self, request_id: int, now: float) -> None:
-        """Ends a round that got no ack over UDP. May accuse the target, unless the target answered over TCP."""
+        """Ends a probe round that got no ack over UDP.
+
+        If the target answered over TCP, it is alive, and UDP to it counts as broken unless it has just restarted.
+        Otherwise the probe has failed, and the target may become suspect.
+        """
         probe = self.running_round(request_id)
         if probe is None:
             return
@@ -301,46 +322,48 @@ class Prober:
         self._suspect_if_justified(probe, now)
 
     def _suspect_if_justified(self, probe: ProbeRound, now: float) -> None:
+        """Suspects the target of a failed probe, unless the failure may be the fault of this node or of its route."""
         entry = self._core.table.get(probe.target)
         if entry is None or (probe.is_roll_call and entry.last_contact > probe.sent_at):
             return
         is_in_grace = False
         if probe.send_failed:
             if not probe.nacks:
-                return  # nobody is known to have tried the target
+                return  # the ping was not sent and no relay nacked, so nothing shows that the target was tried
             is_in_grace = self._route_outages.record_and_check_grace(entry, now)
         probe.awaits_nack = probe.is_roll_call and not probe.nacks
         if not is_in_grace and self._may_suspect(probe, entry, now):
             self._member_updater.suspect_member(entry, now, refused=probe.is_connection_refused(entry.last_contact))
         elif probe.is_roll_call and entry.state is State.SUSPECT:
-            # The suspect still lacks this accuser, for example because all relays are dead.
+            # This node could not confirm the suspicion, for example because all its relays are dead. Probe again.
             self._roll_call.schedule(now)
 
     def _update_local_health(self, probe: ProbeRound, now: float) -> None:
-        """Updates the local health: each missing nack worsens it, and each received nack improves it.
+        """Adjusts the local health multiplier after a failed probe: up per missing nack, down per received nack.
 
-        A silent relay counts once until it is heard again, because after many deaths at once each would count in every
-        round. If nothing at all was heard since the ping, the cause may be isolation, so the health does not change.
+        An unresponsive relay counts only once until it is heard again, because after many deaths at once it would count
+        in every round. If no packet at all arrived since the ping, this node may be isolated rather than slow, so the
+        multiplier does not change.
         """
         core, missing = self._core, 0
         for relay in core.table.entries(probe.relays - probe.nacks):
             if relay.state is State.ALIVE and not self._is_silent_relay(relay):
                 missing += 1
-                put_bounded(self._missed, relay.node_id, now, _MAX_MISSED)
+                put_bounded(self._nack_missed_at, relay.node_id, now, _MAX_SILENT_RELAYS)
         had_contact = (core.health.last_contact or NEVER) > probe.sent_at
         if probe.nacks or had_contact:
             core.health.raise_score(missing - len(probe.nacks))
 
     def _may_suspect(self, probe: ProbeRound, entry: MemberEntry, now: float) -> bool:
-        """Returns whether a failed round is enough evidence to accuse its target, whose entry is `entry`."""
+        """Returns whether a failed probe is enough evidence to suspect its target, whose entry is `entry`."""
         core = self._core
         if not entry.is_living or now < core.no_accusations_until:
             return False
         if entry.status.generation != probe.generation:
-            return False  # the target restarted meanwhile; the silence concerns its earlier run
+            return False  # the target has restarted since the ping, so the failure concerns its previous process
         silence = core.health.seconds_since_contact(now)
-        low = min_suspicion_timeout(core.settings, core.table.cluster_size)
-        if silence < 2 * low:
+        min_timeout = min_suspicion_timeout(core.settings, core.table.cluster_size)
+        if silence < 2 * min_timeout:
             if core.health.isolated:
                 return False
             others = core.table.alive_count - 1 - (entry.state is State.ALIVE)
@@ -348,8 +371,8 @@ class Prober:
                 core.count("accusations without witness withheld")
                 return False
         confirming = entry.status.rank is not Rank.ALIVE
-        # The limit of unconfirmed suspicions restrains a node that receives nothing. A sweep is exempt if nacks prove
-        # that this node receives packets.
+        # Unconfirmed suspicions are limited, to restrain a node that receives nothing. A sweep (extra probes of
+        # long-silent members) is exempt if nacks prove that this node receives packets.
         return confirming or (self._sweep.is_running and bool(probe.nacks)) or self._member_updater.may_open_suspicion()
 
     def _close_round(self, probe: ProbeRound) -> None:
@@ -358,9 +381,10 @@ class Prober:
             del self._in_flight[probe.target]
 
     def on_send_error(self, to: Address) -> None:
-        """Records that sending to this address failed.
+        """Records in the running probe rounds that a datagram to the address `to` could not be sent.
 
-        `route_outages` judges a round whose ping was not sent. A relay that got no request owes no nack.
+        A round whose target has that address is marked `send_failed`. A relay at that address is removed from its
+        round, because it got no ping request and so cannot nack.
         """
         for probe in self._in_flight.values():
             if self._core.table.address_of(probe.target) == to:
@@ -368,7 +392,7 @@ class Prober:
             probe.relays = {relay for relay in probe.relays if self._core.table.address_of(relay) != to}
 
     def ping_dead_member(self, entry: MemberEntry, now: float) -> None:
-        """Pings a dead member outside the rounds, because it may have returned."""
+        """Pings a dead member, without starting a probe round, to find out whether it has returned."""
         if entry.status.address is not None:
             number = self._core.new_request_id()
             self._unknown_senders.expect_ack(number, entry.status.address)

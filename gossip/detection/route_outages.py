@@ -18,9 +18,10 @@ from ..state.rate_limits import put_bounded
 from ..values.member import MemberStatus
 from ..values.precedence import is_same_incarnation
 
-# Probe intervals for which a route may be missing. A dead machine without a route is suspected that much later.
+# Probe intervals for which a missing route to a member is tolerated. Detecting a dead machine whose route was withdrawn
+# takes this much longer.
 GRACE_INTERVALS = 15
-# Limit of remembered outages, to bound memory. The grace period of a forgotten outage begins again.
+# Maximum number of route outages remembered, to bound memory. The grace period of a forgotten outage begins again.
 _MAX_OUTAGES = 1024
 
 
@@ -28,7 +29,7 @@ _MAX_OUTAGES = 1024
 class _RouteOutage:
     began_at: float
     status: MemberStatus
-    """The member's status at that time."""
+    """The member's status when the outage began."""
 
     def is_over(self, entry: MemberEntry) -> bool:
         """Returns whether the member has since sent a packet, refuted a suspicion, or restarted."""
@@ -36,14 +37,17 @@ class _RouteOutage:
 
 
 class RouteOutageTracker:
-    """The members to which this node cannot send, and which its relays do not reach either."""
+    """Tracks members to which this node has no route, and delays suspecting them for a grace period."""
 
     def __init__(self, core: NodeCore) -> None:
         self._core = core
         self._outages: dict[bytes, _RouteOutage] = {}
 
     def record_and_check_grace(self, entry: MemberEntry, now: float) -> bool:
-        """Records a failed round with a send error and a nack. Returns True while the grace period lasts."""
+        """Records that a ping to a member could not be sent, and that a relay did not reach the member either.
+
+        Returns True during the grace period, in which the member must not be suspected.
+        """
         outage = self._outages.get(entry.node_id)
         if outage is None or outage.is_over(entry):
             outage = _RouteOutage(now, entry.status)
@@ -51,5 +55,5 @@ class RouteOutageTracker:
         return now < outage.began_at + GRACE_INTERVALS * self._core.settings.probe_interval
 
     def on_ack(self, node_id: bytes) -> None:
-        """Ends the outage of a member that has answered a probe, if only through a relay or over TCP."""
+        """Ends the route outage of a member that has answered a probe, even if only through a relay or over TCP."""
         self._outages.pop(node_id, None)

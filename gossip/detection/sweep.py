@@ -1,7 +1,7 @@
 """The sweep: additional probes of members that were not heard for 30 s. It runs while their probes keep failing.
 
 SWIM finds a dead node soon because every member probes. Invented members do not: three real nodes would need hours to
-probe 20 000 of them, and would show them alive meanwhile. The alternatives were:
+probe 20 000 of them, and would regard them as alive meanwhile. The alternatives were:
 
 a ping before any row is believed    a joining node would ping the whole cluster before it can answer a query
 dropping all silent members         in a large cluster, these are most of the real members
@@ -10,8 +10,8 @@ a sweep, as here                     the usual rounds and suspicions, so a real 
 The sweep counts only failures that a relay confirmed, so a node that is cut off does not sweep. Each answer halves the
 count, so the sweep soon ends where most members are real. There the normal rounds are enough.
 
-The price: the small side of a partition sweeps too, because its nodes are each other's witnesses. When the partition
-ends, more members have a suspicion to refute.
+The price: the small side of a partition sweeps too, because its nodes send each other nacks. When the partition ends,
+more members have a suspicion to refute.
 
 `prober` reports its results here, and asks for the additional targets.
 """
@@ -24,15 +24,16 @@ from ..state.core import NodeCore
 from ..state.member_entry import MemberEntry
 from ..values.member import State
 
-# The sweep runs after more than this many failed probes. Each further failure adds one probe per interval.
+# Extra probing (the sweep) starts after more than this many failed probes of long-silent members. Each further failure
+# adds one probe per interval.
 FAILURES_TO_START = 8
-# Limit of extra probes per interval. A relay accepts 25 requests a second (see `responder`), and must have capacity
-# left for the normal rounds.
+# Maximum number of extra probes per interval. A relay accepts 25 ping requests a second (see `responder`), and must
+# have capacity left for regular probes.
 MAX_PROBES = 16
-# Limit of table entries read in one interval, so that a large table does not delay other work.
+# Maximum number of table entries scanned per probe interval, so that a large table does not delay other work.
 _MAX_READ = 512
-# Seconds without a packet after which a member counts as silent. "Never heard" would miss invented members, because the
-# attacker can send packets under their ids.
+# Seconds without a packet after which a member counts as silent. Testing for "never sent a packet" would miss invented
+# members, because an attacker can send packets under their ids.
 SILENT_SECONDS = 30.0
 
 
@@ -47,7 +48,9 @@ class SilentMemberSweep:
         self._core = core
         self._failures = 0
         self._last = core.identity.node_id
+        """The node id at which the scan of the ring stopped."""
         self._skipped = 0
+        """Number of members scanned since the last silent member was found."""
 
     @property
     def is_running(self) -> bool:
@@ -62,7 +65,7 @@ class SilentMemberSweep:
         self._failures //= 2
 
     def next_targets(self, now: float) -> list[bytes]:
-        """Returns the members to probe in this interval. The sweep ends when a whole turn of the ring finds none."""
+        """Returns the long-silent members to probe in this interval. Stops the sweep once the ring has none left."""
         table, targets = self._core.table, list[bytes]()
         if not self.is_running:
             return targets

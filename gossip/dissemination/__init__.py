@@ -1,1 +1,1 @@
-"""Spreads news to other members: the broadcast queue, sections, vitals."""
+"""Disseminates updates to other members: the broadcast queue, sections, vitals."""

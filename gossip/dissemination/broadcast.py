@@ -1,12 +1,12 @@
-"""Gossip: queues news, fills packets with it, and sends gossip packets while the queue is not empty.
+"""Gossip: queues updates, piggybacks them on packets, and sends gossip packets while the queue is not empty.
 
-SWIM only piggybacks news on pings and acks, so each hop waits for a probe interval. IP
-multicast would be faster, but most clouds do not route it. So news also goes out in separate gossip packets, as in
-memberlist. Unlike there, the timer stops while the queue is empty, so an idle agent does not wake up for it.
+SWIM only piggybacks updates on pings and acks, so each hop waits for a probe interval. IP multicast would be faster,
+but most clouds do not route it. So updates also go out in separate gossip packets, as in memberlist. Unlike there, the
+timer stops while the queue is empty, so an idle agent does not wake up for it.
 
-The first news after a pause goes out at once, so it crosses an idle cluster without waiting for a tick at each hop.
-Three random receivers for each node would miss one node in twenty, which would wait for the next tick. So one of the
-first receivers is the successor on the ring of ids: every node is the successor of another one.
+The first update after an idle time goes out at once, so it crosses an idle cluster without waiting for a tick at each
+hop. Three random receivers for each node would miss one node in twenty, which would wait for the next tick. So one of
+the first receivers is the successor on the ring of ids: every node is the successor of another one.
 
 The parts that change a row or section queue it here. `prober` and `responder` fill pings and acks from the queue.
 """
@@ -27,16 +27,16 @@ from ..wire import items
 from ..wire.frames import PAYLOAD_BYTES
 from .transmit_queue import MIN_ROW_BYTES, TransmitLimitedQueue
 
-# Limit in bytes of sections in one packet while rows wait: 40 % of a datagram, enough for a record of 60 labels.
+# Bytes of a packet that sections may use even while member rows are queued: 40 % of a datagram, enough for 60 labels.
 SECTION_SHARE_BYTES = 480
-# A section that fits an empty gossip packet is sent by gossip. Nodes pull a larger one after they get its row.
+# Size of the largest section that fits a packet and so is gossiped. Nodes pull larger sections over TCP.
 MAX_GOSSIPED_SECTION_BYTES = PAYLOAD_BYTES - wire.PING_BYTES - VITALS_BYTES - items.SECTION_OVERHEAD
 _TYPICAL_ROW = 56  # bytes of a row with an IPv4 address and one section
 _DRAWN_SHARE = 3  # candidates drawn for each receiver, so that suspected members can be skipped
-# A tick has one receiver for this many queued rows, if that is more than the fanout. Only the failure or start of over
-# a hundred nodes queues so many. Each row is sent as often as otherwise, but sooner.
+# A gossip tick sends one packet per this many queued rows, if that exceeds the fanout. Only the failure or start of
+# over a hundred nodes queues so many. Each row is then sent sooner, but not more often.
 ROWS_PER_RECEIVER = 32
-# Limit of the receivers of a tick, as a multiple of the fanout. It bounds the traffic during a fault.
+# Maximum receivers per gossip tick, as a multiple of the fanout. It bounds the traffic during a mass failure.
 MAX_FANOUT_MULTIPLIER = 4
 
 
@@ -50,36 +50,42 @@ class Broadcaster:
         self._ticking = False
         self._ticked_at = NEVER
         self._was_idle = False
+        """True if the next gossip tick is the first after a time without gossip."""
 
     def __len__(self) -> int:
         return len(self.rows) + len(self.sections)
 
     @property
     def _is_merging_first_sync(self) -> bool:
-        """True while the first sync is merged. Nothing is queued then, because the other members have that news."""
+        """True while a joining node merges its first sync.
+
+        It gossips none of that, since the others know it already.
+        """
         return self._core.member_limits.origin is UpdateOrigin.JOIN
 
     def queue_row(self, node_id: bytes, now: float, *, first: bool = False, status_only: bool = False) -> None:
-        """Queues the row of a node in the table.
+        """Queues a member's row for gossip. `first` puts it at the front of the queue.
 
-        `status_only`: its sections are no news. The row then names none, so that a packet holds two or three times as
-        many suspicions or refutations. A receiver that lacks a section learns that from its next sync.
+        `status_only` says that the member's sections have not changed. The row is then sent without section versions,
+        so that a packet holds two or three times as many suspicions or refutations. A receiver that lacks a section
+        learns that from its next sync.
         """
         if self._is_merging_first_sync or (self._core.is_stale and node_id != self._core.identity.node_id):
             return
         entry = self._core.table.get_for_update(node_id)
-        has_other_news = node_id in self.rows and not entry.gossips_status_only
-        # One section marks a transient member, and tells the receiver how long to keep its tombstone.
-        entry.gossips_status_only = status_only and not has_other_news and not entry.is_transient
+        is_full_row_queued = node_id in self.rows and not entry.gossips_status_only
+        # A transient member's row keeps its section versions, because one of them marks the member as transient, which
+        # tells the receiver how long to keep its tombstone.
+        entry.gossips_status_only = status_only and not is_full_row_queued and not entry.is_transient
         self.rows.push(node_id, first=first)
         self._schedule_tick(now)
 
     def queue_section(self, node_id: bytes, kind: int, now: float) -> None:
-        """Queues a section, unless it is too large for a packet."""
-        held = self._core.table.section(node_id, kind)
+        """Queues a section for gossip, unless it is too large for a packet, or this node is joining or out of date."""
+        section = self._core.table.section(node_id, kind)
         if (
-            held is not None
-            and len(held.payload) <= MAX_GOSSIPED_SECTION_BYTES
+            section is not None
+            and len(section.payload) <= MAX_GOSSIPED_SECTION_BYTES
             and not self._is_merging_first_sync
             and not self._core.is_stale
         ):
@@ -87,7 +93,7 @@ class Broadcaster:
             self._schedule_tick(now)
 
     def clear(self) -> None:
-        """Drops everything queued, because it is outdated after a pause."""
+        """Drops all queued updates, because they are outdated after a pause of this process."""
         self.rows = TransmitLimitedQueue()
         self.sections = TransmitLimitedQueue()
 
@@ -102,13 +108,13 @@ class Broadcaster:
         core.set_timer(Purpose.GOSSIP, after)
 
     def on_gossip_tick(self, now: float) -> None:
-        """Handles the gossip timer."""
+        """Gossips the queued updates, to more members than usual if the queue is long, and schedules the next tick."""
         self._ticking, fanout = False, self._core.settings.fanout
         self.gossip_now(now, min(max(fanout, len(self.rows) // ROWS_PER_RECEIVER), MAX_FANOUT_MULTIPLIER * fanout))
         self._schedule_tick(now)
 
     def gossip_now(self, now: float, receiver_count: int | None = None) -> None:
-        """Sends queued news to random members now: to `fanout` of them, unless `receiver_count` gives a number."""
+        """Sends the queued updates at once to `receiver_count` random members, by default to `fanout` members."""
         core = self._core
         self._ticked_at = now
         if core.is_checking_identity:
@@ -126,12 +132,12 @@ class Broadcaster:
             )
 
     def _choose_receivers(self, count: int, now: float) -> list[bytes]:
-        """Returns random members. Those shown alive come first, because suspected members are informed by pings.
+        """Returns up to `count` random members to gossip to. Suspects come last, because pings inform them anyway.
 
-        The SWIM paper draws all from the table. Then a hostile member that invents a thousand ids would attract nearly
-        all gossip, including refutations. So with suspects or a crowded table, half are drawn from the members heard
-        last, which certainly exist. At other times this would miss more nodes, because those members often have the
-        news already.
+        The SWIM paper draws all receivers from the table. A hostile member that invents a thousand ids would then
+        attract nearly all gossip, including refutations. So while there are suspects, or ids were refused recently,
+        half of the receivers are recent senders, which certainly exist. At other times that would miss more nodes,
+        because recent senders often have the updates already.
         """
         core, table = self._core, self._core.table
         suspects, rng = table.suspects, core.rng
@@ -140,26 +146,26 @@ class Broadcaster:
             if suspects or core.member_limits.has_refused_recently(now)
             else []
         )
-        sure = rng.sample(recent, min(len(recent), (count + 1) // 2))
-        if self._was_idle and not sure:
-            sure = list(islice(table.living.iter_after(core.identity.node_id), 1))
+        preferred = rng.sample(recent, min(len(recent), (count + 1) // 2))
+        if self._was_idle and not preferred:
+            preferred = list(islice(table.living.iter_after(core.identity.node_id), 1))
         self._was_idle = False
         drawn = table.living.sample(rng, _DRAWN_SHARE * count if suspects else count)
-        receivers = list(dict.fromkeys([*sure, *drawn]))
+        receivers = list(dict.fromkeys([*preferred, *drawn]))
         if suspects:
             receivers.sort(key=suspects.__contains__)
         return receivers[:count]
 
     def take_broadcasts(self, free_bytes: int) -> list[bytes]:
-        """Returns items for a packet with `free_bytes` bytes left, and counts them as sent."""
+        """Returns queued rows and sections to piggyback on a packet, within `free_bytes`, and counts them as sent."""
         if not (self.rows or self.sections) or free_bytes < MIN_ROW_BYTES or self._core.is_checking_identity:
             return []
         limit = retransmit_limit(self._core.settings, self._core.table.cluster_size)
         if not self.sections:
             return self.rows.take_least_sent(self._packed_row, free_bytes, limit)
-        waiting = len(self.rows) * _TYPICAL_ROW
-        share = max(min(SECTION_SHARE_BYTES, free_bytes), free_bytes - waiting)
-        sections = self.sections.take_least_sent(self._packed_section, share, limit)
+        queued_row_bytes = len(self.rows) * _TYPICAL_ROW
+        section_bytes = max(min(SECTION_SHARE_BYTES, free_bytes), free_bytes - queued_row_bytes)
+        sections = self.sections.take_least_sent(self._packed_section, section_bytes, limit)
         rows = self.rows.take_least_sent(self._packed_row, free_bytes - sum(map(len, sections)), limit)
         return rows + sections
 
@@ -173,5 +179,5 @@ class Broadcaster:
         )
 
     def _packed_section(self, key: tuple[bytes, int]) -> bytes | None:
-        held = self._core.table.section(*key)
-        return None if held is None else items.pack_section(*key, held)
+        section = self._core.table.section(*key)
+        return None if section is None else items.pack_section(*key, section)

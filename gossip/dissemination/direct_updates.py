@@ -13,8 +13,9 @@ version pulls it. That also reaches members whose UDP is blocked. Anti-entropy r
 Changes coalesce while their owner waits for its rate limits. A version gets its number only when it is sent. Otherwise
 each sync would find a difference at every busy owner, and spread it by gossip.
 
-Waking up for each datagram costs a receiver CPU time. So owners that have just heard an update hold their claims until
-one gossip tick after it, and then send together. Workers are not held, because requests follow them.
+Waking up for each datagram costs a receiver CPU time. So owners that have just heard an update delay changes of their
+resource claims until one gossip tick after it, and then send together. Changes of workers are not delayed, because
+requests follow them.
 """
 
 from __future__ import annotations
@@ -45,27 +46,31 @@ from .collector import DeltaCollector, DeltaOffers
 from .deltas import DeltaMerger, make_delta
 from .sections import TIMER_ROUNDING, SectionExchange
 
-# Limit of members for a fan-out. Each takes an entry in the neighbour (ARP) table, which holds 1024 on Linux.
+# Largest cluster in which a node sends an update to every member itself (fan-out). Each receiver takes an entry in the
+# neighbour (ARP) table, which holds 1024 on Linux.
 MAX_FAN_OUT_MEMBERS = 512
-# Limit of fan-outs a second in the whole cluster, because each of them wakes every member.
+# Maximum rate of updates sent directly to all members, for the whole cluster, because each wakes every member.
 UPDATES_PER_SECOND = 40
-# A cluster is busy when its updates are this many seconds ahead of that rate. A shorter burst needs no collector.
+# Backlog in seconds, at `UPDATES_PER_SECOND`, above which nodes have a collector batch their updates. Shorter bursts
+# are sent directly.
 _BUSY_SECONDS = 0.5
-# A sender's byte budget is that of its gossip ticks, times the number of these groups of members.
+# A node's byte budget for direct updates grows with the cluster: one gossip bandwidth for every this many members.
 _MEMBERS_A_BUDGET = 100
-# Seconds of its budget that a sender may use in advance, so that a claim does not hold back its worker's publication.
+# Seconds of its byte budget that a node may use in advance, so that publishing a resource claim does not delay
+# publishing the worker that follows it.
 _BURST_SECONDS = 2.0
-# A fan-out pauses after this many datagrams, so that probes get their turn and socket buffers drain.
+# Sending to all members waits 20 ms after every 32 datagrams, so that probes get their turn and socket buffers drain.
 _SLICE, _SLICE_SECONDS = 32, 0.02
-# With two adverts in a packet, a member misses an update and both its repetitions once in 8000 times at 5 % loss.
+# Number of recent section versions that each ping or ack advertises. With two, a member misses an update and both its
+# repetitions once in 8000 times at 5 % loss.
 _ADVERTS = 2
-# Bytes of a packet beside its header and an IPv6 address. This exceeds `MAX_GOSSIPED_SECTION_BYTES` by more than
-# DEFLATE can add.
+# Bytes left for updates in a packet, after its header and an IPv6 address. A section of `MAX_GOSSIPED_SECTION_BYTES`
+# fits even if DEFLATE enlarges it.
 _UPDATES_ROOM = PAYLOAD_BYTES - wire.HEADER_BYTES - len(items.pack_address(("::", 1)))
 
 
 class DirectUpdater:
-    """Sends this node's updates within its rate limits, and merges those of other nodes."""
+    """Sends changes of this node's sections to all members without gossip, and merges such updates from others."""
 
     def __init__(self, core: NodeCore, sections: SectionExchange) -> None:
         self._core = core
@@ -79,16 +84,16 @@ class DirectUpdater:
         """The times of the pending timers, earliest first."""
         self._sent_at = NEVER
         self._budget = LeakyBucket()
-        """The bytes of this node's fan-outs."""
+        """Rate limit on the bytes that this node sends directly to all members."""
         self._cluster_load = LeakyBucket()
-        """The updates of other nodes, at `UPDATES_PER_SECOND`."""
-        self._tick_ends = self._held_until = NEVER
-        """When owners next send their claims together, and the time for which this node's unsent sections wait."""
+        """Measures how far the updates of other nodes exceed the rate `UPDATES_PER_SECOND`."""
+        self._tick_ends = self._delayed_until = NEVER
+        """When nodes next send their changed resource claims together, and until when this node delays its sections."""
         self._body = b""
         self._receivers: list[Address] = []
-        """The members that still have to get the items in `_body`."""
+        """Addresses of the members to which the current update, `_body`, has yet to be sent."""
         self._adverts: dict[tuple[bytes, int], tuple[float, bytes]] = {}
-        """The time and the packed advert of the last updates, by node id and kind."""
+        """The section versions to advertise in pings and acks: time stored and packed item, by node id and kind."""
 
     def can_publish(self, payload: bytes) -> bool:
         """Returns True if `publish_section` can send this payload."""
@@ -102,25 +107,25 @@ class DirectUpdater:
         )
 
     def publish_section(self, kind: int, payload: bytes, now: float) -> None:
-        """Sets a section of this node. It is shown here at once, and sent as soon as the rate limits allow."""
+        """Changes a section of this node. Local readers see it at once; it is sent as soon as the rate limits allow."""
         me = self._core.me
-        held = me.offered_sections.get(kind) or me.sections.get(kind)
-        if (shown := me.unsent_sections.get(kind, held)) is not None and shown.payload == payload:
+        last_sent = me.offered_sections.get(kind) or me.sections.get(kind)
+        if (current := me.unsent_sections.get(kind, last_sent)) is not None and current.payload == payload:
             return
-        version = 1 if held is None else held.version + 1
+        version = 1 if last_sent is None else last_sent.version + 1
         me.unsent_sections = {
             **me.unsent_sections,
             kind: Section(me.status.generation, version, items.section_digest(payload), payload),
         }
         self._core.report_change(me.node_id, ChangeKind.SECTION, kind)
         if kind != SectionKind.CLAIMS:
-            self._held_until = NEVER
+            self._delayed_until = NEVER
         elif not self._timers:
-            self._held_until = self._tick_ends
+            self._delayed_until = self._tick_ends
         self._send_if_idle(now)
 
     def on_send_timer(self, now: float) -> None:
-        """Handles the timer."""
+        """Continues sending this node's updates, after a wait for a rate limit or between two groups of datagrams."""
         del self._timers[:1]
         self._send_due_updates(now)
 
@@ -133,7 +138,10 @@ class DirectUpdater:
             self._send_due_updates(now)
 
     def _send_due_updates(self, now: float) -> None:
-        """Begins an update if one is due, sends the next slice of a fan-out, and sets the timer for what is left."""
+        """Starts sending this node's changed sections if the rate limits allow, and serves the next few receivers.
+
+        Sets a timer if receivers or changed sections remain.
+        """
         core = self._core
         if (
             self._sendable_sections()
@@ -156,10 +164,11 @@ class DirectUpdater:
             self._core.set_timer(Purpose.UPDATE, seconds)
 
     def _sendable_sections(self) -> dict[int, Section]:
-        """Returns the unsent sections, oldest first, except those whose base is still on its way to the members."""
+        """Returns this node's unsent sections, oldest first, except those whose previous version is still under way."""
         return {kind: unsent for kind, unsent in self._core.me.unsent_sections.items() if kind not in self._offers}
 
     def _needs_collector(self, now: float) -> bool:
+        """Returns True if the cluster is too large or busy, or this node over its budget, to send to every member."""
         return (
             self._core.table.cluster_size > MAX_FAN_OUT_MEMBERS
             or self._cluster_load.level_seconds(now) > _BUSY_SECONDS
@@ -167,15 +176,16 @@ class DirectUpdater:
         )
 
     def _next_update_time(self, now: float) -> float:
-        """Returns the earliest time of the next update."""
+        """Returns the earliest time at which the rate limits let this node send its next update."""
         earliest = self._sent_at + 1 / UPDATES_PER_SECOND
         if not self.uses_batches:
-            # A busy cluster causes a delay of at most one turn of every member, so no member can silence the others.
+            # Wait for a busy cluster only until every member could have sent one update, so none can silence the
+            # others.
             my_turn = min(self._cluster_load.empty_at, self._sent_at + self._seconds_for_all_to_update())
-            return max(earliest, self._held_until, my_turn, self._budget.empty_at - _BURST_SECONDS)
+            return max(earliest, self._delayed_until, my_turn, self._budget.empty_at - _BURST_SECONDS)
         if self._needs_collector(now):
             return earliest
-        return max(earliest, self._held_until)
+        return max(earliest, self._delayed_until)
 
     def _seconds_for_all_to_update(self) -> float:
         return self._core.table.cluster_size / UPDATES_PER_SECOND
@@ -184,6 +194,7 @@ class DirectUpdater:
         return min(self._core.table.cluster_size, MAX_FAN_OUT_MEMBERS) // _SLICE * _SLICE_SECONDS
 
     def _start_update(self, now: float) -> None:
+        """Starts sending this node's changed sections: whole, as deltas through a collector, or as its own batch."""
         self._sent_at = now
         if not self.uses_batches:
             self._send_whole_sections(now)
@@ -200,7 +211,7 @@ class DirectUpdater:
             self._start_fan_out(self._batches.append_held_batches(items.pack_batch(batch), now), now)
 
     def _take_deltas(self) -> tuple[SectionDelta, ...]:
-        """Takes the unsent sections whose deltas fit one batch, and returns these deltas."""
+        """Returns the deltas of as many unsent sections as fit one batch, and marks those sections as offered."""
         me = self._core.me
         deltas = [
             make_delta(me.node_id, kind, me.sections.get(kind), unsent)
@@ -212,13 +223,14 @@ class DirectUpdater:
         return tuple(deltas)
 
     def _send_whole_sections(self, now: float) -> None:
-        """Stores and sends the unsent sections that fit one datagram."""
+        """Sends as many unsent sections as fit one datagram to all members, whole, for releases that read no deltas."""
         core = self._core
         adverts = self.advert_items(PAYLOAD_BYTES, now)
         updates = [
             SectionUpdate(kind, unsent.version, unsent.payload) for kind, unsent in self._sendable_sections().items()
         ]
-        if not self.can_publish(updates[0].payload):  # it was accepted before an older member joined
+        # Fall back to gossip for a section that was accepted before a member of an older release joined.
+        if not self.can_publish(updates[0].payload):
             self._sections.publish_own(updates[0].kind, updates[0].payload, now)
             return
         while (packed := _pack_if_fits(updates)) is None:
@@ -229,7 +241,7 @@ class DirectUpdater:
         self._start_fan_out(packed + b"".join(wire.parts_that_fit(adverts, free_bytes)), now)
 
     def _start_fan_out(self, body: bytes, now: float) -> None:
-        """Addresses these items to every member, and charges them to the budget."""
+        """Queues `body` for sending to every alive member, and charges the bytes to this node's budget."""
         core, table = self._core, self._core.table
         # Each owner begins at its own place in the ring, so that simultaneous updates reach a member one by one.
         # Suspects are left out: datagrams to a machine without power stay in the send buffer until ARP gives up.
@@ -247,19 +259,19 @@ class DirectUpdater:
         return groups * settings.fanout * DATAGRAM_BYTES / settings.gossip_tick
 
     def handle_message(self, message: Message, now: float) -> None:
-        """Handles the items of a living member's message that belong to direct updates."""
-        found, sender = message.items, message.sender
-        for update in found.updates:
+        """Handles a member's updates that bypass gossip: whole sections, deltas, and requests for lost batches."""
+        received, sender = message.items, message.sender
+        for update in received.updates:
             self._merge_whole_section(sender, update, now)
-        if found.offer and found.offer.node_id == sender.node_id:
-            self.collector.queue_delta(found.offer, now)
-        if found.batch and self._batches.store_if_new(found.batch):
-            if found.arc_end:
-                self._batches.relay_along_arc(found.batch, found.arc_end, now)
-            self._merge_batch(found.batch, sender.node_id, now)
-        if found.held_batches:
+        if received.offer and received.offer.node_id == sender.node_id:
+            self.collector.queue_delta(received.offer, now)
+        if received.batch and self._batches.store_if_new(received.batch):
+            if received.arc_end:
+                self._batches.relay_along_arc(received.batch, received.arc_end, now)
+            self._merge_batch(received.batch, sender.node_id, now)
+        if received.held_batches:
             self._batches.request_missed_batches(message, now)
-        if found.missed_batches:
+        if received.missed_batches:
             self._batches.resend_missed_batches(message, now)
 
     def _merge_whole_section(self, sender: SenderStatus, update: SectionUpdate, now: float) -> None:
@@ -269,6 +281,7 @@ class DirectUpdater:
             self._store_advert(_make_advert(sender.node_id, update.kind, section), now)
 
     def _merge_batch(self, batch: DeltaBatch, sender: bytes, now: float) -> None:
+        """Applies the section changes (deltas) of a received batch, and advertises the new ones to other members."""
         me = self._core.me.node_id
         new = [delta for delta in batch.deltas if delta.node_id != me and self._deltas.merge_delta(delta, sender, now)]
         # Only a batch with something new is announced. Otherwise members could pass an old batch around for ever.
@@ -294,7 +307,10 @@ class DirectUpdater:
         )
 
     def advert_items(self, free_bytes: int, now: float) -> list[bytes]:
-        """Returns the batch numbers and adverts that fit. Once the table is quiet, its hash reveals a loss instead."""
+        """Returns items that advertise recent batches and section versions, so that a receiver notices a lost update.
+
+        An update is advertised only until a comparison of table hashes would reveal its loss.
+        """
         if not self._adverts:
             return []
         since = now - self._core.seconds_until_quiet()
@@ -308,6 +324,6 @@ def _make_advert(node_id: bytes, kind: int, section: Section) -> SectionAdvert:
 
 
 def _pack_if_fits(updates: list[SectionUpdate], max_bytes: int = _UPDATES_ROOM) -> bytes | None:
-    """Returns the item with these updates; None if it is larger than `max_bytes`."""
+    """Packs section updates into one packet item. Returns None if the item is larger than `max_bytes`."""
     packed = items.pack_section_updates(updates)
     return packed if packed is not None and len(packed) <= max_bytes else None

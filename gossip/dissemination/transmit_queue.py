@@ -17,14 +17,14 @@ Key = TypeVar("Key")
 
 
 class TransmitLimitedQueue(Generic[Key]):
-    """Queued subjects, ordered by how often they were sent.
+    """A queue of keys to gossip about, least-sent first, like memberlist's queue of the same name.
 
-    The queue has one entry for each subject, so it is no larger than the table.
+    Each key (a member, or a section) is queued at most once, so the queue cannot outgrow the member table.
     """
 
     def __init__(self) -> None:
         self._levels: defaultdict[int, dict[Key, None]] = defaultdict(dict)
-        """The subjects by their send count. Levels are created, and so iterated, in ascending order."""
+        """The queued keys, grouped by send count. The groups are created, and so iterated, in ascending order."""
         self._level_of: dict[Key, int] = {}
 
     def __len__(self) -> int:
@@ -34,7 +34,7 @@ class TransmitLimitedQueue(Generic[Key]):
         return key in self._level_of
 
     def push(self, key: Key, *, first: bool = False) -> None:
-        """Queues a subject with a send count of 0. `first`: before everything else."""
+        """Queues a key, or resets its send count to 0. `first` puts the key at the front of the queue."""
         self.discard(key)
         if first:
             self._levels[0] = {key: None, **self._levels[0]}
@@ -50,11 +50,10 @@ class TransmitLimitedQueue(Generic[Key]):
     def take_least_sent(
         self, pack: Callable[[Key], bytes | None], free_bytes: int, retransmit_limit: int
     ) -> list[bytes]:
-        """Returns packed items within `free_bytes` bytes, least-sent first.
+        """Returns packed items within `free_bytes`, least-sent first, and counts each as sent once more.
 
-        Removes a subject after `retransmit_limit` sends.
-
-        `pack` returns the bytes of a subject, or None when nothing is left to say about it.
+        `pack` returns the bytes to send for a key, or None if the key is obsolete. A key leaves the queue when it is
+        obsolete, or after `retransmit_limit` sends.
         """
         chosen: list[tuple[Key, bytes | None]] = []
         skipped = 0

@@ -1,1 +1,1 @@
-"""Merges claims of other nodes into the member table: suspicion, refutation, unknown senders, leaving."""
+"""Merges member statuses from other nodes into the table: suspicion, refutation, unknown senders, leaving."""

@@ -18,13 +18,13 @@ from ..wire.messages import ANY_NODE_ID, Ack, SenderStatus, SyncReply
 
 
 class CloneCheck:
-    """Builds the requests and reads the replies. The caller sends them."""
+    """Finds out whether another running node has this node's id. The caller sends the TCP requests built here."""
 
     def __init__(self, core: NodeCore) -> None:
         self._core = core
 
     def lookup(self, member: Address) -> bytes:
-        """Returns a request for a member's rows, from the bucket of this node's id on."""
+        """Returns a sync request that makes the node at `member` reveal its table entry for this node's id."""
         core = self._core
         nobody = SenderStatus(core.rng.randbytes(NODE_ID_BYTES), 1, 0)
         body = [
@@ -34,13 +34,13 @@ class CloneCheck:
         return core.frames.wrap_stream(wire.pack_message(wire.SYNC, nobody, body), member)
 
     def address_in(self, outcome: Outcome) -> Address | None:
-        """Returns the address at which the member knows this node's id; None if the reply names none."""
+        """Returns the address that the reply to `lookup` lists for this node's id, or None if it lists none."""
         reply = self._core.decode_reply(outcome)
         rows = reply.items.rows if isinstance(reply, SyncReply) else ()
         return next((row.status.address for row in rows if row.status.node_id == self._core.identity.node_id), None)
 
     def ping(self, address: Address, now: float) -> bytes:
-        """Returns a request that asks who runs at this address."""
+        """Returns a ping for TCP that whichever node runs at `address` will ack."""
         core = self._core
         return core.frames.wrap_stream(
             core.pack_ping(core.me.status._replace(node_id=ANY_NODE_ID), core.new_request_id(), now), address

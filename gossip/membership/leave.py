@@ -14,23 +14,23 @@ from ..values.effects import ChangeKind, Left, Purpose
 from ..values.member import Rank, State
 from ..wire import codec as wire
 
-_LINGER_SECONDS = 2.0  # seconds in which pings are still answered
-_TIMES = 4  # times that the leave message is sent within `_LINGER_SECONDS`
-_BURSTS = 3  # receivers of each leave message, as a multiple of `fanout`
+_LINGER_SECONDS = 2.0  # how long a leaving node still answers pings
+_ANNOUNCEMENTS = 4  # times that the leave message is sent within `_LINGER_SECONDS`
+_FANOUT_MULTIPLIER = 3  # receivers of each leave message, as a multiple of `fanout`
 
 
 class GracefulLeave:
-    """Leaves the cluster."""
+    """Announces that this node leaves the cluster, and repeats the announcement before the node stops."""
 
     def __init__(self, core: NodeCore, broadcaster: Broadcaster) -> None:
         self._core = core
         self._broadcaster = broadcaster
 
     def start_leaving(self, now: float, *, is_joining: bool) -> None:
-        """Tells others that this node leaves; the effect `Left` follows. Further calls do nothing.
+        """Tells others that this node leaves. The effect `Left` follows later. Further calls do nothing.
 
-        `is_joining`: a seed may know this node already, although its reply has not arrived. It would suspect a node
-        that ends at once, so the node waits for one repetition.
+        With `is_joining`, the node lingers for one repetition even if it knows no members. A seed may have added this
+        node already, and would suspect it if it exited at once.
         """
         core = self._core
         if core.is_leaving:
@@ -41,22 +41,22 @@ class GracefulLeave:
         core.report_change(core.me.node_id, ChangeKind.LEFT)
         core.table.mark_changed(core.me, now)
         self._broadcaster.queue_row(core.me.node_id, now, first=True)
-        self._broadcaster.gossip_now(now, _BURSTS * core.settings.fanout)
+        self._broadcaster.gossip_now(now, _FANOUT_MULTIPLIER * core.settings.fanout)
         if core.table.living or is_joining:
-            core.set_timer(Purpose.LEAVE, _LINGER_SECONDS / _TIMES, number=_TIMES - 1)
+            core.set_timer(Purpose.LEAVE, _LINGER_SECONDS / _ANNOUNCEMENTS, number=_ANNOUNCEMENTS - 1)
         else:
             core.set_timer(Purpose.LEAVE, 0.0)
 
     def repeat_announcement(self, remaining: int) -> None:
-        """Repeats the leave message, or emits `Left` at the end. `remaining`: repetitions to come."""
+        """Sends the leave message again, or emits the effect `Left` if no repetitions or no peers remain."""
         core = self._core
         if not remaining or not (core.table.living or core.table.gone):
             core.emit(Left())
             return
-        core.set_timer(Purpose.LEAVE, _LINGER_SECONDS / _TIMES, number=remaining - 1)
+        core.set_timer(Purpose.LEAVE, _LINGER_SECONDS / _ANNOUNCEMENTS, number=remaining - 1)
         if core.is_checking_identity:
             return
         message = core.pack_message(wire.GOSSIP, (core.table.packed_row(core.me),))
-        for node_id in core.table.living.sample(core.rng, _BURSTS * core.settings.fanout):
+        for node_id in core.table.living.sample(core.rng, _FANOUT_MULTIPLIER * core.settings.fanout):
             if address := core.table.address_of(node_id):
                 core.send_datagram(message, address)

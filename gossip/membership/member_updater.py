@@ -1,18 +1,22 @@
-"""Merges claims about other nodes and derives the state in which they are shown.
+"""Merges the statuses of other nodes into the table, and derives each member's state from its status.
 
-claim alive           shown alive at once
-claim suspect         shown suspect until `suspected_at + suspicion_timeout(confirmations)`, then dead; earlier when
-                      the machine answered two accusers that no agent listens (see `suspicion`)
-claim dead            from another node, about a node shown alive or suspect: shown suspect until
-                      `suspected_at + min_suspicion_timeout` at the latest, so that the node can refute
-claim left            shown left at once
+A *status* is what nodes send each other. The *state* is what this node concludes from the status and its own timers.
 
-`suspected_at` is the time when this version of the claim first stopped being shown alive here. Hearing it again does
-not change `suspected_at`. `suspicion` computes the deadlines, `state_changes` changes the state and reports it.
+    status    state
+    alive     alive at once
+    suspect   suspect until `suspected_at + suspicion_timeout(confirmations)`, then dead; earlier when the machine
+              answered two accusers that no agent listens (see `suspicion`)
+    dead      if received about an alive or suspect member: suspect until `suspected_at + min_suspicion_timeout` at
+              the latest, so that the member can refute
+    left      left at once
+
+`suspected_at` is the time when this node stopped regarding the member's current incarnation as alive. Hearing the
+suspicion again does not change it. `suspicion` computes the deadlines; `state_changes` changes the state and reports
+it.
 
 After a restart, a section that the new row does not name may be gone, or only unheard of: a ping's summary and a lone
-section each make a row with one head, and other nodes pass such rows on. So a row counts as whole only on its owner's
-word, or when gossip and syncs have had time to complete it.
+section each make a row with one section version, and other nodes pass such rows on. So a row counts as complete only on
+its owner's word, or when gossip and syncs have had time to complete it.
 
 `message_merger` passes in received rows, and `detection/prober` this node's own accusations.
 """
@@ -37,13 +41,13 @@ from . import state_changes
 from .suspicion import SuspicionTimers
 from .unknown_senders import UnknownSenderVerifier
 
-# Rate limit for telling nodes that they are suspected or declared dead. Without it, forged claims would make this
+# Rate limit for telling nodes that they are suspected or declared dead. Without it, forged suspicions would make this
 # node flood a victim (amplification).
 _WARNINGS_A_SECOND = 50
-# Rate limit for pinging nodes whose rows a full table refused, for the same reason.
+# Rate limit for pinging new nodes that a full table refused, so that forged rows cannot make this node flood a victim.
 _RESERVE_PINGS_A_SECOND = 10
-# Seconds after the news of a restart from which the member's row counts as whole, whoever has sent it.
-_WHOLE_ROW_SECONDS = 30.0
+# Seconds after a member's restart from which its row is assumed to list all its sections, whoever sent the row.
+_COMPLETE_ROW_SECONDS = 30.0
 _ENDED = {Rank.DEAD: State.DEAD, Rank.LEFT: State.LEFT}
 
 
@@ -57,7 +61,7 @@ class RowOutcome(enum.Enum):
 
 
 class MemberUpdater:
-    """Merges rows into the member table and updates the shown states."""
+    """Merges received rows into the member table, and moves members between alive, suspect, dead and left."""
 
     def __init__(
         self,
@@ -76,7 +80,7 @@ class MemberUpdater:
         self._warnings = RateLimit(_WARNINGS_A_SECOND)
         self._accused_warned_at = NEVER
         self._restarted_at: dict[bytes, float] = {}
-        """The members whose entries `may_lack_versions`."""
+        """Time when each member was seen to restart, as long as its list of section versions may be incomplete."""
 
     def merge_row(self, row: MemberRow, sender_id: bytes, now: float, age: int | None = None) -> RowOutcome:
         """Merges a row about another node, received from `sender_id`. `age`: seconds since that node died or left."""
@@ -88,15 +92,15 @@ class MemberUpdater:
             not row.section_versions or row.section_versions == entry.row.section_versions
         ):
             state_changes.merge_tombstone_age(self._core, entry, now, age)
-            verdict = RowOutcome.KNOWN
+            outcome = RowOutcome.KNOWN
         else:
-            verdict = self._merge_into_entry(entry, row, sender_id, now, age)
+            outcome = self._merge_into_entry(entry, row, sender_id, now, age)
         if entry.is_unconfirmed:
             self._core.table.get_for_update(status.node_id).is_unconfirmed = False
-        return verdict
+        return outcome
 
     def mark_versions_complete(self, node_id: bytes) -> None:
-        """Notes that a member's row names all its sections. Reports those of its last run that are gone."""
+        """Records that a restarted member's row now lists all its sections. Reports those lost in the restart."""
         if self._restarted_at.pop(node_id, None) is None or self._core.table.get(node_id) is None:
             return
         entry = self._core.table.get_for_update(node_id)
@@ -106,17 +110,23 @@ class MemberUpdater:
                 self._core.report_change(node_id, ChangeKind.SECTION, kind, again=True)
 
     def expire_restart_waits(self, now: float) -> None:
-        for node_id in [each for each, at in self._restarted_at.items() if now >= at + _WHOLE_ROW_SECONDS]:
+        """Stops waiting for further section versions of a restarted member after `_COMPLETE_ROW_SECONDS`."""
+        for node_id in [member_id for member_id, at in self._restarted_at.items() if now >= at + _COMPLETE_ROW_SECONDS]:
             self.mark_versions_complete(node_id)
 
     def _refuse_if_over_limit(self, status: MemberStatus, sender_id: bytes, now: float) -> bool:
-        """Returns True if a limit keeps this new id out. Pings the node if the table's reserve could take it."""
-        core, held = self._core, len(self._core.table)
-        refusal = core.member_limits.reason_to_refuse_id(held, sender_id, now, answered=sender_id == status.node_id)
+        """Returns True if the table's size limit or rate limits refuse this new node id.
+
+        If only the entries reserved for verified nodes are free, pings the node, whose ack can then admit it.
+        """
+        core, table_size = self._core, len(self._core.table)
+        refusal = core.member_limits.reason_to_refuse_id(
+            table_size, sender_id, now, answered=sender_id == status.node_id
+        )
         if refusal is None:
             return False
         core.count_refusal("new ids", refusal, now, sender=sender_id)
-        has_reserve = refusal == TABLE_FULL and not core.member_limits.is_table_full(held, answered=True)
+        has_reserve = refusal == TABLE_FULL and not core.member_limits.is_table_full(table_size, answered=True)
         if (
             has_reserve
             and status.rank is Rank.ALIVE
@@ -127,19 +137,23 @@ class MemberUpdater:
         return True
 
     def _add_new_member(self, row: MemberRow, sender_id: bytes, now: float, age: int) -> RowOutcome:
+        """Adds a node that is not in the table yet, and gossips its row, unless it has expired or a limit refuses it.
+
+        A node that died or left `age` seconds ago is added as a tombstone, which callers do not see.
+        """
         core = self._core
         status = cap_accusers(row.status, core.settings.max_accusers)
-        ended = status.rank in _ENDED
+        is_gone = status.rank in _ENDED
         entry = MemberEntry(MemberRow(status, row.section_versions), _ENDED.get(status.rank, State.ALIVE), now)
-        entry.is_tombstone = ended
+        entry.is_tombstone = is_gone
         entry.ended_at = now - age
-        entry.is_reaped = ended and age >= core.settings.reap_after
-        # Nodes would otherwise hand back to each other the tombstones that `transient_members` drops.
-        is_over = age > core.settings.forget_after or (entry.is_reaped and entry.is_transient)
-        if is_over or self._refuse_if_over_limit(row.status, sender_id, now):
+        entry.is_reaped = is_gone and age >= core.settings.reap_after
+        # Ignore expired tombstones, or nodes would hand back to each other those that they have just dropped.
+        is_expired = age > core.settings.forget_after or (entry.is_reaped and entry.is_transient)
+        if is_expired or self._refuse_if_over_limit(row.status, sender_id, now):
             return RowOutcome.IGNORED
         core.table.add(entry, now)
-        if ended:
+        if is_gone:
             core.table.gone.add(status.node_id)
         else:
             core.table.living.add(status.node_id)
@@ -155,40 +169,41 @@ class MemberUpdater:
     def _merge_into_entry(
         self, entry: MemberEntry, row: MemberRow, sender_id: bytes, now: float, age: int | None
     ) -> RowOutcome:
+        """Merges a received row into a known member's entry. If that changes the entry, passes the update on."""
         core = self._core
-        held = entry.row
-        status = merge_statuses(held.status, row.status, core.settings.max_accusers)
-        section_versions = _newest_section_versions(held, row, status.generation)
-        if status is held.status and section_versions == held.section_versions:
+        stored = entry.row
+        status = merge_statuses(stored.status, row.status, core.settings.max_accusers)
+        section_versions = _newest_section_versions(stored, row, status.generation)
+        if status is stored.status and section_versions == stored.section_versions:
             state_changes.merge_tombstone_age(self._core, entry, now, age)
-            return RowOutcome.OUTDATED if is_outdated(row.status, held.status) else RowOutcome.KNOWN
+            return RowOutcome.OUTDATED if is_outdated(row.status, stored.status) else RowOutcome.KNOWN
         entry = core.table.get_for_update(entry.node_id)
         was_reaped = entry.is_reaped
         entry.row = MemberRow(status, section_versions)
-        if status is not held.status:
-            self._update_state(entry, held.status, now, age)
+        if status is not stored.status:
+            self._update_state(entry, stored.status, now, age)
         core.table.mark_changed(entry, now)
-        has_new_heads = (
-            section_versions != held.section_versions
-            or status.generation != held.status.generation
+        has_new_versions = (
+            section_versions != stored.section_versions
+            or status.generation != stored.status.generation
             or was_reaped > entry.is_reaped
         )
-        if has_new_heads:
+        if has_new_versions:
             self._sections.request_newer_sections(entry, sender_id, now)
         if entry.is_death_pending:
             self._notify_suspect(entry, now)
         else:
-            # A refutation is sent before other news, because every delay can let the node be declared dead.
+            # Send a refutation before other updates, because any delay can get the member declared dead.
             self._broadcaster.queue_row(
-                entry.node_id, now, first=status.rank is Rank.ALIVE, status_only=not has_new_heads
+                entry.node_id, now, first=status.rank is Rank.ALIVE, status_only=not has_new_versions
             )
         return RowOutcome.NEWER
 
     def _update_state(self, entry: MemberEntry, before: MemberStatus, now: float, age: int | None) -> None:
-        """Updates the shown state after the claim changed."""
+        """Brings a member's entry in line with its new status, and reports the changes. `before` is the old status."""
         status = entry.row.status
-        renewed = status.generation > before.generation
-        if renewed:
+        restarted = status.generation > before.generation
+        if restarted:
             self._core.restart_seen_at = self._restarted_at[entry.node_id] = now
             entry.may_lack_versions = True
             entry.udp_broken = False
@@ -201,11 +216,11 @@ class MemberUpdater:
             entry.rtt = None
             if not entry.is_tombstone:
                 self._core.report_change(entry.node_id, ChangeKind.ADDRESS)
-        if entry.state is State.SUSPECT and not renewed and status.incarnation > before.incarnation:
+        if entry.state is State.SUSPECT and not restarted and status.incarnation > before.incarnation:
             self._on_refuted(entry, before, now)
         if entry.state is State.ALIVE or not is_same_incarnation(status, before):
             entry.reset_suspicion(now)
-        was = entry.state
+        previous_state = entry.state
         if status.rank is Rank.ALIVE:
             state_changes.set_state(self._core, entry, State.ALIVE, now)
         elif status.rank is Rank.LEFT:
@@ -213,26 +228,26 @@ class MemberUpdater:
         elif status.rank is Rank.SUSPECT or (entry.is_living and not entry.is_unconfirmed):
             self._suspicions.start_or_shorten(entry, now)
         else:
-            # An entry that is unconfirmed after a pause of this node is also shown dead at once: the time to refute has
-            # passed, and other nodes may have dropped the entry.
+            # Declare the member dead at once. This includes an entry that no peer has confirmed since this process was
+            # paused: its time to refute has passed, and other nodes may have dropped it.
             state_changes.set_state(self._core, entry, State.DEAD, now)
-        state_changes.report_state_change(self._core, entry, was, restarted=renewed)
+        state_changes.report_state_change(self._core, entry, previous_state, restarted=restarted)
         state_changes.merge_tombstone_age(self._core, entry, now, age)
 
     def _on_refuted(self, refuter: MemberEntry, status: MemberStatus, now: float) -> None:
-        """Handles a suspect's refutation of `status`. If that was confirmed, a split has probably ended.
+        """Postpones declaring members dead if the refuted `status` was a death or a fully confirmed suspicion.
 
-        Then verdicts wait, and this node warns those that it has accused. Gossip avoids suspects, so they would
-        otherwise hear of the suspicion only by chance.
+        Such a refutation suggests that a partition has ended. So this node also notifies the other members that it has
+        suspected. Gossip avoids suspects, so they would otherwise hear of the suspicion only by chance.
         """
         core = self._core
         if status.rank is not Rank.DEAD and len(status.accusers) < core.settings.max_accusers:
             return
         self._suspicions.postpone_deaths(now)
         if now >= self._accused_warned_at + core.settings.probe_interval:
-            self._accused_warned_at, mine = now, core.identity.node_id[:ACCUSER_BYTES]
+            self._accused_warned_at, own_accuser_id = now, core.identity.node_id[:ACCUSER_BYTES]
             for entry in core.table.entries(sorted(core.table.suspects)):
-                if mine in entry.status.accusers and entry is not refuter:
+                if own_accuser_id in entry.status.accusers and entry is not refuter:
                     self._notify_suspect(entry, now)
 
     def _notify_suspect(self, entry: MemberEntry, now: float) -> None:
@@ -242,9 +257,9 @@ class MemberUpdater:
             self._core.send_datagram(self._core.pack_message(wire.GOSSIP, (pack_row(entry.row),)), address)
 
     def suspect_member(self, entry: MemberEntry, now: float, *, refused: bool) -> None:
-        """Accuses a living member after this node's own probe failed.
+        """Suspects a member, or confirms the suspicion of it, after this node's own probe failed.
 
-        `refused`: its machine answered that no agent listens.
+        `refused` says that the member's machine refused the TCP connection, so no agent listens there.
         """
         status = entry.row.status
         mine = self._core.identity.node_id[:ACCUSER_BYTES]
@@ -255,20 +270,23 @@ class MemberUpdater:
         self.merge_row(entry.row._replace(status=accused), status.node_id, now)
 
     def may_open_suspicion(self) -> bool:
-        """Returns True while this node's unconfirmed suspicions are below their limit."""
+        """Returns True if this node may suspect one more member: few of its suspicions lack a peer's confirmation."""
         table = self._core.table
         mine = (self._core.identity.node_id[:ACCUSER_BYTES],)
-        alone = sum(entry.status.accusers == mine for entry in table.entries(table.suspects))
-        return alone < max_unconfirmed_suspicions(table.cluster_size)
+        unconfirmed = sum(entry.status.accusers == mine for entry in table.entries(table.suspects))
+        return unconfirmed < max_unconfirmed_suspicions(table.cluster_size)
 
     def forget_member(self, node_id: bytes, now: float) -> None:
-        """Turns a member into a tombstone on an operator's command. A node that still runs refutes it."""
+        """Turns a member into a tombstone on an operator's command.
+
+        If the member still runs, it refutes and returns.
+        """
         core = self._core
         entry = core.table.get_for_update(node_id)
-        was = entry.state
+        previous_state = entry.state
         entry.declare_gone(Rank.LEFT)
         state_changes.set_state(core, entry, State.LEFT, now)
-        state_changes.report_state_change(core, entry, was)
+        state_changes.report_state_change(core, entry, previous_state)
         entry.ended_at = min(entry.ended_at, now - core.settings.reap_after)
         entry.is_forgotten = True
         state_changes.reap_entry(core, entry, now)

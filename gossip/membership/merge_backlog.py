@@ -19,8 +19,8 @@ from ..values.errors import WireError
 from ..wire.item_parser import parse_items
 from ..wire.messages import MessageItems
 
-# Limit of waiting slices in bytes. A node asks for one sync at a time, so only pushes of others can exceed it; further
-# messages are refused.
+# Maximum bytes that may wait to be merged; further messages are refused. This node requests one sync at a time, so only
+# pushes from other nodes can exceed the limit.
 MAX_WAITING_BYTES = 8 << 20
 
 
@@ -34,7 +34,7 @@ class _LongMessage(NamedTuple):
 
 
 class MergeBacklog:
-    """The long messages that wait, oldest first."""
+    """A queue of long messages, which are merged one slice per turn of the event loop so that pings are answered."""
 
     def __init__(self, core: NodeCore) -> None:
         self._core = core

@@ -1,4 +1,4 @@
-"""Applies the contents of a message. News about this node goes to `refutation`; other news is merged into the table.
+"""Applies the contents of a message. Updates about this node go to `refutation`; others are merged into the table.
 
 Rows are applied before sections and vitals. These are stored only for a known node and generation, and the row that
 introduces both is often in the same packet. In the other order, the record of a new or restarted node would be dropped,
@@ -37,14 +37,14 @@ class MergeResult(NamedTuple):
 
     has_updates: bool
     outdated_ids: tuple[bytes, ...]
-    """Ids of nodes about which the sender has older claims than this node."""
+    """Ids of the nodes for which the message's sender has an older status than this node has."""
 
 
 _NO_UPDATES = MergeResult(has_updates=False, outdated_ids=())
 
 
 class MessageMerger:
-    """Merges everything that other nodes send."""
+    """Merges received messages into the member table, and passes statements about this node to the `Refuter`."""
 
     def __init__(  # noqa: PLR0913, PLR0917 - the parts that it uses
         self,
@@ -64,14 +64,14 @@ class MessageMerger:
         self.backlog: MergeBacklog = MergeBacklog(core)
 
     def merge_message(self, message: Message, address: Address | None, now: float) -> MergeResult:
-        """Merges a message: the sender's own claim, then its items.
+        """Merges a message into the member table: first the sender's own status, then the message's items.
 
-        `address`: where the sender can be reached, or None when that is unknown.
+        `address` is where the sender can be reached, or None if that is unknown.
         """
         sender, items = message.sender, message.items
         # In a ping request, `items.address` belongs to the target, not the sender, and `address` is None.
-        claimed = items.address if items.address == address else None
-        verdict = self.merge_sender_status(sender, address, now, claimed)
+        advertised = items.address if items.address == address else None
+        sender_outcome = self.merge_sender_status(sender, address, now, advertised)
         if items.unknown_count:
             self._core.counters["items of unknown type"] += items.unknown_count
         result = self.merge_items(items, sender.node_id, now) if items is not NO_ITEMS else _NO_UPDATES
@@ -83,12 +83,15 @@ class MessageMerger:
                 UpdateOrigin.GOSSIP,
                 lambda part, later: self.merge_items(part, sender.node_id, later),
             )
-        if verdict is RowOutcome.OUTDATED:
+        if sender_outcome is RowOutcome.OUTDATED:
             return MergeResult(result.has_updates, (sender.node_id, *result.outdated_ids))
         return result
 
     def _merge_direct_updates(self, message: Message, now: float) -> None:
-        """Merges the direct updates and the adverts of a message. Those about this node go to the refutation."""
+        """Merges the section updates that bypass gossip, and schedules pulls of advertised versions that are missing.
+
+        Versions of this node's own sections are checked for forgery instead.
+        """
         sender, items = message.sender, message.items
         self._direct_updater.handle_message(message, now)
         for delta in items.batch.deltas if items.batch else ():
@@ -101,53 +104,53 @@ class MessageMerger:
                 self._sections.request_advertised_section(advert, sender.node_id, now)
 
     def merge_sender_status(
-        self, sender: SenderStatus, address: Address | None, now: float, claimed: Address | None = None
+        self, sender: SenderStatus, address: Address | None, now: float, advertised: Address | None = None
     ) -> RowOutcome:
-        """Merges the claim that the sender of a packet makes about itself.
+        """Merges the sender's statement that it is alive, which every packet implies, and records the contact.
 
-        `address`: where the sender can be reached, or None when unknown. `claimed`: the address that the sender itself
-        claims.
+        `address` is where the sender can be reached, or None if unknown. `advertised` is the address that the sender
+        states in the packet, if any. The result OUTDATED means that the sender needs a correction.
         """
         entry = self._core.table.get(sender.node_id)
-        held = None if entry is None else entry.row.status
-        if held is not None and held.generation == sender.generation and held.incarnation == sender.incarnation:
-            verdict = RowOutcome.KNOWN if held.rank is Rank.ALIVE else RowOutcome.OUTDATED
-            if claimed not in {None, held.address}:
-                verdict = self._merge_sender_address(sender, claimed, now)
+        stored = None if entry is None else entry.row.status
+        if stored is not None and stored.generation == sender.generation and stored.incarnation == sender.incarnation:
+            outcome = RowOutcome.KNOWN if stored.rank is Rank.ALIVE else RowOutcome.OUTDATED
+            if advertised not in {None, stored.address}:
+                outcome = self._merge_sender_address(sender, advertised, now)
         elif address is not None:
-            verdict = self._merge_alive_status(sender, address, now)
-        elif held is not None and held[:3] > sender:
-            verdict = self._merge_alive_status(sender, held.address, now)
+            outcome = self._merge_alive_status(sender, address, now)
+        elif stored is not None and stored[:3] > sender:
+            outcome = self._merge_alive_status(sender, stored.address, now)
         else:
             # A new id or incarnation may have a new address, which this packet lacks. Wait for the sender's row.
             return RowOutcome.IGNORED
         if self._core.table.get(sender.node_id) is None:
-            return RowOutcome.IGNORED  # the limit of new ids refused it
+            return RowOutcome.IGNORED  # the sender is new, and the limits on new node ids kept it out of the table
         entry = self._core.table.get_for_update(sender.node_id)
         entry.last_contact = now
         entry.is_unconfirmed = False
         self._core.record_sender(sender.node_id)
         self._core.check_address_conflict(entry.status, now)
-        return verdict
+        return outcome
 
-    def _merge_sender_address(self, sender: SenderStatus, claimed: Address | None, now: float) -> RowOutcome:
-        """Handles a member that claims an address different from the stored one, for example IPv6 instead of IPv4.
+    def _merge_sender_address(self, sender: SenderStatus, advertised: Address | None, now: float) -> RowOutcome:
+        """Handles a member that advertises another address than the stored one, for example IPv6 instead of IPv4.
 
-        Both addresses have the same version, so a comparison of tables shows no difference. All nodes choose the same
-        one of the two (see `precedence`). If it is not the member's own, the member gets a correction and answers with
-        a new incarnation.
+        Both addresses belong to the same incarnation, so comparing table hashes shows no difference. All nodes choose
+        the same one of the two addresses (see `precedence`). If they choose the wrong one, the member gets a
+        correction, and answers with a new incarnation.
         """
-        verdict = self._merge_alive_status(sender, claimed, now)
-        return verdict if self._core.table.address_of(sender.node_id) == claimed else RowOutcome.OUTDATED
+        outcome = self._merge_alive_status(sender, advertised, now)
+        return outcome if self._core.table.address_of(sender.node_id) == advertised else RowOutcome.OUTDATED
 
     def _merge_alive_status(self, sender: SenderStatus, address: Address | None, now: float) -> RowOutcome:
-        """Merges the claim that the sender is alive at `address`."""
+        """Merges the status "alive at `address`" for the sender of a packet."""
         return self._merge_row(MemberRow(MemberStatus(*sender, Rank.ALIVE, address)), sender.node_id, now)
 
     def _merge_row(self, row: MemberRow, sender_id: bytes, now: float, age: int | None = None) -> RowOutcome:
-        """Merges a row, or passes it to the refutation if it has this node's id.
+        """Merges a row about another node, or refutes a wrong row about this node.
 
-        OUTDATED: `sender_id` needs a correction.
+        Returns OUTDATED if the member `sender_id` should be sent the current row.
         """
         if row.status.node_id != self._core.identity.node_id:
             return self._member_updater.merge_row(row, sender_id, now, age)
@@ -157,58 +160,61 @@ class MessageMerger:
         return RowOutcome.OUTDATED if changed or behind else RowOutcome.KNOWN
 
     def merge_items(self, items: MessageItems, sender: bytes, now: float) -> MergeResult:
-        """Merges all items of a message or slice."""
+        """Merges the rows, sections and vitals of a message, and collects the ids whose rows the sender has wrong."""
         has_updates = False
         outdated_ids: list[bytes] = []
         ages = dict(items.ages)
-        known = self._core.table.get(sender)
-        trusted = known is None or known.is_living
-        mine = self._core.identity.node_id
+        sender_entry = self._core.table.get(sender)
+        trusted = sender_entry is None or sender_entry.is_living
+        own_id = self._core.identity.node_id
         for row in items.rows:
             node_id = row.status.node_id
-            # A sender that this node shows dead is believed only about itself and about this node. If its other rows
-            # were merged, two nodes that show each other dead would never recover.
-            if not trusted and node_id not in {sender, mine}:
+            # Believe a dead or left sender only about itself and about this node. Those two rows must be merged, or two
+            # nodes that regard each other as dead would never recover.
+            if not trusted and node_id not in {sender, own_id}:
                 self._core.count("rows of the dead ignored")
                 continue
-            verdict = self._merge_row(row, sender, now, ages.get(node_id))
-            if node_id == sender and row.section_versions and verdict in (RowOutcome.NEWER, RowOutcome.KNOWN):
+            outcome = self._merge_row(row, sender, now, ages.get(node_id))
+            if node_id == sender and row.section_versions and outcome in (RowOutcome.NEWER, RowOutcome.KNOWN):
                 self._member_updater.mark_versions_complete(sender)
-            has_updates = has_updates or verdict is RowOutcome.NEWER
-            if verdict is RowOutcome.OUTDATED and (node_id == mine or not self._core.is_stale):
+            has_updates = has_updates or outcome is RowOutcome.NEWER
+            if outcome is RowOutcome.OUTDATED and (node_id == own_id or not self._core.is_stale):
                 outdated_ids.append(node_id)
         if trusted:
             has_updates = self._merge_sections_and_vitals(items, now) or has_updates
         return MergeResult(has_updates, tuple(outdated_ids))
 
     def _merge_sections_and_vitals(self, items: MessageItems, now: float) -> bool:
-        """Merges the sections and vitals of a message. Items about this node go to the refutation."""
-        mine, has_updates = self._core.identity.node_id, False
+        """Merges the sections and vitals of a message. Returns True if a section was new.
+
+        Items about this node are checked for forgery instead.
+        """
+        own_id, has_updates = self._core.identity.node_id, False
         for item in items.sections:
-            if item.node_id == mine:
-                head = SectionVersion(item.kind, item.section.version, item.section.digest)
-                self._refuter.refute_forged_sections(item.section.generation, (head,), now)
+            if item.node_id == own_id:
+                version = SectionVersion(item.kind, item.section.version, item.section.digest)
+                self._refuter.refute_forged_sections(item.section.generation, (version,), now)
             else:
                 has_updates = self._sections.merge_section(item, now, relay=True) or has_updates
         for vitals in items.vitals:
-            if vitals.node_id == mine:
+            if vitals.node_id == own_id:
                 self._refuter.refute_forged_vitals(vitals.generation, vitals.packed, now)
             else:
                 self._vitals.merge_vitals(vitals, now)
         return has_updates
 
     def merge_summary(self, message: Ping | Ack, now: float) -> None:
-        """Merges the record version and the vitals that a ping or ack carries about its sender."""
+        """Merges what a ping or ack says about its sender: the version of its record section, and its vitals (load)."""
         sender, summary = message.sender, message.summary
         entry = self._core.table.get(sender.node_id)
         if entry is None or entry.status.generation != sender.generation:
             return
         if summary.record_version:
-            head = entry.section_version(SectionKind.RECORD)
-            if head is None or head.version < summary.record_version:
-                news = SectionVersion(SectionKind.RECORD, summary.record_version, summary.record_digest)
+            known_version = entry.section_version(SectionKind.RECORD)
+            if known_version is None or known_version.version < summary.record_version:
+                new_version = SectionVersion(SectionKind.RECORD, summary.record_version, summary.record_digest)
                 status = entry.status._replace(rank=Rank.ALIVE, accusers=(), refused_accusers=())
-                self._merge_row(MemberRow(status, (news,)), sender.node_id, now)
+                self._merge_row(MemberRow(status, (new_version,)), sender.node_id, now)
         if entry.may_lack_versions and summary.table_hash == self._core.table.hash:  # the hash covers its sections
             self._member_updater.mark_versions_complete(sender.node_id)
         if message.vitals:

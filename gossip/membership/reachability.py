@@ -8,8 +8,8 @@ section, which spreads with its own packets. Other members could not decide it. 
 node on a lossy line, and each of them probes it only once in N intervals. The first ping that arrives withdraws the
 section.
 
-A node whose address was wrong from the start is in no member table, because a claimed address must be proven. Nobody
-suspects it, so there is nothing to refute. It detects the problem by the missing pings alone.
+A node whose address was wrong from the start is in no member table, because an advertised address must be verified.
+Nobody suspects it, so there is nothing to refute. It detects the problem by the missing pings alone.
 
 `refutation` and `engine/ping_handler` report to it; `engine/periodic_tasks` runs its check.
 """
@@ -26,8 +26,9 @@ from ..values import address as addresses
 from ..values.effects import Reachability
 from ..values.member import SectionKind
 
-# This node is unreachable after `_REFUTATIONS` within `_REFUTED_SECONDS` and no ping for `_UNPINGED_INTERVALS`. A
-# reachable member gets one ping per probe interval on average, and none in six with a probability of 1 in 400.
+# This node regards itself as unreachable after `_REFUTATIONS` refutations within `_REFUTED_SECONDS`, if no ping arrived
+# for `_UNPINGED_INTERVALS` probe intervals. A reachable member gets one ping per interval on average; the chance of
+# none in six intervals is 1 in 400.
 _REFUTATIONS = 3
 _REFUTED_SECONDS = 60.0
 _UNPINGED_INTERVALS = 6
@@ -35,7 +36,7 @@ _UNPINGED_INTERVALS = 6
 # this happens about once in ten years.
 _UNSUSPECTED_INTERVALS = 20
 # Probe intervals between two broadcasts of the reachability section, while this node is unreachable.
-_AGAIN_INTERVALS = 5
+_REBROADCAST_INTERVALS = 5
 
 
 class ReachabilityMonitor:
@@ -45,18 +46,18 @@ class ReachabilityMonitor:
         self._core = core
         self._broadcaster = broadcaster
         self._sections = sections
-        self._refuted: deque[float] = deque(maxlen=_REFUTATIONS)
+        self._refutation_times: deque[float] = deque(maxlen=_REFUTATIONS)
         self._pinged_at = NEVER
         self._expects_pings_since = NEVER
-        """Time since which pings are expected: peers are alive, none is suspected, and this node hears them."""
+        """Time since which pings should have arrived: this node has peers, hears them, and suspects none of them."""
         self._checked_at = self._sent_at = NEVER
         self.unreachable: bool = False
 
     def on_refutation(self, now: float) -> None:
-        """Records that this node refuted a suspicion."""
-        self._refuted.append(now)
-        first = self._refuted[0]
-        many = len(self._refuted) == _REFUTATIONS and now - first <= _REFUTED_SECONDS
+        """Records that this node refuted a suspicion. Repeated refutations without pings mark it as unreachable."""
+        self._refutation_times.append(now)
+        first = self._refutation_times[0]
+        many = len(self._refutation_times) == _REFUTATIONS and now - first <= _REFUTED_SECONDS
         unpinged = now - self._pinged_at >= _UNPINGED_INTERVALS * self._core.settings.probe_interval
         if many and unpinged and self._pinged_at < first and not self.unreachable:
             self._publish_reachability(now, unreachable=True)
@@ -70,24 +71,24 @@ class ReachabilityMonitor:
         if not core.table.living or in_doubt or core.health.isolated or now - self._checked_at > 2 * interval:
             self._expects_pings_since = now
         self._checked_at = now
-        if self.unreachable and now - self._sent_at >= _AGAIN_INTERVALS * core.settings.probe_interval:
+        if self.unreachable and now - self._sent_at >= _REBROADCAST_INTERVALS * core.settings.probe_interval:
             self._rebroadcast_section(now)
         since = max(self._pinged_at, self._expects_pings_since)
         if now - since >= _UNSUSPECTED_INTERVALS * core.settings.probe_interval and not self.unreachable:
             self._publish_reachability(now, unreachable=True)
 
     def _rebroadcast_section(self, now: float) -> None:
-        """Sends the section again. Nodes that missed it cannot pull it, because they cannot connect to this node."""
+        """Gossips again that this node is unreachable. Peers that missed it cannot connect to this node to pull it."""
         self._sent_at = now
         me = self._core.me.node_id
         self._broadcaster.queue_row(me, now)
         self._broadcaster.queue_section(me, SectionKind.REACHABILITY, now)
 
     def on_ping(self, now: float) -> None:
-        """Records a ping of a member, by datagram or stream."""
+        """Records that a member's ping arrived, by UDP or TCP, which shows that this node is reachable."""
         self._pinged_at = now
         if self.unreachable:
-            self._refuted.clear()
+            self._refutation_times.clear()
             self._publish_reachability(now, unreachable=False)
 
     def _publish_reachability(self, now: float, *, unreachable: bool) -> None:

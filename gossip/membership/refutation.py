@@ -1,10 +1,10 @@
-"""Answers claims of others about this node.
+"""Refutes what other nodes wrongly say about this node.
 
-suspect or dead, of the current or a newer incarnation     refute: incarnation = claimed + 1, sent at once
-a greater generation; left while not leaving;              another process may use this node's id: pause gossip and
-alive with a greater incarnation or another address        ping the claimed address. Its boot id decides:
+suspect or dead, of the current or a newer incarnation     refute: incarnation = received + 1, sent at once
+a greater generation; left while not leaving;              another process may use this node's id: suspend gossip and
+alive with a greater incarnation or another address        ping the status's address (*identity check*):
     another process answers                                the lower (generation, boot id) takes a new node id
-    nobody, or this process                                an old claim of this node: publish a greater one
+    nobody, or this process                                an old status of this node: publish a greater one
 a section version or vitals counter above the real one     publish above it; from the middle of the field's range on,
                                                            begin at 1 in a new generation
 
@@ -13,7 +13,7 @@ an answer the forged value would stay in all views until the owner restarts. Sig
 they need a key for each node and 64 bytes in each row. An attacker with the cluster key could still forge the
 first row of a new node.
 
-`message_merger`, `engine/ping_handler` and `engine/dispatch` pass in the claims that they receive.
+`message_merger`, `engine/ping_handler` and `engine/dispatch` pass in the statuses that they receive.
 """
 
 from __future__ import annotations
@@ -48,18 +48,18 @@ from .reachability import ReachabilityMonitor
 
 # Rate limit for overriding forged versions and counters. A skipped forgery is found again by the next sync.
 _OVERRIDES_A_SECOND = 4
-# Rate limit for claims that may force a new generation, which is written to disk. One push can hold thousands.
-# This node hears skipped claims again in the acks to its pings.
-_RENEWALS_A_SECOND = 4
-# Rate limit for sending refutations at once; further ones wait for the gossip timer. Without it, forged accusations
+# Rate limit for handling statuses that may force this node into a new generation, which is written to disk. One message
+# can hold thousands. A skipped status arrives again in the acks to this node's pings.
+_ROLLOVERS_A_SECOND = 4
+# Rate limit for gossiping refutations at once; further ones wait for the gossip timer. Without it, forged suspicions
 # would make this node flood others (amplification).
 _BURSTS_A_SECOND = 4
-# Times at which the identity check repeats its ping, in probe timeouts. Otherwise one lost packet would hide a clone.
+# When to repeat the ping that looks for a clone of this node, in probe timeouts, so that one lost packet hides none.
 _REPEATED_AT = (0.5, 1.0)
 
 
 class Refuter:
-    """Defends this node's identity, versions and counters."""
+    """Corrects false statements about this node: suspicions, forged versions, and another process using its id."""
 
     def __init__(
         self, core: NodeCore, broadcaster: Broadcaster, sections: SectionExchange, reachability: ReachabilityMonitor
@@ -69,35 +69,37 @@ class Refuter:
         self._sections = sections
         self._reachability = reachability
         self._overrides = RateLimit(_OVERRIDES_A_SECOND)
-        self._renewals = RateLimit(_RENEWALS_A_SECOND)
-        self._noted: dict[str, float] = {}
+        self._rollovers = RateLimit(_ROLLOVERS_A_SECOND)
+        self._logged_at: dict[str, float] = {}
         self._bursts = RateLimit(_BURSTS_A_SECOND)
         self._checked_status: MemberStatus | None = None
+        """The status that started the running check for another process with this node's id; None if none runs."""
         self._check_request = 0
 
     def refute_status(self, status: MemberStatus, now: float) -> bool:
-        """Checks a claim about this node.
+        """Handles a status that a peer reports for this node, and refutes it if it is wrong and not outdated.
 
-        Returns True when this node changed its own claim or started the identity check.
+        A suspicion or death is refuted at once. A status that may come from another process with this node's id starts
+        the identity check, which pings that process. Returns True if either happened.
         """
         core, mine = self._core, self._core.me.status
         if core.is_leaving or status.generation < mine.generation:
             return False
-        of_another_run = status.generation > mine.generation or status.rank is Rank.LEFT
-        if status.incarnation < mine.incarnation and not of_another_run:
+        needs_new_generation = status.generation > mine.generation or status.rank is Rank.LEFT
+        if status.incarnation < mine.incarnation and not needs_new_generation:
             return False
-        at_end = status.incarnation + 1 >= INCARNATION_ROLLOVER
-        if (of_another_run or at_end) and not self._renewals.try_acquire(now):
+        is_last_incarnation = status.incarnation + 1 >= INCARNATION_ROLLOVER
+        if (needs_new_generation or is_last_incarnation) and not self._rollovers.try_acquire(now):
             return False
-        if of_another_run:
+        if needs_new_generation:
             return self._start_identity_check(status, now)
         if status.rank is not Rank.ALIVE:
             if not status.refused_accusers:
-                # Only silence suggests that this node is slow. A refusal comes from a packet filter, and a worse health
-                # would delay the pings whose acks report the suspicion.
+                # Only unanswered probes suggest that this node is slow. A refused connection comes from a packet
+                # filter, and a higher multiplier would delay the pings whose acks report the suspicion.
                 core.health.raise_score()
             core.count("refuted")
-            if at_end:
+            if is_last_incarnation:
                 core.log_warning("identity.challenged", generation=status.generation, incarnation=status.incarnation)
             self._supersede_status(status, now)
             self._reachability.on_refutation(now)
@@ -107,19 +109,22 @@ class Refuter:
         return False
 
     def refute_status_in_ping(self, ping: Ping, now: float) -> None:
-        """Refutes a ping's claim about this node, if needed. Call it first, so that the ack carries the refutation."""
+        """Refutes the status that a ping reports for this node, if needed.
+
+        Call it before building the ack, so that the ack carries the refutation.
+        """
         if ping.target == self._core.identity.node_id:
             self.refute_status(ping.target_status, now)
 
     def is_accused_by(self, ping: Ping) -> bool:
-        """Returns True if a ping shows this node as suspect, dead or left, or in a version that it has not reached."""
+        """Returns True if a ping calls this node suspect, dead or left, or gives it a version it has not reached."""
         mine = self._core.me.status
         return ping.target == mine.node_id and precedence_key(ping.target_status) > precedence_key(mine)
 
     def refute_status_in_ack(self, ack: Ack, now: float) -> None:
-        """Refutes a suspicion of this node that an ack reports in its `receiver_status` item, the short form of a row.
+        """Refutes a suspicion of this node that an ack reports in its short `receiver_status` item.
 
-        Claims about other generations are ignored: only a whole row shows another process with this node's id.
+        A status of another generation is ignored: only a whole row can reveal another process with this node's id.
         """
         me, seen = self._core.identity, ack.items.receiver_status
         if seen is not None and seen.generation == me.generation and seen.rank in {Rank.SUSPECT, Rank.DEAD}:
@@ -128,48 +133,58 @@ class Refuter:
             self.refute_status(status, now)
 
     def refute_forged_sections(self, generation: int, section_versions: Iterable[SectionVersion], now: float) -> bool:
-        """Republishes each section that has a forged version, with a higher one. Returns True if any was forged."""
+        """Overrides versions of this node's sections that it never published. Returns True if any was forged.
+
+        The highest version wins on every node, so each affected section is published again above the forged version.
+        """
         core = self._core
         if core.is_leaving or generation != core.me.status.generation:
             return False
         sent = {**core.me.sections, **core.me.offered_sections}
-        mine = {kind: SectionVersion(kind, held.version, held.digest) for kind, held in sent.items()}
-        forged = [head for head in section_versions if head > mine.get(head.kind, SectionVersion(head.kind, 0, b""))]
+        mine = {kind: SectionVersion(kind, section.version, section.digest) for kind, section in sent.items()}
+        forged = [
+            received
+            for received in section_versions
+            if received > mine.get(received.kind, SectionVersion(received.kind, 0, b""))
+        ]
         if not forged or not self._overrides.try_acquire(now):
             return bool(forged)
         self._log_forgery("section.forged", now, kind=forged[0].kind, version=forged[0].version)
-        if any(head.version >= SECTION_VERSION_ROLLOVER for head in forged):
+        if any(received.version >= SECTION_VERSION_ROLLOVER for received in forged):
             self.advance_generation(generation + 1, now)
         else:
-            for head in forged:
-                self._sections.supersede_forged_version(head.kind, head.version, now)
+            for received in forged:
+                self._sections.supersede_forged_version(received.kind, received.version, now)
             self._broadcaster.gossip_now(now)
         return True
 
     def refute_forged_vitals(self, generation: int, packed: bytes, now: float) -> None:
-        """Checks received vitals of this node. Supersedes them if their counter is too high, and so forged."""
-        core, held = self._core, self._core.me.vitals
-        if core.is_leaving or held is None or generation != core.me.status.generation:
+        """Overrides received vitals about this node if their counter exceeds the real one, which shows a forgery."""
+        core, own_vitals = self._core, self._core.me.vitals
+        if core.is_leaving or own_vitals is None or generation != core.me.status.generation:
             return
-        if packed[:COUNTER_BYTES] <= held[:COUNTER_BYTES] or not self._overrides.try_acquire(now):
+        if packed[:COUNTER_BYTES] <= own_vitals[:COUNTER_BYTES] or not self._overrides.try_acquire(now):
             return
         counter = int.from_bytes(packed[:COUNTER_BYTES], "big")
         self._log_forgery("vitals.forged", now, counter=counter)
         if counter >= COUNTER_ROLLOVER:
             self.advance_generation(generation + 1, now)
         else:
-            self._set_vitals_counter(counter + 1, held, now)
+            self._set_vitals_counter(counter + 1, own_vitals, now)
 
     def _log_forgery(self, event: str, now: float, **fields: int) -> None:
         """Logs a forgery; each kind at most once in `LOG_INTERVAL_SECONDS`."""
         self._core.count(event)
-        if now - self._noted.get(event, NEVER) >= LOG_INTERVAL_SECONDS:
-            self._noted[event] = now
+        if now - self._logged_at.get(event, NEVER) >= LOG_INTERVAL_SECONDS:
+            self._logged_at[event] = now
             hint = "a member, or someone with the cluster key, forges data about this node; set or change the key"
             self._core.log_warning(event, hint=hint, **fields)
 
     def _start_identity_check(self, status: MemberStatus, now: float) -> bool:
-        """Starts the identity check: pings the address of a claim that only a process with this id can have made."""
+        """Pings the address in `status`, to find out whether another process there uses this node's id.
+
+        Gossip is suspended until the check ends. Returns False if a check is running already.
+        """
         core = self._core
         if self._checked_status is not None:
             return False
@@ -187,14 +202,17 @@ class Refuter:
         return True
 
     def send_identity_ping(self, number: int, now: float) -> None:
-        """Sends the ping of this identity check, unless the check has ended."""
+        """Pings the suspected clone of this node, unless the check with request id `number` has ended."""
         core, status = self._core, self._checked_status
         if status is not None and status.address is not None and number == self._check_request:
             target = MemberStatus(core.identity.node_id, status.generation, status.incarnation, Rank.ALIVE)
             core.send_datagram(core.pack_ping(target, number, now), status.address)
 
     def on_identity_check_ack(self, ack: Ack, now: float) -> bool:
-        """Ends the identity check if this ack answers it, and resolves an id conflict. Returns False for other acks."""
+        """Ends the check for a clone of this node if `ack` answers it. Returns False for any other ack.
+
+        If two processes share the node id, the one with the lower generation and boot id takes a new id.
+        """
         status = self._checked_status
         if status is None or ack.request_id != self._check_request:
             return False
@@ -210,12 +228,12 @@ class Refuter:
         return True
 
     def on_identity_check_unanswered(self, number: int, now: float) -> None:
-        """Ends the identity check: no answer in time, or another node id answered."""
+        """Ends the check for a clone of this node, after no answer came in time or a different node answered."""
         if self._checked_status is not None and number == self._check_request:
             self._keep_node_id(self._checked_status, now)
 
     def _keep_node_id(self, status: MemberStatus, now: float) -> None:
-        """Ends the identity check of `status`: this node keeps its id, and publishes a greater claim."""
+        """Ends the check for a clone: this node keeps its id, and publishes a status that overrides `status`."""
         self._checked_status, self._core.is_checking_identity = None, False
         mine = self._core.me.status
         if status.rank is Rank.ALIVE and status.generation == mine.generation and status.address != mine.address:
@@ -226,7 +244,7 @@ class Refuter:
         self._supersede_status(status, now)
 
     def _supersede_status(self, status: MemberStatus, now: float) -> None:
-        """Publishes a claim about this node that is greater than `status`."""
+        """Overrides a wrong `status` of this node by publishing a higher incarnation or generation."""
         mine = self._core.me.status
         if status.generation > mine.generation or status.rank is Rank.LEFT:
             self.advance_generation(status.generation + 1, now)
@@ -254,6 +272,7 @@ class Refuter:
         self._publish_generation(generation, now)
 
     def take_new_id(self, now: float) -> None:
+        """Continues under a new random node id, after an id conflict or when the generations have run out."""
         core = self._core
         old = core.identity
         node_id = core.rng.randbytes(NODE_ID_BYTES)
@@ -270,12 +289,15 @@ class Refuter:
         self._publish_generation(generation, now)
 
     def _publish_generation(self, generation: int, now: float) -> None:
-        """Publishes this node's claim in a new generation. Versions of sections and vitals begin at 1 again."""
+        """Publishes this node's status in a new generation.
+
+        Section versions and the vitals counter begin at 1 again.
+        """
         me = self._core.me
         latest, me.offered_sections, me.unsent_sections = me.to_member().sections, NO_SECTIONS, NO_SECTIONS
         me.sections = {kind: section._replace(generation=generation, version=1) for kind, section in latest.items()}
         section_versions = tuple(
-            SectionVersion(kind, held.version, held.digest) for kind, held in sorted(me.sections.items())
+            SectionVersion(kind, own.version, own.digest) for kind, own in sorted(me.sections.items())
         )
         me.row = me.row._replace(section_versions=section_versions)
         if me.vitals is not None:
@@ -286,14 +308,15 @@ class Refuter:
     def _set_vitals_counter(self, counter: int, packed_vitals: bytes, now: float) -> None:
         """Sets the counter of this node's vitals.
 
-        The counter defines `Node.clock`, so that clock jumps. Times stated in that clock must be published again.
+        `Node.clock` is derived from the counter, so it jumps. Timestamps taken from `Node.clock` must be published
+        again.
         """
         me = self._core.me
         me.vitals = counter.to_bytes(COUNTER_BYTES, "big") + packed_vitals[COUNTER_BYTES:]
         me.began_at = now - COUNTER_TICK_SECONDS * counter
 
     def _publish_status(self, status: MemberStatus, now: float) -> None:
-        """Stores a new claim about this node, and sends it at once."""
+        """Stores this node's new status, and gossips it at once unless the rate limit defers it to the next tick."""
         core, before = self._core, self._core.me.status
         core.me.row = MemberRow(status, core.me.row.section_versions)
         if status.generation == before.generation and status.incarnation > before.incarnation:

@@ -1,4 +1,4 @@
-"""The roll call: after news of a suspicion, every node probes its successors on the ring until three have answered.
+"""The roll call: on hearing of a suspicion, every node probes its successors on the ring until three have answered.
 
 A suspicion is short only with three accusers. Ordinary probes find them by chance, which takes long when many nodes
 die at once. In a roll call, each dead node is probed by the three living nodes before it, whether or not anybody has
@@ -28,56 +28,59 @@ from ..state.member_entry import NEVER, MemberEntry
 from ..values.effects import ChangeKind, Purpose
 from ..values.member import ACCUSER_BYTES, Rank
 
-# Least time from one call to the next, in probe intervals. Under packet loss, new suspicions never stop.
+# Minimum probe intervals between two roll calls (bursts of extra probes). Under packet loss, suspicions never stop.
 PAUSE_INTERVALS = 2
-# Limit of probes in one call. With the pause, a relay gets fewer than the 25 requests a second that it accepts.
+# Maximum number of probes in one roll call. With `PAUSE_INTERVALS`, this keeps a relay below the 25 ping requests a
+# second that it accepts.
 MAX_TARGETS = 32
-# The network counts as lossy if the refutations since the last call are at least this share of the open suspicions.
+# The network counts as lossy if the refutations since the last roll call are at least this share of the open
+# suspicions.
 _REFUTED_SHARE = 0.25
-# Limit of table entries read for one call, so that a table full of suspects does not delay other work.
+# Maximum number of table entries scanned for one roll call, so that a table full of suspects does not delay other work.
 _MAX_READ = 512
 
 
 class RollCall:
-    """Decides when a roll call begins, and whom it probes."""
+    """Schedules roll calls: extra probes of this node's ring successors, which confirm suspicions quickly."""
 
     def __init__(self, core: NodeCore) -> None:
         self._core = core
-        self._is_due = False
+        self._is_scheduled = False
         self._began_at = NEVER
         self._refuted_before = 0
+        """Total number of refutations that this node had seen when the last roll call began."""
         self.remaining_targets: Iterator[bytes] = iter(())
-        """The successors that the current call may still probe, the nearest first."""
+        """Ids of the ring successors that the current roll call may still probe, the nearest first."""
 
     @property
     def _min_interval(self) -> float:
         return PAUSE_INTERVALS * self._core.settings.probe_interval * self._core.health.multiplier
 
     def schedule(self, now: float) -> None:
-        """Sets the timer of the next call, unless it is set."""
-        if not self._is_due:
-            self._is_due = True
+        """Sets the timer for the next roll call, unless one is scheduled already."""
+        if not self._is_scheduled:
+            self._is_scheduled = True
             self._core.set_timer(Purpose.ROLL_CALL, self._began_at + self._min_interval - now)
 
     def choose_targets(self, now: float) -> None:
-        """Handles that timer: fills `remaining_targets`."""
+        """Begins a roll call: stores in `remaining_targets` the ring successors to probe to confirm suspicions."""
         core, table = self._core, self._core.table
         refuted = core.changes[ChangeKind.REFUTED] - self._refuted_before
         is_lossy = now < self._began_at + 2 * self._min_interval and refuted >= _REFUTED_SHARE * len(table.suspects)
-        self._is_due, self._began_at, self._refuted_before = False, now, core.changes[ChangeKind.REFUTED]
+        self._is_scheduled, self._began_at, self._refuted_before = False, now, core.changes[ChangeKind.REFUTED]
         may_accuse = now >= core.no_accusations_until and not (
             core.health.isolated or core.is_leaving or core.is_checking_identity
         )
-        called: list[bytes] = []
+        targets: list[bytes] = []
         if may_accuse and table.suspects:
             successors = table.entries(islice(table.living.iter_after(core.identity.node_id), _MAX_READ))
-            called = [entry.node_id for entry in islice(filter(self._can_add_accusation, successors), MAX_TARGETS)]
+            targets = [entry.node_id for entry in islice(filter(self._can_add_accusation, successors), MAX_TARGETS)]
         if is_lossy:
-            called = [node_id for node_id in called[: core.settings.max_accusers] if node_id in table.suspects]
-        self.remaining_targets = iter(called)
+            targets = [node_id for node_id in targets[: core.settings.max_accusers] if node_id in table.suspects]
+        self.remaining_targets = iter(targets)
 
     def _can_add_accusation(self, entry: MemberEntry) -> bool:
-        """Returns True if an accusation by this node would add to the claim about a member."""
+        """Returns True if a failed probe by this node would start a suspicion of the member, or add a confirmation."""
         core, status = self._core, entry.status
         has_room = status.rank is not Rank.DEAD and len(status.accusers) < core.settings.max_accusers
         return has_room and core.identity.node_id[:ACCUSER_BYTES] not in status.accusers

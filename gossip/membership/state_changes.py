@@ -1,6 +1,6 @@
-"""The state in which a member is shown: changes it, reports it to the agent, and turns old dead nodes into tombstones.
+"""Changes a member's state, reports the change to the agent, and turns old dead nodes into tombstones.
 
-`member_updater` and `suspicion` decide the state from claims and time. The shown state is never sent.
+`member_updater` and `suspicion` decide the state from received statuses and timers. The state is never sent.
 """
 
 from __future__ import annotations
@@ -11,12 +11,12 @@ from ..values.effects import ChangeKind
 from ..values.member import NO_SECTIONS, State
 
 _EVENT = {State.SUSPECT: ChangeKind.SUSPECTED, State.DEAD: ChangeKind.FAILED, State.LEFT: ChangeKind.LEFT}
-# Share of `reap_after` by which the ages that two nodes give one event may differ: 86 s of a day.
+# Tolerance for comparing two nodes' ages of the same death or leave, as a share of `reap_after`: 86 s of a day.
 _AGE_TOLERANCE = 0.001
 
 
 def set_state(core: NodeCore, entry: MemberEntry, state: State, now: float) -> None:
-    """Changes the shown state, and moves the member between the table's sets. Call `report_state_change` afterwards."""
+    """Changes a member's state, and moves its id between the table's sets. Call `report_state_change` afterwards."""
     if state is entry.state:
         return
     table, node_id = core.table, entry.node_id
@@ -50,14 +50,14 @@ def report_state_change(core: NodeCore, entry: MemberEntry, previous: State, *, 
 
 
 def merge_tombstone_age(core: NodeCore, entry: MemberEntry, now: float, age: int | None) -> None:
-    """Keeps the greatest age that any node reports for a dead node.
+    """Backdates a member's death or leave if a peer reports a greater `age`, and reaps the entry if it is old enough.
 
-    Otherwise nodes would keep resetting each other's ages, and the tombstone would never expire.
+    If the greatest age did not win, nodes would keep resetting each other's ages, and the tombstone would never expire.
     """
     if age is not None and not entry.is_living:
-        # Only `forget` makes the age of a current entry jump to just `reap_after`.
-        day, tolerance = core.settings.reap_after, _AGE_TOLERANCE * core.settings.reap_after
-        has_jumped = now - entry.ended_at + tolerance < day <= age <= day + tolerance
+        # Detect an operator's `forget` on another node: nothing else makes an up-to-date age jump to `reap_after`.
+        reap_after, tolerance = core.settings.reap_after, _AGE_TOLERANCE * core.settings.reap_after
+        has_jumped = now - entry.ended_at + tolerance < reap_after <= age <= reap_after + tolerance
         if has_jumped and entry.state is State.LEFT and not entry.is_unconfirmed:
             entry.is_forgotten = True
         entry.ended_at = min(entry.ended_at, now - age)

@@ -1,15 +1,15 @@
-"""Decides whether the request of a stream is merged: at once, after its sender answered a ping, or not at all.
+"""Decides whether a request over TCP (a *stream*) is merged: at once, after its sender acked a ping, or not at all.
 
-    a member, from the host where it is known       at once
-    anybody else, from the host that it claims      after it answered a ping at the claimed address, by UDP or else TCP
-    from another host than it claims                not at all; the address is pinged if its ack could bring news
+    a member, from the host where it is known        at once
+    anybody else, from the host that it advertises   after it acked a ping at that address, by UDP or else TCP
+    from another host than it advertises             not at all; the address is pinged if its ack could bring an update
 
 The TCP handshake proves the source host, but not that an agent runs there, nor the id in the header. If it were
 enough, one connection could add a member, make all others probe a third address (memberlist#371, over TCP), or say
-that a member left. Even an unknown sender's claim about itself is unsafe: gossip would make it a member on all nodes.
+that a member left. Even an unknown sender's own status is unsafe: gossip would make it a member on all nodes.
 
-The request is answered in every case, so a joining node does not wait for the proof. A member behind a router that
-changes addresses loses little: its datagrams are merged, and so are its replies to the requests of this node.
+The request is answered in every case, so a joining node does not wait for the verification. A member behind a router
+that changes addresses loses little: its datagrams are merged, and so are its replies to the requests of this node.
 
 `engine/dispatch` and `engine/ping_handler` ask it before they merge a request.
 """
@@ -30,15 +30,15 @@ from ..wire.messages import Ack, Message
 from .message_merger import MessageMerger
 from .unknown_senders import UnknownSenderVerifier
 
-# Limits of requests that wait for their sender's ack. Above a limit, the host that uses the most loses its oldest
-# requests, so that it cannot block other hosts.
+# Maximum number and bytes of TCP requests that wait until their sender is verified. Above a limit, the host that uses
+# the most loses its oldest requests, so that it cannot block other hosts.
 MAX_WAITING = 128
 MAX_WAITING_BYTES = 2 * wire.MAX_STREAM_BYTES
-# Limits of open pings over TCP, in total and to one host. Without them, unproven senders could use up all sockets.
+# Maximum open TCP pings, in total and per host, so that unverified senders cannot use up all sockets.
 MAX_STREAMS, MAX_STREAMS_PER_HOST = 64, 16
-# Rate limit for pinging members that may have returned, but whose stream comes from another host.
+# Rate limit for pinging members that seem to have returned, but connect from another host than they advertise.
 _RETURNS_A_SECOND = 10
-_UNPROVEN = "streams with an unproven address"
+_UNVERIFIED_COUNTER = "streams with an unproven address"
 
 MergeCallback = Callable[[float], object]
 """Merges one request; the argument is the current time."""
@@ -46,7 +46,7 @@ MergeCallback = Callable[[float], object]
 
 @attrs.define
 class _PendingVerification:
-    """One ping, and the requests that wait for its answer."""
+    """A ping that verifies a sender's address, and the sender's TCP requests that wait for the ack."""
 
     address: Address
     request_id: int
@@ -56,7 +56,7 @@ class _PendingVerification:
 
 
 class StreamSenderVerifier:
-    """Checks the senders of streams, and keeps each request until its sender has answered a ping."""
+    """Holds back TCP requests from unverified senders until the sender has acked a ping."""
 
     def __init__(self, core: NodeCore, merger: MessageMerger, unknown_senders: UnknownSenderVerifier) -> None:
         self._core = core
@@ -68,13 +68,13 @@ class StreamSenderVerifier:
         self._returns = RateLimit(_RETURNS_A_SECOND)
 
     def is_known_sender(self, message: Message) -> bool:
-        """Returns True if the sender is another member, and claims an address at which it is known."""
+        """Returns True if the sender is another member, and advertises an address that the table has for it."""
         return message.items.address in self._known_sender_addresses(message)
 
     def is_verified_sender(self, message: Message, source: Address) -> bool:
-        """Returns True if the sender is known, and the stream comes from its host."""
-        at_home = any(host == source[0] for host, _ in self._known_sender_addresses(message))
-        return at_home and self.is_known_sender(message) and _claims_one_address(message)
+        """Returns True if the sender is a member that advertises a known address and connects from a known host."""
+        is_known_host = any(host == source[0] for host, _ in self._known_sender_addresses(message))
+        return is_known_host and self.is_known_sender(message) and _advertises_one_address(message)
 
     def _known_sender_addresses(self, message: Message) -> list[Address]:
         entry = self._core.table.get(message.sender.node_id)
@@ -85,23 +85,28 @@ class StreamSenderVerifier:
     def merge_when_verified(
         self, message: Message, source: Address, size: int, merge: MergeCallback, now: float
     ) -> None:
-        """Calls `merge` now, after the sender's ack, or never (see the module docstring). `size`: request bytes."""
-        core, sender, claimed = self._core, message.sender.node_id, message.items.address
+        """Calls `merge` for a TCP request once its sender is verified: now, after the sender acks a ping, or never.
+
+        `source` is the peer address of the connection, and `size` is the size of the request in bytes.
+        """
+        core, sender, advertised = self._core, message.sender.node_id, message.items.address
         if self.is_verified_sender(message, source):
             merge(now)
-        elif claimed is None or claimed == core.address or not _claims_one_address(message):
-            core.count(_UNPROVEN)
-        elif claimed[0] == source[0]:
-            self._queue_until_acked(sender, claimed, merge, size, now)
+        elif advertised is None or advertised == core.address or not _advertises_one_address(message):
+            core.count(_UNVERIFIED_COUNTER)
+        elif advertised[0] == source[0]:
+            self._queue_until_acked(sender, advertised, merge, size, now)
         else:
-            core.count(_UNPROVEN)
+            core.count(_UNVERIFIED_COUNTER)
             if not self.is_known_sender(message):
-                self._unknown_senders.ping_rate_limited(claimed, now)
+                self._unknown_senders.ping_rate_limited(advertised, now)
             elif self._sender_has_returned(message) and self._returns.try_acquire(now):
-                # Merge only the ack, not the request. Without UDP, a member shown dead has no other way to rejoin.
-                self._queue_until_acked(sender, claimed, lambda _: None, 0, now)
+                # Ping the member, but merge only its ack and drop the request. Without UDP, a member that was declared
+                # dead has no other way to rejoin.
+                self._queue_until_acked(sender, advertised, lambda _: None, 0, now)
 
     def _sender_has_returned(self, message: Message) -> bool:
+        """Returns True if the sender is stored as dead or left, or with an older generation or incarnation."""
         entry = self._core.table.get(message.sender.node_id)
         return entry is not None and (not entry.is_living or message.sender > entry.status[:3])
 
@@ -115,28 +120,29 @@ class StreamSenderVerifier:
             self._core.set_timer(Purpose.PROOF, self._core.settings.probe_timeout, sender, waiting.request_id)
         waiting.merges.append(merge)
         waiting.size += size
-        self._evict_over_limit(lambda proof: len(proof.merges), MAX_WAITING)
-        self._evict_over_limit(lambda proof: proof.size, MAX_WAITING_BYTES)
+        self._evict_over_limit(lambda pending: len(pending.merges), MAX_WAITING)
+        self._evict_over_limit(lambda pending: pending.size, MAX_WAITING_BYTES)
 
-    def _evict_over_limit(self, used: Callable[[_PendingVerification], int], limit: int) -> None:
+    def _evict_over_limit(self, usage_of: Callable[[_PendingVerification], int], limit: int) -> None:
+        """Drops the oldest waiting requests of the host that uses the most, until the total usage is within `limit`."""
         by_host = Counter[str]()
-        for proof in self._waiting.values():
-            by_host[proof.address[0]] += used(proof)
+        for pending in self._waiting.values():
+            by_host[pending.address[0]] += usage_of(pending)
         while by_host.total() > limit:
             ((host, _),) = by_host.most_common(1)
-            oldest = next(sender for sender, proof in self._waiting.items() if proof.address[0] == host)
-            by_host[host] -= used(self._waiting[oldest])
+            oldest = next(sender for sender, pending in self._waiting.items() if pending.address[0] == host)
+            by_host[host] -= usage_of(self._waiting[oldest])
             self._drop_requests_of(oldest)
 
     def _drop_requests_of(self, sender: bytes) -> None:
-        self._core.counters[_UNPROVEN] += len(self._waiting.pop(sender).merges)
+        self._core.counters[_UNVERIFIED_COUNTER] += len(self._waiting.pop(sender).merges)
 
     def _pending_verification(self, sender: bytes, request_id: int) -> _PendingVerification | None:
         waiting = self._waiting.get(sender)
         return waiting if waiting is not None and waiting.request_id == request_id else None
 
     def on_ack(self, ack: Ack, now: float) -> bool:
-        """Merges the requests that waited for this ack. Returns False if none did."""
+        """Merges the TCP requests that waited for this ack to verify their sender. Returns False if none waited."""
         sender = ack.sender.node_id
         waiting = self._pending_verification(sender, ack.request_id)
         # Ignore an ack from this process itself. Compare boot ids, because a clone has the same node id.
@@ -150,7 +156,10 @@ class StreamSenderVerifier:
         return True
 
     def on_udp_timeout(self, token: Token, now: float) -> None:
-        """Handles the timeout of the UDP ping to a stream's sender: retries over TCP, because UDP may be blocked."""
+        """Repeats an unanswered verification ping over TCP, because UDP may be blocked.
+
+        If too many TCP pings are open, drops the sender's waiting requests instead.
+        """
         core, waiting = self._core, self._pending_verification(token.key, token.number)
         if waiting is None:
             return
@@ -163,7 +172,7 @@ class StreamSenderVerifier:
             core.send_tcp_request(token, waiting.address, ping, 2 * core.settings.probe_interval)
 
     def on_tcp_ping_outcome(self, token: Token, outcome: Outcome, now: float) -> None:
-        """Takes the outcome of the ping over TCP. Without an ack, the sender's requests are dropped."""
+        """Handles the result of a verification ping over TCP. Without an ack, drops the sender's waiting requests."""
         self._streams.pop(token, None)
         reply = self._core.decode_reply(outcome)
         if isinstance(reply, Ack):
@@ -172,7 +181,7 @@ class StreamSenderVerifier:
             self._drop_requests_of(token.key)
 
 
-def _claims_one_address(message: Message) -> bool:
-    """Returns False if the sender's row and its address item differ. Only the address item is verified."""
+def _advertises_one_address(message: Message) -> bool:
+    """Returns whether the sender's own rows agree with the message's address item. Only that item is verified."""
     own = (row.status for row in message.items.rows if row.status.node_id == message.sender.node_id)
     return all(status.address == message.items.address for status in own)

@@ -1,7 +1,7 @@
-"""Suspicions: computes the deadline at which a suspected member is shown dead, unless it refutes.
+"""Suspicions: computes the deadline at which a suspected member is declared dead, unless it refutes.
 
-The deadline depends on the size of the cluster and on the number of accusers (Lifeguard, see `values/timing`). Refused
-accusers shorten it further (see below).
+The deadline depends on the size of the cluster and on the number of *accusers*, the nodes whose own probes failed
+(Lifeguard's independent confirmations, see `values/timing`). Refused connections shorten it further (see below).
 
 The alternatives were:
 
@@ -14,9 +14,10 @@ overloaded accuser stays alone. The minimum grows with log N, like the time that
 
 Source: Lifeguard (Dadgar, Phillips and Currey, 2018). The `roll_call` finds the accusers.
 
-**The hold**: when a suspect refutes although all its accusers agreed, the network has probably just healed. Hundreds of
-refutations may then be on their way, more than gossip carries within the minimum. So verdicts wait while such
-refutations keep arriving, at most until the timeout for a single accuser. Evidence of refusal is not held back.
+**Postponing deaths**: when a suspect refutes although all its accusers agreed, the network has probably just healed.
+Hundreds of refutations may then be on their way, more than gossip carries within the minimum. So nobody is declared
+dead while such refutations keep arriving, at most until the timeout for a single accuser. Evidence of refusal is not
+postponed.
 
 **Evidence of refusal**: the machine of a suspect answers that no agent listens there.
 
@@ -51,25 +52,28 @@ from .roll_call import RollCall
 _ROUNDING = 0.001
 # With fewer members alive than this, one refused connection is enough to shorten a suspicion.
 _SMALL_CLUSTER = 4
-# Probe intervals without a verdict after a confirmed suspicion was refuted. While a split heals, the next refutation
-# comes within this time.
+# Probe intervals for which deaths are postponed after a confirmed suspicion was refuted. While a partition heals, the
+# next refutation comes within this time.
 HOLD_INTERVALS = 2
 
 
 class SuspicionTimers:
-    """The open suspicions of the member table, with one timer for each deadline."""
+    """Runs the timeout of each suspicion, and declares the member dead if it does not refute in time."""
 
     def __init__(self, core: NodeCore, broadcaster: Broadcaster, roll_call: RollCall) -> None:
         self._core = core
         self._broadcaster = broadcaster
         self._roll_call = roll_call
-        self._held_until = NEVER
+        self._postponed_until = NEVER
 
     def start_or_shorten(self, entry: MemberEntry, now: float) -> None:
-        """Shows a member as suspect and sets its deadline. If a peer claims it dead, the minimum timeout applies."""
+        """Marks a member as suspect, and sets the deadline for its refutation or moves that deadline earlier.
+
+        Each confirmation shortens the timeout. If a peer has declared the member dead, the minimum timeout applies.
+        """
         settings, size = self._core.settings, self._core.table.cluster_size
-        # A claim without accusers is an old verdict. The end of a split brings one for each member of this half, and
-        # roll calls would add to the load of that moment.
+        # Look for confirmations of a new suspicion, but not if the status has no accusers: that is an old death. A
+        # healing partition brings one for each member on this side, and extra probes would add to the load.
         if entry.row.status.accusers and entry.suspicion_deadline == math.inf:
             self._roll_call.schedule(now)
         state_changes.set_state(self._core, entry, State.SUSPECT, now)
@@ -83,7 +87,7 @@ class SuspicionTimers:
             self._core.set_timer(Purpose.SUSPICION, deadline - now, key=entry.node_id)
 
     def _deadline_after_refusals(self, entry: MemberEntry, now: float) -> float:
-        """Returns the suspicion's deadline due to refused connections; infinite if too few accusers were refused."""
+        """Returns the early deadline for a suspect that refuses TCP connections; infinity if too few nodes saw that."""
         core, status = self._core, entry.row.status
         if not status.refused_accusers:
             return math.inf
@@ -96,8 +100,8 @@ class SuspicionTimers:
         )
 
     def postpone_deaths(self, now: float) -> None:
-        """Holds back all verdicts, because a suspect has just refuted a confirmed suspicion."""
-        self._held_until = now + HOLD_INTERVALS * self._core.settings.probe_interval
+        """Delays declaring suspects dead, because refuting a confirmed suspicion suggests that the network healed."""
+        self._postponed_until = now + HOLD_INTERVALS * self._core.settings.probe_interval
 
     def declare_dead_if_due(self, node_id: bytes, now: float) -> None:
         """Handles the timer of a suspicion: declares the member dead if its deadline has passed."""
@@ -105,13 +109,13 @@ class SuspicionTimers:
         if entry is None or entry.state is not State.SUSPECT or now < entry.suspicion_deadline - _ROUNDING:
             return
         entry = self._core.table.get_for_update(node_id)
-        held_until = min(
-            self._held_until,
+        postponed_until = min(
+            self._postponed_until,
             entry.suspected_at + suspicion_timeout(self._core.settings, self._core.table.cluster_size, 0),
         )
-        if now < held_until - _ROUNDING and entry.refused_at is None:
-            entry.suspicion_deadline = held_until
-            self._core.set_timer(Purpose.SUSPICION, held_until - now, key=node_id)
+        if now < postponed_until - _ROUNDING and entry.refused_at is None:
+            entry.suspicion_deadline = postponed_until
+            self._core.set_timer(Purpose.SUSPICION, postponed_until - now, key=node_id)
             return
         entry.declare_gone(Rank.DEAD)
         state_changes.set_state(self._core, entry, State.DEAD, now)
@@ -128,8 +132,5 @@ class SuspicionTimers:
 
 
 def has_enough_refusals(status: MemberStatus, alive_count: int) -> bool:
-    """Returns True if the suspect refused the connections of enough accusers to be declared dead early.
-
-    `alive_count`: number of members shown alive.
-    """
+    """Returns True if the suspect refused the TCP connections of enough probing nodes to be declared dead early."""
     return len(status.refused_accusers) >= (2 if alive_count >= _SMALL_CLUSTER else 1)

@@ -15,26 +15,26 @@ from ..values.effects import Isolation
 from ..values.member import State
 from . import state_changes
 
-# Probe intervals for which a transient member is shown dead or left. By then all nodes have reported its end.
+# Probe intervals for which a transient member stays visible as dead or left. By then all nodes have reported its end.
 SHOWN_INTERVALS = 5
-# Limit of the tombstones of transient nodes. They need only outlast the gossip about their nodes, which takes seconds.
-# A limit of time would end the search for a node that is cut off for longer.
+# Maximum number of tombstones of transient nodes. A tombstone need only outlast the gossip about its node, which takes
+# seconds. A time limit instead would stop the attempts to reach a node that is partitioned for longer.
 MAX_TOMBSTONES = 256
 
 
 def reap_transient_members(core: NodeCore, broadcaster: Broadcaster, now: float) -> None:
-    """Turns the transient members that have ended into tombstones, and drops those beyond the limit."""
+    """Turns dead or left transient members (whose ids last for one run) into tombstones, and caps their number."""
     table, settings = core.table, core.settings
     due = now - SHOWN_INTERVALS * settings.probe_interval
-    over = [entry for entry in table.entries(table.gone_transients) if entry.state_changed_at <= due]
-    for node_id in [entry.node_id for entry in over if not entry.is_reaped]:
+    expired = [entry for entry in table.entries(table.gone_transients) if entry.state_changed_at <= due]
+    for node_id in [entry.node_id for entry in expired if not entry.is_reaped]:
         entry = table.get_for_update(node_id)
         entry.ended_at = min(entry.ended_at, now - settings.reap_after)  # this age makes older releases reap it too
         state_changes.reap_entry(core, entry, now)
         broadcaster.queue_row(node_id, now)
-    if len(over) > MAX_TOMBSTONES:
-        over.sort(key=lambda entry: (_may_be_partitioned(entry), entry.state_changed_at))
-        for entry in over[:-MAX_TOMBSTONES]:
+    if len(expired) > MAX_TOMBSTONES:
+        expired.sort(key=lambda entry: (_may_be_partitioned(entry), entry.state_changed_at))
+        for entry in expired[:-MAX_TOMBSTONES]:
             table.remove(entry.node_id, now)
             broadcaster.rows.discard(entry.node_id)
 
@@ -44,7 +44,7 @@ def _may_be_partitioned(entry: MemberEntry) -> bool:
 
 
 def end_isolation_if_alone(core: NodeCore) -> None:
-    """Stops expecting packets when the last peers were transient and have ended, as if there had never been a peer."""
+    """Stops treating silence as isolation if no peer remains, and every dead peer was transient and cannot return."""
     table, health = core.table, core.health
     if table.living or not table.gone_transients or health.last_contact is None:
         return

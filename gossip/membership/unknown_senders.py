@@ -16,10 +16,10 @@ from ..values.member import Address, MemberStatus, Rank
 from ..wire import codec as wire
 from ..wire.messages import ANY_NODE_ID, Ack, Message, MessageFlag, NotMeReply, PingRequest
 
-# Limit of remembered pings whose answers are accepted. A node sends far fewer during one round trip.
-_MAX_ASKED = 512
+# Maximum number of sent pings whose request ids are remembered. A node sends far fewer during one round trip.
+_MAX_SENT_PINGS = 512
 # Rate limit for pinging unverified addresses. Without it, forged packets would make this node flood a victim.
-_PROOFS_A_SECOND = 50
+_VERIFICATIONS_A_SECOND = 50
 
 
 class UnknownSenderVerifier:
@@ -27,41 +27,44 @@ class UnknownSenderVerifier:
 
     def __init__(self, core: NodeCore) -> None:
         self._core = core
-        self._asked: dict[int, tuple[Address, bytes | None]] = {}
+        self._sent_pings: dict[int, tuple[Address, bytes | None]] = {}
         """By request id: the pinged address, and the node id that answered first."""
-        self._proofs_asked = RateLimit(_PROOFS_A_SECOND)
+        self._verification_limit = RateLimit(_VERIFICATIONS_A_SECOND)
 
     def expect_ack(self, request_id: int, address: Address) -> None:
-        """Records the request id of a ping to `address`, so that an answer with that id proves the address."""
-        put_bounded(self._asked, request_id, (address, None), _MAX_ASKED)
+        """Records the request id of a ping to `address`, so that an ack with that id verifies the address."""
+        put_bounded(self._sent_pings, request_id, (address, None), _MAX_SENT_PINGS)
 
     def is_trusted_sender(self, message: Message) -> bool:
         """Returns True if the sender is a member, or answered a ping of this node."""
         return self._core.table.get(message.sender.node_id) is not None or self.verified_address(message) is not None
 
     def sender_address(self, message: Message, source: Address) -> Address | None:
-        """Returns where the sender of a datagram can be reached: the address that it claims, else the source address.
+        """Returns where the sender of a datagram can be reached: its advertised address, or else the source address.
 
-        An unknown sender may answer from an address other than the pinged one, for example on a machine with several
-        addresses. This proves only the pinged address, so that one is returned.
+        An unknown sender may ack from another address than the pinged one, for example on a machine with several
+        addresses. The ack verifies only the pinged address, so the pinged address is returned.
         """
         if isinstance(message, PingRequest) or (isinstance(message, Ack) and message.flags & MessageFlag.RELAYED):
             # The address in a ping request is its target's; a relayed ack comes from the relay.
             return None
-        claimed, asked = message.items.address or source, self.verified_address(message)
-        if self._core.table.get(message.sender.node_id) is None and asked not in {None, source, claimed}:
-            return asked
-        return claimed
+        advertised, pinged = message.items.address or source, self.verified_address(message)
+        if self._core.table.get(message.sender.node_id) is None and pinged not in {None, source, advertised}:
+            return pinged
+        return advertised
 
     def verified_address(self, message: Message) -> Address | None:
-        """Returns the address of the ping that this message answers, or None. One ping proves only one id."""
-        if not isinstance(message, (Ack, NotMeReply)) or (asked := self._asked.get(message.request_id)) is None:
+        """Returns the pinged address if `message` answers a ping of this node, or else None.
+
+        Only the first node id that answers a ping is accepted.
+        """
+        if not isinstance(message, (Ack, NotMeReply)) or (asked := self._sent_pings.get(message.request_id)) is None:
             return None
-        address, first = self._asked[message.request_id] = asked[0], asked[1] or message.sender.node_id
+        address, first = self._sent_pings[message.request_id] = asked[0], asked[1] or message.sender.node_id
         return address if first == message.sender.node_id else None
 
     def ping_address(self, address: Address, now: float) -> int:
-        """Pings an address without naming a target id. Returns the request number."""
+        """Pings whichever node runs at `address`. Returns the request id."""
         number = self._core.new_request_id()
         self.expect_ack(number, address)
         self._core.send_datagram(self.build_verification_ping(number, now), address)
@@ -69,7 +72,7 @@ class UnknownSenderVerifier:
 
     def ping_rate_limited(self, address: Address, now: float) -> None:
         """Pings an address taken from an unverified message, unless the rate limit is reached."""
-        if self._proofs_asked.try_acquire(now):
+        if self._verification_limit.try_acquire(now):
             self.ping_address(address, now)
 
     def build_verification_ping(self, number: int, now: float) -> bytes:
@@ -77,7 +80,7 @@ class UnknownSenderVerifier:
         return self._core.pack_ping(MemberStatus(ANY_NODE_ID, 0, 0, Rank.ALIVE), number, now, with_vitals=False)
 
     def ping_to_verify(self, address: Address, free_bytes: int, now: float) -> None:
-        """Pings an unknown sender to prove its address, if the ping needs at most `free_bytes` bytes."""
+        """Pings an unknown sender to verify its address, if the ping needs at most `free_bytes` bytes."""
         self._core.count("packets of unknown senders")
         if free_bytes >= wire.PING_BYTES + len(self._core.own_address_item()):
             self.ping_rate_limited(address, now)

@@ -1,4 +1,4 @@
-"""Finds two running nodes that claim one address, as after a cloned disk or a mistake of DHCP.
+"""Finds two running nodes that advertise one address, as after a cloned disk or a mistake of DHCP.
 
 Two members with one address prove nothing: a node that was installed again has a new id, and DHCP hands on the address
 of a dead machine. But then the earlier one stays silent. Two that run take turns as senders, because both can send,
@@ -15,9 +15,10 @@ from ..values.member import Address, MemberStatus
 from .member_entry import NEVER
 from .rate_limits import LOG_INTERVAL_SECONDS, RateLimit, put_bounded
 
-# Limit of remembered addresses. In a large cluster, only the neighbours on the ring hear two nodes often enough.
+# Maximum number of addresses tracked. In a large cluster, only ring neighbours hear two nodes often enough to notice.
 _MAX_ADDRESSES = 64
-# Changes between the same two senders that prove a conflict. One late message of an ended process causes three.
+# Number of alternations between the same two senders that prove an address conflict. A single late message from a
+# process that has exited causes three.
 _TURNS = 4
 
 _Process = tuple[bytes, int]  # node id and generation
@@ -30,18 +31,22 @@ class _AddressSenders:
     last: _Process
     before: _Process | None = None
     turns: int = 0
+    """How often in a row the sender has alternated between the processes `last` and `before`."""
     reported_at: float = NEVER
 
 
 class AddressConflictDetector:
-    """The latest senders, by the address that they claim."""
+    """Detects two processes that take turns in sending under the same advertised address."""
 
     def __init__(self) -> None:
         self._senders: dict[Address, _AddressSenders] = {}
         self._reports = RateLimit(1)
 
     def find_conflicting_node(self, status: MemberStatus, now: float) -> bytes | None:
-        """Notes a message of a member. Returns the id of another running node with its address, once a minute."""
+        """Records the sender of a message. Returns the id of another running node with the same address.
+
+        Returns None if there is no conflict, or if the conflict was reported within the last minute.
+        """
         if status.address is None:
             return None
         process = status.node_id, status.generation

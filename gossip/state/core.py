@@ -26,23 +26,24 @@ from .member_entry import NEVER, MemberEntry, RttEstimate
 from .member_table import MemberTable
 from .rate_limits import NewMemberLimits, put_bounded
 
-# Seconds for which the table counts as young after it gained a member. A young table syncs as soon as hashes differ, so
-# nodes that start together soon know each other.
+# Seconds for which the table counts as recently grown after it gained a member. During that time, a node syncs as soon
+# as table hashes differ, so nodes that start together soon know each other.
 YOUNG_SECONDS = 10.0
-# A table is quiet when it has not changed for this multiple of `dissemination_time`. By then, gossip has delivered all
-# news.
+# The member table is "quiet" when it has not changed for this multiple of `dissemination_time`. By then, gossip has
+# delivered all updates.
 QUIET_MULTIPLIER = 2
-# Limit of the members in `recent_senders`. `prober` prefers relays heard within 10 s, and fewer members than this probe
-# a node in that time.
+# Maximum number of members in `recent_senders`. Indirect probes prefer relays heard within 10 s, and fewer members than
+# this probe a node in that time.
 _MAX_RECENT = 32
 _NO_RECORD = (0, bytes(8))
 _REQUEST_BITS = 64
-# Limit of the local health: deadlines become at most nine times as long. A slower node has practically stopped.
+# Maximum local health score (Lifeguard): probe timeouts grow to at most nine times their normal length. A slower node
+# has practically stopped.
 _WORST_HEALTH = 8
 
 
 class LocalHealth:
-    """Lifeguard's local health multiplier, which grows while this node is slow; and this node's isolation."""
+    """Tracks whether this node is slow (Lifeguard's local health multiplier) or receives no packets (isolated)."""
 
     def __init__(self) -> None:
         self.score: int = 0
@@ -56,11 +57,14 @@ class LocalHealth:
         return 1 + self.score
 
     def raise_score(self, by: int = 1) -> None:
-        """Raises the multiplier after a refutation, a late event loop, or missing nacks. `by` may be negative."""
+        """Raises the local health multiplier after a refutation, a late event loop, or missing nacks.
+
+        A negative `by` lowers the multiplier.
+        """
         self.score = min(_WORST_HEALTH, max(0, self.score + by))
 
     def lower_score(self) -> None:
-        """Lowers the multiplier, after a probe that was answered."""
+        """Lowers the local health multiplier by one step, after a successful probe."""
         self.score = max(0, self.score - 1)
 
     def record_contact(self, now: float) -> bool:
@@ -74,14 +78,14 @@ class LocalHealth:
         return 0.0 if self.last_contact is None else now - self.last_contact
 
     def check_isolation(self, now: float, timeout: float) -> bool:
-        """Marks this node as isolated after `timeout` seconds without a packet. Returns True if it was not before."""
+        """Marks this node as isolated after `timeout` seconds without a packet. Returns True if isolation begins."""
         began = not self.isolated and self.seconds_since_contact(now) >= timeout
         self.isolated = self.isolated or began
         return began
 
 
 class NodeCore:
-    """The state that all parts share, and the list of effects."""
+    """The state that all parts of a gossip node share, and the effects (sends, timers, events) that they emit."""
 
     def __init__(  # noqa: PLR0913 - the arguments of `Node`
         self,
@@ -102,22 +106,25 @@ class NodeCore:
         self.member_limits: NewMemberLimits = NewMemberLimits(settings.max_members)
         self.counters: Counter[str] = Counter()
         self.changes: Counter[ChangeKind] = Counter()
-        """Number of changes in how members are shown, by kind; changes of this node included."""
+        """Number of reported membership changes, by kind, including changes of this node itself."""
         self.round_trips: Histogram = Histogram()
         """Seconds from each direct ping to its ack."""
         self.recent_senders: dict[bytes, None] = {}
-        """The members heard last; the latest is at the end."""
+        """Ids of the members from which packets arrived most recently, as an ordered set with the latest last."""
         self.is_joining = False
         """True from the command to join until the first complete sync."""
         self.is_loading_table = False
         """True between the pages of the first sync. Meanwhile this node takes part in no other sync (see `join`)."""
         self.is_leaving = False
         self.is_checking_identity = False
-        """True while gossip waits for the identity check (see `refutation`)."""
+        """True while this node checks whether another process uses its node id. Gossip is suspended meanwhile."""
         self.is_stale = False
-        """True after a long absence: until a sync, this node sends no rows about others (see `pause_recovery`)."""
+        """True from a long pause of this process until the next sync. Meanwhile it sends no rows about other nodes."""
         self.no_accusations_until = NEVER
-        """Time before which this node accuses nobody. A pause sets it, and a complete sync clears it."""
+        """Time before which this node suspects nobody.
+
+        Set after a pause of this process, cleared by a complete sync.
+        """
         self.restart_seen_at = NEVER
         """Time when a member last appeared with a new generation."""
         self.rtt: RttEstimate | None = None
@@ -151,9 +158,9 @@ class NodeCore:
     @property
     def address(self) -> Address:
         """The advertised address of this node."""
-        claimed = self.me.row.status.address
-        assert claimed is not None  # noqa: S101 - set by the constructor and never removed
-        return claimed
+        advertised = self.me.row.status.address
+        assert advertised is not None  # noqa: S101 - set by the constructor and never removed
+        return advertised
 
     def take_effects(self) -> list[Effect]:
         """Returns the collected effects in order, and empties the list."""
@@ -161,23 +168,23 @@ class NodeCore:
         return out
 
     def record_sender(self, node_id: bytes) -> None:
-        """Adds the sender of a packet to `recent_senders`.
+        """Adds the sender of a packet to `recent_senders`, from which relays for indirect probes are chosen.
 
-        Skips this node's own id (a clone), which must not be a relay.
+        A sender with this node's own id is a clone, and is skipped because it must not be a relay.
         """
         if node_id != self.identity.node_id:
             put_bounded(self.recent_senders, node_id, None, _MAX_RECENT)
 
     def check_address_conflict(self, sender: MemberStatus, now: float) -> None:
-        """Logs it if the sender of a message shares its address with another running node."""
+        """Logs a warning if the sender of a message shares its address with another running node."""
         me = self.me.row.status  # this node never hears itself, so it takes a turn before each sender with its address
-        for each in (me, sender) if sender.address == me.address else (sender,):
+        for status in (me, sender) if sender.address == me.address else (sender,):
             if (
-                other := self._address_conflicts.find_conflicting_node(each, now)
-            ) is not None and each.address is not None:
-                where, hint = address_text(each.address), "give each of the two machines an address of its own"
+                other := self._address_conflicts.find_conflicting_node(status, now)
+            ) is not None and status.address is not None:
+                where, hint = address_text(status.address), "give each of the two machines an address of its own"
                 self.log_warning(
-                    "node.address_conflict", node=each.node_id.hex(), other=other.hex(), address=where, hint=hint
+                    "node.address_conflict", node=status.node_id.hex(), other=other.hex(), address=where, hint=hint
                 )
 
     def record_reached_address(self, node_id: bytes, address: Address) -> None:
@@ -186,10 +193,11 @@ class NodeCore:
             self.table.get_for_update(node_id).reached_address = address
 
     def record_observed_address(self, observed: Address | None) -> None:
-        """Handles a peer's report that this node's packets come from `observed`, not from the address in its table.
+        """Handles a peer's report that this node's packets come from `observed`, and not from the address it stored.
 
-        If `observed` is the advertised address, the peer has stored a wrong one, for example of the other IP family.
-        This node must then send its address too, because table hashes do not cover addresses.
+        From now on, every packet carries this node's advertised address. That is needed even if `observed` is the
+        advertised address: the peer has then stored a wrong address, for example of the other IP family, and no sync
+        would correct it, because table hashes do not cover addresses.
         """
         if observed is not None:
             self.sends_address = True
@@ -236,7 +244,7 @@ class NodeCore:
         self.counters[counter] += 1
 
     def count_refusal(self, what: str, reason: str, now: float, sender: bytes | None = None) -> None:
-        """Counts an id or section that `member_limits` refused, and logs the refusals if a log event is due."""
+        """Counts a node id or section that exceeded `member_limits`. Logs a summary at most once a minute."""
         self.count(f"{what} refused: {reason}")
         if reasons := self.member_limits.take_refusal_summary(now):
             source = {} if sender is None else {"sender": sender.hex()}
@@ -247,6 +255,7 @@ class NodeCore:
         return self.rng.getrandbits(_REQUEST_BITS)
 
     def seconds_until_quiet(self) -> float:
+        """Returns how long the table must stay unchanged until gossip can be assumed to have delivered all updates."""
         return QUIET_MULTIPLIER * dissemination_time(self.settings, self.table.cluster_size)
 
     def has_grown_recently(self, now: float) -> bool:
@@ -257,17 +266,18 @@ class NodeCore:
         return wire.pack_message(kind, self.sender_status, (self.own_address_item(), *body), request_id, flags)
 
     def shareable_entries(self) -> Iterable[MemberEntry]:
-        """Returns the entries that this node may send to others."""
+        """Returns the entries that this node may send: only its own if its table is stale after a long pause."""
         return (self.me,) if self.is_stale else self.table
 
     def own_address_item(self) -> bytes:
-        """Returns the item with the advertised address, or nothing if packets arrive from that address anyway."""
+        """Returns this node's advertised address as a packet item, or b"" if peers can rely on the source address."""
         return items.pack_address(self.address) if self.sends_address else b""
 
     def pack_probe_header(self, kind: int, request_id: int, now: float, *, with_vitals: bool = True) -> bytes:
-        """Packs the fixed part of a ping or ack, with the table hash and the hash of the next bucket in rotation.
+        """Packs the header of a ping or ack, with a summary by which the receiver can compare its member table.
 
-        With `with_vitals`, the caller must append this node's vitals, if it has any.
+        The summary has the hash of the whole table and the hash of one bucket; the buckets take turns. With
+        `with_vitals`, the caller must append this node's vitals (load figures), if it has any.
         """
         table = self.table
         bucket = self._summary_bucket = (self._summary_bucket + 1) % len(table.bucket_hashes)
@@ -287,7 +297,7 @@ class NodeCore:
         return wire.pack_probe_header(kind, request_id, self.sender_status, flags, summary)
 
     def pack_ping(self, target: MemberStatus, request_id: int, now: float, *, with_vitals: bool = True) -> bytes:
-        """Packs a ping that tells its target this claim about it. The caller may append items."""
+        """Packs a ping that tells the target which status this node has stored for it. The caller may append items."""
         header = self.pack_probe_header(wire.PING, request_id, now, with_vitals=with_vitals)
         target_part = wire.pack_ping_target(target.node_id, target.generation, target.rank, target.incarnation)
         vitals = self.me.vitals if with_vitals else None

@@ -1,4 +1,4 @@
-"""One row of the member table, with what this node knows about the member.
+"""The entry of the member table: everything that this node stores about one member.
 
 `member_table` stores the entries; most parts of a node read them. Callers of `Node` get a `Member`, never an entry.
 """
@@ -33,7 +33,7 @@ NEVER = float("-inf")
 _LIVENESS = struct.Struct(">16sQIBB")
 _VERSION = struct.Struct(">BQI")
 _TRANSIENT = section_digest(TRANSIENT_MARK)
-# A member is read at each change of its claims, mostly with the same vitals as before.
+# Cached, because a member is read at each change of its resource claims, and mostly has the same vitals as before.
 _unpack_vitals = lru_cache(maxsize=512)(Vitals.unpack)
 
 RttEstimate = tuple[float, float]
@@ -48,18 +48,21 @@ class MemberEntry:
     state: State
     state_changed_at: float
     suspected_at: float = attrs.field(init=False)
-    """Start of the suspicion: when this node stopped showing the member's current incarnation as alive."""
+    """Time when this node stopped regarding the member's current incarnation as alive."""
     suspicion_deadline: float = math.inf
     """Time when the suspicion ends and the member is declared dead."""
     refused_at: float | None = None
-    """Time when this node first heard, during this suspicion, that the member refused an accuser's connection."""
+    """Time when this node first heard, during this suspicion, that the member refused a prober's TCP connection."""
     ended_at: float = attrs.field(init=False)
     """Time when the node died or left, according to the oldest report."""
     sections: Mapping[int, Section] = NO_SECTIONS
     unsent_sections: Mapping[int, Section] = NO_SECTIONS
-    """This node's own sections that wait for a direct update. They are shown, but no row or hash covers them yet."""
+    """This node's own changed sections that wait to be sent. Local readers see them; rows and hashes do not yet."""
     offered_sections: Mapping[int, Section] = NO_SECTIONS
-    """Those that wait at a collector. If a hash covered them, a long queue would keep all nodes syncing."""
+    """This node's own sections that wait at a collector, the member that batches updates.
+
+    Table hashes leave these sections out, because a long queue at the collector would keep all nodes syncing.
+    """
     vitals: bytes | None = None
     vitals_generation: int = 0
     vitals_at: float = NEVER
@@ -68,23 +71,25 @@ class MemberEntry:
     last_contact: float = NEVER
     rtt: RttEstimate | None = None
     udp_broken: bool = False
+    """True if the member answered a probe over TCP, but not over UDP."""
     validated_address: Address | None = None
     """The member's address, once it has acked a probe. Replies to this address may be larger than requests."""
     reached_address: Address | None = None
     """An address at which the member answered this node, by UDP or TCP. It is stored for the next start."""
     is_tombstone: bool = False
-    """True if the entry is not shown: it was reaped, or its node had ended before this node heard of it."""
+    """True if the entry is hidden from callers: it was reaped, or the node was dead or had left when first heard of."""
     is_reaped: bool = False
+    """True once the sections and vitals of a dead or left member were dropped. Table hashes omit a reaped entry."""
     has_timed_out: bool = False
-    """True if this node has reaped the entry by its own clock, and not because it was told to."""
+    """True if this node reaped the entry because its own `reap_after` timeout expired, not on a peer's report."""
     is_forgotten: bool = False
-    """True if this node has witnessed a `forget`, here or at another node."""
+    """True if this node saw an operator remove the member with `forget`, on this node or on another node."""
     is_unconfirmed: bool = False
-    """True from a long pause of this node until a peer confirms the entry. Meanwhile it is not passed on."""
+    """True from a long pause of this process until a peer confirms the entry. An unconfirmed entry is not sent."""
     may_lack_versions: bool = False
     """True after a restart of the member, while its row may name only some of its sections (see `MemberUpdater`)."""
     gossips_status_only: bool = False
-    """True if the row is queued for gossip only because its claim changed (see `Broadcaster.queue_row`)."""
+    """True if only the member's status changed, so that gossip can omit its section versions."""
     packed_row: bytes | None = None
     packed_status: bytes | None = None
     hash: int = 0
@@ -107,41 +112,42 @@ class MemberEntry:
     @property
     def is_transient(self) -> bool:
         return any(
-            head.digest == _TRANSIENT and head.kind == SectionKind.TRANSIENT for head in self.row.section_versions
+            version.digest == _TRANSIENT and version.kind == SectionKind.TRANSIENT
+            for version in self.row.section_versions
         )
 
     @property
     def is_death_pending(self) -> bool:
-        """True if others claim the member dead while it still has time to refute. That claim is not passed on."""
+        """True if a peer has declared the member dead, but this node still gives the member time to refute."""
         return self.row.status.rank is Rank.DEAD and self.state is State.SUSPECT
 
     def section_version(self, kind: int) -> SectionVersion | None:
         """Returns the newest known version of a section, whether this node has the section or not."""
-        return next((head for head in self.row.section_versions if head.kind == kind), None)
+        return next((version for version in self.row.section_versions if version.kind == kind), None)
 
     def declare_gone(self, rank: Rank) -> None:
-        """Changes the claim to dead or left, in the same version."""
+        """Changes the member's status to dead or left, keeping its generation and incarnation."""
         self.row = self.row._replace(status=self.status._replace(rank=rank, accusers=(), refused_accusers=()))
 
     def reset_suspicion(self, now: float) -> None:
-        """Forgets the times of an earlier suspicion, so that the next one counts from `now`."""
+        """Clears the timestamps of an earlier suspicion, so that the next suspicion counts from `now`."""
         self.suspected_at, self.suspicion_deadline, self.refused_at = now, math.inf, None
 
     def outgoing_row(self) -> MemberRow:
-        """Returns the row to send to other nodes. A `is_death_pending` dead claim is sent as a suspect claim."""
+        """Returns the row to send to other nodes. A dead member that still has time to refute is sent as suspect."""
         if self.is_death_pending:
             return self.row._replace(status=self.row.status._replace(rank=Rank.SUSPECT))
         return self.row
 
     def packed_vitals(self, now: float) -> bytes | None:
-        """Returns the vitals item of a living node, or None if its vitals are not known."""
+        """Returns the member's vitals as a packet item; None if they are unknown, or the member is dead or has left."""
         if self.vitals is None or not self.is_living:
             return None
         generation = self.vitals_generation or self.status.generation
         return pack_vitals(self.node_id, generation, now - self.vitals_at, self.vitals)
 
     def awaited_section_kinds(self) -> tuple[int, ...]:
-        """Returns the value for `Member.awaited`."""
+        """Returns the kinds of sections that date from before the member's restart and may still be replaced."""
         return tuple(
             kind
             for kind, section in self.sections.items()
@@ -150,8 +156,9 @@ class MemberEntry:
         )
 
     def to_member(self) -> Member:
+        """Returns the public, read-only snapshot of this entry. It includes own sections that are not yet sent."""
         status = self.row.status
-        known = self.vitals is not None
+        has_vitals = self.vitals is not None
         return Member(
             node_id=status.node_id,
             generation=status.generation,
@@ -161,7 +168,7 @@ class MemberEntry:
             since=self.state_changed_at,
             sections=MappingProxyType({**self.sections, **self.offered_sections, **self.unsent_sections}),
             vitals=_unpack_vitals(self.vitals) if self.vitals is not None else None,
-            vitals_at=self.vitals_at if known else None,
+            vitals_at=self.vitals_at if has_vitals else None,
             began_at=self.began_at,
             udp_broken=self.udp_broken,
             accusers=status.accusers,
@@ -172,10 +179,10 @@ class MemberEntry:
 
 
 def entry_hash(entry: MemberEntry) -> int:
-    """Returns the hash of an entry. It covers only what two complete tables have in common.
+    """Returns the 32-bit hash of an entry, over only those fields on which two up-to-date tables agree.
 
-    So it leaves out suspicions, accusers, addresses and vitals. It also leaves out sections of an earlier generation: a
-    restarted node does not have them, and its table would differ from all others permanently.
+    The hash leaves out suspicions, accusers, addresses and vitals. It also leaves out sections of an earlier
+    generation: a restarted node does not have them, and its table would differ from all others permanently.
     """
     status = entry.row.status
     dead = entry.state is State.DEAD

@@ -32,17 +32,19 @@ class MemberTable:
         self._reap_age = int(reap_after)
         self._entries: dict[bytes, MemberEntry] = {}
         self.living: IdRing = IdRing()
-        """Members shown alive or suspect, without this node."""
+        """Ids of the alive and suspect members, without this node."""
         self.suspects: set[bytes] = set()
         self.gone: set[bytes] = set()
-        """Members shown dead or left, and tombstones."""
+        """Ids of the members that are dead or have left, including tombstones."""
         self.gone_transients: dict[bytes, None] = {}
-        """The transient ones among them. A dict, so that the order of a simulation is repeatable."""
+        """Ids of the transient members that are dead or have left. A dict, so that simulations repeat in order."""
         self.hash: int = 0
+        """Sum of the hashes of all entries, modulo 2**32. Nodes compare it to find out whether they must sync."""
         self.bucket_hashes: list[int] = [0] * BUCKETS
         self.changed_at: float = NEVER
         self.bucket_changed_at: list[float] = [NEVER] * BUCKETS
         self.grown_at = NEVER
+        """Time when a member last joined, or returned after being dead or having left."""
 
     def __iter__(self) -> Iterator[MemberEntry]:
         return iter(self._entries.values())
@@ -52,16 +54,16 @@ class MemberTable:
 
     @property
     def cluster_size(self) -> int:
-        """Number of members shown alive or suspect, this node included."""
+        """Number of alive and suspect members, this node included."""
         return len(self.living) + 1
 
     @property
     def alive_count(self) -> int:
-        """Number of members shown alive, this node included."""
+        """Number of alive members that are not suspected, this node included."""
         return self.cluster_size - len(self.suspects)
 
     def get(self, node_id: bytes) -> MemberEntry | None:
-        """Returns an entry for reading."""
+        """Returns a node's entry, which the caller must not modify; None if the id is unknown."""
         return self._entries.get(node_id)
 
     def entries(self, node_ids: Iterable[bytes]) -> Iterator[MemberEntry]:
@@ -74,12 +76,12 @@ class MemberTable:
         return None if entry is None else entry.sections.get(kind)
 
     def address_of(self, node_id: bytes) -> Address | None:
-        """Returns the address that a node claims; None if the node or its address is unknown."""
+        """Returns the address that a node advertises; None if the node or its address is unknown."""
         entry = self.get(node_id)
         return None if entry is None else entry.row.status.address
 
     def get_for_update(self, node_id: bytes) -> MemberEntry:
-        """Returns an entry for changes. The id must be known."""
+        """Returns a node's entry, which the caller may modify. The id must be in the table."""
         return self._entries[node_id]
 
     def add(self, entry: MemberEntry, now: float) -> None:
@@ -95,7 +97,10 @@ class MemberTable:
         self._set_hash(entry, 0, now)
 
     def packed_row(self, entry: MemberEntry) -> bytes:
-        """Returns the entry's packed row, which is cached. Only the row of a reaped entry includes an age."""
+        """Returns the entry in wire format, from a cache.
+
+        Only a reaped entry includes the age of its death or leave.
+        """
         if entry.packed_row is None:
             # A reaped entry gets the age `reap_after`, so that receivers reap it too. A sync sends the true age.
             entry.packed_row = pack_row(entry.outgoing_row(), self._reap_age if entry.is_reaped else None)
@@ -112,7 +117,7 @@ class MemberTable:
         return self.packed_row(entry) if entry.is_living else pack_row(entry.outgoing_row(), int(now - entry.ended_at))
 
     def mark_changed(self, entry: MemberEntry, now: float) -> None:
-        """Updates the packed row and the hashes after any change of an entry."""
+        """Drops the entry's cached wire format and updates the table's hashes. Call it after changing an entry."""
         entry.packed_row = entry.packed_status = None
         if not entry.is_living and entry.is_transient:
             self.gone_transients[entry.node_id] = None
