@@ -42,11 +42,13 @@ class ProbeOrder:
     def next_target(self, now: float) -> bytes | None:
         """Returns the member to probe now, or None if no other member is alive or suspect."""
         living = self._core.table.living
-        self._neighbour_is_next = not self._neighbour_is_next
-        if not self._neighbour_is_next:
+        is_neighbours_turn = self._neighbour_is_next
+        self._neighbour_is_next = not is_neighbours_turn
+        if is_neighbours_turn:
             preferred = self._successor_target(now)
             if preferred is not None:
                 return preferred
+        # Take turns among all members. Skip the ring neighbour, which gets every second probe, unless it is alone.
         neighbour = self._next_alive_after(self._core.identity.node_id)
         target = next((node_id for node_id in living.iter_after(self._last) if node_id != neighbour), neighbour)
         self._last = target or self._last

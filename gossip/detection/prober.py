@@ -155,13 +155,8 @@ class Prober:
         free_bytes = PAYLOAD_BYTES - wire.PING_BYTES - VITALS_BYTES - len(self._core.own_address_item())
         updates = self._broadcaster.take_broadcasts(free_bytes)
         updates += self._direct_updater.advert_items(free_bytes - sum(map(len, updates)), now)
-        return b"".join(
-            (
-                ping,
-                *updates,
-                *self._vitals.take_vitals_to_relay(entry.node_id, free_bytes - sum(map(len, updates)), now),
-            )
-        )
+        vitals = self._vitals.take_vitals_to_relay(entry.node_id, free_bytes - sum(map(len, updates)), now)
+        return b"".join((ping, *updates, *vitals))
 
     def _is_sweep_target(self, entry: MemberEntry, now: float) -> bool:
         return is_silent(entry, now) and self._sweep.is_running
@@ -190,22 +185,31 @@ class Prober:
                 core.pack_ping(entry.status, core.new_request_id(), now, with_vitals=False), entry.status.address
             )
         multiplier = core.health.multiplier
-        end = min(probe.sent_at + settings.probe_interval * multiplier, now + settings.probe_timeout * multiplier)
-        seconds_left = max(end - now, 0.0)
-        wait_ms = min(int(seconds_left * _RELAY_SHARE * 1000), 0xFFFF)
-        for relay in self._choose_relays(probe.target, now)[: 1 if self._is_sweep_target(entry, now) else None]:
-            probe.relays.add(relay.node_id)
-            target_fields = (probe.target, entry.status.generation, wait_ms)
-            if relay.status.address is not None:
-                ping_request = wire.pack_ping_request(
-                    request_id, core.sender_status, target_fields, entry.status.address
-                )
-                updates = self._broadcaster.take_broadcasts(PAYLOAD_BYTES - len(ping_request))
-                core.send_datagram(b"".join((ping_request, *updates)), relay.status.address)
+        period_ends_at = probe.sent_at + settings.probe_interval * multiplier
+        deadline = min(period_ends_at, now + settings.probe_timeout * multiplier)
+        seconds_left = max(deadline - now, 0.0)
+        self._send_ping_requests(probe, entry, entry.status.address, seconds_left, now)
         if settings.tcp_fallback:
             token = Token(Purpose.FALLBACK, number=request_id)
             core.send_tcp_request(token, entry.status.address, self.build_ping(entry, request_id, now), seconds_left)
         core.set_timer(Purpose.ROUND, seconds_left, number=request_id)
+
+    def _send_ping_requests(
+        self, probe: ProbeRound, target: MemberEntry, target_address: Address, seconds_left: float, now: float
+    ) -> None:
+        """Asks relays to ping the target of a probe (SWIM's ping-req), and to ack or nack within `seconds_left`."""
+        core = self._core
+        wait_ms = min(int(seconds_left * _RELAY_SHARE * 1000), 0xFFFF)  # the field has 16 bits
+        target_fields = (probe.target, target.status.generation, wait_ms)
+        relays = self._choose_relays(probe.target, now)
+        if self._is_sweep_target(target, now):
+            relays = relays[:1]
+        for relay in relays:
+            probe.relays.add(relay.node_id)
+            if relay.status.address is not None:
+                request = wire.pack_ping_request(probe.request_id, core.sender_status, target_fields, target_address)
+                updates = self._broadcaster.take_broadcasts(PAYLOAD_BYTES - len(request))
+                core.send_datagram(b"".join((request, *updates)), relay.status.address)
 
     def _choose_relays(self, target: bytes, now: float) -> list[MemberEntry]:
         """Returns the alive members that should ping `target` for this node, preferring those heard from recently.
@@ -254,7 +258,8 @@ class Prober:
 
     def _record_rtt(self, entry: MemberEntry, sample: float) -> None:
         core = self._core
-        entry.rtt, core.rtt = add_rtt_sample(entry.rtt, sample), add_rtt_sample(core.rtt, sample)
+        entry.rtt = add_rtt_sample(entry.rtt, sample)
+        core.rtt = add_rtt_sample(core.rtt, sample)
         core.round_trips.observe(sample)
 
     def on_nack(self, nack: Nack, now: float) -> None:
@@ -288,7 +293,8 @@ class Prober:
         ack = self._core.decode_reply(outcome)
         if not isinstance(ack, Ack) or ack.sender.node_id != probe.target or ack.request_id != request_id:
             return None
-        probe.tcp_outcome, probe.target_restarted = outcome, ack.sender.generation > probe.generation
+        probe.tcp_outcome = outcome
+        probe.target_restarted = ack.sender.generation > probe.generation
         return ack
 
     def _end_round_if_failed(self, probe: ProbeRound, now: float) -> None:
@@ -345,7 +351,8 @@ class Prober:
         in every round. If no packet at all arrived since the ping, this node may be isolated rather than slow, so the
         multiplier does not change.
         """
-        core, missing = self._core, 0
+        core = self._core
+        missing = 0
         for relay in core.table.entries(probe.relays - probe.nacks):
             if relay.state is State.ALIVE and not self._is_silent_relay(relay):
                 missing += 1
@@ -363,17 +370,22 @@ class Prober:
             return False  # the target has restarted since the ping, so the failure concerns its previous process
         silence = core.health.seconds_since_contact(now)
         min_timeout = min_suspicion_timeout(core.settings, core.table.cluster_size)
+        # Require a nack, as proof that this node still receives packets. That is waived if no other alive member could
+        # send a nack, or if no packet at all has arrived for two minimum suspicion timeouts.
         if silence < 2 * min_timeout:
             if core.health.isolated:
                 return False
-            others = core.table.alive_count - 1 - (entry.state is State.ALIVE)
-            if not probe.nacks and others > 0:
+            possible_relays = core.table.alive_count - 1
+            if entry.state is State.ALIVE:
+                possible_relays -= 1
+            if not probe.nacks and possible_relays > 0:
                 core.count("accusations without witness withheld")
                 return False
-        confirming = entry.status.rank is not Rank.ALIVE
+        if entry.status.rank is not Rank.ALIVE:
+            return True  # confirming an existing suspicion is not limited
         # Unconfirmed suspicions are limited, to restrain a node that receives nothing. A sweep (extra probes of
         # long-silent members) is exempt if nacks prove that this node receives packets.
-        return confirming or (self._sweep.is_running and bool(probe.nacks)) or self._member_updater.may_open_suspicion()
+        return (self._sweep.is_running and bool(probe.nacks)) or self._member_updater.may_open_suspicion()
 
     def _close_round(self, probe: ProbeRound) -> None:
         probe.is_done = True

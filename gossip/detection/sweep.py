@@ -66,7 +66,8 @@ class SilentMemberSweep:
 
     def next_targets(self, now: float) -> list[bytes]:
         """Returns the long-silent members to probe in this interval. Stops the sweep once the ring has none left."""
-        table, targets = self._core.table, list[bytes]()
+        table = self._core.table
+        targets: list[bytes] = []
         if not self.is_running:
             return targets
         for entry in table.entries(islice(table.living.iter_after(self._last), _MAX_READ)):

@@ -81,7 +81,10 @@ class Broadcaster:
         self._schedule_tick(now)
 
     def queue_section(self, node_id: bytes, kind: int, now: float) -> None:
-        """Queues a section for gossip, unless it is too large for a packet, or this node is joining or out of date."""
+        """Queues a section for gossip, if it fits a packet.
+
+        Nothing is queued while this node merges its first sync, or while its table is stale after a long pause.
+        """
         section = self._core.table.section(node_id, kind)
         if (
             section is not None
@@ -109,8 +112,10 @@ class Broadcaster:
 
     def on_gossip_tick(self, now: float) -> None:
         """Gossips the queued updates, to more members than usual if the queue is long, and schedules the next tick."""
-        self._ticking, fanout = False, self._core.settings.fanout
-        self.gossip_now(now, min(max(fanout, len(self.rows) // ROWS_PER_RECEIVER), MAX_FANOUT_MULTIPLIER * fanout))
+        self._ticking = False
+        fanout = self._core.settings.fanout
+        receiver_count = max(fanout, len(self.rows) // ROWS_PER_RECEIVER)
+        self.gossip_now(now, min(receiver_count, MAX_FANOUT_MULTIPLIER * fanout))
         self._schedule_tick(now)
 
     def gossip_now(self, now: float, receiver_count: int | None = None) -> None:
@@ -123,7 +128,8 @@ class Broadcaster:
         for entry in core.table.entries(self._choose_receivers(receiver_count or core.settings.fanout, now)):
             if not (self.rows or self.sections):
                 return
-            if (status := entry.status).address is None:
+            status = entry.status
+            if status.address is None:
                 continue
             # If the receiver is not alive in this node's table, its own row comes first, so that it can refute.
             first = b"" if status.rank is Rank.ALIVE else core.table.packed_row(entry)
@@ -141,12 +147,11 @@ class Broadcaster:
         """
         core, table = self._core, self._core.table
         suspects, rng = table.suspects, core.rng
-        recent = (
-            table.living.filter_contained(core.recent_senders)
-            if suspects or core.member_limits.has_refused_recently(now)
-            else []
-        )
+        recent: list[bytes] = []
+        if suspects or core.member_limits.has_refused_recently(now):
+            recent = table.living.filter_contained(core.recent_senders)
         preferred = rng.sample(recent, min(len(recent), (count + 1) // 2))
+        # After an idle time, include the ring successor, so that every node gets the update from its predecessor.
         if self._was_idle and not preferred:
             preferred = list(islice(table.living.iter_after(core.identity.node_id), 1))
         self._was_idle = False
@@ -174,9 +179,9 @@ class Broadcaster:
         entry = table.get(node_id)
         if entry is None:
             return None
-        return (
-            table.packed_status(entry) if entry.gossips_status_only and not entry.is_reaped else table.packed_row(entry)
-        )
+        if entry.gossips_status_only and not entry.is_reaped:
+            return table.packed_status(entry)
+        return table.packed_row(entry)
 
     def _packed_section(self, key: tuple[bytes, int]) -> bytes | None:
         section = self._core.table.section(*key)

@@ -110,7 +110,8 @@ class DirectUpdater:
         """Changes a section of this node. Local readers see it at once; it is sent as soon as the rate limits allow."""
         me = self._core.me
         last_sent = me.offered_sections.get(kind) or me.sections.get(kind)
-        if (current := me.unsent_sections.get(kind, last_sent)) is not None and current.payload == payload:
+        current = me.unsent_sections.get(kind, last_sent)
+        if current is not None and current.payload == payload:
             return
         version = 1 if last_sent is None else last_sent.version + 1
         me.unsent_sections = {
@@ -118,6 +119,7 @@ class DirectUpdater:
             kind: Section(me.status.generation, version, items.section_digest(payload), payload),
         }
         self._core.report_change(me.node_id, ChangeKind.SECTION, kind)
+        # Delay only resource claims, so that nodes send them together and receivers wake up less often.
         if kind != SectionKind.CLAIMS:
             self._delayed_until = NEVER
         elif not self._timers:
@@ -217,7 +219,8 @@ class DirectUpdater:
             make_delta(me.node_id, kind, me.sections.get(kind), unsent)
             for kind, unsent in self._sendable_sections().items()
         ]
-        del deltas[len(wire.prefix_that_fits(map(items.pack_delta, deltas), items.MAX_BATCH_BYTES)) :]
+        fitting_count = len(wire.prefix_that_fits(map(items.pack_delta, deltas), items.MAX_BATCH_BYTES))
+        del deltas[fitting_count:]
         for delta in deltas:
             self._sections.stage_offered_version(delta.kind, me.unsent_sections[delta.kind])
         return tuple(deltas)
@@ -247,11 +250,11 @@ class DirectUpdater:
         # Suspects are left out: datagrams to a machine without power stay in the send buffer until ARP gives up.
         members = islice(table.entries(table.living.iter_after(core.me.node_id)), MAX_FAN_OUT_MEMBERS)
         addresses = (entry.status.address for entry in members if entry.state is State.ALIVE)
-        self._body, self._receivers = body, list(dict.fromkeys(filter(None, addresses)))
-        cost = len(self._receivers) * (
-            len(core.pack_message(wire.GOSSIP, (body,))) + core.frames.overhead + IP_UDP_HEADER_BYTES
-        )
-        self._budget.add(cost / self._byte_budget_per_second(), now)
+        self._body = body
+        self._receivers = list(dict.fromkeys(filter(None, addresses)))
+        datagram_bytes = len(core.pack_message(wire.GOSSIP, (body,))) + core.frames.overhead + IP_UDP_HEADER_BYTES
+        total_bytes = len(self._receivers) * datagram_bytes
+        self._budget.add(total_bytes / self._byte_budget_per_second(), now)
 
     def _byte_budget_per_second(self) -> float:
         settings = self._core.settings

@@ -149,7 +149,8 @@ class VitalsRelay:
         count = int(min(free_bytes, self._tokens) // items.VITALS_ITEM_BYTES)
         if count <= 0:
             return []
-        table, body = self._core.table, self._take_queued_vitals(receiver_id, count, now)
+        table = self._core.table
+        body = self._take_queued_vitals(receiver_id, count, now)
         for node_id in nlargest(count - len(body), self._send_counts, key=self._measured_at):
             entry = table.get(node_id)
             if entry is None or entry.vitals is None or now - entry.vitals_at > _MAX_RELAYED_AGE:

@@ -37,7 +37,8 @@ class GracefulLeave:
             return
         core.is_leaving = True
         core.me.declare_gone(Rank.LEFT)
-        core.me.state, core.me.state_changed_at, core.me.ended_at = State.LEFT, now, now
+        core.me.state = State.LEFT
+        core.me.state_changed_at = core.me.ended_at = now
         core.report_change(core.me.node_id, ChangeKind.LEFT)
         core.table.mark_changed(core.me, now)
         self._broadcaster.queue_row(core.me.node_id, now, first=True)

@@ -88,9 +88,10 @@ class MemberUpdater:
         entry = self._core.table.get(status.node_id)
         if entry is None:
             return self._add_new_member(row, sender_id, now, age or 0)
-        if status == entry.row.status and (
+        is_unchanged = status == entry.row.status and (
             not row.section_versions or row.section_versions == entry.row.section_versions
-        ):
+        )
+        if is_unchanged:
             state_changes.merge_tombstone_age(self._core, entry, now, age)
             outcome = RowOutcome.KNOWN
         else:
@@ -104,7 +105,8 @@ class MemberUpdater:
         if self._restarted_at.pop(node_id, None) is None or self._core.table.get(node_id) is None:
             return
         entry = self._core.table.get_for_update(node_id)
-        awaited, entry.may_lack_versions = entry.awaited_section_kinds(), False
+        awaited = entry.awaited_section_kinds()
+        entry.may_lack_versions = False
         for kind in awaited:
             if entry.section_version(kind) is None and not entry.is_tombstone:
                 self._core.report_change(node_id, ChangeKind.SECTION, kind, again=True)
@@ -186,7 +188,7 @@ class MemberUpdater:
         has_new_versions = (
             section_versions != stored.section_versions
             or status.generation != stored.status.generation
-            or was_reaped > entry.is_reaped
+            or (was_reaped and not entry.is_reaped)
         )
         if has_new_versions:
             self._sections.request_newer_sections(entry, sender_id, now)
@@ -202,6 +204,7 @@ class MemberUpdater:
     def _update_state(self, entry: MemberEntry, before: MemberStatus, now: float, age: int | None) -> None:
         """Brings a member's entry in line with its new status, and reports the changes. `before` is the old status."""
         status = entry.row.status
+        # Discard what this node measured about the member's previous process or previous address.
         restarted = status.generation > before.generation
         if restarted:
             self._core.restart_seen_at = self._restarted_at[entry.node_id] = now
@@ -220,6 +223,7 @@ class MemberUpdater:
             self._on_refuted(entry, before, now)
         if entry.state is State.ALIVE or not is_same_incarnation(status, before):
             entry.reset_suspicion(now)
+        # Derive the state from the status. An alive or suspect member that a peer declares dead gets time to refute.
         previous_state = entry.state
         if status.rank is Rank.ALIVE:
             state_changes.set_state(self._core, entry, State.ALIVE, now)
@@ -245,7 +249,8 @@ class MemberUpdater:
             return
         self._suspicions.postpone_deaths(now)
         if now >= self._accused_warned_at + core.settings.probe_interval:
-            self._accused_warned_at, own_accuser_id = now, core.identity.node_id[:ACCUSER_BYTES]
+            self._accused_warned_at = now
+            own_accuser_id = core.identity.node_id[:ACCUSER_BYTES]
             for entry in core.table.entries(sorted(core.table.suspects)):
                 if own_accuser_id in entry.status.accusers and entry is not refuter:
                     self._notify_suspect(entry, now)

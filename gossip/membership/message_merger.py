@@ -94,7 +94,8 @@ class MessageMerger:
         """
         sender, items = message.sender, message.items
         self._direct_updater.handle_message(message, now)
-        for delta in items.batch.deltas if items.batch else ():
+        deltas = items.batch.deltas if items.batch else ()
+        for delta in deltas:
             if delta.node_id == self._core.identity.node_id:
                 self._refuter.refute_forged_sections(delta.generation, (delta.advert.section_version,), now)
         for advert in items.adverts:
@@ -119,7 +120,7 @@ class MessageMerger:
                 outcome = self._merge_sender_address(sender, advertised, now)
         elif address is not None:
             outcome = self._merge_alive_status(sender, address, now)
-        elif stored is not None and stored[:3] > sender:
+        elif stored is not None and stored[:3] > sender:  # the packet is from an older generation or incarnation
             outcome = self._merge_alive_status(sender, stored.address, now)
         else:
             # A new id or incarnation may have a new address, which this packet lacks. Wait for the sender's row.
@@ -175,6 +176,7 @@ class MessageMerger:
                 self._core.count("rows of the dead ignored")
                 continue
             outcome = self._merge_row(row, sender, now, ages.get(node_id))
+            # A member's own row lists all its sections, whereas a relayed row may list only some.
             if node_id == sender and row.section_versions and outcome in (RowOutcome.NEWER, RowOutcome.KNOWN):
                 self._member_updater.mark_versions_complete(sender)
             has_updates = has_updates or outcome is RowOutcome.NEWER
@@ -189,7 +191,8 @@ class MessageMerger:
 
         Items about this node are checked for forgery instead.
         """
-        own_id, has_updates = self._core.identity.node_id, False
+        own_id = self._core.identity.node_id
+        has_updates = False
         for item in items.sections:
             if item.node_id == own_id:
                 version = SectionVersion(item.kind, item.section.version, item.section.digest)

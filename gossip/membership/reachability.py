@@ -68,7 +68,8 @@ class ReachabilityMonitor:
         interval = core.settings.probe_interval * core.health.multiplier
         # Missing pings prove nothing while the table may hold invented members, which attract the pings.
         in_doubt = core.table.suspects or core.member_limits.has_refused_recently(now)
-        if not core.table.living or in_doubt or core.health.isolated or now - self._checked_at > 2 * interval:
+        has_skipped_checks = now - self._checked_at > 2 * interval
+        if not core.table.living or in_doubt or core.health.isolated or has_skipped_checks:
             self._expects_pings_since = now
         self._checked_at = now
         if self.unreachable and now - self._sent_at >= _REBROADCAST_INTERVALS * core.settings.probe_interval:
@@ -94,7 +95,10 @@ class ReachabilityMonitor:
     def _publish_reachability(self, now: float, *, unreachable: bool) -> None:
         self.unreachable = unreachable
         self._sent_at = now
-        seen = self._core.observed_address if unreachable else None
-        payload = b"\x01" + addresses.pack_with_family(seen)[1] if unreachable else b""
+        seen = None
+        payload = b""
+        if unreachable:
+            seen = self._core.observed_address
+            payload = b"\x01" + addresses.pack_with_family(seen)[1]
         self._sections.publish_own(SectionKind.REACHABILITY, payload, now)
         self._core.emit(Reachability(unreachable=unreachable, seen=seen))

@@ -104,6 +104,7 @@ class Refuter:
             self._supersede_status(status, now)
             self._reachability.on_refutation(now)
             return True
+        # An alive status with a higher incarnation or another address may come from a clone of this node.
         if status.incarnation > mine.incarnation or status.address not in {mine.address, None}:
             return self._start_identity_check(status, now)
         return False
@@ -141,15 +142,16 @@ class Refuter:
         if core.is_leaving or generation != core.me.status.generation:
             return False
         sent = {**core.me.sections, **core.me.offered_sections}
-        mine = {kind: SectionVersion(kind, section.version, section.digest) for kind, section in sent.items()}
+        own_versions = {kind: SectionVersion(kind, section.version, section.digest) for kind, section in sent.items()}
         forged = [
             received
             for received in section_versions
-            if received > mine.get(received.kind, SectionVersion(received.kind, 0, b""))
+            if received > own_versions.get(received.kind, SectionVersion(received.kind, 0, b""))
         ]
         if not forged or not self._overrides.try_acquire(now):
             return bool(forged)
         self._log_forgery("section.forged", now, kind=forged[0].kind, version=forged[0].version)
+        # If a forged version is too high to count on from, start a new generation, in which versions begin at 1.
         if any(received.version >= SECTION_VERSION_ROLLOVER for received in forged):
             self.advance_generation(generation + 1, now)
         else:
@@ -183,7 +185,8 @@ class Refuter:
     def _start_identity_check(self, status: MemberStatus, now: float) -> bool:
         """Pings the address in `status`, to find out whether another process there uses this node's id.
 
-        Gossip is suspended until the check ends. Returns False if a check is running already.
+        Gossip is suspended until the check ends. A status without an address is overridden at once instead. Returns
+        False if a check is running already.
         """
         core = self._core
         if self._checked_status is not None:
@@ -294,7 +297,8 @@ class Refuter:
         Section versions and the vitals counter begin at 1 again.
         """
         me = self._core.me
-        latest, me.offered_sections, me.unsent_sections = me.to_member().sections, NO_SECTIONS, NO_SECTIONS
+        latest = me.to_member().sections
+        me.offered_sections = me.unsent_sections = NO_SECTIONS
         me.sections = {kind: section._replace(generation=generation, version=1) for kind, section in latest.items()}
         section_versions = tuple(
             SectionVersion(kind, own.version, own.digest) for kind, own in sorted(me.sections.items())
@@ -320,9 +324,8 @@ class Refuter:
         core, before = self._core, self._core.me.status
         core.me.row = MemberRow(status, core.me.row.section_versions)
         if status.generation == before.generation and status.incarnation > before.incarnation:
-            core.report_change(
-                status.node_id, ChangeKind.REFUTED if status.address == before.address else ChangeKind.ADDRESS
-            )
+            change = ChangeKind.REFUTED if status.address == before.address else ChangeKind.ADDRESS
+            core.report_change(status.node_id, change)
         core.table.mark_changed(core.me, now)
         self._broadcaster.queue_row(status.node_id, now, first=True)
         if self._bursts.try_acquire(now):

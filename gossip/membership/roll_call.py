@@ -66,15 +66,19 @@ class RollCall:
         """Begins a roll call: stores in `remaining_targets` the ring successors to probe to confirm suspicions."""
         core, table = self._core, self._core.table
         refuted = core.changes[ChangeKind.REFUTED] - self._refuted_before
-        is_lossy = now < self._began_at + 2 * self._min_interval and refuted >= _REFUTED_SHARE * len(table.suspects)
-        self._is_scheduled, self._began_at, self._refuted_before = False, now, core.changes[ChangeKind.REFUTED]
-        may_accuse = now >= core.no_accusations_until and not (
-            core.health.isolated or core.is_leaving or core.is_checking_identity
-        )
+        follows_recent_call = now < self._began_at + 2 * self._min_interval
+        is_lossy = follows_recent_call and refuted >= _REFUTED_SHARE * len(table.suspects)
+        self._is_scheduled = False
+        self._began_at = now
+        self._refuted_before = core.changes[ChangeKind.REFUTED]
+
+        is_inactive = core.health.isolated or core.is_leaving or core.is_checking_identity
+        may_suspect = now >= core.no_accusations_until and not is_inactive
         targets: list[bytes] = []
-        if may_accuse and table.suspects:
+        if may_suspect and table.suspects:
             successors = table.entries(islice(table.living.iter_after(core.identity.node_id), _MAX_READ))
             targets = [entry.node_id for entry in islice(filter(self._can_add_accusation, successors), MAX_TARGETS)]
+        # Under packet loss, more probes cause more false suspicions. Probe only suspects among the nearest successors.
         if is_lossy:
             targets = [node_id for node_id in targets[: core.settings.max_accusers] if node_id in table.suspects]
         self.remaining_targets = iter(targets)

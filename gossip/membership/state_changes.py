@@ -23,7 +23,10 @@ def set_state(core: NodeCore, entry: MemberEntry, state: State, now: float) -> N
     entry.state = state
     entry.state_changed_at = now
     entry.has_timed_out = entry.is_forgotten = False
-    (table.suspects.add if state is State.SUSPECT else table.suspects.discard)(node_id)
+    if state is State.SUSPECT:
+        table.suspects.add(node_id)
+    else:
+        table.suspects.discard(node_id)
     if entry.is_living:
         table.gone.discard(node_id)
         if node_id not in table.living:
@@ -54,15 +57,18 @@ def merge_tombstone_age(core: NodeCore, entry: MemberEntry, now: float, age: int
 
     If the greatest age did not win, nodes would keep resetting each other's ages, and the tombstone would never expire.
     """
-    if age is not None and not entry.is_living:
-        # Detect an operator's `forget` on another node: nothing else makes an up-to-date age jump to `reap_after`.
-        reap_after, tolerance = core.settings.reap_after, _AGE_TOLERANCE * core.settings.reap_after
-        has_jumped = now - entry.ended_at + tolerance < reap_after <= age <= reap_after + tolerance
-        if has_jumped and entry.state is State.LEFT and not entry.is_unconfirmed:
-            entry.is_forgotten = True
-        entry.ended_at = min(entry.ended_at, now - age)
-        if age >= core.settings.reap_after and not entry.is_reaped:
-            reap_entry(core, entry, now)
+    if age is None or entry.is_living:
+        return
+    reap_after = core.settings.reap_after
+    tolerance = _AGE_TOLERANCE * reap_after
+    stored_age = now - entry.ended_at
+    # Detect an operator's `forget` on another node: nothing else makes an up-to-date age jump to `reap_after`.
+    has_jumped = stored_age + tolerance < reap_after <= age <= reap_after + tolerance
+    if has_jumped and entry.state is State.LEFT and not entry.is_unconfirmed:
+        entry.is_forgotten = True
+    entry.ended_at = min(entry.ended_at, now - age)
+    if age >= reap_after and not entry.is_reaped:
+        reap_entry(core, entry, now)
 
 
 def reap_entry(core: NodeCore, entry: MemberEntry, now: float) -> None:

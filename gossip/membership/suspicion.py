@@ -93,11 +93,9 @@ class SuspicionTimers:
             return math.inf
         if entry.refused_at is None:
             entry.refused_at = now
-        return (
-            entry.refused_at + refused_suspicion_timeout(core.settings)
-            if has_enough_refusals(status, core.table.alive_count)
-            else math.inf
-        )
+        if not has_enough_refusals(status, core.table.alive_count):
+            return math.inf
+        return entry.refused_at + refused_suspicion_timeout(core.settings)
 
     def postpone_deaths(self, now: float) -> None:
         """Delays declaring suspects dead, because refuting a confirmed suspicion suggests that the network healed."""
@@ -109,10 +107,10 @@ class SuspicionTimers:
         if entry is None or entry.state is not State.SUSPECT or now < entry.suspicion_deadline - _ROUNDING:
             return
         entry = self._core.table.get_for_update(node_id)
-        postponed_until = min(
-            self._postponed_until,
-            entry.suspected_at + suspicion_timeout(self._core.settings, self._core.table.cluster_size, 0),
-        )
+        # While the network heals, wait longer for a refutation, but not beyond the timeout of an unconfirmed suspicion,
+        # and not for a member that refuses connections.
+        max_timeout = suspicion_timeout(self._core.settings, self._core.table.cluster_size, 0)
+        postponed_until = min(self._postponed_until, entry.suspected_at + max_timeout)
         if now < postponed_until - _ROUNDING and entry.refused_at is None:
             entry.suspicion_deadline = postponed_until
             self._core.set_timer(Purpose.SUSPICION, postponed_until - now, key=node_id)

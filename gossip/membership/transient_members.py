@@ -33,6 +33,7 @@ def reap_transient_members(core: NodeCore, broadcaster: Broadcaster, now: float)
         state_changes.reap_entry(core, entry, now)
         broadcaster.queue_row(node_id, now)
     if len(expired) > MAX_TOMBSTONES:
+        # Drop the oldest tombstones first, but keep those of nodes that may only be partitioned for longest.
         expired.sort(key=lambda entry: (_may_be_partitioned(entry), entry.state_changed_at))
         for entry in expired[:-MAX_TOMBSTONES]:
             table.remove(entry.node_id, now)

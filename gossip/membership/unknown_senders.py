@@ -58,10 +58,15 @@ class UnknownSenderVerifier:
 
         Only the first node id that answers a ping is accepted.
         """
-        if not isinstance(message, (Ack, NotMeReply)) or (asked := self._sent_pings.get(message.request_id)) is None:
+        if not isinstance(message, (Ack, NotMeReply)):
             return None
-        address, first = self._sent_pings[message.request_id] = asked[0], asked[1] or message.sender.node_id
-        return address if first == message.sender.node_id else None
+        ping = self._sent_pings.get(message.request_id)
+        if ping is None:
+            return None
+        address, first_responder = ping
+        first_responder = first_responder or message.sender.node_id
+        self._sent_pings[message.request_id] = address, first_responder
+        return address if first_responder == message.sender.node_id else None
 
     def ping_address(self, address: Address, now: float) -> int:
         """Pings whichever node runs at `address`. Returns the request id."""

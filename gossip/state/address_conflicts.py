@@ -55,13 +55,15 @@ class AddressConflictDetector:
         other = senders.last
         if process == other:
             return None
-        senders.turns = senders.turns + 1 if process == senders.before else 1
+        if process == senders.before:
+            senders.turns += 1
+        else:
+            senders.turns = 1
         senders.last, senders.before = process, other
-        if (
-            senders.turns < _TURNS
-            or now - senders.reported_at < LOG_INTERVAL_SECONDS
-            or not self._reports.try_acquire(now)
-        ):
+        if senders.turns < _TURNS:
+            return None
+        was_reported_recently = now - senders.reported_at < LOG_INTERVAL_SECONDS
+        if was_reported_recently or not self._reports.try_acquire(now):
             return None
         senders.reported_at = now
         return other[0]

@@ -177,14 +177,19 @@ class NodeCore:
 
     def check_address_conflict(self, sender: MemberStatus, now: float) -> None:
         """Logs a warning if the sender of a message shares its address with another running node."""
-        me = self.me.row.status  # this node never hears itself, so it takes a turn before each sender with its address
-        for status in (me, sender) if sender.address == me.address else (sender,):
-            if (
-                other := self._address_conflicts.find_conflicting_node(status, now)
-            ) is not None and status.address is not None:
-                where, hint = address_text(status.address), "give each of the two machines an address of its own"
+        me = self.me.row.status
+        # A conflict shows as two senders that alternate. This node receives no packets from itself, so it is counted as
+        # a sender before each message that advertises its address.
+        statuses = (me, sender) if sender.address == me.address else (sender,)
+        for status in statuses:
+            other_id = self._address_conflicts.find_conflicting_node(status, now)
+            if other_id is not None and status.address is not None:
                 self.log_warning(
-                    "node.address_conflict", node=status.node_id.hex(), other=other.hex(), address=where, hint=hint
+                    "node.address_conflict",
+                    node=status.node_id.hex(),
+                    other=other_id.hex(),
+                    address=address_text(status.address),
+                    hint="give each of the two machines an address of its own",
                 )
 
     def record_reached_address(self, node_id: bytes, address: Address) -> None:
@@ -283,6 +288,7 @@ class NodeCore:
         bucket = self._summary_bucket = (self._summary_bucket + 1) % len(table.bucket_hashes)
         quiet = self.seconds_until_quiet()
         flags = 0
+        # Say whether the hashes have been stable for long enough that gossip cannot explain a difference.
         if now - table.changed_at >= quiet:
             flags |= MessageFlag.QUIET_TABLE
         if now - table.bucket_changed_at[bucket] >= quiet:
