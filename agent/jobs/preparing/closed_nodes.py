@@ -21,8 +21,7 @@ def without_closed_nodes(agent: Client, requirement: str, members: Iterable[Node
     nodes = list(members)
     if not any(node.only_for for node in nodes):
         return nodes
-    excluded = agent.call("explain", {"requirement": requirement, "limit": _MAX_EXPLAINED_NODES})["explanation"][
-        "excluded"
-    ]
+    answer = agent.call("explain", {"requirement": requirement, "limit": _MAX_EXPLAINED_NODES})
+    excluded = answer["explanation"]["excluded"]
     closed = {row["node_id"] for row in excluded if any(reason["kind"] == "only_for" for reason in row["reasons"])}
     return [node for node in nodes if node.node_id not in closed]
