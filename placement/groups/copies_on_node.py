@@ -1,6 +1,6 @@
 """`CopiesOnNode`: a node and a number of equal claims (`copies`).
 
-A list of parts says either how many claims go on each node (a layout), or how many would fit on each node.
+A list of them says either how many claims go on each node (a layout), or how many would fit on each node.
 """
 
 from __future__ import annotations
@@ -36,6 +36,7 @@ _NO_DOMAINS = NodeDomains()
 
 
 def domains_of(node: NodeRecord, situation: Situation) -> NodeDomains:
+    """Returns the node's values for the labels that the options `same`, `anti_affinity` and `spread` name."""
     if not situation.labels_needed:
         return _NO_DOMAINS
     options = situation.options
@@ -55,11 +56,12 @@ class ChosenFallback(NamedTuple):
 class CopiesOnNode(NamedTuple):
     """A request to one node for several equal claims. `copies` is their number, and each is for `demand`.
 
-    `way`: how the node would run the task's model, if the task has a model.
-    `spares_minor`: if True, the node must not grant a GPU that is much smaller than its others, because the cluster has
-    enough other GPUs.
-    `preference`: the points that the node gets from the placement option `prefer`.
-    `is_avoidable_transient`: True if the node is transient, and the work would leave it (see `rules/transient_nodes`).
+    - `way`: the run mode of the task's model on the node, such as on one GPU. None if the task has no model.
+    - `spares_minor`: if True, the node must not grant a minor GPU (one much smaller than its others), because the
+      cluster has enough other GPUs.
+    - `preference`: the points that the node gets from the placement option `prefer`.
+    - `is_avoidable_transient`: True if the node's agent stops with the program that embeds it, so the work should run
+      elsewhere if possible (see `rules/transient_nodes`).
     """
 
     node: NodeRecord
@@ -85,12 +87,12 @@ class CopiesOnNode(NamedTuple):
 
     def gpu_constraints(self, requirement: PlacementRequirement | None) -> Binding | None:
         """Returns the constraints that decide which of the node's GPUs a task with this requirement may get."""
-        have = self.node.capabilities
-        if have is not None and len(have.devices) > 1:
-            return gpu_constraints_of(self.requirement_to_send(requirement), have)
+        capabilities = self.node.capabilities
+        if capabilities is not None and len(capabilities.devices) > 1:
+            return gpu_constraints_of(self.requirement_to_send(requirement), capabilities)
         # With only one kind of device, the extra terms from `requirement_to_send` cannot exclude any GPU. Skip that
         # call, because it takes longer than checking whether the request fits.
-        return gpu_constraints_of(requirement if self.fallback is None else self.fallback.requirement, have)
+        return gpu_constraints_of(requirement if self.fallback is None else self.fallback.requirement, capabilities)
 
     def requirement_to_send(self, requirement: PlacementRequirement | None) -> PlacementRequirement | None:
         """Returns the requirement to send to the node, with extra terms that restrict which GPUs the node may grant.
@@ -106,8 +108,8 @@ class CopiesOnNode(NamedTuple):
             # the node by name. A term on the total GPU memory would count as asking for all the node's GPUs.
             if value is not None and label not in IDENTITY_LABELS and label != TOTAL_VRAM_LABEL:
                 requirement = (requirement or PlacementRequirement()).equals(label, value)
-        have = self.node.capabilities
-        if not self.spares_minor or not (minor := inventory_of(have).minor_cards):
+        capabilities = self.node.capabilities
+        if not self.spares_minor or not (minor := inventory_of(capabilities).minor_cards):
             return requirement
         # Exclude the node's much smaller GPUs (`minor`) by requiring more memory than any of them has. The node as a
         # whole still satisfies this term, because its label gives the memory of its largest GPU. When GPUs are chosen,
@@ -115,6 +117,6 @@ class CopiesOnNode(NamedTuple):
         larger = PlacementRequirement([Not(MaxInt("gpu_vram_max_mb", max(card.vram_mb or 0 for card in minor)))])
         # The node fails the new term if an operator has overridden its label `gpu_vram_max_mb`. Leave the term out in
         # that case, because it would exclude the whole node.
-        if not larger.satisfied_by(have):
+        if not larger.satisfied_by(capabilities):
             return requirement
         return larger if requirement is None else requirement.with_terms(*larger.constraints)

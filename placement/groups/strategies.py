@@ -26,6 +26,7 @@ class Strategy(enum.StrEnum):
 
 
 def lay_out_by_strategy(available: Sequence[CopiesOnNode], copies: int, strategy: Strategy) -> list[CopiesOnNode]:
+    """Returns the nodes to use, each with its number of claims. The caller has checked that all claims fit."""
     if strategy in (Strategy.PACK, Strategy.STRICT_PACK):
         return list(_pack_copies(available, copies))
     return list(_spread_copies(available, copies))
@@ -42,9 +43,9 @@ def max_copies_for_strategy(available: Sequence[CopiesOnNode], strategy: Strateg
 def _pack_copies(available: Sequence[CopiesOnNode], copies: int) -> Iterator[CopiesOnNode]:
     """Packs `copies` equal claims onto few nodes, and yields each node that is used with its number of claims.
 
-    If the remaining claims fit on one node, they go on the best-ranked such node. Otherwise the node with the most room
-    is filled, and the step is repeated. Each step considers only nodes whose hardware is at least as fast as that of
-    the best-ranked remaining node.
+    If the remaining claims fit on one node, they go on the best-ranked node that holds them. Otherwise the node with
+    the most free capacity is filled, and the step is repeated. Each step considers only nodes whose hardware is at
+    least as fast as that of the best-ranked remaining node.
     """
     left = list(available)
     speeds = {part.node.node_id: speed_class(part) for part in available}
@@ -58,6 +59,7 @@ def _pack_copies(available: Sequence[CopiesOnNode], copies: int) -> Iterator[Cop
 
 
 def speed_class(part: CopiesOnNode) -> SpeedClass:
+    """Returns the speed class of the hardware that the claims would use on their node."""
     if part.way is None and not part.demand.gpu_count:
         return SpeedClass.CPU
     return SpeedClass.from_run_mode(
@@ -66,5 +68,6 @@ def speed_class(part: CopiesOnNode) -> SpeedClass:
 
 
 def _spread_copies(available: Sequence[CopiesOnNode], copies: int) -> Iterator[CopiesOnNode]:
+    """Deals `copies` claims to the nodes round-robin, and returns each used node with its number of claims."""
     rounds = (at for turn in range(copies) for at, part in enumerate(available) if part.copies > turn)
     return (available[at]._replace(copies=taken) for at, taken in Counter(islice(rounds, copies)).items())

@@ -31,12 +31,16 @@ def prefer_single_gpu_vendor(
         or not any(part.node.has_small_apu and _gpu_vendor(part) for part in available)
     ):
         return parts
-    cards = {part.node.node_id for part in parts if not resource_stock_of(part.node).gpus[0].group.unified}
+    discrete_gpu_nodes = {part.node.node_id for part in parts if not resource_stock_of(part.node).gpus[0].group.unified}
     for vendor in dict.fromkeys(filter(None, map(_gpu_vendor, available))):
-        alike = lay_out([part for part in available if _gpu_vendor(part) == vendor])
-        keeps_cards = cards <= {part.node.node_id for part in alike}
-        if keeps_cards and len(alike) == len(parts) and _preference_points(alike) >= _preference_points(parts):
-            return alike
+        single_vendor = lay_out([part for part in available if _gpu_vendor(part) == vendor])
+        keeps_discrete_gpus = discrete_gpu_nodes <= {part.node.node_id for part in single_vendor}
+        if (
+            keeps_discrete_gpus
+            and len(single_vendor) == len(parts)
+            and _preference_points(single_vendor) >= _preference_points(parts)
+        ):
+            return single_vendor
     return parts
 
 
@@ -45,9 +49,10 @@ def _preference_points(parts: Sequence[CopiesOnNode]) -> int:
 
 
 def _gpu_vendor(part: CopiesOnNode) -> str | None:
-    """Returns the vendor of the GPUs on the part's node.
+    """Returns the vendor of the GPUs that the claims would get.
 
-    Returns None unless the node's GPUs have a single vendor and the part takes whole GPUs that are meant for computing.
+    Returns None if the node has GPUs of several vendors, or if the claims get no GPU, only a share of a GPU, or
+    integrated graphics.
     """
     if not part.demand.gpu_count or part.demand.is_share or part.gets_integrated_graphics:
         return None

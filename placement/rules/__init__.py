@@ -1,1 +1,1 @@
-"""The rules of a decision: filter, score, rank, pick."""
+"""The steps of a placement decision: filter the nodes, score and rank the eligible nodes, and pick among them."""

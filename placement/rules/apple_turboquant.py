@@ -3,7 +3,7 @@
 Apple's model (`apple_fm`, `apple_fm_verified`) answers only on the machine of its caller. TurboQuant (`turboquant`,
 `turboquant_verified`, `turboquant_backends`) compresses the KV cache of long contexts to about a sixth.
 
-The filter, the scores, the rank keys, the index and the explanations each call the functions here, and know no more.
+All special cases for these two features are here, so that the filter, the ranking and the explanations need none.
 """
 
 from __future__ import annotations
@@ -18,17 +18,21 @@ from ..nodes.facts import HardwareKind, NodeFacts
 from ..request.policy import ScorePolicy
 from ..request.task import APPLE_TOOL, LLAMA_CPP, LLAMA_SERVER, MLX, Task
 
-_SHARE = 6
-# With TurboQuant, a task's minimum of free memory is still at least this many MiB.
+# TurboQuant is assumed to divide the memory that a long context needs by this factor.
+_COMPRESSION_FACTOR = 6
+# TurboQuant never lowers a task's minimum of free memory below this many MiB.
 _FLOOR_MB = 1024
 # Each row: minimum context tokens, points for verified TurboQuant, points for unverified TurboQuant.
 TURBOQUANT_POINTS = ((1_000_000, 25, 10), (256_000, 20, 8), (0, 15, 5))
-# More points for verified TurboQuant on unified memory.
+# Extra fit-score points for a node that has both unified memory and verified TurboQuant.
 UNIFIED_POINTS = 2
 
 
 class ExclusionTexts(NamedTuple):
-    """The words for one `ReasonKind`: as a reason against a node, and as a condition that could be dropped."""
+    """The messages for one reason to exclude a node.
+
+    `text` says why the node is excluded. `condition` names the need that the user could drop to make the node eligible.
+    """
 
     text: str
     condition: str
@@ -45,7 +49,10 @@ APPLE_EXCLUSION_TEXTS = {
 
 
 def apple_model_exclusion(node: NodeFacts, task: Task) -> str:
-    """Returns the `ReasonKind` for which the node cannot run a task for Apple's model, or ""."""
+    """Returns the `ReasonKind` value that says why the node cannot run Apple's on-device model for the task.
+
+    Returns "" if the node can, or if the task does not use that model.
+    """
     if not task.is_apple:
         return ""
     if not node.is_local:
@@ -54,7 +61,7 @@ def apple_model_exclusion(node: NodeFacts, task: Task) -> str:
 
 
 def _apple_backend_rating(node: NodeFacts) -> int:
-    """Rates the node for the preferred backend `apple-foundation-models`, above any other backend."""
+    """Returns 4, which beats any other backend's rating, if the node is local and Apple's model is ready; else 0."""
     return 4 if node.is_local and node.apple_ready else 0
 
 
@@ -63,19 +70,22 @@ def uses_turboquant(node: NodeFacts, task: Task) -> bool:
 
 
 def min_memory_with_turboquant(floor_mb: int) -> int:
-    """Returns the MiB that are needed with verified TurboQuant instead of `floor_mb`, and never more."""
-    return min(floor_mb, max(_FLOOR_MB, -(-floor_mb // _SHARE)))
+    """Reduces a task's minimum of free memory (`floor_mb`) for a node with verified TurboQuant cache compression."""
+    return min(floor_mb, max(_FLOOR_MB, -(-floor_mb // _COMPRESSION_FACTOR)))
 
 
 def with_compressed_cache(node: NodeFacts, task: Task, load: Load) -> Load:
-    """Returns the work as it would run on this node: with a smaller cache if the node compresses it."""
+    """Returns the workload with a smaller KV cache estimate if the task would use TurboQuant on the node."""
     if load.need is None or not uses_turboquant(node, task):
         return load
-    return attrs.evolve(load, need=load.need._replace(cache_mb=-(-load.need.cache_mb // _SHARE)))
+    return attrs.evolve(load, need=load.need._replace(cache_mb=-(-load.need.cache_mb // _COMPRESSION_FACTOR)))
 
 
 def turboquant_points(hardware_kind: HardwareKind, task: Task, policy: ScorePolicy) -> int:
-    """Returns the points for TurboQuant. Unverified support gets fewer, except with `ScorePolicy.documented`."""
+    """Returns the fit-score points that a node gets for supporting TurboQuant, if the task prefers TurboQuant.
+
+    Longer contexts give more points. Unverified support gives fewer if `policy.weighted_turboquant` is set.
+    """
     support = hardware_kind.turboquant
     if not task.prefers_turboquant or support is None or not support.supported:
         return 0
@@ -92,7 +102,7 @@ def unified_memory_bonus(hardware_kind: HardwareKind, policy: ScorePolicy) -> in
 
 
 def turboquant_rating(node: NodeFacts) -> int:
-    """Returns 2 for verified TurboQuant, 1 for announced, otherwise 0."""
+    """Rates the node's TurboQuant support: 2 if verified, 1 if only announced, and 0 if unsupported."""
     return node.turboquant_verified + node.turboquant_supported
 
 
@@ -102,11 +112,13 @@ def _lists_turboquant_backend(node: NodeFacts, backend: str) -> bool:
 
 
 def _llama_cpp_backend_rating(node: NodeFacts) -> int:
+    """Rates the node for llama.cpp: 2 points for having llama-server, and 1 for listing it as a TurboQuant backend."""
     served, listed = node.has_tool(LLAMA_SERVER), _lists_turboquant_backend(node, LLAMA_CPP)
     return 2 + listed if served else int(listed)
 
 
 def _mlx_backend_rating(node: NodeFacts) -> int:
+    """Rates the node for MLX: 2 points for listing MLX as a TurboQuant backend, and 1 for unified memory."""
     listed, unified = _lists_turboquant_backend(node, MLX), node.unified_memory
     return 2 + unified if listed else int(unified)
 
@@ -120,7 +132,7 @@ def backend_rating(node: NodeFacts, task: Task) -> int:
 
 
 def apple_explanation_lines(node: NodeFacts, task: Task) -> Iterator[tuple[str, str]]:
-    """Yields the kind and the text of what an explanation says about the chosen node."""
+    """Yields a (kind, text) line for the placement's explanation if the task runs on Apple's on-device model."""
     if node.is_local and task.is_apple:
         yield "apple_fm_local", "Apple's on-device model on the local node runs the task"
 

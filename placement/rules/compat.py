@@ -1,9 +1,11 @@
 """Keeps programs working that were written against earlier releases, or that stored their pickles.
 
-- Up to 0.15, `Found` and `Decision` had no special methods, and so were always true. Programs write `if found:` to tell
-  a result from None, and their subclasses may have a length or items of their own.
-- Up to 0.13, a public function was pickled as a reference to the internal function of the same name. So the internal
-  functions accept a `NodeRecord` and a `Task` too, although their wrappers in `inputs` never pass one.
+- Release 0.15 and earlier need `warn_of_truth_test`, `lets_mixins_override`, `subclass_overrides` and
+  `iterate_by_index`. Their `Found` and `Decision` had no special methods, and so were always true. Programs write `if
+  found:` to tell a result from None, and their subclasses may define a length or items.
+- Release 0.13 and earlier need `as_facts` and `as_situation`. They pickled a public function as a reference to the
+  internal function of the same name. So the internal functions accept a `NodeRecord` and a `Task` too, although their
+  wrappers in `inputs` never pass one.
 """
 
 from __future__ import annotations
@@ -25,23 +27,27 @@ _Class = TypeVar("_Class", bound=type)
 _SPECIAL_METHODS = ("__bool__", "__len__", "__iter__", "__contains__", "__getitem__")
 
 
-@functools.cache  # warn only once per process, because an actor runtime may repeat the test for each actor
+@functools.cache  # Warn only once per process, because an actor runtime may repeat `if result:` for each actor.
 def warn_of_truth_test() -> None:
-    """Logs that a program has tested the truth of an empty result. Placement logs nothing else.
+    """Logs a warning that a program has used a placement result without nodes as a condition (`if result:`).
 
-    The results of shoal's client are false if no node fits, and a program may wrongly expect the same here.
+    The result is always true, because programs for release 0.15 and earlier rely on that. But the results of shoal's
+    client are false if no node fits, and a program may wrongly expect the same here. Placement logs nothing else.
     """
     import logging
 
     logging.getLogger("shoal.placement").warning(
         "a result of shoal.placement is true even if no node fits; test found.nodes or decision.ok, "
         "or compare the result with None",
-        stacklevel=3,  # the caller of `__bool__`
+        stacklevel=3,  # Report the line of the program that triggered `__bool__`.
     )
 
 
 def lets_mixins_override(result_class: _Class) -> _Class:
-    """Makes subclasses inherit `__len__`, `__bool__` and similar methods from their mixins, not from this class."""
+    """Makes subclasses inherit `__len__`, `__bool__` and similar methods from their mixins, not from `result_class`.
+
+    Up to release 0.15, the result classes lacked these methods, so a program's mixin supplied them.
+    """
 
     def init_subclass(subclass: type, **keywords: object) -> None:
         cast("Any", super)(result_class, subclass).__init_subclass__(**keywords)
@@ -55,22 +61,35 @@ def lets_mixins_override(result_class: _Class) -> _Class:
 
 
 def subclass_overrides(result: object, base: type, method: str) -> bool:
-    """Returns True if the result's class has replaced this method of `base`. Python's usual rules then apply to it."""
+    """Returns True if the class of `result` overrides the named method of `base`.
+
+    Subclasses written for release 0.15 and earlier expect Python to derive truth, iteration and `in` from their own
+    methods.
+    """
     return getattr(type(result), method) is not getattr(base, method)
 
 
 def iterate_by_index(result: Any) -> Iterator[Any]:
-    """Iterates as Python does over an object that has `__getitem__`, but no `__iter__`."""
+    """Yields `result[0]`, `result[1]` and so on until IndexError, as Python does for a class without `__iter__`.
+
+    Subclasses of `Found` written for release 0.15 and earlier may define only `__getitem__`.
+    """
     with contextlib.suppress(IndexError):
         for index in itertools.count():
             yield result[index]
 
 
 def as_facts(node: NodeFacts | NodeRecord) -> NodeFacts:
-    """Converts a `NodeRecord` to `NodeFacts`, treating the node as remote. Returns a `NodeFacts` unchanged."""
+    """Converts a `NodeRecord` to `NodeFacts`, treating the node as remote. Returns a `NodeFacts` unchanged.
+
+    Functions pickled by release 0.13 and earlier skip the public wrappers that normally convert the argument.
+    """
     return node if isinstance(node, NodeFacts) else facts_of(node, "")
 
 
 def as_situation(task: Situation | Task) -> Situation:
-    """Converts a `Task` to a `Situation` with the defaults of `place`. Returns a `Situation` unchanged."""
+    """Converts a `Task` to a `Situation` with the defaults of `place`. Returns a `Situation` unchanged.
+
+    Functions pickled by release 0.13 and earlier skip the public wrappers that normally convert the argument.
+    """
     return task if isinstance(task, Situation) else Situation(task, policy=Policy.banded, now=0.0)

@@ -1,4 +1,4 @@
-"""Keeps a task from the cards that its engine cannot use."""
+"""Keeps a task off GPUs whose CUDA compute capability is too low for the task's inference engine."""
 
 from __future__ import annotations
 
@@ -21,10 +21,12 @@ def require_min_compute_capability(
     devices: Callable[[], Iterable[DeviceGroup]],
     nodes: Callable[[], Iterable[NodeRecord | NodeFacts]],
 ) -> Situation:
-    """Returns the situation with a narrower requirement, or with a note that all cards are too old.
+    """Narrows the task's requirement to GPUs that are new enough for its inference engine.
 
-    `devices`: those of the living nodes. The `nodes` are read only if one of them is too old. Dead nodes count, as for
-    a job: it is better to wait for a card that works.
+    If all GPUs that the task could get are too old, sets `has_only_old_cards` instead, which leads to a warning.
+
+    `devices` returns the devices of the living nodes. `nodes` is called only if one of those devices is too old. The
+    GPUs of dead nodes count too, because it is better to wait for a GPU that works.
     """
     task, read = situation.task, situation.task.reading
     if read is None or not read.least_compute or read.wants_gpu is False or not situation.policy.rank.is_by_need:

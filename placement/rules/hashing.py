@@ -2,7 +2,7 @@
 
 All nodes compute the same numbers from the same seed, on any machine and Python version.
 
-The agent gets the seed of each request here.
+The agent also derives the seed of each request here, with `request_seed`.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ _MASK = (1 << 64) - 1
 
 
 def text_hash(text: str) -> int:
-    """Returns a 64-bit hash of the text."""
+    """Returns a 64-bit hash of the text. Unlike Python's `hash`, it is the same in every process."""
     return int.from_bytes(hashlib.blake2b(text.encode("utf-8", "surrogatepass"), digest_size=8).digest(), "big")
 
 
@@ -33,7 +33,7 @@ def mix_hash(seed: int, number: int) -> int:
 
 
 def request_seed(here: str, counter: int) -> int:
-    """Returns the seed of one request. It differs between nodes, and from one request to the next."""
+    """Returns the random seed for request number `counter` of the node `here`. Seeds differ by node and by request."""
     return text_hash(f"{here}:{counter}")
 
 
@@ -49,7 +49,7 @@ def rendezvous_score(key: int, node_id: str, weight: float) -> float:
 def rendezvous_scores(key: int, nodes: Iterable[tuple[int, int]]) -> list[float]:
     """Returns `rendezvous_score` for each pair of a `node_hash` and a positive weight.
 
-    `mix_hash` is written out, because each `find` with `spread` scores all matching nodes.
+    The code of `mix_hash` is inlined for speed, because each `find` with the option `spread` scores all matching nodes.
     """
     start, scores = key * 0x9E3779B97F4A7C15 & _MASK, list[float]()
     for id_hash, weight in nodes:

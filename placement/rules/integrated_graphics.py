@@ -1,7 +1,7 @@
 """Keeps GPU work on real GPUs, and off integrated graphics (see `GpuClass`).
 
-Work that asks for a GPU takes graphics last. A model that asks for none has the CPU to fall back on, so it uses
-graphics only if no real GPU could ever run it:
+Work that asks for a GPU gets integrated graphics only as a last resort. A model that asks for no GPU can fall back on
+the CPU, so it uses integrated graphics only if no real GPU could ever run it:
 
     request                                   gets integrated graphics only if
     ----------------------------------------  --------------------------------------------------------------------
@@ -52,6 +52,7 @@ def gets_small_apu(situation: Situation, node: NodeFacts) -> bool:
 
 
 def gets_gpu(situation: Situation, node: NodeFacts) -> bool:
+    """Returns True if the task asks for a GPU, or if its best run mode on the node has the speed of a GPU."""
     if situation.task.demand and situation.task.demand.gpu_count:
         return True
     way = situation.way_on(node)
@@ -59,30 +60,40 @@ def gets_gpu(situation: Situation, node: NodeFacts) -> bool:
 
 
 def uses_graphics_as_last_resort(situation: Situation) -> bool:
-    """Returns True if a real GPU also outranks the spread and random picks. A caller's own order of nodes wins."""
+    """Returns True if integrated graphics may be chosen only when the task does not fit on real GPUs.
+
+    This overrides spreading and random picks. It does not apply if the caller selects hardware or orders the nodes with
+    `prefer` or `key`.
+    """
     return accepts_any_hardware(situation.task) and not (situation.options.prefer or situation.options.key)
 
 
 def has_display_only_gpu(node: NodeRecord | NodeFacts) -> bool:
-    """Returns True for the only graphics that can run a model."""
+    """Returns True if the node's label marks a display-only GPU, the only integrated graphics that can run a model."""
     return node.capabilities is not None and bool(node.capabilities.get(DISPLAY_ONLY))
 
 
 def decide_graphics_avoidance(situation: Situation, nodes: Iterable[NodeFacts]) -> Situation:
-    """Returns the situation with `Task.avoids_graphics` decided, by those of the nodes that take work now."""
+    """Decides whether the task must stay off integrated graphics, and records that in `Task.avoids_graphics`.
+
+    The task stays off them if real GPUs could run it, on those of `nodes` that currently accept work.
+    """
     task, load = situation.task, situation.load
-    # A worker of vLLM takes graphics last instead, or a second replica would wait for the first one's GPU for ever.
+    # Published vLLM workers may use integrated graphics. Otherwise a second replica could wait for ever for the first
+    # replica's GPU.
     is_vllm_job = task.is_plain_vllm and "publish" not in situation.options.features
     if load is None or (load.own.gpu_count and not is_vllm_job) or not accepts_any_hardware(task):
         return situation
     if task.avoids_graphics is None:
         task = attrs.evolve(task, avoids_graphics=_could_run_on_real_gpus(situation, load, nodes))
-    if task.avoids_graphics and load.need is None:  # a model of unknown size is eligible even without a way
+    # A model of unknown size needs no run mode to be eligible, so only a requirement keeps it off integrated graphics.
+    if task.avoids_graphics and load.need is None:
         task = attrs.evolve(task, requirement=with_real_gpu(task.requirement or PlacementRequirement()))
     return situation if task is situation.task else attrs.evolve(situation, task=task)
 
 
 def _could_run_on_real_gpus(situation: Situation, load: Load, nodes: Iterable[NodeFacts]) -> bool:
+    """Returns True if enough nodes could run the workload on real GPUs when idle, if necessary with CPU offload."""
     on_gpus = attrs.evolve(situation, task=attrs.evolve(situation.task, least_speed=Speed.OFFLOAD, waking=None))
     load = attrs.evolve(load, least_speed=Speed.OFFLOAD)
     capable = (

@@ -1,4 +1,4 @@
-"""Sends a task to the nodes that serve its model, if nothing else is known of that name, such as a server's alias."""
+"""Sends a task to the nodes that serve its model, if the name is known only from servers, as an alias is."""
 
 from __future__ import annotations
 
@@ -19,7 +19,11 @@ from .running import model_lookup_key, stored_among
 
 
 def require_node_serving_model(task: Task, is_only_served: Callable[[str], bool]) -> Task:
-    """Returns the task with a requirement for its model, if the test holds for the model's `model_lookup_key`."""
+    """Restricts the task to nodes that serve its model, if the model's name is known only from running servers.
+
+    `is_only_served` takes a `model_lookup_key`, and returns True if some node serves that model but none stores it. The
+    task is unchanged if the model's size is known, or if the task starts its own server or asks for GPUs.
+    """
     read = task.reading
     model = task.model if read is None else read.model or read.possible_model
     if model is None or model.has_size or (read is not None and read.starts_server):
@@ -36,6 +40,9 @@ def require_node_serving_model(task: Task, is_only_served: Callable[[str], bool]
 
 
 def is_model_only_served_among(nodes: Sequence[NodeFacts], key: str) -> bool:
-    """Like `index.model_servers.is_model_only_served`, for a list of nodes."""
+    """Returns True if a living node serves the model with this lookup key, but no living node has it on disk.
+
+    `index.model_servers.is_model_only_served` gives the same answer from an index.
+    """
     records = (node.record for node in nodes if node.state.is_living and node.record is not None)
     return not any(stored_among(nodes, key)) and any(offers_model(record, key, loaded=False) for record in records)

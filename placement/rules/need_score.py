@@ -1,8 +1,8 @@
-"""The fit score of the order by need: how well a node suits this task, and no other.
+"""The fit score of the ranking policy `need`, which rates a node by what this particular task needs.
 
-Work for GPUs gets a band of points for its way to run, and a place in the band for readiness and room. All other work
-gets points for free cores. Recorded run times replace these guesses. Nodes are ordered by their points, and the score
-is the points limited to 0 to 100, so the two cannot disagree.
+GPU work gets base points for its run mode, such as one GPU or CPU offload. A small bonus rewards a node that has the
+model ready or has spare memory. All other work gets points for free cores. Recorded run times replace these estimates.
+Nodes are ordered by their points, and the score is the points clamped to 0 to 100, so order and score cannot disagree.
 """
 
 from __future__ import annotations
@@ -34,13 +34,13 @@ from .running import (
 from .score import SOFT_FAILURE_PENALTY, FitScorer, clamp_score, psi_penalty, scale_by_weight
 from .situation import Situation
 
-# Points for twice the speed. One core has `_ONE_CORE` points, so 128 free cores have 100.
+# A node gains this many points for being twice as fast. With 30 points for one free core, 128 free cores give 100.
 POINTS_PER_DOUBLING = 10
-_ONE_CORE = 30
-# A core counts only with this many free MiB, which is about what one compiler or encoder takes.
+_ONE_CORE_POINTS = 30
+# A free core earns points only if the node has this many free MiB for it, about what one compiler or encoder takes.
 _MB_PER_CORE = 256
-# Points that work without GPUs loses on a node with unified memory, and with one to four or more cards. A GPU
-# server thus needs more than four times the free cores to get such work.
+# Points that CPU-only work loses on a GPU node, indexed by the number of discrete GPUs (0 means unified memory). A node
+# with four or more GPUs thus needs over four times as many free cores as a node without GPUs to get CPU-only work.
 GPU_NODE_PENALTIES = (3, 6, 12, 12, 20)
 
 RUN_MODE_POINTS = {
@@ -50,18 +50,21 @@ RUN_MODE_POINTS = {
     WayKind.OFFLOAD: 26,
     WayKind.CPU: 5,
 }
-"""The least points of each way. Readiness and room add at most 15, so the bands do not overlap."""
+"""The base points of each run mode. The bonus for a ready model and for spare memory adds at most 15 points."""
 SMALL_APU_POINTS = 42
-"""The least points on a small APU. Readiness and room count half, so that the band fits below unified memory."""
-_MAX_ROOM = 3
-POINTS_PER_READINESS = _MAX_ROOM + 1
-# Room beyond this many times the need is of no use. Among such GPUs the smallest wins, and the others stay free.
+"""The base points on a small APU (integrated GPU). Its bonus is halved, so that it stays below unified memory."""
+# Maximum bonus points for spare memory or cores. One step of `ModelReadiness` is worth more than this whole bonus.
+_MAX_SPARE_CAPACITY_POINTS = 3
+POINTS_PER_READINESS = _MAX_SPARE_CAPACITY_POINTS + 1
+# Free GPU memory beyond this multiple of the task's need earns no more points. Among GPUs with that much free, the
+# smallest wins, so that larger GPUs stay free.
 AMPLE_MEMORY_RATIO = 2
-# MiB assumed for GPU work of unknown size, so that a card of 40 GiB is ample.
-_USUAL_GPU_MB = 20 * 1024
+# GPU memory, in MiB, that work of unknown size is assumed to need. With this value, a 40 GiB GPU gets full points.
+_TYPICAL_GPU_MB = 20 * 1024
 
-# Points by which the fastest recorded node leads the best guess for any recorded node. A node without a record then
-# wins only if it seems over eight times as fast. Without this limit, work would stay for ever where it first ran.
+# Bonus points for the node with the fastest recorded run, on top of the best estimate for any node that ran the task.
+# An untried node then wins only if it seems over eight times as fast. The bonus is finite so that work does not stay
+# for ever on the node where it first ran.
 FASTEST_RECORD_LEAD = 3 * POINTS_PER_DOUBLING + 1
 
 _CACHED_NEEDS = 4096
@@ -70,35 +73,42 @@ GpuMemoryKey = tuple[float, float, int]
 
 
 def free_core_points(record: NodeRecord | None, resources: Resources, free_mb: int, policy: ScorePolicy) -> int:
-    """Returns the points of a node for work that uses its CPUs. They do not depend on the task."""
+    """Returns the node's points for CPU work, which grow with the logarithm of its free cores.
+
+    GPUs, memory pressure and a hard disk cost points. The result does not depend on the task.
+    """
     cores = free = float(resources.cpu_cores or 1)
     if record is not None and (usage := record.usage) is not None:
         free -= sum(amount for pool, amount in (*usage.claimed, *usage.reserved) if pool == CPUS) / MILLI_PER_UNIT
     if policy.load and cores - resources.load_1m < free:
         free = cores - resources.load_1m
-    if free < 1:  # new work shares the cores with what runs
+    if free < 1:  # With no core free, new work would get a share of the busy cores.
         free = cores / (max(cores, resources.load_1m) + 1)
     if free * _MB_PER_CORE > free_mb:
         free = min(free, max(0.5, free_mb / _MB_PER_CORE))
-    points = _ONE_CORE + round(POINTS_PER_DOUBLING * math.log2(free)) - _gpu_node_penalty(record)
+    points = _ONE_CORE_POINTS + round(POINTS_PER_DOUBLING * math.log2(free)) - _gpu_node_penalty(record)
     if policy.psi:
         points -= psi_penalty(resources)
     return points - (policy.storage and resources.storage_class == "hdd")
 
 
 def _gpu_node_penalty(record: NodeRecord | None) -> int:
+    """Returns the points that CPU-only work loses on this node, so that GPU nodes stay free for GPU work."""
     if record is None or record.capabilities is None or not record.capabilities.devices or not record.has_gpus:
         return 0
     gpus = [group for group in record.capabilities.devices if can_run_models(group)]
-    cards = sum(group.count for group in gpus if not group.unified)
-    return GPU_NODE_PENALTIES[min(cards, len(GPU_NODE_PENALTIES) - 1)] if gpus else 0
+    discrete_count = sum(group.count for group in gpus if not group.unified)
+    return GPU_NODE_PENALTIES[min(discrete_count, len(GPU_NODE_PENALTIES) - 1)] if gpus else 0
 
 
 class RunModeGrade(NamedTuple):
-    """All that the order reads of a node's best way. Nodes in thousands of states have only some dozen grades.
+    """The properties of a node's best run mode (such as one GPU, or CPU offload) that matter for ranking.
 
-    `base_points`: the least points. `gpu_memory_key`: orders GPUs, smaller first: by free memory in times of the need,
-    then their free part, then size. `kind`: None without a way.
+    Thousands of nodes have only a few dozen different grades.
+
+    - `base_points`: the points for the run mode, before any bonus.
+    - `gpu_memory_key`: a sort key for the GPUs; see the function `_gpu_memory_key`.
+    - `kind`: None if the node has no run mode for the task.
     """
 
     base_points: int
@@ -112,13 +122,17 @@ class RunModeGrade(NamedTuple):
 
 
 def grade_run_mode(load: Load, way: Way | None, *, has_gpus: bool) -> RunModeGrade:
-    if way is None:  # GPUs that are taken are still better than none
+    if way is None:  # The task cannot run here now. A node with busy GPUs still ranks above a node without GPUs.
         return RunModeGrade(RUN_MODE_POINTS[WayKind.OFFLOAD if has_gpus else WayKind.CPU])
-    band = SMALL_APU_POINTS if way.is_on_small_apu else RUN_MODE_POINTS[way.kind]
-    return RunModeGrade(band, _gpu_memory_key(load, way), way.kind, way.vendor)
+    base_points = SMALL_APU_POINTS if way.is_on_small_apu else RUN_MODE_POINTS[way.kind]
+    return RunModeGrade(base_points, _gpu_memory_key(load, way), way.kind, way.vendor)
 
 
 def _gpu_memory_key(load: Load | None, way: Way | None) -> GpuMemoryKey:
+    """Returns a sort key that puts the most suitable GPUs for the workload first.
+
+    It prefers more free memory relative to the need, then a larger free fraction, and then the smaller GPU.
+    """
     if load is None or way is None or not way.size_mb:
         return 0, 0, 0
     return -round(_free_to_needed_ratio(load, way), 1), -round(way.free_mb / way.size_mb, 1), way.size_mb
@@ -138,7 +152,10 @@ class NeedBasedScorer(FitScorer):
         return clamp_score(self.unclamped_points(node))
 
     def unclamped_points(self, node: NodeFacts) -> int:
-        """Returns the points of a node. They can be below 0 and above 100."""
+        """Returns the node's points for the task, which can be below 0 or above 100.
+
+        The points are estimated from the node's free resources, and corrected by earlier run times and failures.
+        """
         if node.resources is None:
             return 0
         situation = self._situation
@@ -146,7 +163,8 @@ class NeedBasedScorer(FitScorer):
         if wall_ms := self.mean_run_time_ms(node):
             best_guess, fastest_ms = self._best_estimate_and_time
             slower = round(POINTS_PER_DOUBLING * math.log2(wall_ms / min(wall_ms, fastest_ms)))
-            # What the node lacks now, compared with its idle self, still counts against it.
+            # Replace the estimate for the idle node by points from the measured run time. The points that the node
+            # loses for being busy now remain lost.
             points += best_guess + FASTEST_RECORD_LEAD - slower - self._estimate_points_if_idle(node)
         run, failure = situation.observation(node), situation.failure(node)
         if run is not None and not run.success:
@@ -156,10 +174,13 @@ class NeedBasedScorer(FitScorer):
         return scale_by_weight(points, node.weight) if points > 0 else points
 
     def core_points(self, node: NodeFacts) -> int:
-        have = node.resources
+        """Returns the node's `free_core_points`, computing them only once per node."""
+        resources = node.resources
         if (points := self._cores.get(node.key)) is None:
             points = (
-                0 if have is None else free_core_points(node.record, have, node.allocatable_at_best_mb, self._policy)
+                0
+                if resources is None
+                else free_core_points(node.record, resources, node.allocatable_at_best_mb, self._policy)
             )
             self._cores[node.key] = points
         return points
@@ -170,13 +191,14 @@ class NeedBasedScorer(FitScorer):
         return run.wall_ms if run is not None and run.success and run.wall_ms > 1 else 0
 
     def run_history_key(self, node: NodeFacts) -> tuple[int, int]:
-        """Orders nodes by their records alone: fast, slow, without a time, failed."""
+        """Returns a sort key by earlier runs of the task: fast nodes, slow nodes, untimed nodes, then failed nodes."""
         if wall_ms := self.mean_run_time_ms(node):
             return 0, round(POINTS_PER_DOUBLING * math.log2(wall_ms))
         run = self._situation.observation(node)
         return 1, run is not None and not run.success
 
     def _estimate_points(self, node: NodeFacts, way: Way | None, cores: int) -> int:
+        """Estimates the node's points from its run mode (`way`) and free cores, ignoring earlier runs."""
         if (load := self._situation.load) is None:
             return cores
         has_gpus = way is None and node.record is not None and bool(gpu_state_of_node(node.record).usable)
@@ -185,14 +207,22 @@ class NeedBasedScorer(FitScorer):
         )
 
     def run_mode_points(self, grade: RunModeGrade, readiness: ModelReadiness, cores: int) -> int:
-        """Returns the points for GPU work."""
+        """Returns a node's points for work that can use a GPU. `cores` is the node's points for free cores.
+
+        The points are those of the run mode, plus a bonus for having the model ready and for spare capacity. They are
+        halved if the task prefers certain GPU vendors and would not run on their GPUs.
+        """
         if grade.is_on_cpu:
-            room, is_preferred = (cores - _ONE_CORE) // (2 * POINTS_PER_DOUBLING), False
+            room, is_preferred = (cores - _ONE_CORE_POINTS) // (2 * POINTS_PER_DOUBLING), False
         else:
             ratio = -grade.gpu_memory_key[0]
-            room = int(ratio * (_MAX_ROOM + 1) if grade.kind is WayKind.OFFLOAD else (ratio - 1) * _MAX_ROOM)
+            room = int(
+                ratio * (_MAX_SPARE_CAPACITY_POINTS + 1)
+                if grade.kind is WayKind.OFFLOAD
+                else (ratio - 1) * _MAX_SPARE_CAPACITY_POINTS
+            )
             is_preferred = (grade.vendor or ("apple" if grade.kind is WayKind.UNIFIED else "")) in self._vendors
-        bonus = POINTS_PER_READINESS * readiness + min(_MAX_ROOM, max(0, room))
+        bonus = POINTS_PER_READINESS * readiness + min(_MAX_SPARE_CAPACITY_POINTS, max(0, room))
         if grade.base_points == SMALL_APU_POINTS:
             bonus //= 2
         points = grade.base_points + bonus
@@ -202,14 +232,18 @@ class NeedBasedScorer(FitScorer):
         return _gpu_memory_key(self._situation.load, way)
 
     def _estimate_points_if_idle(self, node: NodeFacts) -> int:
-        situation, have = self._situation, node.resources or Resources()
+        situation, resources = self._situation, node.resources or Resources()
         way = None if situation.load is None else run_mode_if_idle(node, situation.task, situation.load)
-        cores = _ONE_CORE + round(POINTS_PER_DOUBLING * math.log2(have.cpu_cores or 1)) - _gpu_node_penalty(node.record)
+        cores = (
+            _ONE_CORE_POINTS
+            + round(POINTS_PER_DOUBLING * math.log2(resources.cpu_cores or 1))
+            - _gpu_node_penalty(node.record)
+        )
         return self._estimate_points(node, way, cores)
 
     @cached_property
     def _best_estimate_and_time(self) -> tuple[int, int]:
-        """The best guess for the nodes with a recorded time when they are idle, and their shortest time."""
+        """The highest estimated points when idle, and the shortest run time in ms, among nodes with a recorded time."""
         timed = [node for node in self._recorded() if self.mean_run_time_ms(node)]
         return max(map(self._estimate_points_if_idle, timed), default=0), min(
             map(self.mean_run_time_ms, timed), default=1 << 62
@@ -218,7 +252,11 @@ class NeedBasedScorer(FitScorer):
 
 @lru_cache(_CACHED_NEEDS)
 def _full_context_need_mb(model: Model, *, is_chosen: bool) -> int:
-    """A context that llama.cpp has chosen always just fits, so its room shows only beside the model's own context."""
+    """Estimates the model's memory in MiB, for rating how much spare memory a GPU has.
+
+    `is_chosen` means that the context length was adapted to the free memory. With llama.cpp, an adapted context always
+    just fits, so the estimate uses the model's maximum context instead.
+    """
     is_lowered = is_chosen and model.engine is Engine.LLAMA_CPP
     return estimate_model_memory(
         attrs.evolve(model, context=max_context_or_default(model)) if is_lowered else model
@@ -226,14 +264,16 @@ def _full_context_need_mb(model: Model, *, is_chosen: bool) -> int:
 
 
 def _free_to_needed_ratio(load: Load, way: Way) -> float:
-    if load.own.gpu_memory_mb:  # the caller has said what is enough
+    """Returns the run mode's free GPU memory divided by the workload's need, capped at `AMPLE_MEMORY_RATIO`."""
+    if load.own.gpu_memory_mb:  # The caller has stated the GPU memory, so more than that amount is of no use.
         return AMPLE_MEMORY_RATIO
-    need_mb = _USUAL_GPU_MB * load.own.gpu_count if load.need is None else load.need.total_mb
+    need_mb = _TYPICAL_GPU_MB * load.own.gpu_count if load.need is None else load.need.total_mb
     if way.model is not None:
         need_mb = _full_context_need_mb(way.model, is_chosen=load.model_with_adaptive_context is not None)
     if (
-        load.need is not None and way.free_mb - need_mb >= _USUAL_GPU_MB / AMPLE_MEMORY_RATIO
+        load.need is not None and way.free_mb - need_mb >= _TYPICAL_GPU_MB / AMPLE_MEMORY_RATIO
     ):  # its context is in the need already
         return AMPLE_MEMORY_RATIO
-    # A small model counts double, or it would go to the oldest card. Cards up to the usual size are not scarce.
-    return min(AMPLE_MEMORY_RATIO, way.free_mb / max(need_mb, min(2 * need_mb, _USUAL_GPU_MB / AMPLE_MEMORY_RATIO)))
+    # Double the need of a small model, up to 10 GiB. Otherwise the model would go to the oldest, smallest GPU, although
+    # GPUs of typical size are not scarce.
+    return min(AMPLE_MEMORY_RATIO, way.free_mb / max(need_mb, min(2 * need_mb, _TYPICAL_GPU_MB / AMPLE_MEMORY_RATIO)))

@@ -1,14 +1,13 @@
-"""The rank keys of a placement, in their order; the first key that differs decides.
+"""The rank keys by which `rank` sorts nodes. A key maps a node to a value, and smaller is better.
 
-`RankPolicy.exact` compares memory first; `banded` puts the fit score before that; `need` has its own score and few
-keys. A key maps a node to a value, and smaller is better.
+The first key on which two nodes differ decides. Together the keys are a total order, so the input order does not
+matter.
 
-Together the keys are a total order, so the input order does not matter.
+The keys depend on the ranking policy. `exact` compares free memory first. `banded` puts the fit score before memory.
+`need` has its own score and fewer keys.
 
-An observation with an unknown peak comes after one with a known peak. Skipping this comparison would not be
+A recorded run with an unknown memory peak ranks after a run with a known peak. Treating the two as equal would not be
 transitive, so the order would depend on the input.
-
-`rank` sorts by them.
 """
 
 from __future__ import annotations
@@ -34,22 +33,28 @@ from .situation import Situation
 
 _PRESSURE = {level: rank for rank, level in enumerate(PRESSURES)}
 _UNKNOWN_PRESSURE = len(PRESSURES)
+# Stands in for an unknown memory peak or run time, so that unknown values rank after all known values.
 _UNKNOWN_PEAK = 1 << 62
+# A loaded model counts as hot or as warm while more than this fraction of its keep-alive time is left.
 _HOT, _WARM = 0.9, 0.5
 
 
 @attrs.frozen
 class RankKey:
-    """One key of the order; smaller is better."""
+    """One named criterion for sorting nodes. The node with the smaller `value_of(node)` is better."""
 
     name: str
     value_of: Callable[[NodeFacts], int | float | str | tuple[float, ...]]
 
 
 def rank_keys(situation: Situation, scorer: FitScorer, reserved_total_mb: Callable[[], int]) -> Iterator[RankKey]:
-    """Yields the keys for this situation. `reserved_total_mb` returns the MiB reserved on all candidates."""
+    """Yields the criteria by which nodes are sorted for this request, most important first.
+
+    `reserved_total_mb` returns the MiB reserved on all candidates.
+    """
     options, now, by_score = situation.options, situation.now, situation.policy.rank.by_score
     if options.key:
+        # With an affinity key, rendezvous hashing decides, so that the same key keeps going to the same node.
         key_hash = text_hash(options.key)
         yield RankKey("key", lambda node: -rendezvous_score(key_hash, node.key, node.weight))
     else:
@@ -65,6 +70,7 @@ def rank_keys(situation: Situation, scorer: FitScorer, reserved_total_mb: Callab
             yield from _need_based_keys(situation, scorer)
         else:
             yield from _banded_and_exact_keys(situation, scorer, reserved_total_mb)
+        # Break ties by a hash of the request's seed, or by name if the policy uses no score.
         if by_score:
             yield RankKey("hash", lambda node: mix_hash(options.seed, node_hash(node.key)))
         else:
@@ -73,7 +79,10 @@ def rank_keys(situation: Situation, scorer: FitScorer, reserved_total_mb: Callab
 
 
 def _need_based_keys(situation: Situation, scorer: NeedBasedScorer) -> Iterator[RankKey]:
-    """Yields the keys of the order by need. Only the last depends on the node that asks, so it breaks only ties."""
+    """Yields the rank keys of the policy `need`, most important first.
+
+    Network distance comes last, so that the node that asks influences the result only in a tie.
+    """
     task, band = situation.task, situation.policy.rank.band_mb
     yield RankKey("fit_score", lambda node: -scorer.unclamped_points(node))
     if situation.observed:
@@ -96,7 +105,10 @@ def _network_distance(node: NodeFacts) -> int:
 
 
 def _run_history_keys(situation: Situation, scorer: FitScorer) -> Iterator[RankKey]:
-    """Yields the keys for earlier runs that come before packing. Times within 7 % of each other are about equal."""
+    """Yields the rank keys that compare earlier runs of the task. They take precedence over packing and spreading.
+
+    With the policy `need`, run times are rounded to steps of about 7 %.
+    """
     if not isinstance(scorer, NeedBasedScorer):
         yield from observation_keys(situation)
     elif situation.observed:
@@ -104,7 +116,10 @@ def _run_history_keys(situation: Situation, scorer: FitScorer) -> Iterator[RankK
 
 
 def _banded_and_exact_keys(situation: Situation, scorer: FitScorer, total_mb: Callable[[], int]) -> Iterator[RankKey]:
-    """Yields the keys of `banded` and `exact`, from the score to reservations."""
+    """Yields the rank keys of the policies `banded` and `exact`, most important first.
+
+    `total_mb` returns the MiB reserved on all candidates. Memory is compared in steps of the policy's `band_mb`.
+    """
     task, policy = situation.task, situation.policy.rank
     runtime, band = task.wanted_runtime, policy.band_mb
     if policy.by_score:
@@ -129,7 +144,11 @@ def _banded_and_exact_keys(situation: Situation, scorer: FitScorer, total_mb: Ca
 
 
 def observation_keys(situation: Situation) -> list[RankKey]:
-    """Returns the keys for earlier runs. They prefer, in order: any run, success, low peaks, speed, more runs."""
+    """Returns the rank keys that compare nodes by earlier runs of the task.
+
+    In order, they prefer a node with any recorded run, a successful run, lower memory peaks, a shorter run time, and
+    more runs.
+    """
     if not situation.observed:
         return []
 
@@ -151,6 +170,7 @@ def observation_keys(situation: Situation) -> list[RankKey]:
 
 
 def _unified_memory_key(node: NodeFacts) -> int:
+    """Ranks nodes with unified memory first, and among them those with a higher memory class or verified TurboQuant."""
     if node.resources is None or not node.unified_memory:
         return 0
     return -(1 + max(0, node.resources.memory_class) + int(node.turboquant_verified))

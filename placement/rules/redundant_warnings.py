@@ -24,6 +24,7 @@ from .situation import Situation
 ChosenNodes = Sequence[NodeFacts | NodeRecord]
 
 _NAMING_KEYS = frozenset(("node.name", "node.id", "hostname"))
+# Matches a number or version that does not continue a word, such as `12.4` in `cuda 12.4`, or `2` in `x2`.
 _NUMBER = re.compile(r"(?<![\w.])x?([0-9]+(?:\.[0-9]+)*)")
 _MACHINES = frozenset(("node", "nodes", "machine", "machines", "servers", "hosts", "boxes", "computers"))
 _GPUS = frozenset(("gpu", "gpus", "cards"))
@@ -56,15 +57,15 @@ def _requirement_covers_term(term: str, requirement: PlacementRequirement, chose
     if requirement.is_empty():
         return False
     try:
-        said = parse_requirement(term)
+        parsed = parse_requirement(term)
     except CapabilityError:
         return False
-    if all(each in requirement.constraints for each in said.constraints):
+    if all(each in requirement.constraints for each in parsed.constraints):
         return True
     return (
         bool(chosen)
         and _selects_nodes_by_name(requirement)
-        and all(said.satisfied_by(node.capabilities) for node in chosen)
+        and all(parsed.satisfied_by(node.capabilities) for node in chosen)
     )
 
 
@@ -73,11 +74,14 @@ def _selects_nodes_by_name(requirement: PlacementRequirement) -> bool:
 
 
 def _requirement_covers_mention(phrase: str, requirement: PlacementRequirement, chosen: ChosenNodes) -> bool:
-    """Returns True if the words name a node, a label value or an architecture that `requirement` already selects."""
+    """Returns True if `phrase` names a node, a label value or an architecture that `requirement` already selects.
+
+    Examples of such phrases are `on box1`, `rack a` and `arm64`.
+    """
     first, *others = phrase.replace(": ", " ").split()
     last = others[-1] if others else first
     names_nodes = _selects_nodes_by_name(requirement)
-    # No node was chosen, so there are no labels to check. Check only that the requirement mentions the last word.
+    # If no node was chosen, there are no labels to compare. Check only that the requirement mentions the last word.
     if not chosen:
         return last in re.split(r"[^\w.-]+", str(requirement).lower()) and not _NUMBER.search(phrase)
     if names_nodes and (first == "on" or not others) and all(str(node.name).lower() == last for node in chosen):
@@ -121,7 +125,7 @@ def _request_covers_number(phrase: str, situation: Situation, chosen: ChosenNode
 
 
 def _requested_amount(phrase: str, situation: Situation, chosen: ChosenNodes) -> float | None:
-    """Returns how many nodes, GPUs or CPUs the request asks for, depending on which of the three `phrase` mention.
+    """Returns how many nodes, GPUs or CPUs the request asks for, depending on which of the three `phrase` mentions.
 
     Returns None if the words mention none of the three, or if the request states no such amount.
     """

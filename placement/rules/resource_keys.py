@@ -1,4 +1,4 @@
-"""The rank keys that depend on what is free: packing, spreading, and GPUs that are taken."""
+"""The rank keys that depend on a node's free resources: packing, spreading, and avoiding busy GPUs."""
 
 from __future__ import annotations
 
@@ -27,13 +27,16 @@ _WORST: _Key = (float("inf"),)
 
 
 def compares_node_sample(situation: Situation) -> bool:
-    """Returns True if the task has a demand that is packed or spread. Then only a sample of the nodes is compared."""
+    """Returns True if the task requests resources, has no model, and is to be packed or spread.
+
+    For these tasks, placement compares only a sample of the nodes.
+    """
     is_plain = bool(situation.task.demand) and situation.task.model is None
     return is_plain and situation.options.pick in (Pick.PACK, Pick.SPREAD)
 
 
 def prefers_free_gpus(situation: Situation) -> bool:
-    """Returns True if the task speaks of GPUs without a demand, so that nodes with free ones must come first."""
+    """Returns True if nodes with free GPUs should rank first, because the task requires GPUs but claims none."""
     task = situation.task
     speaks_of_gpus = task.requirement is not None and implied_gpu_count(task.requirement) > 0
     return speaks_of_gpus and not task.demand and situation.sized_load is None and situation.policy.rank.by_score
@@ -45,6 +48,7 @@ def lacks_free_matching_gpus(situation: Situation, node: NodeFacts) -> bool:
 
 
 def gets_minor_gpu(situation: Situation, node: NodeFacts) -> bool:
+    """Returns True if the task's resource request would get a GPU that is much smaller than the node's others."""
     demand, record = situation.task.demand, node.record
     if not demand or record is None or situation.sized_load is not None:
         return False
@@ -65,7 +69,10 @@ def _first_allocated_gpu(record: NodeRecord, allocation: Allocation) -> GpuPool:
 
 
 def pack_or_spread_key(situation: Situation) -> tuple[str, Callable[[NodeFacts], _Key]]:
-    """Returns the name and the function of the key that packs or spreads; smaller is better."""
+    """Returns the name and the function of the rank key that packs tasks onto few nodes, or spreads them evenly.
+
+    Both keys first avoid unsuitable GPUs and overloaded CPUs. Smaller values are better.
+    """
     is_packed = situation.options.pick is Pick.PACK
     packer = situation.packer() if is_packed else None
 
@@ -73,22 +80,25 @@ def pack_or_spread_key(situation: Situation) -> tuple[str, Callable[[NodeFacts],
         record, demand = node.record, situation.demand_on(node)
         if record is None or demand is None:
             return _WORST
-        stock, taken = resource_stock_of(record), try_allocate_on_node(record, demand, situation.task.requirement)
-        if not isinstance(taken, Allocation):
+        stock, allocation = resource_stock_of(record), try_allocate_on_node(record, demand, situation.task.requirement)
+        if not isinstance(allocation, Allocation):
             return _WORST
-        misuse = _gpu_penalty(_first_allocated_gpu(record, taken)) if taken.gpus else record.has_gpus
+        gpu_penalty = _gpu_penalty(_first_allocated_gpu(record, allocation)) if allocation.gpus else record.has_gpus
         is_loaded = _lacks_idle_cpus(node, stock, demand.cpus_milli)
         if packer is None:
-            part = _claimed_fraction_with(stock.with_allocation(taken), situation.in_flight.get(node.node_id, {}))
-            if not (demand.cpus_milli or taken.gpus):  # such work needs CPUs too, but does not say how many
-                part /= idle_cpu_fraction(record)
-            return misuse, is_loaded, part * DEFAULT_WEIGHT / max(1, node.weight)
-        fullness = 0.0 if taken.gpus else stock.claimed_fraction
+            claimed_fraction = _claimed_fraction_with(
+                stock.with_allocation(allocation), situation.in_flight.get(node.node_id, {})
+            )
+            # Work that claims neither CPUs nor GPUs still uses CPUs, so count a node with busy CPUs as fuller.
+            if not (demand.cpus_milli or allocation.gpus):
+                claimed_fraction /= idle_cpu_fraction(record)
+            return gpu_penalty, is_loaded, claimed_fraction * DEFAULT_WEIGHT / max(1, node.weight)
+        fullness = 0.0 if allocation.gpus else stock.claimed_fraction
         return (
-            misuse,
+            gpu_penalty,
             is_loaded,
             -min(node.weight, DEFAULT_WEIGHT),
-            _packing_loss(packer, record, taken),
+            _packing_loss(packer, record, allocation),
             -fullness,
         )
 
@@ -100,21 +110,24 @@ def _packing_loss(packer: PackingScorer, record: NodeRecord, allocation: Allocat
 
     The result is cached in the node's record, because most nodes do not change between two placements.
     """
-    room = free_capacity_of(record)
-    inputs = allocation, packer.loss_cache_key(room)
+    free_capacity = free_capacity_of(record)
+    inputs = allocation, packer.loss_cache_key(free_capacity)
     last: tuple[object, float] | None = record.derived.get(PackingScorer)
     if last is None or last[0] != inputs:
-        last = record.derived[PackingScorer] = inputs, round(packer.fragmentation_loss(room, allocation), 1)
+        last = record.derived[PackingScorer] = inputs, round(packer.fragmentation_loss(free_capacity, allocation), 1)
     return last[1]
 
 
 def amounts_by_pool(demand: Demand, copies: int) -> Counter[str]:
-    """Returns what these copies of a demand take from each pool. All GPUs count as one pool."""
+    """Returns the total amount of each resource that `copies` claims for `demand` take. All GPUs are added up."""
     return Counter({pool: copies * amount for pool, amount in (*demand.sums, (GPUS, demand.gpu_milli))})
 
 
 def _claimed_fraction_with(stock: Stock, in_flight: Mapping[str, int]) -> float:
-    """Returns `claimed_fraction` with more claims. It is a sum over the GPUs, so the first GPU can stand for all."""
+    """Returns how full the node would be if the pending claims in `in_flight` (amounts by resource) were granted.
+
+    All pending GPU amounts are charged to the first GPU, which is correct because the result sums over the GPUs.
+    """
     first = tuple(gpu.number for gpu in stock.gpus[:1])
     return (
         stock.with_allocation(Allocation(tuple(in_flight.items()), first, in_flight.get(GPUS, 0)))
@@ -124,7 +137,7 @@ def _claimed_fraction_with(stock: Stock, in_flight: Mapping[str, int]) -> float:
 
 
 def _gpu_penalty(gpu: GpuPool) -> int:
-    """Rates the work's GPU: an idle card is best, then a busy one, unified memory, a small APU, and graphics."""
+    """Ranks a GPU from 0 (best) to 4: idle discrete, busy discrete, unified memory, small APU, integrated graphics."""
     if gpu.is_graphics:
         return 4
     if gpu.is_small_apu:
@@ -133,16 +146,19 @@ def _gpu_penalty(gpu: GpuPool) -> int:
 
 
 def is_overloaded(situation: Situation, node: NodeFacts) -> bool:
-    """Returns True if the node's load leaves too few CPUs idle for the task, or none for a task that asks for none."""
+    """Returns True if the node's load average leaves fewer CPUs idle than the task requests.
+
+    A task that requests no CPUs is treated as requesting a thousandth of a CPU.
+    """
     demand = situation.demand_on(node)
     cpus_milli = max(1, demand.cpus_milli if demand else 0)
     return node.record is not None and _lacks_idle_cpus(node, resource_stock_of(node.record), cpus_milli)
 
 
 def _lacks_idle_cpus(node: NodeFacts, stock: Stock, cpus_milli: int) -> bool:
-    """Returns True if work without claims leaves fewer CPUs idle than the demand needs."""
+    """Returns True if the node's load average leaves fewer than `cpus_milli` thousandths of a CPU idle."""
     pool = stock.pools.get(CPUS)
     if pool is None or node.resources is None or not cpus_milli:
         return False
-    # Half a CPU is allowed for, because no machine has a load of 0.
+    # Tolerate an excess of half a CPU, because even an idle machine has a load average above 0.
     return node.resources.load_1m * MILLI_PER_UNIT + cpus_milli > pool.total + MILLI_PER_UNIT // 2

@@ -1,8 +1,9 @@
-"""The library's filter for the amounts, the model and the GPU names in a task's text or command.
+"""Filters nodes by the resources, the model and the GPU names that a task's description or command states.
 
-The order by need merges these into the task. For the library's default order, that would change the ranking, and would
-drop every record that only lacks a label. So here they are a filter beside the task. It excludes a node that falls
-short even at best, and `missing_information_text` says what a remaining node does not show (see `nodes.stock_bounds`).
+The ranking policy `need` merges these needs into the task. With the library's default policy, merging would change the
+ranking, and would exclude every node whose record merely lacks a label. So here the needs are a separate filter, which
+excludes a node only if it falls short under the most optimistic assumptions (see `nodes.stock_bounds`). For a node that
+passes, `missing_information_text` says what could not be checked.
 """
 
 from __future__ import annotations
@@ -40,20 +41,27 @@ from .running import (
     with_stored_model_metadata,
 )
 
-# Limit of cached needs. Programs repeat a few tasks.
+# Maximum number of cached `StatedNeeds` objects. Programs tend to repeat a few tasks.
 _MAX_CACHED = 256
-_NOT_SHOWN = {CPUS: "its number of CPUs", MEMORY: "its free memory", GPUS: "the count, size or name of its GPUs"}
+_MISSING_INFORMATION_BY_POOL = {
+    CPUS: "its number of CPUs",
+    MEMORY: "its free memory",
+    GPUS: "the count, size or name of its GPUs",
+}
 
 
 @attrs.frozen(eq=False)
 class StatedNeeds:
-    """The needs in the words of a task. Equal words give the same object, so caches compare its identity."""
+    """The resources, model and GPU names that a task's description or command asks for.
+
+    Equal descriptions give the same cached object, so other caches compare these objects by identity.
+    """
 
     task: Task
-    """Has the demand and the model that the words state."""
+    """A task that holds the resource demand and the model that the description states."""
     gpus: NamedGpus | None
     load: Load | None
-    """None without a model of known size."""
+    """The workload of the stated model, with its memory estimate. None if there is no model of known size."""
 
     def __str__(self) -> str:
         parts: list[str] = []
@@ -72,7 +80,11 @@ class StatedNeeds:
     def definite_shortage_on(
         self, requirement: PlacementRequirement | None, record: NodeRecord
     ) -> Shortage | NoRoom | None:
-        """Returns what the node certainly lacks, or None. `requirement`: the task's, which may rule out some GPUs."""
+        """Returns what the node lacks for these needs even under optimistic assumptions, or None if it may meet them.
+
+        `requirement` is the task's requirement, which may rule out some GPUs. The last result is cached in the node's
+        record.
+        """
         if record.capabilities is None:
             return None
         last: tuple[object, object, Shortage | NoRoom | None] | None = record.derived.get(StatedNeeds)
@@ -88,7 +100,10 @@ class StatedNeeds:
         return lack
 
     def _model_may_be_loaded(self, record: NodeRecord, shortage: Shortage | NoRoom | None) -> bool:
-        """Returns True if the model itself may be what fills a node that does not show its loaded models."""
+        """Returns True if the node may lack memory only because it has already loaded the wanted model.
+
+        This is possible only on a node that does not report its loaded models.
+        """
         if not isinstance(shortage, NoRoom) or shortage.is_lasting or self._needs_own_model_copy:
             return False
         return getattr(record, "hides_engines", False)
@@ -100,14 +115,20 @@ class StatedNeeds:
         return is_tuned or (task.reading is not None and task.reading.starts_server)
 
     def _fits_main_memory(self, record: NodeRecord) -> bool:
-        """Returns True in the usual case: the only need is a model that could run on the node even without GPUs."""
+        """Returns True if no resources are requested, and the model (if any) may fit in main memory and run on the CPU.
+
+        This common case needs no check of the node's GPUs.
+        """
         if self.task.demand:
             return False
         load = self._workload_on_node(record)
         return load is None or (load.may_use_cpu and may_have_free_memory(record, load.total_mb))
 
     def missing_information_text(self, node: NodeFacts) -> str:
-        """Returns what an admitted node would have to show to prove that it meets the needs; "" if nothing."""
+        """Names the information that the node does not report, but that is needed to confirm that it meets the needs.
+
+        The text is part of a warning. Returns "" if the node certainly meets the needs.
+        """
         record = node.record
         if record is None or record.capabilities is None:
             return "a record with labels"
@@ -116,7 +137,7 @@ class StatedNeeds:
             stock = stock._replace(gpus=tuple(gpu for gpu in stock.gpus if gpu.group.model))
         lack = self._find_shortage(record, stock, None)
         if isinstance(lack, Shortage):
-            return " or ".join(_NOT_SHOWN[pool] for pool in lack.pools)
+            return " or ".join(_MISSING_INFORMATION_BY_POOL[pool] for pool in lack.pools)
         if self._model_may_be_loaded(record, lack):
             return "whether the model is loaded, and may have too little free memory to load it"
         if lack is not None:
@@ -124,19 +145,25 @@ class StatedNeeds:
         return ""
 
     def _find_shortage(self, record: NodeRecord, stock: Stock, binding: Binding | None) -> Shortage | NoRoom | None:
+        """Returns what a node with the resources in `stock` lacks for these needs, or None if it lacks nothing.
+
+        `binding` restricts which GPUs may be used. So do the GPU names in the task's description.
+        """
         demand = self.task.demand
-        misnamed = tuple(gpu.number for gpu in stock.gpus if self._is_other_gpu_model(gpu))
+        other_model_gpus = tuple(gpu.number for gpu in stock.gpus if self._is_other_gpu_model(gpu))
         if demand:
             measured = _with_measured_gpu_use(stock, record) if demand.gpu_memory_mb else stock
             taken = try_allocate(
-                measured, demand, (binding or Binding())._replace(without=misnamed) if misnamed else binding
+                measured,
+                demand,
+                (binding or Binding())._replace(without=other_model_gpus) if other_model_gpus else binding,
             )
             if isinstance(taken, Shortage):
                 return taken
         load = self._workload_on_node(record)
         if load is None:
             return None
-        stock = stock._replace(gpus=tuple(gpu for gpu in stock.gpus if gpu.number not in misnamed))
+        stock = stock._replace(gpus=tuple(gpu for gpu in stock.gpus if gpu.number not in other_model_gpus))
         if best_run_mode(load, stock, binding) is not None:
             return None
         idle = stock.when_idle()
@@ -149,7 +176,10 @@ class StatedNeeds:
         return self.gpus is not None and model is not None and not self.gpus.matches_model(model)
 
     def _workload_on_node(self, record: NodeRecord) -> Load | None:
-        """Returns the model's load on this node. None if its size is unknown, or if it needs no further memory."""
+        """Returns the model's workload, with its memory estimate for this node.
+
+        Returns None if the model's size is unknown, or if the task can use a copy that the node has already loaded.
+        """
         task = self.task
         load = self.load
         if task.model is not None and record.engines is not None:
@@ -167,7 +197,10 @@ class StatedNeeds:
 
 
 def stated_needs_of(task: Task, devices: Callable[[], Iterable[DeviceGroup]]) -> StatedNeeds | None:
-    """Returns the needs in the task's `reading` that its fields lack, or None. `devices`: those of all nodes."""
+    """Returns the needs that the task's description or command states beyond its explicit fields; None if none.
+
+    `devices` returns the devices of all nodes, and is used to recognise GPU names.
+    """
     read = task.reading
     if read is None or not (read.demand or read.model or read.may_name_gpus):
         return None
@@ -181,11 +214,16 @@ def stated_needs_of(task: Task, devices: Callable[[], Iterable[DeviceGroup]]) ->
 def _build_stated_needs(
     reading: Reading, gpus: NamedGpus | None, sentence: str, given: tuple[Demand | None, Model | None, bool]
 ) -> StatedNeeds | None:
-    """Builds the needs. `given`: the task's own demand and model, which the filter checks, and `prefers_turboquant`."""
+    """Builds the needs from a parsed description (`reading`). Returns None if it adds nothing to the explicit fields.
+
+    `given` holds the task's explicit demand, its explicit model and `prefers_turboquant`. The main filter already
+    checks the first two.
+    """
     own_demand, own_model, prefers_turboquant = given
     if gpus is not None:
         demand = gpus.demand
-        if not demand.gpu_count:  # a command may have the count
+        # If no count accompanies the GPU name, use the count parsed elsewhere, such as in a command, or else one GPU.
+        if not demand.gpu_count:
             demand = attrs.evolve(demand, gpu_milli=(reading.demand or demand).gpu_milli or MILLI_PER_UNIT)
         reading = attrs.evolve(reading, demand=demand, wants_gpu=True)
     if only_moves_files(sentence) or (own_model is not None and not reading.starts_server):
@@ -205,9 +243,9 @@ def _workload_if_size_known(task: Task) -> Load | None:
 
 
 def _with_measured_gpu_use(stock: Stock, record: NodeRecord) -> Stock:
-    """Limits the free memory of each GPU by the vitals, unless the record has the use of each GPU.
+    """Caps each discrete GPU's free memory at the node's measured free GPU memory, unless usage per GPU is known.
 
-    A model is not judged by this, because that very model may be what fills the GPU.
+    Do not use the result to check whether a model fits, because that same model may be what fills the GPU.
     """
     free_mb = None if record.vitals is None else record.vitals.gpu_vram_free_mb
     if free_mb is None or record.usage is not None:

@@ -23,7 +23,10 @@ from .situation import Situation
 
 
 def should_avoid_transient_node(situation: Situation, node: NodeFacts) -> bool:
-    """Returns True if the node is transient, and the work would leave it for a substitute."""
+    """Returns True if the work should prefer other nodes, because this node stops with the program that embeds it.
+
+    This applies only to jobs and workers, and not if the caller selects nodes by name, by `key` or by `prefer_local`.
+    """
     if not _is_transient(node):
         return False
     options, requirement = situation.options, situation.task.requirement
@@ -34,11 +37,12 @@ def should_avoid_transient_node(situation: Situation, node: NodeFacts) -> bool:
 
 
 def replaceable_transient_nodes(situation: Situation, eligible: Sequence[NodeFacts]) -> list[NodeFacts]:
-    """Returns the transient nodes for which `eligible` has a substitute."""
+    """Returns the transient nodes that the work should avoid because an eligible permanent node is at least as good."""
     transient = [node for node in eligible if should_avoid_transient_node(situation, node)]
     if not transient:
         return []
-    # A node on which the work has never run is not known to be slower, nor to be faster.
+    # Give an unknown run time the best value on permanent nodes and the worst on transient nodes, so that an unknown
+    # time never prevents a replacement.
     lasting = {_comparison_costs(situation, node, unknown_time=0) for node in eligible if not _is_transient(node)}
 
     def has_substitute(node: NodeFacts) -> bool:
@@ -49,7 +53,11 @@ def replaceable_transient_nodes(situation: Situation, eligible: Sequence[NodeFac
 
 
 def transient_rank_key(situation: Situation, replaceable: Sequence[NodeFacts]) -> Callable[[NodeFacts], bool]:
-    """Returns the rank key that puts the `replaceable_transient_nodes` later. Slower nodes stay behind them."""
+    """Returns a rank key that demotes the transient nodes in `replaceable`.
+
+    Nodes slower than the fastest of them are demoted too, so that avoiding a transient node does not favour slower
+    hardware.
+    """
     node_ids = {node.node_id for node in replaceable}
     fastest = max(_speed_class(situation, node) for node in replaceable)
     return lambda node: node.node_id in node_ids or _speed_class(situation, node) < fastest
@@ -67,7 +75,11 @@ def _speed_class(situation: Situation, node: NodeFacts) -> SpeedClass:
 
 
 def _comparison_costs(situation: Situation, node: NodeFacts, unknown_time: float) -> tuple[float, ...]:
-    """Returns the measures in which a substitute must be no worse than the transient node. Smaller is better."""
+    """Returns the node's costs for the task, for comparing a transient node with a replacement. Smaller is better.
+
+    A replacement must be no worse in every cost. `unknown_time` is the cost to use if the node has no recorded run
+    time.
+    """
     run = situation.observation(node)
     has_failed = situation.failure(node) is not None or (run is not None and not run.success)
     time_class = unknown_time
