@@ -47,15 +47,18 @@ def _pack_copies(available: Sequence[CopiesOnNode], copies: int) -> Iterator[Cop
     the most free capacity is filled, and the step is repeated. Each step considers only nodes whose hardware is at
     least as fast as that of the best-ranked remaining node.
     """
-    left = list(available)
+    unused = list(available)
     speeds = {part.node.node_id: speed_class(part) for part in available}
     while copies:
-        least = speeds[left[0].node.node_id]
-        fast = [part for part in left if speeds[part.node.node_id] >= least]
-        part = next((part for part in fast if part.copies >= copies), None) or max(fast, key=lambda part: part.copies)
-        left.remove(part)
-        yield part._replace(copies=min(copies, part.copies))
-        copies -= min(copies, part.copies)
+        min_speed = speeds[unused[0].node.node_id]
+        fast_enough = [part for part in unused if speeds[part.node.node_id] >= min_speed]
+        chosen = next((part for part in fast_enough if part.copies >= copies), None)
+        if chosen is None:
+            chosen = max(fast_enough, key=lambda part: part.copies)
+        unused.remove(chosen)
+        placed = min(copies, chosen.copies)
+        yield chosen._replace(copies=placed)
+        copies -= placed
 
 
 def speed_class(part: CopiesOnNode) -> SpeedClass:

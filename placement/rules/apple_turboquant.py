@@ -113,14 +113,18 @@ def _lists_turboquant_backend(node: NodeFacts, backend: str) -> bool:
 
 def _llama_cpp_backend_rating(node: NodeFacts) -> int:
     """Rates the node for llama.cpp: 2 points for having llama-server, and 1 for listing it as a TurboQuant backend."""
-    served, listed = node.has_tool(LLAMA_SERVER), _lists_turboquant_backend(node, LLAMA_CPP)
-    return 2 + listed if served else int(listed)
+    rating = 2 if node.has_tool(LLAMA_SERVER) else 0
+    if _lists_turboquant_backend(node, LLAMA_CPP):
+        rating += 1
+    return rating
 
 
 def _mlx_backend_rating(node: NodeFacts) -> int:
     """Rates the node for MLX: 2 points for listing MLX as a TurboQuant backend, and 1 for unified memory."""
-    listed, unified = _lists_turboquant_backend(node, MLX), node.unified_memory
-    return 2 + unified if listed else int(unified)
+    rating = 2 if _lists_turboquant_backend(node, MLX) else 0
+    if node.unified_memory:
+        rating += 1
+    return rating
 
 
 _RATINGS = {APPLE_TOOL: _apple_backend_rating, LLAMA_CPP: _llama_cpp_backend_rating, MLX: _mlx_backend_rating}

@@ -28,21 +28,28 @@ def require_min_compute_capability(
     `devices` returns the devices of the living nodes. `nodes` is called only if one of those devices is too old. The
     GPUs of dead nodes count too, because it is better to wait for a GPU that works.
     """
-    task, read = situation.task, situation.task.reading
-    if read is None or not read.least_compute or read.wants_gpu is False or not situation.policy.rank.is_by_need:
+    task = situation.task
+    reading = task.reading
+    if reading is None or not reading.least_compute:
         return situation
-    if not any(0 < (group.compute or 0) < read.least_compute for group in devices()):
+    if reading.wants_gpu is False or not situation.policy.rank.is_by_need:
         return situation
-    own = task.requirement or PlacementRequirement()
+    has_old_gpu = any(0 < (group.compute or 0) < reading.least_compute for group in devices())
+    if not has_old_gpu:
+        return situation
+    # Collect the GPUs of all nodes on which the task may run.
+    requirement = task.requirement or PlacementRequirement()
     records = (
         node.capabilities
         for node in nodes()
         if node.state is not NodeState.LEFT
         and not situation.avoids(node)
-        and meets_requirement(node, own, situation.now)
-        if passes_only_for(node, own, situation.now)
+        and meets_requirement(node, requirement, situation.now)
+        and passes_only_for(node, requirement, situation.now)
     )
-    cards = (group for have in records if have is not None for group in have.devices if group.kind == "gpu")
-    if (usable := with_min_compute(own, cards, read.least_compute)) is None:
-        return attrs.evolve(situation, task=attrs.evolve(task, reading=attrs.evolve(read, has_only_old_cards=True)))
-    return situation if usable is own else situation.instead(usable)
+    gpus = (group for record in records if record is not None for group in record.devices if group.kind == "gpu")
+    narrowed = with_min_compute(requirement, gpus, reading.least_compute)
+    if narrowed is None:
+        flagged = attrs.evolve(reading, has_only_old_cards=True)
+        return attrs.evolve(situation, task=attrs.evolve(task, reading=flagged))
+    return situation if narrowed is requirement else situation.instead(narrowed)

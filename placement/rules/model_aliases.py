@@ -24,18 +24,23 @@ def require_node_serving_model(task: Task, is_only_served: Callable[[str], bool]
     `is_only_served` takes a `model_lookup_key`, and returns True if some node serves that model but none stores it. The
     task is unchanged if the model's size is known, or if the task starts its own server or asks for GPUs.
     """
-    read = task.reading
-    model = task.model if read is None else read.model or read.possible_model
-    if model is None or model.has_size or (read is not None and read.starts_server):
+    reading = task.reading
+    model = task.model if reading is None else reading.model or reading.possible_model
+    if model is None or model.has_size or (reading is not None and reading.starts_server):
         return task
-    key, requirement = model_lookup_key(model), task.requirement or PlacementRequirement()
+    key = model_lookup_key(model)
+    requirement = task.requirement or PlacementRequirement()
     if (task.demand and task.demand.gpu_count) or not is_only_served(key):
         return task
+    # A model name that is not valid in a requirement leaves the task unchanged.
     with contextlib.suppress(ValueRefused):
-        if (term := ModelTerm(model.name).key) not in requirement.node_keys:
+        serves_model = ModelTerm(model.name).key
+        if serves_model not in requirement.node_keys:
+            # Clear `is_given`, or the filter would exclude every node because the model's size is unknown.
             model = attrs.evolve(model, is_given=False)
-            read = read and attrs.evolve(read, model=model)
-            return attrs.evolve(add_implied_terms(task, IsTrue(term)), model=task.model and model, reading=read)
+            reading = reading and attrs.evolve(reading, model=model)
+            restricted = add_implied_terms(task, IsTrue(serves_model))
+            return attrs.evolve(restricted, model=task.model and model, reading=reading)
     return task
 
 

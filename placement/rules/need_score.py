@@ -77,19 +77,23 @@ def free_core_points(record: NodeRecord | None, resources: Resources, free_mb: i
 
     GPUs, memory pressure and a hard disk cost points. The result does not depend on the task.
     """
-    cores = free = float(resources.cpu_cores or 1)
+    cores = free_cores = float(resources.cpu_cores or 1)
+    # Subtract the claimed and reserved cores, or the load average if that is higher.
     if record is not None and (usage := record.usage) is not None:
-        free -= sum(amount for pool, amount in (*usage.claimed, *usage.reserved) if pool == CPUS) / MILLI_PER_UNIT
-    if policy.load and cores - resources.load_1m < free:
-        free = cores - resources.load_1m
-    if free < 1:  # With no core free, new work would get a share of the busy cores.
-        free = cores / (max(cores, resources.load_1m) + 1)
-    if free * _MB_PER_CORE > free_mb:
-        free = min(free, max(0.5, free_mb / _MB_PER_CORE))
-    points = _ONE_CORE_POINTS + round(POINTS_PER_DOUBLING * math.log2(free)) - _gpu_node_penalty(record)
+        free_cores -= sum(amount for pool, amount in (*usage.claimed, *usage.reserved) if pool == CPUS) / MILLI_PER_UNIT
+    if policy.load and cores - resources.load_1m < free_cores:
+        free_cores = cores - resources.load_1m
+    if free_cores < 1:  # With no core free, new work would get a share of the busy cores.
+        free_cores = cores / (max(cores, resources.load_1m) + 1)
+    # Count only as many cores as the free memory can keep busy.
+    if free_cores * _MB_PER_CORE > free_mb:
+        free_cores = min(free_cores, max(0.5, free_mb / _MB_PER_CORE))
+    points = _ONE_CORE_POINTS + round(POINTS_PER_DOUBLING * math.log2(free_cores)) - _gpu_node_penalty(record)
     if policy.psi:
         points -= psi_penalty(resources)
-    return points - (policy.storage and resources.storage_class == "hdd")
+    if policy.storage and resources.storage_class == "hdd":
+        points -= 1
+    return points
 
 
 def _gpu_node_penalty(record: NodeRecord | None) -> int:
@@ -213,20 +217,23 @@ class NeedBasedScorer(FitScorer):
         halved if the task prefers certain GPU vendors and would not run on their GPUs.
         """
         if grade.is_on_cpu:
-            room, is_preferred = (cores - _ONE_CORE_POINTS) // (2 * POINTS_PER_DOUBLING), False
+            # Give one point each time the number of free cores quadruples.
+            spare_points = (cores - _ONE_CORE_POINTS) // (2 * POINTS_PER_DOUBLING)
+            is_preferred_vendor = False
         else:
-            ratio = -grade.gpu_memory_key[0]
-            room = int(
-                ratio * (_MAX_SPARE_CAPACITY_POINTS + 1)
-                if grade.kind is WayKind.OFFLOAD
-                else (ratio - 1) * _MAX_SPARE_CAPACITY_POINTS
-            )
-            is_preferred = (grade.vendor or ("apple" if grade.kind is WayKind.UNIFIED else "")) in self._vendors
-        bonus = POINTS_PER_READINESS * readiness + min(_MAX_SPARE_CAPACITY_POINTS, max(0, room))
+            free_to_needed = -grade.gpu_memory_key[0]
+            if grade.kind is WayKind.OFFLOAD:
+                # With CPU offload, reward the fraction of the model that fits on the GPU.
+                spare_points = int(free_to_needed * (_MAX_SPARE_CAPACITY_POINTS + 1))
+            else:
+                spare_points = int((free_to_needed - 1) * _MAX_SPARE_CAPACITY_POINTS)
+            vendor = grade.vendor or ("apple" if grade.kind is WayKind.UNIFIED else "")
+            is_preferred_vendor = vendor in self._vendors
+        bonus = POINTS_PER_READINESS * readiness + min(_MAX_SPARE_CAPACITY_POINTS, max(0, spare_points))
         if grade.base_points == SMALL_APU_POINTS:
             bonus //= 2
         points = grade.base_points + bonus
-        return points if is_preferred or not self._vendors else points // 2
+        return points if is_preferred_vendor or not self._vendors else points // 2
 
     def gpu_memory_key(self, way: Way | None) -> GpuMemoryKey:
         return _gpu_memory_key(self._situation.load, way)
@@ -245,9 +252,9 @@ class NeedBasedScorer(FitScorer):
     def _best_estimate_and_time(self) -> tuple[int, int]:
         """The highest estimated points when idle, and the shortest run time in ms, among nodes with a recorded time."""
         timed = [node for node in self._recorded() if self.mean_run_time_ms(node)]
-        return max(map(self._estimate_points_if_idle, timed), default=0), min(
-            map(self.mean_run_time_ms, timed), default=1 << 62
-        )
+        best_estimate = max(map(self._estimate_points_if_idle, timed), default=0)
+        fastest_ms = min(map(self.mean_run_time_ms, timed), default=1 << 62)
+        return best_estimate, fastest_ms
 
 
 @lru_cache(_CACHED_NEEDS)
@@ -270,10 +277,11 @@ def _free_to_needed_ratio(load: Load, way: Way) -> float:
     need_mb = _TYPICAL_GPU_MB * load.own.gpu_count if load.need is None else load.need.total_mb
     if way.model is not None:
         need_mb = _full_context_need_mb(way.model, is_chosen=load.model_with_adaptive_context is not None)
-    if (
-        load.need is not None and way.free_mb - need_mb >= _TYPICAL_GPU_MB / AMPLE_MEMORY_RATIO
-    ):  # its context is in the need already
+    half_typical_gpu_mb = _TYPICAL_GPU_MB / AMPLE_MEMORY_RATIO
+    # A model's memory estimate already includes its context, so 10 GiB of spare memory is ample for any model.
+    if load.need is not None and way.free_mb - need_mb >= half_typical_gpu_mb:
         return AMPLE_MEMORY_RATIO
     # Double the need of a small model, up to 10 GiB. Otherwise the model would go to the oldest, smallest GPU, although
     # GPUs of typical size are not scarce.
-    return min(AMPLE_MEMORY_RATIO, way.free_mb / max(need_mb, min(2 * need_mb, _TYPICAL_GPU_MB / AMPLE_MEMORY_RATIO)))
+    padded_need_mb = max(need_mb, min(2 * need_mb, half_typical_gpu_mb))
+    return min(AMPLE_MEMORY_RATIO, way.free_mb / padded_need_mb)

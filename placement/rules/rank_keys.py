@@ -101,7 +101,9 @@ def _need_based_keys(situation: Situation, scorer: NeedBasedScorer) -> Iterator[
 def _network_distance(node: NodeFacts) -> int:
     if node.is_local:
         return 0
-    return 1 if node.fast_link else 2 if node.network_class in ("", "direct-lan") else 3
+    if node.fast_link:
+        return 1
+    return 2 if node.network_class in ("", "direct-lan") else 3
 
 
 def _run_history_keys(situation: Situation, scorer: FitScorer) -> Iterator[RankKey]:

@@ -78,21 +78,23 @@ def _requirement_covers_mention(phrase: str, requirement: PlacementRequirement, 
 
     Examples of such phrases are `on box1`, `rack a` and `arm64`.
     """
-    first, *others = phrase.replace(": ", " ").split()
-    last = others[-1] if others else first
-    names_nodes = _selects_nodes_by_name(requirement)
+    first_word, *later_words = phrase.replace(": ", " ").split()
+    last_word = later_words[-1] if later_words else first_word
+    selects_by_name = _selects_nodes_by_name(requirement)
     # If no node was chosen, there are no labels to compare. Check only that the requirement mentions the last word.
     if not chosen:
-        return last in re.split(r"[^\w.-]+", str(requirement).lower()) and not _NUMBER.search(phrase)
-    if names_nodes and (first == "on" or not others) and all(str(node.name).lower() == last for node in chosen):
+        return last_word in re.split(r"[^\w.-]+", str(requirement).lower()) and not _NUMBER.search(phrase)
+    may_name_node = first_word == "on" or not later_words
+    if selects_by_name and may_name_node and all(str(node.name).lower() == last_word for node in chosen):
         return True
-    if len(others) > 1:
+    # Read two words as a label and its value, and a single word as an architecture.
+    if len(later_words) > 1:
         return False
-    key = first if others else "arch"
-    if not (names_nodes or key in requirement.label_keys):
+    key = first_word if later_words else "arch"
+    if not (selects_by_name or key in requirement.label_keys):
         return False
     values = (node.capabilities and node.capabilities.get(key) for node in chosen)
-    return all(isinstance(value, str | int) and _word_means_value(last, key, value) for value in values)
+    return all(isinstance(value, str | int) and _word_means_value(last_word, key, value) for value in values)
 
 
 def _word_means_value(word: str, key: str, value: str | int) -> bool:
@@ -105,21 +107,23 @@ def _request_covers_number(phrase: str, situation: Situation, chosen: ChosenNode
     The number may be the request's node count, its amount of GPUs or CPUs, or a value in its requirement.
     """
     numbers: list[str] = _NUMBER.findall(phrase)
+    # Handle only a phrase with exactly one number, which must not be a memory size such as `8 gb`.
     if len(numbers) != 1 or re.search(r"[0-9] ?[mgt]i?b?\b", phrase):
         return False
     number = numbers[0]
     if number.isdecimal() and is_lower_bound(phrase):
-        number = str(int(number) + 1)
+        number = str(int(number) + 1)  # The phrase `more than 2` asks for at least 3.
     amount = _requested_amount(phrase, situation, chosen)
     if amount is not None and f"{amount:g}" == number and not is_upper_bound(phrase):
         return True
+    # Look for a requirement term with the same subject, the same number and the same direction of comparison.
     required = situation.task.requirement or PlacementRequirement()
-    start = next((start for subject, start in _SUBJECTS.items() if re.search(subject, phrase)), None)
-    if start is None:
+    term_pattern = next((pattern for subject, pattern in _SUBJECTS.items() if re.search(subject, phrase)), None)
+    if term_pattern is None:
         return False
     terms = (str(PlacementRequirement((term,))) for term in required.constraints)
     return any(
-        re.match(start, term) and number in _NUMBER.findall(term) and ("<" in term) == is_upper_bound(phrase)
+        re.match(term_pattern, term) and number in _NUMBER.findall(term) and ("<" in term) == is_upper_bound(phrase)
         for term in terms
     )
 

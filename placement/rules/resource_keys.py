@@ -86,6 +86,7 @@ def pack_or_spread_key(situation: Situation) -> tuple[str, Callable[[NodeFacts],
         gpu_penalty = _gpu_penalty(_first_allocated_gpu(record, allocation)) if allocation.gpus else record.has_gpus
         is_loaded = _lacks_idle_cpus(node, stock, demand.cpus_milli)
         if packer is None:
+            # To spread, prefer the node that would be least full with the task, relative to the node's weight.
             claimed_fraction = _claimed_fraction_with(
                 stock.with_allocation(allocation), situation.in_flight.get(node.node_id, {})
             )
@@ -93,6 +94,7 @@ def pack_or_spread_key(situation: Situation) -> tuple[str, Callable[[NodeFacts],
             if not (demand.cpus_milli or allocation.gpus):
                 claimed_fraction /= idle_cpu_fraction(record)
             return gpu_penalty, is_loaded, claimed_fraction * DEFAULT_WEIGHT / max(1, node.weight)
+        # To pack, prefer the node where the task causes the least fragmentation, and then the fullest node.
         fullness = 0.0 if allocation.gpus else stock.claimed_fraction
         return (
             gpu_penalty,
@@ -128,12 +130,10 @@ def _claimed_fraction_with(stock: Stock, in_flight: Mapping[str, int]) -> float:
 
     All pending GPU amounts are charged to the first GPU, which is correct because the result sums over the GPUs.
     """
-    first = tuple(gpu.number for gpu in stock.gpus[:1])
-    return (
-        stock.with_allocation(Allocation(tuple(in_flight.items()), first, in_flight.get(GPUS, 0)))
-        if in_flight
-        else stock
-    ).claimed_fraction
+    first_gpu = tuple(gpu.number for gpu in stock.gpus[:1])
+    if in_flight:
+        stock = stock.with_allocation(Allocation(tuple(in_flight.items()), first_gpu, in_flight.get(GPUS, 0)))
+    return stock.claimed_fraction
 
 
 def _gpu_penalty(gpu: GpuPool) -> int:

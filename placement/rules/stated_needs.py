@@ -151,15 +151,16 @@ class StatedNeeds:
         """
         demand = self.task.demand
         other_model_gpus = tuple(gpu.number for gpu in stock.gpus if self._is_other_gpu_model(gpu))
+        # First check the stated amounts of resources.
         if demand:
             measured = _with_measured_gpu_use(stock, record) if demand.gpu_memory_mb else stock
-            taken = try_allocate(
-                measured,
-                demand,
-                (binding or Binding())._replace(without=other_model_gpus) if other_model_gpus else binding,
-            )
-            if isinstance(taken, Shortage):
-                return taken
+            gpu_constraints = binding
+            if other_model_gpus:
+                gpu_constraints = (binding or Binding())._replace(without=other_model_gpus)
+            outcome = try_allocate(measured, demand, gpu_constraints)
+            if isinstance(outcome, Shortage):
+                return outcome
+        # Then check whether the stated model fits now, and if not, whether it would fit on the idle node.
         load = self._workload_on_node(record)
         if load is None:
             return None
@@ -167,9 +168,9 @@ class StatedNeeds:
         if best_run_mode(load, stock, binding) is not None:
             return None
         idle = stock.when_idle()
-        is_lasting = best_run_mode(load, idle, binding) is None
-        room = usable_gpu_and_host_mb(load, idle if is_lasting else stock, binding)
-        return NoRoom(load.total_mb, *room, is_lasting, needs_gpus=not load.may_use_cpu)
+        is_permanent = best_run_mode(load, idle, binding) is None
+        gpu_mb, host_mb = usable_gpu_and_host_mb(load, idle if is_permanent else stock, binding)
+        return NoRoom(load.total_mb, gpu_mb, host_mb, is_permanent, needs_gpus=not load.may_use_cpu)
 
     def _is_other_gpu_model(self, gpu: GpuPool) -> bool:
         model = gpu.group.model

@@ -25,7 +25,8 @@ from .situation import Situation
 def should_avoid_transient_node(situation: Situation, node: NodeFacts) -> bool:
     """Returns True if the work should prefer other nodes, because this node stops with the program that embeds it.
 
-    This applies only to jobs and workers, and not if the caller selects nodes by name, by `key` or by `prefer_local`.
+    This applies only to jobs and workers. It does not apply if the caller selects nodes by name or by `key`, or if this
+    is the local node and `prefer_local` is set.
     """
     if not _is_transient(node):
         return False
