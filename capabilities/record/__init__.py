@@ -1,1 +1,1 @@
-"""The capability record of one machine, its compact binary form, and its form in other systems."""
+"""The capability record of one machine: its labels and devices, its binary encoding, and its exports."""

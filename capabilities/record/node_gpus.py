@@ -1,14 +1,16 @@
-"""Tells from a node's record whether its GPUs are fast, a small APU, or graphics."""
+"""Classifies a node's GPUs from its record: fast, a small APU (a GPU on the CPU's chip), or only for graphics."""
 
 from ..values.devices import GpuClass, classify_gpu
 from ..values.speeds import NodeGpu
 from .record import NodeCapabilities
 
-# An APU with fewer compute units is small. Those of laptops and desktops have up to 16, and a Strix Halo 32 or 40.
+# Minimum number of compute units for an APU to count as a fast GPU. The APUs of laptops and desktops have up to 16, and
+# a Strix Halo has 32 or 40.
 LARGE_APU_UNITS = 24
 
 
 def best_gpu_class(record: NodeCapabilities | None) -> NodeGpu | None:
+    """Returns the class of the node's best GPU, or None if the node has no GPU or no record."""
     if (classes := gpu_classes(record)) == {GpuClass.GRAPHICS}:
         return NodeGpu.GRAPHICS
     if has_small_apu(record):
@@ -25,6 +27,6 @@ def gpu_classes(record: NodeCapabilities | None) -> set[GpuClass]:
 
 
 def has_small_apu(record: NodeCapabilities | None) -> bool:
-    """Returns True if the node's GPU has so few compute units that it ranks after the other real GPUs."""
+    """Returns True if the node has no discrete GPU, and its integrated GPU has too few compute units to be fast."""
     units = None if record is None else record.get("gpu_compute_units")
     return type(units) is int and units < LARGE_APU_UNITS and GpuClass.CARD not in gpu_classes(record)

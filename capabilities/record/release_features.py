@@ -1,13 +1,12 @@
-"""The features that came with a release, so that a node of an earlier one is left out, or refused with the reason.
+"""Lists which release introduced each feature, so that a node that is too old is skipped, or refused with a reason.
 
-A request names what it needs, and placement compares that with the version in each node's record. Clients ask the same
-of their own agent and queue. They import this module, so it does not import attrs.
+A request names the features that it needs, and placement compares them with each node's version. Clients check their own agent and job queue in the same way. Clients must start quickly, so this module does not import attrs.
 """
 
 import functools
 import re
 
-# Name -> the first release that has it, and what a user calls it.
+# Maps each feature to the first release that has it, and to the words that describe the feature in error messages.
 FEATURES = {
     "jobs": ("0.2.0", "running jobs"),
     "distributed": ("0.3.0", "--distributed"),
@@ -39,17 +38,17 @@ def lacks_feature(version: str, feature: str) -> bool:
 
 @functools.lru_cache(256)
 def is_older(version: str, other: str) -> bool:
-    """Returns False also if the version is not known."""
+    """Returns True if `version` is an earlier release than `other`. An unparsable version gives False."""
     return () < _release_numbers(version) < _release_numbers(other)
 
 
 def first_release_with(features: list[str]) -> str:
-    """Returns the first release that has all of these."""
+    """Returns the earliest release that has all the named features."""
     return max((FEATURES[name][0] for name in features), key=_release_numbers)
 
 
 def upgrade_message(version: str, feature: str, who: str = "its agent") -> str:
-    """Returns why this version cannot serve the feature; empty if it can."""
+    """Returns a message that asks for an upgrade if `version` is too old for the feature; otherwise ""."""
     if not lacks_feature(version, feature):
         return ""
     since, words = FEATURES[feature]
@@ -58,5 +57,6 @@ def upgrade_message(version: str, feature: str, who: str = "its agent") -> str:
 
 
 def _release_numbers(version: str) -> tuple[int, ...]:
+    """Returns the major, minor and patch numbers of a version, or () if it cannot be parsed."""
     found = _RELEASE.match(version)
     return tuple(map(int, found.groups())) if found else ()

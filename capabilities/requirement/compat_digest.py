@@ -21,6 +21,7 @@ _QUOTED_OR_INT = re.compile(r'("(?:\\.|[^"\\])*")|int\((-?[0-9]+)\)')
 
 
 def digest_text(constraints: Iterable[Constraint]) -> str:
+    """Formats the terms exactly as release 0.15.0 did, so that the hash of a supervisor's command stays the same."""
     return ", ".join(map(_digest_text_of_term, constraints))
 
 

@@ -21,7 +21,10 @@ class _SignAndValues(Protocol):
 
 
 class LegacyTermFields:
-    """A mixin of `FormTerm`. Each property raises AttributeError if the older term has no such field."""
+    """A mixin that gives `FormTerm` the fields that programs written for releases before 0.16 read.
+
+    Each property raises AttributeError if the term that those releases parse from the same text lacks the field.
+    """
 
     __slots__ = ()
 
@@ -33,7 +36,7 @@ class LegacyTermFields:
 
     @property
     def bound(self: _SignAndValues) -> int:
-        """For a comparison with a whole number, the equivalent inclusive bound: 7 for `<8`."""
+        """Returns the inclusive bound of a comparison with a whole number, such as 7 for `<8`."""
         number = self.values[0]
         if self.sign not in BOUND_SIGNS or isinstance(number, str):
             raise AttributeError("only a comparison with a whole number has a bound")

@@ -1,5 +1,7 @@
 """Rewrites a requirement for a node whose release is too old to compare decimal numbers and version series.
 
+Releases before 0.15 lack `number(...)`. Releases before 0.16 lack `FormTerm`, and do not read the units of labels.
+
 The sender evaluates such terms itself, against its copy of the node's labels. That copy may be stale, so each term is
 replaced with a test for the value that the sender saw. For example, `price<=0.5` becomes `price="0.45"`, and the node
 refuses the request if its price has changed. Terms that the node can judge itself are therefore sent unchanged.
@@ -42,7 +44,7 @@ def pin_to_label_values(
 
 
 def _compares_plain_number(term: Constraint, labels: Facts) -> bool:
-    """Returns True for a `number(...)` term whose label means the same to a node that reads no units."""
+    """Returns True for a `number(...)` term that release 0.15 evaluates correctly, although it ignores units."""
     if not isinstance(without_not(term), NumberTerm):
         return False
     value = labels.get(term.key)
@@ -52,7 +54,7 @@ def _compares_plain_number(term: Constraint, labels: Facts) -> bool:
 def _compares_only_ints(terms: Sequence[Constraint], labels: Facts) -> bool:
     """Returns True if these terms, all on one key, compare an Int label with whole numbers, as `free_gb>=100` does.
 
-    An older node never grants such terms wrongly. They are not replaced, so that it judges them by its current value.
+    A node before 0.16 never accepts such terms wrongly. They can be sent unchanged, so that the node checks them against the label's current value.
     """
     if isinstance(labels.get(terms[0].key), str):
         return False
@@ -61,7 +63,7 @@ def _compares_only_ints(terms: Sequence[Constraint], labels: Facts) -> bool:
             return False
         if any(type(value) is not int for value in term.values):
             return False
-        # An older node rejects `price>2, price<3` as a contradiction. Terms that hold for one Int are none.
+        # An older node rejects `price>2, price<3` as a contradiction. That cannot happen if all terms hold for the label.
         if len(terms) > 1 and term.fault(labels) is not None:
             return False
     return True
@@ -92,9 +94,9 @@ def _pin_terms(terms: Iterable[Constraint], keys: Container[str], labels: Facts)
 
 
 def _always_failing_term(failing: Constraint, keys: Container[str]) -> Constraint:
-    """Returns a term that the node refuses, and whose text in that refusal names the cause.
+    """Returns a term that fails on the node, and that quotes `failing` so that the node's refusal shows the cause.
 
-    The sender cannot refuse by itself, because the request may repeat a granted claim, or withdraw a ticket.
+    The sender must not refuse the request itself. The request may repeat a claim that the node has already granted, or withdraw a ticket (a place in the node's wait queue).
     """
     key = next(term.key for term in all_terms([failing]) if term.key in keys)
     cause = f"a value with {format_terms([failing])}"

@@ -22,7 +22,7 @@ _FORM_TERMS = "form terms"
 
 
 class _TermsPickledAsRequirement(list[Constraint]):
-    """The terms of a requirement. They are pickled as that requirement, and loaded as its `constraints`."""
+    """A list of a requirement's terms that is pickled as the whole requirement, and unpickled as its `constraints`."""
 
     def __init__(self, requirement: Any) -> None:
         super().__init__(requirement.constraints)

@@ -21,10 +21,10 @@ if TYPE_CHECKING:
     from ..record.record import NodeCapabilities
 
 
-# Limit of device terms in a requirement: one test examines 2^8 sets of terms.
+# Maximum number of device terms in a requirement. Matching examines every subset of these terms, so 2^8 subsets.
 MAX_DEVICE_TERMS = 8
-# Limit of tests of Hall's condition in one search. `same` on different fields makes the search exponential in theory;
-# the limit bounds its time. Above the limit the answer is "does not fit", so no missing device is ever promised.
+# Maximum number of times that one search tests Hall's condition. This bounds the time, which `same(...)` on different
+# fields can make exponential. At the limit the result is "does not fit", so a missing device is never promised.
 MAX_TESTS = 1024
 
 
@@ -49,7 +49,7 @@ def record_fits_device_terms(terms: Sequence[Constraint], record: "NodeCapabilit
 
 
 def group_matches_term(term: Devices, group: DeviceGroup) -> bool:
-    """Returns True if each device of the group could serve the term."""
+    """Returns True if the group's devices are of the kind and have the properties that the term asks for."""
     return (
         group.kind == term.kind
         and (term.same is None or term.same in group.facts)
@@ -82,7 +82,10 @@ def max_satisfiable_count(term: Devices, assigned: Sequence[Constraint], record:
 
 
 class _DeviceAssignmentSearch:
-    """A backtracking search that assigns device groups to demands. Bit i of `masks[g]`: group g can serve demand i."""
+    """A backtracking search for a way to satisfy several device terms, with no device used twice.
+
+    A set of terms is a bit mask, in which bit i stands for term i. `masks[g]` is the set of terms that group g may satisfy.
+    """
 
     def __init__(self, demands: Sequence[Devices], groups: Sequence[DeviceGroup]) -> None:
         self.demands = demands
@@ -101,7 +104,7 @@ class _DeviceAssignmentSearch:
         return self._can_assign_same_terms(together, classes, masks, first=0)
 
     def _groups_by_same_value(self, demand: int, masks: list[int]) -> list[set[int]]:
-        """Returns the indexes of the groups that can serve a `same` demand: one set for each value of its field."""
+        """Partitions the groups that match a `same(field)` term by their value of that field. Returns sets of indexes."""
         field = self.demands[demand].same or ""
         by_value: dict[CapValue, set[int]] = {}
         for position, (mask, group) in enumerate(zip(masks, self.groups, strict=True)):
@@ -130,7 +133,10 @@ class _DeviceAssignmentSearch:
         return False
 
     def _meets_halls_condition(self, masks: list[int]) -> bool:
-        """Checks Hall's condition for these masks. Also returns False above the limit of tests."""
+        """Returns True if every subset of the terms has enough matching devices (Hall's condition).
+
+        After `MAX_TESTS` calls it always returns False, which ends the search.
+        """
         self.tests += 1
         if self.tests > MAX_TESTS:
             return False

@@ -1,6 +1,6 @@
-"""Narrows a requirement to the cards that a program runs on. A model or compute capability in the requirement wins.
+"""Inspects what a requirement says about GPUs, and narrows it to the GPUs that a program can run on.
 
-A job's command line and an agent's placements both judge by this, so they agree.
+A GPU model or compute capability that the user has asked for overrides a program's minimum compute capability. A job's command line and an agent's placements both use these functions, so they agree.
 """
 
 from __future__ import annotations
@@ -18,18 +18,20 @@ from .patterns import Glob
 from .requirement import PlacementRequirement, all_terms
 from .terms import AnyOf, Constraint, Devices, Equals, IsFalse, LacksLabel, MaxInt, Not, OneOf, Term, all_hold
 
-_OF_CARDS = frozenset({"model", "compute", "gpu_name", "gpu_models", "gpu_compute_capability"})
-# shoal itself adds this term to a job of vLLM, so it is no choice of the user's.
-_OF_VLLM = Devices("gpu", where=[Not(MaxInt("compute", VLLM_MIN_COMPUTE - 1))])
+# The labels and device fields with which a user selects a GPU model or generation.
+_GPU_MODEL_KEYS = frozenset({"model", "compute", "gpu_name", "gpu_models", "gpu_compute_capability"})
+# shoal itself adds this term to a vLLM job, so the term does not count as the user's GPU requirement.
+_VLLM_GPU_TERM = Devices("gpu", where=[Not(MaxInt("compute", VLLM_MIN_COMPUTE - 1))])
+# The GPU labels of a node that has no GPU.
 _WITHOUT_GPU = {"gpu_nvidia": False, "gpu_count": 0, "gpu_amd_count": 0, "gpu_intel_count": 0}
 
 
 def with_min_compute(
     requirement: PlacementRequirement, cards: Iterable[DeviceGroup], min_compute: int
 ) -> PlacementRequirement | None:
-    """Returns the requirement for cards of this compute capability, or of another vendor. None: all are too old.
+    """Narrows the requirement to GPUs that have at least this compute capability, or are not from NVIDIA.
 
-    `cards`: the GPUs of the nodes on which the work may run.
+    `cards` are the GPUs of the nodes on which the work may run. Returns None if all of them are too old. Returns the requirement unchanged if it already selects a GPU model, or if none of the GPUs has a compute capability.
     """
     computes = {card.compute for card in cards}
     if selects_gpu_model(requirement) or not any(computes):
@@ -47,18 +49,21 @@ def gpus_too_old_message(program: str, min_compute: int) -> str:
 
 
 def with_real_gpu(requirement: PlacementRequirement) -> PlacementRequirement:
-    """Returns the requirement that also excludes `GpuClass.GRAPHICS`, in terms that older agents understand."""
+    """Narrows the requirement to exclude GPUs that are only for graphics. It uses terms that older agents know."""
     is_real = AnyOf([[IsFalse("unified")], [OneOf("vendor", MODEL_VENDORS)], [LacksLabel("vendor")]])
     return with_gpu_condition(requirement, is_real).with_terms(IsFalse(DISPLAY_ONLY))
 
 
 def with_fast_gpu(requirement: PlacementRequirement) -> PlacementRequirement:
-    """Returns the requirement that holds only where `best_gpu_class` is `FAST`."""
+    """Narrows the requirement to exclude small APUs, and GPUs that are only for graphics."""
     return with_real_gpu(requirement).with_terms(Not(MaxInt("gpu_compute_units", LARGE_APU_UNITS - 1)))
 
 
 def selects_nodes_or_gpus(requirement: PlacementRequirement) -> bool:
-    """Returns True if it names nodes or has a GPU requirement. Any GPU that satisfies it is then good enough."""
+    """Returns True if the requirement names nodes or has a term about GPUs.
+
+    The user has then chosen the hardware, so any GPU that satisfies the requirement is good enough.
+    """
     return selects_nodes_by_name(requirement) or has_gpu_requirement(requirement)
 
 
@@ -68,7 +73,7 @@ def selects_nodes_by_name(requirement: PlacementRequirement) -> bool:
 
 
 def has_gpu_requirement(requirement: PlacementRequirement) -> bool:
-    return any(_is_about_gpus(term) and term != _OF_VLLM for term in all_terms(requirement.constraints))
+    return any(_is_about_gpus(term) and term != _VLLM_GPU_TERM for term in all_terms(requirement.constraints))
 
 
 def needs_gpu(term: Constraint) -> bool:
@@ -85,7 +90,7 @@ def _is_about_gpus(term: Constraint) -> bool:
 
 
 def selects_gpu_model(requirement: PlacementRequirement) -> bool:
-    return not _OF_CARDS.isdisjoint(_keys_and_device_fields(requirement.constraints))
+    return not _GPU_MODEL_KEYS.isdisjoint(_keys_and_device_fields(requirement.constraints))
 
 
 def with_gpu_condition(requirement: PlacementRequirement, condition: Term) -> PlacementRequirement:
@@ -98,7 +103,10 @@ def _keys_and_device_fields(terms: Iterable[Constraint]) -> Iterator[str]:
 
 
 def _add_to_gpu_terms(terms: Iterable[Constraint], condition: Term) -> list[Constraint]:
-    """Puts the condition into each `gpu[...]`, or adds one. A further `gpu[...]` would ask for a further card."""
+    """Adds the condition to each `gpu[...]` term, or appends such a term if there is none.
+
+    Appending a second `gpu[...]` term would be wrong, because it would ask for a second GPU.
+    """
     found = list(terms)
     if not any(map(_has_gpu_term, found)):
         return [*found, Devices("gpu", where=[condition])]

@@ -16,16 +16,19 @@ from .form_terms import FormTerm
 from .format import format_value
 from .terms import Constraint, NotEquals, NotOneOf, listed_values
 
-# The states of a node in `node.state`. The enumeration is in placement, which this package must not import.
-STATE, STATES = "node.state", ("alive", "suspect", "dead", "left")
+STATE = "node.state"
+# The values of `node.state`. They are repeated here because their enum is in placement, which this package must not
+# import.
+STATES = ("alive", "suspect", "dead", "left")
 _ID_DIGITS = 32
-# Limit of patterns that are suggested for one network, so that the hint fits a line.
+# Maximum number of patterns that a warning suggests for one IP network, so that the suggestion fits on a line.
 _MAX_PATTERNS = 8
+# Matches an address with a port, such as `10.0.0.7:7946` or `[fd00::7]:7946`.
 _WITH_PORT = re.compile(r"(?:[^:]+|\[.*\]):[0-9]+")
 
 
 class ValueWarning(NamedTuple):
-    """The text of a warning, and what was probably meant."""
+    """The text of a warning about a value, and optionally a correction for "did you mean ...?"."""
 
     text: str
     meant: str | None = None
@@ -35,7 +38,10 @@ class ValueWarning(NamedTuple):
 
 
 def check_label_values(term: Constraint, known: Container[CapValue | None]) -> Iterator[ValueWarning]:
-    """Yields the values that another system has for this label, and quoted patterns. `known`: the nodes' values."""
+    """Yields a warning for each value in another system's spelling (`aarch64`), or with a `*` inside quotes.
+
+    `known` holds the values that the nodes have for the label. Those values never get a warning.
+    """
     # Skip a `FormTerm`. `listed_values` omits its unquoted values, so a suggested correction would be incomplete.
     if isinstance(term, FormTerm):
         return
@@ -50,7 +56,7 @@ def check_label_values(term: Constraint, known: Container[CapValue | None]) -> I
 
 
 def check_node_fact_values(term: Constraint) -> Iterator[ValueWarning]:
-    """Yields the values that a `node.*` key cannot have."""
+    """Yields a warning for each value that the term's `node.*` key can never have, such as a shortened node id."""
     for value in map(str, listed_values(term)):
         if "*" in value:
             yield _quoted_pattern_warning(term, value)
@@ -65,7 +71,10 @@ def check_node_fact_values(term: Constraint) -> Iterator[ValueWarning]:
 
 
 def list_item_warning(term: Constraint, label: str) -> ValueWarning:
-    """Returns the warning about a term that names an item of the list `label`, with patterns for its items."""
+    """Returns the warning for a term such as `roles=web` when a node's `label` is a list such as `web,db`.
+
+    The warning suggests patterns that match the item at any position of the list.
+    """
     comma = ", " if ", " in label else ","
     spellings: list[str] = []
     for item in listed_values(term):
@@ -94,7 +103,10 @@ def _portless_address_warning(term: Constraint, value: str) -> ValueWarning:
 
 
 def _address_patterns(value: str) -> list[str]:
-    """Returns the patterns for exactly this address or CIDR network; an empty list if a few cannot express it."""
+    """Returns wildcard patterns for `node.address` that match exactly this IP address or CIDR network.
+
+    Returns an empty list if the value is neither, or if `_MAX_PATTERNS` patterns cannot express the network.
+    """
     if not _lacks_port(value):
         return [quote(value)]
     try:
@@ -106,7 +118,7 @@ def _address_patterns(value: str) -> list[str]:
         if network.num_addresses > 1:
             return []
         return [f"glob({quote(f'[{network.network_address}]:*')})"]
-    # A pattern ends at a dot, so a /23 is split into two /24.
+    # A pattern can fix only whole octets, so a /23 network, for example, is split into two /24 networks.
     octets = max(1, (network.prefixlen + 7) // 8)
     parts = list(network.subnets(new_prefix=8 * octets))
     if len(parts) > _MAX_PATTERNS:
@@ -117,13 +129,13 @@ def _address_patterns(value: str) -> list[str]:
 
 
 def _format_with_replaced_value(term: Constraint, wrong: str, right: str) -> str:
-    """Returns the text of the term with another spelling of one value."""
+    """Formats the term with the value `wrong` replaced by the text `right`."""
     others = [format_value(term.key, value) for value in listed_values(term) if str(value) != wrong]
     return _format_with_values(term, [right, *others])
 
 
 def _format_with_values(term: Constraint, values: Sequence[str]) -> str:
-    """Returns the text of the term with these values. An exclusion stays one."""
+    """Formats the term with `values` in place of its own. A `!=` or `not in` term still excludes them."""
     if isinstance(term, NotEquals) and len(values) == 1:
         return f"{term.key}!={values[0]}"
     if isinstance(term, (NotEquals, NotOneOf)):

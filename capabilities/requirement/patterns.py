@@ -14,12 +14,12 @@ import attrs
 from ..values.values import check_str, normalise_nfc
 from .faults import MISSING, TYPE, VALUE, Facts, FailKind, LabelTerm
 
-_WILD = re.compile(r"[*?]")
+_WILDCARD = re.compile(r"[*?]")
 
 
 def has_wildcard(text: str) -> bool:
-    """Returns True if the unquoted text is a pattern."""
-    return _WILD.search(text) is not None
+    """Returns True if the text contains `*` or `?`, which makes an unquoted value a pattern."""
+    return _WILDCARD.search(text) is not None
 
 
 def _checked_pattern(text: object) -> str:
@@ -27,14 +27,14 @@ def _checked_pattern(text: object) -> str:
 
 
 def _matches_at(piece: str, text: str, at: int) -> bool:
-    """Returns True if the piece matches at this position. `text` must be long enough."""
+    """Returns True if `piece`, a part of a pattern without `*`, matches at index `at`. `text` must be long enough."""
     if "?" not in piece:
         return text.startswith(piece, at)
     return all(mark in ("?", character) for mark, character in zip(piece, text[at:], strict=False))
 
 
 def _find_piece(piece: str, text: str, start: int, end: int) -> int:
-    """Returns the first position in the range where the piece matches, or -1."""
+    """Returns the first index at which `piece` matches within `text[start:end]`, or -1. `?` matches any character."""
     if "?" not in piece:
         return text.find(piece, start, end)
     positions = range(start, end - len(piece) + 1)
@@ -50,18 +50,18 @@ class Glob(LabelTerm):
     prefix: str = attrs.field(init=False, eq=False, repr=False)
     """The text before the first wildcard, for look-ups in an index."""
     literal: str = attrs.field(init=False, eq=False, repr=False)
-    """The longest text without a wildcard, which every match contains."""
+    """The longest part of the pattern that has no wildcard. Every matching text contains this part."""
     _pieces: tuple[str, ...] = attrs.field(init=False, eq=False, repr=False)
 
     def __attrs_post_init__(self) -> None:
-        wild = _WILD.search(self.pattern)
+        wild = _WILDCARD.search(self.pattern)
         object.__setattr__(self, "prefix", self.pattern if wild is None else self.pattern[: wild.start()])
-        object.__setattr__(self, "literal", max(_WILD.split(self.pattern), key=len))
+        object.__setattr__(self, "literal", max(_WILDCARD.split(self.pattern), key=len))
         object.__setattr__(self, "_pieces", tuple(self.pattern.split("*")))
 
     @property
     def is_prefix(self) -> bool:
-        """True if every text that begins with `prefix` matches."""
+        """True if the pattern is a fixed text followed by a single `*`, such as `gpu-*`."""
         return self.pattern == self.prefix + "*"
 
     def fault(self, facts: Facts) -> FailKind | None:
@@ -71,6 +71,7 @@ class Glob(LabelTerm):
         return None if self._matches(actual) else VALUE
 
     def _matches(self, text: str) -> bool:
+        """Returns True if the pattern matches the whole text. It never backtracks."""
         first, *middle = self._pieces
         if not middle:
             return len(text) == len(first) and _matches_at(first, text, 0)

@@ -13,12 +13,18 @@ from .versions import VersionBound
 
 
 def spelling_cache_key(requirement: PlacementRequirement) -> tuple[Hashable, ...]:
-    """Returns what `review` knows about how each term was typed. A cache of warnings needs it in its key."""
+    """Returns the details of how each term was typed, such as whether a size had a unit.
+
+    Equal requirements can differ in these details and get different warnings, so a cache of warnings must include the details in its key.
+    """
     return _term_spellings(requirement.constraints)
 
 
 def has_ambiguous_version(requirement: PlacementRequirement) -> bool:
-    """Returns True if a version was typed in a form that `review` may warn about, and that `str()` does not keep."""
+    """Returns True if a version was typed ambiguously, as in `cuda!=12` or `app>=1.9`.
+
+    `review` may warn about such a spelling, but `str(requirement)` does not preserve it.
+    """
     for term in map(without_not, all_terms(requirement.constraints)):
         if bare_majors(term) or (isinstance(term, VersionBound) and term.is_bare and may_be_decimal(term.key)):
             return True
@@ -26,6 +32,7 @@ def has_ambiguous_version(requirement: PlacementRequirement) -> bool:
 
 
 def _term_spellings(constraints: Iterable[Constraint]) -> tuple[Hashable, ...]:
+    """Returns how each term was typed: with a unit, without a `v`, or with a major version but no minor one."""
     spellings: list[Hashable] = []
     for term in constraints:
         match term:

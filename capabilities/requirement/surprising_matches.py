@@ -39,6 +39,7 @@ def surprising_match_warning(requirement: PlacementRequirement, key: str, known:
 
 
 def _format_warning(term: SingleKeyTerm, value: str, expected: SingleKeyTerm) -> str:
+    """Returns the warning that `term` treats a node's `value` unexpectedly, and that suggests the term `expected`."""
     result = "matches" if term.fault({term.key: value}) is None else "misses"
     said, meant = f"{format_term(term)} {result} {value}", format_term(expected)
     if isinstance(without_not(term), AboveVersion):

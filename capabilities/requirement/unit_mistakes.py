@@ -20,10 +20,11 @@ from .terms import Constraint, MaxInt, MinInt, SingleKeyTerm, listed_values, wit
 from .versions import MaxVersion
 
 # A compute capability of 30 or more does not exist, so the user probably left out the point: `sm_30` is version 3.0.
-_UNREACHED_MAJOR = 30
+_MIN_IMPOSSIBLE_COMPUTE_MAJOR = 30
 # A CUDA value of at least this number was probably copied from CUDA's headers, which write 12.4 as 12040. Smaller
 # values get no warning, because `cuda<99` is a valid way to say "any version".
-_CUDA_HEADER_FORM = 10_000
+_MIN_CUDA_HEADER_VALUE = 10_000
+# A version such as 12.4 is stored as the Int `100 * major + minor`.
 _HUNDRED = 100
 
 
@@ -67,11 +68,11 @@ def _warn_of_misencoded_versions(term: Constraint) -> Iterator[ValueWarning]:
         elif 1 < typed < _HUNDRED:
             # The builder methods and selectors take an Int as already encoded (100 * major + minor), so 89 means 0.89.
             yield ValueWarning(f"the Int {number} means version 0.{number} of {key}; version 8.9 is the Int 809")
-        elif key == "cuda" and typed >= _CUDA_HEADER_FORM:
+        elif key == "cuda" and typed >= _MIN_CUDA_HEADER_VALUE:
             yield ValueWarning(
                 f"cuda{sign}{number} means version {Form.HUNDREDS.format_value(number)}; write it as in cuda>=12.4"
             )
-        elif key != "cuda" and _UNREACHED_MAJOR <= major < _HUNDRED:
+        elif key != "cuda" and _MIN_IMPOSSIBLE_COMPUTE_MAJOR <= major < _HUNDRED:
             yield ValueWarning(f"there is no compute capability {major}", str(major / 10))
 
 
@@ -113,7 +114,7 @@ def warn_of_unconvertible_label_unit(term: FormTerm | NumberTerm, known: Sequenc
     if isinstance(term, FormTerm):
         if term.only_unit:  # the term matches only labels with its own unit; see `warn_of_unconvertible_term_unit`
             return
-        # A label with another period or currency is unequal, whatever its number.
+        # Skip labels in another currency or period than the term's. Their numbers are never compared.
         labels = [label for label in labels if term.spans_for(billing_of(label))]
     if labels:
         label = min(labels)
