@@ -19,11 +19,9 @@ def best_gpu_class(record: NodeCapabilities | None) -> NodeGpu | None:
 
 
 def gpu_classes(record: NodeCapabilities | None) -> set[GpuClass]:
-    return (
-        set()
-        if record is None
-        else {classify_gpu(group, record.labels) for group in record.devices if group.kind == "gpu"}
-    )
+    if record is None:
+        return set()
+    return {classify_gpu(group, record.labels) for group in record.devices if group.kind == "gpu"}
 
 
 def has_small_apu(record: NodeCapabilities | None) -> bool:

@@ -1,6 +1,7 @@
 """Lists which release introduced each feature, so that a node that is too old is skipped, or refused with a reason.
 
-A request names the features that it needs, and placement compares them with each node's version. Clients check their own agent and job queue in the same way. Clients must start quickly, so this module does not import attrs.
+A request names the features that it needs, and placement compares them with each node's version. Clients check their
+own agent and job queue in the same way. Clients must start quickly, so this module does not import attrs.
 """
 
 import functools

@@ -23,24 +23,33 @@ from .terms import AnyOf, Constraint, Devices, Equals, LacksLabel, without_not
 def pin_to_label_values(
     requirement: PlacementRequirement, labels: Facts, *, knows_numbers: bool = False
 ) -> PlacementRequirement:
-    """Returns a requirement that has the same result for these labels, and holds only where the given one does.
+    """Replaces the terms that a node before 0.16 cannot evaluate with tests for the exact values in its `labels`.
 
-    `knows_numbers`: the node's release has `number(...)`, although it reads no units.
+    For example, `price<=0.5` becomes `price="0.45"`. The result holds for `labels` exactly if the original does, and
+    never holds where the original fails. Set `knows_numbers` for a node of release 0.15, which has `number(...)` but
+    reads no units.
     """
-    every = list(all_terms(requirement.constraints))
+    # Find the keys of the terms that the node could get wrong.
+    terms = list(all_terms(requirement.constraints))
     if knows_numbers:
-        every = [term for term in every if not _compares_plain_number(term, labels)]
-    keys = {term.key for term in every if isinstance(without_not(term), (NumberTerm, FormTerm))}
-    keys = {key for key in keys if not _compares_only_ints([term for term in every if term.key == key], labels)}
-    if not keys:
+        terms = [term for term in terms if not _compares_plain_number(term, labels)]
+    keys_of_new_terms = {term.key for term in terms if isinstance(without_not(term), (NumberTerm, FormTerm))}
+    keys_to_pin: set[str] = set()
+    for key in keys_of_new_terms:
+        terms_on_key = [term for term in terms if term.key == key]
+        if not _compares_only_ints(terms_on_key, labels):
+            keys_to_pin.add(key)
+    if not keys_to_pin:
         return requirement
-    terms: list[Constraint] = []
+
+    # Replace all terms on those keys. If one fails for `labels`, send only a term that makes the node refuse.
+    rewritten: list[Constraint] = []
     for term in requirement.constraints:
-        pinned = _pin_terms([term], keys, labels)
+        pinned = _pin_terms([term], keys_to_pin, labels)
         if pinned is None:
-            return PlacementRequirement([_always_failing_term(term, keys)])
-        terms += pinned
-    return PlacementRequirement(terms)
+            return PlacementRequirement([_always_failing_term(term, keys_to_pin)])
+        rewritten += pinned
+    return PlacementRequirement(rewritten)
 
 
 def _compares_plain_number(term: Constraint, labels: Facts) -> bool:
@@ -54,7 +63,8 @@ def _compares_plain_number(term: Constraint, labels: Facts) -> bool:
 def _compares_only_ints(terms: Sequence[Constraint], labels: Facts) -> bool:
     """Returns True if these terms, all on one key, compare an Int label with whole numbers, as `free_gb>=100` does.
 
-    A node before 0.16 never accepts such terms wrongly. They can be sent unchanged, so that the node checks them against the label's current value.
+    A node before 0.16 never accepts such terms wrongly. They can be sent unchanged, so that the node checks them
+    against the label's current value.
     """
     if isinstance(labels.get(terms[0].key), str):
         return False
@@ -63,7 +73,8 @@ def _compares_only_ints(terms: Sequence[Constraint], labels: Facts) -> bool:
             return False
         if any(type(value) is not int for value in term.values):
             return False
-        # An older node rejects `price>2, price<3` as a contradiction. That cannot happen if all terms hold for the label.
+        # An older node rejects `price>2, price<3` as a contradiction. That cannot happen if all terms hold for the
+        # label.
         if len(terms) > 1 and term.fault(labels) is not None:
             return False
     return True
@@ -96,7 +107,8 @@ def _pin_terms(terms: Iterable[Constraint], keys: Container[str], labels: Facts)
 def _always_failing_term(failing: Constraint, keys: Container[str]) -> Constraint:
     """Returns a term that fails on the node, and that quotes `failing` so that the node's refusal shows the cause.
 
-    The sender must not refuse the request itself. The request may repeat a claim that the node has already granted, or withdraw a ticket (a place in the node's wait queue).
+    The sender must not refuse the request itself. The request may repeat a claim that the node has already granted, or
+    withdraw a ticket (a place in the node's wait queue).
     """
     key = next(term.key for term in all_terms([failing]) if term.key in keys)
     cause = f"a value with {format_terms([failing])}"

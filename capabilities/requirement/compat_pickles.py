@@ -19,6 +19,7 @@ _Class = TypeVar("_Class", bound=type)
 # The key under which the pickled state stores the `FormTerm`s. Its value is a dict that maps a term's position, in the
 # order in which `_map_terms` visits the terms, to the term's operator and items.
 _FORM_TERMS = "form terms"
+_SavedTerms = dict[int, tuple[str, list[object]]]
 
 
 class _TermsPickledAsRequirement(list[Constraint]):
@@ -32,49 +33,66 @@ class _TermsPickledAsRequirement(list[Constraint]):
         return getattr, (self._requirement, "constraints")
 
 
-def loadable_by_old_releases(kind: _Class) -> _Class:
-    """A class decorator that makes the pickles of `PlacementRequirement` loadable by older releases."""
-    state_of, restore = vars(kind)["__getstate__"], vars(kind)["__setstate__"]
+def loadable_by_old_releases(requirement_class: _Class) -> _Class:
+    """Decorates `PlacementRequirement` so that releases before 0.16, which lack `FormTerm`, can load its pickles.
+
+    The pickle holds an older kind of term in place of each `FormTerm`, and the `FormTerm`s' data under an extra key.
+    """
+    default_getstate = vars(requirement_class)["__getstate__"]
+    default_setstate = vars(requirement_class)["__setstate__"]
 
     def portable_state(requirement: Any) -> Any:
-        saved: dict[int, tuple[str, list[object]]] = {}
-        positions = itertools.count()
-
-        def older(term: Any) -> Any:
-            position = next(positions)
-            if not isinstance(term, FormTerm):
-                return term
-            items = [(item.text, item.is_widened) if isinstance(item, Unquoted) else item for item in term.items]
-            saved[position] = term.sign, list(items)
-            return to_legacy_term(term)
-
-        constraints = _map_terms(requirement.constraints, older)
+        legacy_terms, saved = _replace_form_terms(requirement.constraints)
         if not saved:
-            return state_of(requirement)
-        return {**state_of(kind(constraints)), _FORM_TERMS: saved}
+            return default_getstate(requirement)
+        return {**default_getstate(requirement_class(legacy_terms)), _FORM_TERMS: saved}
 
     def restore_form_terms(requirement: Any, state: Any) -> None:
         if _FORM_TERMS in state:
-            saved, positions = state[_FORM_TERMS], itertools.count()
-
-            def newer(term: Any) -> Any:
-                if (found := saved.get(next(positions))) is None:
-                    return term
-                sign, items = found
-                return FormTerm(term.key, sign, map(_restore_item, items))
-
-            state = state_of(kind(_map_terms(state["constraints"], newer)))
-        restore(requirement, state)
+            terms = _put_back_form_terms(state["constraints"], state[_FORM_TERMS])
+            state = default_getstate(requirement_class(terms))
+        default_setstate(requirement, state)
 
     def reduce_lone_term(term: FormTerm) -> tuple[Any, ...]:
+        """Pickles a `FormTerm` outside a requirement as the first term of a requirement, if it has an older form."""
         if to_legacy_term(term) is term:
             return term.__reduce__()
-        return operator.getitem, (_TermsPickledAsRequirement(kind([term])), 0)
+        return operator.getitem, (_TermsPickledAsRequirement(requirement_class([term])), 0)
 
     copyreg.pickle(FormTerm, reduce_lone_term)
-    setattr(kind, "__getstate__", portable_state)  # noqa: B010 - type checkers refuse to assign a method
-    setattr(kind, "__setstate__", restore_form_terms)  # noqa: B010
-    return kind
+    setattr(requirement_class, "__getstate__", portable_state)  # noqa: B010 - type checkers refuse to assign a method
+    setattr(requirement_class, "__setstate__", restore_form_terms)  # noqa: B010
+    return requirement_class
+
+
+def _replace_form_terms(constraints: Iterable[Constraint]) -> tuple[list[Constraint], _SavedTerms]:
+    """Replaces each `FormTerm` with its equivalent in releases before 0.16. Also returns the data to undo that."""
+    saved: _SavedTerms = {}
+    positions = itertools.count()
+
+    def replace(term: Any) -> Any:
+        position = next(positions)
+        if not isinstance(term, FormTerm):
+            return term
+        items = [(item.text, item.is_widened) if isinstance(item, Unquoted) else item for item in term.items]
+        saved[position] = term.sign, list(items)
+        return to_legacy_term(term)
+
+    return _map_terms(constraints, replace), saved
+
+
+def _put_back_form_terms(constraints: Iterable[Constraint], saved: _SavedTerms) -> list[Constraint]:
+    """Rebuilds the `FormTerm`s that `_replace_form_terms` took out of the constraints."""
+    positions = itertools.count()
+
+    def put_back(term: Any) -> Any:
+        sign_and_items = saved.get(next(positions))
+        if sign_and_items is None:
+            return term
+        sign, items = sign_and_items
+        return FormTerm(term.key, sign, map(_restore_item, items))
+
+    return _map_terms(constraints, put_back)
 
 
 def _restore_item(saved: Any) -> Any:

@@ -29,23 +29,26 @@ MAX_TESTS = 1024
 
 
 def record_fits_device_terms(terms: Sequence[Constraint], record: "NodeCapabilities") -> bool:
-    """Returns True if the record's devices can satisfy all these terms together.
+    """Returns True if the record's devices can satisfy all these terms together, with no device used twice.
 
     Each term is a `Devices` term, or an `AnyOf` that contains a `Devices` term.
     """
-    demands = [term for term in terms if isinstance(term, Devices)]
+    device_terms = [term for term in terms if isinstance(term, Devices)]
     choices = [term for term in terms if isinstance(term, AnyOf)]
     if not choices:
-        return groups_satisfy_terms(demands, record.devices)
-    # For each alternative of the first choice whose label terms hold: its device terms.
+        return groups_satisfy_terms(device_terms, record.devices)
+
+    # Resolve the first `AnyOf`, and leave the others to the recursion. Each alternative whose label terms hold is an
+    # option, which consists of the device terms of that alternative.
+    other_terms = [*device_terms, *choices[1:]]
     options = [
         [term for term in alternative if count_device_terms(term)]
         for alternative in choices[0].alternatives
         if all_hold([term for term in alternative if not count_device_terms(term)], record.labels)
     ]
-    if [] in options:  # holds without any device, so no other alternative is needed
-        return record_fits_device_terms([*demands, *choices[1:]], record)
-    return any(record_fits_device_terms([*demands, *choices[1:], *option], record) for option in options)
+    if [] in options:  # one alternative holds without any device, so the other alternatives need not be tried
+        return record_fits_device_terms(other_terms, record)
+    return any(record_fits_device_terms([*other_terms, *option], record) for option in options)
 
 
 def group_matches_term(term: Devices, group: DeviceGroup) -> bool:
@@ -84,15 +87,18 @@ def max_satisfiable_count(term: Devices, assigned: Sequence[Constraint], record:
 class _DeviceAssignmentSearch:
     """A backtracking search for a way to satisfy several device terms, with no device used twice.
 
-    A set of terms is a bit mask, in which bit i stands for term i. `masks[g]` is the set of terms that group g may satisfy.
+    A set of terms is a bit mask, in which bit i stands for term i. `masks[g]` is the set of terms that group g may
+    satisfy.
     """
 
     def __init__(self, demands: Sequence[Devices], groups: Sequence[DeviceGroup]) -> None:
         self.demands = demands
         self.groups = groups
         self.tests = 0
-        sets = range(1 << len(demands))
-        self.wanted = [sum(term.count for i, term in enumerate(demands) if chosen >> i & 1) for chosen in sets]
+        # The number of devices that each subset of the terms needs, indexed by the subset's bit mask.
+        self.needed_by_subset = [
+            sum(term.count for i, term in enumerate(demands) if subset >> i & 1) for subset in range(1 << len(demands))
+        ]
 
     def has_solution(self) -> bool:
         masks = [
@@ -104,7 +110,10 @@ class _DeviceAssignmentSearch:
         return self._can_assign_same_terms(together, classes, masks, first=0)
 
     def _groups_by_same_value(self, demand: int, masks: list[int]) -> list[set[int]]:
-        """Partitions the groups that match a `same(field)` term by their value of that field. Returns sets of indexes."""
+        """Partitions the groups that match a `same(field)` term by their value of that field.
+
+        Returns sets of indexes.
+        """
         field = self.demands[demand].same or ""
         by_value: dict[CapValue, set[int]] = {}
         for position, (mask, group) in enumerate(zip(masks, self.groups, strict=True)):
@@ -115,37 +124,43 @@ class _DeviceAssignmentSearch:
     def _can_assign_same_terms(
         self, pending: list[int], classes: dict[int, list[set[int]]], masks: list[int], first: int
     ) -> bool:
-        """Returns True if each pending `same` demand can get a class of groups so that all demands fit.
+        """Returns True if each pending `same(field)` term can be given one value of its field so that all terms fit.
 
-        `first`: index of the first class to try; this skips permutations of equal demands.
+        `pending` holds the indexes of those terms. For each, `classes` lists the sets of device groups that share a
+        value. Bit i of `masks[g]` says that group g may satisfy term i. The search starts at the set with index
+        `first`.
         """
         if not self._meets_halls_condition(masks):
             return False
         if not pending:
             return True
-        demand, rest = pending[0], pending[1:]
-        equal = bool(rest) and self.demands[rest[0]] == self.demands[demand]
-        for number in range(first, len(classes[demand])):
-            members = classes[demand][number]
-            narrowed = [mask if at in members else mask & ~(1 << demand) for at, mask in enumerate(masks)]
-            if self._can_assign_same_terms(rest, classes, narrowed, first=number if equal else 0):
+        term_index, still_pending = pending[0], pending[1:]
+        is_next_term_equal = bool(still_pending) and self.demands[still_pending[0]] == self.demands[term_index]
+        for class_index in range(first, len(classes[term_index])):
+            # Restrict the term to the groups of this set, by clearing its bit for all other groups.
+            allowed = classes[term_index][class_index]
+            narrowed = [mask if group in allowed else mask & ~(1 << term_index) for group, mask in enumerate(masks)]
+            # Equal terms are interchangeable, so an equal next term need not try the earlier sets again.
+            next_first = class_index if is_next_term_equal else 0
+            if self._can_assign_same_terms(still_pending, classes, narrowed, first=next_first):
                 return True
         return False
 
     def _meets_halls_condition(self, masks: list[int]) -> bool:
         """Returns True if every subset of the terms has enough matching devices (Hall's condition).
 
-        After `MAX_TESTS` calls it always returns False, which ends the search.
+        `masks` holds, for each device group, the bit set of the terms that it may satisfy. After `MAX_TESTS` calls the
+        result is always False, which ends the search.
         """
         self.tests += 1
         if self.tests > MAX_TESTS:
             return False
-        capacity: dict[int, int] = {}
+        devices_by_mask: dict[int, int] = {}
         for mask, group in zip(masks, self.groups, strict=True):
             if mask:
-                capacity[mask] = capacity.get(mask, 0) + group.count
-        for chosen in range(1, len(self.wanted)):
-            available = sum(count for mask, count in capacity.items() if mask & chosen)
-            if available < self.wanted[chosen]:
+                devices_by_mask[mask] = devices_by_mask.get(mask, 0) + group.count
+        for subset in range(1, len(self.needed_by_subset)):
+            available = sum(count for mask, count in devices_by_mask.items() if mask & subset)
+            if available < self.needed_by_subset[subset]:
                 return False
         return True

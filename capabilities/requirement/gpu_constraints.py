@@ -1,6 +1,7 @@
 """Inspects what a requirement says about GPUs, and narrows it to the GPUs that a program can run on.
 
-A GPU model or compute capability that the user has asked for overrides a program's minimum compute capability. A job's command line and an agent's placements both use these functions, so they agree.
+A GPU model or compute capability that the user has asked for overrides a program's minimum compute capability. A job's
+command line and an agent's placements both use these functions, so they agree.
 """
 
 from __future__ import annotations
@@ -31,7 +32,8 @@ def with_min_compute(
 ) -> PlacementRequirement | None:
     """Narrows the requirement to GPUs that have at least this compute capability, or are not from NVIDIA.
 
-    `cards` are the GPUs of the nodes on which the work may run. Returns None if all of them are too old. Returns the requirement unchanged if it already selects a GPU model, or if none of the GPUs has a compute capability.
+    `cards` are the GPUs of the nodes on which the work may run. Returns None if all of them are too old. Returns the
+    requirement unchanged if it already selects a GPU model, or if none of the GPUs has a compute capability.
     """
     computes = {card.compute for card in cards}
     if selects_gpu_model(requirement) or not any(computes):
@@ -86,7 +88,9 @@ def needs_gpu(term: Constraint) -> bool:
 
 
 def _is_about_gpus(term: Constraint) -> bool:
-    return term.kind == "gpu" if isinstance(term, Devices) else term.key.startswith("gpu_") and term.key in LABELS
+    if isinstance(term, Devices):
+        return term.kind == "gpu"
+    return term.key.startswith("gpu_") and term.key in LABELS
 
 
 def selects_gpu_model(requirement: PlacementRequirement) -> bool:

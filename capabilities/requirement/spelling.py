@@ -15,7 +15,8 @@ from .versions import VersionBound
 def spelling_cache_key(requirement: PlacementRequirement) -> tuple[Hashable, ...]:
     """Returns the details of how each term was typed, such as whether a size had a unit.
 
-    Equal requirements can differ in these details and get different warnings, so a cache of warnings must include the details in its key.
+    Equal requirements can differ in these details and get different warnings, so a cache of warnings must include the
+    details in its key.
     """
     return _term_spellings(requirement.constraints)
 

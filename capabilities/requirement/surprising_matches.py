@@ -60,18 +60,25 @@ def _compared_values(term: Constraint) -> Iterator[CapValue]:
 
 def _probably_intended_term(term: Constraint) -> SingleKeyTerm | None:
     """Returns the term that a user probably meant by this term; None if the term means what users expect."""
-    key, form = term.key, form_of_key(term.key)
+    key = term.key
+    form = form_of_key(key)
     if form not in (Form.DECIMAL, Form.VERSION):
         return None
     if isinstance(term, Not):
-        inside = _probably_intended_term(term.term)
-        return inside and Not(inside)
+        intended = _probably_intended_term(term.term)
+        return None if intended is None else Not(intended)
+
+    # `nvidia_driver>535` matches 535.104, but the user probably meant the next series: `>=536`.
     if isinstance(term, AboveVersion) and form is Form.VERSION and (series := form.series_span("=", term.version)):
-        return MinVersion(key, ".".join(map(str, series[1][0])))
-    kind = int if form is Form.DECIMAL else str
+        _, series_end = series
+        return MinVersion(key, ".".join(map(str, series_end[0])))
+
+    # An exact Int for a decimal key was probably meant as any number, and an exact Str for a version key as a whole
+    # series. An `Unquoted` item has that meaning.
+    exact_type = int if form is Form.DECIMAL else str
     sign = _SIGNS.get(type(term), "")
     items = [
-        Unquoted(str(value)) if type(value) is kind and span_selected_by(key, sign, str(value)) else value
+        Unquoted(str(value)) if type(value) is exact_type and span_selected_by(key, sign, str(value)) else value
         for value in _compared_values(term)
     ]
     if not any(isinstance(item, Unquoted) for item in items):

@@ -128,18 +128,22 @@ def warn_of_bound_inside_series(
     constraints: Sequence[Constraint], bound: MaxVersion, known: Iterable[CapValue | None]
 ) -> Iterator[ValueWarning]:
     """Yields a warning if a bound such as `<=550.54` excludes a node's longer version, such as 550.54.15."""
-    key, form = bound.key, form_of_key(bound.key)
+    key = bound.key
+    form = form_of_key(key)
     series = form.series_span("=", bound.version) if form is Form.VERSION else None
     if series is None:
         return
-    low, high = series
+    series_start, series_end = series
 
-    def holds_with_series(term: SingleKeyTerm, value: CapValue) -> bool:
+    def is_in_series(version: str) -> bool:
+        rank = form.rank(key, version)
+        return rank is not None and series_start <= rank < series_end
+
+    def holds_if_bound_includes_series(term: SingleKeyTerm, value: CapValue) -> bool:
         return term is bound or term.fault({key: value}) is None
 
-    texts = (text for text in known if isinstance(text, str))
-    for version in sorted(text for text in texts if low <= (form.rank(key, text) or high) < high):
-        if find_misread_term(constraints, key, version, holds_with_series):
-            following = ".".join(map(str, high[0]))
-            yield ValueWarning(f"{key}<={bound.version} leaves out {version}; write {key}<{following} to include it")
+    for version in sorted(value for value in known if isinstance(value, str) and is_in_series(value)):
+        if find_misread_term(constraints, key, version, holds_if_bound_includes_series):
+            next_series = ".".join(map(str, series_end[0]))
+            yield ValueWarning(f"{key}<={bound.version} leaves out {version}; write {key}<{next_series} to include it")
             return
