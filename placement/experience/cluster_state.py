@@ -20,7 +20,7 @@ _NOTHING: Mapping[str, int] = MappingProxyType({})
 @picklable
 @attrs.frozen(kw_only=True)
 class ClusterState:
-    """Reservations in MiB per node (by `NodeFacts.key`), observations, and failures.
+    """What placement knows besides the nodes: reserved MiB per node (by `NodeFacts.key`), earlier runs and failures.
 
     Add `epoch` to the `now` of a call to compare it with the times of observations and failures. In an agent, `epoch`
     is wall time minus monotonic time, because recorded times must stay valid after a reboot. It is 0 if both use the

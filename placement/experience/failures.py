@@ -24,7 +24,7 @@ _MAX_BACKOFF = 7 * _DAY
 # still differ by this much in their estimates of its clock.
 CLOCK_TOLERANCE_SECONDS = 10.0
 
-# Limit of failure records (one per scope), so that they cannot fill the memory. The earliest to expire is dropped.
+# Maximum number of failure records (one per scope), to bound memory use. The record that expires first is dropped.
 MAX_FAILURES = 1024
 
 
@@ -58,14 +58,14 @@ def failure_severity(failure_class: str) -> int:
 
 
 def backoff_seconds(count: int) -> float:
-    """Returns how long a scope is blocked after its `count`-th failure: 1, 2, 4, then 7 days; in seconds."""
+    """Returns the seconds for which a failure record stays active after `count` failures: 1, 2, 4, then 7 days."""
     # Three doublings already exceed the maximum. The limit avoids computing huge powers.
     return min(_MAX_BACKOFF, _DAY * 2.0 ** min(max(count - 1, 0), 3))
 
 
 @attrs.frozen(kw_only=True)
 class FailureScope:
-    """The scope of a failure. An empty field matches anything."""
+    """The node and the kind of work that a failure applies to. An empty field matches anything."""
 
     node: str = ""
     workload_class: str = ""
@@ -86,7 +86,7 @@ class FailureScope:
         return FailureScope(node=node, workload_class=workload_class, tool=tool, backend=backend, surface=surface)
 
     def may_be_about(self, workload_class: str) -> bool:
-        """Returns True if the scope can match this class of work (in lower case) on some node."""
+        """Returns True if the scope covers this lower-case workload class, and names no tool, backend or surface."""
         if self.tool or self.backend or self.surface:
             return False
         return not self.workload_class or self.workload_class.lower() == workload_class
@@ -119,7 +119,7 @@ class FailureRecord:
         return not self.overridden and self.expires_at > now
 
     def age(self, now: float) -> float:
-        """Returns the seconds since the last failure. This follows from the expiry and the number of failures."""
+        """Returns the seconds since the last failure, computed from the expiry time and the number of failures."""
         return max(0.0, now - (self.expires_at - self._lifetime))
 
     def bounded(self, now: float) -> FailureRecord:
@@ -195,19 +195,23 @@ class Failures:
         return Failures((*self._records_except(scope), attrs.evolve(earlier, overridden=True, expires_at=now)))
 
     def pruned(self, now: float) -> Failures:
-        """Drops the expired records. Overridden ones stay until they expire, to cancel the records of other nodes."""
+        """Returns a copy without the expired records.
+
+        An overridden record is kept until it expires, because it must cancel other nodes' records of the same failure.
+        """
         return Failures(record for record in self._records if record.expires_at > now)
 
     def narrowest(self, target: FailureScope, now: float) -> FailureRecord | None:
         """Returns the matching active record with the narrowest scope, even if a broader record is more severe.
 
-        Placement uses the faster `deciding`. The test vectors need this method, because their targets name tools too.
+        Placement uses the faster method `deciding`. The test vectors need this one, because they also look up failures
+        by tool.
         """
         active = (record for record in self._records if record.is_active(now) and record.scope.matches(target))
         return min(active, key=FailureRecord.order, default=None)
 
     def deciding(self, workload_class: str, now: float) -> DecidingFailures:
-        """Returns a lookup of each node's `narrowest` record for this class of work."""
+        """Returns a lookup of the failure record that takes precedence on each node for this workload class."""
         return DecidingFailures(self._records, workload_class, now)
 
     def merged(self, other: Iterable[FailureRecord]) -> Failures:
@@ -233,6 +237,7 @@ class Failures:
 
 
 def _merge_precedence(record: FailureRecord) -> tuple[float, bool, int, int, str]:
+    """Returns the key that decides between two records of the same scope in a merge. The higher key wins."""
     return (
         record.expires_at,
         record.overridden,

@@ -1,1 +1,1 @@
-"""The request of a caller: task, options, policy. Also derives a task from a sentence."""
+"""A placement request (task, options and policy), and the parsers that derive a task's needs from its description."""

@@ -1,8 +1,10 @@
-"""Finds words that have the form of a need, but often are none: `up to 8 GPUs`, `20 core dumps`, `512B packets`.
+"""Finds phrases that look like resource needs, but often are not: `up to 8 GPUs`, `20 core dumps`, `512B packets`.
 
-Programs pass the library any description of their work, and a misread word would cost them a suitable node. So the
-library's filter leaves these words out, with a warning. The order by need reads them, because a program that reserves
-`up to 8 GPUs` must not get none, and quotes them in a warning.
+Programs pass the library any description of their work, and a misread phrase would cost them a suitable node. So the
+library's filter ignores these phrases, with a warning. The agent's ranking (`RankPolicy.by_need`) does treat them as
+needs, because a program that reserves `up to 8 GPUs` must not get none, and quotes them in a warning.
+
+The patterns expect lower-case text with numerals as digits.
 """
 
 from __future__ import annotations
@@ -19,65 +21,88 @@ from .numerals import numerals_to_digits
 from .task import Reading, Task
 from .unparsed_hardware import NON_HARDWARE_NOUN
 
-# Limit of cached texts. Programs repeat a few.
+# Maximum number of descriptions whose result is cached. Programs tend to repeat a few descriptions.
 _MAX_CACHED = 256
 
+# Matches a size in bytes: `16gb`, `1.5 tib`.
 _BYTES = r"(?<![\w.])[0-9][0-9.]* ?[mgt]i?b?"
+# Matches a word for CPU cores: `cores`, `vcpu`, `threads`.
 _CORES = r"(?:cores?|v?cpus?|threads)"
-_COUNTED = rf"\b(?:[0-9]+|an?) (?:gpus?|{_CORES})"
-_AMOUNT = rf"(?:{_BYTES}|{_COUNTED})\b"
+# Matches a number of GPUs or cores: `8 gpus`, `a core`.
+_GPU_OR_CORE_COUNT = rf"\b(?:[0-9]+|an?) (?:gpus?|{_CORES})"
+# Matches a size in bytes or a number of GPUs or cores: `16gb`, `8 gpus`.
+_AMOUNT = rf"(?:{_BYTES}|{_GPU_OR_CORE_COUNT})\b"
+# Matches an amount of a resource, or an article with a GPU's name: `8 gpus`, `an a100`.
 _HARDWARE = rf"(?:{_AMOUNT}|\ban? [a-z]{{0,3}} ?[0-9]+\b)"
+# Matches words that introduce an upper limit: `up to`, `maximum of`, `capped at`.
 _AT_MOST = r"\b(?:up to|max(?:imum)?(?: of)?|limit(?:ed)? (?:it )?to|capped at)"
 
-# An upper limit of memory. The library doubts it, but for the order by need it is the peak that the task must get.
-_PEAK = rf"{_AT_MOST} {_BYTES}\b"
-_NO_NEEDS = (
-    # An upper limit of GPUs or cores, or the upper end of a range.
-    rf"{_AT_MOST} {_COUNTED}\b",
+# Matches an upper limit of memory: `up to 16gb`. The library's filter ignores such a limit as ambiguous, but the
+# agent's ranking treats it as the peak memory that the task must get.
+_MEMORY_LIMIT = rf"{_AT_MOST} {_BYTES}\b"
+_AMBIGUOUS_PHRASES = (
+    # Matches an upper limit of GPUs or cores: `up to 8 gpus`.
+    rf"{_AT_MOST} {_GPU_OR_CORE_COUNT}\b",
+    # Matches the upper end of a range, such as the 16 in `4-16 cores` or `8 to 16 gb`.
     rf"(?:(?<=\b[0-9])|(?<=\b[0-9]{{2}}))(?:-| to | or )[0-9]+(?= ?(?:[mgt]i?b|gpus|{_CORES})\b)",
-    # A wish, or one of two alternatives.
+    # Matches a preference, up to the next comma or semicolon: `ideally 2 gpus`.
     r"\b(?:prefer(?:ably)?|ideally|optionally) [^,;]*",
+    # Matches optional hardware: `a gpu if available`, `64gb optional`.
     rf"{_HARDWARE},? \(?(?:(?:if|when) (?:available|possible|present|there is|you can)|(?:is )?optional)",
+    # Matches a choice between GPUs and cores: `a gpu or 16 cores`, `cpu or a gpu`.
     rf"\b(?:[0-9]+|a) gpus? or (?:on )?(?:[0-9]+ |a |the )?{_CORES}|\b(?:[0-9]+ |a )?{_CORES} or (?:[0-9]+|a) gpus?",
-    # The sum over several nodes.
-    rf"{_COUNTED} (?:across|over) (?!1 )\w+ (?:nodes|machines|servers|cluster)\b",
-    rf"\b(?:nodes|machines|servers) with {_COUNTED} (?:in )?total\b",
-    # An amount of something else.
+    # Matches a count that is spread over several nodes: `16 gpus across 4 nodes`.
+    rf"{_GPU_OR_CORE_COUNT} (?:across|over) (?!1 )\w+ (?:nodes|machines|servers|cluster)\b",
+    # Matches a count that is the total of several nodes: `nodes with 16 gpus in total`.
+    rf"\b(?:nodes|machines|servers) with {_GPU_OR_CORE_COUNT} (?:in )?total\b",
+    # Matches a size of storage or a network speed: `500gb of scratch`, `10g ethernet`.
     rf"{_BYTES}(?: of)?(?: free)? (?:scratch|hdd|drive|raid|swap|network|ethernet|infiniband|nic|(?:up)?link)s?\b",
+    # Matches a hardware word that only describes another noun: `20 core dumps`, `8gb memory leak`.
     rf"(?:{_BYTES} memory|\b(?:[0-9]+|a) (?:core|cpu|gpu))[ -]{NON_HARDWARE_NOUN}",
+    # Matches two phrases that mention hardware without needing it: `64gb memory card`, `build a gpu image`.
     rf"{_BYTES} memory cards?\b|\bbuild a gpu (?:docker )?image\b",
-    # The value of a flag: `--epochs 100 cpu`.
+    # Matches a flag's value that happens to precede a hardware word: `--epochs 100 cpu`.
     r"(?<!\S)--[\w-]+ [0-9]+ [cg]pu\b",
+    # Matches a flag whose value is quoted free text: `--prompt "compare 2 gpus"`.
     r"(?<!\S)(?:-m|--(?:message|prompt|title|text|query))[ =](?:\"[^\"]*\"|'[^']*')",
-    # A port, or a type of computer, where a GPU's name could stand.
+    # Matches a port or a computer model that could be mistaken for a GPU's name: `listen on 4090`, `on a t480`.
     r"\blisten(?:s|ing)? on [0-9]+|\bon an? (?:[cdenrxz][0-9]{3}|t4[1-9]0)[a-z]?\b(?! gpu)",
-    # A UUID or a document, whose name may contain `123b`.
+    # Matches a UUID or a file name, parts of which could be mistaken for a model's size: `invoice-123b.pdf`,
+    # `0a1b2c3d-123b-4c5d-8e9f-0a1b2c3d4e5f`.
     r"\b[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}\b|(?<!\S)\S*[0-9]b\S*\.(?:pdf|csv|txt|log|md|png|jpe?g|mp4|jsonl)\b",
-    # A model that runs elsewhere.
+    # Matches a model that runs outside the cluster: `gpt-oss:120b-cloud`, `llama-70b via the groq api`.
     r"(?<!\S)\S*[0-9]b(?:-cloud\b|\S* (?:through|via) (?:\w+ ){0,2}api\b)",
 )
 
-# A program can have more threads than cores, and so can a forum.
+# Matches a number of threads: `200 threads`. It is ambiguous, because a program can have more threads than cores, and a
+# forum has threads too.
 _THREADS = re.compile(r"\b[0-9]+ threads\b")
+# Matches signs that a number of threads means CPU cores: `needs 8 threads`, `compile with 8 threads`.
 _ABOUT_CPUS = re.compile(
     r"^[0-9]+ threads|\b(?:need|requir|at least|machine|node|cpu|compil|build|render|encod|transcod|simulat|on [0-9])"
 )
-# A size that is no part of a name may be bytes, dollars or a room's number.
+# Matches a model size that is not part of a name: `512b`, `3 billion`. It may also be bytes, dollars or a room number.
 _BARE_SIZE = re.compile(r"(?<![^\s$=(#])[0-9][0-9.]*(?: ?b|[- ]billion)(?![\w-])")
+# Matches signs that a description is about a language model: `llama`, `finetune`, `serve a 70b`.
 _ABOUT_MODELS = re.compile(
     r"model|param|llm|llama|qwen|mi[sx]tral|gemma|deepseek|falcon|gpt|inference|instruct|chat|context|lora|gguf|mlx"
     r"|\b(?:train|(?:fine)?tun[ei]|quanti[sz]|(?:q|fp|bf|int)[0-9])"
     r"|(?:^|\b(?:run|serve|load|host) (?:\S+ )?)[0-9.]+ ?b\b"
 )
-# A client of a server on another machine names a model, but does not load it.
+# Matches a call to a server on another machine: `--base-url http://box:8000`, `curl http://box/v1/chat`. The calling
+# program names a model, but does not load it.
 _CALLS_SERVER = re.compile(
     r"(?:--(?:base[-_]url|api[-_]base|endpoint)[ =]|\bcurl (?=.*/(?:api|v1)/).*)https?://(?!localhost|127\.|0\.)"
 )
+# Matches a model name that contains a size: `qwen2.5:14b`, `meta/llama-70b-chat`.
 _SIZED_NAME = re.compile(r"(?<![\w./:-])[\w./:-]*[0-9]b\b[\w.-]*")
 
 
 def ambiguous_phrases(task: Task) -> tuple[str, ...]:
-    """Returns the words of the description that the order by need doubts, whether or not they were read as needs."""
+    """Returns the description's phrases that look like needs but may not be, except upper limits of memory.
+
+    A phrase is returned whether or not the parser took a need from it.
+    """
     return _split_off_ambiguous_phrases(task.description[:MAX_PARSED_CHARACTERS], include_memory_limits=False)[1]
 
 
@@ -127,9 +152,9 @@ def without_ambiguous_needs(
 def _split_off_ambiguous_phrases(description: str, *, include_memory_limits: bool) -> tuple[Reading, tuple[str, ...]]:
     """Returns the reading of a text without its doubtful words, and those words. Without any, nothing is read."""
     text = numerals_to_digits(" ".join(description.lower().split()))
-    no_needs = _NO_NEEDS
+    no_needs = _AMBIGUOUS_PHRASES
     if include_memory_limits:
-        no_needs = (_PEAK, *no_needs)
+        no_needs = (_MEMORY_LIMIT, *no_needs)
     patterns = [re.compile("|".join(no_needs))]  # compiled late, because only a task with a description needs it
     if not _ABOUT_CPUS.search(text):
         patterns.append(_THREADS)

@@ -1,7 +1,7 @@
-"""Completes a task from its description and its command: the guesses of `infer_task`, and its `Reading`.
+"""Completes a task from its description and command, with keyword guesses and a `Reading` (the parse result).
 
-The command of an engine is read first, by its table. Of the other words, clauses with a negation are set aside, and
-the rest is searched for patterns and keywords.
+The command of an inference engine is parsed first, with that engine's table of flags. Then clauses with a negation are
+set aside, and the remaining text is searched for patterns and keywords.
 """
 
 from __future__ import annotations
@@ -44,15 +44,18 @@ from .normalising import to_history_name
 from .task import Reading, Task, copy_task, to_plain_task
 
 _MODEL_CLASSES = (tasks.LOCAL_LLM, tasks.LONG_CONTEXT, tasks.LLAMA_SERVER_CLASS)
-# Limit of cached tasks. Programs repeat a few, and reading one costs about as much as placing it.
+# Maximum number of cached tasks. Programs repeat a few tasks, and parsing a task costs about as much as placing it.
 _MAX_CACHED = 256
-# The only negations that are read, each as a whole clause.
+# The only negated clauses that the parser understands, such as `without a gpu`. Each must be a whole clause.
 _NO_GPU = frozenset(f"{no} gpu{s}" for no in ("no", "without", "without a") for s in ("", "s"))
 _NO_FLASH = frozenset(f"{no} flash{gap}attention" for no in ("no", "without") for gap in " -")
 
 
 class _SplitDescription(NamedTuple):
-    """A description in parts. `text`: its words without the negated clauses, and without the command's flags."""
+    """A task's description, split into its negated clauses, its inference engine command and the remaining text.
+
+    `text` has neither the negated clauses nor the command's flags.
+    """
 
     text: str
     negated: tuple[str, ...] = ()
@@ -60,7 +63,7 @@ class _SplitDescription(NamedTuple):
 
 
 def with_description_parsed(task: Task, *, infer: bool) -> Task:
-    """Returns the task with what follows from its description, unless `infer` is off.
+    """Returns the task with the needs that its command implies, and with those of its description if `infer` is True.
 
     Raises:
         CapabilityError: the description is meant as a requirement, but is not a valid one.
@@ -75,7 +78,10 @@ def with_description_parsed(task: Task, *, infer: bool) -> Task:
 
 @functools.lru_cache(_MAX_CACHED)
 def task_from_description(text: str) -> Task:
-    """Returns the task that a text alone describes. A text is much cheaper to look up than a `Task`."""
+    """Parses a description into a task.
+
+    The cache is keyed by the text, which is much cheaper to look up than a `Task`.
+    """
     return with_description_parsed(Task(description=text), infer=True)
 
 
@@ -86,20 +92,24 @@ def with_command_parsed(task: Task) -> Task:
     """
     if not task.command or task.reading is not None:
         return task
-    words = tuple(map(str, task.command))  # a command for `subprocess` may have paths
+    words = tuple(map(str, task.command))  # a command written for `subprocess` may contain `Path` objects
     if parse_engine_command(words) is None:
         return task
     # `with_description_parsed` needs a hashable task, and a subclass of `Task` may not be hashable.
     plain = to_plain_task(task)
-    read = with_description_parsed(attrs.evolve(plain, command=words), infer=False).reading
-    if read is not None and task.wants_gpu is not None:
-        read = attrs.evolve(read, wants_gpu=task.wants_gpu)
-    return copy_task(task, reading=read)
+    reading = with_description_parsed(attrs.evolve(plain, command=words), infer=False).reading
+    if reading is not None and task.wants_gpu is not None:
+        reading = attrs.evolve(reading, wants_gpu=task.wants_gpu)
+    return copy_task(task, reading=reading)
 
 
 def with_label_range_required(task: Task, is_label: Callable[[str], bool]) -> Task:
-    """Makes a bare range the task's requirement if some node has its label: `slots 4..8`, but not `frames 1..100`."""
-    possible: PlacementRequirement | None = getattr(task, "possible_requirement", None)  # a stand-in may lack it
+    """Adds a description such as `slots 4..8` to the task's requirement, but only if some node has that label.
+
+    Without the check, prose such as `frames 1..100` would become a requirement too.
+    """
+    # A mock or another duck-typed task may lack `possible_requirement`.
+    possible: PlacementRequirement | None = getattr(task, "possible_requirement", None)
     if possible is None or not any(map(is_label, labels_with_range(possible))):
         return task
     requirement = (task.requirement or PlacementRequirement()).with_terms(*possible.constraints)
@@ -107,7 +117,10 @@ def with_label_range_required(task: Task, is_label: Callable[[str], bool]) -> Ta
 
 
 def _with_history_name(task: Task) -> Task:
-    """Names work without a known class by its words. Otherwise one failure would bar all such work from a node."""
+    """Gives a task of unknown workload class a name in the run history, made from its description or model.
+
+    Without separate names, one failure would exclude a node for all tasks of unknown class.
+    """
     if task.workload_class not in ("", tasks.UNKNOWN_CLASS):
         return task
     model = "" if task.model is None else task.model.name or "a model"
@@ -198,7 +211,10 @@ def _build_reading(given_task: Task, guessed: Task, stated: ParsedNeeds, parts: 
 
 
 def _choose_model(stated: ParsedNeeds, parts: _SplitDescription) -> Model | None:
-    """Returns the model of the command, unless only the words have a size: `vllm serve a 70b model`."""
+    """Returns the model that the engine command names, or else the model that the description names.
+
+    The description also wins if only it gives the model's size, as in `vllm serve a 70b model`.
+    """
     if parts.command is None or not parts.command.model:
         return stated.model
     model = model_from_name(parts.command.model, is_gguf=ENGINE_OF_PROGRAM[parts.command.engine] is not Engine.VLLM)
@@ -208,7 +224,7 @@ def _choose_model(stated: ParsedNeeds, parts: _SplitDescription) -> Model | None
 
 
 def _text_without_command_model(parts: _SplitDescription) -> str:
-    """Returns the text in lower case, without the model of its command."""
+    """Returns the description in lower case, without the model name that the engine command contains."""
     model = "" if parts.command is None else parts.command.model
     return " ".join(word for word in parts.text.split() if not model.endswith(word)).lower()
 
@@ -237,7 +253,10 @@ def _apply_engine_command(reading: Reading, given_task: Task, command: EngineCom
 
 
 def _context_from_keywords(guessed: Task, stated: ParsedNeeds, text: str) -> int:
-    """Returns the context of phrases such as `long context`. The 128k in a model's name is only its maximum."""
+    """Returns the context length in tokens that keywords such as `long context` imply.
+
+    The model's name is not searched, because a `128k` there is only the longest context that the model supports.
+    """
     if stated.model is None or not guessed.context_tokens:
         return guessed.context_tokens
     return infer_requirements(text.replace(stated.model.name, " ")).task.context_tokens

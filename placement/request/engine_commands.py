@@ -1,6 +1,6 @@
-"""Turns the command of an engine into what it needs: how it uses its model, and how many GPUs it takes.
+"""Derives from an inference engine's command line how the engine uses its model, and how many GPUs it takes.
 
-`capabilities/engines/commands` has the flags of each engine; here are the meanings of their values.
+`capabilities/engines/commands` lists the flags of each engine. This module interprets the values of those flags.
 """
 
 from __future__ import annotations
@@ -20,29 +20,32 @@ from ..models.need import BITS_PER_WEIGHT
 ENGINE_OF_PROGRAM = {OLLAMA: Engine.OLLAMA, LLAMA_SERVER: Engine.LLAMA_CPP, VLLM: Engine.VLLM}
 
 _MAX_COUNT = 4096
-# vLLM takes `32k` for 32 000 and `32K` for 32 768.
+# Multipliers for the suffix of a token count. vLLM reads `32k` as 32 000 and `32K` as 32 768.
 _SCALES = {"": 1, "k": 1000, "K": 1 << 10, "m": 10**6, "M": 1 << 20}
 _MAX_TOKENS = 1 << 32
-# With `auto`, vLLM shortens the context until it fits. A server with less than this is of little use.
-_LEAST_CONTEXT = 4096
+# Context length in tokens that is assumed for `auto`, with which vLLM shortens the context until it fits. A server with
+# a shorter context is of little use.
+_AUTO_CONTEXT_TOKENS = 4096
 _CACHE_TYPES = {"auto": "", "float16": "f16", "bfloat16": "bf16"}
-_SWITCH = {
+_SWITCH_VALUES = {
     **dict.fromkeys(("on", "true", "enabled", "1", "auto", "-1"), True),
     **dict.fromkeys(("off", "false", "disabled", "0"), False),
 }
 _DTYPES = {"auto": "", "half": "F16", "float16": "F16", "bfloat16": "BF16", "float": "F32", "float32": "F32"}
 _UNQUANTISED = ("F16", "BF16", "F32")
-# People write `-ngl 99` for all layers.
+# The number of GPU layers that stands for all layers of a model, because people write `-ngl 99` for that.
 _ALL_LAYERS = 99
-# These keep a part of the model in main memory, whatever `-ngl` says.
-_OFFLOADING = frozenset(
+# Flags of llama-server that keep a part of the model in main memory, however many layers `-ngl` puts on the GPU.
+_OFFLOADING_FLAGS = frozenset(
     ("-cmoe", "--cpu-moe", "-ncmoe", "--n-cpu-moe", "-ot", "--override-tensor", "-nkvo", "--no-kv-offload")
 )
 
 
 def _parse_context(text: str) -> int:
+    """Converts the value of a context length flag to tokens. Raises ValueError if the value is invalid."""
     if text in ("auto", "-1"):
-        return _LEAST_CONTEXT
+        return _AUTO_CONTEXT_TOKENS
+    # Matches a number with an optional suffix: `8192`, `32k`, `1.5M`.
     found = re.fullmatch(r"([0-9]{1,9}(?:\.[0-9]{1,3})?)([kKmM]?)", text)
     if found is None or (tokens := int(float(found[1]) * _SCALES[found[2]])) > _MAX_TOKENS:
         raise ValueError(text)
@@ -50,7 +53,7 @@ def _parse_context(text: str) -> int:
 
 
 def _parse_count(text: str) -> int:
-    """Returns 0 for -1, with which llama-server chooses the number itself."""
+    """Parses a flag's value as a count. Returns 0 for -1, which tells llama-server to choose the number itself."""
     if not -1 <= (count := int(text)) <= _MAX_COUNT:
         raise ValueError(text)
     return max(0, count)
@@ -63,6 +66,10 @@ def _parse_fraction(text: str) -> float:
 
 
 def _parse_cache_type(text: str) -> str:
+    """Returns the KV cache's data type as a key of `CACHE_BITS`, or "" for `auto`.
+
+    Raises ValueError for other types.
+    """
     text = text.lower()
     name = text if text in CACHE_BITS else _CACHE_TYPES.get(text, text.partition("_")[0])
     if name and name not in CACHE_BITS:
@@ -70,23 +77,30 @@ def _parse_cache_type(text: str) -> str:
     return name
 
 
-_MEANINGS: Mapping[str, Callable[[str], Any]] = {
+# The parser for the value of each engine setting. A parser raises ValueError or KeyError for an invalid value.
+_VALUE_PARSERS: Mapping[str, Callable[[str], Any]] = {
     "context": _parse_context,
     **dict.fromkeys(("cache_type", "key_type", "value_type"), _parse_cache_type),
-    **dict.fromkeys(("flash_attention", "expert_parallel"), lambda text: _SWITCH[text.lower()]),
+    **dict.fromkeys(("flash_attention", "expert_parallel"), lambda text: _SWITCH_VALUES[text.lower()]),
     **dict.fromkeys(("parallel", "tensor_parallel", "pipeline_parallel", "data_parallel"), _parse_count),
     "gpu_fraction": _parse_fraction,
     "gpu_layers": lambda text: _ALL_LAYERS if text == "all" else None if text in ("auto", "-1") else _parse_count(text),
     "devices": lambda text: 0 if text == "none" else len(text.split(",")),
+    # Counts the GPUs with a share above 0. The shares are separated by commas or slashes: `3,1`, `3/1`.
     "split": lambda text: sum(float(part) > 0 for part in re.split("[,/]", text)),
     "quantisation": lambda text: "4BIT" if text == "bitsandbytes" else parse_quantisation(text.lower()),
     "dtype": _DTYPES.__getitem__,
 }
-_OF_MODEL = ("key_type", "value_type", "flash_attention", "parallel", "gpu_fraction")
+# Engine settings that are copied to the `Model` field of the same name.
+_MODEL_SETTINGS = ("key_type", "value_type", "flash_attention", "parallel", "gpu_fraction")
 
 
 class EngineSettings(NamedTuple):
-    """The meaning of a command. `values`: its settings. `ignored_flags`: flags and values without a meaning here."""
+    """The parsed settings of an inference engine's command line.
+
+    `values` maps each setting's name to its parsed value. `ignored_flags` are the flags and values that shoal does not
+    understand.
+    """
 
     engine: Engine
     values: Mapping[str, Any]
@@ -110,14 +124,14 @@ class EngineSettings(NamedTuple):
 
     def apply_to_model(self, model: Model) -> Model:
         fields = dict.fromkeys(("key_type", "value_type"), self.values.get("cache_type", ""))
-        fields |= {name: self.values[name] for name in _OF_MODEL if name in self.values}
+        fields |= {name: self.values[name] for name in _MODEL_SETTINGS if name in self.values}
         model = attrs.evolve(
             model,
             engine=self.engine,
             # Experts are nearly all of the weights.
             replicas=1 if self.values.get("expert_parallel") else self.values.get("data_parallel") or 1,
             keeps_context=self.engine is Engine.LLAMA_CPP and self.values.get("context") == 0,
-            pins_layers=self._gpu_layers >= _layer_count(model) and _OFFLOADING.isdisjoint(self.ignored_flags),
+            pins_layers=self._gpu_layers >= _layer_count(model) and _OFFLOADING_FLAGS.isdisjoint(self.ignored_flags),
             **fields,
         )
         # vLLM converts weights while it loads them, unless they are quantised already.
@@ -134,7 +148,7 @@ class EngineSettings(NamedTuple):
         return model
 
     def ignored_flags_for(self, model: Model | None) -> tuple[str, ...]:
-        """Returns `ignored_flags`, and a number of layers that leaves a part of this model in main memory."""
+        """Returns the ignored flags, including an `-ngl` value that puts only part of the model on GPUs."""
         return (
             (*self.ignored_flags, f"-ngl {self._gpu_layers}")
             if 0 < self._gpu_layers < _layer_count(model)
@@ -147,6 +161,7 @@ class EngineSettings(NamedTuple):
 
 
 def _layer_count(model: Model | None) -> int:
+    """Returns the lowest `-ngl` value that is taken to put the whole model on GPUs."""
     return _ALL_LAYERS if model is None or model.attention is None else min(_ALL_LAYERS, model.attention.layers)
 
 
@@ -154,8 +169,8 @@ def parse_engine_settings(command: EngineCommand) -> EngineSettings:
     values, unread = dict[str, Any](), list(command.unread)
     for setting, text in command.settings.items():
         try:
-            if setting in _MEANINGS:
-                values[setting] = _MEANINGS[setting](text)
+            if setting in _VALUE_PARSERS:
+                values[setting] = _VALUE_PARSERS[setting](text)
         except (ValueError, KeyError):
             unread.append(f"{FLAG_TABLES[command.engine].settings[setting].split()[0]} {text}")
     return EngineSettings(ENGINE_OF_PROGRAM[command.engine], values, tuple(unread))

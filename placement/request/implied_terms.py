@@ -1,4 +1,7 @@
-"""The terms that shoal reads from a task's words or model, and which of them still hold with a fallback."""
+"""Tracks implied terms: the terms of a requirement that shoal derives from a task's description or model.
+
+A fallback requirement replaces the caller's explicit terms, but usually keeps the implied ones.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,7 @@ from .task import Task
 
 
 def add_implied_terms(task: Task, *terms: Constraint) -> Task:
-    """Adds terms to the task's requirement, and notes that the caller has not put them there."""
+    """Adds terms to the task's requirement, and records that shoal derived them and the caller did not state them."""
     requirement = (task.requirement or PlacementRequirement()).with_terms(*terms)
     return attrs.evolve(task, requirement=requirement, implied_terms=(*task.implied_terms, *terms))
 

@@ -20,7 +20,7 @@ from .task import Task
 _RUNTIME_LLAMA = ("llama cpp", "llama cli", "llama server")
 _RUNTIME_APPLE = ("apple intelligence", "apple foundation models")
 _APPLE = ("apple intelligence", "apple foundation models", "apple foundation model", "language model session")
-_LONG = (
+_LONG_CONTEXT = (
     *("128k", "256k", "512k", "1m context", "1m tokens", "million token", "million tokens"),
     *("book length", "needle in a haystack", "long context"),
 )
@@ -35,20 +35,22 @@ _INDEX = ("scan filesystem", "vectorize", "embed", "embeddings")
 _BATCH = ("batch script", "batch job", "run python", "data processing", "process data")
 _OTHER_BACKENDS = ("mlx", *_RUNTIME_LLAMA, *_RUNTIME_APPLE)
 
-# Free MiB that a model needs, by keywords in the description such as its size. The first matching row applies.
-_FLOORS = (
+# Minimum free memory in MiB for running a model, by keywords in the description. The first matching row applies.
+_MIN_FREE_MB_BY_KEYWORD = (
     (("70b",), 12288),
     (("13b", "14b", "32b", "34b", "heavy"), 8192),
     (("7b", "8b"), 4096),
     (("inference", "llm", "ollama"), 6144),
 )
+# Context length in tokens, by keywords in the description. The first matching row applies.
 _CONTEXTS = (
     (("million token", "million tokens", "1m context", "1m tokens"), 1_000_000),
     (("512k",), 512_000),
     (("256k", "200k"), 256_000),
     (("128k", "long context", "book length", "needle in a haystack"), 128_000),
 )
-_CONTEXT_FLOORS = ((1_000_000, 12288), (512_000, 8192), (128_000, 6144))
+# Pairs of a context length in tokens and the minimum free memory in MiB for a context of at least that length.
+_MIN_FREE_MB_BY_CONTEXT = ((1_000_000, 12288), (512_000, 8192), (128_000, 6144))
 _BACKENDS = (
     (("mlx", "mlx lm", "apple silicon", "mac studio", "macbook pro", "mac mini"), tasks.MLX),
     (("apple intelligence", "apple foundation models", "language model session"), tasks.APPLE_TOOL),
@@ -83,7 +85,10 @@ _NO_PROFILE = WorkloadProfile()
 
 @attrs.frozen
 class Inference:
-    """The derived task, and the other classes that matched, by priority. The test vectors require both."""
+    """The task that was derived from a description, and the other workload classes that matched, by priority.
+
+    The test vectors require both.
+    """
 
     task: Task
     also_matched: tuple[str, ...] = ()
@@ -114,13 +119,13 @@ def _run_classifier(classifier: Callable[[str], str] | None, description: str) -
         return ""
     try:
         answer: object = classifier(description)
-    except Exception:  # noqa: BLE001 - an injected classifier may fail in any way; then keywords decide
+    except Exception:  # noqa: BLE001 - the caller's classifier may fail in any way, and keywords then choose the class
         return ""
     return answer if type(answer) is str else ""
 
 
 class _KeywordMatcher:
-    """The canonical text of a description, to search for words and phrases."""
+    """Searches a description for whole words and phrases, ignoring case and punctuation."""
 
     def __init__(self, description: str) -> None:
         self._text = f" {normalise_words(description)} "
@@ -131,7 +136,7 @@ class _KeywordMatcher:
 
 def _matching_workload_classes(words: _KeywordMatcher) -> tuple[str, ...]:
     """Returns all classes of work whose keywords match, by priority."""
-    long = words.contains_any(*_LONG)
+    long = words.contains_any(*_LONG_CONTEXT)
     llm = _is_llm_inference(words, long=long)
     signals = (
         (words.contains_any(*_APPLE), tasks.APPLE_CLASS),
@@ -192,7 +197,7 @@ def _build_task(description: str, words: _KeywordMatcher, workload_class: str) -
     names_ollama, other_backend = words.contains_any("ollama"), words.contains_any(*_OTHER_BACKENDS)
     tools, floor = [*profile.tools], profile.floor_mb
     if workload_class in (tasks.LOCAL_LLM, tasks.LONG_CONTEXT):
-        floor = max(floor, _first_matching_amount(words, _FLOORS))
+        floor = max(floor, _first_matching_amount(words, _MIN_FREE_MB_BY_KEYWORD))
         sized = words.contains_any("llm", "13b", "14b", "32b", "34b", "70b", "inference")
         if names_ollama or (sized and not other_backend):
             tools.append(tasks.OLLAMA)
@@ -208,7 +213,7 @@ def _build_task(description: str, words: _KeywordMatcher, workload_class: str) -
         tools.append(tasks.OLLAMA)
     tokens = _first_matching_amount(words, _CONTEXTS)
     if tokens > 0:
-        floor = max(floor, next((mb for least, mb in _CONTEXT_FLOORS if tokens >= least), 0))
+        floor = max(floor, next((mb for least, mb in _MIN_FREE_MB_BY_CONTEXT if tokens >= least), 0))
     named = [backend for phrases, backend in _BACKENDS if words.contains_any(*phrases)]
     return Task(
         description=description,

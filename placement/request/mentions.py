@@ -21,8 +21,11 @@ from .task import Task
 # Size of the cache of descriptions, which helps because programs tend to repeat a few descriptions.
 _MAX_CACHED = 256
 
+# Matches a word that may contain dots, slashes and hyphens: `rack`, `gpu-box.lan`.
 _WORD = r"\w(?:[\w./-]*\w)?"
+# Captures two adjacent words as a possible label and value: `rack a`, `zone: eu-1`. The lookahead lets pairs overlap.
 _PAIR = re.compile(rf"(?<![\w./:=-])(?=(({_WORD}):? ({_WORD})))")
+# Captures a possible node name: `on box`, `on node a`. Articles and GPUs do not match: `on the`, `on gpus`.
 _ON_NAME = re.compile(rf"(?<!\S)on (?:(?:node|host|machine) |(?!(?:an?|the|gpus?)(?![\w-])))({_WORD})")
 
 
@@ -63,14 +66,15 @@ def with_mentions_recorded(task: Task, find_mentions: Callable[[str], tuple[str,
     `find_mentions` takes the unparsed text and returns those phrases, usually by calling
     `find_label_and_node_mentions`.
     """
-    read = getattr(task, "reading", None)  # a mock or another duck-typed task may lack `reading`
-    if read is None or not read.rest:
+    reading = getattr(task, "reading", None)  # a mock or another duck-typed task may lack `reading`
+    if reading is None or not reading.rest:
         return task
-    words = find_mentions(read.rest)
-    if not words:
+    mentions = find_mentions(reading.rest)
+    if not mentions:
         return task
-    left_over = tuple(dict.fromkeys((*read.left_over, *words)))
-    # Only warnings read these words. So a plain copy will do, which keeps a subclass whatever its constructor takes.
-    noted = copy.copy(task)
-    object.__setattr__(noted, "reading", attrs.evolve(read, left_over=left_over, rest=""))
-    return noted
+    left_over = tuple(dict.fromkeys((*reading.left_over, *mentions)))
+    # Use a shallow copy, which works for a subclass with any constructor. That is enough, because the added phrases
+    # affect only warnings.
+    task_copy = copy.copy(task)
+    object.__setattr__(task_copy, "reading", attrs.evolve(reading, left_over=left_over, rest=""))
+    return task_copy

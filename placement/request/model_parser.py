@@ -1,6 +1,6 @@
-"""Reads a model from a sentence: its name, its context, its engine, and if it is tuned.
+"""Parses what a task's description says about a model: its name, context length, engine and fine-tuning method.
 
-The commands of engines are read by `engine_commands`.
+`engine_commands` parses the command lines of inference engines.
 """
 
 from __future__ import annotations
@@ -29,60 +29,81 @@ _ENGINES = {
     "ollama": Engine.OLLAMA,
 }
 
+# Patterns for a context length, in order of precedence. Each captures the number and its suffix.
 _CONTEXTS = (
+    # Matches a length before the word for context: `32k context`, `8192 tokens of context`.
     re.compile(rf"(?<![\w.-]){CONTEXT_LENGTH}[- ](?:tokens?[- ](?:of )?)?(?:context|ctx)\b"),
+    # Matches a length after a word or flag for context: `context length of 32k`, `--max-model-len 8192`, `-c 4096`.
     re.compile(
         rf"(?:\bcontext|[-_ ]ctx|max.model.len|(?<!\S)-c)(?:[-_ ](?:length|size|window))?(?: of)?[ =:]+"
         rf"{CONTEXT_LENGTH}\b"
     ),
+    # Matches thousands of tokens: `32k tokens`.
     re.compile(r"(?<!\S)([0-9]{1,4})(k) tokens\b"),
+    # Matches a plain number of tokens before a comma or at the end: `with 8192 tokens`. The suffix group is empty.
     re.compile(r"\bwith ([0-9]{4,7})() tokens(?:,|$)"),
+    # Matches a common context length on its own, before a comma or at the end: `llama 8b, 32k`.
     re.compile(r"(?<!\S)(2|4|8|16|32|64|128|256|512)(k)(?:,|$)"),
 )
 
+# Fine-tuning methods, with the patterns that indicate them. The first match applies.
 _TUNINGS = (
+    # Matches the name of the method: `qlora`, `q-lora`.
     (Tuning.QLORA, re.compile(r"\bq-?lora\b")),
+    # Matches full fine-tuning or pretraining: `full finetune`, `pretrain`, `from scratch`.
     (Tuning.FULL, re.compile(r"\bfull(?:y|[- ]parameter)? (?:fine|sft|train)|\bpre-?train|\bfrom scratch|\(full\)")),
+    # Matches the training of all weights: `tune all parameters`, `training all the weights`.
     (Tuning.FULL, re.compile(r"\b(?:tun(?:e|ing)|train(?:ing)?) all (?:the )?(?:parameters|weights)\b")),
-    # LoRA is what most people mean by fine-tuning. The answer says that it was assumed.
+    # Matches LoRA, or training without a stated method: `lora`, `fine-tune`, `train a model`. LoRA is what most people
+    # mean by fine-tuning, and the placement result says that it was assumed.
     (Tuning.LORA, re.compile(r"\bfine[- ]?tun(?:e|ing)\b|(?<![\w-])lora\b(?! adapter)|^train(?:ing)?\b|\btrain an?\b")),
+    # Matches the abbreviation of a training technique: `sft on`, `dpo training`.
     (Tuning.LORA, re.compile(r"(?<!\S)(?:sft|dpo|grpo) (?:on|of|train)")),
 )
 
+# Matches a parameter count whose unit is a separate word, and captures the number: `70 billion`, `7 B`.
 _SPELLED_SIZE = re.compile(rf"\b({NUMBER_PATTERN})[- ](?:billion|b\b)", re.IGNORECASE)
+# Matches a word, including the punctuation that model names contain: `Qwen/Qwen2.5-7B`, `llama3:8b`.
 _WORD = re.compile(r"[\w./:@+-]+")
-_NAMED = re.compile(r"(?:\bollama pull|--model)[ =]([\w./][\w./:@+-]*)", re.IGNORECASE)
-_RUN = re.compile(r"\b(?:run|serve|load|chat with) ([\w][\w./:@+-]*)", re.IGNORECASE)
+# Captures a word that is certainly a model's name: `ollama pull mistral`, `--model=phi4`.
+_EXPLICIT_MODEL = re.compile(r"(?:\bollama pull|--model)[ =]([\w./][\w./:@+-]*)", re.IGNORECASE)
+# Captures the word after a verb for running, which may be a model's name: `serve mistral`, `chat with phi4`.
+_POSSIBLE_MODEL = re.compile(r"\b(?:run|serve|load|chat with) ([\w][\w./:@+-]*)", re.IGNORECASE)
+# Words that can precede a model size without naming the model's family, as `a` does in `a 70b model`.
 _NO_FAMILY = frozenset(("a", "an", "the", "my", "of", "on", "with", "for", "run", "serve", "tune", "train", "local"))
-_COUNTED = frozenset(("rows", "records", "tokens", "lines", "samples", "events"))
+# Nouns which show that the number before them counts data and not parameters, as in `2b rows`.
+_DATA_NOUNS = frozenset(("rows", "records", "tokens", "lines", "samples", "events"))
 
-_MOVES = re.compile(
+# Matches a verb or program that transfers, inspects or deletes files: `download`, `rsync`, `download_model.py`.
+_FILE_OPERATION = re.compile(
     r"(?:(?<!\S)|(?<=bin/))(?:(?:re-?|pre-?)?"
     r"(?:pull|push|(?:down|up|un)load|fetch|copy|clone|sync|mirror|move|delete|archive|transfer)(?:s|ing)?"
     r"|back ?up|rm|cp|mv|ls|du|tar|scp|rsync|wget|curl|aria2c|(?:sha[0-9]+|md5|check)sum|ollama (?:show|stop)):?(?!\S)"
     r"|\bdownload\w*\.(?:py|sh)\b|\bsnapshot_download\b"
 )
-# Words of `_USES` that do not use the model now. In `run ollama pull`, what runs is the download.
-_NO_USE = re.compile(
+# Matches phrases that seem to use a model, although the task only downloads it: `run ollama pull`, `for later
+# inference`.
+_APPARENT_MODEL_USE = re.compile(
     r"\b(?:run|start|launch) (?:the |a |ollama |hf |huggingface-cli |git )?(?:pull|download|clone|wget|curl|rsync)\b"
     r"|\b(?:docker|podman|uv|pipx) run(?= .*\b(?:hf|huggingface-cli) download\b)|\bfor (?:later )?inference\b"
 )
-_USES = re.compile(
+# Matches words which show that the task loads a model: `serve`, `fine-tune`, `using a 7b`.
+_MODEL_USE = re.compile(
     r"(?<![^\s;&|/])(?:run|serve|load|start|launch|deploy"
     r"|chat with|inference|generate|summari[sz]e|evaluate|benchmark|train|(?:fine-?)?tune|llama-server|llama-cli"
     r"|(?:with|using) (?:an? )?\S*[0-9]b\S*)(?![^\s,.])"
 )
 
 
-@functools.lru_cache(256)  # programs repeat a few tasks
+@functools.lru_cache(256)  # programs tend to repeat a few descriptions
 def only_moves_files(sentence: str) -> bool:
     """Returns True if the sentence downloads, copies or removes its model, and does not also use it."""
     lower = sentence.lower()
-    return _MOVES.search(lower) is not None and _USES.search(_NO_USE.sub("", lower)) is None
+    return _FILE_OPERATION.search(lower) is not None and _MODEL_USE.search(_APPARENT_MODEL_USE.sub("", lower)) is None
 
 
 def parse_context_length(text: str) -> tuple[int, str]:
-    """Returns the context length that a lower-case sentence gives, and its words; 0 if it gives none."""
+    """Returns the context length in tokens that a lower-case text states, and the phrase that states it; or (0, "")."""
     found = next((match for pattern in _CONTEXTS if (match := pattern.search(text))), None)
     return (0, "") if found is None else (parse_token_count(found[1] + found[2]) or 0, found[0])
 
@@ -98,36 +119,44 @@ def parse_model(sentence: str) -> Model | None:
             return with_stated_quantisation(
                 model_from_name(f"{before}:{word}" if has_family else word), sentence.lower()
             )
-    named = _NAMED.search(sentence)
+    named = _EXPLICIT_MODEL.search(sentence)
     return None if named is None else with_stated_quantisation(model_from_name(named[1]), sentence.lower())
 
 
 def find_additional_models(sentence: str) -> list[str]:
-    """Returns the words with a model's size, except for the model that `parse_model` takes."""
+    """Returns the further models that a sentence names: the words whose model size differs from the first one's."""
     words = [word.rstrip(".:") for word in _WORD.findall(_SPELLED_SIZE.sub(r"\1b", sentence))]
     sized = [word for word, after in zip(words, [*words[1:], ""], strict=False) if _has_model_size(word, after.lower())]
     return [word for word in sized[1:] if model_from_name(word).parameters != model_from_name(sized[0]).parameters]
 
 
 def find_possible_model_name(sentence: str) -> str:
-    """Returns the word behind `run` or `serve`, or "". It is a model only if an engine in the cluster has it."""
-    match = _RUN.search(sentence)
+    """Returns the word after a verb such as `run` or `serve`, or "".
+
+    The word counts as a model only if an inference engine in the cluster has a model of that name.
+    """
+    match = _POSSIBLE_MODEL.search(sentence)
     return "" if match is None else match[1]
 
 
 def _has_model_size(word: str, next_word: str) -> bool:
-    """Returns True if the word has a model's size. `30m` and `2t` are more often a time and a disk."""
+    """Returns True if the word contains a model's parameter count, as `llama-70b` does.
+
+    A bare `30m` or `2t` counts only before `model` or `param`, because it is more often a duration or a disk size.
+    """
     units = {size[3] for size in MODEL_SIZE.finditer(word.lower().rpartition("/")[2])}
     if "b" in units:
-        return next_word not in _COUNTED
+        return next_word not in _DATA_NOUNS
+    # Matches a name with a size in millions or trillions of parameters: `smollm:135m`, `SmolLM-360M`.
     is_name = re.search(r"[a-zA-Z][\w.]*(?::[0-9.]+[mt]|-[0-9]{2,3}M)\b", word) is not None
     return bool(units) and (is_name or next_word.startswith(("model", "param")))
 
 
 def with_stated_quantisation(model: Model, sentence: str) -> Model:
-    """Applies a quantisation that stands beside the name. The name then shows it, as it is another file.
+    """Returns the model with the quantisation that the sentence states outside the model's name, if any.
 
-    Of other files that were read, the parameters and the layers still count.
+    Another quantisation means other files. So the known size of the weights is dropped, and the quantisation is
+    appended to the name unless it is the default. The parameter count and the layers stay valid.
     """
     quantisation = parse_quantisation(NON_WEIGHT_TYPE_PHRASE.sub(" ", sentence.replace(model.name.lower(), " ")))
     if not quantisation or (model.weights_mb and _is_same_quantisation(quantisation, model.quantisation.upper())):
@@ -137,15 +166,15 @@ def with_stated_quantisation(model: Model, sentence: str) -> Model:
     return attrs.evolve(model, name=name, quantisation=quantisation, weights_mb=0, bits=0)
 
 
-def _is_same_quantisation(said: str, of_files: str) -> bool:
-    """Returns True if the words mean the files' own quantisation, as `4bit` does for Q4_K_M or AWQ."""
-    return said == of_files or (
-        said.endswith("BIT") and int(BITS_PER_WEIGHT[said]) == int(BITS_PER_WEIGHT.get(of_files, 0))
+def _is_same_quantisation(stated: str, of_files: str) -> bool:
+    """Returns True if a stated quantisation describes that of the model's files, as `4bit` does for Q4_K_M or AWQ."""
+    return stated == of_files or (
+        stated.endswith("BIT") and int(BITS_PER_WEIGHT[stated]) == int(BITS_PER_WEIGHT.get(of_files, 0))
     )
 
 
 def with_stated_tuning_and_engine(sentence: str, model: Model, engine: Engine | None = None) -> Model:
-    """Returns the model with the use that a lower-case sentence describes: fine-tuning, and its engine."""
+    """Returns the model with the fine-tuning method and the inference engine that a lower-case sentence mentions."""
     tuning = model.tuning or next((method for method, pattern in _TUNINGS if pattern.search(sentence)), None)
     words = f" {normalise_words(sentence.replace(model.name.lower(), ' ') if model.name else sentence)} "
     engine = engine or model.engine or next((known for name, known in _ENGINES.items() if f" {name} " in words), None)

@@ -1,7 +1,7 @@
-"""Reads what the words of a task say outright: a requirement, a model, amounts, tools, and if it wants a GPU.
+"""Parses the needs that a task's description states explicitly: a requirement, a model, amounts, tools and GPU use.
 
-`infer_task` guesses a class of work from keywords. This module only takes what is stated, by a few patterns, and says
-when that was nothing. `description` calls it with what is left of a description without commands and negations.
+Unlike `infer_task`, which guesses a workload class from keywords, this module takes only what its patterns match, and
+reports what it could not use. `description` calls it after removing engine commands and negated clauses.
 """
 
 from __future__ import annotations
@@ -30,78 +30,117 @@ from .unparsed_hardware import (
 )
 from .unparsed_terms import UPPER_BOUND_PHRASE, find_requirement_terms, find_unparsed_phrases
 
-# Limit of the characters that are read. A longer description is a command line or a prompt, which begins with its work.
+# Maximum number of characters of a description that are parsed. A longer description is a command line or a prompt, and
+# its beginning says what the work is.
 MAX_PARSED_CHARACTERS = 1024
 
+# Matches a term of a requirement inside a sentence, and captures its label if it has one: `os=linux`,
+# `gpu[vendor=amd]`.
 _TERM = re.compile(r"(?<![^\s,])[!(]?(?:([a-z][\w./-]*) ?(?:[<>!=~]=?) ?[^\s,]+|gpu\[[^\]]*\][^\s,]*)")
-# The settings of a command, such as `train.py arch=resnet50`, are no terms.
+# Matches a flag or a script name, which shows that a text is a command line: `make -j8`, `train.py arch=resnet50`. The
+# settings in a command line are not terms of a requirement.
 _COMMAND_LINE = re.compile(r" --?[a-zA-Z]|\w\.(?:py|sh)\b")
+# Captures the first label of a requirement, after any negation or parenthesis: `os=linux`, `!(rack=a)`.
 _KEY = re.compile(r"[!(\s]*([\w./-]+)")
-# Prose can parse as a requirement too, as `build and test` does. But such prose has none of these forms.
+# Matches an operator or a function call of the requirement language: `rack=a`, `has(docker)`. Prose can parse as a
+# requirement too, but has neither, so this does not match: `build and test`.
 _SYNTAX = re.compile(r"[<>=!\[]|\b(?:has|lacks|runtime|model|in|notin|number)\s*\(")
+# Matches a comparison with an explicit number in the requirement language: `slots >= number(4)`.
 _NUMBER = re.compile(r"[<>=]\s*number\(")
 
+# Matches a word for a GPU or its memory: `gpus`, `graphics card`, `vram`.
 _GPU = r"(?:gpus?|graphics cards?|vram|video memory)\b"
+# Matches a size in bytes, and captures the number, the unit's prefix and the rest of the unit: `24 gb`, `1,5t`, `2x16
+# gigs`.
 _AMOUNT = re.compile(r"(?:(?<![\w.])|(?<=[0-9]x))([0-9]{1,7}(?:[.,][0-9]{1,2})?) ?([mgt])(ib|b|igs?)?\b")
-# Up to three words may describe a GPU: `two free 24 GB GPUs`.
+# Matches a number of GPUs with up to three words in between, and captures the number: `a gpu`, `2 free 24 gb gpus`.
 _GPUS = re.compile(
     rf"{COUNT_PATTERN}(?: ?x ?|[ -])(?:(?:[0-9.]+ ?[gt]i?b?|[a-z]+[0-9]*) ){{0,3}}?(?:gpus?|graphics cards?)\b"
 )
+# Matches a request for half of a GPU: `half a gpu`, `half of a gpu`.
 _HALF_A_GPU = re.compile(r"\bhalf (?:of )?an? gpu\b")
 GPU_NAME = re.compile(
     r"(?:(?<![^\s(])|(?<=[0-9]x)(?<![0-9]{3}x))(?:[a-z]{1,3}[0-9]{1,4}[a-z]{0,2}|[0-9]{3,4}s?)(?=[\s,)]|\.?$)"
 )
-"""Finds words that have the form of a GPU's name."""
+"""Matches a word in the form of a GPU's name: `a100`, `4090s`, `2xh100`. A resolution does not match: `1920x1080`."""
+# Matches a word which shows that a number does not count the GPUs after it, as in `3 jobs on gpus`.
 _JOINING = re.compile(r"\b(?:on|with|for|and|of|using|in|that|model)\b")
+# Matches a number of CPU cores, and captures the number: `8 cores`, `16 free vcpus`, `dual-core`.
 _CORES = re.compile(rf"(?!multi|several){COUNT_PATTERN}(?: free| cpu)?[ -](?:cores?|v?cpus?|threads)\b")
-_OF = r"(?: (?:of|free|unified|system|main|with|having|at least|more than|over|each|[0-9a-z]+ cores and)|:| ?>=?)*"
-_GPU_AFTER = re.compile(rf"\+?{_OF}(?: nvidia| amd)? (?:{_GPU}|cards?\b)")
-_RAM_AFTER = re.compile(rf"\+?{_OF} (ram|memory)\b")
-_GPU_BEFORE = re.compile(rf"{_GPU}(?: memory)?{_OF} ?$")
-_RAM_BEFORE = re.compile(rf"\b(?:ram|memory|cores|cpus|machine|node){_OF}(?: and|,)? ?$")
+# Matches any filler words between a size and the noun that it belongs to: ` of free`, ` with at least`.
+_FILLER = r"(?: (?:of|free|unified|system|main|with|having|at least|more than|over|each|[0-9a-z]+ cores and)|:| ?>=?)*"
+# Matches the text after a size if it makes the size GPU memory: ` of vram`, ` nvidia card`.
+_GPU_AFTER = re.compile(rf"\+?{_FILLER}(?: nvidia| amd)? (?:{_GPU}|cards?\b)")
+# Matches the text after a size if it calls the size memory, and captures the noun: ` of free ram`, ` memory`.
+_RAM_AFTER = re.compile(rf"\+?{_FILLER} (ram|memory)\b")
+# Matches the text before a size if it makes the size GPU memory: `a gpu with `, `vram >= `.
+_GPU_BEFORE = re.compile(rf"{_GPU}(?: memory)?{_FILLER} ?$")
+# Matches the text before a size if it makes the size main memory: `ram: `, `8 cores and `, `a node with `.
+_RAM_BEFORE = re.compile(rf"\b(?:ram|memory|cores|cpus|machine|node){_FILLER}(?: and|,)? ?$")
+# Matches the text after a size if it makes the size storage or data: ` of free disk`, ` dataset`.
 _NOT_MEMORY = re.compile(r"(?: of)?(?: free)? (?:disk|storage|ssd|nvme|space|data)")
 
-_PARALLEL = re.compile(r"(?<!\S)--nproc[-_]per[-_]node[ =]([0-9]{1,3})\b")
+# Captures the number of processes that torchrun starts, which is taken as the number of GPUs: `--nproc-per-node=4`.
+_NPROC_PER_NODE = re.compile(r"(?<!\S)--nproc[-_]per[-_]node[ =]([0-9]{1,3})\b")
 
+# Matches a request to run without a GPU: `cpu-only`, `on the cpu`.
 _ON_CPU = re.compile(r"\bcpu[- ]only\b|\bon (?:the |a )?cpus?\b")
+# Matches work that is usually faster on a GPU: `train`, `whisper`, `pytorch`. The noun does not match: `the train`.
 _GPU_WORK = re.compile(
     r"\b(?:(?<!\ba )(?<!the )train|(?:pre)?training|fine[- ]?tun(?:e|ing)|q?lora|inference|llm|diffusion|whisper"
     r"|(?:py)?torch)\b"
 )
+# Matches a mention of a GPU, or of software that needs one: `gpu`, `cuda`, `h264_nvenc`.
 _GPU_ITSELF = re.compile(rf"\b(?:{_GPU}|cuda|rocm|(?:\w+_)?nvenc)\b")
-# What is compiled need not be installed, and does not run.
+# Matches a phrase about compiling a program: `compile llama.cpp`, `ffmpeg from source`. The task does not run that
+# program, so it need not be installed.
 _COMPILED = re.compile(r"(?<![.\w])compil(?:e|ing) (?!with\b)([\w.+-]+)|([\w.+-]+) from source\b")
+# Matches work that mainly uses the CPU: `compiling`, `transcode`, `tests`.
 _CPU_WORK = re.compile(r"\b(?:compil|(?:re)?build|transcod|encod|compress|render|simulat|test|benchmark)[a-z]{0,5}\b")
+# Captures the vendor of a requested GPU: `amd gpu`, `nvidia 24gb gpus`.
 _VENDOR = re.compile(r"\b(nvidia|amd|intel) (?:[0-9.]+ ?gi?b )?gpus?\b")
 
 
 def _platform_pattern(names: str) -> str:
-    """Returns the pattern of a platform where it names the machine, and not the target of a build."""
+    """Returns a pattern that matches one of these platforms as the machine to run on: `on linux`, `linux box`.
+
+    The target of a build, as in `build for linux`, does not match.
+    """
     where = r"\bon (?:an? |the )?(?:(?:arm64|amd64|linux) )?"
     return rf"{where}(?:{names})(?![\w.-]*\w)|\b(?:{names}) (?:machine|node|box|server)\b"
 
 
+# Terms of a requirement, each with the pattern of the phrases that imply it.
 _IMPLIED_TERMS = {
+    # Matches an ARM machine: `on arm64`, `aarch64 node`.
     "arch=arm64": re.compile(_platform_pattern("arm64|aarch64|arm")),
+    # Matches an x86 machine: `on x86_64`, `amd64 server`.
     "arch=amd64": re.compile(_platform_pattern("amd64|x86[-_]64|x86")),
+    # Matches a Mac, or software that only macOS has: `on a mac`, `xcodebuild`, `h264_videotoolbox`.
     "os=darwin": re.compile(rf"{_platform_pattern('macos|mac')}|\bxcodebuild\b|_videotoolbox\b"),
+    # Matches a Linux machine: `on linux`, `linux box`.
     "os=linux": re.compile(_platform_pattern("linux")),
+    # Matches software that needs an NVIDIA GPU: `hevc_nvenc`, `optix`.
     "gpu[vendor=nvidia]": re.compile(r"_nvenc\b|\boptix\b"),
 }
+# Matches the name of a GPU backend: `cuda`, `rocm`.
 _BACKEND = re.compile(r"\b(?:cuda|rocm)\b")
 
+# Matches a word that could be a program's name: `ffmpeg`. Parts of paths, file names and settings do not match:
+# `src/git`, `docker.log`, `cc=gcc`.
 _COMMAND = re.compile(r"(?<![\w./:=-])[a-z][a-z0-9_-]*(?![\w/:=-]|\.\w)")
-# Tools that are also everyday words. They count only where a command follows: `make -j8`, but not `make a plan`.
-_EVERYDAY = frozenset(("go", "make", "node", "cargo", "helm", "tar", "ssh"))
+# Tools whose names are also everyday words. They count only before an argument: `make -j8`, but not `make a plan`.
+_EVERYDAY_WORD_TOOLS = frozenset(("go", "make", "node", "cargo", "helm", "tar", "ssh"))
+# Matches a flag, a common subcommand or a file name after a program's name: ` -j8`, ` install`, ` server.js`.
 _ARGUMENT = re.compile(r" (?:-\w|(?:all|build|check|install|test)\b|[\w/]+\.[a-z]{1,3}\b)")
 
 
 @attrs.frozen(kw_only=True)
 class ParsedNeeds:
-    """The needs that a description states.
+    """The needs that a task's description states explicitly.
 
-    `possible_model`: a word that is a model if an engine has it. `wants_gpu`: None if the words do not say.
-    `unread`, `left_over`, `rest`: see `Reading`.
+    `possible_model` is a word that counts as a model only if an inference engine in the cluster has it. `wants_gpu` is
+    None if the description does not say. `Reading` explains `prose`, `unread`, `left_over` and `rest`.
     """
 
     requirement: PlacementRequirement | None = None
@@ -138,7 +177,7 @@ def parse_needs(text: str, *, runs_a_model: bool) -> ParsedNeeds:
     is_for_gpus = _GPU_ITSELF.search(lower) or _GPU_WORK.search(running)
     wants_gpu = False if _ON_CPU.search(lower) else True if is_for_gpus else None
     (context, of_context), prose = parse_context_length(lower), text_before_command_line(text)
-    flags = [found[0] for found in _PARALLEL.finditer(lower)] + ["--model"] * (model is not None)
+    flags = [found[0] for found in _NPROC_PER_NODE.finditer(lower)] + ["--model"] * (model is not None)
     # The pattern of a context matches only the end of a flag such as `--max-model-len`.
     flags += [word for word in lower.split() if of_context and of_context.split()[0] in word]
     unread = find_unparsed_phrases(text, prose, " ".join((of_context, *flags)), model, runs_a_model=runs_a_model)
@@ -191,6 +230,7 @@ class _ParsedSpans(NamedTuple):
 
     def covers_term(self, term: str) -> bool:
         """Returns True if the parser has already used `term`, such as `with >= 40GB`, as a minimum size or count."""
+        # Split the term at its first `>` or `>=`, as in `vram >= 40gb`. Without one, the operator is empty.
         key, operator, _ = re.split(r"(>=? ?|$)", term.lower(), maxsplit=1)
         spans = (*self.amounts, *self.counts) if "=" in operator else self.amounts
         return bool(operator) and any(self.text.endswith(key + operator, 0, start) for start, _ in spans)
@@ -222,13 +262,14 @@ def _spans_with_first_count(matches: list[re.Match[str]]) -> list[Span]:
     return [each.span() for each in matches if parse_count(each[1]) == parse_count(matches[0][1])]
 
 
-def _is_already_reported(phrase: str, quoted: str) -> bool:
-    """Returns True if `phrase` already occur in `quoted`.
+def _is_already_reported(phrase: str, reported: str) -> bool:
+    """Returns True if `phrase` occurs in `reported`, the text of the phrases that already get a warning.
 
-    If `phrase` start with a comparison, as `<= 8 cores` does, only the comparison (`<= 8`) has to occur.
+    If `phrase` starts with a comparison, as `<= 8 cores` does, only the comparison (`<= 8`) has to occur.
     """
+    # Matches a comparison with a number: `<= 8`.
     comparison = re.match(r"[<>]=? ?[0-9]+", phrase)
-    return (phrase if comparison is None else comparison[0]) in quoted
+    return (phrase if comparison is None else comparison[0]) in reported
 
 
 def _find_gpu_counts(text: str) -> list[re.Match[str]]:
@@ -236,7 +277,7 @@ def _find_gpu_counts(text: str) -> list[re.Match[str]]:
 
 
 def text_before_command_line(text: str) -> str:
-    """Returns the words in lower case, up to the first option or script of a command line."""
+    """Returns the text up to its first flag or script suffix, in lower case and with numerals as digits."""
     return numerals_to_digits(_COMMAND_LINE.split(text.lower(), maxsplit=1)[0])
 
 
@@ -264,7 +305,10 @@ def parse_if_requirement(text: str) -> PlacementRequirement | None:
 
 
 def parse_if_range_requirement(text: str) -> PlacementRequirement | None:
-    """Returns the requirement if the whole text parses as one with a range, such as `slots 4..8`. It may be prose."""
+    """Parses the text as a requirement if it contains a range, such as `slots 4..8`; otherwise returns None.
+
+    Prose such as `frames 1..100` parses too, so the caller must check that the label exists.
+    """
     if ".." not in text:
         return None
     try:
@@ -274,7 +318,7 @@ def parse_if_range_requirement(text: str) -> PlacementRequirement | None:
 
 
 def labels_with_range(bare_range: PlacementRequirement) -> list[str]:
-    """Returns the labels that have a range. The other words of the text parse as flags."""
+    """Returns the labels that the requirement limits to a range. Bare words, which parse as flags, are skipped."""
     return [term.key for term in all_terms(bare_range.constraints) if not isinstance(term, AnyOf | IsTrue)]
 
 
@@ -283,7 +327,7 @@ def parse_demand(text: str) -> Demand:
     text = UPPER_BOUND_PHRASE.sub("", numerals_to_digits(text))
     memory = {"ram": 0, "gpu": 0} | _parse_memory_amounts(text)[0]
     counts = [match[1] for match in _find_gpu_counts(text)]
-    gpus = next(map(parse_count, counts + _PARALLEL.findall(text)), 0)
+    gpus = next(map(parse_count, counts + _NPROC_PER_NODE.findall(text)), 0)
     cores = _CORES.search(text)
     return Demand(
         cpus_milli=parse_count(cores[1]) * MILLI_PER_UNIT if cores else 0,
@@ -312,7 +356,10 @@ def _parse_memory_amounts(text: str) -> tuple[dict[str, int], list[str]]:
 
 
 def _classify_memory_amount(before: str, after: str) -> str:
-    """Returns `gpu` or `ram` for the amount between these texts; "" if it is something else, such as a file's size."""
+    """Decides from the text before and after a size whether it is GPU memory ("gpu") or main memory ("ram").
+
+    Returns "" for any other size, such as that of a file.
+    """
     ram = _RAM_AFTER.match(after)
     if _GPU_AFTER.match(after):
         return "gpu"
@@ -324,10 +371,11 @@ def _classify_memory_amount(before: str, after: str) -> str:
 
 
 def _find_tools(text: str) -> tuple[str, ...]:
-    """Returns the programs in the text that nodes detect."""
+    """Returns the programs that the text names, out of those whose presence nodes report as labels."""
     tools = (
         match[0]
         for match in _COMMAND.finditer(text)
-        if tool_label(match[0]) in LABELS and (match[0] not in _EVERYDAY or _ARGUMENT.match(text, match.end()))
+        if tool_label(match[0]) in LABELS
+        and (match[0] not in _EVERYDAY_WORD_TOOLS or _ARGUMENT.match(text, match.end()))
     )
     return tuple(dict.fromkeys(tools))

@@ -10,7 +10,7 @@ import unicodedata
 
 # White space as Unicode defines it. Python's strip() also removes the four ASCII separators 1C-1F.
 _SPACE = "\t\n\v\f\r \x85\xa0\u1680\u2028\u2029\u202f\u205f\u3000" + "".join(map(chr, range(0x2000, 0x200B)))
-# Limit of a name in the history, which every node stores.
+# Maximum length in bytes of a name in the run history. Names are kept short because every node stores the history.
 _NAME_BYTES = 96
 
 
@@ -24,7 +24,10 @@ def strip_and_lowercase(text: str) -> str:
 
 
 def to_history_name(text: str) -> str:
-    """Returns the text as a name for the history: one line in lower case. A long one is cut, and ends with its hash."""
+    """Converts a text to a name for the run history: a single line in lower case.
+
+    A text that is too long is truncated and ends with its hash, so that different texts keep different names.
+    """
     name = " ".join("".join(each if each.isprintable() else " " for each in text.lower()).split())
     data = name.encode()
     if len(data) <= _NAME_BYTES:
@@ -33,10 +36,10 @@ def to_history_name(text: str) -> str:
 
 
 def normalise_words(text: str) -> str:
-    """Returns the words of a text: letters and digits in lower case, separated by one space.
+    """Returns the text in lower case, with each run of characters other than letters and digits replaced by one space.
 
-    Each character is converted separately, so the result does not depend on its neighbours (a final sigma stays a
-    sigma).
+    Each character is converted separately, so that the result does not depend on its neighbours. (`str.lower` converts
+    a Greek sigma differently at the end of a word.)
     """
     if text.isascii():
         characters = [character if character.isalnum() else " " for character in text.lower()]

@@ -1,6 +1,7 @@
-"""Keeps the picks of the first release (0.1) working: `Pick(way=PickWay.STICKY, key=KEY)`, and the text `sticky:KEY`.
+"""Keeps the forms of `Pick` from release 0.1 working: `Pick(way=PickWay.STICKY, key=KEY)`, and the text `sticky:KEY`.
 
-A sticky pick is now the option `key`, which chooses the same node. `options` accepts the old forms.
+Everything here serves only programs written for that release. A sticky pick is now the option `key`, which chooses the
+same node. The module keeps its name because stored pickles refer to it.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from .errors import OptionRefused
 
 
 class PickWay(enum.StrEnum):
-    """The members of `Pick`, and the one that needs a key."""
+    """The ways to pick a node in release 0.1. `STICKY` needs a key, and has no counterpart in today's `Pick`."""
 
     BEST = "best"
     TWO_CHOICES = "two_choices"
@@ -21,14 +22,14 @@ class PickWay(enum.StrEnum):
 
 
 class StickyPick(NamedTuple):
-    """A pick that `Options` turns into its `key`."""
+    """A sticky pick as release 0.1 had it. `Options` converts it to the option `key`."""
 
     key: str
     way: PickWay = PickWay.STICKY
 
 
 class LegacyPickMeta(enum.EnumType):
-    """The metaclass of `Pick`, which was a class with the arguments `way` and `key`."""
+    """Lets programs written for release 0.1 call `Pick(way=..., key=...)`, although `Pick` is now an enum."""
 
     def __call__(cls, value: Any = None, *, way: str = PickWay.BEST, key: str = "") -> Any:  # pyright: ignore[reportIncompatibleMethodOverride]
         if (way == PickWay.STICKY) != bool(key):
@@ -37,6 +38,6 @@ class LegacyPickMeta(enum.EnumType):
 
 
 def parse_sticky_pick(text: object) -> StickyPick | None:
-    """Returns the pick for `sticky:KEY`; None for any other value."""
+    """Parses the text `sticky:KEY`, which release 0.1 accepted as a pick. Returns None for any other value."""
     way, _, key = text.partition(":") if isinstance(text, str) else ("", "", "")
     return StickyPick(key) if way == PickWay.STICKY and key else None

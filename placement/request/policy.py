@@ -71,7 +71,7 @@ class RankPolicy:
     warmth: bool = True
     """Prefers nodes whose loaded models have more of their keep-alive time left."""
     by_need: bool = False
-    """Reads the words of the task, and scores nodes by what it needs. Has no effect without `by_score`."""
+    """Scores nodes by the needs that are parsed from the task's description. Has no effect without `by_score`."""
 
     exact: ClassVar[RankPolicy]
     banded: ClassVar[RankPolicy]
@@ -84,7 +84,10 @@ class RankPolicy:
 
 @attrs.frozen(kw_only=True, cache_hash=True)
 class Policy:
-    """The policies of one placement. Agents use `agent`, `place` defaults to `banded`, and vectors `contract`."""
+    """The filter, score and rank policies of one placement.
+
+    Agents use `Policy.agent`, `place` defaults to `Policy.banded`, and the test vectors use `Policy.contract`.
+    """
 
     filter: FilterPolicy = attrs.field(factory=FilterPolicy)
     score: ScorePolicy = attrs.field(factory=ScorePolicy)

@@ -16,93 +16,121 @@ GAP = ";"
 NON_HARDWARE_NOUN = r"(?:dump|file|module|driver|usage|report|profile|snapshot|leak|stick|mapped|hour|dashboard)s?\b"
 """Matches nouns after which a hardware word no longer means hardware, such as `dumps` in `core dumps`."""
 
-# The start of a word that is not inside a path, a tag or a setting, such as `linux/arm64`, `app:cuda12` or
-# `GOARCH=arm64`.
+# Matches the start of a word, unless the word is inside a path, tag or setting, like the last word of "linux/arm64",
+# "app:cuda12" or "GOARCH=arm64".
 _START = r"(?<![\w./:=-])"
+# Matches the end of a word, unless a path, tag or setting continues, as after the "arm64" in "arm64/bin".
 _END = r"(?![\w/=-]|[.:]\w)"
+# Matches a number or a version, with an optional plus sign: `8`, `12.8`, `64+`.
 _NUMBER = r"[0-9]+(?:\.[0-9]+)*\+?"
+# Matches a count in words that is not converted to digits: `quad`, `hundreds of`, `a few`.
 _NUMBER_WORD = r"(?:triple|quad|hexa|octa|(?:dozen|hundred|thousand)s?(?: of)?|a (?:couple|handful)(?: of)?|a few)"
 
+# Matches a word for GPUs: `gpu`, `graphics cards`.
 _GPUS = r"(?:gpus?|graphics cards?)"
+# Matches a word for any kind of processor: `gpus`, `core`, `tpu`.
 _PARTS = rf"(?:{_GPUS}|v?cpus?|cores?|[tn]pus?)"
+# Matches a plural word for machines: `nodes`, `servers`.
 _MACHINES = r"(?:nodes|machines|servers)"
+# Matches a singular or plural word for a machine: `host`, `boxes`.
 _MACHINE = r"(?:node|machine|server|host|box|computer)(?:e?s)?"
+# Matches the name of a well-known NVIDIA GPU: `a100s`, `t4`, `rtx 4090`.
 _GPU_MODEL = r"(?:[ahlb][0-9]{1,3}0|v100|[tl]4|(?:[rg]tx ?)?[1-5]0[5-9]0)s?"
+# Matches the name of a recent NVIDIA architecture: `hopper`.
 _FAMILY = r"(?:ampere|hopper|blackwell)"
+# Matches a word that often qualifies hardware: `idle`, `nvidia`.
 _QUALITY = r"(?:free|idle|available|physical|gpu|cpu|nvidia|amd|linux)"
+# Matches a superlative: `cheapest`, `least busy`, `most free memory`. A minimum does not match: `at least some`.
 _SUPERLATIVE = (
     r"(?:(?:cheap|fast|quick|slow|larg|bigg|small|new|old|near|clos|strong|weak|idl|empti|fre|quiet|cool|beefi)est"
     rf"|(?:(?<!\bat )(?:most|least)|fewest|lowest|highest)(?: {_QUALITY}(?= (?!{_MACHINE})))?[ -][a-z]+)"
 )
-# Matches the end of a noun phrase. A superlative describes a machine only if the phrase ends after the machine's noun:
-# in `the largest server log`, `largest` describes the log and not the server.
+# Matches the end of a noun phrase, as before ` for training`. A superlative describes a machine only if the phrase ends
+# after the machine's noun: in "the largest server log", it describes the log.
 _PHRASE_END = (
     r"(?=$|[,.;)!?]| [;(]| (?:and|or|available|free|possible|for|in|on|at|of|to|with|that|which|having|you|we|i)\b)"
 )
+# Matches the end of a hardware word, unless a noun follows that changes its meaning, as in "core dumps".
 _NO_OTHER_THING = rf"{_END}(?! {NON_HARDWARE_NOUN})"
+# Matches the separator between a hardware word and its number: `: `, ` >= `, ` x`.
 _BEFORE_VALUE = r"(?::? x ?| ?(?::|[<>]=?|=) ?| )"
+# Matches after a number, unless the number is a percentage, a repetition or a duration, as in "cpu 90%".
 _NO_UNIT = r"(?! ?%| (?:times|seconds|minutes|hours|days)\b)"
 
-# The next three groups of patterns match phrases that the parser never uses. They are searched in the whole
-# description, because such a phrase can lie inside a parsed one, as `hopper` does in `2 hopper gpus`.
 _NUMBERED = (
-    # `cuda 12.8`, `driver version 550`, `12.8 cuda`
+    # Matches a version of a GPU platform: `cuda 12.8`, `compute capability 8.0+`.
     r"\b(?:cuda|rocm|compute capability) [0-9]+(?:\.[0-9]+)*\+?",
+    # Matches a version after the name of GPU software: `driver version 550`, `cudnn>=9`.
     rf"{_START}(?:cuda|cudnn|rocm|drivers?)(?: version| toolkit)?(?::? v?|-| ?[<>]=? ?)?{_NUMBER}(?![\w/-])",
+    # Matches a version before the name of GPU software: `12.8 cuda`, `550+ driver`.
     rf"{_START}(?:[0-9]+\.[0-9.]+\+? (?:cuda|rocm|driver)|[0-9]{{3}}\+? driver){_END}",
-    # `2 nodes`, `multi-node`, `on 2 hosts`
+    # Matches a number of machines other than one: `2 nodes`, `several servers`.
     rf"\b(?!1 )(?:[0-9]+(?:\+| ?x| or more)?|multiple|several|{_NUMBER_WORD}) {_MACHINES}\b",
+    # Matches an adjective for several machines: `multi-node`, `4-machine`.
     rf"{_START}(?:(?!1-)[0-9]+|multi|dual)-(?:node|machine){_END}",
+    # Matches a number of hosts that the work is to run on: `on 2 hosts`, `across 3 boxes`.
     r"(?:(?<=\bon )|(?<=\bacross ))(?!1 )[0-9]+\+? (?:hosts|boxes|computers)\b",
-    # `quad-core`, `hundred gpus`, `2+ a100s`
+    # Matches a count of processors in words: `quad-core`, `hundred gpus`.
     rf"{_START}{_NUMBER_WORD}[ -]{_PARTS}{_NO_OTHER_THING}",
+    # Matches a count with a plus sign before a GPU model: `2+ a100s`.
     rf"{_START}[0-9]+\+ ?{_GPU_MODEL}{_END}",
-    # `3+ fast gpus`, `40+ gb`
+    # Matches a count with a plus sign and one or two words before the hardware: `3+ fast gpus`.
     rf"{_START}[0-9]+\+ (?:(?!(?:on|with|for|and|of|using|in|across|over) )[\w.]+ ){{1,2}}(?:gpus|cores|cpus){_END}",
+    # Matches a size with a plus sign before its unit: `40+ gb`.
     rf"{_START}[0-9.]+\+ ?[mgt]i?b\b",
 )
 _GPU_ARCHITECTURES = (
+    # Matches a GPU architecture if the following words show that it is one: `ada gpus`, `turing or newer`.
     rf"\b(?:{_FAMILY}|ada|volta|turing|pascal|lovelace)[ -](?:gpus?|cards?|architecture|or (?:newer|later))\b",
+    # Matches a recent GPU architecture if the preceding word asks for it: `on hopper`, `needs ampere`.
     rf"(?:(?<=\bon )|(?<=\bfor )|(?<=\bneeds )){_FAMILY}{_END}",
 )
 _SUPERLATIVES = (
-    # `cheapest node`, `fastest free gpu`
+    # Matches a superlative before hardware: `cheapest node`, `fastest free gpu`.
     rf"{_START}{_SUPERLATIVE}(?: {_QUALITY})? (?:{_MACHINE}|{_GPUS}|cpus?|cores|{_GPU_MODEL}){_PHRASE_END}",
-    # `latest gpu`, `best gpu`. Machines are left out here: `latest server` means software, and `best node` needs no
-    # warning, because placement chooses the best node anyway.
+    # Matches `latest gpu` and `best gpu`. Machines do not match: `latest server` means software, and `best node` needs
+    # no warning, because placement chooses the best node anyway.
     rf"{_START}(?:latest|best) {_GPUS}{_PHRASE_END}",
-    # `node with the most free memory`, `machine that is fastest`
+    # Matches a superlative after hardware: `node with the most free memory`, `machine that is fastest`.
     rf"\b(?:{_MACHINE}|{_GPUS}) (?:(?:that |which )?(?:is|has)|with) (?:the )?{_SUPERLATIVE}\b",
 )
-_NEVER_READ = "|".join((*_NUMBERED, *_GPU_ARCHITECTURES, *_SUPERLATIVES))
+# Matches the hardware phrases that the parser never uses. They are searched in the whole description, because one can
+# lie inside a parsed phrase, as the architecture does in `2 hopper gpus`.
+_NEVER_PARSED = "|".join((*_NUMBERED, *_GPU_ARCHITECTURES, *_SUPERLATIVES))
 
 # Counts of hardware. The parser understands some of them, so these patterns are searched only in the unparsed text.
 _COUNTS = (
-    # `64+ core`, `0.5 gpu`, `8 or more cores`
+    # Matches a number other than one before hardware: `64+ core`, `0.5 gpu`, `8 or more cores`.
     rf"{_START}(?!1[ -])(?:[0-9]+-)?{_NUMBER}(?: ?x| or more| {_QUALITY})?[ -]?(?:{_PARTS}|v?ram){_NO_OTHER_THING}",
-    # `2 cards`. At most two digits match, because hundreds of cards are unlikely to be GPUs.
+    # Matches a number of cards: `2 cards`. Hundreds of cards are unlikely to be GPUs, and do not match: `500 cards`.
     rf"{_START}(?!1 )[0-9]{{1,2}}(?:\+| ?x)? cards{_END}",
-    # `with 64+ threads`. The preceding word is required, because `threads` alone may mean forum threads.
+    # Matches a minimum of threads: `with 64+ threads`. The first word is required, because a forum has threads too.
     r"(?:(?<=\bwith )|(?<=\bneeds )|(?<=\busing ))[0-9]+\+ threads\b",
-    # `gpus: 4`, `cores >= 8`, `gpu x2`
+    # Matches a number after hardware: `gpus: 4`, `cores >= 8`, `gpu x2`.
     rf"{_START}(?:{_GPUS}|v?cpus?|cores|v?ram|{_MACHINES})(?: count)?{_BEFORE_VALUE}{_NUMBER}{_END}{_NO_UNIT}",
 )
-_PROCESSORS = rf"{_START}(?:arm64|aarch64|armv[5-9]l?|amd64|x86(?:[-_]64)?|risc-?v(?:64)?|ppc64(?:le)?|s390x){_END}"
+# Matches a CPU architecture: `arm64`, `x86_64`, `risc-v`.
+_CPU_ARCHITECTURE = (
+    rf"{_START}(?:arm64|aarch64|armv[5-9]l?|amd64|x86(?:[-_]64)?|risc-?v(?:64)?|ppc64(?:le)?|s390x){_END}"
+)
+# Matches a mention of cross-compiling, where a CPU architecture is only the target: `cross-compile`, `cross build`.
 _CROSS_COMPILING = r"\bcross[ -]?(?:compil|buil[dt]|tool)"
 
-# The parser treats every count as a minimum. The next patterns match words around a count that mean something else,
-# such as `at most`.
+# Matches words that make the next number a maximum: `at most`, `under`, `<=`. The parser knows only minimums.
 _UPPER_BOUND = r"(?:\b(?:at most|(?:less|fewer) than|under|below)|<=?)"
+# Matches words that ask for more than the next number: `more than`, `with over`, `>`.
 _LOWER_BOUND = r"(?:\b(?:(?:more|greater) than|above)|(?:(?<=\bwith )|(?<=\bneeds )|(?<=\bhas ))over|(?<![-=>])>)"
+# Matches words that make the preceding number a maximum: `or less`, `or fewer`.
 _BOUND_AFTER = r"or (?:less|fewer)\b"
+# Matches a count with a GPU model: `2 a100s`, `4x rtx 4090`.
 _COUNT_OF_MODEL = rf"{_START}[0-9]+ ?x? ?{_GPU_MODEL}{_END}"
 
-# Matches the parts of a command line: a flag with its value, a quoted string, or a `name=value` setting.
-_OF_COMMAND = r"(?<!\S)(?:--?[a-z]\S*(?: (?:\"[^\"]*\"|'[^']*'|[^\s-]\S*))?|\"[^\"]*\"|'[^']*'|\S+=\S+)"
+# Matches a flag with its value, a quoted string or a setting in a command line: `--epochs 3`, `"a b"`, `arch=arm64`.
+_COMMAND_LINE_PART = r"(?<!\S)(?:--?[a-z]\S*(?: (?:\"[^\"]*\"|'[^']*'|[^\s-]\S*))?|\"[^\"]*\"|'[^']*'|\S+=\S+)"
 
-# Matches phrases that certainly state a hardware need. A description with such a phrase is not treated as
-# unintelligible, even if the parser used none of its words.
-_CERTAIN = rf"(?:cuda|rocm|compute capability) [0-9.+]+|[0-9]+ {_MACHINES}|(?:{_FAMILY}|ada) (?:gpus?|cards?)"
+# Matches phrases that certainly state a hardware need: `cuda 12.8`, `2 nodes`, `hopper gpus`. A description with such a
+# phrase is not treated as unintelligible, even if the parser used none of its words.
+_DEFINITE_NEED = rf"(?:cuda|rocm|compute capability) [0-9.+]+|[0-9]+ {_MACHINES}|(?:{_FAMILY}|ada) (?:gpus?|cards?)"
 
 Span = tuple[int, int]
 
@@ -119,7 +147,9 @@ def blank_out_command_line(text: str, start: int) -> str:
 
     `start` is the position in `text` at which the command line begins.
     """
-    return blank_out_spans(text, (found.span() for found in re.finditer(_OF_COMMAND, text) if found.end() > start))
+    return blank_out_spans(
+        text, (found.span() for found in re.finditer(_COMMAND_LINE_PART, text) if found.end() > start)
+    )
 
 
 def unparsed_hardware_phrases(text: str, unparsed: str) -> list[str]:
@@ -128,11 +158,11 @@ def unparsed_hardware_phrases(text: str, unparsed: str) -> list[str]:
     These are numbers (`cuda 12.8`, `2 nodes`), architectures (`arm64`) and superlatives (`cheapest node`). `text` is
     the whole description, and `unparsed` is the description with its parsed parts blanked out.
     """
-    never_read = list(re.finditer(_NEVER_READ, text))
-    unparsed = blank_out_spans(unparsed, (each.span() for each in never_read))
-    found: list[str] = [*(each[0] for each in never_read), *re.findall("|".join(_COUNTS), unparsed)]
+    never_parsed = list(re.finditer(_NEVER_PARSED, text))
+    unparsed = blank_out_spans(unparsed, (match.span() for match in never_parsed))
+    found: list[str] = [*(match[0] for match in never_parsed), *re.findall("|".join(_COUNTS), unparsed)]
     if not re.search(_CROSS_COMPILING, text):
-        found += re.findall(_PROCESSORS, unparsed)
+        found += re.findall(_CPU_ARCHITECTURE, unparsed)
     return found
 
 
@@ -144,6 +174,8 @@ def ignored_comparisons(text: str, counts: Sequence[Span], amounts: Sequence[Spa
     counts = (*counts, *(found.span() for found in re.finditer(_COUNT_OF_MODEL, text)))
     for start, end in (*counts, *amounts):
         bounds = f"{_UPPER_BOUND}|{_LOWER_BOUND}" if (start, end) in counts else _UPPER_BOUND
+        # Look for a comparison before the number (`under 8 cores`), after it (`16gb of ram or less`), or inside the
+        # parsed phrase (`2 or fewer gpus`).
         if before := re.search(rf"(?:{bounds}) ?$", text[:start]):
             yield text[before.start() : end]
         elif after := re.match(rf"(?: of)?(?: v?ram| memory)? {_BOUND_AFTER}", text[end:]):
@@ -157,9 +189,9 @@ def is_upper_bound(phrase: str) -> bool:
 
 
 def is_lower_bound(phrase: str) -> bool:
-    """Returns True if the words ask for more than the number in them, as `more than 2 gpus` does."""
+    """Returns True if the phrase asks for more than the number in it, as `more than 2 gpus` and `> 2 gpus` do."""
     return re.search(r"^(?:more|greater|above|over)\b|>(?!=)", phrase) is not None
 
 
 def is_definite_hardware_need(phrase: str) -> bool:
-    return re.fullmatch(_CERTAIN, phrase) is not None
+    return re.fullmatch(_DEFINITE_NEED, phrase) is not None

@@ -1,6 +1,6 @@
 """Finds the requirement terms, model names and flags in a task's description that the parser ignores.
 
-The user gets a warning about each of them. They are recognised only by their spelling, so a doubtful word is reported
+The user gets a warning about each of them. They are recognised only by their spelling, so an ambiguous word is reported
 too.
 """
 
@@ -10,33 +10,43 @@ import re
 
 from ..models.model import Model
 
+# Matches an upper limit of memory, cores or GPUs: `at most 2 gpus`, `under 16gb`.
 UPPER_BOUND_PHRASE = re.compile(
     r"\b(?:at most|(?:less|fewer) than|under) [0-9][0-9.]* ?(?:[mgt]i?b|cores?|v?cpus?|gpus?)\b"
 )
+# Matches the data type of a model's KV cache: `fp8 kv cache`, `cache in q8_0`.
 _CACHE = (
     r"\b[a-z]{0,5}[0-9][\w-]{0,8} (?:kv|(?:kv[- ])?cache)\b|\b(?:kv|cache) (?:(?:in|at|as|of|type) )?[a-z]{0,5}[0-9]\w*"
 )
 NON_WEIGHT_TYPE_PHRASE = re.compile(rf"{_CACHE}|(?<!\S)-[\w-]+[ =]\S+")
-"""Finds words in which a type such as `fp8` is not that of the weights: those about the cache, and a flag's value."""
-_OF_A_MODEL = re.compile(rf"{_CACHE}|(?<!\S)[0-9]+ ?k\b")
+"""Matches phrases in which a data type does not describe the model's weights: `fp8 kv cache`, `-ctk q8_0`."""
+# Matches a setting of a model, which is a cache type or a possible context length: `fp8 cache`, `32k`.
+_MODEL_SETTING = re.compile(rf"{_CACHE}|(?<!\S)[0-9]+ ?k\b")
+# Matches a command-line flag: `-j8`, `--batch-size`.
 _FLAG = re.compile(r"(?<!\S)--?[a-zA-Z][\w.-]*")
-# A tag of ollama, a repository of Hugging Face, a file of weights, or a name with a version such as `qwen2.5`.
+# Matches a model as an ollama tag (`phi4:latest`), a Hugging Face repository (`microsoft/phi-4`), a file of weights
+# (`tiny.gguf`), or a name with a version (`qwen2.5`).
 _MODEL = re.compile(
     r"(?<![^\s=])(?:[a-z][\w.-]+:[a-z0-9][\w.-]*|[\w.-]+/(?=[\w.-]*[0-9])[A-Za-z][\w.]*-[\w.-]+|\S+\.(?:gguf|safetensors)"
     r"|(?P<versioned>[A-Za-z]{3,}-?[0-9][\w.-]*))(?=[\s,;)]|$)"
 )
 
-# The forms of a requirement's terms. The settings of a command have the first ones too, and prose has the others.
+# Matches a term of a requirement: `!docker`, `has(git)`, `rack=a`. A command's settings can look the same.
 _TERM = r"![a-z][\w./-]*|(?:has|lacks|runtime|model)\([^)]*\)|gpu\[[^\]]*\]|[a-z][\w./-]*(?: ?[<>!]?= ?|[<>])[^\s,]+"
+# Matches a term of a requirement in a form that prose can have too: `rack in (a, b)`, `slots 4..8`, `slots > 4`,
+# `tool_git`.
 _LOOSE_TERM = r"[a-z][\w./-]* (?:(?:not)?in ?\([^)]*\)|[0-9]\w*\.\.\w+|[<>] [0-9]\w*)|(?:gpu|tool)_\w+"
+# Matches a term of a requirement that begins a word anywhere in a sentence: `build it, rack=a`.
 _IN_SENTENCE = re.compile(rf"(?<![^\s,(])(?:{_TERM})")
-_AS_PLACE = re.compile(rf"(?<!\S)(?:on|in|at|where|needs?|requires?) ({_TERM}|{_LOOSE_TERM})")
+# Captures a term of a requirement after a word that introduces a place or a need: `on rack=a`, `needs slots > 4`.
+_INTRODUCED_TERM = re.compile(rf"(?<!\S)(?:on|in|at|where|needs?|requires?) ({_TERM}|{_LOOSE_TERM})")
+# Matches the start of a command line, which is a path or a program that takes settings: `./run`, `make cc=gcc`.
 _PROGRAM = re.compile(r"[.~]*/|(?:python[0-9.]*|make|dd|env) ")
 
 
 def find_requirement_terms(text: str, *, is_command: bool) -> list[str]:
     """Returns the words that look like terms of a requirement. In a command, they must follow a word such as `on`."""
-    terms: list[str] = _AS_PLACE.findall(text)
+    terms: list[str] = _INTRODUCED_TERM.findall(text)
     if not (is_command or _PROGRAM.match(text)):
         terms += _IN_SENTENCE.findall(text)
     return terms
@@ -60,6 +70,6 @@ def find_unparsed_phrases(
     return [
         *UPPER_BOUND_PHRASE.findall(prose),
         *(word for word in models if word.lower() not in name),
-        *(words for words in _OF_A_MODEL.findall(prose) if name and words not in parsed_words),
+        *(words for words in _MODEL_SETTING.findall(prose) if name and words not in parsed_words),
         *(flag for flag in _FLAG.findall(text) if flag.lower() not in parsed_words.replace("=", " ").split()),
     ]
