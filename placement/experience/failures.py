@@ -164,19 +164,20 @@ class Failures:
         return self._by_scope.get(scope.normalised())
 
     def recorded(self, scope: FailureScope, failure_class: str, now: float, uid: int | None = None) -> Failures:
-        """Returns a copy with one more failure in this scope. The scope's record keeps its most severe kind."""
+        """Returns a copy with one more failure in this scope (a node and a kind of work).
+
+        The scope's record keeps its most severe failure class, and its lifetime grows with exponential backoff.
+        """
         earlier = self.get(scope)
-        count, worst = 1, failure_class
+        count = 1
+        worst_class = failure_class
         if earlier is not None:
             count = earlier.count + 1
-            worst = (
-                failure_class
-                if failure_severity(failure_class) >= failure_severity(earlier.failure_class)
-                else earlier.failure_class
-            )
+            if failure_severity(failure_class) < failure_severity(earlier.failure_class):
+                worst_class = earlier.failure_class
         record = FailureRecord(
             scope=scope.normalised(),
-            failure_class=worst,
+            failure_class=worst_class,
             count=count,
             expires_at=now + backoff_seconds(count),
             uid=uid,

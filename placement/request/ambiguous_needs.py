@@ -107,72 +107,88 @@ def ambiguous_phrases(task: Task) -> tuple[str, ...]:
 
 
 def with_ambiguities_recorded(task: Task) -> Task:
-    """Sets `Reading.doubted` if `Task.as_read` would take a model or an amount from doubtful words."""
-    read = task.reading
-    if read is None or read.doubted or not read.prose or not ambiguous_phrases(task):
+    """Records the description's ambiguous phrases in `Reading.doubted`, if they change the task's model or demand."""
+    reading = task.reading
+    if reading is None or reading.doubted or not reading.prose or not ambiguous_phrases(task):
         return task
-    # `with_gpu_names_resolved` may have added GPUs to the demand. It notes its own doubts, so compare without those
-    # GPUs.
-    of_text = task_from_description(task.description).reading or read
-    whole = attrs.evolve(read, demand=of_text.demand)
-    certain, doubtful = without_ambiguous_needs(task, whole, include_memory_limits=False)
-    with_words = attrs.evolve(task, reading=whole).as_read()
-    without_words = attrs.evolve(task, reading=certain).as_read()
-    # The words have no effect if, for example, the caller's own demand overrides the doubtful amount.
-    if (with_words.model, with_words.demand) == (without_words.model, without_words.demand):
+    # Compare without the GPUs that `with_gpu_names_resolved` may have added to the demand, because that function
+    # records its own ambiguities.
+    text_reading = task_from_description(task.description).reading or reading
+    full_reading = attrs.evolve(reading, demand=text_reading.demand)
+    certain_reading, ambiguous = without_ambiguous_needs(task, full_reading, include_memory_limits=False)
+    with_phrases = attrs.evolve(task, reading=full_reading).as_read()
+    without_phrases = attrs.evolve(task, reading=certain_reading).as_read()
+    # The ambiguous phrases have no effect if, for example, the caller's explicit demand overrides their amount.
+    if (with_phrases.model, with_phrases.demand) == (without_phrases.model, without_phrases.demand):
         return task
-    return attrs.evolve(task, reading=attrs.evolve(read, doubted=doubtful))
+    return attrs.evolve(task, reading=attrs.evolve(reading, doubted=ambiguous))
 
 
 def without_ambiguous_needs(
     task: Task, reading: Reading, *, include_memory_limits: bool = True
 ) -> tuple[Reading, tuple[str, ...]]:
-    """Returns the task's reading without the needs in doubtful words, and those words if they were read as needs."""
-    if reading.starts_server or not reading.prose:  # an engine's command is read by its table
+    """Removes from a parse result the needs that came from ambiguous phrases, such as `up to 8 GPUs`.
+
+    Returns the new parse result and the ambiguous phrases. If removing them changes nothing, returns `reading` and no
+    phrases. With `include_memory_limits`, an upper limit such as `up to 16GB` counts as ambiguous too.
+    """
+    # A command that starts an inference server is parsed by its flags, so it is not ambiguous.
+    if reading.starts_server or not reading.prose:
         return reading, ()
-    rest, doubtful = _split_off_ambiguous_phrases(
+    reparsed, ambiguous = _split_off_ambiguous_phrases(
         task.description[:MAX_PARSED_CHARACTERS], include_memory_limits=include_memory_limits
     )
-    if not doubtful:
+    if not ambiguous:
         return reading, ()
-    certain = attrs.evolve(reading, demand=rest.demand)
+
+    # Take the amounts, GPU names and model from the description as parsed without its ambiguous phrases.
+    certain = attrs.evolve(reading, demand=reparsed.demand)
     if reading.may_name_gpus:
-        certain = attrs.evolve(certain, prose=rest.prose)
+        certain = attrs.evolve(certain, prose=reparsed.prose)
     has_same_model = (
-        rest.model is not None and reading.model is not None and rest.model.name == reading.model.name.lower()
+        reparsed.model is not None and reading.model is not None and reparsed.model.name == reading.model.name.lower()
     )
     if not (has_same_model or task.command or task.model):
-        certain = attrs.evolve(certain, model=rest.model)
+        certain = attrs.evolve(certain, model=reparsed.model)
     if certain == reading:
         return reading, ()
-    return certain, doubtful
+    return certain, ambiguous
 
 
 @functools.lru_cache(_MAX_CACHED)
 def _split_off_ambiguous_phrases(description: str, *, include_memory_limits: bool) -> tuple[Reading, tuple[str, ...]]:
-    """Returns the reading of a text without its doubtful words, and those words. Without any, nothing is read."""
+    """Parses a description without its ambiguous phrases, and returns the parse result and those phrases.
+
+    If there are no ambiguous phrases, nothing is parsed, and the parse result is empty.
+    """
     text = numerals_to_digits(" ".join(description.lower().split()))
-    no_needs = _AMBIGUOUS_PHRASES
+    ambiguous: list[str] = []
+    for pattern in _ambiguity_patterns_for(text, include_memory_limits=include_memory_limits):
+        for match in pattern.finditer(text):
+            # Quote from the start of a word, so that the upper end of a range is shown as `4-16`, and not as `-16`.
+            start = text.rfind(" ", 0, match.start()) + 1
+            ambiguous.append(text[start : match.end()].strip())
+        text = pattern.sub("", text)
+    if not ambiguous:
+        return Reading(), ()
+    try:
+        reading = with_description_parsed(Task(description=text), infer=True).reading
+    except CapabilityError:  # the remaining text happens to look like an invalid requirement
+        reading = None
+    return reading or Reading(), tuple(ambiguous)
+
+
+def _ambiguity_patterns_for(text: str, *, include_memory_limits: bool) -> list[re.Pattern[str]]:
+    """Returns the patterns of the phrases that are ambiguous in this description, given what it is about."""
+    alternatives = _AMBIGUOUS_PHRASES
     if include_memory_limits:
-        no_needs = (_MEMORY_LIMIT, *no_needs)
-    patterns = [re.compile("|".join(no_needs))]  # compiled late, because only a task with a description needs it
+        alternatives = (_MEMORY_LIMIT, *alternatives)
+    # Compile this large pattern here and not at import, because only a task with a description needs it.
+    patterns = [re.compile("|".join(alternatives))]
     if not _ABOUT_CPUS.search(text):
         patterns.append(_THREADS)
     if not _ABOUT_MODELS.search(text):
         patterns.append(_BARE_SIZE)
     if _CALLS_SERVER.search(text):
         patterns.append(_SIZED_NAME)
-    doubtful: list[str] = []
-    for pattern in patterns:
-        for found in pattern.finditer(text):
-            # Quote from the start of a word, so that the upper end of a range is shown as `4-16`, and not as `-16`.
-            start = text.rfind(" ", 0, found.start()) + 1
-            doubtful.append(text[start : found.end()].strip())
-        text = pattern.sub("", text)
-    if not doubtful:
-        return Reading(), ()
-    try:
-        rest = with_description_parsed(Task(description=text), infer=True).reading
-    except CapabilityError:  # what is left only looks like a requirement
-        rest = None
-    return rest or Reading(), tuple(doubtful)
+    return patterns

@@ -129,12 +129,21 @@ def _with_history_name(task: Task) -> Task:
 
 @functools.lru_cache(_MAX_CACHED)
 def _with_inferred_needs(given_task: Task, description: str, _spelling: Hashable) -> Task:
-    """Returns the task with the needs that its words state. `_spelling` keeps equal requirements apart in the cache."""
-    whole = parse_if_requirement(description.strip())
-    parts = _split_description("" if whole is not None else description, given_task.command)
+    """Returns the task with the needs that its description and command state or imply.
+
+    `_spelling` is only part of the cache key. It separates requirements that are equal but written differently.
+    """
+    # 1. Parse the description. It is either a requirement as a whole (`os=linux, rack=a`), or prose.
+    whole_requirement = parse_if_requirement(description.strip())
+    is_prose = whole_requirement is None
+    parts = _split_description(description if is_prose else "", given_task.command)
     guess = infer_requirements(parts.text, lambda _: given_task.workload_class).task
-    stated = parse_needs(parts.text, runs_a_model=guess.workload_class in _MODEL_CLASSES and given_task.model is None)
-    stated = stated if whole is None else ParsedNeeds(requirement=whole)
+    runs_a_model = guess.workload_class in _MODEL_CLASSES and given_task.model is None
+    stated = parse_needs(parts.text, runs_a_model=runs_a_model)
+    if not is_prose:
+        stated = ParsedNeeds(requirement=whole_requirement)
+
+    # 2. Merge the stated requirement and the guesses from keywords into the caller's task.
     requirement = stated.requirement or given_task.requirement
     if stated.requirement is not None and given_task.requirement is not None:
         requirement = given_task.requirement.with_terms(*stated.requirement.constraints)
@@ -149,64 +158,88 @@ def _with_inferred_needs(given_task: Task, description: str, _spelling: Hashable
         prefers_turboquant=given_task.prefers_turboquant or guess.prefers_turboquant,
         preferred_backends=_ordered_union(given_task.preferred_backends, guess.preferred_backends),
         requirement=requirement,
-        possible_requirement=parse_if_range_requirement(description) if whole is None else None,
+        possible_requirement=parse_if_range_requirement(description) if is_prose else None,
     )
-    if whole is None and stated.requirement is not None:
+    if is_prose and stated.requirement is not None:
         task = attrs.evolve(task, implied_terms=stated.requirement.constraints)
+
+    # 3. Attach the parse result, refined by the command of an inference engine if there is one.
     reading = _build_reading(given_task, task, stated, parts)
     if parts.command is not None:
         reading = _apply_engine_command(reading, given_task, parts.command)
-    serves = reading.model is not None and reading.model.engine is Engine.VLLM and reading.model.tuning is None
-    if serves or (parts.command is not None and parts.command.engine == VLLM):
+    model = reading.model
+    serves_with_vllm = model is not None and model.engine is Engine.VLLM and model.tuning is None
+    if serves_with_vllm or (parts.command is not None and parts.command.engine == VLLM):
         reading = attrs.evolve(reading, least_compute=VLLM_MIN_COMPUTE)
     return _with_history_name(attrs.evolve(task, reading=reading))
 
 
-def _split_description(description: str, words: tuple[str, ...]) -> _SplitDescription:
+def _split_description(description: str, command_words: tuple[str, ...]) -> _SplitDescription:
+    """Separates a description's negated clauses and inference engine command from its other text.
+
+    If the task's own command (`command_words`) starts an engine, it wins over a command in the description.
+    """
     text = " ".join(description[:MAX_PARSED_CHARACTERS].split())
-    if (command := find_engine_command(text)) is not None:
+    command = find_engine_command(text)
+    if command is not None:
         text = " ".join((*command.before, *command.beginning, command.model.rpartition(" ")[2], *command.rest))
     text, negated = split_negations(text)
-    return _SplitDescription(
-        text, negated, parse_engine_command(words) or (command if command and command.beginning[0] in text else None)
-    )
+    # Ignore a command that was removed from the text as part of a negated clause.
+    if command and command.beginning[0] not in text:
+        command = None
+    return _SplitDescription(text, negated, parse_engine_command(command_words) or command)
 
 
 def _build_reading(given_task: Task, guessed: Task, stated: ParsedNeeds, parts: _SplitDescription) -> Reading:
-    """Returns the reading. A model replaces the guesses that stand for one: free memory, and ollama as its engine."""
+    """Combines the caller's task, the guesses from keywords and the stated needs into one parse result.
+
+    If the model is known, two guesses that only stand in for a model are dropped: minimum free memory, and ollama as a
+    required tool.
+    """
+    # Drop the guesses if the task only builds an inference engine, as in `compile llama.cpp`, and runs no model.
     if stated.compiles and stated.model is None and guessed.workload_class in _MODEL_CLASSES:
-        guessed = given_task  # `compile llama.cpp` runs no model
+        guessed = given_task
     context = given_task.context_tokens or stated.context or _context_from_keywords(guessed, stated, parts.text)
-    model = None if guessed.is_apple else given_task.model or _choose_model(stated, parts)
-    possible = model_from_name(stated.possible_model) if stated.possible_model and not guessed.is_apple else None
+
+    # Choose the model. A task for Apple's built-in model has no model to place.
+    model = None
+    possible_model = None
+    if not guessed.is_apple:
+        model = given_task.model or _choose_model(stated, parts)
+        if stated.possible_model:
+            possible_model = model_from_name(stated.possible_model)
     tools = guessed.required_tools
     if model is not None:
-        tools = tuple(
-            tool for tool in tools if tool != tasks.OLLAMA or tool in (*given_task.required_tools, *stated.tools)
-        )
-    is_llm = guessed.workload_class in _MODEL_CLASSES and not guessed.is_apple
-    says_more = attrs.evolve(given_task, description="") != Task() or bool(
-        guessed.preferred_backends or tools or context
-    )
-    wants_gpu = (is_llm or None) if stated.wants_gpu is None else stated.wants_gpu
+        explicit_tools = (*given_task.required_tools, *stated.tools)
+        tools = tuple(tool for tool in tools if tool != tasks.OLLAMA or tool in explicit_tools)
+
+    # A language model wants a GPU, unless the description says otherwise.
+    wants_gpu = stated.wants_gpu
+    if wants_gpu is None and guessed.workload_class in _MODEL_CLASSES and not guessed.is_apple:
+        wants_gpu = True
     refuses_gpus = not _NO_GPU.isdisjoint(parts.negated)
-    unread = tuple(clause for clause in parts.negated if clause not in _NO_GPU | _NO_FLASH)
+    if refuses_gpus:
+        wants_gpu = False
+
+    caller_set_fields = attrs.evolve(given_task, description="") != Task()
+    has_other_needs = caller_set_fields or bool(guessed.preferred_backends or tools or context) or refuses_gpus
+    unparsed_negations = tuple(clause for clause in parts.negated if clause not in _NO_GPU | _NO_FLASH)
     return Reading(
         model=model and _model_with_usage(model, given_task, context, parts),
-        possible_model=possible and _model_with_usage(possible, given_task, context, parts),
-        wants_gpu=False if refuses_gpus else wants_gpu,
+        possible_model=possible_model and _model_with_usage(possible_model, given_task, context, parts),
+        wants_gpu=wants_gpu,
         required_tools=_ordered_union(tools, stated.tools),
         preferred_backends=_ordered_union(guessed.preferred_backends, stated.backends),
-        min_free_ram_mb=(guessed if model is None else given_task).min_free_ram_mb,
+        min_free_ram_mb=guessed.min_free_ram_mb if model is None else given_task.min_free_ram_mb,
         context_tokens=context,
         demand=stated.demand,
-        may_name_gpus=any(map(GPU_NAME.search, (stated.prose, *unread))),
+        may_name_gpus=any(map(GPU_NAME.search, (stated.prose, *unparsed_negations))),
         prose=stated.prose,
-        negated=unread,
-        unread=tuple(dict.fromkeys((*unread, *stated.unread))),
+        negated=unparsed_negations,
+        unread=_ordered_union(unparsed_negations, stated.unread),
         left_over=stated.left_over,
         rest=stated.rest,
-        is_empty=stated.is_empty and guessed.workload_class == tasks.UNKNOWN_CLASS and not (says_more or refuses_gpus),
+        is_empty=stated.is_empty and guessed.workload_class == tasks.UNKNOWN_CLASS and not has_other_needs,
     )
 
 
@@ -230,24 +263,39 @@ def _text_without_command_model(parts: _SplitDescription) -> str:
 
 
 def _apply_engine_command(reading: Reading, given_task: Task, command: EngineCommand) -> Reading:
-    """Returns the reading with the settings of the command. Flags of shoal win over them, and they over other words."""
-    use = parse_engine_settings(command)
-    context = given_task.context_tokens or use.context or reading.context_tokens
-    model = reading.model and attrs.evolve(use.apply_to_model(reading.model), context=context, tuning=None)
-    # vLLM takes one GPU unless it is told otherwise. A job must fit that; a question is told how many it needs.
-    milli = MILLI_PER_UNIT * (use.gpu_count or int(bool(given_task.command) and use.engine is Engine.VLLM))
-    if model is not None and milli <= MILLI_PER_UNIT and 0 < model.gpu_fraction < VLLM_WHOLE_GPU_FRACTION:
-        model = attrs.evolve(model, may_split=not milli)
-        # Without a size there is no way to choose, but the part that vLLM takes is known.
-        milli = 0 if model.has_size else math.ceil(round(MILLI_PER_UNIT * model.gpu_fraction, 3))
+    """Updates a parse result with the settings of an inference engine's command, such as context length and GPUs.
+
+    The caller's explicit context length wins over the command, and the command wins over the rest of the description.
+    """
+    settings = parse_engine_settings(command)
+    context = given_task.context_tokens or settings.context or reading.context_tokens
+    model = reading.model and attrs.evolve(settings.apply_to_model(reading.model), context=context, tuning=None)
+
+    # vLLM takes one GPU by default, so a command that will really run must fit on one. For a command that is only
+    # quoted in a description, the count stays open, and placement reports how many GPUs the model needs.
+    gpu_count = settings.gpu_count
+    if not gpu_count and given_task.command and settings.engine is Engine.VLLM:
+        gpu_count = 1
+    gpu_milli = MILLI_PER_UNIT * gpu_count
+
+    # If vLLM is limited to a fraction of one GPU, the task does not need that whole GPU.
+    if model is not None and gpu_count <= 1 and 0 < model.gpu_fraction < VLLM_WHOLE_GPU_FRACTION:
+        model = attrs.evolve(model, may_split=not gpu_count)
+        # A model of known size gets its GPU share from the memory estimate. Otherwise, demand vLLM's fraction.
+        gpu_milli = 0 if model.has_size else math.ceil(round(MILLI_PER_UNIT * model.gpu_fraction, 3))
+    demand = reading.demand
+    if gpu_milli:
+        demand = attrs.evolve(demand or Demand(), gpu_milli=gpu_milli)
+
+    unparsed_phrases = (phrase for phrase in reading.unread if phrase != command.model)
     return attrs.evolve(
         reading,
         model=model,
         context_tokens=context,
-        wants_gpu=False if use.is_on_cpu else reading.wants_gpu is not False,
-        demand=attrs.evolve(reading.demand or Demand(), gpu_milli=milli) if milli else reading.demand,
-        starts_server=use.engine is not Engine.OLLAMA,
-        unread=(*use.ignored_flags_for(model), *(word for word in reading.unread if word != command.model)),
+        wants_gpu=not settings.is_on_cpu and reading.wants_gpu is not False,
+        demand=demand,
+        starts_server=settings.engine is not Engine.OLLAMA,
+        unread=(*settings.ignored_flags_for(model), *unparsed_phrases),
         is_empty=False,
     )
 
@@ -263,16 +311,18 @@ def _context_from_keywords(guessed: Task, stated: ParsedNeeds, text: str) -> int
 
 
 def _model_with_usage(model: Model, given_task: Task, context: int, parts: _SplitDescription) -> Model:
-    sentence, is_given = parts.text.lower(), model is given_task.model
+    """Returns the model with how the task uses it: quantisation, fine-tuning, engine, context and flash attention."""
+    is_given = model is given_task.model
     if is_given:
         model = with_stated_quantisation(model, _text_without_command_model(parts))
         if parts.command is not None and not (model.quantisation or model.weights_mb):
-            # `--model qwen2.5:14b` leaves open which files run, and `vllm serve Qwen/Qwen2.5-14B-AWQ` says it.
-            model = with_stated_quantisation(model, parts.command.model.lower().rstrip("/").rpartition("/")[2])
+            # Take the quantisation from the command's model (`Qwen/Qwen2.5-14B-AWQ`), because the caller's model name
+            # (`qwen2.5:14b`) does not say which files are run.
+            command_model = parts.command.model.lower().rstrip("/").rpartition("/")[2]
+            model = with_stated_quantisation(model, command_model)
     has_flash = model.flash_attention and _NO_FLASH.isdisjoint(parts.negated)
-    model = with_stated_tuning_and_engine(
-        sentence, model, None if parts.command is None else ENGINE_OF_PROGRAM[parts.command.engine]
-    )
+    engine = None if parts.command is None else ENGINE_OF_PROGRAM[parts.command.engine]
+    model = with_stated_tuning_and_engine(parts.text.lower(), model, engine)
     return attrs.evolve(model, context=context, is_given=is_given, flash_attention=has_flash)
 
 

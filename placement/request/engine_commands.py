@@ -45,11 +45,24 @@ def _parse_context(text: str) -> int:
     """Converts the value of a context length flag to tokens. Raises ValueError if the value is invalid."""
     if text in ("auto", "-1"):
         return _AUTO_CONTEXT_TOKENS
-    # Matches a number with an optional suffix: `8192`, `32k`, `1.5M`.
-    found = re.fullmatch(r"([0-9]{1,9}(?:\.[0-9]{1,3})?)([kKmM]?)", text)
-    if found is None or (tokens := int(float(found[1]) * _SCALES[found[2]])) > _MAX_TOKENS:
+    # The pattern matches a number with an optional suffix: `8192`, `32k`, `1.5M`.
+    match = re.fullmatch(r"([0-9]{1,9}(?:\.[0-9]{1,3})?)([kKmM]?)", text)
+    if match is None:
+        raise ValueError(text)
+    number, suffix = match.groups()
+    tokens = int(float(number) * _SCALES[suffix])
+    if tokens > _MAX_TOKENS:
         raise ValueError(text)
     return tokens
+
+
+def _parse_gpu_layers(text: str) -> int | None:
+    """Parses the number of model layers to put on GPUs. Returns None if the engine chooses the number itself."""
+    if text == "all":
+        return _ALL_LAYERS
+    if text in ("auto", "-1"):
+        return None
+    return _parse_count(text)
 
 
 def _parse_count(text: str) -> int:
@@ -84,7 +97,7 @@ _VALUE_PARSERS: Mapping[str, Callable[[str], Any]] = {
     **dict.fromkeys(("flash_attention", "expert_parallel"), lambda text: _SWITCH_VALUES[text.lower()]),
     **dict.fromkeys(("parallel", "tensor_parallel", "pipeline_parallel", "data_parallel"), _parse_count),
     "gpu_fraction": _parse_fraction,
-    "gpu_layers": lambda text: _ALL_LAYERS if text == "all" else None if text in ("auto", "-1") else _parse_count(text),
+    "gpu_layers": _parse_gpu_layers,
     "devices": lambda text: 0 if text == "none" else len(text.split(",")),
     # Counts the GPUs with a share above 0. The shares are separated by commas or slashes: `3,1`, `3/1`.
     "split": lambda text: sum(float(part) > 0 for part in re.split("[,/]", text)),
@@ -123,29 +136,23 @@ class EngineSettings(NamedTuple):
         return 0 in (self.values.get("gpu_layers"), self.values.get("devices"))
 
     def apply_to_model(self, model: Model) -> Model:
+        """Returns the model as this engine command would run it, so that its memory can be estimated."""
         fields = dict.fromkeys(("key_type", "value_type"), self.values.get("cache_type", ""))
         fields |= {name: self.values[name] for name in _MODEL_SETTINGS if name in self.values}
+        # Data parallelism copies the weights to each replica. With expert parallelism, count only one copy, because the
+        # experts are then divided among the replicas and are nearly all of the weights.
+        replicas = self.values.get("data_parallel") or 1
+        if self.values.get("expert_parallel"):
+            replicas = 1
         model = attrs.evolve(
             model,
             engine=self.engine,
-            # Experts are nearly all of the weights.
-            replicas=1 if self.values.get("expert_parallel") else self.values.get("data_parallel") or 1,
+            replicas=replicas,
             keeps_context=self.engine is Engine.LLAMA_CPP and self.values.get("context") == 0,
             pins_layers=self._gpu_layers >= _layer_count(model) and _OFFLOADING_FLAGS.isdisjoint(self.ignored_flags),
             **fields,
         )
-        # vLLM converts weights while it loads them, unless they are quantised already.
-        converted = self.values.get("quantisation") or self.values.get("dtype")
-        if not converted or (model.quantisation or "BF16") not in _UNQUANTISED:
-            return model
-        bits = BITS_PER_WEIGHT.get(model.quantisation) or model.bits or BITS_PER_WEIGHT["BF16"]
-        if bits < BITS_PER_WEIGHT["BF16"]:  # quantised, to a type without a name
-            return model
-        ratio = BITS_PER_WEIGHT[converted] / bits
-        model = attrs.evolve(model, bits=BITS_PER_WEIGHT[converted], weights_mb=math.ceil(model.weights_mb * ratio))
-        if model.has_parameter_count or model.quantisation:
-            return attrs.evolve(model, quantisation=converted, bits=0)
-        return model
+        return _with_weights_converted(model, self.values.get("quantisation") or self.values.get("dtype"))
 
     def ignored_flags_for(self, model: Model | None) -> tuple[str, ...]:
         """Returns the ignored flags, including an `-ngl` value that puts only part of the model on GPUs."""
@@ -160,17 +167,39 @@ class EngineSettings(NamedTuple):
         return self.values.get("gpu_layers") or 0
 
 
+def _with_weights_converted(model: Model, target_type: str | None) -> Model:
+    """Returns the model with the size that its weights have after vLLM converts them to `target_type` on loading.
+
+    Weights that are already quantised are not converted.
+    """
+    if not target_type or (model.quantisation or "BF16") not in _UNQUANTISED:
+        return model
+    stored_bits = BITS_PER_WEIGHT.get(model.quantisation) or model.bits or BITS_PER_WEIGHT["BF16"]
+    if stored_bits < BITS_PER_WEIGHT["BF16"]:  # the weights are quantised, although their type has no known name
+        return model
+    ratio = BITS_PER_WEIGHT[target_type] / stored_bits
+    model = attrs.evolve(model, bits=BITS_PER_WEIGHT[target_type], weights_mb=math.ceil(model.weights_mb * ratio))
+    if model.has_parameter_count or model.quantisation:
+        return attrs.evolve(model, quantisation=target_type, bits=0)
+    return model
+
+
 def _layer_count(model: Model | None) -> int:
     """Returns the lowest `-ngl` value that is taken to put the whole model on GPUs."""
-    return _ALL_LAYERS if model is None or model.attention is None else min(_ALL_LAYERS, model.attention.layers)
+    if model is None or model.attention is None:
+        return _ALL_LAYERS
+    return min(_ALL_LAYERS, model.attention.layers)
 
 
 def parse_engine_settings(command: EngineCommand) -> EngineSettings:
-    values, unread = dict[str, Any](), list(command.unread)
+    """Parses the values of an engine command's flags. A flag with an invalid value is listed as ignored."""
+    values: dict[str, Any] = {}
+    ignored_flags = list(command.unread)
     for setting, text in command.settings.items():
         try:
             if setting in _VALUE_PARSERS:
                 values[setting] = _VALUE_PARSERS[setting](text)
         except (ValueError, KeyError):
-            unread.append(f"{FLAG_TABLES[command.engine].settings[setting].split()[0]} {text}")
-    return EngineSettings(ENGINE_OF_PROGRAM[command.engine], values, tuple(unread))
+            flag = FLAG_TABLES[command.engine].settings[setting].split()[0]
+            ignored_flags.append(f"{flag} {text}")
+    return EngineSettings(ENGINE_OF_PROGRAM[command.engine], values, tuple(ignored_flags))

@@ -20,17 +20,18 @@ def add_implied_terms(task: Task, *terms: Constraint) -> Task:
 
 
 def fallback_with_implied_terms(fallback: PlacementRequirement, task: Task) -> PlacementRequirement:
-    """Returns the requirement that the task has with this fallback.
+    """Returns the fallback requirement, plus the terms that shoal derived from the task's description or model.
 
-    A fallback replaces the caller's own terms. It replaces an implied term only if it says something new on the same
-    subject, or if the task has no other terms to replace.
+    A derived (implied) term is dropped if the fallback has a new term on the same subject, such as the GPU. All implied
+    terms are dropped if the task has no explicit terms, because the fallback would otherwise replace nothing.
     """
     terms = () if task.requirement is None else task.requirement.constraints
     implied = [term for term in terms if term in task.implied_terms]
     if not implied or len(implied) == len(terms):
         return fallback
-    changed = {_term_subject(term) for term in all_terms(each for each in fallback.constraints if each not in terms)}
-    kept = (term for term in implied if _term_subject(term) not in changed and term not in fallback.constraints)
+    new_terms = all_terms(term for term in fallback.constraints if term not in terms)
+    new_subjects = {_term_subject(term) for term in new_terms}
+    kept = (term for term in implied if _term_subject(term) not in new_subjects and term not in fallback.constraints)
     return fallback.with_terms(*kept)
 
 

@@ -135,37 +135,39 @@ class _KeywordMatcher:
 
 
 def _matching_workload_classes(words: _KeywordMatcher) -> tuple[str, ...]:
-    """Returns all classes of work whose keywords match, by priority."""
-    long = words.contains_any(*_LONG_CONTEXT)
-    llm = _is_llm_inference(words, long=long)
-    signals = (
+    """Returns the workload classes whose keywords occur in a description, highest priority first."""
+    has_long_context = words.contains_any(*_LONG_CONTEXT)
+    is_indexing = words.contains_any(*_INDEX) or (words.contains_any("index") and _mentions_corpus(words))
+    is_batch = words.contains_any(*_BATCH) or (words.contains_any("batch") and words.contains_any("script", "job"))
+    by_priority = (
         (words.contains_any(*_APPLE), tasks.APPLE_CLASS),
         (words.contains_any(*_RUNTIME_LLAMA), tasks.LLAMA_SERVER_CLASS),
-        (llm, tasks.LOCAL_LLM),
+        (_is_llm_inference(words, has_long_context=has_long_context), tasks.LOCAL_LLM),
         (_is_repo_analysis(words), "repo-analysis"),
         (_is_go_build(words), "go-build"),
         (_is_docker_build(words), "docker-build"),
-        (words.contains_any(*_INDEX) or (words.contains_any("index") and _mentions_corpus(words)), "indexing-io"),
-        (
-            words.contains_any(*_BATCH) or (words.contains_any("batch") and words.contains_any("script", "job")),
-            "batch-script",
-        ),
-        (long, tasks.LONG_CONTEXT),
+        (is_indexing, "indexing-io"),
+        (is_batch, "batch-script"),
+        (has_long_context, tasks.LONG_CONTEXT),
     )
-    matched = [name for hit, name in signals if hit]
-    if long and matched[0] == tasks.LOCAL_LLM:
+    matched = [name for is_match, name in by_priority if is_match]
+    # Long-context inference has the lowest priority, except that it wins over ordinary LLM inference.
+    if has_long_context and matched[0] == tasks.LOCAL_LLM:
         return (tasks.LONG_CONTEXT, *(name for name in matched if name != tasks.LONG_CONTEXT))
     return tuple(matched)
 
 
-def _is_llm_inference(words: _KeywordMatcher, *, long: bool) -> bool:
-    action, size, runtime = words.contains_any(*_ACTION), words.contains_any(*_SIZE), words.contains_any(*_RUNTIME)
-    model, local = words.contains_any("model"), words.contains_any("local")
+def _is_llm_inference(words: _KeywordMatcher, *, has_long_context: bool) -> bool:
+    has_action = words.contains_any(*_ACTION)
+    has_size = words.contains_any(*_SIZE)
+    has_runtime = words.contains_any(*_RUNTIME)
+    says_model = words.contains_any("model")
+    says_local = words.contains_any("local")
     return (
         words.contains_any(*_LLM)
-        or (action and ((local and model) or size))
-        or (words.contains_any("inference") and (model or size or runtime or long))
-        or (action and runtime and (model or size or local or long))
+        or (has_action and ((says_local and says_model) or has_size))
+        or (words.contains_any("inference") and (says_model or has_size or has_runtime or has_long_context))
+        or (has_action and has_runtime and (says_model or has_size or says_local or has_long_context))
     )
 
 
@@ -193,36 +195,46 @@ def _mentions_corpus(words: _KeywordMatcher) -> bool:
 
 
 def _build_task(description: str, words: _KeywordMatcher, workload_class: str) -> Task:
+    """Builds a task with the default needs of its workload class, plus the needs that its keywords suggest."""
     profile = PROFILES.get(workload_class, _NO_PROFILE)
-    names_ollama, other_backend = words.contains_any("ollama"), words.contains_any(*_OTHER_BACKENDS)
-    tools, floor = [*profile.tools], profile.floor_mb
+    tools = [*profile.tools]
+    min_free_mb = profile.floor_mb
+    names_ollama = words.contains_any("ollama")
+    names_other_backend = words.contains_any(*_OTHER_BACKENDS)
+
+    # For a language model, guess the memory from keywords such as its size. The default engine is ollama.
     if workload_class in (tasks.LOCAL_LLM, tasks.LONG_CONTEXT):
-        floor = max(floor, _first_matching_amount(words, _MIN_FREE_MB_BY_KEYWORD))
-        sized = words.contains_any("llm", "13b", "14b", "32b", "34b", "70b", "inference")
-        if names_ollama or (sized and not other_backend):
+        min_free_mb = max(min_free_mb, _first_matching_amount(words, _MIN_FREE_MB_BY_KEYWORD))
+        needs_engine = words.contains_any("llm", "13b", "14b", "32b", "34b", "70b", "inference")
+        if names_ollama or (needs_engine and not names_other_backend):
             tools.append(tasks.OLLAMA)
-    # The description can imply more tools, whichever class of work was chosen for it.
-    for implied, name in (
+
+    # The description can imply more tools, whichever workload class was chosen for it.
+    for matches_class, class_name in (
         (_is_repo_analysis, "repo-analysis"),
         (_is_go_build, "go-build"),
         (_is_docker_build, "docker-build"),
     ):
-        if implied(words):
-            tools += PROFILES[name].tools
-    if names_ollama and not other_backend:
+        if matches_class(words):
+            tools += PROFILES[class_name].tools
+    if names_ollama and not names_other_backend:
         tools.append(tasks.OLLAMA)
+
+    # A long context raises the minimum of free memory.
     tokens = _first_matching_amount(words, _CONTEXTS)
     if tokens > 0:
-        floor = max(floor, next((mb for least, mb in _MIN_FREE_MB_BY_CONTEXT if tokens >= least), 0))
-    named = [backend for phrases, backend in _BACKENDS if words.contains_any(*phrases)]
+        context_mb = next((mb for min_tokens, mb in _MIN_FREE_MB_BY_CONTEXT if tokens >= min_tokens), 0)
+        min_free_mb = max(min_free_mb, context_mb)
+
+    named_backends = [backend for phrases, backend in _BACKENDS if words.contains_any(*phrases)]
     return Task(
         description=description,
         workload_class=workload_class,
         required_tools=_unique(tools),
-        min_free_ram_mb=floor,
+        min_free_ram_mb=min_free_mb,
         context_tokens=tokens,
         prefers_turboquant=profile.turboquant or tokens > 0,
-        preferred_backends=_unique([*profile.backends, *named]),
+        preferred_backends=_unique([*profile.backends, *named_backends]),
     )
 
 

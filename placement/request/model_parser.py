@@ -104,23 +104,31 @@ def only_moves_files(sentence: str) -> bool:
 
 def parse_context_length(text: str) -> tuple[int, str]:
     """Returns the context length in tokens that a lower-case text states, and the phrase that states it; or (0, "")."""
-    found = next((match for pattern in _CONTEXTS if (match := pattern.search(text))), None)
-    return (0, "") if found is None else (parse_token_count(found[1] + found[2]) or 0, found[0])
+    for pattern in _CONTEXTS:
+        match = pattern.search(text)
+        if match:
+            return parse_token_count(match[1] + match[2]) or 0, match[0]
+    return 0, ""
 
 
 def parse_model(sentence: str) -> Model | None:
-    """Returns the model that a sentence names, by its size or behind `--model`."""
+    """Returns the language model that a sentence names, or None.
+
+    The model is the first word with a parameter count (`llama3:8b`), or else the word after `--model` or `ollama pull`.
+    """
     sentence = _SPELLED_SIZE.sub(r"\1b", sentence)
     words = [word.rstrip(".:") for word in _WORD.findall(sentence)]
     for before, word, after in zip(["", *words], words, [*words[1:], ""], strict=False):
         if _has_model_size(word, after.lower()):
-            is_bare = MODEL_SIZE.fullmatch(word.lower()) is not None
-            has_family = is_bare and before[:1].isalpha() and before.lower().rpartition("-")[2] not in _NO_FAMILY
-            return with_stated_quantisation(
-                model_from_name(f"{before}:{word}" if has_family else word), sentence.lower()
-            )
-    named = _EXPLICIT_MODEL.search(sentence)
-    return None if named is None else with_stated_quantisation(model_from_name(named[1]), sentence.lower())
+            # Join a bare size with the model family before it, so that `llama 70b` becomes `llama:70b`.
+            is_bare_size = MODEL_SIZE.fullmatch(word.lower()) is not None
+            has_family = is_bare_size and before[:1].isalpha() and before.lower().rpartition("-")[2] not in _NO_FAMILY
+            name = f"{before}:{word}" if has_family else word
+            return with_stated_quantisation(model_from_name(name), sentence.lower())
+    explicit = _EXPLICIT_MODEL.search(sentence)
+    if explicit is None:
+        return None
+    return with_stated_quantisation(model_from_name(explicit[1]), sentence.lower())
 
 
 def find_additional_models(sentence: str) -> list[str]:

@@ -165,49 +165,79 @@ class ParsedNeeds:
 
 
 def parse_needs(text: str, *, runs_a_model: bool) -> ParsedNeeds:
-    """Reads one line. `runs_a_model`: its keywords say so. Raises CapabilityError for an invalid term in it."""
-    found = () if _COMMAND_LINE.search(text) else _TERM.finditer(text)
-    terms = [match[0] for match in found if match[1] is None or lookup_label(match[1]) is not None]
+    """Parses the needs that a one-line task description states, and collects the phrases that it could not use.
+
+    `runs_a_model` is True if keywords suggest that the task runs a language model.
+
+    Raises:
+        CapabilityError: the description contains an invalid term of a requirement.
+    """
+    # 1. Take the explicit terms of a requirement (`os=linux`) out of the text, and add those that its words imply.
+    matches = () if _COMMAND_LINE.search(text) else _TERM.finditer(text)
+    terms = [match[0] for match in matches if match[1] is None or lookup_label(match[1]) is not None]
     for term in terms:
         text = text.replace(term, "")
-    lower, model = text.lower(), parse_model(text)
+    lower = text.lower()
     terms += [f"gpu[vendor={vendor}]" for vendor in _VENDOR.findall(lower)[:1]]
     terms += [term for term, pattern in _IMPLIED_TERMS.items() if pattern.search(lower)]
-    running = _COMPILED.sub("", lower)
-    is_for_gpus = _GPU_ITSELF.search(lower) or _GPU_WORK.search(running)
-    wants_gpu = False if _ON_CPU.search(lower) else True if is_for_gpus else None
-    (context, of_context), prose = parse_context_length(lower), text_before_command_line(text)
-    flags = [found[0] for found in _NPROC_PER_NODE.finditer(lower)] + ["--model"] * (model is not None)
-    # The pattern of a context matches only the end of a flag such as `--max-model-len`.
-    flags += [word for word in lower.split() if of_context and of_context.split()[0] in word]
-    unread = find_unparsed_phrases(text, prose, " ".join((of_context, *flags)), model, runs_a_model=runs_a_model)
-    taken = _find_parsed_spans(lower, of_context)
-    as_terms = find_requirement_terms(text, is_command=_COMMAND_LINE.search(text) is not None)
-    unread += (term for term in as_terms if not taken.covers_term(term))
-    unread = [
+
+    # 2. Parse the model, and whether the work wants a GPU. A program that is only compiled implies no needs.
+    model = parse_model(text)
+    context, context_phrase = parse_context_length(lower)
+    without_compiled = _COMPILED.sub("", lower)
+    wants_gpu = None
+    if _ON_CPU.search(lower):
+        wants_gpu = False
+    elif _GPU_ITSELF.search(lower) or _GPU_WORK.search(without_compiled):
+        wants_gpu = True
+
+    # 3. For warnings, collect the phrases that look like needs but were not used.
+    prose = text_before_command_line(text)
+    parsed_words = _parsed_flags_and_context(lower, context_phrase, has_model=model is not None)
+    parsed_spans = _find_parsed_spans(lower, context_phrase)
+    possible_terms = find_requirement_terms(text, is_command=_COMMAND_LINE.search(text) is not None)
+    without_context = numerals_to_digits(lower)
+    if context_phrase:
+        without_context = without_context.replace(context_phrase, " ")
+    _, unused_sizes = _parse_memory_amounts(without_context)
+    unused = (
         *find_additional_models(text),
-        *unread,
-        *_parse_memory_amounts(numerals_to_digits(lower).replace(of_context or "\0", " "))[1],
-    ]
-    quoted = "\n".join(unread).lower()
+        *find_unparsed_phrases(text, prose, parsed_words, model, runs_a_model=runs_a_model),
+        *(term for term in possible_terms if not parsed_spans.covers_term(term)),
+        *unused_sizes,
+    )
+    reported = "\n".join(unused).lower()
+    hardware_phrases = (
+        phrase for phrase in parsed_spans.unparsed_phrases() if not _is_already_reported(phrase, reported)
+    )
+
     return ParsedNeeds(
         requirement=parse_requirement(", ".join(dict.fromkeys(terms))) if terms else None,
         model=model,
         possible_model=find_possible_model_name(text),
         context=context,
         demand=parse_demand(_ON_CPU.sub("", lower)) or None,
-        tools=_find_tools(running),
+        tools=_find_tools(without_compiled),
         backends=tuple(_BACKEND.findall(lower)),
         wants_gpu=wants_gpu,
         is_cpu_work=_CPU_WORK.search(lower) is not None,
-        compiles=running != lower,
+        compiles=without_compiled != lower,
         prose=prose,
-        unread=tuple(unread),
-        left_over=tuple(
-            dict.fromkeys(words for words in taken.unparsed_phrases() if not _is_already_reported(words, quoted))
-        ),
-        rest=taken.rest,
+        unread=unused,
+        left_over=tuple(dict.fromkeys(hardware_phrases)),
+        rest=parsed_spans.rest,
     )
+
+
+def _parsed_flags_and_context(lower: str, context_phrase: str, *, has_model: bool) -> str:
+    """Returns the context length phrase and the flags that the parser used, so that no warning lists them."""
+    flags = [match[0] for match in _NPROC_PER_NODE.finditer(lower)]
+    if has_model:
+        flags.append("--model")
+    if context_phrase:
+        # Add the whole flag, because `context_phrase` holds only the end of a flag such as `--max-model-len`.
+        flags += [word for word in lower.split() if context_phrase.split(maxsplit=1)[0] in word]
+    return " ".join((context_phrase, *flags))
 
 
 class _ParsedSpans(NamedTuple):
@@ -237,24 +267,25 @@ class _ParsedSpans(NamedTuple):
 
 
 def _find_parsed_spans(lower: str, context_phrase: str) -> _ParsedSpans:
-    """Locates the parts of a lower-case text that `parse_needs` parses.
+    """Locates the parts of a lower-case description that `parse_needs` uses, so that warnings can quote the rest.
 
-    `context_phrase`: the words that state a model's context length.
+    `context_phrase` is the phrase that states a model's context length, or "".
     """
     text = UPPER_BOUND_PHRASE.sub("", numerals_to_digits(_ON_CPU.sub("", lower)))
     counts = [*_spans_with_first_count(_find_gpu_counts(text)), *_spans_with_first_count(list(_CORES.finditer(text)))]
-    memory = list(_AMOUNT.finditer(text))
-    amounts = [each.span() for each in memory if _classify_memory_amount(text[: each.start()], text[each.end() :])]
-    # Blank out every memory size in the unparsed text. Sizes that the parser did not use already get their own warning.
-    others = [
-        *memory,
-        *(each for pattern in (_HALF_A_GPU, *_IMPLIED_TERMS.values()) for each in pattern.finditer(text)),
-    ]
+    sizes = list(_AMOUNT.finditer(text))
+    amounts = [size.span() for size in sizes if _classify_memory_amount(text[: size.start()], text[size.end() :])]
+
+    # Blank out all sizes in bytes, even those that the parser did not use, because they get their own warning.
+    to_blank_out = [*counts, *(size.span() for size in sizes)]
+    for pattern in (_HALF_A_GPU, *_IMPLIED_TERMS.values()):
+        to_blank_out += (match.span() for match in pattern.finditer(text))
     if context_phrase:
-        others += re.finditer(re.escape(context_phrase), text)
-    if command := _COMMAND_LINE.search(text):
+        to_blank_out += (match.span() for match in re.finditer(re.escape(context_phrase), text))
+    command = _COMMAND_LINE.search(text)
+    if command:
         text = blank_out_command_line(text, command.start())
-    return _ParsedSpans(text, counts, amounts, blank_out_spans(text, [*counts, *(each.span() for each in others)]))
+    return _ParsedSpans(text, counts, amounts, blank_out_spans(text, to_blank_out))
 
 
 def _spans_with_first_count(matches: list[re.Match[str]]) -> list[Span]:
@@ -282,26 +313,30 @@ def text_before_command_line(text: str) -> str:
 
 
 def parse_if_requirement(text: str) -> PlacementRequirement | None:
-    """Returns the requirement if the whole text is one. A bare word parses too, so it must be a well-known label.
+    """Parses a task's description as a requirement, such as `os=linux, rack=a`. Returns None if it is prose.
 
     Raises:
         CapabilityError: the text is meant as a requirement, but is not a valid one.
     """
-    first = _KEY.match(text)
-    if first is None:
+    first_label = _KEY.match(text)
+    if first_label is None:
         return None
-    has_operator = re.match(r"\s*[<>=!~\[]|\s+(?:not\s+)?in\s*\(", text[first.end() :]) is not None
+    # The pattern matches an operator after the first label: `=`, ` >`, `[`, ` not in (`.
+    has_operator = re.match(r"\s*[<>=!~\[]|\s+(?:not\s+)?in\s*\(", text[first_label.end() :]) is not None
     try:
         requirement = parse_requirement(text)
     except CapabilityError:
-        # Words may follow the first term, and a command may begin with a variable.
-        is_only_terms = not re.search(r"\w\s+\w", text)
-        is_known = lookup_label(first[1]) is not None or first[1] == "gpu" or _NUMBER.search(text)
-        if has_operator and is_only_terms and is_known:
+        # Report the error only if the text is clearly a requirement. Prose may begin with a term too, and a command may
+        # begin with a variable. The pattern matches two words in a row, as in `os=linux please`.
+        has_only_terms = not re.search(r"\w\s+\w", text)
+        is_known = lookup_label(first_label[1]) is not None or first_label[1] == "gpu" or _NUMBER.search(text)
+        if has_operator and has_only_terms and is_known:
             raise
         return None
-    is_meant = has_operator or _SYNTAX.search(text) or all(map(lookup_label, requirement.label_keys))
-    return requirement if is_meant else None
+    # Any bare word parses as a requirement, so a text without operators counts only if all its labels are well known.
+    if has_operator or _SYNTAX.search(text) or all(map(lookup_label, requirement.label_keys)):
+        return requirement
+    return None
 
 
 def parse_if_range_requirement(text: str) -> PlacementRequirement | None:
@@ -323,36 +358,58 @@ def labels_with_range(bare_range: PlacementRequirement) -> list[str]:
 
 
 def parse_demand(text: str) -> Demand:
-    """Returns the amounts in a lower-case text."""
+    """Returns the CPU cores, memory, GPUs and GPU memory that a lower-case description asks for.
+
+    Upper limits such as `at most 2 gpus` are ignored. Of several counts of GPUs or cores, the first applies.
+    """
     text = UPPER_BOUND_PHRASE.sub("", numerals_to_digits(text))
-    memory = {"ram": 0, "gpu": 0} | _parse_memory_amounts(text)[0]
-    counts = [match[1] for match in _find_gpu_counts(text)]
-    gpus = next(map(parse_count, counts + _NPROC_PER_NODE.findall(text)), 0)
+    mb_by_kind, _ = _parse_memory_amounts(text)
+    gpu_counts = [match[1] for match in _find_gpu_counts(text)] + _NPROC_PER_NODE.findall(text)
+    gpus = parse_count(gpu_counts[0]) if gpu_counts else 0
+    gpu_milli = gpus * MILLI_PER_UNIT
+    if _HALF_A_GPU.search(text):
+        gpu_milli = MILLI_PER_UNIT // 2
+
+    # A demand holds the memory per GPU, so divide a stated total (`2 gpus with 48gb in total`), rounding up.
+    gpu_memory_mb = mb_by_kind.get("gpu", 0)
+    # The pattern matches either word anywhere in the text: `in total`, `together`.
+    if gpus and re.search(r"\b(?:total|together)\b", text):
+        gpu_memory_mb = (gpu_memory_mb + gpus - 1) // gpus
+
     cores = _CORES.search(text)
     return Demand(
         cpus_milli=parse_count(cores[1]) * MILLI_PER_UNIT if cores else 0,
-        memory_mb=memory["ram"],
-        gpu_milli=MILLI_PER_UNIT // 2 if _HALF_A_GPU.search(text) else gpus * MILLI_PER_UNIT,
-        gpu_memory_mb=-(-memory["gpu"] // gpus)
-        if gpus and re.search(r"\b(?:total|together)\b", text)
-        else memory["gpu"],
+        memory_mb=mb_by_kind.get("ram", 0),
+        gpu_milli=gpu_milli,
+        gpu_memory_mb=gpu_memory_mb,
     )
 
 
 def _parse_memory_amounts(text: str) -> tuple[dict[str, int], list[str]]:
-    """Returns the MiB of each kind of memory, the largest if there are several, and the amounts that are not used."""
-    text, found = UPPER_BOUND_PHRASE.sub("", text), list[tuple[int, str, str]]()
+    """Finds the memory sizes in a lower-case description.
+
+    Returns the largest size in MiB for each kind of memory ("ram" or "gpu"), and the phrases of the sizes that were not
+    used, for a warning.
+    """
+    text = UPPER_BOUND_PHRASE.sub("", text)
+    sizes: list[tuple[int, str, str]] = []
     for match in _AMOUNT.finditer(text):
-        unit = match[2].upper() + {"b": "B"}.get(match[3], "iB")
-        mb = int(float(match[1].replace(",", ".")) * UNITS[unit] / MEBIBYTE)
-        kind = _classify_memory_amount(text[: match.start()], text[match.end() :])
-        # `30m` is more often a time, and `1t` the size of a model. `A100 80GB` is read with the names of GPUs.
-        if kind or (
-            (match[3] or match[2] == "g") and not GPU_NAME.search(" ".join(text[: match.start()].split()[-2:]))
-        ):
-            found.append((mb, kind, match[0]))
-    memory = {kind: mb for mb, kind, _ in sorted(found) if kind}
-    return memory, [words for mb, kind, words in found if memory.get(kind) != mb]
+        number, prefix, suffix = match.groups()
+        unit = prefix.upper() + ("B" if suffix == "b" else "iB")
+        mb = int(float(number.replace(",", ".")) * UNITS[unit] / MEBIBYTE)
+        before = text[: match.start()]
+        kind = _classify_memory_amount(before, text[match.end() :])
+        if not kind:
+            # Do not warn about a bare `30m` or `1t`, which is more often a duration or a model's size.
+            if not suffix and prefix != "g":
+                continue
+            # Do not warn about the size in `a100 80gb`, which is parsed later, together with the GPU's name.
+            if GPU_NAME.search(" ".join(before.split()[-2:])):
+                continue
+        sizes.append((mb, kind, match[0]))
+    # The sizes are sorted in ascending order, so the largest of each kind overwrites the others.
+    largest_mb = {kind: mb for mb, kind, _ in sorted(sizes) if kind}
+    return largest_mb, [phrase for mb, kind, phrase in sizes if largest_mb.get(kind) != mb]
 
 
 def _classify_memory_amount(before: str, after: str) -> str:

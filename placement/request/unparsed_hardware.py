@@ -190,6 +190,7 @@ def is_upper_bound(phrase: str) -> bool:
 
 def is_lower_bound(phrase: str) -> bool:
     """Returns True if the phrase asks for more than the number in it, as `more than 2 gpus` and `> 2 gpus` do."""
+    # The pattern matches a leading comparative, or a `>` that is not part of `>=`: `over 2 gpus`, `gpus > 2`.
     return re.search(r"^(?:more|greater|above|over)\b|>(?!=)", phrase) is not None
 
 

@@ -65,11 +65,14 @@ def find_unparsed_phrases(
     that the parser used, in lower case. `model` is the model that the parser found, if any. `runs_a_model` is True if
     keywords in the description suggest that the task runs a model.
     """
-    name, is_sought = "" if model is None else model.name.lower(), runs_a_model and model is None
-    models = [found[0].rstrip(".") for found in _MODEL.finditer(text) if is_sought or not found["versioned"]]
+    model_name = "" if model is None else model.name.lower()
+    # A name with a version, such as `qwen2.5`, is reported only if the task runs a model and the parser found none.
+    lacks_model = runs_a_model and model is None
+    possible_models = [match[0].rstrip(".") for match in _MODEL.finditer(text) if lacks_model or not match["versioned"]]
+    parsed_flags = parsed_words.replace("=", " ").split()
     return [
         *UPPER_BOUND_PHRASE.findall(prose),
-        *(word for word in models if word.lower() not in name),
-        *(words for words in _MODEL_SETTING.findall(prose) if name and words not in parsed_words),
-        *(flag for flag in _FLAG.findall(text) if flag.lower() not in parsed_words.replace("=", " ").split()),
+        *(name for name in possible_models if name.lower() not in model_name),
+        *(setting for setting in _MODEL_SETTING.findall(prose) if model_name and setting not in parsed_words),
+        *(flag for flag in _FLAG.findall(text) if flag.lower() not in parsed_flags),
     ]
