@@ -37,11 +37,13 @@ from .periodic_tasks import PeriodicTasks
 from .ping_handler import PingHandler
 
 # Minimum seconds between two corrections to one peer. A correction sends the rows that the peer has out of date.
-_CORRECTION_SECONDS = 1.0
-# Limit of peers whose last correction is remembered, to bound memory. A forgotten peer may be corrected early.
-_MAX_CORRECTED = 1024
-# Rate limit for merging pushes, for all senders together, because one push can have 1 MiB.
-_PUSHES_A_SECOND = 32
+_CORRECTION_INTERVAL_SECONDS = 1.0
+# Maximum number of peers for which the time of the last correction (sending newer rows) is stored, to bound memory. A
+# peer that is dropped may be corrected early.
+_MAX_CORRECTED_PEERS = 1024
+# Maximum number of pushes (rows sent over TCP after a sync) merged per second, from all senders together. One push can
+# have 1 MiB.
+_MAX_PUSHES_PER_SECOND = 32
 
 
 class InputDispatcher:
@@ -53,9 +55,9 @@ class InputDispatcher:
         self.reader: PacketReader = PacketReader(core, parts)
         self._ping_handler = PingHandler(core, parts)
         self._periodic_tasks = PeriodicTasks(core, parts)
-        self._pushes = RateLimit(_PUSHES_A_SECOND)
-        self._corrected: dict[bytes, float] = {}
-        self._timers: dict[Purpose, Callable[[Token, float], None]] = {
+        self._push_limit = RateLimit(_MAX_PUSHES_PER_SECOND)
+        self._corrected_at: dict[bytes, float] = {}
+        self._timer_handlers: dict[Purpose, Callable[[Token, float], None]] = {
             Purpose.PROBE: lambda _, now: self._periodic_tasks.run_protocol_period(now),
             Purpose.DIRECT: lambda token, now: parts.prober.start_indirect_probe(token.number, now),
             Purpose.ROUND: lambda token, now: parts.prober.end_unacked_round(token.number, now),
@@ -79,7 +81,7 @@ class InputDispatcher:
         }
 
     def handle_datagram(self, data: bytes, source: Address, now: float) -> None:
-        """Handles one datagram."""
+        """Decodes a received datagram, and passes its message to the handler for that type of message."""
         message = self.reader.read_message(data, source, now, datagram=True)
         if message is None:
             return
@@ -99,7 +101,7 @@ class InputDispatcher:
                 self._on_message(message, source, free_bytes, now)
 
     def handle_stream_request(self, payload: bytes, source: Address, now: float) -> bytes | None:
-        """Handles one stream request. Returns the frame of the reply, or None."""
+        """Handles a request that arrived over TCP. Returns the frame of the reply, or None if there is no reply."""
         message = self.reader.read_message(payload, source, now, datagram=False)
         if message is None:
             return None
@@ -110,7 +112,7 @@ class InputDispatcher:
 
     def handle_timer(self, token: Token, now: float) -> None:
         """Passes a timer to the part that set it."""
-        self._timers[token.purpose](token, now)
+        self._timer_handlers[token.purpose](token, now)
 
     def handle_tcp_outcome(self, token: Token, outcome: Outcome, now: float) -> None:
         """Passes the outcome of a TCP request to the part that made it."""
@@ -130,7 +132,7 @@ class InputDispatcher:
                 if ack := parts.prober.on_tcp_ping_outcome(token.number, outcome, now):
                     self._on_stream_ack(ack, now)
             case _:
-                pass  # push: no action; the next hash comparison shows whether it arrived
+                pass  # A push needs no follow-up: the next comparison of table hashes shows whether it arrived.
 
     def _record_contact(self, now: float) -> None:
         """Records that a valid packet arrived. Ends the isolation of this node."""
@@ -138,21 +140,26 @@ class InputDispatcher:
             self._core.emit(Isolation(isolated=False))
 
     def _on_message_with_own_id(self, message: Message, source: Address, now: float) -> None:
-        """Handles a packet with this node's own id, which is legal only during the identity check."""
+        """Handles a packet whose sender has this node's id. That is legal only while checking for a duplicate id."""
         if isinstance(message, Ping):
             self._core.send_datagram(self._parts.responder.build_ack(message, (), wire.PING_BYTES, now), source)
         elif isinstance(message, Ack) and not self._parts.stream_senders.on_ack(message, now):
             self._parts.refuter.on_identity_check_ack(message, now)
 
     def _on_message(self, message: Message, source: Address, free_bytes: int, now: float) -> None:
+        """Merges the updates in a member's datagram, then handles the message by its type.
+
+        If the datagram had outdated rows, its sender gets the newer ones. A datagram of an unknown sender is not
+        merged.
+        """
         parts = self._parts
         if not parts.unknown_senders.is_trusted_sender(message):
             self._on_unknown_sender(message, source, free_bytes, now)
             return
         address = parts.unknown_senders.sender_address(message, source)
         outdated_ids = parts.merger.merge_message(message, address, now).outdated_ids
-        if (asked := parts.unknown_senders.verified_address(message)) is not None:
-            self._core.record_reached_address(message.sender.node_id, asked)
+        if (verified_address := parts.unknown_senders.verified_address(message)) is not None:
+            self._core.record_reached_address(message.sender.node_id, verified_address)
         match message:
             case GossipMessage():
                 pass
@@ -174,7 +181,7 @@ class InputDispatcher:
             self._send_newer_rows(message.sender.node_id, outdated_ids, free_bytes, source, now)
 
     def _on_unknown_sender(self, message: Message, source: Address, free_bytes: int, now: float) -> None:
-        """Ignores the contents of an unknown sender's message, and asks the sender to prove its address."""
+        """Handles an unknown sender's message without merging it, and pings the sender to verify its address."""
         if isinstance(message, Ping):
             self._ping_handler.on_unknown_sender_ping(message, free_bytes, source, now)
             return
@@ -183,6 +190,7 @@ class InputDispatcher:
         self._parts.unknown_senders.ping_to_verify(source, free_bytes, now)
 
     def _on_ack(self, ack: Ack, source: Address, now: float) -> None:
+        """Handles an ack over UDP, which may answer an identity check, a ping sent as a relay, or an own probe."""
         parts = self._parts
         if parts.refuter.on_identity_check_ack(ack, now) or parts.responder.forward_ack(ack):
             return
@@ -196,7 +204,7 @@ class InputDispatcher:
             parts.stream_sync.sync_if_hashes_differ(ack, now)
 
     def _on_stream_ack(self, ack: Ack, now: float) -> None:
-        """Merges the ack of a probe's ping over TCP."""
+        """Merges the ack of a probe's fallback ping over TCP, and schedules a sync if the tables differ."""
         parts = self._parts
         parts.merger.merge_message(ack, ack.items.address, now)
         parts.merger.merge_summary(ack, now)
@@ -207,51 +215,61 @@ class InputDispatcher:
     def _send_newer_rows(
         self, peer: bytes, outdated_ids: tuple[bytes, ...], free_bytes: int, to: Address, now: float
     ) -> None:
-        """Sends `peer` the current rows of `outdated_ids`: at most once a second, only to its known address."""
+        """Sends `peer` the current rows of the members in `outdated_ids`, for which it has sent an old status.
+
+        A peer gets at most one such correction a second, and only at its address in the member table.
+        """
         core = self._core
         entry = core.table.get(peer)
         if core.is_checking_identity or entry is None or entry.status.address != to:
             return
-        if now - self._corrected.get(peer, NEVER) < _CORRECTION_SECONDS:
+        if now - self._corrected_at.get(peer, NEVER) < _CORRECTION_INTERVAL_SECONDS:
             return
-        validated = entry.validated_address == to
+        is_verified = entry.validated_address == to
         known = core.table.entries(outdated_ids)
-        # Without section versions, a row is no longer than the one that it corrects.
-        rows = [core.table.packed_row(entry) if validated else core.table.packed_status(entry) for entry in known]
+        # An unverified address gets rows without section versions, so that no row is longer than the one it corrects.
+        rows = [core.table.packed_row(entry) if is_verified else core.table.packed_status(entry) for entry in known]
         body = wire.parts_that_fit(
             rows,
-            wire.max_reply_bytes(free_bytes, validated=validated) - wire.HEADER_BYTES - len(core.own_address_item()),
+            wire.max_reply_bytes(free_bytes, validated=is_verified) - wire.HEADER_BYTES - len(core.own_address_item()),
         )
         if body:
-            put_bounded(self._corrected, peer, now, _MAX_CORRECTED)
+            put_bounded(self._corrected_at, peer, now, _MAX_CORRECTED_PEERS)
             core.send_datagram(core.pack_message(wire.GOSSIP, body), to)
 
     def _on_sync_page_request(self, page: SyncPageRequest, free_bytes: int, source: Address, now: float) -> None:
-        """Answers one page of a sync without TCP. The reply is never longer than the request."""
+        """Replies to a request for one page of a sync over UDP.
+
+        The reply is never longer than the request, so that a forged source address gains no amplification.
+        """
         parts = self._parts
-        busy: Iterable[bytes] | None = None
+        redirect_rows: Iterable[bytes] | None = None
         if page.items.position is not None and page.items.position.is_start:
-            busy = parts.sync_server.redirect_rows_if_busy(
+            redirect_rows = parts.sync_server.redirect_rows_if_busy(
                 page.sender.node_id, joining=bool(page.flags & MessageFlag.JOINING), now=now
             )
         free_bytes = min(free_bytes, PAYLOAD_BYTES)
-        known = parts.unknown_senders.is_trusted_sender(page)
-        if not known:
+        is_trusted = parts.unknown_senders.is_trusted_sender(page)
+        if not is_trusted:
             free_bytes -= self._core.frames.overhead
             parts.unknown_senders.ping_to_verify(source, free_bytes - EMPTY_PAGE_BYTES, now)
             free_bytes -= wire.PING_BYTES + len(self._core.own_address_item())
         self._core.send_datagram(
-            parts.datagram_sync.serve_page(page, free_bytes, now, redirect_rows=busy, merge=known), source
+            parts.datagram_sync.serve_page(page, free_bytes, now, redirect_rows=redirect_rows, merge=is_trusted), source
         )
-        if known:
+        if is_trusted:
             self._mark_joined_if_not_alone()
 
     def _mark_joined_if_not_alone(self) -> None:
-        """Marks this node as joined after it served a sync, if it now knows a living member."""
+        """Marks this node as joined after it has served a sync, if it now knows an alive or suspect member."""
         if self._core.table.living:
             self._parts.joiner.mark_joined()
 
     def _build_stream_reply(self, message: Message, source: Address, size: int, now: float) -> bytes | None:
+        """Handles a TCP request of `size` bytes by its type.
+
+        Returns the reply, or None if there is none to send now.
+        """
         parts, core = self._parts, self._core
 
         def merge() -> None:
@@ -265,7 +283,7 @@ class InputDispatcher:
             case SyncRequest():
                 return parts.sync_server.serve_sync(message, source[0], now, merge=merge)
             case PushRequest():
-                if not self._pushes.try_acquire(now) or parts.merger.backlog.is_full:
+                if not self._push_limit.try_acquire(now) or parts.merger.backlog.is_full:
                     core.count("pushes refused")
                     return None
                 merge()
@@ -280,15 +298,15 @@ class InputDispatcher:
                 return None
 
     def _merge_stream_request(self, message: Message, now: float) -> None:
-        """Merges a sync request or a push whose sender is proven."""
+        """Merges the rows of a sync request or a push, once the sender's address is verified."""
         self._parts.merger.merge_message(message, message.items.address, now)
         if isinstance(message, SyncRequest):
             self._mark_joined_if_not_alone()
 
     def _on_call_request(self, call: CallRequest) -> None:
-        """Passes a call to the agent. Refuses callers that are not in the member table with the claimed address.
+        """Passes another agent's call to this agent, if the member table has the caller at its advertised address.
 
-        The stream's own source is not checked, because a call may come through NAT.
+        The source address of the TCP connection is not checked, because a call may come through NAT.
         """
         core, sender = self._core, call.sender.node_id
         entry = core.table.get(sender)
@@ -298,6 +316,6 @@ class InputDispatcher:
             or entry.is_tombstone
             or not self._parts.stream_senders.is_known_sender(call)
         ):
-            core.count("calls of strangers")  # a JSON key in `shoal status`, so it must not change
+            core.count("calls of strangers")  # The counter's name is a JSON key in `shoal status`: do not change it.
         else:
             core.emit(AnswerCall(sender, call.request_id, call.items.body))

@@ -1,7 +1,7 @@
 """Turns received frames into messages for `dispatch`. Counts and logs the frames that it refuses.
 
-The order is: open the frame, apply the rate limit of its source, parse. With the limit first, junk from a forged source
-address could silence a member. With the limit last, a flood would cost the time for parsing.
+The order is: unwrap the frame, apply the rate limit of its source, parse. With the limit first, junk from a forged
+source address could silence a member. With the limit last, a flood would cost the time for parsing.
 """
 
 from __future__ import annotations
@@ -21,23 +21,23 @@ from ..wire import codec as wire
 from ..wire.messages import Message
 from .parts import NodeParts
 
-# Rate limit for pinging members that use a key unknown to this node, so that they answer with another key. Finding the
-# member scans the whole table.
-_KEY_PINGS_A_SECOND = 4
-# Limit of remembered seconds with refused packets. `shoal doctor` looks back 150 s, so it needs no more.
-_MAX_SECONDS = 256
-# Limit of other hosts named in a log event, so that the line stays readable.
-_MAX_NAMED = 8
+# Maximum pings per second to members that encrypt with a key that this node lacks. Such a ping makes the member switch
+# keys. The limit is low because finding the member scans the whole table.
+_MAX_KEY_PINGS_PER_SECOND = 4
+# Maximum number of stored timestamps (whole seconds) of refused packets. `shoal doctor` looks back only 150 s.
+_MAX_REFUSAL_TIMESTAMPS = 256
+# Maximum number of further source hosts that the log event `packet.refused` lists, so that the line stays readable.
+_MAX_LOGGED_HOSTS = 8
 
 
 @attrs.define
 class _RefusedPackets:
     """The packets refused for one reason since that reason was last logged."""
 
-    noted_at: float = NEVER
+    logged_at: float = NEVER
     packets: int = 0
     sources: dict[str, Address] = attrs.Factory(dict[str, Address])
-    """One address for each of the most recent hosts."""
+    """The source address of the refused packets, by host; only for the most recent hosts."""
 
 
 class PacketReader:
@@ -46,11 +46,14 @@ class PacketReader:
     def __init__(self, core: NodeCore, parts: NodeParts) -> None:
         self._core = core
         self._parts = parts
-        self._sources = PerSourceRateLimit()
-        self._key_pings = RateLimit(_KEY_PINGS_A_SECOND)
+        self._source_limit = PerSourceRateLimit()
+        self._key_ping_limit = RateLimit(_MAX_KEY_PINGS_PER_SECOND)
         self._refused: defaultdict[str, _RefusedPackets] = defaultdict(_RefusedPackets)
-        """By reason, so that a frequent reason cannot hide a rare one."""
-        self._refused_seconds: deque[int] = deque(maxlen=_MAX_SECONDS)
+        """Refused packets by reason.
+
+        Each reason is logged separately, so that a frequent one cannot hide a rare one.
+        """
+        self._refused_seconds: deque[int] = deque(maxlen=_MAX_REFUSAL_TIMESTAMPS)
 
     @property
     def refused_count(self) -> int:
@@ -62,15 +65,15 @@ class PacketReader:
         return sum(second >= since for second in self._refused_seconds)
 
     def read_message(self, data: bytes, source: Address, now: float, *, datagram: bool) -> Message | None:
-        """Returns the message in a frame, or None if the frame is refused."""
+        """Unwraps and decodes a frame. Returns None, and counts the reason, if the frame is invalid or rate-limited."""
         core = self._core
         try:
             payload = core.frames.unwrap(data, source)
-            if datagram and not self._sources.try_acquire(source, now):
+            if datagram and not self._source_limit.try_acquire(source, now):
                 core.count("packets over the limit of their source")
                 return None
             if datagram:
-                # The source can become a member's address, so it must be one that other nodes accept in a row.
+                # Raise WireError unless the source is a valid member address, because it may be gossiped as one.
                 addresses.unpack_address(addresses.pack_with_family(source)[1])
             return wire.decode_message(payload)
         except FrameReplayed as refusal:
@@ -83,7 +86,7 @@ class PacketReader:
         except WireError as error:
             core.count(f"malformed: {error.path}")
             if not isinstance(error, TypeUnknown):
-                # The frame is valid, so a member, or another holder of the key, sent these values.
+                # Log malformed messages too: the frame was valid, so a member or another holder of the key sent it.
                 self._record_refusal(error, source, now)
         return None
 
@@ -93,23 +96,26 @@ class PacketReader:
             self._refused_seconds.append(int(now))
         refused = self._refused[refusal.path]
         refused.packets += 1
-        put_bounded(refused.sources, source[0], source, _MAX_NAMED + 1)
-        if now - refused.noted_at < LOG_INTERVAL_SECONDS:
+        put_bounded(refused.sources, source[0], source, _MAX_LOGGED_HOSTS + 1)
+        if now - refused.logged_at < LOG_INTERVAL_SECONDS:
             return
-        self._refused[refusal.path] = _RefusedPackets(noted_at=now)
+        self._refused[refusal.path] = _RefusedPackets(logged_at=now)
         *others, last = map(address_text, refused.sources.values())
-        also = {"others": ", ".join(others)} if others else {}
-        self._core.log_warning("packet.refused", source=last, reason=str(refusal), packets=refused.packets, **also)
+        extra_fields = {"others": ", ".join(others)} if others else {}
+        self._core.log_warning(
+            "packet.refused", source=last, reason=str(refusal), packets=refused.packets, **extra_fields
+        )
 
     def _ping_with_own_key(self, size: int, source: Address, now: float) -> None:
-        """Pings a member whose packet used a key that is not installed here, for example because this node was paused.
+        """Pings a member whose packet used a key that this node lacks, so that it switches to this node's key.
 
-        The member then answers with a key that this node has.
+        This node may have missed a key rotation, for example while it was paused. `size` is the size of the member's
+        packet; the ping must not be larger.
         """
         overhead = self._core.frames.overhead
         if (
             wire.PING_BYTES + overhead <= size
-            and self._key_pings.try_acquire(now)
+            and self._key_ping_limit.try_acquire(now)
             and self._parts.joiner.has_living_member_at(source)
         ):
             self._parts.unknown_senders.ping_address(source, now)

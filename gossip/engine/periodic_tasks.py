@@ -15,13 +15,14 @@ from ..values.member import State
 from ..values.timing import min_suspicion_timeout
 from .parts import NodeParts
 
-_REAP_PAUSE = 60.0  # seconds between two removals of old tombstones
-# Share of the pings to lost nodes that goes to nodes lost for more than a day. Where machines come and go, most lost
-# nodes never return. They must not delay the search for a part of the cluster that was cut off today.
-_LONG_GONE_SHARE = 0.25
-# Share of the other pings that goes to the latest deaths, which are most likely the other side of a partition. The rest
-# goes to any of the day's deaths, because more nodes may have died since the partition began.
-_LATEST_SHARE = 0.5
+_REAP_INTERVAL_SECONDS = 60.0  # seconds between two scans of the member table for old dead and left nodes
+# Share of the reconnect pings that goes to nodes that have been dead for more than a day. Where machines come and go,
+# most dead nodes never return. They must not delay the search for a part of the cluster that was cut off today.
+_LONG_DEAD_PING_SHARE = 0.25
+# Among the reconnect pings to nodes that died within the last day, the share reserved for the latest deaths. Those are
+# most likely the other side of a partition. The remaining pings go to any of the day's deaths, because more nodes may
+# have died since the partition began.
+_LATEST_DEATHS_PING_SHARE = 0.5
 
 
 class PeriodicTasks:
@@ -30,15 +31,16 @@ class PeriodicTasks:
     def __init__(self, core: NodeCore, parts: NodeParts) -> None:
         self._core = core
         self._parts = parts
-        self._ping_lost_at = NEVER
+        self._next_reconnect_at = NEVER
         self._reaped_at = NEVER
 
     def run_protocol_period(self, now: float) -> None:
+        """Runs one SWIM protocol period: probes a member, does the housekeeping that is due, sets the next timer."""
         core = self._core
         if core.is_leaving:
             return
         core.set_timer(Purpose.PROBE, core.settings.probe_interval * core.health.multiplier)
-        # Without a living member, silence does not mean that this node is isolated.
+        # Check for isolation only if there are alive or suspect members. A node that is alone expects no packets.
         if core.table.living and core.health.check_isolation(
             now, min_suspicion_timeout(core.settings, core.table.cluster_size)
         ):
@@ -51,10 +53,10 @@ class PeriodicTasks:
         self._parts.reachability.check_for_missing_pings(now)
         if not core.is_checking_identity:
             self._parts.prober.start_next_probes(now)
-        if now >= self._ping_lost_at:
+        if now >= self._next_reconnect_at:
             self._ping_dead_node_or_seed(now)
         self._parts.member_updater.expire_restart_waits(now)
-        if now - self._reaped_at >= _REAP_PAUSE:
+        if now - self._reaped_at >= _REAP_INTERVAL_SECONDS:
             self._reaped_at = now
             self._parts.member_updater.reap_gone_members(now)
             self._parts.remembered.prune(now)
@@ -65,31 +67,34 @@ class PeriodicTasks:
         These pings let the two sides of a partition find each other again.
         """
         core = self._core
-        first = self._ping_lost_at == NEVER
-        self._ping_lost_at = now + core.settings.retry_interval * (0.8 + 0.4 * core.rng.random())
-        if first:
+        is_first_call = self._next_reconnect_at == NEVER
+        self._next_reconnect_at = now + core.settings.retry_interval * (0.8 + 0.4 * core.rng.random())
+        if is_first_call:
             return
-        dead, seeds = self._reconnect_candidates()
-        lost = len(dead) + seeds
-        if not lost or core.rng.random() >= lost / core.table.cluster_size:
+        dead, seed_count = self._reconnect_candidates()
+        lost_count = len(dead) + seed_count
+        if not lost_count or core.rng.random() >= lost_count / core.table.cluster_size:
             return
-        chosen = core.rng.randrange(lost)
+        chosen = core.rng.randrange(lost_count)
         if chosen < len(dead):
             self._parts.prober.ping_dead_member(dead[chosen], now)
         else:
             self._parts.seed_search.resolve_seeds()
 
     def _reconnect_candidates(self) -> tuple[list[MemberEntry], int]:
-        """Returns the dead nodes to look for (the reaped, latest or recent ones), and the number of lost seeds."""
+        """Returns the dead nodes from which to pick one to ping, and the number of unreached seed addresses.
+
+        The nodes are one of three groups, drawn at random: the long dead, the latest deaths, or all recent deaths.
+        """
         core = self._core
-        gone = sorted(core.table.gone)  # the order of a set would make a simulation unrepeatable
+        gone = sorted(core.table.gone)  # sorted, because the order of a set would make a simulation unrepeatable
         entries = [entry for entry in core.table.entries(gone) if entry.state is State.DEAD]
         dead = [entry for entry in entries if not entry.is_reaped]
-        long_gone = [entry for entry in entries if entry.is_reaped]
-        seeds = self._parts.seed_search.count_lost_addresses() if self._parts.joiner.joined else 0
-        if long_gone and (not (dead or seeds) or core.rng.random() < _LONG_GONE_SHARE):
-            return long_gone, 0
-        # In one retry interval, the members together can ping as many nodes as there are members.
-        if len(dead) > core.table.cluster_size and core.rng.random() < _LATEST_SHARE:
-            return heapq.nlargest(core.table.cluster_size, dead, key=lambda entry: entry.ended_at), seeds
-        return dead, seeds
+        long_dead = [entry for entry in entries if entry.is_reaped]
+        seed_count = self._parts.seed_search.count_lost_addresses() if self._parts.joiner.joined else 0
+        if long_dead and (not (dead or seed_count) or core.rng.random() < _LONG_DEAD_PING_SHARE):
+            return long_dead, 0
+        # Prefer the latest deaths if there are more dead nodes than all members together can ping in a retry interval.
+        if len(dead) > core.table.cluster_size and core.rng.random() < _LATEST_DEATHS_PING_SHARE:
+            return heapq.nlargest(core.table.cluster_size, dead, key=lambda entry: entry.ended_at), seed_count
+        return dead, seed_count

@@ -1,12 +1,12 @@
-"""Handles the pings that `dispatch` receives: merges their news, refutes, answers, and compares tables.
+"""Handles the pings that `dispatch` receives: merges their updates, refutes, acks, and compares tables.
 
-Refuting comes before answering, so that the ack carries the new incarnation. There are three functions, because the
-sender has proven different things. In one function, each step would need its own condition:
+Refuting comes before the ack, so that the ack carries the new incarnation. There are three functions, because
+different things are verified about the sender. In one function, each step would need its own condition:
 
-                           merges and refutes                   size of the ack               compares tables
-    UDP, member            at once                              full for a proven address     yes
-    UDP, unknown sender    never: the source may be forged      at most that of the ping      no
-    TCP                    after the proof (`stream_senders`)   full: TCP proves the host     only with a member
+                           merges and refutes                      size of the ack               compares tables
+    UDP, member            at once                                 full for a verified address   yes
+    UDP, unknown sender    never: the source may be forged         at most that of the ping      no
+    TCP                    after verification (`stream_senders`)   full: TCP verifies the host   only with a member
 
 A comparison only sets a timer, so it may come before or after the ack.
 """
@@ -22,21 +22,24 @@ from ..wire.frames import PAYLOAD_BYTES
 from ..wire.messages import ANY_NODE_ID, Ping
 from .parts import NodeParts
 
-_NOT_ME_A_SECOND = 50  # rate limit for answering pings that are meant for another node id
+_MAX_NOT_ME_REPLIES_PER_SECOND = 50  # rate limit for answering pings that are meant for another node id
 
 
 class PingHandler:
-    """Decides how much of a ping is merged, and how large the answer may be. `PingResponder` builds the ack."""
+    """Decides how much of a ping is merged, and how large its ack may be. `PingResponder` builds the ack."""
 
     def __init__(self, core: NodeCore, parts: NodeParts) -> None:
         self._core = core
         self._parts = parts
-        self._not_me = RateLimit(_NOT_ME_A_SECOND)
+        self._not_me_limit = RateLimit(_MAX_NOT_ME_REPLIES_PER_SECOND)
 
     def on_member_ping(
         self, ping: Ping, outdated_ids: tuple[bytes, ...], free_bytes: int, source: Address, now: float
     ) -> None:
-        """Answers a member's ping over UDP. The caller has merged its items, as for every datagram of a member."""
+        """Acks a member's ping over UDP, and schedules a sync if the two member tables differ.
+
+        The caller has already merged the updates that were piggybacked on the ping.
+        """
         core, parts = self._core, self._parts
         parts.merger.merge_summary(ping, now)
         if self._refute_or_reject_misdirected(ping, source, now):
@@ -44,22 +47,23 @@ class PingHandler:
         if ping.target == core.identity.node_id:
             parts.reachability.on_ping(now)
         entry = core.table.get(ping.sender.node_id)
-        validated = entry is not None and entry.validated_address == source
-        is_other_source = entry is not None and entry.status.address != source and ping.items.address is None
+        is_verified = entry is not None and entry.validated_address == source
+        is_unadvertised_source = entry is not None and entry.status.address != source and ping.items.address is None
         ack = parts.responder.build_ack(
             ping,
             outdated_ids,
-            wire.max_reply_bytes(free_bytes, validated=validated),
+            wire.max_reply_bytes(free_bytes, validated=is_verified),
             now,
-            observed_address=source if is_other_source else None,
+            observed_address=source if is_unadvertised_source else None,
         )
         core.send_datagram(ack, source)
         parts.stream_sync.sync_if_hashes_differ(ping, now)
 
     def on_unknown_sender_ping(self, ping: Ping, free_bytes: int, source: Address, now: float) -> None:
-        """Answers a ping over UDP, then uses the remaining bytes for a ping that proves the sender's address.
+        """Acks an unknown sender's ping over UDP, then pings the sender to verify its address.
 
-        A ping that this node would have to refute gets no ack. Its sender repeats it as a member.
+        Both packets together must fit `free_bytes`, to prevent amplification. A ping that this node would have to
+        refute gets no ack; its sender pings again once it is a member.
         """
         core, parts = self._core, self._parts
         if not parts.refuter.is_accused_by(ping):
@@ -71,12 +75,16 @@ class PingHandler:
         parts.unknown_senders.ping_to_verify(source, free_bytes, now)
 
     def answer_tcp_ping(self, ping: Ping, size: int, source: Address, now: float) -> bytes:
-        """Returns the answer to a ping over TCP. Also merges the ping, because the sender may have no working UDP."""
+        """Returns the reply to a ping over TCP. Also merges the ping, because the sender may have no working UDP.
+
+        If the sender's address is not verified yet, the merge waits for the verification.
+        """
         core, parts = self._core, self._parts
         outdated_ids: tuple[bytes, ...] = ()
         if parts.stream_senders.is_verified_sender(ping, source):
             outdated_ids = self._merge_tcp_ping(ping, now)
-        elif ping.target != ANY_NODE_ID:  # otherwise two unknown senders could ask each other for proof endlessly
+        elif ping.target != ANY_NODE_ID:
+            # A ping to any id starts no verification, or two unknown nodes could verify each other endlessly.
             parts.stream_senders.merge_when_verified(
                 ping, source, size, lambda later: self._merge_tcp_ping(ping, later), now
             )
@@ -88,7 +96,7 @@ class PingHandler:
         return parts.responder.build_ack(ping, outdated_ids, PAYLOAD_BYTES, now)
 
     def _merge_tcp_ping(self, ping: Ping, now: float) -> tuple[bytes, ...]:
-        """Merges the TCP ping of a proven sender. Returns the nodes about which the sender has older claims."""
+        """Merges a verified sender's TCP ping. Returns the ids of the members for which it had an outdated status."""
         parts = self._parts
         outdated_ids = parts.merger.merge_message(ping, ping.items.address, now).outdated_ids
         parts.merger.merge_summary(ping, now)
@@ -96,14 +104,14 @@ class PingHandler:
         return outdated_ids
 
     def _refute_or_reject_misdirected(self, ping: Ping, source: Address, now: float) -> bool:
-        """Answers a ping for another node id with `NotMeReply`, and returns True in that case.
+        """Returns True if the ping is meant for another node id, and then sends a rate-limited `NotMeReply`.
 
-        If the ping is for this node, refutes its claim about this node where needed.
+        If the ping is for this node, refutes the status that it reports for this node, where needed.
         """
         core = self._core
         self._parts.refuter.refute_status_in_ping(ping, now)
         if ping.target in {core.identity.node_id, ANY_NODE_ID}:
             return False
-        if self._not_me.try_acquire(now):
+        if self._not_me_limit.try_acquire(now):
             core.send_datagram(core.pack_message(wire.NOT_ME, request_id=ping.request_id), source)
         return True

@@ -30,13 +30,13 @@ from .shared_tables import BaseTable, SharedTableNode
 __all__ = ["Cluster", "Machine", "Network", "ObservedChange"]
 
 _EPOCH_MS = 1_700_000_000_000  # the wall clock at the start of a run
-# The monotonic clock of machine n starts at n times this. Real machines ran for days before their agent starts, so a
-# time that was never set (0) must not look recent.
+# The monotonic clock of machine n starts at n times this value. Real machines run for days before their agent starts,
+# and the protocol must not mistake an unset time (0) for a recent one.
 UPTIME_SECONDS = 40.0 * 3600
 
 
 class Cluster(SimulatedEventLoop):
-    """The nodes, the network and the virtual time."""
+    """A simulated cluster, with commands to start, crash, freeze and partition its machines, and to inspect them."""
 
     def __init__(self, count: int, settings: Settings, *, seed: int, network: Network | None = None) -> None:
         super().__init__(seed=seed, network=network)
@@ -48,7 +48,11 @@ class Cluster(SimulatedEventLoop):
     def established(
         cls, count: int, settings: Settings, *, seed: int, network: Network | None = None, record: bytes = b""
     ) -> Cluster:
-        """Returns a running cluster in which all nodes know all others. They share unchanged parts of the table."""
+        """Returns a running cluster in which all nodes already know each other.
+
+        The nodes share the unchanged entries of their member tables, to save memory. `record` is each node's record
+        section.
+        """
         cluster = cls(count, settings, seed=seed, network=network)
         section: dict[int, bytes] = {SectionKind.RECORD: record} if record else {}
         base = BaseTable((machine.identity, machine.address, section) for machine in cluster.machines)
@@ -125,14 +129,14 @@ class Cluster(SimulatedEventLoop):
         for index in range(len(self.machines)) if indexes is None else indexes:
             self.call_later(self.rng.random() * within, self._start_node, self.machines[index], join)
 
-    def _start_node(self, machine: Machine, join: bool) -> None:  # noqa: FBT001 - passed on by the heap
+    def _start_node(self, machine: Machine, join: bool) -> None:  # noqa: FBT001 - `call_later` passes no keywords
         local = machine.clock.local_time(self.now)
         self.execute(machine, machine.node.start(local))
         if join:
             self.execute(machine, machine.node.join(local))
 
     def crash(self, index: int) -> None:
-        """Kills the process. The machine continues to run, and answers that no process listens."""
+        """Kills the node's process. Its machine keeps running, and refuses connections and datagrams."""
         self.stop_process(self.machines[index])
 
     def power_off(self, index: int) -> None:
@@ -141,7 +145,11 @@ class Cluster(SimulatedEventLoop):
         self.machines[index].powered = False
 
     def restart(self, index: int, *, join: bool = True, moved: bool = False, forgetful: bool = False) -> None:
-        """Starts the node with a new generation. `moved`: at a new address. `forgetful`: without its stored peers."""
+        """Starts a new process on a machine, with the same node id and a new generation.
+
+        With `moved`, the machine gets a new address. With `forgetful`, the node loses the peer addresses of its last
+        run.
+        """
         machine = self.machines[index]
         remembered = () if forgetful else machine.node.snapshot()
         machine.identity = attrs.evolve(
@@ -181,7 +189,10 @@ class Cluster(SimulatedEventLoop):
         self.freeze_process(self.machines[index], seconds, asleep=True)
 
     def stall(self, index: int, longest: float, *, working: float, until: float) -> None:
-        """Repeats until `until`: the process runs for up to `working` seconds, then stops for up to `longest`."""
+        """Freezes a process again and again, as on an overloaded machine, until the virtual time `until`.
+
+        Each time, the process runs for up to `working` seconds, and is then frozen for up to `longest` seconds.
+        """
         work, rest = working * self.rng.random(), longest * self.rng.random()
         if self.now + work < until:
             self.call_later(work, self.freeze, index, rest)
@@ -206,17 +217,17 @@ class Cluster(SimulatedEventLoop):
         return [machine for machine in self.machines if machine.up]
 
     def publish(self, index: int, payload: bytes, kind: int = SectionKind.RECORD) -> None:
-        """Publishes a section of a node."""
+        """Makes machine `index` publish a section, which then spreads by gossip."""
         machine = self.machines[index]
         self.execute(machine, machine.node.publish(kind, payload, machine.clock.local_time(self.now)))
 
     def publish_directly(self, index: int, payload: bytes, kind: int = SectionKind.CLAIMS) -> None:
-        """Publishes a section of a node by a direct update."""
+        """Makes machine `index` publish a section with `Node.publish_directly`, which bypasses gossip."""
         machine = self.machines[index]
         self.execute(machine, machine.node.publish_directly(kind, payload, machine.clock.local_time(self.now)))
 
     def section_seen_by(self, observer: int, subject: int, kind: int = SectionKind.RECORD) -> Section | None:
-        """Returns the section of `subject` that `observer` has."""
+        """Returns the copy that machine `observer` has of a section of machine `subject`, or None."""
         member = self.machines[observer].node.member(self.machines[subject].identity.node_id)
         return None if member is None else member.sections.get(kind)
 
@@ -225,21 +236,21 @@ class Cluster(SimulatedEventLoop):
         return None if member is None else member.state
 
     def is_converged(self) -> bool:
-        """Returns True if every running node shows all running nodes as alive."""
+        """Returns True if every running node counts as many alive members as there are running nodes."""
         running = self.running_machines()
         return all(machine.node.alive == len(running) for machine in running)
 
     def changes_of_kind(self, *what: ChangeKind) -> list[ObservedChange]:
-        return [shown_change for shown_change in self.observed_changes if shown_change.what in what]
+        return [change for change in self.observed_changes if change.what in what]
 
     def index_of(self, node_id: bytes) -> int | None:
         return self._index_of.get(node_id)
 
     def first_seen_times(self, what: ChangeKind, subject: int) -> dict[int, float]:
-        """Returns for each observer the time when it first showed this change of `subject`."""
+        """Returns when each machine first reported the change `what` about machine `subject`, by machine index."""
         node_id = self.machines[subject].identity.node_id
         seen: dict[int, float] = {}
-        for change in self.observed_changes:  # in the order of time
+        for change in self.observed_changes:  # The list is in time order, so `setdefault` keeps the earliest.
             if change.what is what and change.subject == node_id:
                 seen.setdefault(change.observer, change.at)
         return seen

@@ -40,13 +40,13 @@ from .machine import Machine
 from .network import Network, Partitions
 from .send_errors import SendErrors
 
-# A timer this late is reported to the node as a pause, as in the agent's driver.
+# A freeze of more than this many seconds is reported to the node by `Node.lagged`, as the agent's driver does.
 _LAG_SECONDS = 1.0
 # Delay in seconds of buffered packets after a process resumes, so that its timers fire first. A real process can see
 # either order; timers first is the worse case.
-_WAKING = 0.0001
+_RESUME_PACKET_DELAY_SECONDS = 0.0001
 # Tolerance in seconds for rounding, because times are converted between local clocks and true time.
-_ROUNDING = 1e-6
+_ROUNDING_TOLERANCE_SECONDS = 1e-6
 
 
 @attrs.frozen
@@ -77,7 +77,7 @@ class SimulatedEventLoop:
         """Kinds of change that are recorded. With many nodes, fewer kinds save memory."""
         self.conflicts: list[tuple[int, Conflict]] = []
         self.reachability: list[tuple[float, int, bool]] = []
-        """Time when each machine found that others cannot reach it (True), or can reach it again (False)."""
+        """(time, machine index, is unreachable) for each change in whether a node finds itself reachable."""
         self.log_counts: Counter[str] = Counter()
         self.resolve: Callable[[Machine], Iterable[Address]] = lambda _: [self.machines[i].address for i in self.seeds]
         """The addresses that a machine's name server returns for the seeds."""
@@ -98,8 +98,8 @@ class SimulatedEventLoop:
         end = self.now + seconds
         heap, pop = self._heap, heapq.heappop
         while heap and heap[0][0] <= end:
-            self.now, _, act, arguments = pop(heap)
-            act(*arguments)
+            self.now, _, callback, arguments = pop(heap)
+            callback(*arguments)
         self.now = end
 
     def run_until(self, done: Callable[[], bool], seconds: float, *, every: float = 0.1) -> bool:
@@ -112,9 +112,12 @@ class SimulatedEventLoop:
         return done()
 
     def execute(self, machine: Machine, effects: list[Effect]) -> None:
-        """Executes effects in order, as the agent's driver does."""
+        """Executes the effects of a machine's node in order, as the agent's driver does.
+
+        The three frequent types are tested here by `type`, which is fast.
+        """
         pending = list(effects)
-        for effect in pending:  # also visits the effects that the loop appends
+        for effect in pending:  # A failed send appends further effects, which this loop executes too.
             if type(effect) is Send:
                 if self._can_send(machine, effect.to):
                     self._send_datagram(machine, effect.data, effect.to)
@@ -138,6 +141,10 @@ class SimulatedEventLoop:
                 self._execute_rare_effect(machine, effect)
 
     def _execute_rare_effect(self, machine: Machine, effect: Effect) -> None:
+        """Executes an effect other than `Send`, `Wake` and `Changed`.
+
+        Ignores those that the simulator does not model.
+        """
         match effect:
             case Ask():
                 self._start_tcp_request(machine, effect)
@@ -161,19 +168,20 @@ class SimulatedEventLoop:
                 pass
 
     def stop_process(self, machine: Machine) -> None:
-        """Ends the process. Its machine still refuses connections."""
+        """Ends a machine's process, so that its pending timers and packets are dropped. The machine keeps running."""
         machine.up = False
         machine.process_epoch += 1
         machine.frozen_until, machine.asleep, machine.buffered = 0.0, False, 0
 
     def _fire_timer(self, machine: Machine, process_epoch: int, token: Token, due: float) -> None:
+        """Passes a timer to its node, or postpones it while the process is frozen or its clock is before `due`."""
         if machine.process_epoch != process_epoch:
             return
         if machine.frozen_until > self.now:
             self.call_later(machine.frozen_until - self.now, self._fire_timer, machine, process_epoch, token, due)
             return
         local = machine.clock.local_time(self.now)
-        if local < due - _ROUNDING:
+        if local < due - _ROUNDING_TOLERANCE_SECONDS:
             self.call_later((due - local) / machine.clock.rate, self._fire_timer, machine, process_epoch, token, due)
             return
         self.execute(machine, machine.node.wake(token, local))
@@ -181,9 +189,9 @@ class SimulatedEventLoop:
     def _deliver_input(
         self, machine: Machine, process_epoch: int, handle_input: Callable[[float], list[Effect]]
     ) -> None:
-        """Passes an input to a process, unless its run `process_epoch` has ended.
+        """Passes an input to a machine's node, unless its process has stopped or restarted since `process_epoch`.
 
-        A stopped process gets it on resuming.
+        A frozen process gets the input when it resumes.
         """
         if machine.process_epoch != process_epoch or not machine.up:
             return
@@ -196,12 +204,13 @@ class SimulatedEventLoop:
         self._deliver_input(machine, process_epoch, partial(machine.node.resolved, seeds))
 
     def freeze_process(self, machine: Machine, seconds: float, *, asleep: bool) -> None:
-        """Stops a process, or the whole machine, for a time."""
+        """Freezes a process for `seconds`, as SIGSTOP does. With `asleep`, suspends its whole machine."""
         machine.frozen_until = max(machine.frozen_until, self.now + seconds)
         machine.asleep = machine.asleep or asleep
         self.call_later(machine.frozen_until - self.now, self._resume_process, machine, machine.process_epoch, self.now)
 
     def _resume_process(self, machine: Machine, process_epoch: int, since: float) -> None:
+        """Ends a freeze or suspend that began at the true time `since`, and tells the node how long it was paused."""
         if machine.process_epoch != process_epoch or machine.frozen_until > self.now:
             return
         seconds, machine.buffered = self.now - since, 0
@@ -219,6 +228,7 @@ class SimulatedEventLoop:
         return target is None or self.send_errors.has_route(machine.index, target.index)
 
     def _send_datagram(self, machine: Machine, data: bytes, to: Address) -> None:
+        """Counts a sent datagram, and schedules its arrival unless a partition, a filter or packet loss stops it."""
         machine.packets_out += 1
         machine.bytes_out += len(data) + IP_UDP_HEADER_BYTES
         if self.tap is not None:
@@ -237,9 +247,9 @@ class SimulatedEventLoop:
             self._send_port_unreachable(machine, to)
             return
         for delay in self.network.draw_arrival_delays(self.rng):
-            reading = target.max_read_delay * self.rng.random() if target.max_read_delay else 0.0
+            read_delay = target.max_read_delay * self.rng.random() if target.max_read_delay else 0.0
             self.call_later(
-                delay + reading, self._deliver_datagram, target, target.process_epoch, data, machine.address
+                delay + read_delay, self._deliver_datagram, target, target.process_epoch, data, machine.address
             )
 
     def _send_port_unreachable(self, machine: Machine, to: Address) -> None:
@@ -262,7 +272,7 @@ class SimulatedEventLoop:
         if target.frozen_until > self.now:
             if target.try_buffer_packet():
                 self.call_later(
-                    target.frozen_until - self.now + _WAKING,
+                    target.frozen_until - self.now + _RESUME_PACKET_DELAY_SECONDS,
                     self._deliver_datagram,
                     target,
                     process_epoch,
@@ -273,7 +283,10 @@ class SimulatedEventLoop:
         self.execute(target, target.node.receive(data, source, target.clock.local_time(self.now)))
 
     def _start_tcp_request(self, machine: Machine, effect: Ask) -> None:
-        """Simulates a TCP request. It is refused if the target's process is down, and times out across a partition."""
+        """Simulates connecting for a TCP request, and schedules its timeout. The first outcome to occur counts.
+
+        The request is refused if the target's process is down, and times out across a partition.
+        """
         request = _TcpRequest(machine, machine.process_epoch, effect)
         machine.stream_bytes_out += len(effect.payload)
         self.call_later(effect.within / machine.clock.rate, self._finish_tcp_request, request, TimedOut())
@@ -281,21 +294,23 @@ class SimulatedEventLoop:
         if target is None:
             return
         if not self.send_errors.has_route(machine.index, target.index):
-            self.call_later(0.0, self._finish_tcp_request, request, TimedOut())  # as the driver reports a local error
+            # The agent's driver also reports a missing local route as an immediate timeout.
+            self.call_later(0.0, self._finish_tcp_request, request, TimedOut())
             return
         if not self.send_errors.has_route(target.index, machine.index):
-            return  # the handshake gets no answer
+            return  # The target has no route back, so the TCP handshake times out.
         if target.asleep or self.partitions.is_blocked(machine.index, target.index, stream=True):
             return
-        way = 2 * self.network.draw_delay(self.rng)
+        round_trip = 2 * self.network.draw_delay(self.rng)
         if target.refuses_connections or self.partitions.is_rejected(
             machine.index, target.index, self.now, stream=True
         ):
-            self.call_later(way, self._finish_tcp_request, request, ConnectionRefused(closed=True))
+            self.call_later(round_trip, self._finish_tcp_request, request, ConnectionRefused(closed=True))
         elif target.up:
-            self.call_later(way, self._serve_tcp_request, target, target.process_epoch, request)
+            self.call_later(round_trip, self._serve_tcp_request, target, target.process_epoch, request)
 
     def _serve_tcp_request(self, target: Machine, process_epoch: int, request: _TcpRequest) -> None:
+        """Has the target's node handle a TCP request that has arrived, and schedules the delivery of its reply."""
         machine = request.machine
         if target.process_epoch != process_epoch or not target.up:
             self._finish_tcp_request(request, ConnectionRefused(closed=target.refuses_connections))
@@ -315,6 +330,7 @@ class SimulatedEventLoop:
         self.execute(target, effects)
 
     def _finish_tcp_request(self, request: _TcpRequest, outcome: Outcome) -> None:
+        """Passes the first outcome of a TCP request to the node that made it, and ignores later outcomes."""
         if not request.is_finished:
             request.is_finished = True
             self._deliver_input(

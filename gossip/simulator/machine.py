@@ -11,8 +11,8 @@ from ..engine.node import Node
 from ..values.member import Address, Identity
 from ..wire.frames import FrameCodec
 
-# Limit of packets that the kernel keeps for a stopped process: its buffer has 208 KiB, and a small packet takes 800 B.
-_MAX_BUFFERED = 256
+# Maximum number of packets that the kernel buffers for a frozen process: 208 KiB, at 800 bytes for a small packet.
+_MAX_BUFFERED_PACKETS = 256
 
 
 @attrs.define(eq=False)
@@ -22,7 +22,7 @@ class SimulatedClock:
     rate: float = 1.0
     """Seconds of this clock per true second."""
     wall_error: float = 0.0
-    """Error of the wall clock in seconds. It affects only generations."""
+    """Error of the wall clock in seconds. It affects only the generation that a restarted node picks."""
     local: float = 0.0
     """Reading of the monotonic clock at the true time `_true`."""
     _true: float = 0.0
@@ -56,16 +56,16 @@ class Machine:
     process_epoch: int = 0
     """Raised at each crash and restart. Events for an earlier run of the process are dropped."""
     moves: int = 0
-    """Number of changes of its address."""
+    """Number of times that the machine's address has changed."""
     left: bool = False
     seal: FrameCodec | None = None
     """Frame codec of this machine; None for the default of a cluster without a key."""
     frozen_until: float = 0.0
-    """True time until which the process is stopped."""
+    """The simulation time until which the process is frozen."""
     asleep: bool = False
     """True while the whole machine is suspended. Then its packets are lost."""
     buffered: int = 0
-    """Packets that wait for the stopped process."""
+    """Number of packets that wait in the socket buffer of the frozen process."""
     max_read_delay: float = 0.0
     """Longest delay in seconds before the process reads a packet. The process does not notice this delay."""
     bytes_out: int = 0
@@ -78,8 +78,8 @@ class Machine:
         return self.powered and not self.up and not self.asleep
 
     def try_buffer_packet(self) -> bool:
-        """Counts a packet into the stopped process's buffer. Returns False if that is full or the machine sleeps."""
-        if self.asleep or self.buffered >= _MAX_BUFFERED:
+        """Counts a packet into the frozen process's buffer. Returns False if that is full or the machine sleeps."""
+        if self.asleep or self.buffered >= _MAX_BUFFERED_PACKETS:
             return False
         self.buffered += 1
         return True

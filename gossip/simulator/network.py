@@ -24,9 +24,9 @@ class Network:
     min_delay: float = 0.0005
     max_delay: float = 0.002
     duplicated: float = 0.0
-    """Share that is delivered twice, at different times."""
+    """Share of the datagrams that is delivered twice, at different times."""
     reordered: float = 0.0
-    """Share that is delayed by up to `max_reorder_delay` more seconds, so that later datagrams overtake them."""
+    """Share of the datagrams that is delayed by up to `max_reorder_delay` more, so that later ones overtake them."""
     max_reorder_delay: float = 1.0
 
     def draw_delay(self, rng: Random) -> float:
@@ -47,7 +47,7 @@ class Network:
 
 
 # Seconds for which a packet filter lets in replies to what its machine sent (Linux: `nf_conntrack_udp_timeout`).
-_TRACKED_SECONDS = 30.0
+_CONNTRACK_TIMEOUT_SECONDS = 30.0
 
 
 class Partitions:
@@ -55,10 +55,13 @@ class Partitions:
 
     def __init__(self) -> None:
         self._group_of: dict[int, int] | None = None
-        self._ways: set[tuple[int, int, bool]] = set()
-        self._deaf: set[tuple[int, bool]] = set()
+        self._blocked_directions: set[tuple[int, int, bool]] = set()
+        """(source, target, is TCP) for each direction in which traffic is dropped."""
+        self._blocked_inbound: set[tuple[int, bool]] = set()
+        """(target, is TCP) for each machine whose inbound traffic is dropped."""
         self._rejecting: set[tuple[int, int]] = set()
-        self._tracked: dict[tuple[int, int], float] | None = None
+        self._last_sent_at: dict[tuple[int, int], float] | None = None
+        """The time of the last datagram, by (source, target); None unless the packet filters track connections."""
         self.has_rules: bool = False
 
     def partition(self, *groups: Iterable[int]) -> None:
@@ -70,18 +73,20 @@ class Partitions:
         """Drops datagrams from `sources` to `targets`, in that direction only. `streams`: block TCP too."""
         kinds = (False, True) if streams else (False,)
         targets = list(targets)
-        self._ways.update((one, other, kind) for one in sources for other in targets for kind in kinds)
+        self._blocked_directions.update((one, other, kind) for one in sources for other in targets for kind in kinds)
         self.has_rules = True
 
     def block_streams(self, indexes: Iterable[int]) -> None:
         """Blocks streams between these machines. Datagrams still pass."""
         indexes = list(indexes)
-        self._ways.update((one, other, True) for one in indexes for other in indexes)
+        self._blocked_directions.update((one, other, True) for one in indexes for other in indexes)
         self.has_rules = True
 
     def block_inbound(self, indexes: Iterable[int], *, streams: bool = True) -> None:
         """Drops everything that others send to these machines."""
-        self._deaf.update((index, kind) for index in indexes for kind in ((False, True) if streams else (False,)))
+        self._blocked_inbound.update(
+            (index, kind) for index in indexes for kind in ((False, True) if streams else (False,))
+        )
         self.has_rules = True
 
     def reject(self, sources: Iterable[int], targets: Iterable[int], *, tracking: bool = True) -> None:
@@ -92,19 +97,23 @@ class Partitions:
         """
         targets = list(targets)
         self._rejecting.update((one, other) for one in sources for other in targets)
-        self._tracked = {} if tracking else None
+        self._last_sent_at = {} if tracking else None
         self.has_rules = True
 
     def is_rejected(self, source: int, target: int, now: float, *, stream: bool) -> bool:
         """Returns whether a filter refuses this packet."""
         if (source, target) not in self._rejecting:
             return False
-        return stream or self._tracked is None or now - self._tracked.get((target, source), -1e9) > _TRACKED_SECONDS
+        return (
+            stream
+            or self._last_sent_at is None
+            or now - self._last_sent_at.get((target, source), -1e9) > _CONNTRACK_TIMEOUT_SECONDS
+        )
 
     def track_datagram(self, source: int, target: int, now: float) -> None:
         """Records a sent datagram, for filters that track connections."""
-        if self._tracked is not None:
-            self._tracked[source, target] = now
+        if self._last_sent_at is not None:
+            self._last_sent_at[source, target] = now
 
     def heal(self) -> None:
         """Opens all connections again."""
@@ -116,7 +125,7 @@ class Partitions:
         groups = self._group_of
         if groups is not None and (source not in groups or groups[source] != groups.get(target)):
             return True
-        return (target, stream) in self._deaf or (source, target, stream) in self._ways
+        return (target, stream) in self._blocked_inbound or (source, target, stream) in self._blocked_directions
 
 
 def simulated_address(index: int, move: int = 0) -> Address:

@@ -35,27 +35,27 @@ from ..wire.frames import PAYLOAD_BYTES
 from ..wire.messages import MessageFlag, SyncPageReply, SyncPageRequest, SyncPosition
 from .pause_recovery import PauseRecovery
 
-_AGAIN_SECONDS = 0.5
-_MAX_TRIES = 6
-# Seconds between two pages: below the rate limit for one source address, and no burden for a slow link.
-_PAUSE_SECONDS = 0.01
+_PAGE_TIMEOUT_SECONDS = 0.5  # time to wait for a page before requesting it again
+_MAX_TRIES_PER_PAGE = 6
+# Seconds between two pages. This stays below the peer's rate limit for one source address, and spares a slow link.
+_PAGE_INTERVAL_SECONDS = 0.01
 _MAX_SESSIONS = 4
-# Limit of pages in one sync, in case a peer never sends the last page. A table of 10 000 nodes needs fewer.
+# Maximum number of pages in one sync, in case a peer never sends the last page. A table of 10 000 nodes needs fewer.
 _MAX_PAGES = 20_000
-_ROWS, _SECTIONS, _END = range(3)
-# Bytes of a first reply without any row. The shortest valid request has the same size.
+_ROWS, _SECTIONS, _END = range(3)  # the values of `SyncPosition.phase`, in the order of a sync
+# Size of the first page of a sync if it has no rows. The shortest valid page request has the same size.
 EMPTY_PAGE_BYTES = wire.HEADER_BYTES + items.HASHES_BYTES + items.POSITION_BYTES
 START_POSITION, END_POSITION = SyncPosition(), SyncPosition(_END)
 
 
 @attrs.define(eq=False)
 class DatagramSyncSession:
-    """One sync by pages that this node started."""
+    """The state of one sync over UDP that this node has started."""
 
     address: Address
     joining: bool
     on_end: Callable[[DatagramSyncSession, float], None]
-    """Called once, with this sync and the time, when the sync is complete, refused or given up."""
+    """Called once, with this session and the time, when the sync is complete, refused or given up."""
     own_hashes: tuple[int, ...]
     """Bucket hashes of this node's table at the start."""
     partner_hashes: tuple[int, ...] = ()
@@ -71,11 +71,11 @@ class DatagramSyncSession:
     is_partner_stale: bool = False
     is_complete: bool = False
     refusal: SyncPageReply | None = None
-    """The reply of a busy partner. Its rows name other members to ask."""
+    """The reply with which a busy partner refused the sync. Its rows name other members to sync with."""
 
 
 class DatagramSync:
-    """Both sides of a sync by pages."""
+    """Syncs member tables over UDP, one datagram (page) at a time, as the client and as the server."""
 
     def __init__(self, core: NodeCore, merger: MessageMerger, pause_recovery: PauseRecovery) -> None:
         self._core = core
@@ -87,18 +87,18 @@ class DatagramSync:
     def start_sync(
         self, address: Address, on_end: Callable[[DatagramSyncSession, float], None], now: float, *, joining: bool
     ) -> bool:
-        """Starts a sync. Returns False when too many are running, or when one with this address is running."""
+        """Starts a sync over UDP. Returns False if too many syncs are running, or one with this address is."""
         sessions = self._sessions
         if len(sessions) >= _MAX_SESSIONS or any(session.address == address for session in sessions.values()):
             return False
-        request = self._core.new_request_id()
-        sessions[request] = DatagramSyncSession(address, joining, on_end, tuple(self._core.table.bucket_hashes))
+        request_id = self._core.new_request_id()
+        sessions[request_id] = DatagramSyncSession(address, joining, on_end, tuple(self._core.table.bucket_hashes))
         self._core.count("syncs by pages")
-        self._request_page(request, now)
+        self._request_page(request_id, now)
         return True
 
     def _request_page(self, request_id: int, now: float) -> None:
-        """Requests the next page."""
+        """Requests the partner's next page, and sends this node's next rows in the same datagram."""
         core, session = self._core, self._sessions[request_id]
         body = [items.pack_position(session.pull_position), items.pack_bucket_hashes(session.own_hashes)]
         free_bytes = PAYLOAD_BYTES - wire.HEADER_BYTES - sum(map(len, body))
@@ -111,7 +111,7 @@ class DatagramSync:
         body += [*page, items.pack_padding(free_bytes - sum(map(len, page)))]
         flags = MessageFlag.JOINING if session.joining else 0
         core.send_datagram(wire.pack_message(wire.PAGE, core.sender_status, body, request_id, flags), session.address)
-        core.set_timer(Purpose.PAGE, _AGAIN_SECONDS, number=request_id)
+        core.set_timer(Purpose.PAGE, _PAGE_TIMEOUT_SECONDS, number=request_id)
 
     def on_page_timer(self, request_id: int, now: float) -> None:
         """Handles the page timer: requests the next page, retries, or gives up."""
@@ -119,7 +119,7 @@ class DatagramSync:
         if session is None:
             return
         session.tries += 1
-        if session.tries > _MAX_TRIES or session.pages >= _MAX_PAGES:
+        if session.tries > _MAX_TRIES_PER_PAGE or session.pages >= _MAX_PAGES:
             del self._sessions[request_id]
             session.on_end(session, now)
         else:
@@ -148,9 +148,9 @@ class DatagramSync:
         ):
             self._finish_sync(session, now)
         else:
-            request = self._core.new_request_id()
-            self._sessions[request] = session
-            self._core.set_timer(Purpose.PAGE, _PAUSE_SECONDS, number=request)
+            request_id = self._core.new_request_id()
+            self._sessions[request_id] = session
+            self._core.set_timer(Purpose.PAGE, _PAGE_INTERVAL_SECONDS, number=request_id)
 
     def _finish_sync(self, session: DatagramSyncSession, now: float) -> None:
         """Ends a sync after its last page. It is complete only if the partner sent its hashes."""
@@ -172,9 +172,10 @@ class DatagramSync:
         redirect_rows: Iterable[bytes] | None,
         merge: bool,
     ) -> bytes:
-        """Returns the reply, with at most `free_bytes` bytes of payload.
+        """Builds the reply to a request for one page of a sync, with at most `free_bytes` bytes of payload.
 
-        `redirect_rows`: rows of members to ask instead. `merge`: merge the contents of the request.
+        If `redirect_rows` is given, this node is busy, and the reply only names those members to sync with instead. If
+        `merge` is True, the rows in the request are merged into this node's table.
         """
         core = self._core
         free_bytes -= wire.HEADER_BYTES
@@ -202,7 +203,10 @@ class DatagramSync:
     def _build_page(
         self, after: SyncPosition, buckets: Container[int], free_bytes: int, now: float
     ) -> tuple[list[bytes], SyncPosition]:
-        """Returns the rows and sections after a position within these buckets, as many as fit, and the new position."""
+        """Packs as many items of these hash buckets as fit, starting behind the position `after`.
+
+        Returns the packed items, and the position from which the next page continues.
+        """
         body: list[bytes] = []
         position = after
         for reached, part in self._items_after(after, buckets, now):
@@ -210,14 +214,14 @@ class DatagramSync:
                 free_bytes -= len(part)
                 body.append(part)
                 position = reached
-            elif body:  # otherwise the part is larger than a page, and is skipped: it needs TCP
+            elif body:  # The page is full. An item too large even for an empty page is skipped: it needs TCP.
                 return body, position
         return body, END_POSITION
 
     def _items_after(
         self, after: SyncPosition, buckets: Container[int], now: float
     ) -> Iterable[tuple[SyncPosition, bytes]]:
-        """Yields the packed items of these buckets that follow a position, each with its position."""
+        """Yields (position, packed item) for everything in these hash buckets that follows the position `after`."""
         entries = [
             e for e in self._core.shareable_entries() if hash_bucket_of(e.node_id) in buckets and not e.is_reaped
         ]
@@ -230,7 +234,10 @@ class DatagramSync:
                 yield from ((SyncPosition(phase, entry.node_id, kind), part) for kind, part in parts if kind > sent)
 
     def _items_of_entry(self, entry: MemberEntry, phase: int, now: float) -> Iterable[tuple[int, bytes]]:
-        """Yields (`SyncPosition.kind`, packed item) for one entry: its row and vitals, or its sections, by `phase`."""
+        """Yields the packed items of a member: its row and vitals in the first phase, its sections in the second.
+
+        Each item comes with its `SyncPosition.kind`, which orders the items of one member.
+        """
         if phase == _SECTIONS:
             for kind in sorted(entry.sections):
                 yield kind, items.pack_section(entry.node_id, kind, entry.sections[kind])

@@ -1,29 +1,30 @@
 """Joins the cluster: asks every seed for a sync, and tries again with exponential backoff until one answers.
 
 A *sync* exchanges member tables. Each member has a row, and *sections* with the data that it publishes. This code does
-no I/O: it returns effects to its caller, the *shell*.
+no I/O: it returns effects to its caller.
 
 The phases
 ----------
     resolving ---> asking <---> loading ---> joined
         ^           |  |                       ^
         |           |  +-----------------------+    the table fits one page
-        +- pausing <+                               every address has failed
+        +- backoff <+                               every address has failed
 
-- resolving: the shell looks up the seeds. `join` begins here. A node with remembered addresses (see `seeds.py`) asks
+- resolving: the caller looks up the seeds. `join` begins here. A node with remembered addresses (see `seeds.py`) asks
   those as soon as it starts.
 - asking: one attempt asks the seeds in random order, then some remembered addresses, three at a time over TCP. A busy
   seed names members, of which one is added to the attempt. Where TCP fails, a sync by datagrams is tried as well.
 - loading: a large table comes in pages, each with the sections of its members. The node takes them from the first seed
   that answers, and has no other sync until the last page. Another sync would bring the remaining rows first, and their
   sections only later, at a limited rate. If a page fails, the attempt goes on with its remaining addresses.
-- pausing: the attempt has failed, and a timer starts the next attempt. The node never gives up.
+- backoff: the attempt has failed, and a timer starts the next attempt. The node never gives up.
 - joined: a sync is complete, and the node announces itself. It has also joined once it has served a sync and knows a
-  living member, or if it is its own only seed. This phase is final. The node still asks the remaining seeds at which it
-  knows no living member, once each, because they may be in a separate cluster. `SeedSearch` then looks for them.
+  living (alive or suspect) member, or if it is its own only seed. This phase is final. The node still asks the
+  remaining seeds at which it knows no living member, once each, because they may be in a separate cluster.
+  `SeedSearch` then looks for them.
 
 No single field holds the phase, because the phases can overlap. A new command to join starts an attempt at once, also
-during a pause, and after the node has joined. During loading, that attempt asks nobody until the pages have ended. A
+during a backoff, and after the node has joined. During loading, that attempt asks nobody until the pages have ended. A
 sync by datagrams runs beside the later attempts, and may finish first.
 
 For example, a node has four seeds, which are all switched off:
@@ -32,7 +33,7 @@ For example, a node has four seeds, which are all switched off:
      5 s    they time out; it tries them by datagrams, and asks the fourth seed
     10 s    the fourth times out too, so the first attempt has failed
 
-The pauses are then 1, 2, 4, 8, 10, 10 ... s, each times a random factor from 0.5 to 1.5. The second failure is logged.
+The backoff is then 1, 2, 4, 8, 10, 10 ... s, each times a random factor from 0.5 to 1.5. The second failure is logged.
 """
 
 from __future__ import annotations
@@ -52,19 +53,20 @@ from .datagram_sync import DatagramSync, DatagramSyncSession
 from .seeds import SeedSearch
 from .stream_sync import StreamSync
 
-_AT_ONCE = 3  # seeds asked in parallel
-# Limit of remembered addresses asked in one attempt. They may all be dead, and each can take `_ASK_SECONDS`.
-_MAX_REMEMBERED = 3
-_ASK_SECONDS = 5.0
-# Limit of retries for a later page that times out. An overloaded seed is still faster than the syncs that replace it.
+_MAX_PARALLEL_REQUESTS = 3  # number of seeds that get a sync request at the same time
+# Maximum number of addresses from an earlier run that one join attempt tries. Each may be dead and cost a timeout.
+_MAX_REMEMBERED_PER_ATTEMPT = 3
+_REQUEST_TIMEOUT_SECONDS = 5.0
+# Maximum number of retries when a later page of the seed's table times out. Loading from an overloaded seed is still
+# faster than getting the table from ordinary syncs.
 _PAGE_RETRIES = 2
-_BUSY_PAUSE = (0.05, 0.15)
-_REDIRECT = -1  # timer number for `_BUSY_PAUSE`, the wait after a busy seed's reply
-# Failed attempts between two log events: about one event a minute with the lan profile. The first failure is not
-# logged, because it is common when all nodes start at once.
-_NOTED_TRIES = 6
-_FIRST_PAUSE = 1.0  # seconds; doubles at each failed attempt, up to the retry interval
-_MAX_DOUBLINGS = 15  # without a limit, the power of two would overflow a float after some hours
+_REDIRECT_DELAY_RANGE_SECONDS = (0.05, 0.15)
+_REDIRECT = -1  # timer number for the short wait before following a busy seed's redirect
+# Number of failed join attempts between two log events: about one event a minute with the lan profile. The first
+# failure is not logged, because it is common when all nodes start at once.
+_FAILURES_PER_LOG_EVENT = 6
+_FIRST_BACKOFF_SECONDS = 1.0  # The backoff doubles with each failed join attempt, up to the retry interval.
+_MAX_BACKOFF_DOUBLINGS = 15  # Caps the exponent of the backoff, which would overflow a float after some hours.
 
 
 class _SeedRequest(NamedTuple):
@@ -72,17 +74,17 @@ class _SeedRequest(NamedTuple):
 
     address: Address
     joining: bool
-    """True if it asks for sections and vitals too, as a node does that knows no living member."""
+    """True to request sections and vitals as well as rows. Set when this node knows no alive or suspect member."""
     cursor: int = 0
     """The position in the table (a bucket of ids) at which the page begins."""
     is_loading: bool = False
-    """True for the later pages of the first sync. This request has set `is_loading_table`, and must clear it."""
+    """True for the later pages of the first sync. `NodeCore.is_loading_table` must be cleared when they end."""
     retries: int = 0
     """Number of times that this page has timed out."""
 
 
 class Joiner:
-    """Runs the attempts to join. It also sets the core's `is_joining` and `is_loading_table`, which others read."""
+    """Joins the cluster through the seeds, with retries. Keeps `NodeCore.is_joining` and `is_loading_table` current."""
 
     def __init__(
         self,
@@ -98,44 +100,48 @@ class Joiner:
         self._stream_sync = stream_sync
         self._search = search
         self.joined: bool = False
-        """True in the phase "joined". It stays True if all other members die."""
+        """True once this node has joined the cluster. It stays True if all other members die."""
 
-        # An address of an attempt passes through these four in order. The attempt has ended when all are empty.
+        # During a join attempt, an address moves through the next four attributes in order. The attempt has ended when
+        # all four are empty.
         self._redirected: list[Address] = []
-        """Members that a busy seed has named, during `_BUSY_PAUSE`. Other addresses begin in `_waiting`."""
+        """Addresses to which busy seeds have redirected this node. They move to `_waiting` after a short delay."""
         self._waiting: list[Address] = []
-        """The addresses that have yet to be asked, in order. A new attempt replaces them."""
-        self._asked: dict[int, _SeedRequest] = {}
-        """The requests that await their reply, by the number in their token."""
-        self._merging = 0
+        """The addresses that have yet to get a sync request, in order. A new join attempt replaces the list."""
+        self._pending_requests: dict[int, _SeedRequest] = {}
+        """The sync requests that await their reply, by the number in their `Token`."""
+        self._merging_count = 0
         """Number of replies that are being merged. A long reply takes several turns of the event loop."""
 
-        self._last_number = 0
-        """The number in the token of the latest request."""
+        self._last_request_number = 0
+        """The number in the `Token` of the latest sync request."""
         self._failed_attempts = 0
         """Number of attempts that have failed; 0 once the node has joined."""
-        self._is_pausing = False
-        """True while the timer for the next attempt runs. An attempt that fails meanwhile sets no second timer."""
+        self._is_backing_off = False
+        """True while the timer for the next join attempt runs. An attempt that fails meanwhile sets no second timer."""
 
     @property
     def is_awaiting_seed(self) -> bool:
         """True while the reply of a seed is awaited or merged."""
-        return bool(self._asked or self._merging)
+        return bool(self._pending_requests or self._merging_count)
 
     def has_living_member_at(self, address: Address) -> bool:
-        """Returns True if a living member has this address."""
+        """Returns True if an alive or suspect member has this address."""
         return any(entry.status.address == address and entry.is_living for entry in self._core.table)
 
     # Resolving
 
     def join(self) -> None:
-        """Asks all seeds, even if this node has joined already."""
+        """Starts a join attempt by having the seeds resolved, even if this node has joined already."""
         self._search.on_join_command()
         self._core.is_joining = not self.joined
         self._core.emit(ResolveSeeds())
 
     def on_seeds_resolved(self, addresses: Sequence[Address], now: float) -> None:
-        """Takes the current addresses of the seeds. Starts an attempt, unless the search has asked for them."""
+        """Stores the resolved addresses of the seeds, and starts a join attempt.
+
+        If the periodic `SeedSearch` requested the addresses, only pings one unreached address instead.
+        """
         self._search.set_seeds(addresses)
         if self._search.is_resolving:
             self._search.ping_lost_address(now)
@@ -147,16 +153,17 @@ class Joiner:
         self._ask_next_addresses()
 
     def _addresses_to_ask(self) -> list[Address]:
-        """Returns the addresses of one attempt."""
+        """Returns the addresses to which one join attempt sends sync requests, in order."""
         core = self._core
         # 1. All seeds, in random order, so that the joins of many nodes spread over them.
         addresses = core.rng.sample(self._search.seeds, len(self._search.seeds))
         if self.joined:
             return addresses
-        # 2. Some addresses of an earlier run.
+        # 2. Some addresses at which peers answered in an earlier run of this node.
         remembered = self._search.remembered.addresses
-        addresses += core.rng.sample(remembered, min(_MAX_REMEMBERED, len(remembered)))
-        # 3. After a failure, one living member. A ping or a first page can bring members before the node has joined.
+        addresses += core.rng.sample(remembered, min(_MAX_REMEMBERED_PER_ATTEMPT, len(remembered)))
+        # 3. After a failed attempt, one alive or suspect member. Members can be known before the join is complete, from
+        # a ping or from the first page of a sync.
         members = core.table.living.sample(core.rng, 1 if self._failed_attempts else 0)
         addresses += filter(None, map(core.table.address_of, members))
         return list(dict.fromkeys(addresses))
@@ -164,28 +171,28 @@ class Joiner:
     # Asking
 
     def _ask_next_addresses(self) -> None:
-        """Asks as many waiting addresses as it may. Begins the pause if the attempt has ended without a join."""
+        """Sends sync requests to waiting addresses, a few at a time. Backs off if the join attempt has failed."""
         core = self._core
-        while self._waiting and len(self._asked) < _AT_ONCE and not core.is_loading_table:
+        while self._waiting and len(self._pending_requests) < _MAX_PARALLEL_REQUESTS and not core.is_loading_table:
             address = self._waiting.pop(0)
             is_needless = address == core.address or (self.joined and self.has_living_member_at(address))
             if not is_needless:
                 self._send_sync_request(_SeedRequest(address, joining=not core.table.living))
         has_ended = not (self._redirected or self._waiting or self.is_awaiting_seed)
-        if has_ended and not self.joined and not self._is_pausing:
+        if has_ended and not self.joined and not self._is_backing_off:
             self._back_off()
 
     def _send_sync_request(self, request: _SeedRequest) -> None:
-        self._last_number += 1
-        self._asked[self._last_number] = request
+        self._last_request_number += 1
+        self._pending_requests[self._last_request_number] = request
         payload = self._stream_sync.build_sync_request(joining=request.joining, cursor=request.cursor)
         self._core.send_tcp_request(
-            Token(Purpose.JOIN, number=self._last_number), request.address, payload, _ASK_SECONDS
+            Token(Purpose.JOIN, number=self._last_request_number), request.address, payload, _REQUEST_TIMEOUT_SECONDS
         )
 
     def on_sync_outcome(self, number: int, outcome: Outcome, now: float) -> None:
         """Handles the reply of a seed, or the failure of the request."""
-        request = self._asked.pop(number, None)
+        request = self._pending_requests.pop(number, None)
         if request is None:
             return
         reply = self._core.decode_reply(outcome)
@@ -200,23 +207,27 @@ class Joiner:
         self._ask_next_addresses()
 
     def _follow_redirect(self, rows: Iterable[MemberRow]) -> None:
-        """Asks one of the members that a busy seed named, after a short pause. If it named none, asks any seed."""
+        """Schedules a sync request to one of the members that a busy seed named, or to any seed if it named none."""
         core = self._core
-        offered = [address for row in rows if (address := row.status.address) is not None and address != core.address]
-        if candidates := offered or self._search.seeds:
+        suggested = [address for row in rows if (address := row.status.address) is not None and address != core.address]
+        if candidates := suggested or self._search.seeds:
             self._redirected.append(core.rng.choice(candidates))
-            core.set_timer(Purpose.JOIN, core.rng.uniform(*_BUSY_PAUSE), number=_REDIRECT)
+            core.set_timer(Purpose.JOIN, core.rng.uniform(*_REDIRECT_DELAY_RANGE_SECONDS), number=_REDIRECT)
 
     def _try_datagram_sync(self, address: Address, outcome: Outcome, now: float) -> None:
         """Starts a sync by datagrams after a TCP request has failed, because a firewall may block only TCP."""
-        # In the first attempt only a timeout counts. A refused connection usually means that the seed is yet to start.
+        # In the first join attempt, try UDP only after a timeout. A refused connection usually means that the seed has
+        # not started yet.
         if isinstance(outcome, TimedOut) or self._failed_attempts:
             self._datagram_sync.start_sync(
                 address, self._on_datagram_sync_end, now, joining=not self._core.table.living
             )
 
     def _on_datagram_sync_end(self, ended: DatagramSyncSession, now: float) -> None:
-        """Handles the end of a sync by datagrams. A failure needs nothing, because the attempts have not waited."""
+        """Completes the join after a successful sync over UDP, or follows the redirect of a busy seed.
+
+        A failure needs no handling, because the join attempts over TCP have continued meanwhile.
+        """
         if ended.is_complete:
             self._complete_join(now)
         elif ended.refusal is not None:
@@ -225,23 +236,23 @@ class Joiner:
     # Loading
 
     def _merge_page(self, reply: SyncReply, request: _SeedRequest, now: float) -> None:
-        """Merges one page of a seed's table. `_on_page_merged` follows, at once or in a later turn."""
+        """Merges one page of a seed's table, then calls `_on_page_merged`: at once, or later for a long page."""
         begins_loading = _has_next_page(reply, request) and not self.joined and not request.is_loading
         if begins_loading:
             if self._core.is_loading_table:
-                return  # another seed was quicker
+                return  # This node is already loading the table of another seed.
             self._core.is_loading_table = True
             request = request._replace(is_loading=True)
         is_first_sync = request.is_loading or not self.joined
         origin = UpdateOrigin.JOIN if is_first_sync else UpdateOrigin.SYNC  # JOIN lifts the rate limit on new members
-        self._merging += 1
-        then = functools.partial(self._on_page_merged, reply, request)
-        self._stream_sync.merge_reply(reply, request.cursor, now, origin, then)
+        self._merging_count += 1
+        on_merged = functools.partial(self._on_page_merged, reply, request)
+        self._stream_sync.merge_reply(reply, request.cursor, now, origin, on_merged)
 
     def _on_page_merged(self, reply: SyncReply, request: _SeedRequest, now: float, *, has_updates: bool) -> None:
-        """Asks for the next page, or completes the sync."""
-        del has_updates  # a seed's reply completes the join even without news
-        self._merging -= 1
+        """Requests the next page of the seed's table, or completes the join after the last page."""
+        del has_updates  # A seed's reply completes the join even if it has no updates.
+        self._merging_count -= 1
         self._core.record_reached_address(reply.sender.node_id, request.address)
         if _has_next_page(reply, request):
             self._send_sync_request(request._replace(cursor=reply.items.cursor, retries=0))
@@ -256,7 +267,7 @@ class Joiner:
         if isinstance(outcome, TimedOut) and request.retries < _PAGE_RETRIES:
             self._send_sync_request(request._replace(retries=request.retries + 1))
         else:
-            self._core.is_loading_table = False  # the next sync compares tables, and pulls the sections
+            self._core.is_loading_table = False  # A later sync will bring the missing rows and sections.
 
     # Pausing
 
@@ -264,30 +275,30 @@ class Joiner:
         """Counts a failed attempt, and sets the timer for the next attempt."""
         core = self._core
         self._failed_attempts += 1
-        if self._failed_attempts % _NOTED_TRIES == 2:
+        if self._failed_attempts % _FAILURES_PER_LOG_EVENT == 2:
             tried = ", ".join(map(address_text, self._search.seeds)) or "no seed has an address"
             hint = "run shoal doctor; usual causes: another key or cluster name, a wrong address, a firewall"
             core.log_warning("join.failed", tries=self._failed_attempts, seeds=tried, hint=hint)
-        doublings = min(self._failed_attempts - 1, _MAX_DOUBLINGS)
-        pause = min(core.settings.retry_interval, _FIRST_PAUSE * 2**doublings)
-        self._is_pausing = True
-        core.set_timer(Purpose.JOIN, pause * (0.5 + core.rng.random()))
+        doublings = min(self._failed_attempts - 1, _MAX_BACKOFF_DOUBLINGS)
+        backoff = min(core.settings.retry_interval, _FIRST_BACKOFF_SECONDS * 2**doublings)
+        self._is_backing_off = True
+        core.set_timer(Purpose.JOIN, backoff * (0.5 + core.rng.random()))
 
     def on_backoff_timer(self, number: int) -> None:
-        """Ends a pause: asks the members that busy seeds have named, or starts the next attempt."""
+        """Handles a join timer: follows the redirects of busy seeds, or starts the next join attempt."""
         if number == _REDIRECT:
             self._waiting += self._redirected
             self._redirected = []
             self._ask_next_addresses()
         else:
-            self._is_pausing = False
+            self._is_backing_off = False
             if not self.joined:
                 self._core.emit(ResolveSeeds())
 
     # Joined
 
     def _complete_join(self, now: float) -> None:
-        """Handles a complete sync with a seed. After the first, the node announces itself."""
+        """Marks this node as joined after its first complete sync with a seed, and announces it by gossip."""
         if self.joined:
             return
         core = self._core

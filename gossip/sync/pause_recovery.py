@@ -1,9 +1,9 @@
 """Detects that this process was paused (suspend, SIGSTOP, overload) or cut off, and limits what it does afterwards.
 
-After any pause the node accuses nobody until a sync has brought what it missed, or for one sync interval if none
-succeeds. After an hour it is also `is_stale`: it tells others only about itself, and uses its rows only as addresses to
-ask. This ends with a sync with a node that is not stale. Rows that this sync does not confirm are dropped, because the
-others may have forgotten these nodes already.
+After any pause the node suspects nobody until a sync has brought what it missed, or for one sync interval if none
+succeeds. After an hour it is also *stale* (`is_stale`): it tells others only about itself, and uses its rows only as
+addresses to contact. This ends with a sync with a node that is not stale. Rows that this sync does not confirm are
+dropped, because the others may have forgotten these nodes already.
 
 `Node` reports pauses, `engine/periodic_tasks` runs the check, and both kinds of sync report their end.
 """
@@ -18,11 +18,12 @@ from ..state.member_table import differing_buckets, hash_bucket_of
 from ..values.effects import ChangeKind
 from ..wire.items import BUCKETS
 
+# After a pause or silence of this length, this node treats its member table as stale, and stops gossiping it.
 STALE_SECONDS = 3600.0
 
 
 class PauseRecovery:
-    """Restricts accusations and gossip after a pause of this node, until its member table is current again."""
+    """Restricts suspicions and gossip after a pause of this process, until its member table is current again."""
 
     def __init__(self, core: NodeCore) -> None:
         self._core = core
@@ -37,6 +38,7 @@ class PauseRecovery:
             self._become_stale()
 
     def _become_stale(self) -> None:
+        """Marks this node's table as stale, and every other member in it as unconfirmed."""
         core = self._core
         self._in_contact_since = None
         if core.is_stale or len(core.table) == 1:
@@ -47,7 +49,10 @@ class PauseRecovery:
             core.table.get_for_update(node_id).is_unconfirmed = True
 
     def check_needs_sync(self, now: float) -> bool:
-        """Checks once an interval for a long silence. Returns True while this node should sync with a member."""
+        """Returns True while this node needs a sync to recover from a pause. Called once per protocol period.
+
+        Also marks the member table as stale after a long silence, and ends that state when it is due.
+        """
         core = self._core
         if core.health.seconds_since_contact(now) >= STALE_SECONDS:
             self._become_stale()
@@ -69,7 +74,10 @@ class PauseRecovery:
             self._end_stale_state(drop_unconfirmed=False, now=now)
 
     def confirm_equal_buckets(self, hashes: Iterable[int], *, start: int = 0, stop: int = BUCKETS) -> None:
-        """Confirms the entries of each bucket whose hash matches `hashes`, which come from a peer that is not stale."""
+        """Marks the members of a stale table as confirmed if their bucket has the same hash on a peer.
+
+        `hashes` must come from a peer that is not stale. Only the buckets from `start` to before `stop` are compared.
+        """
         core = self._core
         if not core.is_stale:
             return
@@ -79,12 +87,13 @@ class PauseRecovery:
                 core.table.get_for_update(entry.node_id).is_unconfirmed = False
 
     def on_sync_complete(self, now: float, *, stale: bool) -> None:
-        """Records a complete sync. `stale`: the other node is stale too."""
+        """Allows suspicions again after a sync, and ends this node's stale state unless the partner is `stale` too."""
         self._core.no_accusations_until = NEVER
         if self._core.is_stale and not stale:
             self._end_stale_state(drop_unconfirmed=True, now=now)
 
     def _end_stale_state(self, *, drop_unconfirmed: bool, now: float) -> None:
+        """Marks the table as current again. With `drop_unconfirmed`, removes the members that no peer has confirmed."""
         core = self._core
         core.is_stale = False
         for node_id in [entry.node_id for entry in core.table if entry.is_unconfirmed]:

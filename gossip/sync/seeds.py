@@ -25,21 +25,21 @@ from ..state.member_entry import MemberEntry
 from ..values.effects import ResolveSeeds
 from ..values.member import Address, State
 
-# Up to this many addresses of lost members are stored for the next start, or one for each living member if that is
-# more. They suffice to find the rest of a cluster. With more, the next start would be slow to reach a living member.
-_MIN_LOST = 8
+# The state file keeps up to this many addresses of dead or missing nodes, or one per alive or suspect member if that is
+# more. They suffice to find the rest of a cluster. With more, the next start would be slow to reach a running member.
+_MIN_LOST_ADDRESS_SLOTS = 8
 
 
 class RememberedAddresses:
-    """The addresses that an earlier run has stored, and those that this run should store."""
+    """The peer addresses that an earlier run has stored, and those that this run should store for the next."""
 
     def __init__(self, core: NodeCore, addresses: Iterable[Address]) -> None:
         self._core = core
         self.addresses: list[Address] = list(addresses)
-        """The addresses of the earlier run that are still in use. `forget` and `prune` remove some."""
+        """The peer addresses from the earlier run that this node still tries. `forget` and `prune` remove some."""
         self._answered_before = frozenset(self.addresses)
-        self._first_reaped_at: float | None = None
-        """The time of the first `prune`, from which `forget_after` counts."""
+        self._first_pruned_at: float | None = None
+        """The time of the first `prune` call. All remembered addresses are dropped `forget_after` seconds later."""
 
     def without_member(self) -> list[Address]:
         """Returns the remembered addresses that belong to no known member. Dead members are looked for separately."""
@@ -56,17 +56,18 @@ class RememberedAddresses:
 
     def prune(self, now: float) -> None:
         """Drops remembered addresses that belong to known members, and all of them after `forget_after`."""
-        if self._first_reaped_at is None:
-            self._first_reaped_at = now
-        if now - self._first_reaped_at >= self._core.settings.forget_after:
+        if self._first_pruned_at is None:
+            self._first_pruned_at = now
+        if now - self._first_pruned_at >= self._core.settings.forget_after:
             self.addresses = []
         else:
             self.addresses = self.without_member()
 
     def addresses_to_store(self) -> tuple[Address, ...]:
-        """Returns the addresses to remember for the next run: of living members, and of the most recently lost nodes.
+        """Returns the peer addresses for the next run: alive and suspect members, then recently dead or missing ones.
 
-        Only addresses that answered this node are included. Others may be invented, and would be asked indefinitely.
+        Only addresses that have replied to this node are included. Any other may be forged, and would be retried
+        forever.
         """
         table = self._core.table
         living = [entry.status.address for entry in table.entries(table.living) if self._has_answered(entry)]
@@ -74,20 +75,20 @@ class RememberedAddresses:
         dead = [entry for entry in lasting if entry.state is State.DEAD and self._has_answered(entry)]
         dead.sort(key=lambda entry: -entry.ended_at)
         lost = [*(entry.status.address for entry in dead), *self.without_member()]
-        addresses = dict.fromkeys(living + lost[: max(_MIN_LOST, len(living))])
+        addresses = dict.fromkeys(living + lost[: max(_MIN_LOST_ADDRESS_SLOTS, len(living))])
         return tuple(address for address in addresses if address is not None)
 
     def _has_answered(self, entry: MemberEntry) -> bool:
-        """Returns True if the member answered at the address that it claims, in this run or an earlier one."""
+        """Returns True if the member has replied at its advertised address, in this run or an earlier one."""
         address = entry.status.address
         return address is not None and (entry.reached_address == address or address in self._answered_before)
 
 
 class SeedSearch:
-    """The addresses of the seeds, and the search at lost addresses.
+    """Keeps pinging seeds and remembered addresses at which no member is known, to merge separate clusters.
 
-    A step of the search has two halves: `resolve_seeds` asks the shell to resolve the seeds, and `ping_lost_address`
-    follows the answer.
+    Each step has two halves: `resolve_seeds` asks the caller to resolve the seeds, and `ping_lost_address` runs when
+    the addresses arrive.
     """
 
     def __init__(self, core: NodeCore, remembered: RememberedAddresses, unknown_senders: UnknownSenderVerifier) -> None:
@@ -97,24 +98,24 @@ class SeedSearch:
         self.seeds: list[Address] = []
         """The addresses that the seeds had when they were last resolved, without the address of this node."""
         self.is_resolving: bool = False
-        """True if the next answer to `ResolveSeeds` belongs to the search. Otherwise it belongs to the join."""
+        """True if this search, and not a join attempt, has requested the next result of `ResolveSeeds`."""
         self._has_seeds = False
-        """True after the first command to join: the caller has seeds, even if none of them resolves."""
+        """True once `Node.join` was called, which shows that seeds are configured, even if none of them resolves."""
 
     def count_lost_addresses(self) -> int:
-        """Returns the number of addresses to look for; at least 1 when there are seeds.
+        """Counts the seeds and remembered addresses at which no member is known; at least 1 if there are seeds.
 
-        The name of a seed can belong to another machine by now, which the known addresses do not show.
+        The minimum keeps the search going, because a seed's host name may resolve to another machine by now.
         """
         return max(len(self._lost_addresses()), int(self._has_seeds))
 
     def resolve_seeds(self) -> None:
-        """Resolves the seeds again, in order to ping a lost address."""
+        """Has the seeds resolved again, in order to ping an address at which no member is known."""
         self.is_resolving = True
         self._core.emit(ResolveSeeds())
 
     def on_join_command(self) -> None:
-        """Notes a command to join. A step that has begun is dropped, because the join asks all seeds anyway."""
+        """Records that `Node.join` was called. Cancels a pending search ping, because the join contacts all seeds."""
         self.is_resolving = False
         self._has_seeds = True
 
@@ -122,13 +123,13 @@ class SeedSearch:
         self.seeds = [address for address in dict.fromkeys(resolved) if address != self._core.address]
 
     def ping_lost_address(self, now: float) -> None:
-        """Pings a random lost address, if there is any."""
+        """Pings one random seed or remembered address at which no member is known, if there is any."""
         self.is_resolving = False
         if lost := self._lost_addresses():
             self._unknown_senders.ping_address(self._core.rng.choice(lost), now)
 
     def _lost_addresses(self) -> list[Address]:
-        """Returns the seeds where no living member is known, and the remembered addresses where no member was found."""
+        """Returns the seeds without an alive or suspect member, and the remembered addresses without any member."""
         living = {entry.status.address for entry in self._core.table if entry.is_living}
         seeds = [address for address in self.seeds if address not in living]
         return list(dict.fromkeys(seeds + self.remembered.without_member()))

@@ -11,10 +11,10 @@ It exchanges all bucket hashes, then the rows of the buckets that differ, then t
 takes one SyncRequest, and if needed one PushRequest and one PullRequest. Equal tables cost nothing. `sync_server`
 answers the requests. Where TCP is blocked, see `datagram_sync`.
 
-Tables always differ while news spreads by gossip, which is cheaper than a sync. So rules (a) and (b) wait until they
-are quiet. Rule (d) repairs a table that other changes keep from becoming quiet.
+Tables always differ while an update spreads by gossip, which is cheaper than a sync. So rules (a) and (b) wait until
+they are quiet. Rule (d) repairs a table that other changes keep from becoming quiet.
 
-Gossip sends news a limited number of times, so it can miss a node. Anti-entropy repairs this.
+Gossip sends an update a limited number of times, so it can miss a node. Anti-entropy repairs this.
 The alternatives were:
 
     the whole table on a timer (memberlist)   idle traffic grows with the cluster, or repairs become rare
@@ -48,21 +48,23 @@ from .datagram_sync import DatagramSync, DatagramSyncSession
 from .pause_recovery import PauseRecovery
 from .sync_server import MAX_ITEMS_BYTES
 
-_YOUNG_PAUSE = 1.0  # seconds between two syncs by rule (c)
-_ASK_SECONDS = 5.0
-# Above this many missing sections, a sync queues them all to be pulled. Its own pull brings only a few dozen, so a node
-# that has thousands of rows without sections would need minutes of syncs.
-_MANY_SECTIONS = 256
+_GROWTH_SYNC_INTERVAL_SECONDS = (
+    1.0  # minimum seconds between the syncs that start because a member table has just grown
+)
+_REQUEST_TIMEOUT_SECONDS = 5.0
+# If a sync finds more missing sections than this, it queues all of them to be pulled. The sync's own pull request
+# brings only a few dozen, so a node that has thousands of rows without sections would need minutes of syncs.
+_BULK_PULL_THRESHOLD = 256
 
 
 class MergedCallback(Protocol):
-    """Called after a reply was merged. `has_updates`: the sync brought or sent news."""
+    """Called after a sync reply was merged. `has_updates` is True if either node lacked something."""
 
     def __call__(self, now: float, /, *, has_updates: bool) -> None: ...
 
 
 class StreamSync:
-    """Starts syncs, and merges the replies."""
+    """Starts anti-entropy syncs over TCP (memberlist's push/pull), and merges the replies."""
 
     def __init__(
         self,
@@ -79,21 +81,25 @@ class StreamSync:
         self._pause_recovery = pause_recovery
         self._has_updates = False
         self._partner: bytes | None = None
-        self._number = 0
+        self._sync_number = 0
         self._cursor = 0
-        self._young_at = NEVER
+        self._last_triggered_at = NEVER
         self._differs_since: float | None = None
         self._backoff = 0.0
-        """Seconds that rule (d) waits, if that is longer than its minimum."""
+        """Seconds for which table hashes must differ before a sync is forced, if longer than the minimum wait."""
         self._no_updates_at: dict[bytes, float] = {}
+        """For each partner, the time of the last sync that brought no updates."""
 
     def sync_if_hashes_differ(self, message: Ping | Ack, now: float) -> None:
-        """Compares the hashes of a ping or ack with this node's. Schedules a sync by the module's rules (a) to (d)."""
+        """Schedules a sync with the sender of a ping or ack if its table hash differs, and gossip will not fix that.
+
+        A table or bucket is *quiet* if it has not changed for longer than gossip needs to spread an update.
+        """
         table, sender, flags, summary = self._core.table, message.sender, message.flags, message.summary
         if summary.table_hash == table.hash:
             self._differs_since = None
             self._backoff /= 2
-            self._no_updates_at.pop(sender.node_id, None)  # the next difference is a new one, which a sync may repair
+            self._no_updates_at.pop(sender.node_id, None)  # Allow a sync again when this sender's table next differs.
             return
         if self._differs_since is None:
             self._differs_since = now
@@ -114,18 +120,18 @@ class StreamSync:
                 and table.bucket_hashes[bucket] != summary.bucket_hash
                 and now - table.bucket_changed_at[bucket] >= quiet
             )
-            or (young and now - self._young_at >= _YOUNG_PAUSE)
+            or (young and now - self._last_triggered_at >= _GROWTH_SYNC_INTERVAL_SECONDS)
             or is_overdue
         ):
-            self._young_at = self._differs_since = now
+            self._last_triggered_at = self._differs_since = now
             self.schedule_sync(sender.node_id, self._core.rng.random() * self._core.settings.gossip_tick)
 
     def schedule_sync(self, partner: bytes, after: float) -> None:
-        """Schedules a sync with a member, unless another one is running, or the first one."""
+        """Schedules a sync with a member, unless a sync is pending or this node is still loading a seed's table."""
         if self._partner is None and partner in self._core.table.living and not self._core.is_loading_table:
             self._partner = partner
-            self._number += 1
-            self._core.set_timer(Purpose.SYNC, after, number=self._number)
+            self._sync_number += 1
+            self._core.set_timer(Purpose.SYNC, after, number=self._sync_number)
 
     def sync_with_random_member(self) -> None:
         """Starts a sync with a random member."""
@@ -134,20 +140,23 @@ class StreamSync:
 
     def start_scheduled_sync(self, number: int) -> None:
         """Handles the timer set by `schedule_sync`: sends the sync request."""
-        if number == self._number and self._partner is not None:
+        if number == self._sync_number and self._partner is not None:
             self._cursor = 0
             self._has_updates = False
             self._send_sync_request(self._partner)
 
     def build_sync_request(self, *, joining: bool, cursor: int = 0) -> bytes:
-        """Returns a sync request. A joining node adds its sections and vitals to the first one."""
+        """Builds a sync request with this node's bucket hashes and its own row, for the buckets from `cursor` on.
+
+        A joining node adds its sections and vitals to its request for the first page.
+        """
         core = self._core
         me = core.me
         body = [items.pack_bucket_hashes(core.table.bucket_hashes), core.table.packed_row(me)]
         if cursor:
             body.append(items.pack_sync_cursor(cursor))
         elif joining:
-            body += [items.pack_section(me.node_id, kind, held) for kind, held in me.sections.items()]
+            body += [items.pack_section(me.node_id, kind, section) for kind, section in me.sections.items()]
             if me.vitals is not None:
                 body.append(items.pack_vitals(me.node_id, me.status.generation, 0.0, me.vitals))
         flags = MessageFlag.JOINING if joining else 0
@@ -160,13 +169,15 @@ class StreamSync:
             self._partner = None
             return
         core.count("syncs asked")
-        token = Token(Purpose.SYNC, number=self._number)
-        core.send_tcp_request(token, address, self.build_sync_request(joining=False, cursor=self._cursor), _ASK_SECONDS)
+        token = Token(Purpose.SYNC, number=self._sync_number)
+        core.send_tcp_request(
+            token, address, self.build_sync_request(joining=False, cursor=self._cursor), _REQUEST_TIMEOUT_SECONDS
+        )
 
     def on_sync_outcome(self, number: int, outcome: Outcome, now: float) -> None:
         """Handles the reply to this node's sync request."""
         partner = self._partner
-        if number != self._number or partner is None:
+        if number != self._sync_number or partner is None:
             return
         reply = self._core.decode_reply(outcome)
         if isinstance(reply, SyncReply):
@@ -202,9 +213,9 @@ class StreamSync:
             self._complete_sync(partner, now, has_updates=ended.has_updates)
 
     def _complete_sync(self, partner: bytes, now: float, *, has_updates: bool) -> None:
-        """Ends a complete sync.
+        """Ends a successful sync.
 
-        After one without news, `sync_if_hashes_differ` skips this partner for up to a sync interval.
+        If the sync had no updates, `sync_if_hashes_differ` skips this partner for up to a sync interval.
         """
         self._partner = None
         if not has_updates:
@@ -216,10 +227,10 @@ class StreamSync:
     def merge_reply(
         self, reply: SyncReply, first_bucket: int, now: float, origin: UpdateOrigin, on_merged: MergedCallback
     ) -> None:
-        """Merges a reply, sends what its sender lacks, and pulls missing sections; then calls `on_merged`.
+        """Merges a sync reply, pushes what its sender lacks, and pulls missing sections; then calls `on_merged`.
 
-        `first_bucket`: the bucket from which the request asked. A long reply is merged in later turns; a short one at
-        once.
+        `first_bucket` is the hash bucket at which the request began. A short reply is merged at once. A long one is
+        merged in slices, in later turns of the event loop.
         """
         sender = reply.sender.node_id
         parsed, slices = reply.items._replace(unparsed_slices=()), reply.items.unparsed_slices
@@ -227,7 +238,8 @@ class StreamSync:
             has_updates = self._merger.merge_message(reply._replace(items=parsed), parsed.address, now).has_updates
         rows = {row.status.node_id: row for row in parsed.rows}
         if origin is UpdateOrigin.JOIN:
-            # The request held this node's row, and the seed merges it once its ping is acked. So do not push it again.
+            # Avoid pushing this node's own row: the seed got it in the request, and merges it after verifying the
+            # address.
             rows.setdefault(self._core.me.node_id, self._core.me.row)
 
         def merge(part: MessageItems, later: float) -> None:
@@ -259,12 +271,15 @@ class StreamSync:
         newer = self._items_to_push(reply, their_rows, first_bucket, now)
         if newer and (address := core.table.address_of(sender)):
             core.send_tcp_request(
-                Token(Purpose.PUSH), address, wire.pack_message(wire.PUSH, core.sender_status, newer), _ASK_SECONDS
+                Token(Purpose.PUSH),
+                address,
+                wire.pack_message(wire.PUSH, core.sender_status, newer),
+                _REQUEST_TIMEOUT_SECONDS,
             )
         wants = self._sections.missing_sections(their_rows)
         if wants:
             self._sections.send_pull_request(sender, wants, now)
-        if len(wants) > _MANY_SECTIONS:
+        if len(wants) > _BULK_PULL_THRESHOLD:
             for node_id in dict.fromkeys(want.node_id for want in wants):
                 self._sections.request_newer_sections(core.table.get_for_update(node_id), sender, now)
         return bool(newer) or bool(wants)
@@ -290,19 +305,23 @@ class StreamSync:
         return wire.prefix_that_fits(rows + sections, MAX_ITEMS_BYTES)
 
     def _is_entry_newer(self, entry: MemberEntry, theirs: MemberRow) -> bool:
+        """Returns True if this node has a status or section version of the member that the partner's row lacks."""
         ours = entry.outgoing_row()
         if ours == theirs:
             return False
-        joined = merge_statuses(theirs.status, ours.status, self._core.settings.max_accusers)
-        return joined is not theirs.status or not set(ours.section_versions) <= set(theirs.section_versions)
+        merged = merge_statuses(theirs.status, ours.status, self._core.settings.max_accusers)
+        return merged is not theirs.status or not set(ours.section_versions) <= set(theirs.section_versions)
 
 
 def _pack_newer_sections(entry: MemberEntry, theirs: MemberRow | None) -> list[bytes]:
-    known: dict[int, tuple[int, int]] = {}
+    """Packs the member's sections that are newer than the versions in the partner's row; all if it has no row."""
+    their_versions: dict[int, tuple[int, int]] = {}
     if theirs is not None:
-        known = {head.kind: (theirs.status.generation, head.version) for head in theirs.section_versions}
+        their_versions = {
+            version.kind: (theirs.status.generation, version.version) for version in theirs.section_versions
+        }
     return [
-        items.pack_section(entry.node_id, kind, held)
-        for kind, held in entry.sections.items()
-        if (held.generation, held.version) > known.get(kind, (0, 0))
+        items.pack_section(entry.node_id, kind, section)
+        for kind, section in entry.sections.items()
+        if (section.generation, section.version) > their_versions.get(kind, (0, 0))
     ]

@@ -17,14 +17,16 @@ from ..wire import codec as wire
 from ..wire import items
 from ..wire.messages import MessageFlag, SyncRequest
 
-# Bytes of rows after which a page ends, so that merging it stays short. With sections, the frame is full before that.
-_ROWS_BYTES = wire.MAX_STREAM_BYTES // 2
+# A sync reply takes no further bucket after this many bytes of rows, so that merging it stays short. A reply that also
+# has sections is full before that.
+_MAX_ROW_BYTES_PER_PAGE = wire.MAX_STREAM_BYTES // 2
 MAX_ITEMS_BYTES = wire.MAX_STREAM_BYTES - 4096
-"""Limit of a stream message's items in bytes. It leaves 4 KiB for the header and the hashes."""
-# Window in seconds for the limits of served joins and syncs below. They spread many joining nodes over the members.
-_BUSY_WINDOW = 0.1
-_MAX_JOINS, _MAX_SYNCS = 16, 4
-_OFFERED = 10  # members that a busy node names
+"""Maximum bytes of the items in a TCP message. It leaves 4 KiB for the header and the bucket hashes."""
+# The limits on served joins and syncs apply per window of this many seconds. They spread many joining nodes over the
+# members.
+_RATE_WINDOW_SECONDS = 0.1
+_MAX_JOINS_PER_WINDOW, _MAX_SYNCS_PER_WINDOW = 16, 4
+_MAX_REDIRECT_MEMBERS = 10  # number of other members that a busy node suggests when it refuses a sync
 
 
 class SyncServer:
@@ -32,20 +34,21 @@ class SyncServer:
 
     def __init__(self, core: NodeCore) -> None:
         self._core = core
-        self._window_at = NEVER
+        self._window_started_at = NEVER
         self._served = {False: 0, True: 0}
 
     def serve_sync(self, message: SyncRequest, host: str, now: float, *, merge: Callable[[], None]) -> bytes:
-        """Returns the rows that differ, or everything for a joining node. A busy node returns other members to ask.
+        """Builds the reply to a sync request: the rows that differ, or everything for a joining node.
 
-        `host`: the address that the stream comes from. `merge` merges the request; it is not called when busy.
+        A busy node replies with other members to ask instead. `host` is the source address of the TCP connection.
+        `merge` merges the request into this node's table; a busy node does not call it.
         """
         core = self._core
         joining = bool(message.flags & MessageFlag.JOINING)
         if not message.items.cursor:
-            busy = self.redirect_rows_if_busy(message.sender.node_id, joining=joining, now=now)
-            if busy is not None:
-                return wire.pack_message(wire.BUSY, core.sender_status, busy)
+            redirect_rows = self.redirect_rows_if_busy(message.sender.node_id, joining=joining, now=now)
+            if redirect_rows is not None:
+                return wire.pack_message(wire.BUSY, core.sender_status, redirect_rows)
         differing = set(range(items.BUCKETS))
         if not joining:
             differing = differing_buckets(core.table.bucket_hashes, message.items.bucket_hashes)
@@ -56,35 +59,42 @@ class SyncServer:
         )
 
     def _observed_address_item(self, message: SyncRequest, host: str) -> list[bytes]:
-        """Returns an item that tells the requester its source host, if it claims another host; else an empty list.
+        """Returns an item that tells the requester its source host, or no item if it advertises that same host.
 
-        The item has the claimed port, because a TCP connection does not show the requester's UDP port.
+        The item has the advertised port, because a TCP connection does not show the requester's UDP port.
         """
         entry = self._core.table.get(message.sender.node_id)
-        claimed = message.items.address if entry is None else entry.status.address
-        return [] if claimed is None or claimed[0] == host else [items.pack_observed_address((host, claimed[1]))]
+        advertised = message.items.address if entry is None else entry.status.address
+        return (
+            [] if advertised is None or advertised[0] == host else [items.pack_observed_address((host, advertised[1]))]
+        )
 
     def redirect_rows_if_busy(self, asker: bytes, *, joining: bool, now: float) -> list[bytes] | None:
         """Rate-limits sync requests. Returns None to accept one, or else the rows of other members to ask."""
         core = self._core
-        # With a part of the table, this node would give a joiner too little, and others would push it all the rest.
+        # Refuse syncs while this node is still loading its own table. A joining node would get only a part of the
+        # table, and other members would have to push it the remainder.
         if not core.is_loading_table and not self._count_and_check_busy(joining=joining, now=now):
             core.count("joins served" if joining else "syncs served")
             return None
         core.count("syncs refused busy")
-        drawn = core.table.entries(core.table.living.sample(core.rng, _OFFERED + 1))
-        offered = [entry for entry in drawn if entry.node_id != asker]
-        return [*map(core.table.packed_row, offered[:_OFFERED])]
+        drawn = core.table.entries(core.table.living.sample(core.rng, _MAX_REDIRECT_MEMBERS + 1))
+        suggested = [entry for entry in drawn if entry.node_id != asker]
+        return [*map(core.table.packed_row, suggested[:_MAX_REDIRECT_MEMBERS])]
 
     def _count_and_check_busy(self, *, joining: bool, now: float) -> bool:
-        if now - self._window_at >= _BUSY_WINDOW:
-            self._window_at = now
+        """Counts a sync request, and returns True if it exceeds the rate limit. Joins have their own limit."""
+        if now - self._window_started_at >= _RATE_WINDOW_SECONDS:
+            self._window_started_at = now
             self._served = {False: 0, True: 0}
         self._served[joining] += 1
-        return self._served[joining] > (_MAX_JOINS if joining else _MAX_SYNCS)
+        return self._served[joining] > (_MAX_JOINS_PER_WINDOW if joining else _MAX_SYNCS_PER_WINDOW)
 
     def _build_page(self, differing: set[int], message: SyncRequest, now: float) -> list[bytes]:
-        """Returns the items of one page: whole buckets from the request's cursor on, as many as fit."""
+        """Packs one page of a sync reply: as many of the `differing` hash buckets as fit, from the request's cursor.
+
+        If buckets remain, the page ends with the cursor for the next request.
+        """
         core, joining = self._core, bool(message.flags & MessageFlag.JOINING)
         wanted: dict[int, list[MemberEntry]] = {}
         for entry in core.shareable_entries():
@@ -98,11 +108,11 @@ class SyncServer:
             if joining:
                 packed += _pack_sections_and_vitals(entries, message.sender.node_id, now)
             size = sum(map(len, packed))
-            if page and (size > free_bytes or rows_bytes > _ROWS_BYTES):
+            if page and (size > free_bytes or rows_bytes > _MAX_ROW_BYTES_PER_PAGE):
                 page.append(items.pack_sync_cursor(bucket))
                 break
-            # One bucket can exceed a page. The asking node pulls the sections that are cut off. Only invented ids can
-            # cut off rows, and the real nodes were added first.
+            # Truncate a bucket that is larger than a page. The requester later pulls the sections that were cut off.
+            # Rows are cut off only if forged ids fill the bucket, and the real nodes were added before those.
             page += wire.prefix_that_fits(packed, free_bytes)
             free_bytes -= size
             rows_bytes += rows_size

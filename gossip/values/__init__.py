@@ -1,1 +1,1 @@
-"""Frozen values of the protocol: identities, claims, states, effects, settings. Imports no other package of shoal."""
+"""Frozen values of the protocol: identities, statuses, effects, settings. Imports no other package of shoal."""

@@ -1,6 +1,6 @@
-"""Effects: what the core asks its caller (the "shell") to do. The shell runs them in order and never cancels one.
+"""Effects: the I/O that a `Node` asks its caller to do. The caller executes them in order and never cancels one.
 
-The parts of a node emit them. The shells are the agent's `net/driver` and `simulator/event_loop`.
+The parts of a node emit them. The callers are the agent's `net/driver` and `simulator/event_loop`.
 """
 
 from __future__ import annotations
@@ -42,9 +42,9 @@ class Purpose(enum.Enum):
 
 
 class Token(NamedTuple):
-    """Identifies a timer or TCP request, so that the core can ignore a result that comes too late.
+    """Identifies a timer or TCP request, so that the node can ignore a result that comes too late.
 
-    The shell passes the token back to the core unchanged.
+    The caller passes the token back to the node unchanged.
     """
 
     purpose: Purpose
@@ -62,7 +62,7 @@ class Send:
 
 @attrs.frozen
 class Wake:
-    """Call `Node.wake(token)` once, `after` seconds from now. A late call does no harm; a missing one does."""
+    """Set a timer: call `Node.wake(token)` once, `after` seconds from now. The call may be late, but must come."""
 
     token: Token
     after: float
@@ -70,7 +70,7 @@ class Wake:
 
 @attrs.frozen
 class Ask:
-    """Open TCP to an address, send `payload` as one length-prefixed frame, read one frame, close.
+    """Make a TCP request: connect, send `payload` as one length-prefixed frame, read one frame, close.
 
     Then call `Node.answered(token, outcome)` once. The outcome is the frame's bytes; `ConnectionRefused` when the
     connection was refused, reset, or closed without a frame; or `TimedOut()` after `within` seconds.
@@ -83,7 +83,7 @@ class Ask:
 
     @property
     def is_ping(self) -> bool:
-        """True if the reply is at most one datagram long, so the shell need not read more.
+        """True for a ping over TCP. Its reply is at most one datagram long, so the caller need not read more.
 
         The limit matters because many pings can be open at once, to addresses that other nodes chose.
         """
@@ -92,7 +92,7 @@ class Ask:
 
 @attrs.frozen
 class ConnectionRefused:
-    """Outcome of an Ask: the connection was refused, reset, or closed without a reply."""
+    """Outcome of a TCP request (`Ask`): the connection was refused, reset, or closed without a reply."""
 
     closed: bool = False
     """True when the target's TCP answered the first segment with a reset: the machine runs, and nothing listens there.
@@ -103,7 +103,7 @@ class ConnectionRefused:
 
 @attrs.frozen
 class TimedOut:
-    """Outcome of an Ask: no reply in time."""
+    """Outcome of a TCP request (`Ask`): no reply arrived in time."""
 
 
 @attrs.frozen
@@ -113,18 +113,21 @@ class ResolveSeeds:
 
 @attrs.frozen
 class Persist:
-    """Store this identity before executing later effects. Tell the runtimes that the fencing token changed."""
+    """Store this identity before executing later effects.
+
+    Also tell the runtimes that the fencing token, (node id, generation), has changed.
+    """
 
     identity: Identity
 
 
 class ChangeKind(enum.Enum):
-    """Kinds of change of a member, as this node shows it."""
+    """The kinds of change that this node reports about a member."""
 
     JOINED = "joined"
     SUSPECTED = "suspected"
     REFUTED = "refuted"
-    """Shown alive again, in the same generation. For this node itself: it refuted a suspicion."""
+    """A member is alive again, in the same generation. Reported for this node when it has refuted a suspicion."""
     FAILED = "failed"
     LEFT = "left"
     REPLACED = "replaced"
@@ -139,7 +142,7 @@ class ChangeKind(enum.Enum):
 
 @attrs.frozen
 class Changed:
-    """This node shows a member differently now; `Node.member(node_id)` returns the new values."""
+    """A member has changed in this node's table; `Node.member(node_id)` returns the new values."""
 
     node_id: bytes
     what: ChangeKind
@@ -180,20 +183,20 @@ class Conflict:
 
 @attrs.frozen
 class AnswerCall:
-    """The agent of a member calls this agent.
+    """Another member's agent has sent a request (a call) to this agent over TCP.
 
-    Write the frame of `Node.reply(number, body)` to the stream, or close it.
+    Write the frame from `Node.reply` to the connection, or close the connection.
     """
 
     sender: bytes
-    """The caller's node id. Any holder of the cluster's key can claim it."""
+    """The caller's node id. It is not authenticated: any holder of the cluster's key can send any id."""
     number: int
     body: bytes
 
 
 @attrs.frozen
 class Left:
-    """The node has announced that it leaves; the shell may exit."""
+    """The node has announced that it leaves the cluster; the process may now exit."""
 
 
 @attrs.frozen

@@ -12,7 +12,7 @@ import attrs
 from .compat import keep_old_settings_names
 from .errors import SettingsRefused
 
-# Limit of the probe interval in seconds. A suspicion lasts several intervals, so longer ones keep dead nodes listed.
+# Maximum probe interval in seconds. A suspicion lasts several intervals, so a longer one keeps dead nodes listed.
 MAX_PROBE_INTERVAL = 60.0
 
 
@@ -21,7 +21,7 @@ MAX_PROBE_INTERVAL = 60.0
 class Settings:
     """Timings and limits of the protocol; use the same on every node of a cluster. Times are in seconds.
 
-    The defaults are the `lan` profile. A node that is slow itself stretches its intervals at run time (local health).
+    The defaults are the `lan` profile. A slow node lengthens its own intervals (Lifeguard's local health multiplier).
     """
 
     cluster: str = "shoal"
@@ -30,50 +30,50 @@ class Settings:
     probe_interval: float = 1.0
     """Time between two probes. Each probe pings one member."""
     probe_timeout: float = 0.5
-    """Deadline of a direct ack before any round trip was measured; also the time that relays get after it."""
+    """Timeout of a direct ping until a round trip is measured. Also the time allowed for the indirect probe."""
     relays: int = 3
     """Number of members that are asked to ping a target that did not answer."""
     tcp_fallback: bool = True
-    """Also ping a silent target over TCP, at the same time as the relays."""
+    """Whether a member that misses a direct ping is also pinged over TCP, in parallel with the indirect probe."""
 
     gossip_tick: float = 0.2
-    """Time between gossip packets, while news is queued."""
+    """Time between gossip packets, while updates are queued."""
     fanout: int = 3
     """Number of members that get a gossip packet at each tick."""
     retransmit_multiplier: int = 4
-    """Each piece of news is sent `retransmit_multiplier * ceil(log10(N + 1))` times."""
+    """Each update is sent `retransmit_multiplier * ceil(log10(N + 1))` times in a cluster of N members."""
 
     suspicion_multiplier: int = 4
-    """Shortest suspicion, in probe intervals times log10(N)."""
+    """The minimum suspicion timeout is this many probe intervals, times log10 of the cluster size."""
     suspicion_max_multiplier: int = 6
-    """Longest suspicion, as a multiple of the shortest."""
+    """The maximum suspicion timeout, as a multiple of the minimum one."""
 
     refused_timeout: float = 3.0
-    """Duration of a suspicion after the suspect's machine refused the TCP connections of two accusers.
+    """Suspicion timeout once the suspect's machine has refused the TCP connections of two probing nodes.
 
     It is raised to at least 3 probe intervals; 0 turns the rule off. A service manager restarts a crashed agent within
     about 2 s.
     """
 
     sync_interval: float = 30.0
-    """A sync starts when table hashes differ for this long. After a sync without news, the next one waits this long."""
+    """A sync starts when table hashes differ for this long. Also the wait after a sync that brought no updates."""
     extra_sync_after: float = 1.0
     """Delay of one extra sync after joining, because nodes that join at the same time can miss each other."""
     retry_interval: float = 10.0
-    """Time between two pings to lost nodes and unreached seeds. These pings never stop."""
+    """Time between two pings to dead nodes and unreached seeds. These pings never stop."""
 
     vitals_budget: int = 400
-    """Bytes a second for relaying the vitals of others; 0 relays none."""
+    """Bytes per second for relaying the vitals (load figures) of other nodes; 0 relays none."""
     reap_after: float = 24 * 3600.0
-    """A member that was dead or left for this long loses its sections and is no longer compared.
+    """Time after which a dead or left member is reduced to a tombstone.
 
-    Its tombstone stays.
+    The member then loses its sections, and syncs no longer compare it.
     """
     forget_after: float = 7 * 24 * 3600.0
     """A tombstone is dropped at this age."""
 
     max_members: int = 20_000
-    """Limit of the member table, dead and left nodes included. Further ids are refused.
+    """Maximum size of the member table, dead and left nodes included. Further ids are refused.
 
     An agent needs about 16 KiB of memory for each member with a record.
     """
@@ -129,7 +129,7 @@ class Settings:
 
     @property
     def max_accusers(self) -> int:
-        """Limit of accusers in a suspect claim: the first accuser plus Lifeguard's k confirmations.
+        """Maximum number of suspecting nodes in a member status: the first, plus Lifeguard's k confirmations.
 
         The limit depends only on the settings, so that all nodes keep the same accusers.
         """

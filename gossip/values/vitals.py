@@ -13,7 +13,7 @@ from .compat import keep_old_vitals_names
 from .errors import WireError
 
 PACKED_BYTES = 30
-COUNTER_BYTES = 4  # the counter is the first field, so that packed rows sort by it
+COUNTER_BYTES = 4  # The counter is the first field, so that packed vitals sort by their counter.
 COUNTER_TICK_SECONDS = 0.1  # seconds of the owner's monotonic clock per step of the counter
 # A node starts a new generation when forged vitals raise its counter this far. Its own clock would take 6.8 years.
 COUNTER_ROLLOVER = 1 << 31
@@ -26,10 +26,10 @@ class _VitalsField(NamedTuple):
     bits: int
     step: int
     share: float = 0.0
-    """The change must also be at least this share of the old value."""
+    """A change is sent only if it is at least `step`, and at least this share of the old value."""
 
 
-# The fields after the counter, in their order in the row. A change of less than 256 MiB rarely affects placement.
+# The fields that follow the counter, in wire order. Memory has a step of 256 MiB, as less rarely affects placement.
 _FIELDS = (
     _VitalsField("load1_centi", 24, step=25, share=0.05),
     _VitalsField("cpu_busy_permille", 16, step=50),
@@ -46,7 +46,7 @@ _FIELDS = (
     _VitalsField("thermal_state", 3, step=1),
     _VitalsField("power_source", 2, step=1),
 )
-# Name, width, and the value that means unknown. Plain tuples, because they unpack faster than a `_VitalsField`.
+# (name, bits, value that means unknown) of each field. Plain tuples unpack faster than a `_VitalsField`.
 _LAYOUT = tuple((field.name, field.bits, (1 << field.bits) - 1) for field in _FIELDS)
 
 
@@ -85,7 +85,7 @@ class Vitals:
     """0 mains, 1 battery."""
 
     def pack(self) -> bytes:
-        """Returns the row of 30 bytes."""
+        """Packs the vitals into their wire format of 30 bytes."""
         row = self.counter
         for name, bits, unknown in _LAYOUT:
             value = getattr(self, name)
@@ -107,7 +107,7 @@ class Vitals:
 
 
 def is_significant_change(old: Vitals, new: Vitals) -> bool:
-    """Returns True when a field differs by at least its step (see `_FIELDS`)."""
+    """Returns True if any field has changed enough to be worth sending; `_FIELDS` has the thresholds."""
     for name, _, step, share in _FIELDS:
         before, after = getattr(old, name), getattr(new, name)
         if before is None or after is None:

@@ -38,19 +38,19 @@ PAGE, PAGED, CALL, CALLED = range(14, 18)
 
 _HEADER = struct.Struct(">BBQ16sQI")  # type, flags, request id, sender's node id, generation, incarnation
 _SUMMARY = struct.Struct(">I8sIBI")  # record version, record digest, table hash, bucket, bucket hash
-_PING = struct.Struct(">16sQBI")  # node id, generation, claimed rank, claimed incarnation
+_PING = struct.Struct(">16sQBI")  # node id, generation, reported rank, reported incarnation
 _REQUEST = struct.Struct(">16sQH")  # node id, generation, wait in ms
 
 HEADER_BYTES = _HEADER.size
 ACK_BYTES = HEADER_BYTES + _SUMMARY.size
 PING_BYTES = ACK_BYTES + _PING.size
 PING_REQUEST_BYTES = HEADER_BYTES + _REQUEST.size
-# Minimum size in bytes: a ping request is at least as long as all packets that it makes a relay send (a ping, an
-# ack or a nack, and two headers). So a forged request cannot be used for amplification.
+# A ping request is padded to this size, which covers all packets that it makes the relay send (a ping, an ack or a
+# nack, and two headers). So a forged request cannot be used for amplification.
 MIN_PING_REQUEST_BYTES = PING_BYTES + ACK_BYTES + 60
-# Limit of a stream message in bytes, because it is held in memory as a whole. Larger tables are sent in parts.
+# Maximum size of a TCP message, because it is held in memory as a whole. Larger member tables are sent in pages.
 MAX_STREAM_BYTES = 1 << 20
-# Limit of the body of a call between agents, and of its answer, in bytes. It must fit in one item.
+# Maximum size of the body of a call between agents, and of its reply. The body must fit in one message item.
 MAX_CALL_BYTES = 32 * 1024
 
 _PLAIN_MESSAGE_CLASSES: dict[int, type[PlainMessage]] = {
@@ -69,7 +69,8 @@ _PLAIN_MESSAGE_CLASSES: dict[int, type[PlainMessage]] = {
     CALL: messages.CallRequest,
     CALLED: messages.CallReply,
 }
-_LONG_TYPES = frozenset({SYNC, SYNCED, PUSH})  # types that may hold a whole table, and are parsed in slices
+# Message types that may hold a whole member table. They are parsed in slices, so that they do not block the event loop.
+_LONG_MESSAGE_TYPES = frozenset({SYNC, SYNCED, PUSH})
 
 
 def pack_probe_header(kind: int, request_id: int, sender: SenderStatus, flags: int, summary: TableSummary) -> bytes:
@@ -78,7 +79,7 @@ def pack_probe_header(kind: int, request_id: int, sender: SenderStatus, flags: i
 
 
 def pack_ping_target(target: bytes, generation: int, target_rank: int, target_incarnation: int) -> bytes:
-    """Packs the target fields of a ping: the target's id, and the sender's claim about the target."""
+    """Packs the target fields of a ping: the target's id, and its status in the sender's member table."""
     return _PING.pack(target, generation, target_rank, target_incarnation)
 
 
@@ -96,15 +97,15 @@ def pack_message(
 
 
 def max_reply_bytes(request_bytes: int, *, validated: bool) -> int:
-    """Returns how many bytes of payload an answer may have.
+    """Returns how many bytes of payload a reply over UDP may have.
 
-    Without a validated source, the answer is no longer than the request.
+    Unless the source address is verified, the reply is no longer than the request, to prevent amplification.
     """
     return PAYLOAD_BYTES - VITALS_BYTES if validated else min(request_bytes, PAYLOAD_BYTES)
 
 
 def parts_that_fit(parts: list[bytes], free_bytes: int) -> list[bytes]:
-    """Returns the parts that fit into `free_bytes` bytes, in order."""
+    """Selects parts, in order, up to a total of `free_bytes`. Skips a part that is too large, and tries the next."""
     chosen: list[bytes] = []
     for part in parts:
         if len(part) <= free_bytes:
@@ -125,23 +126,23 @@ def prefix_that_fits(parts: Iterable[bytes], free_bytes: int) -> list[bytes]:
 
 
 def decode_message(data: bytes) -> Message:
-    """Decodes the payload of a frame. Raises WireError."""
-    kind, flags, request, node_id, generation, incarnation = items.unpack_fields("message", _HEADER, data)
+    """Decodes and validates the message in a frame's payload. Raises WireError if it is malformed."""
+    kind, flags, request_id, node_id, generation, incarnation = items.unpack_fields("message", _HEADER, data)
     if node_id == ANY_NODE_ID:
         raise WireError("sender", "a node id", node_id)
     items.check_generation(generation, "sender generation")
     items.check_incarnation(incarnation, "sender incarnation")
     sender = SenderStatus(node_id, generation, incarnation)
     if kind == PING:
-        return _decode_ping(data, request, sender, flags)
+        return _decode_ping(data, request_id, sender, flags)
     if kind == ACK:
         summary = _decode_summary("ack", data)
-        return Ack(request, sender, flags, summary, *_decode_vitals_and_items(data, ACK_BYTES, flags))
+        return Ack(request_id, sender, flags, summary, *_decode_vitals_and_items(data, ACK_BYTES, flags))
     if kind == PING_REQUEST:
-        return _decode_ping_request(data, request, sender)
+        return _decode_ping_request(data, request_id, sender)
     if kind not in _PLAIN_MESSAGE_CLASSES:
         raise TypeUnknown("message type", "a known type", kind)
-    return _PLAIN_MESSAGE_CLASSES[kind](request, sender, flags, _decode_plain_items(kind, data))
+    return _PLAIN_MESSAGE_CLASSES[kind](request_id, sender, flags, _decode_plain_items(kind, data))
 
 
 def _decode_ping(data: bytes, request_id: int, sender: SenderStatus, flags: int) -> Ping:
@@ -167,8 +168,8 @@ def _decode_ping_request(data: bytes, request_id: int, sender: SenderStatus) -> 
 
 
 def _decode_plain_items(kind: int, data: bytes) -> MessageItems:
-    """Parses the items of a `PlainMessage`. Raises WireError if an item that its type needs is missing."""
-    tail = parse_stream_items(data, HEADER_BYTES) if kind in _LONG_TYPES else parse_items(data, HEADER_BYTES)
+    """Parses the items behind the common header. Raises WireError if one that the message type needs is missing."""
+    tail = parse_stream_items(data, HEADER_BYTES) if kind in _LONG_MESSAGE_TYPES else parse_items(data, HEADER_BYTES)
     if kind in {SYNC, SYNCED} and not tail.bucket_hashes:
         raise WireError("sync" if kind == SYNC else "sync reply", "bucket hashes", None)
     if kind == PAGE and (not tail.bucket_hashes or tail.position is None):

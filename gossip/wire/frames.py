@@ -22,17 +22,17 @@ HEADER_BYTES = 4
 _CRC_BYTES = 4
 SEAL_BYTES = 28  # bytes of nonce and tag in an encrypted frame
 IP_UDP_HEADER_BYTES = 28  # bytes of the IPv4 and UDP headers
-# The `path` of FrameRefused for a frame with another key or cluster; also the name of its counter.
+# The `path` of the error FrameRefused for a frame with another key or cluster name. It also names the error's counter.
 WRONG_KEY = "wrong key or cluster"
-# Limit of a datagram in bytes. With the IP and UDP headers, it fits the IPv6 minimum MTU (1280). Larger packets could
-# be fragmented, and many networks drop fragments.
+# Maximum size of a datagram. With the IP and UDP headers, it fits the IPv6 minimum MTU (1280). Larger packets could be
+# fragmented, and many networks drop fragments.
 DATAGRAM_BYTES = 1200
 # The payload limit is equal for plain and encrypted frames, so that switching encryption on changes no other limit.
 PAYLOAD_BYTES = DATAGRAM_BYTES - HEADER_BYTES - SEAL_BYTES
 
 
 class FrameCodec(Protocol):
-    """Wraps payloads into frames and back."""
+    """Wraps a message in a frame, which has a checksum or is encrypted, and unwraps received frames."""
 
     @property
     def overhead(self) -> int:
@@ -57,7 +57,7 @@ class FrameCodec(Protocol):
 
 
 class PlainFrameCodec:
-    """Frames of a cluster without encryption."""
+    """Wraps and unwraps the frames of a cluster without encryption. They have only a checksum."""
 
     overhead = HEADER_BYTES + _CRC_BYTES
 

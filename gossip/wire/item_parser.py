@@ -15,15 +15,14 @@ from . import items
 from .items import ITEM_HEADER_BYTES
 from .messages import NO_ITEMS, MemberRow, MessageItems, SectionAdvert, SectionItem, VitalsItem, WantedSection
 
-# Limit of items in one message or slice; a datagram cannot hold more. Without the limit, a stream message of 1 MiB with
-# empty items would be parsed in one turn.
+# Maximum number of items in one message or slice; a datagram cannot hold more. Without the limit, a TCP message of 1
+# MiB with empty items would be parsed in one turn of the event loop.
 MAX_ITEMS = 1024
 # Bytes of a stream message that are parsed and merged in one turn of the event loop: about 400 rows, 5 ms.
 SLICE_BYTES = 16 * 1024
-# Limit of items in a long message, to bound the work of splitting it. A message of 1 MiB holds about 27 000 rows.
+# Maximum number of items in a long TCP message, to bound the work of splitting it. 1 MiB holds about 27 000 rows.
 MAX_STREAM_ITEMS = 1 << 15
-# Items about the message itself, at most one each: the field of `MessageItems` that holds it, and the parser of its
-# body.
+# The item types of which a message has at most one. Each maps to its field in `MessageItems`, and its parser.
 _SINGLE_ITEMS: Mapping[int, tuple[str, Callable[[bytes], object]]] = {
     items.HASHES: ("bucket_hashes", items.parse_bucket_hashes),
     items.ADDRESS: ("address", addresses.unpack_address),
@@ -48,7 +47,7 @@ def parse_items(data: bytes, start: int) -> MessageItems:
 
 
 def parse_stream_items(data: bytes, start: int) -> MessageItems:
-    """Parses the items of a stream message, which may be long.
+    """Parses the items of a TCP message, but leaves the bulk of a long message for later.
 
     Rows, sections and vitals of a long message are returned unparsed, as slices in `unparsed_slices`. A slice has at
     most `SLICE_BYTES`, or is one item. The reader parses one slice in each turn of the event loop. So a message of 1
@@ -87,7 +86,7 @@ def _split_items(data: bytes, start: int, limit: int) -> Iterator[bytes]:
 
 
 def _parse_item_bodies(packed: Iterable[bytes]) -> MessageItems:
-    """Parses the body of each item, and sorts the results by type."""
+    """Parses each packed item, and groups the results by type. Items of an unknown type are only counted."""
     rows: list[MemberRow] = []
     ages: list[tuple[bytes, int]] = []
     sections: list[SectionItem] = []
@@ -114,7 +113,8 @@ def _parse_item_bodies(packed: Iterable[bytes]) -> MessageItems:
         elif kind in _SINGLE_ITEMS:
             field, parse_body = _SINGLE_ITEMS[kind]
             if kind == items.UPDATES and field in singles:
-                raise WireError("updates", "one item", "several")  # each would be decompressed
+                # Refuse a second compressed item, to bound the decompression work that one message can cause.
+                raise WireError("updates", "one item", "several")
             singles[field] = parse_body(body)
         elif kind != items.PADDING:
             unknown += 1

@@ -46,29 +46,31 @@ from .messages import (
     WantedSection,
 )
 
-BUCKETS = 64
+BUCKETS = 64  # Number of buckets into which the member table is split by node id. Syncs compare a hash of each.
 ROW, SECTION, VITALS, WANT, HASHES, ADDRESS, BOOT, CURSOR, POSITION, OBSERVED, PADDING, BODY, RECEIVER_STATUS = range(
     1, 14
 )
 UPDATES, ADVERT, OFFER, BATCH, ARC, HELD, MISSED = range(14, 21)
 ITEM_HEADER_BYTES = 3
 _AGE_FLAG = 16
-# Two bytes at the end of the row say which accusers were refused, one bit each. Older versions skip them.
+# Row flag: two bytes follow, with a bit for each accuser whose TCP connection was refused. A parser that does not know
+# the flag skips them.
 _REFUSED_FLAG = 32
 _AGE_LIMIT = (1 << 32) - 1
-_VITALS_AGE_LIMIT = 0xFFFF  # tenths of a second
-RANKS = tuple(Rank)  # by number; faster than calling `Rank`
-# The same rows arrive many times within seconds, so the parsed ones are cached: this saves most of the parsing time. A
-# row takes 0.7 KiB.
+_VITALS_AGE_LIMIT = 0xFFFF  # highest age of vitals that can be sent, in tenths of a second
+RANKS = tuple(Rank)  # Indexing this tuple is faster than calling `Rank(number)`.
+# Number of parsed member rows to cache, at 0.7 KiB each. The same rows arrive many times within seconds, so the cache
+# saves most of the parsing time.
 _CACHED_ROWS = 512
-# Limit of a message's updates before compression, so that a small datagram cannot cause much decoding.
+# Maximum uncompressed size of a message's section updates, so that a small datagram cannot cause much decompression.
 MAX_UPDATES_BYTES = 4096
-# Limit of the deltas in a batch. The rest of a datagram holds the headers, an address, an arc and some batch numbers.
+# Maximum size of the deltas (compressed section changes) in one batch. The rest of the datagram is needed for headers,
+# an address, relay instructions and some batch numbers.
 MAX_BATCH_BYTES = 1050
-# Limit of the batch numbers in an item, and so of the batches that one request can ask for.
+# Maximum count of batch numbers in one item. It also limits how many missed batches one request can ask for.
 MAX_BATCH_NUMBERS = 16
-_WAIT_LIMIT = 0xFFFF  # hundredths of a second
-RAW_DEFLATE = -15  # without zlib's header and checksum, because the frame has its own
+_QUEUE_TIME_LIMIT = 0xFFFF  # highest queueing time that a batch can report, in hundredths of a second
+RAW_DEFLATE = -15  # `wbits` for DEFLATE without zlib's header and checksum; the frame has its own checksum
 
 _ROW = struct.Struct(">16sQIBB")  # node id, generation, incarnation, flags, counts
 _SECTION_VERSION = struct.Struct(">BI8s")  # section kind, version, digest
@@ -81,11 +83,11 @@ _NUMBER = struct.Struct(">I")  # batch number
 _VITALS = struct.Struct(f">16sQH{VITALS_BYTES}s")  # node id, generation, age in 0.1 s, vitals
 _WANT = struct.Struct(">16sQBI")  # node id, generation, section kind, version
 _HASHES = struct.Struct(f">{BUCKETS}I")
-_AGE = struct.Struct(">I")  # seconds since the end
-_REFUSED = struct.Struct(">H")  # refused accusers
+_AGE = struct.Struct(">I")  # seconds since the node died or left
+_REFUSED = struct.Struct(">H")  # bitmap of refused accusers
 _POSITION = struct.Struct(">B16sB")  # phase, node id, section kind
 _RECEIVER_STATUS = struct.Struct(">QIB")  # generation, incarnation, flags
-_STATUS_REFUSED_FLAG = 4  # flag of a receiver claim, above the two bits of the rank
+_STATUS_REFUSED_FLAG = 4  # The bit for `ReceiverStatus.refused`. The two bits below it hold the rank.
 HASHES_BYTES = ITEM_HEADER_BYTES + _HASHES.size
 POSITION_BYTES = ITEM_HEADER_BYTES + _POSITION.size
 VITALS_ITEM_BYTES = ITEM_HEADER_BYTES + _VITALS.size
@@ -102,7 +104,7 @@ def pack_item(kind: int, body: bytes) -> bytes:
 
 
 def pack_row(row: MemberRow, age: int | None = None) -> bytes:
-    """Packs one row. `age`: seconds since a dead or left node ended."""
+    """Packs a member's status and section versions as a row item. `age` is the seconds since it died or left."""
     status, section_versions = row
     family, address = addresses.pack_with_family(status.address)
     flags = (
@@ -121,7 +123,7 @@ def pack_row(row: MemberRow, age: int | None = None) -> bytes:
         ),
         address,
         *status.accusers,
-        *(_SECTION_VERSION.pack(*head) for head in section_versions),
+        *(_SECTION_VERSION.pack(*version) for version in section_versions),
     ]
     if age is not None:
         parts.append(_AGE.pack(min(max(age, 0), _AGE_LIMIT)))
@@ -135,8 +137,8 @@ def pack_row(row: MemberRow, age: int | None = None) -> bytes:
 
 
 def pack_section(node_id: bytes, kind: int, section: Section) -> bytes:
-    head = _SECTION.pack(node_id, section.generation, kind, section.version, section.digest)
-    return pack_item(SECTION, head + section.payload)
+    header = _SECTION.pack(node_id, section.generation, kind, section.version, section.digest)
+    return pack_item(SECTION, header + section.payload)
 
 
 def pack_section_updates(updates: Iterable[SectionUpdate]) -> bytes | None:
@@ -149,13 +151,13 @@ def pack_section_updates(updates: Iterable[SectionUpdate]) -> bytes | None:
 
 
 def pack_delta(delta: SectionDelta) -> bytes:
-    """Packs a delta without an item's header, as part of a batch or an offer."""
+    """Packs a compressed section change, without an item header, for use inside a batch or offer item."""
     return _DELTA.pack(*delta[:-1], len(delta.body)) + delta.body
 
 
 def pack_batch(batch: DeltaBatch) -> bytes:
-    head = _BATCH.pack(batch.number, batch.origin, min(round(batch.queued_seconds * 100), _WAIT_LIMIT))
-    return pack_item(BATCH, head + b"".join(map(pack_delta, batch.deltas)))
+    header = _BATCH.pack(batch.number, batch.origin, min(round(batch.queued_seconds * 100), _QUEUE_TIME_LIMIT))
+    return pack_item(BATCH, header + b"".join(map(pack_delta, batch.deltas)))
 
 
 def pack_batch_numbers(kind: int, numbers: list[int], free_bytes: int = PAYLOAD_BYTES) -> bytes:
@@ -196,7 +198,7 @@ def pack_position(position: SyncPosition) -> bytes:
 
 
 def pack_receiver_status(status: MemberStatus) -> bytes:
-    """Packs how this node sees the receiver of an ack, in a third of the bytes of a row."""
+    """Packs the status that this node has stored for the receiver of an ack, in a third of the bytes of a row."""
     flags = status.rank | (_STATUS_REFUSED_FLAG if status.refused_accusers else 0)
     return pack_item(RECEIVER_STATUS, _RECEIVER_STATUS.pack(status.generation, status.incarnation, flags))
 
@@ -249,40 +251,46 @@ def unpack_fields(path: str, layout: struct.Struct, data: bytes, offset: int = 0
 
 
 def parse_row(body: bytes) -> tuple[MemberRow, int | None]:
-    """Returns the row, and the seconds since a dead or left node ended, if the row says so."""
+    """Parses a member row. Also returns the seconds since the node died or left, or None if the row has no age."""
     check_length("row", body, _ROW.size)
-    has_age = body[_ROW.size - 2] & _AGE_FLAG  # the age changes each second, so these rows are not cached
+    # Bypass the cache for a row with an age, because the age changes each second.
+    has_age = body[_ROW.size - 2] & _AGE_FLAG
     return _parse_row_cached.__wrapped__(body) if has_age else _parse_row_cached(body)
 
 
 @lru_cache(maxsize=_CACHED_ROWS)
 def _parse_row_cached(body: bytes) -> tuple[MemberRow, int | None]:
+    """Parses and validates the body of a row item. Returns the row, and its age in seconds if it has one.
+
+    The layout is: fixed fields, address, accusers, section versions, optional age, optional bitmap of refused accusers.
+    """
     fixed: tuple[bytes, int, int, int, int] = _ROW.unpack_from(body)
     node_id, generation, incarnation, flags, counts = fixed
     rank, family = RANKS[flags & 3], flags >> 2 & 3
     if family > addresses.V6:
         raise WireError("row address", "address family 0 (none), 1 (IPv4) or 2 (IPv6)", family)
     accusers_at = _ROW.size + addresses.PACKED_SIZES[family]
-    heads_at = accusers_at + (counts & 15) * ACCUSER_BYTES
-    end = heads_at + (counts >> 4) * _SECTION_VERSION.size
+    versions_at = accusers_at + (counts & 15) * ACCUSER_BYTES
+    end = versions_at + (counts >> 4) * _SECTION_VERSION.size
     age = unpack_fields("row with age", _AGE, body, end)[0] if flags & _AGE_FLAG else None
     check_length("row", body, end)
     address = addresses.unpack_address(body[_ROW.size : accusers_at]) if family else None
     accusers: tuple[bytes, ...] = ()
     refused: tuple[bytes, ...] = ()
     if rank is Rank.SUSPECT:
-        named = [body[i : i + ACCUSER_BYTES] for i in range(accusers_at, heads_at, ACCUSER_BYTES)]
-        accusers = tuple(sorted(set(named)))
+        listed_accusers = [body[i : i + ACCUSER_BYTES] for i in range(accusers_at, versions_at, ACCUSER_BYTES)]
+        accusers = tuple(sorted(set(listed_accusers)))
         if flags & _REFUSED_FLAG:
             (bits,) = unpack_fields("row with refusals", _REFUSED, body, end if age is None else end + _AGE.size)
-            refused = tuple(sorted({accuser for i, accuser in enumerate(named) if bits >> i & 1}))
+            refused = tuple(sorted({accuser for i, accuser in enumerate(listed_accusers) if bits >> i & 1}))
     check_generation(generation, "row generation")
     check_incarnation(incarnation, "row incarnation")
     status = MemberStatus(node_id, generation, incarnation, rank, address, accusers, refused)
-    return MemberRow(status, _parse_section_versions(body[heads_at:end])), age
+    return MemberRow(status, _parse_section_versions(body[versions_at:end])), age
 
 
 def _parse_section_versions(body: bytes) -> tuple[SectionVersion, ...]:
+    """Parses a row's section versions, sorted by kind. Skips version 0, and keeps the last of a repeated kind."""
     section_versions = {
         kind: SectionVersion(_checked_section_kind(kind, "row section"), version, digest)
         for kind, version, digest in _SECTION_VERSION.iter_unpack(body)
@@ -309,7 +317,10 @@ def _check_section_version(version: int) -> None:
 
 
 def parse_section_updates(body: bytes) -> tuple[SectionUpdate, ...]:
-    """Returns the last update of each kind. Decompresses at most `MAX_UPDATES_BYTES`."""
+    """Decompresses and parses an item of section updates. Returns the last update of each section kind.
+
+    Raises WireError if the item is malformed, or expands to more than `MAX_UPDATES_BYTES`.
+    """
     stream = zlib.decompressobj(RAW_DEFLATE)
     try:
         data = stream.decompress(body, MAX_UPDATES_BYTES + 1)
@@ -329,7 +340,10 @@ def parse_section_updates(body: bytes) -> tuple[SectionUpdate, ...]:
 
 
 def parse_delta(data: bytes, start: int = 0) -> SectionDelta:
-    """Returns the delta at `start`, still compressed. To be passed on, it must end within `MAX_BATCH_BYTES`."""
+    """Parses the section delta at offset `start`, and leaves its body compressed.
+
+    The delta must end within `MAX_BATCH_BYTES`, so that this node can relay it in a batch.
+    """
     node_id, generation, kind, version, digest, length = unpack_fields("updates", _DELTA, data, start)
     end = start + _DELTA.size + length
     if end > MAX_BATCH_BYTES:
@@ -405,5 +419,5 @@ def parse_sync_cursor(body: bytes) -> int:
 
 
 def parse_position(body: bytes) -> SyncPosition:
-    # The path names a counter in `shoal status`, so it must not change.
+    # The error path "place" names a counter in `shoal status`, so it must not change.
     return SyncPosition(*unpack_fields("place", _POSITION, body))

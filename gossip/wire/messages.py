@@ -50,11 +50,11 @@ def merge_section_versions(
     stored: tuple[SectionVersion, ...], received: tuple[SectionVersion, ...]
 ) -> tuple[SectionVersion, ...]:
     """Returns the newest version of each section, sorted by kind."""
-    return tuple({head.kind: head for head in sorted(stored + received)}.values())
+    return tuple({version.kind: version for version in sorted(stored + received)}.values())
 
 
 class MemberRow(NamedTuple):
-    """A claim about a node with the versions of its sections. Gossip consists of rows."""
+    """A member's status and the versions of its sections, as they are sent in gossip and syncs."""
 
     status: MemberStatus
     section_versions: tuple[SectionVersion, ...] = ()
@@ -62,7 +62,7 @@ class MemberRow(NamedTuple):
 
 
 class SenderStatus(NamedTuple):
-    """The sender's claim about itself, without the address."""
+    """The id, generation and incarnation of a message's sender, from the header of every message."""
 
     node_id: bytes
     generation: int
@@ -70,7 +70,7 @@ class SenderStatus(NamedTuple):
 
 
 class TableSummary(NamedTuple):
-    """Hashes of the sender's table, and the version of its record, in every ping and ack."""
+    """Hashes of the sender's member table, and the version of its record section. Every ping and ack has one."""
 
     record_version: int
     """0 when the sender has no record yet."""
@@ -89,12 +89,15 @@ class SectionItem(NamedTuple):
 
 
 class VitalsItem(NamedTuple):
-    """Vitals of a third node. They stay packed until they are read; all values of the 30 bytes are valid."""
+    """Relayed vitals (load figures) of a node other than the sender.
+
+    They stay packed until they are read, which is safe because every bit pattern is valid.
+    """
 
     node_id: bytes
     generation: int
     age: float
-    """Seconds since they were measured."""
+    """Seconds since the vitals were measured."""
     packed: bytes
 
 
@@ -139,18 +142,18 @@ class SectionDelta(NamedTuple):
 
 
 class DeltaBatch(NamedTuple):
-    """The deltas that share a datagram, under a random number."""
+    """Section deltas that are sent together in one datagram, identified by a random batch number."""
 
     number: int
     origin: bytes
-    """The node that made the batch: a collector, or the owner of its deltas."""
+    """The node that made the batch: a collector, which bundles other nodes' deltas, or the deltas' owner."""
     deltas: tuple[SectionDelta, ...]
     queued_seconds: float = 0.0
     """Seconds that the oldest delta spent in the collector's queue."""
 
 
 class SyncPosition(NamedTuple):
-    """The position that a sync by pages has reached: after this row or section of this node (see `datagram_sync`)."""
+    """The cursor of a sync over UDP: the last row or section that was sent (see `datagram_sync`)."""
 
     phase: int = 0
     node_id: bytes = ANY_NODE_ID
@@ -162,7 +165,7 @@ class SyncPosition(NamedTuple):
 
 
 class ReceiverStatus(NamedTuple):
-    """The claim of an ack's sender about the receiver, in 16 bytes. It tells the receiver that it is suspected."""
+    """The receiver's own status as the sender of an ack has it. It tells the receiver that it is suspected."""
 
     generation: int
     incarnation: int
@@ -176,7 +179,7 @@ class MessageItems(NamedTuple):
 
     rows: tuple[MemberRow, ...] = ()
     ages: tuple[tuple[bytes, int], ...] = ()
-    """Seconds since the end of each dead or left node in `rows`, by node id."""
+    """Pairs of node id and seconds since that node died or left, for the dead and left nodes in `rows`."""
     sections: tuple[SectionItem, ...] = ()
     vitals: tuple[VitalsItem, ...] = ()
     wants: tuple[WantedSection, ...] = ()
@@ -185,29 +188,29 @@ class MessageItems(NamedTuple):
     adverts: tuple[SectionAdvert, ...] = ()
     updates: tuple[SectionUpdate, ...] = ()
     bucket_hashes: tuple[int, ...] = ()
-    """Hashes of all buckets, or empty."""
+    """The hash of each bucket of the sender's member table; empty if the message has none."""
     address: Address | None = None
     """The sender's address, when it differs from the source of its packets."""
     boot_id: bytes = b""
     cursor: int = 0
     """In a reply: the bucket where the next request continues. In a request: the bucket to begin with."""
     position: SyncPosition | None = None
-    """The cursor of a sync by pages."""
+    """The cursor of a sync over UDP: the last row or section that was sent."""
     observed_address: Address | None = None
-    """The source address of the receiver's packets, when it differs from the address that the receiver claims."""
+    """The source address of the receiver's packets, when it differs from the receiver's advertised address."""
     receiver_status: ReceiverStatus | None = None
     body: bytes = b""
-    """Body of a call or its answer. The protocol does not read it."""
+    """The body of a call between agents, or of its reply. Gossip does not interpret it."""
     unparsed_slices: tuple[bytes, ...] = ()
     """Unparsed rows, sections and vitals of a long stream message, in slices for `item_parser.parse_items`."""
     offer: SectionDelta | None = None
     batch: DeltaBatch | None = None
     arc_end: bytes | None = None
-    """The receiver relays `batch` to the members between itself and this id."""
+    """The receiver must relay `batch` to the members whose ids lie between its own id and this one."""
     held_batches: tuple[int, ...] = ()
-    """Numbers of the sender's latest batches, newest first."""
+    """Numbers of the latest delta batches that the sender has, newest first."""
     missed_batches: tuple[int, ...] = ()
-    """Numbers of the batches that the sender asks for."""
+    """Numbers of the delta batches that the sender has missed, and requests."""
 
 
 NO_ITEMS = MessageItems()
@@ -229,7 +232,7 @@ class Ping(NamedTuple):
 
     @property
     def target_status(self) -> MemberStatus:
-        """The sender's claim about the target."""
+        """The status that the sender has stored for the ping's target."""
         return MemberStatus(self.target, self.target_generation, self.target_incarnation, self.target_rank)
 
 

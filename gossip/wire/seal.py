@@ -46,13 +46,15 @@ if TYPE_CHECKING:
 _SALT_BYTES, _COUNTER_BYTES = 8, 4
 _COUNTER_LIMIT = 1 << (8 * _COUNTER_BYTES)
 _NONCE_END = HEADER_BYTES + _SALT_BYTES + _COUNTER_BYTES
-# Limit of remembered addresses that use an older key, to bound memory. A forgotten one is answered with the new key.
+# Maximum number of peers remembered as using an older key, to bound memory. A dropped peer is sent the primary key's
+# frames.
 _MAX_OLD_KEY_USERS = 1024
 _KEY_IDS = 255  # possible key ids in a frame; 0 means unencrypted
 # Number of packets by which one sender's packets may overtake each other. Older ones are refused.
 REPLAY_WINDOW = 1024
-# Limit of remembered salts: two per peer, for about 2000 peers. Packets of a forgotten salt could be replayed. Replayed
-# membership news changes nothing, but the handler of `effects.AnswerCall` must refuse replayed calls itself.
+# Maximum number of nonce salts with a replay window: two per peer, for about 2000 peers. Packets of a dropped salt
+# could be replayed. A replayed membership update changes nothing, but the handler of `effects.AnswerCall` must refuse
+# replayed calls itself.
 MAX_SALTS = 4096
 
 
@@ -83,7 +85,10 @@ class _NonceGenerator:
 
 
 class ReplayWindows:
-    """The received counters of each salt. The salt that was heard least recently is forgotten first."""
+    """Detects replayed packets, with a sliding window of nonce counters for each sender's salt.
+
+    Above `MAX_SALTS`, the window of the least recently seen salt is dropped.
+    """
 
     def __init__(self) -> None:
         self._seen: OrderedDict[bytes, tuple[int, int]] = OrderedDict()
@@ -94,16 +99,16 @@ class ReplayWindows:
     def record_if_new(self, salt: bytes, counter: int) -> bool:
         """Records an authenticated packet. Returns False when it was received before, or is older than the window."""
         seen = self._seen
-        highest, marks = seen.get(salt, (counter, 0))
+        highest, bitmap = seen.get(salt, (counter, 0))
         ahead = counter - highest
         if ahead > 0:
-            # Bit i of the marks stands for the counter `highest - i`.
-            marks = 1 if ahead >= REPLAY_WINDOW else ((marks << ahead) | 1) & ((1 << REPLAY_WINDOW) - 1)
-            seen[salt] = (counter, marks)
-        elif ahead <= -REPLAY_WINDOW or marks >> -ahead & 1:
+            # Slide the window forward. Bit i of the bitmap is set if the counter `highest - i` was received.
+            bitmap = 1 if ahead >= REPLAY_WINDOW else ((bitmap << ahead) | 1) & ((1 << REPLAY_WINDOW) - 1)
+            seen[salt] = (counter, bitmap)
+        elif ahead <= -REPLAY_WINDOW or bitmap >> -ahead & 1:
             return False
         else:
-            seen[salt] = (highest, marks | 1 << -ahead)
+            seen[salt] = (highest, bitmap | 1 << -ahead)
         seen.move_to_end(salt)
         if len(seen) > MAX_SALTS:
             seen.popitem(last=False)
@@ -112,9 +117,9 @@ class ReplayWindows:
 
 @keep_old_seal_names
 class Seal:
-    """Encrypts and decrypts the frames of a cluster with keys; an argument of `Node`.
+    """Encrypts and decrypts gossip frames with the keys of a `KeyRing`. Pass it to `Node` as `seal`.
 
-    `rng` must be unpredictable in production (`random.SystemRandom`): salts come from it.
+    `rng` must be unpredictable in production (`random.SystemRandom`), because the salts of the nonces come from it.
     """
 
     overhead = HEADER_BYTES + SEAL_BYTES
@@ -157,7 +162,7 @@ class Seal:
 
     @contextmanager
     def using(self, wanted: str) -> Generator[None]:
-        """Encrypts with the installed key of this id, for the length of the block."""
+        """Makes the installed key with the id `wanted` the primary (encrypting) key, within the `with` block."""
         self._primary = self._keys[self._ring.ids.index(wanted)]
         try:
             yield
@@ -179,7 +184,10 @@ class Seal:
         return key.header + nonce + key.cipher.encrypt(nonce, payload, key.header + self._cluster)
 
     def unwrap(self, frame: bytes, source: Address | None = None, /) -> bytes:
-        """Returns the payload. Raises FrameRefused, or FrameReplayed for a frame that was received before."""
+        """Decrypts a frame and returns its payload. Remembers if `source` still encrypts with an older key.
+
+        Raises FrameRefused, or its subclass FrameReplayed for a frame that was received before.
+        """
         check_frame_header(frame)
         header = frame[:HEADER_BYTES]
         candidates = [key for key in self._keys if key.header == header]
@@ -202,6 +210,7 @@ class Seal:
         raise FrameRefused(WRONG_KEY, "a packet encrypted for this cluster", got)
 
     def _remember(self, source: Address, key: _InstalledKey) -> None:
+        """Records which key a peer has encrypted with, so that a peer on an older key gets frames that it can read."""
         if key is self._primary or source in self._holders:
             self._old_key_users.pop(source, None)
             return

@@ -121,7 +121,7 @@ def test_a_node_that_has_joined_asks_only_the_seeds_that_are_not_members(kit):
 
 
 def test_a_busy_seed_that_names_nobody_is_asked_again(kit, monkeypatch):
-    monkeypatch.setattr("shoal.gossip.sync.sync_server._MAX_JOINS", 0)
+    monkeypatch.setattr("shoal.gossip.sync.sync_server._MAX_JOINS_PER_WINDOW", 0)
     seed, node = kit.node(1), kit.node(2)
     (ask,) = node.resolved([seed.address], NOW)
     (timer,) = node.answered(ask.token, seed.serve(ask.payload, node.address, NOW)[0], NOW)

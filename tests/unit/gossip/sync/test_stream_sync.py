@@ -225,7 +225,7 @@ def test_a_sync_without_updates_is_not_repeated_for_a_sync_interval(kit, pair, t
 
 
 def test_a_joiner_receives_a_large_table_in_several_pages(kit, pair, told, monkeypatch):
-    monkeypatch.setattr("shoal.gossip.sync.sync_server._ROWS_BYTES", 400)
+    monkeypatch.setattr("shoal.gossip.sync.sync_server._MAX_ROW_BYTES_PER_PAGE", 400)
     seed, joiner = kit.node(1), kit.node(2)
     for number in range(3, 60):
         told(seed, kit.row(number), sender=number)
