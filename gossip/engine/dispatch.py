@@ -96,7 +96,7 @@ class InputDispatcher:
             case SyncPageReply():
                 self._parts.datagram_sync.on_page_reply(message, now)
             case Ack() if self._parts.stream_senders.on_ack(message, now):
-                pass
+                pass  # The ack answered a ping that verifies the sender of a TCP request, and is fully handled.
             case _:
                 self._on_message(message, source, free_bytes, now)
 
@@ -108,7 +108,9 @@ class InputDispatcher:
         if message.sender.node_id != self._core.identity.node_id:
             self._record_contact(now)
         reply = self._build_stream_reply(message, source, len(payload), now)
-        return None if reply is None else self._core.build_stream_frame(reply, source)
+        if reply is None:
+            return None
+        return self._core.build_stream_frame(reply, source)
 
     def handle_timer(self, token: Token, now: float) -> None:
         """Passes a timer to the part that set it."""
@@ -149,23 +151,26 @@ class InputDispatcher:
     def _on_message(self, message: Message, source: Address, free_bytes: int, now: float) -> None:
         """Merges the updates in a member's datagram, then handles the message by its type.
 
-        If the datagram had outdated rows, its sender gets the newer ones. A datagram of an unknown sender is not
-        merged.
+        If the datagram had outdated rows, its sender gets the newer ones. An unknown sender's datagram is not merged.
+        `free_bytes` is the size of the received payload, which limits a reply to an unverified address.
         """
         parts = self._parts
         if not parts.unknown_senders.is_trusted_sender(message):
             self._on_unknown_sender(message, source, free_bytes, now)
             return
+
         address = parts.unknown_senders.sender_address(message, source)
         outdated_ids = parts.merger.merge_message(message, address, now).outdated_ids
-        if (verified_address := parts.unknown_senders.verified_address(message)) is not None:
+        verified_address = parts.unknown_senders.verified_address(message)
+        if verified_address is not None:
             self._core.record_reached_address(message.sender.node_id, verified_address)
+
         match message:
             case GossipMessage():
-                pass
+                pass  # A gossip message has only updates, which are merged already.
             case Ping():
                 self._ping_handler.on_member_ping(message, outdated_ids, free_bytes, source, now)
-                return
+                return  # The ack carries the newer rows, so the sender needs no separate correction.
             case Ack():
                 self._on_ack(message, source, now)
             case PingRequest():
@@ -220,19 +225,22 @@ class InputDispatcher:
         A peer gets at most one such correction a second, and only at its address in the member table.
         """
         core = self._core
-        entry = core.table.get(peer)
-        if core.is_checking_identity or entry is None or entry.status.address != to:
+        peer_entry = core.table.get(peer)
+        if core.is_checking_identity or peer_entry is None or peer_entry.status.address != to:
             return
         if now - self._corrected_at.get(peer, NEVER) < _CORRECTION_INTERVAL_SECONDS:
             return
-        is_verified = entry.validated_address == to
-        known = core.table.entries(outdated_ids)
-        # An unverified address gets rows without section versions, so that no row is longer than the one it corrects.
-        rows = [core.table.packed_row(entry) if is_verified else core.table.packed_status(entry) for entry in known]
-        body = wire.parts_that_fit(
-            rows,
-            wire.max_reply_bytes(free_bytes, validated=is_verified) - wire.HEADER_BYTES - len(core.own_address_item()),
-        )
+
+        is_verified = peer_entry.validated_address == to
+        entries = core.table.entries(outdated_ids)
+        if is_verified:
+            rows = [core.table.packed_row(entry) for entry in entries]
+        else:
+            # Leave out the section versions, so that no row is longer than the received row that it corrects.
+            rows = [core.table.packed_status(entry) for entry in entries]
+
+        reply_bytes = wire.max_reply_bytes(free_bytes, validated=is_verified)
+        body = wire.parts_that_fit(rows, reply_bytes - wire.HEADER_BYTES - len(core.own_address_item()))
         if body:
             put_bounded(self._corrected_at, peer, now, _MAX_CORRECTED_PEERS)
             core.send_datagram(core.pack_message(wire.GOSSIP, body), to)
@@ -243,20 +251,22 @@ class InputDispatcher:
         The reply is never longer than the request, so that a forged source address gains no amplification.
         """
         parts = self._parts
+        # Only the first page of a sync counts toward the rate limit. A busy node names other members to sync with.
         redirect_rows: Iterable[bytes] | None = None
         if page.items.position is not None and page.items.position.is_start:
-            redirect_rows = parts.sync_server.redirect_rows_if_busy(
-                page.sender.node_id, joining=bool(page.flags & MessageFlag.JOINING), now=now
-            )
+            is_joining = bool(page.flags & MessageFlag.JOINING)
+            redirect_rows = parts.sync_server.redirect_rows_if_busy(page.sender.node_id, joining=is_joining, now=now)
+
         free_bytes = min(free_bytes, PAYLOAD_BYTES)
         is_trusted = parts.unknown_senders.is_trusted_sender(page)
         if not is_trusted:
+            # Ping an unknown sender to verify its address, and shorten the reply by the size of that ping.
             free_bytes -= self._core.frames.overhead
             parts.unknown_senders.ping_to_verify(source, free_bytes - EMPTY_PAGE_BYTES, now)
             free_bytes -= wire.PING_BYTES + len(self._core.own_address_item())
-        self._core.send_datagram(
-            parts.datagram_sync.serve_page(page, free_bytes, now, redirect_rows=redirect_rows, merge=is_trusted), source
-        )
+
+        reply = parts.datagram_sync.serve_page(page, free_bytes, now, redirect_rows=redirect_rows, merge=is_trusted)
+        self._core.send_datagram(reply, source)
         if is_trusted:
             self._mark_joined_if_not_alone()
 

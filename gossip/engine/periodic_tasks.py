@@ -35,31 +35,35 @@ class PeriodicTasks:
         self._reaped_at = NEVER
 
     def run_protocol_period(self, now: float) -> None:
-        """Runs one SWIM protocol period: probes a member, does the housekeeping that is due, sets the next timer."""
-        core = self._core
+        """Runs one SWIM protocol period: sets the next timer, probes a member, and does any housekeeping."""
+        core, parts = self._core, self._parts
         if core.is_leaving:
             return
         core.set_timer(Purpose.PROBE, core.settings.probe_interval * core.health.multiplier)
+
         # Check for isolation only if there are alive or suspect members. A node that is alone expects no packets.
-        if core.table.living and core.health.check_isolation(
-            now, min_suspicion_timeout(core.settings, core.table.cluster_size)
-        ):
-            core.emit(Isolation(isolated=True))
+        if core.table.living:
+            silence_timeout = min_suspicion_timeout(core.settings, core.table.cluster_size)
+            if core.health.check_isolation(now, silence_timeout):
+                core.emit(Isolation(isolated=True))
         if core.table.gone_transients:
-            transient_members.reap_transient_members(core, self._parts.broadcaster, now)
+            transient_members.reap_transient_members(core, parts.broadcaster, now)
             transient_members.end_isolation_if_alone(core)
-        if self._parts.pause_recovery.check_needs_sync(now):
-            self._parts.stream_sync.sync_with_random_member()
-        self._parts.reachability.check_for_missing_pings(now)
+        if parts.pause_recovery.check_needs_sync(now):
+            parts.stream_sync.sync_with_random_member()
+        parts.reachability.check_for_missing_pings(now)
+
+        # Send this period's pings: the failure detector's probes, and at times one to reconnect to a dead node or seed.
         if not core.is_checking_identity:
-            self._parts.prober.start_next_probes(now)
+            parts.prober.start_next_probes(now)
         if now >= self._next_reconnect_at:
             self._ping_dead_node_or_seed(now)
-        self._parts.member_updater.expire_restart_waits(now)
+
+        parts.member_updater.expire_restart_waits(now)
         if now - self._reaped_at >= _REAP_INTERVAL_SECONDS:
             self._reaped_at = now
-            self._parts.member_updater.reap_gone_members(now)
-            self._parts.remembered.prune(now)
+            parts.member_updater.reap_gone_members(now)
+            parts.remembered.prune(now)
 
     def _ping_dead_node_or_seed(self, now: float) -> None:
         """Pings at most one dead node or unreached seed per retry interval.
@@ -68,18 +72,21 @@ class PeriodicTasks:
         """
         core = self._core
         is_first_call = self._next_reconnect_at == NEVER
-        self._next_reconnect_at = now + core.settings.retry_interval * (0.8 + 0.4 * core.rng.random())
+        jitter = 0.8 + 0.4 * core.rng.random()
+        self._next_reconnect_at = now + core.settings.retry_interval * jitter
         if is_first_call:
             return
+
         dead, seed_count = self._reconnect_candidates()
         lost_count = len(dead) + seed_count
+        # Ping with a probability of candidates per member, so that all members together ping each one about once.
         if not lost_count or core.rng.random() >= lost_count / core.table.cluster_size:
             return
         chosen = core.rng.randrange(lost_count)
         if chosen < len(dead):
             self._parts.prober.ping_dead_member(dead[chosen], now)
         else:
-            self._parts.seed_search.resolve_seeds()
+            self._parts.seed_search.resolve_seeds()  # The ping follows once the seeds are resolved.
 
     def _reconnect_candidates(self) -> tuple[list[MemberEntry], int]:
         """Returns the dead nodes from which to pick one to ping, and the number of unreached seed addresses.
@@ -90,10 +97,10 @@ class PeriodicTasks:
         gone = sorted(core.table.gone)  # sorted, because the order of a set would make a simulation unrepeatable
         entries = [entry for entry in core.table.entries(gone) if entry.state is State.DEAD]
         dead = [entry for entry in entries if not entry.is_reaped]
-        long_dead = [entry for entry in entries if entry.is_reaped]
+        reaped = [entry for entry in entries if entry.is_reaped]
         seed_count = self._parts.seed_search.count_lost_addresses() if self._parts.joiner.joined else 0
-        if long_dead and (not (dead or seed_count) or core.rng.random() < _LONG_DEAD_PING_SHARE):
-            return long_dead, 0
+        if reaped and (not (dead or seed_count) or core.rng.random() < _LONG_DEAD_PING_SHARE):
+            return reaped, 0
         # Prefer the latest deaths if there are more dead nodes than all members together can ping in a retry interval.
         if len(dead) > core.table.cluster_size and core.rng.random() < _LATEST_DEATHS_PING_SHARE:
             return heapq.nlargest(core.table.cluster_size, dead, key=lambda entry: entry.ended_at), seed_count

@@ -164,7 +164,9 @@ class Cluster(SimulatedEventLoop):
         machine.node = self._new_node(
             machine.identity, machine.node.settings, machine.address, machine.seal, remembered
         )
-        machine.up, machine.powered, machine.left = True, True, False
+        machine.up = True
+        machine.powered = True
+        machine.left = False
         machine.process_epoch += 1
         self._index_of[machine.identity.node_id] = index
         self._start_node(machine, join)

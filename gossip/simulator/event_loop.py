@@ -112,10 +112,7 @@ class SimulatedEventLoop:
         return done()
 
     def execute(self, machine: Machine, effects: list[Effect]) -> None:
-        """Executes the effects of a machine's node in order, as the agent's driver does.
-
-        The three frequent types are tested here by `type`, which is fast.
-        """
+        """Executes the effects of a machine's node in order, as the agent's driver does."""
         pending = list(effects)
         for effect in pending:  # A failed send appends further effects, which this loop executes too.
             if type(effect) is Send:
@@ -171,7 +168,9 @@ class SimulatedEventLoop:
         """Ends a machine's process, so that its pending timers and packets are dropped. The machine keeps running."""
         machine.up = False
         machine.process_epoch += 1
-        machine.frozen_until, machine.asleep, machine.buffered = 0.0, False, 0
+        machine.frozen_until = 0.0
+        machine.asleep = False
+        machine.buffered = 0
 
     def _fire_timer(self, machine: Machine, process_epoch: int, token: Token, due: float) -> None:
         """Passes a timer to its node, or postpones it while the process is frozen or its clock is before `due`."""
@@ -213,7 +212,8 @@ class SimulatedEventLoop:
         """Ends a freeze or suspend that began at the true time `since`, and tells the node how long it was paused."""
         if machine.process_epoch != process_epoch or machine.frozen_until > self.now:
             return
-        seconds, machine.buffered = self.now - since, 0
+        seconds = self.now - since
+        machine.buffered = 0
         if machine.asleep:
             machine.asleep = False
             machine.clock.subtract_suspend(seconds, self.now)

@@ -83,10 +83,11 @@ class Partitions:
         self.has_rules = True
 
     def block_inbound(self, indexes: Iterable[int], *, streams: bool = True) -> None:
-        """Drops everything that others send to these machines."""
-        self._blocked_inbound.update(
-            (index, kind) for index in indexes for kind in ((False, True) if streams else (False,))
-        )
+        """Drops the datagrams that others send to these machines. With `streams`, blocks inbound TCP too."""
+        for index in indexes:
+            self._blocked_inbound.add((index, False))
+            if streams:
+                self._blocked_inbound.add((index, True))
         self.has_rules = True
 
     def reject(self, sources: Iterable[int], targets: Iterable[int], *, tracking: bool = True) -> None:
@@ -101,14 +102,13 @@ class Partitions:
         self.has_rules = True
 
     def is_rejected(self, source: int, target: int, now: float, *, stream: bool) -> bool:
-        """Returns whether a filter refuses this packet."""
+        """Returns True if the target's packet filter refuses this datagram or TCP connection (`stream`)."""
         if (source, target) not in self._rejecting:
             return False
-        return (
-            stream
-            or self._last_sent_at is None
-            or now - self._last_sent_at.get((target, source), -1e9) > _CONNTRACK_TIMEOUT_SECONDS
-        )
+        if stream or self._last_sent_at is None:
+            return True
+        target_sent_at = self._last_sent_at.get((target, source), -1e9)
+        return now - target_sent_at > _CONNTRACK_TIMEOUT_SECONDS
 
     def track_datagram(self, source: int, target: int, now: float) -> None:
         """Records a sent datagram, for filters that track connections."""

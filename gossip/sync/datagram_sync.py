@@ -99,7 +99,8 @@ class DatagramSync:
 
     def _request_page(self, request_id: int, now: float) -> None:
         """Requests the partner's next page, and sends this node's next rows in the same datagram."""
-        core, session = self._core, self._sessions[request_id]
+        core = self._core
+        session = self._sessions[request_id]
         body = [items.pack_position(session.pull_position), items.pack_bucket_hashes(session.own_hashes)]
         free_bytes = PAYLOAD_BYTES - wire.HEADER_BYTES - sum(map(len, body))
         if session.partner_hashes:
@@ -107,7 +108,9 @@ class DatagramSync:
                 session.push_position, session.differing_buckets, free_bytes, now
             )
         else:
+            # Send only this node's own row, until the partner's hashes show which buckets differ.
             page = [core.table.packed_row(core.me)]
+        # Pad the request to a full datagram, because the reply may be only as long as the request.
         body += [*page, items.pack_padding(free_bytes - sum(map(len, page)))]
         flags = MessageFlag.JOINING if session.joining else 0
         core.send_datagram(wire.pack_message(wire.PAGE, core.sender_status, body, request_id, flags), session.address)
@@ -126,7 +129,7 @@ class DatagramSync:
             self._request_page(request_id, now)
 
     def on_page_reply(self, reply: SyncPageReply, now: float) -> None:
-        """Merges a received page. Then schedules the next request, or ends the sync."""
+        """Merges a received page of a sync over UDP. Then schedules the next request, or ends the sync."""
         session = self._sessions.pop(reply.request_id, None)
         if session is None:
             self._core.count("replies refused")
@@ -135,17 +138,24 @@ class DatagramSync:
             session.refusal = reply
             session.on_end(session, now)
             return
-        with self._core.member_limits.merging_from(UpdateOrigin.JOIN if session.joining else UpdateOrigin.SYNC):
+
+        origin = UpdateOrigin.JOIN if session.joining else UpdateOrigin.SYNC
+        with self._core.member_limits.merging_from(origin):
             session.has_updates |= self._merger.merge_message(reply, reply.items.address, now).has_updates
         if reply.items.bucket_hashes:
             session.partner_hashes = reply.items.bucket_hashes
             session.differing_buckets = differing_buckets(session.own_hashes, session.partner_hashes)
         session.is_partner_stale |= bool(reply.flags & MessageFlag.STALE)
-        session.pull_position, session.push_position = reply.items.position or END_POSITION, session.next_push_position
-        session.tries, session.pages = 0, session.pages + 1
-        if session.pull_position == END_POSITION and (
-            session.push_position == END_POSITION or not session.differing_buckets
-        ):
+
+        # Advance in both directions: the reply also confirms the rows that were sent with the request.
+        session.pull_position = reply.items.position or END_POSITION
+        session.push_position = session.next_push_position
+        session.tries = 0
+        session.pages += 1
+
+        has_pulled_all = session.pull_position == END_POSITION
+        has_pushed_all = session.push_position == END_POSITION or not session.differing_buckets
+        if has_pulled_all and has_pushed_all:
             self._finish_sync(session, now)
         else:
             request_id = self._core.new_request_id()
@@ -153,13 +163,12 @@ class DatagramSync:
             self._core.set_timer(Purpose.PAGE, _PAGE_INTERVAL_SECONDS, number=request_id)
 
     def _finish_sync(self, session: DatagramSyncSession, now: float) -> None:
-        """Ends a sync after its last page. It is complete only if the partner sent its hashes."""
+        """Ends a sync after its last page. The sync counts as complete only if the partner sent its bucket hashes."""
         if session.partner_hashes:
             session.is_complete = True
             if not session.is_partner_stale:
-                self._pause_recovery.confirm_equal_buckets(
-                    session.partner_hashes
-                )  # the sync left out the rows that both nodes have
+                # The sync skipped the buckets that are equal on both nodes, so confirm their members by hash.
+                self._pause_recovery.confirm_equal_buckets(session.partner_hashes)
             self._pause_recovery.on_sync_complete(now, stale=session.is_partner_stale)
         session.on_end(session, now)
 
@@ -189,12 +198,11 @@ class DatagramSync:
         body: list[bytes] = []
         if position == START_POSITION:
             body.append(items.pack_bucket_hashes(core.table.bucket_hashes))
-        unequal = differing_buckets(core.table.bucket_hashes, message.items.bucket_hashes)
+        buckets = differing_buckets(core.table.bucket_hashes, message.items.bucket_hashes)
         if merge:
             self._merger.merge_message(message, message.items.address, now)
-        page, position = self._build_page(
-            position, unequal, free_bytes - items.POSITION_BYTES - sum(map(len, body)), now
-        )
+        page_bytes = free_bytes - items.POSITION_BYTES - sum(map(len, body))
+        page, position = self._build_page(position, buckets, page_bytes, now)
         body += page
         if position != END_POSITION:
             body.append(items.pack_position(position))
@@ -221,17 +229,28 @@ class DatagramSync:
     def _items_after(
         self, after: SyncPosition, buckets: Container[int], now: float
     ) -> Iterable[tuple[SyncPosition, bytes]]:
-        """Yields (position, packed item) for everything in these hash buckets that follows the position `after`."""
+        """Yields (position, packed item) for everything in these hash buckets that follows the position `after`.
+
+        A sync goes through the members in two phases: first for their rows and vitals, then for their sections.
+        """
         entries = [
-            e for e in self._core.shareable_entries() if hash_bucket_of(e.node_id) in buckets and not e.is_reaped
+            entry
+            for entry in self._core.shareable_entries()
+            if hash_bucket_of(entry.node_id) in buckets and not entry.is_reaped
         ]
         entries.sort(key=_bucket_sort_key)
         for phase in range(after.phase, _END):
-            done = (hash_bucket_of(after.node_id), after.node_id) if phase == after.phase else (-1, b"")
-            for entry in entries[bisect_left(entries, done, key=_bucket_sort_key) :]:
-                sent = after.kind if _bucket_sort_key(entry) == done else -1
-                parts = self._items_of_entry(entry, phase, now)
-                yield from ((SyncPosition(phase, entry.node_id, kind), part) for kind, part in parts if kind > sent)
+            if phase == after.phase:
+                resume_key = (hash_bucket_of(after.node_id), after.node_id)
+            else:
+                resume_key = (-1, b"")  # sorts before every member, so that a new phase starts with the first member
+            first_index = bisect_left(entries, resume_key, key=_bucket_sort_key)
+            for entry in entries[first_index:]:
+                # The previous page may have ended among the items of one member. Skip the items that it had.
+                last_sent_kind = after.kind if _bucket_sort_key(entry) == resume_key else -1
+                for kind, packed in self._items_of_entry(entry, phase, now):
+                    if kind > last_sent_kind:
+                        yield SyncPosition(phase, entry.node_id, kind), packed
 
     def _items_of_entry(self, entry: MemberEntry, phase: int, now: float) -> Iterable[tuple[int, bytes]]:
         """Yields the packed items of a member: its row and vitals in the first phase, its sections in the second.

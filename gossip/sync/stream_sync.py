@@ -91,40 +91,48 @@ class StreamSync:
         """For each partner, the time of the last sync that brought no updates."""
 
     def sync_if_hashes_differ(self, message: Ping | Ack, now: float) -> None:
-        """Schedules a sync with the sender of a ping or ack if its table hash differs, and gossip will not fix that.
+        """Schedules a sync with the sender of a ping or ack if its table hash differs, and gossip may not fix that.
 
         A table or bucket is *quiet* if it has not changed for longer than gossip needs to spread an update.
         """
-        table, sender, flags, summary = self._core.table, message.sender, message.flags, message.summary
+        core, table = self._core, self._core.table
+        sender_id = message.sender.node_id
+        summary = message.summary
         if summary.table_hash == table.hash:
             self._differs_since = None
             self._backoff /= 2
-            self._no_updates_at.pop(sender.node_id, None)  # Allow a sync again when this sender's table next differs.
+            self._no_updates_at.pop(sender_id, None)  # Allow a sync again when this sender's table next differs.
             return
         if self._differs_since is None:
             self._differs_since = now
-        interval = self._core.settings.sync_interval
-        if self._partner is not None or now - self._no_updates_at.get(sender.node_id, NEVER) < interval:
+
+        # Run one sync at a time, and skip a partner whose last sync was recent and brought no updates.
+        interval = core.settings.sync_interval
+        if self._partner is not None or now - self._no_updates_at.get(sender_id, NEVER) < interval:
             return
-        quiet = self._core.seconds_until_quiet()
+
+        quiet_seconds = core.seconds_until_quiet()
+        flags = message.flags
         bucket = summary.bucket
-        young = flags & MessageFlag.YOUNG or self._core.has_grown_recently(now)
-        wait = min(max(quiet, self._backoff), interval)
-        is_overdue = now - self._differs_since >= wait
+        are_tables_quiet = flags & MessageFlag.QUIET_TABLE and now - table.changed_at >= quiet_seconds
+        quiet_bucket_differs = (
+            flags & MessageFlag.QUIET_BUCKET
+            and table.bucket_hashes[bucket] != summary.bucket_hash
+            and now - table.bucket_changed_at[bucket] >= quiet_seconds
+        )
+        is_growing = flags & MessageFlag.YOUNG or core.has_grown_recently(now)
+        is_growth_sync_due = is_growing and now - self._last_triggered_at >= _GROWTH_SYNC_INTERVAL_SECONDS
+
+        # The tables of a busy cluster never become quiet, so also sync after a timeout, with exponential backoff.
+        timeout = min(max(quiet_seconds, self._backoff), interval)
+        is_overdue = now - self._differs_since >= timeout
         if is_overdue:
-            self._backoff = min(2 * wait, interval)
-        if (
-            (flags & MessageFlag.QUIET_TABLE and now - table.changed_at >= quiet)
-            or (
-                flags & MessageFlag.QUIET_BUCKET
-                and table.bucket_hashes[bucket] != summary.bucket_hash
-                and now - table.bucket_changed_at[bucket] >= quiet
-            )
-            or (young and now - self._last_triggered_at >= _GROWTH_SYNC_INTERVAL_SECONDS)
-            or is_overdue
-        ):
-            self._last_triggered_at = self._differs_since = now
-            self.schedule_sync(sender.node_id, self._core.rng.random() * self._core.settings.gossip_tick)
+            self._backoff = min(2 * timeout, interval)
+
+        if are_tables_quiet or quiet_bucket_differs or is_growth_sync_due or is_overdue:
+            self._last_triggered_at = now
+            self._differs_since = now
+            self.schedule_sync(sender_id, core.rng.random() * core.settings.gossip_tick)
 
     def schedule_sync(self, partner: bytes, after: float) -> None:
         """Schedules a sync with a member, unless a sync is pending or this node is still loading a seed's table."""
@@ -232,57 +240,63 @@ class StreamSync:
         `first_bucket` is the hash bucket at which the request began. A short reply is merged at once. A long one is
         merged in slices, in later turns of the event loop.
         """
-        sender = reply.sender.node_id
-        parsed, slices = reply.items._replace(unparsed_slices=()), reply.items.unparsed_slices
+        sender_id = reply.sender.node_id
+        slices = reply.items.unparsed_slices
+        parsed = reply.items._replace(unparsed_slices=())
         with self._core.member_limits.merging_from(origin):
             has_updates = self._merger.merge_message(reply._replace(items=parsed), parsed.address, now).has_updates
-        rows = {row.status.node_id: row for row in parsed.rows}
+        their_rows = {row.status.node_id: row for row in parsed.rows}
         if origin is UpdateOrigin.JOIN:
             # Avoid pushing this node's own row: the seed got it in the request, and merges it after verifying the
             # address.
-            rows.setdefault(self._core.me.node_id, self._core.me.row)
+            their_rows.setdefault(self._core.me.node_id, self._core.me.row)
 
-        def merge(part: MessageItems, later: float) -> None:
+        def merge_slice(slice_items: MessageItems, merged_at: float) -> None:
             nonlocal has_updates
-            has_updates = self._merger.merge_items(part, sender, later).has_updates or has_updates
-            rows.update((row.status.node_id, row) for row in part.rows)
+            if self._merger.merge_items(slice_items, sender_id, merged_at).has_updates:
+                has_updates = True
+            their_rows.update((row.status.node_id, row) for row in slice_items.rows)
 
-        def end(later: float) -> None:
-            exchanged = self._push_and_pull(reply, rows, first_bucket, later)
-            if not reply.items.cursor:
-                self._pause_recovery.on_sync_complete(later, stale=bool(reply.flags & MessageFlag.STALE))
-            on_merged(later, has_updates=has_updates or exchanged)
+        def finish(finished_at: float) -> None:
+            has_exchanged = self._push_and_pull(reply, their_rows, first_bucket, finished_at)
+            is_last_page = not reply.items.cursor
+            if is_last_page:
+                self._pause_recovery.on_sync_complete(finished_at, stale=bool(reply.flags & MessageFlag.STALE))
+            on_merged(finished_at, has_updates=has_updates or has_exchanged)
 
         if slices:
-            self._merger.backlog.add(slices, origin, merge, end)
+            self._merger.backlog.add(slices, origin, merge_slice, finish)
         else:
-            end(now)
+            finish(now)
 
     def _push_and_pull(
         self, reply: SyncReply, their_rows: Mapping[bytes, MemberRow], first_bucket: int, now: float
     ) -> bool:
-        """Pushes what the reply's sender lacks, and pulls what this node lacks. Returns True if either was needed."""
-        core, sender = self._core, reply.sender.node_id
+        """Pushes what the sender of a sync reply lacks, and pulls the sections that this node lacks.
+
+        Returns True if either was needed.
+        """
+        core = self._core
+        sender_id = reply.sender.node_id
         core.record_observed_address(reply.items.observed_address)
         if not reply.flags & MessageFlag.STALE:
-            self._pause_recovery.confirm_equal_buckets(
-                reply.items.bucket_hashes, start=first_bucket, stop=reply.items.cursor or items.BUCKETS
-            )
-        newer = self._items_to_push(reply, their_rows, first_bucket, now)
-        if newer and (address := core.table.address_of(sender)):
-            core.send_tcp_request(
-                Token(Purpose.PUSH),
-                address,
-                wire.pack_message(wire.PUSH, core.sender_status, newer),
-                _REQUEST_TIMEOUT_SECONDS,
-            )
-        wants = self._sections.missing_sections(their_rows)
-        if wants:
-            self._sections.send_pull_request(sender, wants, now)
-        if len(wants) > _BULK_PULL_THRESHOLD:
-            for node_id in dict.fromkeys(want.node_id for want in wants):
-                self._sections.request_newer_sections(core.table.get_for_update(node_id), sender, now)
-        return bool(newer) or bool(wants)
+            # The reply leaves out the buckets that are equal on both nodes, so confirm their members by hash.
+            end_bucket = reply.items.cursor or items.BUCKETS
+            self._pause_recovery.confirm_equal_buckets(reply.items.bucket_hashes, start=first_bucket, stop=end_bucket)
+
+        newer_items = self._items_to_push(reply, their_rows, first_bucket, now)
+        if newer_items and (address := core.table.address_of(sender_id)):
+            push = wire.pack_message(wire.PUSH, core.sender_status, newer_items)
+            core.send_tcp_request(Token(Purpose.PUSH), address, push, _REQUEST_TIMEOUT_SECONDS)
+
+        missing = self._sections.missing_sections(their_rows)
+        if missing:
+            self._sections.send_pull_request(sender_id, missing, now)
+        if len(missing) > _BULK_PULL_THRESHOLD:
+            # One pull request brings only a few dozen sections, so queue pulls for all members with missing ones.
+            for node_id in dict.fromkeys(section.node_id for section in missing):
+                self._sections.request_newer_sections(core.table.get_for_update(node_id), sender_id, now)
+        return bool(newer_items) or bool(missing)
 
     def _items_to_push(
         self, reply: SyncReply, their_rows: Mapping[bytes, MemberRow], first_bucket: int, now: float

@@ -25,7 +25,8 @@ MAX_ITEMS_BYTES = wire.MAX_STREAM_BYTES - 4096
 # The limits on served joins and syncs apply per window of this many seconds. They spread many joining nodes over the
 # members.
 _RATE_WINDOW_SECONDS = 0.1
-_MAX_JOINS_PER_WINDOW, _MAX_SYNCS_PER_WINDOW = 16, 4
+_MAX_JOINS_PER_WINDOW = 16
+_MAX_SYNCS_PER_WINDOW = 4
 _MAX_REDIRECT_MEMBERS = 10  # number of other members that a busy node suggests when it refuses a sync
 
 
@@ -45,18 +46,19 @@ class SyncServer:
         """
         core = self._core
         joining = bool(message.flags & MessageFlag.JOINING)
-        if not message.items.cursor:
+        is_first_page = not message.items.cursor
+        if is_first_page:
             redirect_rows = self.redirect_rows_if_busy(message.sender.node_id, joining=joining, now=now)
             if redirect_rows is not None:
                 return wire.pack_message(wire.BUSY, core.sender_status, redirect_rows)
-        differing = set(range(items.BUCKETS))
-        if not joining:
-            differing = differing_buckets(core.table.bucket_hashes, message.items.bucket_hashes)
+        if joining:
+            buckets = set(range(items.BUCKETS))
+        else:
+            buckets = differing_buckets(core.table.bucket_hashes, message.items.bucket_hashes)
         merge()
-        reply = [*self._observed_address_item(message, host), *self._build_page(differing, message, now)]
-        return wire.pack_message(
-            wire.SYNCED, core.sender_status, reply, flags=MessageFlag.STALE if core.is_stale else 0
-        )
+        body = [*self._observed_address_item(message, host), *self._build_page(buckets, message, now)]
+        flags = MessageFlag.STALE if core.is_stale else 0
+        return wire.pack_message(wire.SYNCED, core.sender_status, body, flags=flags)
 
     def _observed_address_item(self, message: SyncRequest, host: str) -> list[bytes]:
         """Returns an item that tells the requester its source host, or no item if it advertises that same host.
@@ -95,27 +97,32 @@ class SyncServer:
 
         If buckets remain, the page ends with the cursor for the next request.
         """
-        core, joining = self._core, bool(message.flags & MessageFlag.JOINING)
-        wanted: dict[int, list[MemberEntry]] = {}
+        core = self._core
+        joining = bool(message.flags & MessageFlag.JOINING)
+        entries_by_bucket: dict[int, list[MemberEntry]] = {}
         for entry in core.shareable_entries():
-            if message.items.cursor <= (bucket := hash_bucket_of(entry.node_id)) in differing:
-                wanted.setdefault(bucket, []).append(entry)
+            bucket = hash_bucket_of(entry.node_id)
+            if bucket >= message.items.cursor and bucket in differing:
+                entries_by_bucket.setdefault(bucket, []).append(entry)
+
         page: list[bytes] = []
-        free_bytes, rows_bytes = MAX_ITEMS_BYTES, 0
-        for bucket, entries in sorted(wanted.items()):
+        free_bytes = MAX_ITEMS_BYTES
+        page_row_bytes = 0
+        for bucket, entries in sorted(entries_by_bucket.items()):
             packed = [core.table.packed_row_with_age(entry, now) for entry in entries]
-            rows_size = sum(map(len, packed))
+            bucket_row_bytes = sum(map(len, packed))
             if joining:
                 packed += _pack_sections_and_vitals(entries, message.sender.node_id, now)
-            size = sum(map(len, packed))
-            if page and (size > free_bytes or rows_bytes > _MAX_ROW_BYTES_PER_PAGE):
+            bucket_bytes = sum(map(len, packed))
+            is_page_full = bucket_bytes > free_bytes or page_row_bytes > _MAX_ROW_BYTES_PER_PAGE
+            if page and is_page_full:
                 page.append(items.pack_sync_cursor(bucket))
                 break
             # Truncate a bucket that is larger than a page. The requester later pulls the sections that were cut off.
             # Rows are cut off only if forged ids fill the bucket, and the real nodes were added before those.
             page += wire.prefix_that_fits(packed, free_bytes)
-            free_bytes -= size
-            rows_bytes += rows_size
+            free_bytes -= bucket_bytes
+            page_row_bytes += bucket_row_bytes
         return [items.pack_bucket_hashes(core.table.bucket_hashes), *page]
 
 

@@ -69,15 +69,15 @@ def parse_stream_items(data: bytes, start: int) -> MessageItems:
 
 def _split_items(data: bytes, start: int, limit: int) -> Iterator[bytes]:
     """Yields each item with its header. Raises WireError if one is cut off, or if there are more than `limit`."""
-    end, count = len(data), 0
+    end = len(data)
+    count = 0
     while start < end:
         if end - start < ITEM_HEADER_BYTES:
             raise WireError("item", f"{ITEM_HEADER_BYTES} bytes of header", end - start)
-        stop = start + ITEM_HEADER_BYTES + (data[start + 1] << 8 | data[start + 2])
+        body_length = data[start + 1] << 8 | data[start + 2]  # a big-endian u16 behind the item's type
+        stop = start + ITEM_HEADER_BYTES + body_length
         if stop > end:
-            raise WireError(
-                "item length", f"at most {end - start - ITEM_HEADER_BYTES} bytes", stop - start - ITEM_HEADER_BYTES
-            )
+            raise WireError("item length", f"at most {end - start - ITEM_HEADER_BYTES} bytes", body_length)
         count += 1
         if count > limit:
             raise WireError("items", f"at most {limit}", count)
@@ -96,7 +96,8 @@ def _parse_item_bodies(packed: Iterable[bytes]) -> MessageItems:
     singles: dict[str, Any] = {}
     unknown = 0
     for item in packed:
-        kind, body = item[0], item[ITEM_HEADER_BYTES:]
+        kind = item[0]
+        body = item[ITEM_HEADER_BYTES:]
         if kind == items.ROW:
             row, age = items.parse_row(body)
             rows.append(row)

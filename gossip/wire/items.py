@@ -107,20 +107,14 @@ def pack_row(row: MemberRow, age: int | None = None) -> bytes:
     """Packs a member's status and section versions as a row item. `age` is the seconds since it died or left."""
     status, section_versions = row
     family, address = addresses.pack_with_family(status.address)
-    flags = (
-        status.rank
-        | family << 2
-        | (0 if age is None else _AGE_FLAG)
-        | (_REFUSED_FLAG if status.refused_accusers else 0)
-    )
+    flags = status.rank | family << 2  # two bits for the rank, then two for the address family
+    if age is not None:
+        flags |= _AGE_FLAG
+    if status.refused_accusers:
+        flags |= _REFUSED_FLAG
+    counts = len(section_versions) << 4 | len(status.accusers)  # The two counts share a byte, with four bits each.
     parts = [
-        _ROW.pack(
-            status.node_id,
-            status.generation,
-            status.incarnation,
-            flags,
-            len(section_versions) << 4 | len(status.accusers),
-        ),
+        _ROW.pack(status.node_id, status.generation, status.incarnation, flags, counts),
         address,
         *status.accusers,
         *(_SECTION_VERSION.pack(*version) for version in section_versions),
@@ -128,11 +122,9 @@ def pack_row(row: MemberRow, age: int | None = None) -> bytes:
     if age is not None:
         parts.append(_AGE.pack(min(max(age, 0), _AGE_LIMIT)))
     if status.refused_accusers:
-        parts.append(
-            _REFUSED.pack(
-                sum(1 << i for i, accuser in enumerate(status.accusers) if accuser in status.refused_accusers)
-            )
-        )
+        # Bit i is set if the suspect's machine refused the TCP connection of accuser i.
+        bitmap = sum(1 << i for i, accuser in enumerate(status.accusers) if accuser in status.refused_accusers)
+        parts.append(_REFUSED.pack(bitmap))
     return pack_item(ROW, b"".join(parts))
 
 
@@ -266,27 +258,37 @@ def _parse_row_cached(body: bytes) -> tuple[MemberRow, int | None]:
     """
     fixed: tuple[bytes, int, int, int, int] = _ROW.unpack_from(body)
     node_id, generation, incarnation, flags, counts = fixed
-    rank, family = RANKS[flags & 3], flags >> 2 & 3
+    rank = RANKS[flags & 0b11]
+    family = (flags >> 2) & 0b11
     if family > addresses.V6:
         raise WireError("row address", "address family 0 (none), 1 (IPv4) or 2 (IPv6)", family)
+
+    # Find the offsets of the parts of variable length.
+    accuser_count = counts & 0b1111
+    version_count = counts >> 4
     accusers_at = _ROW.size + addresses.PACKED_SIZES[family]
-    versions_at = accusers_at + (counts & 15) * ACCUSER_BYTES
-    end = versions_at + (counts >> 4) * _SECTION_VERSION.size
-    age = unpack_fields("row with age", _AGE, body, end)[0] if flags & _AGE_FLAG else None
-    check_length("row", body, end)
+    versions_at = accusers_at + accuser_count * ACCUSER_BYTES
+    versions_end = versions_at + version_count * _SECTION_VERSION.size
+
+    age = unpack_fields("row with age", _AGE, body, versions_end)[0] if flags & _AGE_FLAG else None
+    check_length("row", body, versions_end)
     address = addresses.unpack_address(body[_ROW.size : accusers_at]) if family else None
+
+    # Only a suspect status has accusers, the nodes whose own probe has failed.
     accusers: tuple[bytes, ...] = ()
     refused: tuple[bytes, ...] = ()
     if rank is Rank.SUSPECT:
         listed_accusers = [body[i : i + ACCUSER_BYTES] for i in range(accusers_at, versions_at, ACCUSER_BYTES)]
         accusers = tuple(sorted(set(listed_accusers)))
         if flags & _REFUSED_FLAG:
-            (bits,) = unpack_fields("row with refusals", _REFUSED, body, end if age is None else end + _AGE.size)
-            refused = tuple(sorted({accuser for i, accuser in enumerate(listed_accusers) if bits >> i & 1}))
+            bitmap_at = versions_end if age is None else versions_end + _AGE.size
+            (bitmap,) = unpack_fields("row with refusals", _REFUSED, body, bitmap_at)
+            refused = tuple(sorted({accuser for i, accuser in enumerate(listed_accusers) if (bitmap >> i) & 1}))
+
     check_generation(generation, "row generation")
     check_incarnation(incarnation, "row incarnation")
     status = MemberStatus(node_id, generation, incarnation, rank, address, accusers, refused)
-    return MemberRow(status, _parse_section_versions(body[versions_at:end])), age
+    return MemberRow(status, _parse_section_versions(body[versions_at:versions_end])), age
 
 
 def _parse_section_versions(body: bytes) -> tuple[SectionVersion, ...]:

@@ -99,16 +99,19 @@ class ReplayWindows:
     def record_if_new(self, salt: bytes, counter: int) -> bool:
         """Records an authenticated packet. Returns False when it was received before, or is older than the window."""
         seen = self._seen
+        # Bit i of the bitmap is set if the packet with the counter `highest - i` was received.
         highest, bitmap = seen.get(salt, (counter, 0))
         ahead = counter - highest
-        if ahead > 0:
-            # Slide the window forward. Bit i of the bitmap is set if the counter `highest - i` was received.
-            bitmap = 1 if ahead >= REPLAY_WINDOW else ((bitmap << ahead) | 1) & ((1 << REPLAY_WINDOW) - 1)
-            seen[salt] = (counter, bitmap)
-        elif ahead <= -REPLAY_WINDOW or bitmap >> -ahead & 1:
-            return False
+        if ahead >= REPLAY_WINDOW:
+            seen[salt] = (counter, 1)
+        elif ahead > 0:
+            window_mask = (1 << REPLAY_WINDOW) - 1
+            seen[salt] = (counter, ((bitmap << ahead) | 1) & window_mask)
         else:
-            seen[salt] = (highest, bitmap | 1 << -ahead)
+            behind = -ahead
+            if behind >= REPLAY_WINDOW or (bitmap >> behind) & 1:
+                return False
+            seen[salt] = (highest, bitmap | (1 << behind))
         seen.move_to_end(salt)
         if len(seen) > MAX_SALTS:
             seen.popitem(last=False)
@@ -190,6 +193,7 @@ class Seal:
         """
         check_frame_header(frame)
         header = frame[:HEADER_BYTES]
+        # Several installed keys may match the header, because its key id has only one byte.
         candidates = [key for key in self._keys if key.header == header]
         if not candidates and header[-1] != PLAIN_KEY_ID:
             raise KeyUnknown(WRONG_KEY, "a packet encrypted with an installed key", "one with another key")
