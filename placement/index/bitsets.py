@@ -1,6 +1,6 @@
-"""Sets of slots as Python ints: bit `s` stands for slot `s`.
+"""Masks: sets of nodes stored as Python ints, in which bit `s` stands for the node in slot `s` of the index.
 
-The AND of two sets of ten thousand nodes takes less than a microsecond, and ints are immutable.
+The AND of two masks of ten thousand nodes takes less than a microsecond, and ints are immutable.
 """
 
 from __future__ import annotations
@@ -13,20 +13,20 @@ from typing import TypeVar
 
 Key = TypeVar("Key")
 
-# A bitset is dense if at least 1 in `_DENSE` bits is set. `itertools.compress` is then faster than finding each bit.
-_DENSE = 32
-_AS_FLAGS = bytes.maketrans(b"01", b"\0\1")
-_AS_DIGITS = bytes.maketrans(b"\0\1", b"01")
+# A mask is dense if at least one bit in this many is set. `itertools.compress` is then faster than finding each bit.
+_DENSE_ONE_BIT_IN = 32
+_DIGITS_TO_FLAGS = bytes.maketrans(b"01", b"\0\1")
+_FLAGS_TO_DIGITS = bytes.maketrans(b"\0\1", b"01")
 
 
 def mask_from_slots(slots: Iterable[int]) -> int:
-    """Returns the bitset of these slots."""
+    """Returns an int in which the bit of each of these slots is set."""
     slots = list(slots)
     if not slots:
         return 0
     if len(slots) == 1:
         return 1 << slots[0]
-    # Setting each bit in an int would copy the whole int each time.
+    # Collect the bits in a bytearray, because setting a bit in an int copies the whole int.
     data = bytearray(max(slots) // 8 + 1)
     for slot in slots:
         data[slot >> 3] |= 1 << (slot & 7)
@@ -34,7 +34,7 @@ def mask_from_slots(slots: Iterable[int]) -> int:
 
 
 def masks_by_key(keyed_slots: Iterable[tuple[Key, int]]) -> dict[Key, int]:
-    """Returns the bitset of each key's slots."""
+    """Groups pairs of key and slot by key, and returns each key's slots as a bitset."""
     groups: defaultdict[Key, list[int]] = defaultdict(list)
     for key, slot in keyed_slots:
         groups[key].append(slot)
@@ -47,17 +47,20 @@ def union_of_masks(masks: Iterable[int]) -> int:
 
 def mask_from_flags(flags: Iterable[bool]) -> int:
     """Returns the bitset in which bit `i` is set if the `i`-th flag is true."""
-    return int(bytes(flags).translate(_AS_DIGITS)[::-1] or b"0", 2)
+    return int(bytes(flags).translate(_FLAGS_TO_DIGITS)[::-1] or b"0", 2)
 
 
 def with_bit(mask: int, slot: int, *, on: bool) -> int:
-    """Returns the set with the slot added or removed."""
+    """Returns the mask with the slot's bit set if `on` is true, and cleared if not."""
     bit = 1 << slot
     return mask | bit if on else mask & ~bit
 
 
 def move_slot_between_masks(masks: Mapping[Key, int], slot: int, old: Key | None, new: Key | None) -> Mapping[Key, int]:
-    """Returns the sets with the slot moved from the key `old` to the key `new`; None is no key. Drops empty sets."""
+    """Returns `masks` with the slot removed from the mask of key `old` and added to the mask of key `new`.
+
+    A key of None skips that step. A mask that becomes empty is dropped. The argument is not modified.
+    """
     if old == new:
         return masks
     changed, bit = dict(masks), 1 << slot
@@ -71,7 +74,7 @@ def move_slot_between_masks(masks: Mapping[Key, int], slot: int, old: Key | None
 
 
 def slots_in_mask(mask: int) -> list[int]:
-    """Returns the slots of the set, ascending."""
+    """Returns the positions of the mask's set bits, in ascending order."""
     slots: list[int] = []
     while mask:
         slots.append(mask.bit_length() - 1)
@@ -80,7 +83,7 @@ def slots_in_mask(mask: int) -> list[int]:
 
 
 def sample_mask(mask: int, size: int, draw: Callable[[int], int]) -> int:
-    """Returns a random subset of at most `size` slots. `draw(n)` returns the n-th random number."""
+    """Returns a random subset of the mask with at most `size` slots. `draw(n)` returns the n-th random number."""
     if mask.bit_count() <= size:
         return mask
     slots = list(compress(count(), mask_to_flags(mask)))
@@ -91,10 +94,10 @@ def sample_mask(mask: int, size: int, draw: Callable[[int], int]) -> int:
 
 
 def is_sparse(mask: int, size: int) -> bool:
-    """Returns True if looking up each slot is faster than one pass over all `size` slots."""
-    return mask.bit_count() * _DENSE < size
+    """Returns True if the mask has so few bits set that looking up each is faster than scanning all `size` slots."""
+    return mask.bit_count() * _DENSE_ONE_BIT_IN < size
 
 
 def mask_to_flags(mask: int) -> bytes:
-    """Returns a byte of 0 or 1 for each slot up to the highest in the set, for `itertools.compress`."""
-    return bin(mask)[:1:-1].encode().translate(_AS_FLAGS)
+    """Returns one byte (0 or 1) for each bit of the mask, lowest bit first, as selectors for `itertools.compress`."""
+    return bin(mask)[:1:-1].encode().translate(_DIGITS_TO_FLAGS)

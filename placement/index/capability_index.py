@@ -1,4 +1,4 @@
-"""Facets: for each label that was ever queried, and for the devices, the sets of nodes that satisfy a term.
+"""Inverted indexes over the nodes' capabilities: one for each label that has been queried, and one for the devices.
 
 `Index` updates them with each record. `preselect` asks them which nodes may satisfy a requirement.
 """
@@ -20,23 +20,29 @@ if TYPE_CHECKING:
     from ...capabilities.requirement.requirement import PlacementRequirement
     from .label_index import LabelIndex
 
-# Limit of remembered labels. Programs repeat the same queries. Without the limit, a client that always asks for new
-# labels would fill the memory.
-_MAX_FACETS = 256
+# Maximum number of labels whose index is kept. Programs repeat the same queries, but without a limit a client that
+# keeps asking for new labels would fill the memory.
+_MAX_LABEL_INDEXES = 256
 
 
 @attrs.define
 class Preselection:
-    """The nodes that may satisfy a requirement. `is_exact`: the bitsets could decide each term."""
+    """The bitset of the nodes that may satisfy a requirement.
+
+    `is_exact` is True if the indexes could decide every term on labels and devices.
+    """
 
     mask: int
     is_exact: bool
     verified_mask: int = 0
-    """The nodes of `mask` that the evaluator has accepted so far."""
+    """The nodes of `mask` that have so far passed a full check of the requirement."""
 
 
 class CachedWarnings(NamedTuple):
-    """The value warnings of a requirement. They also apply to an equal one, but only if it has the same spelling."""
+    """Cached warnings about the values in a requirement.
+
+    They can be reused for an equal requirement only if that requirement is also spelled the same way.
+    """
 
     requirement: PlacementRequirement
     spelling: Hashable
@@ -45,20 +51,20 @@ class CachedWarnings(NamedTuple):
 
 @attrs.define(eq=False)
 class CapabilityIndex:
-    """The inverted indexes (facets) for labels and devices. Each is built at its first query, then kept up to date."""
+    """The inverted indexes for labels and devices. Each is built at its first query, and then kept up to date."""
 
     _nodes: SlotArray[IndexedNode]
     nodes_with_record: int
-    """The slots of nodes with a record."""
+    """The bitset of the nodes whose capabilities are known."""
     _by_key: dict[str, LabelIndex] = attrs.field(factory=dict[str, "LabelIndex"])
     _by_devices: Mapping[tuple[DeviceGroup, ...], int] | None = None
     """Bitsets of nodes by their list of devices. Clusters have few different lists, and each is checked once."""
     answers: dict[Hashable, Preselection] = attrs.field(factory=dict[Hashable, Preselection])
-    """Answers of `preselect`, by requirement. They are valid until the capabilities of any node change."""
+    """Cached preselections by requirement. They are valid until the capabilities of any node change."""
     warnings: dict[PlacementRequirement, CachedWarnings] = attrs.field(
         factory=dict["PlacementRequirement", CachedWarnings]
     )
-    """The value warnings of recent requirements. They are valid as long as `answers`."""
+    """Cached warnings about the values in recent requirements, valid until the capabilities of any node change."""
 
     def with_record_changed(
         self, nodes: SlotArray[IndexedNode], slot: int, old: NodeCapabilities | None, new: NodeCapabilities | None
@@ -89,13 +95,13 @@ class CapabilityIndex:
     def index_for_label(
         self, key: str, build: Callable[[str, Iterator[tuple[int, NodeCapabilities]]], LabelIndex]
     ) -> LabelIndex:
-        """Returns the facet of a label. At its first use, `build` makes it of the slots and records of all nodes."""
-        facet = self._by_key.get(key)
-        if facet is None:
-            facet = build(key, self._slots_and_records())
-            if len(self._by_key) < _MAX_FACETS:
-                self._by_key[key] = facet
-        return facet
+        """Returns the index of the label `key`. If none is cached, `build` creates it from the capabilities of all nodes."""
+        label_index = self._by_key.get(key)
+        if label_index is None:
+            label_index = build(key, self._slots_and_records())
+            if len(self._by_key) < _MAX_LABEL_INDEXES:
+                self._by_key[key] = label_index
+        return label_index
 
     def _slots_and_records(self) -> Iterator[tuple[int, NodeCapabilities]]:
         for node in self._nodes:

@@ -1,4 +1,4 @@
-"""Sums up the claims of all nodes for packing, and follows their changes. Only `query_cache` uses it."""
+"""Keeps a running tally of the claims on all nodes, from which bin packing scores a placement."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from .slots import SlotArray
 
 
 class ClusterClaimMix(NamedTuple):
-    """The claims on `nodes`, and the packer for them."""
+    """A tally of the claims and the free capacity on the living nodes, and the bin-packing scorer for that tally."""
 
     nodes: SlotArray[IndexedNode]
     tally: ClusterTally
@@ -24,7 +24,7 @@ class ClusterClaimMix(NamedTuple):
         return cls(SlotArray(), Counter(), EMPTY_CLUSTER_PACKER)
 
     def updated_to(self, nodes: SlotArray[IndexedNode]) -> ClusterClaimMix:
-        """Returns the workload of another version of the nodes. It looks only at those that differ."""
+        """Returns the claim mix for another version of the nodes. Only the nodes that differ are counted again."""
         if nodes is self.nodes:
             return self
         change: ClusterTally = Counter()
@@ -45,7 +45,7 @@ def _record_if_living(node: IndexedNode | None) -> NodeRecord | None:
 
 
 def _tally_inputs(record: NodeRecord) -> tuple[int, int, tuple[int, ...]]:
-    """Returns what the tally of a node depends on. Most changes of a record are new vitals, which do not matter."""
+    """Returns values that change when the node must be counted again. New vitals, the most frequent change, are ignored."""
     return id(record.usage), id(record.capabilities), record.gpus_taken
 
 

@@ -1,4 +1,7 @@
-"""Leads a claim from the node that it names to the owner of that node's GPUs, which is another agent of its machine."""
+"""Redirects a claim for GPUs to the agent that owns them, when several agents share a machine.
+
+Each agent is a node. Only the *owner* of a GPU grants claims on it. A task that selects another node of the machine, by name or by label, should still get the machine's GPUs.
+"""
 
 from __future__ import annotations
 
@@ -19,24 +22,25 @@ from ..resources.fit import demand_fits
 from .view import View
 
 _ANY_GPU = Demand(gpu_milli=1)
-# A node that meets only the terms that exclude others, such as `node.name!=box`.
-_BLANK = NodeRecord(node_id="-", name="-", capabilities=NodeCapabilities())
-# Limit of the owners that one requirement lists, which keeps it within the limits of the language.
-_MAX_LISTED = 32
+# A node without labels, used to recognise terms that merely exclude nodes, such as `node.name!=box`: it meets only those.
+_BLANK_NODE = NodeRecord(node_id="-", name="-", capabilities=NodeCapabilities())
+# Maximum number of GPU owners to list in one requirement, so that it stays within the requirement language's limits.
+_MAX_LISTED_OWNERS = 32
 
 
 def gpu_owners_of(view: View, node: NodeRecord) -> list[NodeRecord]:
-    """Returns the nodes to which this one leaves GPUs."""
+    """Returns the other agents on the node's machine that own its GPUs, except transient agents that are gone."""
     return [owner for owner in map(view.get, node.gpu_owners) if owner is not None and not owner.has_ended]
 
 
 def node_names_in_requirement(requirement: PlacementRequirement | None) -> list[str]:
-    """Returns the id or name of the one node that a requirement asks for, if it does."""
+    """Returns the ids and names in the requirement's top-level `node.id=...` and `node.name=...` terms."""
     terms = () if requirement is None or not requirement.node_keys else requirement.constraints
     return [str(term.value) for term in terms if isinstance(term, Equals) and term.key in ("node.id", "node.name")]
 
 
 def _with_named_only_gpus_offered(node: NodeRecord) -> NodeRecord:
+    """Returns the record changed so that GPUs which a claim normally gets only by naming them are open to any claim."""
     usage = node.usage
     return attrs.evolve(node, usage=usage._replace(named_only=())) if usage and usage.named_only else node
 
@@ -75,7 +79,10 @@ def node_to_ask_for_demand(view: View, named: NodeRecord, demand: Demand) -> Nod
 
 
 def node_to_ask_for_task(view: View, named: NodeRecord, task: Task) -> NodeRecord:
-    """Does the same for a task. A model gets a GPU if it can."""
+    """Returns the node that should get the task's claim: the `named` node, or an agent that owns that node's GPUs.
+
+    A task that runs a model counts as asking for a GPU.
+    """
     return node_to_ask_for_demand(view, named, _gpu_demand_of(task)) if named.gpu_owners else named
 
 
@@ -116,13 +123,16 @@ def _matches_with_unmatched_owner(view: View, task: Task, now: float) -> Iterato
             lacked
             and owner.takes_work
             and owner.state.is_living
-            and not any(meets_requirement(_BLANK, term, now) for term in lacked)
+            and not any(meets_requirement(_BLANK_NODE, term, now) for term in lacked)
         ):
             yield node, owner
 
 
 def view_with_owners_gpus(view: View, task: Task, now: float) -> View:
-    """Returns a view for placing the task, in which such nodes show what a claim that names them would get."""
+    """Returns a view for placing the task, in which nodes show the GPUs that a claim naming them would get.
+
+    A node that the task selects, but whose GPU owner the task does not select, shows that owner's resource usage.
+    """
     for node, owner in list(_matches_with_unmatched_owner(view, task, now)):
         view = view.replace(attrs.evolve(node, usage=owner.usage, gpus_taken=owner.gpus_taken))
     return offer_gpus_of_named_nodes(view, task)
@@ -136,7 +146,7 @@ def extend_task_to_gpu_owners(view: View, task: Task, now: float) -> Task:
     free_first = sorted(
         owners, key=lambda node_id: not demand_fits(resource_stock_of(owners[node_id]), _gpu_demand_of(task), None)
     )
-    ids, terms = sorted(free_first[:_MAX_LISTED]), task.requirement.constraints
+    ids, terms = sorted(free_first[:_MAX_LISTED_OWNERS]), task.requirement.constraints
     met = [
         term
         for term in terms

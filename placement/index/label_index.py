@@ -1,10 +1,8 @@
-"""The inverted index (facet) of one label: finds the nodes whose value satisfies a term.
+"""The inverted index of one label: finds the nodes whose value satisfies a term.
 
-A facet with few values has one bitset for each value, and lets the term check each value. A facet with many values
-sorts them, which is faster for ranges and equality. An index may only skip nodes that the capability evaluator would
-refuse; the evaluator decides the answer.
+An index with few values has one bitset for each value, and lets the term check each value. An index with many values sorts them, which is faster for ranges and equality. An index may only skip nodes that a full check of the requirement would refuse; that check decides the answer.
 
-`capability_index` keeps one for each queried label.
+`capability_index` keeps one `LabelIndex` for each queried label.
 """
 
 from __future__ import annotations
@@ -32,16 +30,16 @@ from .sorted_blocks import SortedSlots, SortEntry
 TaggedValue: TypeAlias = tuple[int, CapValue]
 _Value = TypeVar("_Value", int, str)
 
-# Up to this many distinct values, a label has one bitset per value. With more, a sorted sequence is cheaper.
-_FEW = 64
-# Limit of cached terms per label, so that a client that varies its terms cannot fill the memory. Unlike the cache in
-# `CapabilityIndex`, this cache survives changes of other labels. That matters: a pattern over 10 000 names takes over 1
-# ms.
-_MAX_MEMO = 64
+# Maximum number of distinct values for which a label gets one bitset per value. With more, sorting is cheaper.
+_MAX_VALUE_MASKS = 64
+# Maximum number of cached term results per label, so that a client that varies its terms cannot fill the memory.
+# Unlike the cache in `CapabilityIndex`, this cache survives changes of other labels. That matters because matching a
+# pattern against 10 000 names takes over 1 ms.
+_MAX_CACHED_TERMS = 64
 
-# Values are sorted by type first.
+# Label values of different types sort in this order: booleans, integers, strings.
 _BOOL, _INT, _STR = range(3)
-_RANKS = {bool: _BOOL, int: _INT, str: _STR}
+_TYPE_RANKS = {bool: _BOOL, int: _INT, str: _STR}
 _LAST_CHARACTER = "\U0010ffff"
 _LAST_VERSION: SortEntry = ((float("inf"),),)
 _NO_ORDER = SortedSlots()
@@ -49,7 +47,7 @@ _FALSY: tuple[CapValue, ...] = (False, 0, "")
 
 
 def _tag_with_type(value: CapValue) -> TaggedValue:
-    return _RANKS[type(value)], value
+    return _TYPE_RANKS[type(value)], value
 
 
 @attrs.define(eq=False)
@@ -58,31 +56,31 @@ class LabelIndex:
 
     key: str
     nodes_with_label: int
-    """The slots of nodes that have the label."""
+    """The bitset of the nodes that have the label."""
     _values: Mapping[TaggedValue, int] | None
-    """The slots by value, if there are few values. Otherwise None, and the values are in `_order`."""
+    """A bitset of nodes for each label value. None if the label has many values, which are then kept in `_order`."""
     _order: SortedSlots = _NO_ORDER
     _versions: SortedSlots | None = None
     """The string values that parse as versions, in version order.
 
-    Built at the first version term, and updated from then on.
+    Built when a term first compares versions, and kept up to date from then on.
     """
     _numbers: SortedSlots | None = None
-    """The values that are numbers, in numeric order. Built and updated like `_versions`."""
-    _memo: dict[SingleKeyTerm, int] = attrs.field(factory=dict[SingleKeyTerm, int], init=False)
+    """The values that are numbers, in numeric order. Built when a term first needs them, then kept up to date."""
+    _term_cache: dict[SingleKeyTerm, int] = attrs.field(factory=dict[SingleKeyTerm, int], init=False)
     _distinct: dict[type, frozenset[Any]] = attrs.field(factory=dict[type, frozenset[Any]], init=False)
     """The cached answers of `distinct_values`, by type."""
 
     @classmethod
     def build(cls, key: str, nodes: Iterable[tuple[int, NodeCapabilities]]) -> LabelIndex:
-        """Builds the facet of a label from the slot and the capabilities of each node."""
+        """Builds the index of the label `key` from the slot and the capabilities of each node."""
         entries = [
             (_tag_with_type(value), slot) for slot, record in nodes if (value := record.labels.get(key)) is not None
         ]
-        has = mask_from_slots(slot for _, slot in entries)
-        if len({value for value, _ in entries}) <= _FEW:
-            return cls(key, has, masks_by_key(entries))
-        return cls(key, has, None, SortedSlots.from_entries((*value, slot) for value, slot in entries))
+        nodes_with_label = mask_from_slots(slot for _, slot in entries)
+        if len({value for value, _ in entries}) <= _MAX_VALUE_MASKS:
+            return cls(key, nodes_with_label, masks_by_key(entries))
+        return cls(key, nodes_with_label, None, SortedSlots.from_entries((*value, slot) for value, slot in entries))
 
     def with_value_changed(self, slot: int, old: CapValue | None, new: CapValue | None) -> LabelIndex:
         """Returns the facet after the label changed on one node; None: the node does not have the label."""
@@ -92,7 +90,7 @@ class LabelIndex:
         before = None if old is None else _tag_with_type(old)
         after = None if new is None else _tag_with_type(new)
         if self._values is not None:
-            # The bitsets stay until there are twice `_FEW` values, so that the form does not switch back and forth.
+            # The bitsets stay until there are twice `_MAX_VALUE_MASKS` values, so that the form does not switch back and forth.
             return LabelIndex(self.key, has, move_slot_between_masks(self._values, slot, before, after))
         order = self._order.with_entry_replaced(
             None if before is None else (*before, slot), None if after is None else (*after, slot)
@@ -107,27 +105,27 @@ class LabelIndex:
 
     @property
     def has_too_many_values(self) -> bool:
-        """True if the facet has too many values for one bitset each, and should be rebuilt as a sorted sequence."""
-        return self._values is not None and len(self._values) > 2 * _FEW
+        """True if the label now has too many values for one bitset each, so the index should be rebuilt in sorted form."""
+        return self._values is not None and len(self._values) > 2 * _MAX_VALUE_MASKS
 
     def distinct_values(self, kind: type[_Value]) -> frozenset[_Value]:
         """Returns the distinct values of type `kind` that this label has on any node."""
         if kind not in self._distinct:
             entries: Iterable[SortEntry] = self._order if self._values is None else self._values
-            self._distinct[kind] = frozenset(entry[1] for entry in entries if entry[0] == _RANKS[kind])
+            self._distinct[kind] = frozenset(entry[1] for entry in entries if entry[0] == _TYPE_RANKS[kind])
         return self._distinct[kind]
 
     def mask_satisfying(self, term: SingleKeyTerm, nodes_with_record: int) -> int:
         """Returns the bitset of nodes that satisfy the term. `nodes_with_record` is a bitset too."""
-        known = self._memo.get(term)
+        known = self._term_cache.get(term)
         if known is None:
             known = (
                 self._match_in_sorted_values(term)
                 if self._values is None
                 else self._match_in_value_masks(term, self._values)
             )
-            if len(self._memo) < _MAX_MEMO:
-                self._memo[term] = known
+            if len(self._term_cache) < _MAX_CACHED_TERMS:
+                self._term_cache[term] = known
         # A node without the label is checked like an empty record.
         return known | (nodes_with_record & ~self.nodes_with_label) if term.fault({}) is None else known
 
@@ -135,8 +133,9 @@ class LabelIndex:
         return union_of_masks(slots for (_, value), slots in values.items() if term.fault({self.key: value}) is None)
 
     def _match_in_sorted_values(self, term: SingleKeyTerm) -> int:
+        """Returns the bitset of the nodes that have the label and satisfy the term, by searching the sorted values."""
         match term:
-            case terms.MinInt() | terms.MaxInt():  # the most frequent terms first
+            case terms.MinInt() | terms.MaxInt():  # integer bounds are the most frequent terms, so test them first
                 return self._match_comparison(term)
             case terms.HasLabel():
                 return self.nodes_with_label
@@ -158,7 +157,9 @@ class LabelIndex:
                 return self._match_comparison(term)
 
     def _match_comparison(self, term: NegatableTerm) -> int:
+        """Returns the bitset of the nodes whose value satisfies a comparison, by searching the sorted values."""
         order = self._order
+        # Entries sort by type and then by value, so the range from `(_INT,)` to `(_INT + 1,)` holds all integers.
         match term:
             case terms.MinInt():
                 return order.mask_between((_INT, term.bound), (_INT + 1,))
@@ -178,7 +179,7 @@ class LabelIndex:
 
     def _match_value(self, value: CapValue) -> int:
         entry = _tag_with_type(value)
-        # Entries end with their slot, so this range covers the value in every slot.
+        # An entry is (type, value, slot), so an upper bound with an infinite slot covers all nodes with this value.
         return self._order.mask_between(entry, (*entry, float("inf")))
 
     def _match_any_value(self, values: Iterable[CapValue]) -> int:
@@ -193,7 +194,7 @@ class LabelIndex:
         low, high = (_STR, term.prefix), _first_key_after_prefix(term.prefix)
         if term.is_prefix:
             return order.mask_between(low, high)
-        # Most texts lack the literal part. Searching for it takes a tenth of the time of a pattern match.
+        # Skip values that lack the pattern's literal text, as most do. A substring search is ten times as fast as a match.
         literal = term.literal
         likely = [entry for entry in order.entries_between(low, high) if literal in entry[1]]
         return mask_from_slots(slot for _, text, slot in likely if term.fault({self.key: text}) is None)
@@ -244,7 +245,7 @@ class LabelIndex:
 
 
 def _first_key_after_prefix(prefix: str) -> SortEntry:
-    """Returns the first key after all texts with this prefix."""
+    """Returns the smallest sort key that is greater than every string starting with `prefix`."""
     stem = prefix.rstrip(_LAST_CHARACTER)
     return (_STR, stem[:-1] + chr(ord(stem[-1]) + 1)) if stem else (_STR + 1,)
 

@@ -16,7 +16,7 @@ def mentions_in_view(view: View, unparsed: str) -> tuple[str, ...]:
     index = view.index
 
     def any_has_label(key: str, word: str) -> bool:
-        # Return early if no node has the label `key`. That saves a scan of all nodes and an entry in the index's cache.
+        # Return early if no node has the label `key`. That saves a scan of all nodes and an entry in the query cache.
         key_sets = index.group_cached(index.living, "label_keys", _label_keys)
         if not any(key in keys for keys in key_sets):
             return False

@@ -1,4 +1,4 @@
-"""Finds the servers in a view that have the model of a task."""
+"""Finds the model servers in a view that have a task's model."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from .index import Index
 from .suited import mask_with_model, stored_in
 from .view import View
 
-# Limit of the other nodes on which a reachable server is sought. Thousands may have a common model loaded.
-_MAX_TRIED = 16
+# Maximum number of other nodes to check for a reachable model server. Thousands may have a common model loaded.
+_MAX_NODES_CHECKED = 16
 
 
 def best_model_server(
@@ -28,7 +28,7 @@ def best_model_server(
     if not any(offer.model.loaded and offer.url_for_client(node, client) for node, offer in found):
         # The placement has just asked the index the same, so this reads few nodes.
         loaded = mask_with_model(view.index, view.index.living, ModelReadiness.LOADED, key)
-        for node in islice(_records_in_mask(view.index, loaded), _MAX_TRIED):
+        for node in islice(_records_in_mask(view.index, loaded), _MAX_NODES_CHECKED):
             found += ((node, offer) for offer in model_offers_of(node) if key in offer.name_keys and offer.model.loaded)
     return min(
         found, key=lambda pair: (not pair[1].model.loaded, not pair[1].url_for_client(pair[0], client)), default=None
@@ -42,7 +42,10 @@ def _records_in_mask(index: Index, mask: int) -> Iterator[NodeRecord]:
 
 
 def is_model_only_served(index: Index, key: str) -> bool:
-    """Returns True if a server has the model with this `model_lookup_key`, but no engine has told its figures."""
+    """Returns True if a server offers the model, but no living node reports it among the models stored on disk.
+
+    The model's metadata is then unknown. `key` is the model's `model_lookup_key`.
+    """
     if any(stored_in(index, key)):
         return False
     holders = index.filter_cached(index.living, "has_engines", lambda node: node.engines is not None)

@@ -27,18 +27,18 @@ from ..rules.hashing import node_hash, rendezvous_score, rendezvous_scores, text
 from .slots import SlotArray
 from .sorted_blocks import SortEntry
 
-# Greater than every known load: a node with unknown load comes last in its tier.
+# Added to the load of a node that has no measured load, so that the node sorts after all nodes with a known load.
 UNKNOWN_LOAD = 1 << 62
 _MIB_PER_GIB = 1024
 
-# Limit of `RendezvousOrderCache` in bytes, because callers can send any number of keys. A full cache is cleared.
+# Maximum size of `RendezvousOrderCache` in bytes, because callers can send any number of keys. A full cache is cleared.
 _MAX_BYTES = 1 << 20
 # Overhead of one cached order in bytes: the dictionary entry, a tuple, two numbers and the array's header.
-_BYTES_EACH = 256
+_OVERHEAD_BYTES_PER_ORDER = 256
 
 
 def _offered_and_claimed_cpus(record: NodeRecord) -> tuple[int, int]:
-    """Returns the thousandths of CPUs that claims may take, and those that the claims on the machine have taken."""
+    """Returns the CPUs that the node offers to claims, and the CPUs claimed on its machine, both in thousandths of a CPU."""
     usable, usage = inventory_of(record.capabilities).usable_milli, record.usage
     if usage is None:
         return usable, 0
@@ -66,15 +66,15 @@ def load_sort_key(record: NodeRecord) -> tuple[int, int, int, int, str, str]:
 
 
 def weighted_shuffle(nodes: Sequence[IndexedNode], seed: int) -> Iterator[IndexedNode]:
-    """Yields the nodes in a random order, in which the chance to be first follows free CPUs times weight."""
+    """Yields the nodes in random order. A node's chance to be first is proportional to its free CPUs times its weight."""
     scores = rendezvous_scores(
         seed,
         [node.record.derived.get(_hash_and_shuffle_weight) or _hash_and_shuffle_weight(node.record) for node in nodes],
     )
     if nodes:
         yield nodes[scores.index(max(scores))]  # most callers read only the first node, which needs no sort
-        for at in sorted(range(len(nodes)), key=scores.__getitem__, reverse=True)[1:]:
-            yield nodes[at]
+        for position in sorted(range(len(nodes)), key=scores.__getitem__, reverse=True)[1:]:
+            yield nodes[position]
 
 
 def has_all_cpus_claimed(record: NodeRecord) -> bool:
@@ -83,22 +83,22 @@ def has_all_cpus_claimed(record: NodeRecord) -> bool:
 
 
 def _hash_and_shuffle_weight(record: NodeRecord) -> tuple[int, int]:
-    """Computes and caches a node's hash and its weight in `weighted_shuffle`."""
+    """Returns the hash of the node's id and the node's weight for `weighted_shuffle`, and caches both in the record."""
     usable = inventory_of(record.capabilities).usable_milli
     offered, claimed = _offered_and_claimed_cpus(record)
-    if usable <= 0:  # a node of unknown size
+    if usable <= 0:  # a node whose CPU count is unknown counts as one CPU
         cpus = MILLI_PER_UNIT
-    elif claimed >= offered:  # such nodes are drawn after all others, by their size
+    elif claimed >= offered:  # fully claimed nodes are drawn after all others, weighted by their size
         cpus = max(1, offered)
     else:
         cpus = min(offered - claimed, math.ceil(usable * idle_cpu_fraction(record)))
-    lot = record.derived[_hash_and_shuffle_weight] = node_hash(record.node_id), cpus * record.weight
-    return lot
+    hash_and_weight = record.derived[_hash_and_shuffle_weight] = node_hash(record.node_id), cpus * record.weight
+    return hash_and_weight
 
 
 @attrs.frozen
 class IndexedNode:
-    """A record in its slot, with its entries in the sorted sequences."""
+    """A node's record and slot, with the keys that sort the node by load and by the age of its vitals."""
 
     record: NodeRecord
     slot: int
@@ -112,25 +112,25 @@ def make_indexed_node(record: NodeRecord, slot: int) -> IndexedNode:
 
 
 class RendezvousOrderCache:
-    """A cache of orders, up to `_MAX_BYTES`. It can be used from any thread."""
+    """A thread-safe cache of node orders computed by rendezvous hashing. It holds about `_MAX_BYTES` at most."""
 
     def __init__(self) -> None:
         self._orders: dict[tuple[int, int], Sequence[int]] = {}
         self._bytes = 0
 
     def ordered_slots(self, key: str, mask: int, indexed_nodes: SlotArray[IndexedNode]) -> Sequence[int]:
-        """Returns the slots in `mask` in rendezvous-hash order for `key`. `indexed_nodes` must be up to date."""
-        number = text_hash(key)
-        order = self._orders.get((number, mask))
+        """Returns the slots in `mask`, ordered by rendezvous hashing of `key`. `indexed_nodes` must be up to date."""
+        key_hash = text_hash(key)
+        order = self._orders.get((key_hash, mask))
         if order is None:
             ranked = sorted(
-                (-rendezvous_score(number, node.record.node_id, node.record.weight), node.record.node_id, node.slot)
+                (-rendezvous_score(key_hash, node.record.node_id, node.record.weight), node.record.node_id, node.slot)
                 for node in indexed_nodes.items_in_mask(mask)
             )
             order = array("I", [slot for _, _, slot in ranked])
-            size = _BYTES_EACH + len(order) * order.itemsize + mask.bit_length() // 8
+            size = _OVERHEAD_BYTES_PER_ORDER + len(order) * order.itemsize + mask.bit_length() // 8
             if self._bytes + size > _MAX_BYTES:
                 self._orders, self._bytes = {}, 0
-            self._orders[number, mask] = order
+            self._orders[key_hash, mask] = order
             self._bytes += size
         return order

@@ -1,6 +1,6 @@
-"""The nodes that publish each runtime name, so that a query for one name reads only these nodes.
+"""Tracks which nodes publish each service name, so that a query for one service reads only those nodes.
 
-`Index` updates them with each record. `preselect` and `workers` read them.
+`Index` updates the publishers with each record. `preselect` and `workers` read them.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from ..nodes.node_record import NodeRecord
 from .bitsets import masks_by_key, with_bit
 from .node_orders import IndexedNode
 
-# The fields of a record on which its workers depend. Vitals and claims are not among them, because they change often.
+# Reads the fields of a node record that affect worker listings. Vitals and claims, which change often, are left out.
 _worker_fields_of = attrgetter(
     "runtimes", "starting", "supervisors", "avoiding", "name", "state", "gone_at", "refused", "schedulable"
 )
@@ -23,9 +23,9 @@ _worker_fields_of = attrgetter(
 
 @attrs.frozen(eq=False)
 class ServicePublishers:
-    """The bitset of the nodes that publish one name, whatever their state.
+    """The bitset of the nodes that publish one service, including dead nodes and nodes that have left.
 
-    Views share this object until the workers of one of these nodes change. So `derived` outlasts other changes.
+    Views share this object until the workers of one of these nodes change, so the cache in `derived` survives unrelated updates.
     """
 
     mask: int

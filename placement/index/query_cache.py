@@ -1,14 +1,10 @@
-"""Answers about the stocks of all nodes: which nodes have a demand free, and what the claims of the cluster look like.
+"""Caches the results of per-node tests, such as "does this demand fit?", and the tally of the cluster's claims.
 
-Each answer is cached, and the same question then looks only at the nodes that have changed since. Unlike a bitset for
-each pool, this uses `try_allocate` itself, so it is exact for every kind of amount.
+A repeated query looks only at the nodes that have changed since. Unlike a bitset for each resource pool, a cached test can call `try_allocate` itself, so it is exact for every kind of resource.
 
-To find the changed nodes, an answer has a stamp for each slot: an empty object that is replaced whenever the slot's
-record is. With the records themselves, each different demand would keep a whole old view in memory. A count of changes
-would not do either, because two views that are derived from one view would give the same count to different records.
+To find the changed nodes, a cached result has a *version* for each slot: an empty object that is replaced whenever the slot's record is. Storing the records themselves would keep a whole old view in memory for each different demand. A change counter would not work either, because two views derived from one view would give the same count to different records.
 
-A view and all views derived from it share one `NodeQueryCache`. Any thread may use it: entries are replaced, never
-changed.
+A view and all views derived from it share one `NodeQueryCache`. Any thread may use it: entries are replaced, never changed.
 """
 
 from __future__ import annotations
@@ -27,50 +23,52 @@ if TYPE_CHECKING:
 
 Key = TypeVar("Key")
 
-# Limit of remembered questions, because clients can send ever new demands.
-_MAX_QUESTIONS = 512
-# Limit of the stamps in each of the two caches: about 4 MiB, because nodes that change together share one object.
-_MAX_STAMPS = 1 << 19
+# Maximum number of cached queries, because clients can send any number of different demands.
+_MAX_CACHED_QUERIES = 512
+# Maximum number of slot versions (queries times nodes) in the filter cache, and again in the group cache. They take
+# about 4 MiB, because nodes that change together share one version object.
+_MAX_SLOT_VERSIONS = 1 << 19
 
 
 class NodeQueryCache:
-    """The caches of one line of views."""
+    """Cached per-node query results, shared by a view and all views derived from it."""
 
     _latest: tuple[SlotArray[IndexedNode], SlotArray[object]] | None = None
-    """The nodes of the last question, and their stamps."""
+    """The nodes that the latest query ran on, and the version of each of their slots."""
     _last_step: tuple[object, object, int] = (None, None, 0)
-    """The stamps before and after the last change of `_latest`, and the bitset of the slots in which they differ."""
+    """The slot versions before and after the latest change of the nodes, and the bitset of the changed slots."""
 
     def __init__(self) -> None:
         self._answers: dict[Hashable, tuple[SlotArray[object], int, int]] = {}
-        """Question -> the stamps, the bitset of the nodes that were tested, and of those that passed."""
+        """For each cache key: the slot versions, the bitset of tested nodes, and the bitset of nodes that passed."""
         self._groups: dict[Hashable, tuple[SlotArray[object], int, Mapping[Any, int]]] = {}
-        """Question -> the stamps, the bitset of the nodes whose key is known, and these nodes by their key."""
-        self._workload: ClusterClaimMix | None = None
+        """For each cache key: the slot versions, the bitset of the nodes grouped so far, and each group's bitset."""
+        self._claim_mix: ClusterClaimMix | None = None
 
     def _slot_versions(self, nodes: SlotArray[IndexedNode]) -> SlotArray[object]:
-        """Returns the stamps of these nodes. Those that differ from the nodes of the last question get a new stamp."""
+        """Returns a version object for each slot. A slot gets a new version if its node differs from the latest query's."""
         if self._latest is None:
-            stamps = make_slot_array([object()] * nodes.size)
+            versions = make_slot_array([object()] * nodes.size)
         else:
-            before, old_stamps = self._latest
-            if before is nodes:
-                return old_stamps
-            changed = nodes.slots_changed_since(before)
-            stamp = object()
-            stamps = old_stamps
+            old_nodes, old_versions = self._latest
+            if old_nodes is nodes:
+                return old_versions
+            changed = nodes.slots_changed_since(old_nodes)
+            new_version = object()
+            versions = old_versions
             for slot in changed:
-                stamps = stamps.with_item(slot, stamp)
-            self._last_step = old_stamps, stamps, mask_from_slots(changed)
-        self._latest = nodes, stamps
-        return stamps
+                versions = versions.with_item(slot, new_version)
+            self._last_step = old_versions, versions, mask_from_slots(changed)
+        self._latest = nodes, versions
+        return versions
 
-    def _changed_slots_mask(self, before: SlotArray[object], stamps: SlotArray[object]) -> int:
-        """Returns the bitset of the slots whose stamps differ. A frequent question is only one step behind."""
-        old_stamps, new_stamps, changed = self._last_step
-        if before is old_stamps and stamps is new_stamps:
+    def _changed_slots_mask(self, before: SlotArray[object], after: SlotArray[object]) -> int:
+        """Returns the bitset of the slots whose version differs between the two arrays."""
+        old_versions, new_versions, changed = self._last_step
+        # A frequent query is only one update behind, and the slots of the latest update are already known.
+        if before is old_versions and after is new_versions:
             return changed
-        return mask_from_slots(stamps.slots_changed_since(before))
+        return mask_from_slots(after.slots_changed_since(before))
 
     def filter_nodes(
         self, nodes: SlotArray[IndexedNode], mask: int, cache_key: Hashable, test: Callable[[NodeRecord], bool]
@@ -117,20 +115,20 @@ class NodeQueryCache:
         return groups
 
     def packer(self, nodes: SlotArray[IndexedNode]) -> PackingScorer:
-        """Returns the packer for the claims on these nodes."""
-        workload = self._workload
-        if workload is None:
+        """Returns the bin-packing scorer for the claims on these nodes."""
+        claim_mix = self._claim_mix
+        if claim_mix is None:
             from .claim_mix import ClusterClaimMix  # imported late: only placements need it
 
-            workload = ClusterClaimMix.empty()
-        workload = self._workload = workload.updated_to(nodes)
-        return workload.packer
+            claim_mix = ClusterClaimMix.empty()
+        claim_mix = self._claim_mix = claim_mix.updated_to(nodes)
+        return claim_mix.packer
 
 
 def _store_answer(answers: dict[Hashable, Any], cache_key: Hashable, answer: object, node_count: int) -> None:
     """Stores an answer. Above the limits, forgets those that were not asked for longest."""
     answers.pop(cache_key, None)
     answers[cache_key] = answer
-    if (over := len(answers) - max(1, min(_MAX_QUESTIONS, _MAX_STAMPS // (node_count + 1)))) > 0:
+    if (over := len(answers) - max(1, min(_MAX_CACHED_QUERIES, _MAX_SLOT_VERSIONS // (node_count + 1)))) > 0:
         for oldest in list(answers)[:over]:  # a copy, because other threads may store theirs
             answers.pop(oldest, None)

@@ -1,7 +1,6 @@
-"""Sorts the nodes of an index by the `RunModeGrade` of their best way for one load.
+"""Groups the nodes of an index by the `RunModeGrade` of their best run mode for one workload.
 
-Nodes with equal GPUs in equal use have the same ways, so each such group is judged once, and only its main memory
-splits it further. The index keeps the result, and later calls judge only the nodes that have changed.
+A run mode is how a workload runs: on one GPU, on several, in unified memory, offloaded, or on CPUs. Nodes with equal GPUs in equal use have the same run modes, so each such group is graded once, and only main memory splits it further. The index caches the result, and later calls grade only the nodes that have changed.
 """
 
 from __future__ import annotations

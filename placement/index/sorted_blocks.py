@@ -19,13 +19,13 @@ from .bitsets import mask_from_slots
 SortEntry = tuple[Any, ...]
 Block = tuple[SortEntry, ...]
 
-# Entries in a block. An update copies one block, and a range searches the blocks at its ends; the blocks in between are
-# ORed. With 64, both parts cost about the same for ten thousand entries.
-_BLOCK = 64
+# Typical number of entries in a block. An update copies one block. A range query searches the blocks at its two ends,
+# and ORs the bitsets of the blocks in between. With 64, both parts cost about the same for ten thousand entries.
+_BLOCK_SIZE = 64
 
 
 class SortedSlots:
-    """Sorted entries, immutable."""
+    """An immutable sorted sequence of tuples that each end with a slot. Returns the slots in a range as a bitset."""
 
     __slots__ = ("_last_cut", "_masks", "_prefixes", "blocks")
 
@@ -34,21 +34,21 @@ class SortedSlots:
         self._masks = masks
         self._prefixes: tuple[int, ...] | None = None
         self._last_cut = ((0, 0), 0)
-        """Position and result of the last `mask_before`, cached because every query asks for the stale nodes."""
+        """The position and result of the last `mask_before`, cached because every query asks which nodes are stale."""
 
     @classmethod
     def from_entries(cls, entries: Iterable[SortEntry]) -> SortedSlots:
-        """Returns the sequence of these entries."""
-        # Sorting by the first value is fast, and leaves few tuples to compare.
+        """Sorts the entries and splits them into blocks."""
+        # Sort by the first value first. That is fast, and leaves the full sort few tuples to compare.
         ordered = sorted(sorted(entries, key=itemgetter(0)))
-        blocks = tuple(tuple(ordered[at : at + _BLOCK]) for at in range(0, len(ordered), _BLOCK))
+        blocks = tuple(tuple(ordered[at : at + _BLOCK_SIZE]) for at in range(0, len(ordered), _BLOCK_SIZE))
         return cls(blocks, tuple(_block_mask(block) for block in blocks))
 
     def __iter__(self) -> Iterator[SortEntry]:
         return chain.from_iterable(self.blocks)
 
     def with_entry_replaced(self, old: SortEntry | None, new: SortEntry | None) -> SortedSlots:
-        """Returns the sequence with `new` in place of `old`. `old` None: only add; `new` None: only remove."""
+        """Returns the sequence with the entry `old` removed and the entry `new` inserted. None skips that step."""
         if old == new:
             return self
         blocks, masks = list(self.blocks), list(self._masks)
@@ -60,17 +60,17 @@ class SortedSlots:
 
     def mask_before(self, key: SortEntry) -> int:
         """Returns the bitset of the slots whose entries sort before `key`. The key may be a prefix of an entry."""
-        at = bisect_left(self.blocks, (key,))
-        if at == 0:
+        block_count = bisect_left(self.blocks, (key,))
+        if block_count == 0:
             return 0
-        block = self.blocks[at - 1]
-        inside = bisect_left(block, key)
-        if inside == len(block):
-            return self._mask_of_first_blocks(at)
+        block = self.blocks[block_count - 1]
+        offset = bisect_left(block, key)
+        if offset == len(block):
+            return self._mask_of_first_blocks(block_count)
         position, slots = self._last_cut
-        if position != (at, inside):
-            slots = self._mask_of_first_blocks(at - 1) | _block_mask(block[:inside])
-            self._last_cut = (at, inside), slots
+        if position != (block_count, offset):
+            slots = self._mask_of_first_blocks(block_count - 1) | _block_mask(block[:offset])
+            self._last_cut = (block_count, offset), slots
         return slots
 
     def mask_between(self, low: SortEntry, high: SortEntry) -> int:
@@ -84,7 +84,7 @@ class SortedSlots:
             yield from block[bisect_left(block, low) : bisect_left(block, high)]
 
     def _mask_of_first_blocks(self, blocks: int) -> int:
-        """Returns the slots in the first `blocks` blocks. Computed once, at the first call."""
+        """Returns the bitset of the slots in the first `blocks` blocks. The first call computes this for every count."""
         if self._prefixes is None:
             self._prefixes = (0, *accumulate(self._masks, int.__or__))
         return self._prefixes[blocks]
@@ -96,45 +96,47 @@ def _block_mask(block: Block) -> int:
 
 def _find_block(blocks: list[Block], entry: SortEntry) -> int:
     """Returns the position of the block that contains the entry, or into which it would be inserted."""
-    at = bisect_left(blocks, (entry,))
-    if at < len(blocks) and blocks[at][0] == entry:
-        return at
-    return max(0, at - 1)
+    position = bisect_left(blocks, (entry,))
+    if position < len(blocks) and blocks[position][0] == entry:
+        return position
+    return max(0, position - 1)
 
 
 def _remove_entry(blocks: list[Block], masks: list[int], entry: SortEntry) -> None:
-    at = _find_block(blocks, entry)
-    block = blocks[at]
-    inside = bisect_left(block, entry)
-    left = (*block[:inside], *block[inside + 1 :])
-    masks[at] ^= 1 << entry[-1]
-    blocks[at] = left
-    if not left:
-        del blocks[at], masks[at]
-    elif len(left) < _BLOCK // 4 and len(blocks) > 1:
-        _merge_small_blocks(blocks, masks, at if at + 1 < len(blocks) else at - 1)
+    """Removes the entry from its block, in place. Drops the block if it becomes empty, and tries to merge a small block."""
+    position = _find_block(blocks, entry)
+    block = blocks[position]
+    offset = bisect_left(block, entry)
+    remaining = (*block[:offset], *block[offset + 1 :])
+    masks[position] ^= 1 << entry[-1]
+    blocks[position] = remaining
+    if not remaining:
+        del blocks[position], masks[position]
+    elif len(remaining) < _BLOCK_SIZE // 4 and len(blocks) > 1:
+        _merge_small_blocks(blocks, masks, position if position + 1 < len(blocks) else position - 1)
 
 
-def _merge_small_blocks(blocks: list[Block], masks: list[int], at: int) -> None:
-    """Merges two small neighbouring blocks, so that the number of blocks stays low."""
-    if len(blocks[at]) + len(blocks[at + 1]) <= _BLOCK:
-        blocks[at : at + 2] = [blocks[at] + blocks[at + 1]]
-        masks[at : at + 2] = [masks[at] | masks[at + 1]]
+def _merge_small_blocks(blocks: list[Block], masks: list[int], position: int) -> None:
+    """Merges the block at this position with the next block if both fit into one, to keep the number of blocks low."""
+    if len(blocks[position]) + len(blocks[position + 1]) <= _BLOCK_SIZE:
+        blocks[position : position + 2] = [blocks[position] + blocks[position + 1]]
+        masks[position : position + 2] = [masks[position] | masks[position + 1]]
 
 
 def _insert_entry(blocks: list[Block], masks: list[int], entry: SortEntry) -> None:
+    """Inserts the entry in sort order, in place. A block that grows beyond twice the typical size is split in two."""
     if not blocks:
         blocks.append((entry,))
         masks.append(1 << entry[-1])
         return
-    at = _find_block(blocks, entry)
-    block = blocks[at]
-    inside = bisect_left(block, entry)
-    grown = (*block[:inside], entry, *block[inside:])
-    if len(grown) <= 2 * _BLOCK:
-        blocks[at] = grown
-        masks[at] |= 1 << entry[-1]
+    position = _find_block(blocks, entry)
+    block = blocks[position]
+    offset = bisect_left(block, entry)
+    grown = (*block[:offset], entry, *block[offset:])
+    if len(grown) <= 2 * _BLOCK_SIZE:
+        blocks[position] = grown
+        masks[position] |= 1 << entry[-1]
         return
-    halves = [grown[:_BLOCK], grown[_BLOCK:]]
-    blocks[at : at + 1] = halves
-    masks[at : at + 1] = [_block_mask(half) for half in halves]
+    halves = [grown[:_BLOCK_SIZE], grown[_BLOCK_SIZE:]]
+    blocks[position : position + 1] = halves
+    masks[position : position + 1] = [_block_mask(half) for half in halves]

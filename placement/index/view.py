@@ -20,18 +20,18 @@ from ..request.errors import UnknownNode
 from .index import Index
 from .sorted_blocks import Block
 
-# Limit of answers kept with one view. Without it, a client that keeps sending different queries would fill the memory.
+# Maximum number of answers cached with one view, so that a client that varies its queries cannot fill the memory.
 _MAX_DERIVED = 64
 
 
 @picklable
 @attrs.frozen(eq=False)
 class View:
-    """A snapshot of the known nodes. `here`: id of the local node. `isolated`: that node hears no other node.
+    """An immutable snapshot of the known nodes.
 
-    A change returns a new view. The time for this does not depend on the number of nodes, unless a node is added or
-    removed. Readers of the old view are not disturbed. Dead and left nodes can be in the view, to explain answers; they
-    are never chosen.
+    `here` is the id of the local node. `isolated` is True if the local node hears from no other node.
+
+    A change returns a new view, and does not disturb readers of the old view. Its cost does not depend on the number of nodes, unless a node is added or removed. Dead nodes and nodes that have left can be in the view, to explain answers; they are never chosen.
     """
 
     index: Index
@@ -54,7 +54,7 @@ class View:
     def replace(self, record: NodeRecord) -> View:
         """Returns a new view with this record, which replaces any earlier record of the same node.
 
-        Pass the same `capabilities` object while the capabilities have not changed. Then the facets need no update.
+        Pass the same `capabilities` object while the capabilities are unchanged, so the label indexes need no update.
         """
         return View(self.index.with_record(record), self.here, self.isolated)
 
@@ -63,7 +63,7 @@ class View:
         return View(self.index.without_node(node_id), self.here, self.isolated)
 
     def only(self, node_id: str) -> View:
-        """Returns a view of this node alone; an empty one if the node is unknown."""
+        """Returns a view that contains only this node, or an empty view if the node is unknown."""
         return View.of(filter(None, [self.get(node_id)]), self.here, isolated=self.isolated)
 
     def with_isolated(self, *, isolated: bool) -> View:
@@ -77,15 +77,15 @@ class View:
         return NodeNames(self.index.records, self.index.get, self.index.names).matching(wanted)
 
     def meant(self, wanted: str) -> Sequence[NodeRecord]:
-        """Does the same for a word that must mean one node.
+        """Returns the nodes that match an id, a name or an id prefix, narrowed to one node where a name is shared.
 
-        The agents of a machine share a name by default. It means the service, or else the one program with a socket.
+        The agents of a machine share a name by default. The name then means the system service or, without a service, the only embedded agent that has a socket. If no single node stands out, all matches are returned.
         """
         nodes = self.matching(wanted)
-        called = [node for node in nodes if node.name == wanted]
-        services = [node for node in called if not (node.is_embedded or node.is_transient)]
-        first = services or [node for node in called if node.job_user != ""]
-        return first if len(first) == 1 else nodes
+        same_name = [node for node in nodes if node.name == wanted]
+        services = [node for node in same_name if not (node.is_embedded or node.is_transient)]
+        preferred = services or [node for node in same_name if node.job_user != ""]
+        return preferred if len(preferred) == 1 else nodes
 
     def named(self, node: str) -> NodeRecord:
         """Returns the node with this id, name or id prefix. Raises UnknownNode if none or several match."""
@@ -126,24 +126,27 @@ class Ages(NamedTuple):
 
 
 def ages_of(view: View, now: float) -> Ages:
-    """Returns the ages at `now`, a time of the same clock as `NodeRecord.vitals_at`."""
-    youngest, oldest, timed, unknown = view.derived.get(Ages) or _vitals_time_summary(view)
-    if not timed:
+    """Returns how old the living nodes' vitals are at `now`, a time on the same clock as `NodeRecord.vitals_at`."""
+    youngest, oldest, with_vitals, unknown = view.derived.get(Ages) or _vitals_time_summary(view)
+    if not with_vitals:
         return Ages(None, None, 0, unknown)
-    stale = 0 if oldest >= now - STALE_AFTER_SECONDS else (timed & ~view.index.fresh_mask(now)).bit_count()
+    stale = 0 if oldest >= now - STALE_AFTER_SECONDS else (with_vitals & ~view.index.fresh_mask(now)).bit_count()
     return Ages(now - youngest if now > youngest else 0.0, now - oldest if now > oldest else 0.0, stale, unknown)
 
 
 def _vitals_time_summary(view: View) -> tuple[float, float, int, int]:
-    """Returns the latest and earliest `vitals_at`, the bitset of living nodes with vitals, and how many have none."""
+    """Summarises when the living nodes sent their vitals, and caches the summary in the view.
+
+    Returns the latest time, the earliest time, the bitset of nodes with vitals, and the number of nodes without.
+    """
     index = view.index
-    timed, blocks = index.living & index.with_vitals, index.by_age.blocks
-    latest = _first_time_in_mask((block[::-1] for block in reversed(blocks)), timed)
-    times = latest, _first_time_in_mask(blocks, timed), timed, (index.living & ~timed).bit_count()
+    with_vitals, blocks = index.living & index.with_vitals, index.by_age.blocks
+    latest = _first_time_in_mask((block[::-1] for block in reversed(blocks)), with_vitals)
+    times = latest, _first_time_in_mask(blocks, with_vitals), with_vitals, (index.living & ~with_vitals).bit_count()
     view.remember(Ages, times)
     return times
 
 
 def _first_time_in_mask(blocks: Iterable[Block], slots: int) -> float:
-    """Returns the time of the first entry whose slot is in the set; 0 when there is none."""
+    """Returns the timestamp of the first entry whose slot is in the bitset `slots`; 0 if there is no such entry."""
     return next((entry[0] for block in blocks for entry in block if slots >> entry[-1] & 1), 0.0)

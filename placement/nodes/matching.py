@@ -25,10 +25,9 @@ _NO_LABELS = NodeCapabilities()
 def capabilities_to_check(
     node: NodeRecord | NodeFacts, requirement: PlacementRequirement, now: float
 ) -> NodeCapabilities | None:
-    """Returns the record to check the requirement against, or None for a node without a record.
+    """Returns the node's capabilities, extended by node facts such as `node.name` if the requirement refers to any.
 
-    None satisfies only an empty requirement. If the requirement has only node facts such as `node.name`, they are
-    returned even for a node without a record. `now` uses the clock of `vitals_at`.
+    Returns None if the capabilities are unknown; None satisfies only an empty requirement. But a requirement on node facts alone gets those facts even then. `now` uses the clock of `vitals_at`.
     """
     record = node.capabilities
     if not requirement.node_keys:
@@ -49,7 +48,10 @@ def preference_points(node: NodeRecord | NodeFacts, preferences: Iterable[Prefer
 
 
 def _node_facts_as_labels(node: NodeRecord | NodeFacts, keys: Iterable[str], now: float) -> dict[str, CapValue]:
-    """Returns the known node facts (see `capabilities.values.labels.NODE_FACTS`), and the `keys` that hold."""
+    """Returns the node's name, id, state, address and age of vitals as labels (see `labels.NODE_FACTS`).
+
+    Each of `keys` that names a runtime or a model which the node has is added with the value True.
+    """
     record = node if isinstance(node, NodeRecord) else node.record
     facts: dict[str, CapValue] = {
         "node.name": node.name,

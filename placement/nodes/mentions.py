@@ -14,10 +14,10 @@ def label_value_matches(node: NodeRecord | NodeFacts, key: str, word: str) -> bo
     return node.capabilities is not None and word_matches_value(node.capabilities.get(key), word)
 
 
-def mentions_among_nodes(nodes: Sequence[NodeFacts], rest: str) -> tuple[str, ...]:
-    """Returns the phrases in `rest` that name a label value (`rack a`) or a node (`on box`) among `nodes`.
+def mentions_among_nodes(nodes: Sequence[NodeFacts], unparsed: str) -> tuple[str, ...]:
+    """Returns the phrases in `unparsed` that name a label value (`rack a`) or a node (`on box`) among `nodes`.
 
-    `rest` is the part of a task's description that the parser did not use.
+    `unparsed` is the part of a task's description that the parser did not use.
     """
     living = (node.capabilities for node in nodes if node.state.is_living)
     records = [record.labels for record in living if record is not None]
@@ -26,5 +26,5 @@ def mentions_among_nodes(nodes: Sequence[NodeFacts], rest: str) -> tuple[str, ..
         return any(word_matches_value(labels[key], word) for labels in records if key in labels)
 
     return find_label_and_node_mentions(
-        rest, any_has_label, lambda name: any(str(node.name).lower() == name for node in nodes)
+        unparsed, any_has_label, lambda name: any(str(node.name).lower() == name for node in nodes)
     )

@@ -1,6 +1,6 @@
-"""Computes a node's `Stock` from its record, its vitals and its `Usage`.
+"""Computes a node's resource stock (`Stock`: its pools of CPUs, memory and GPUs, with their use) from its record.
 
-A node decides about claims with the same function, so its answer differs from a view only by newer data.
+A node grants claims by the same computation, so its decision differs from a view's prediction only if it has newer data.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from .facts import SYSTEM_RESERVE_MB
 from .inventory import inventory_of
 from .node_record import NodeRecord
 
-_LOST = DeviceGroup(kind="gpu")
+_LOST_GPU_GROUP = DeviceGroup(kind="gpu")
 
 
 def resource_stock_of(record: NodeRecord) -> Stock:
-    """Returns the stock of a node as the view knows it."""
+    """Returns the node's pools of CPUs, memory and GPUs, with their use. The result is cached in the record."""
     stock: Stock | None = record.derived.get(Stock)
     if stock is None:
         free_mb = None if record.vitals is None else record.vitals.ram_available_mb
@@ -39,10 +39,10 @@ def resource_stock_of(record: NodeRecord) -> Stock:
 
 
 def free_capacity_of(record: NodeRecord) -> FreeCapacity:
-    room: FreeCapacity | None = record.derived.get(FreeCapacity)
-    if room is None:
-        room = record.derived[FreeCapacity] = FreeCapacity.from_stock(resource_stock_of(record))
-    return room
+    capacity: FreeCapacity | None = record.derived.get(FreeCapacity)
+    if capacity is None:
+        capacity = record.derived[FreeCapacity] = FreeCapacity.from_stock(resource_stock_of(record))
+    return capacity
 
 
 def try_allocate_on_node(
@@ -69,21 +69,21 @@ def demand_fits_node(demand: Demand, requirement: PlacementRequirement | None, r
 
 
 def would_get_minor_gpu(record: NodeRecord, demand: Demand, requirement: PlacementRequirement | None) -> bool:
-    """Returns True if the demand states no size, and would get a minor card on this node now."""
+    """Returns True if the demand states no GPU size, and would now get a GPU far smaller than the node's other GPUs."""
     if not could_get_minor_gpu(record, demand):
         return False
-    taken = try_allocate_on_node(record, demand, requirement)
-    numbers = taken.gpus if isinstance(taken, Allocation) else ()
+    allocation = try_allocate_on_node(record, demand, requirement)
+    numbers = allocation.gpus if isinstance(allocation, Allocation) else ()
     return any(gpu.is_minor and gpu.number in numbers for gpu in resource_stock_of(record).gpus)
 
 
 def could_get_minor_gpu(record: NodeRecord, demand: Demand) -> bool:
-    """Returns True if the demand states no size, and the node has a minor card, free or not."""
+    """Returns True if the demand states no GPU size, and the node has a GPU far smaller than its others, free or not."""
     return demand.is_unsized and bool(inventory_of(record.capabilities).minor_cards)
 
 
 def has_matching_gpus_free(record: NodeRecord, requirement: PlacementRequirement) -> bool:
-    """Returns False if claims or other work leave fewer matching GPUs free than the requirement speaks of."""
+    """Returns False if claims or other work leave fewer matching GPUs free than the requirement implies it will use."""
     wanted = implied_gpu_count(requirement)
     if not wanted or not record.has_gpus_in_use:
         return True
@@ -114,7 +114,12 @@ def build_resource_stock(capabilities: NodeCapabilities | None, free_mb: int | N
         # The record and the usage travel apart, so for a moment one may name devices that the other lacks. A GPU that
         # is lost has left the record for good, and is still shown.
         gpus = [
-            GpuPool(gpu.number, groups[gpu.group] if gpu.group < len(groups) else _LOST, *gpu[2:], links=usage.links)
+            GpuPool(
+                gpu.number,
+                groups[gpu.group] if gpu.group < len(groups) else _LOST_GPU_GROUP,
+                *gpu[2:],
+                links=usage.links,
+            )
             for gpu in usage.gpus
             if gpu.group < len(groups) or gpu.fault
         ]
@@ -151,7 +156,7 @@ def _stock_without_usage(record: NodeRecord, free_mb: int | None) -> Stock:
 
 
 def _expand_gpu_groups(groups: tuple[DeviceGroup, ...]) -> Iterator[DeviceGroup]:
-    """Yields the hardware of each GPU that `gpu_count` counts: a processor's graphics only if there is no card."""
+    """Yields each GPU's device group, once per GPU. As in `gpu_count`, integrated GPUs count only without a discrete GPU."""
     gpus = [group for group in groups if group.kind == "gpu"]
     left = MAX_GPUS
     for group in [group for group in gpus if not group.unified] or gpus:

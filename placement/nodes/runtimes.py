@@ -14,7 +14,8 @@ from ...capabilities.requirement.runtime_keys import parse_runtime_key
 from ...capabilities.support.pickling import picklable
 from ...capabilities.values.values import CapValue
 
-# Seconds that an agent gets for a restart before its workers count as gone, and that they get to publish again.
+# Seconds that an agent may take to restart before its workers count as gone. After a restart, the workers get the same
+# time to publish themselves again.
 RESTART_SECONDS = 10.0
 
 _NO_LABELS: Mapping[str, CapValue] = MappingProxyType({})
@@ -25,8 +26,8 @@ _NO_LABELS: Mapping[str, CapValue] = MappingProxyType({})
 class Runtime:
     """One instance of an actor runtime. `handle` is the address or id by which its clients reach it.
 
-    `slots`: the number of actors that it accepts, or None when unknown. `started`: the stamp of its first publication,
-    in Unix milliseconds of its node. Nodes of release 0.3 and older tell neither that nor the `user`.
+    `slots` is the number of actors that it accepts, or None when unknown. `started` is the time of its first
+    publication, in Unix milliseconds on its node's clock. Nodes of release 0.3 and older report neither `started` nor `user`.
     """
 
     name: str
@@ -40,9 +41,9 @@ class Runtime:
     claim_id: str | None = None
     started: int | None = None
     is_unconfirmed: bool = False
-    """True if an earlier run of the node's agent published it, and its process has not been heard since."""
+    """True if the instance was published before the node's agent restarted, and has not been heard from since."""
     ends_with_agent: bool = False
-    """True if the program that embeds the node's agent published it."""
+    """True if the instance was published by the program that embeds the node's agent, and so ends with that agent."""
 
 
 def matching_runtimes(runtimes: Iterable[Runtime], key: str) -> tuple[Runtime, ...]:

@@ -16,12 +16,9 @@ from .node_record import NodeRecord
 
 
 class ModelOffer(NamedTuple):
-    """A model in one engine of a node.
+    """A model that one inference engine on a node offers.
 
-    `listen_url`: the URL to which its server is bound; None if the node has not said it, as with an agent of release
-    0.2.
-    `max_context`: the longest context that the model allows. `name_keys`: the `normalise_model_name` of each of its
-    names.
+    `listen_url` is the URL to which the server is bound; None if the node does not report it, as with an agent of release 0.2. `max_context` is the longest context that the model allows. `name_keys` are the model's names, normalised by `normalise_model_name`.
     """
 
     model: ServedModel
@@ -87,11 +84,11 @@ def _list_model_offers(engines: Engines) -> Iterator[ModelOffer]:
 
 
 def offers_model(node: NodeRecord, key: str, *, loaded: bool) -> bool:
-    """Returns True if the node has the model with this `normalise_model_name`: loaded, or else at least on disk."""
+    """Returns True if the node offers the model with the normalised name `key`. With `loaded`, it must be in memory."""
     return any(key in offer.name_keys and (offer.model.loaded or not loaded) for offer in model_offers_of(node))
 
 
 def meets_model_term(node: NodeRecord, key: str) -> bool:
-    """Returns True if this key of a requirement asks for a model that the node has."""
+    """Returns True if `key`, the key of a requirement's term, names a model that the node has."""
     term = parse_model_key(key)
     return term is not None and offers_model(node, normalise_model_name(term.name), loaded=term.loaded)

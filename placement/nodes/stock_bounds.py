@@ -1,7 +1,6 @@
-"""The stock that a record shows, for records that no agent has completed.
+"""Upper and lower bounds on a node's free resources, for records with missing information.
 
-A hand-written record may say `gpu_nvidia` and nothing else, and a client's node lacks its claims. So there are two
-stocks. `optimistic_stock` fills each gap in the node's favour, and `pessimistic_stock` against the node.
+A hand-written record may say `gpu_nvidia` and nothing else, and a client's copy of a node lacks its claims. `optimistic_stock` fills each gap in the node's favour, and `pessimistic_stock` against the node.
 """
 
 from __future__ import annotations
@@ -22,19 +21,20 @@ from .inventory import inventory_of
 from .node_record import NodeRecord
 from .node_stock import resource_stock_of
 
-# At best, a GPU of unknown size has this many MiB, and a node with an unknown number of GPUs has at least so many.
+# The memory in MiB that an optimistic estimate assumes for a GPU of unknown size.
 _LARGEST_GPU_MB = 1 << 22
-_USUAL_MOST_GPUS = 8
+# An optimistic estimate assumes at least this many GPUs on a node whose GPU count is unknown.
+_OPTIMISTIC_GPU_COUNT = 8
 
-_COUNTS = ("gpu_count", "gpu_visible_count", "gpu_physical_count", "gpus")
-_SIZES = ("gpu_vram_max_mb", "gpu_vram_mb", "gpu_memory_mb", "gpu_shared_memory_mb")
-# These labels speak of GPUs that may not work.
-_OF_UNUSABLE_GPUS = frozenset(("gpu_error", "gpu_failed_count", "gpu_missing_count", "gpu_pci_count"))
+_GPU_COUNT_LABELS = ("gpu_count", "gpu_visible_count", "gpu_physical_count", "gpus")
+_GPU_MEMORY_LABELS = ("gpu_vram_max_mb", "gpu_vram_mb", "gpu_memory_mb", "gpu_shared_memory_mb")
+# Labels that can describe GPUs that do not work, and so are no evidence of a usable GPU.
+_UNUSABLE_GPU_LABELS = frozenset(("gpu_error", "gpu_failed_count", "gpu_missing_count", "gpu_pci_count"))
 
 
 def optimistic_stock(record: NodeRecord, wanted_gpus: int) -> Stock:
-    """Returns the most that the node can have free. A pool of unknown size is left out, and so sets no limit."""
-    unknown_count = max(wanted_gpus, _USUAL_MOST_GPUS) + len(record.gpus_taken)
+    """Returns an upper bound on the node's free resources. A pool of unknown size is left out, and so sets no limit."""
+    unknown_count = max(wanted_gpus, _OPTIMISTIC_GPU_COUNT) + len(record.gpus_taken)
     gpus = (
         gpu if gpu.memory_mb else gpu._replace(group=_with_largest_memory(gpu.group))
         for gpu in _gpu_pools(record, unknown_count)
@@ -43,19 +43,19 @@ def optimistic_stock(record: NodeRecord, wanted_gpus: int) -> Stock:
 
 
 def may_have_free_memory(record: NodeRecord, wanted_mb: int) -> bool:
-    """Returns True if `optimistic_stock` has this much main memory. It is far quicker, because it reads no GPU."""
+    """Returns True if the node may have `wanted_mb` of main memory free. Skips GPUs, so is faster than `optimistic_stock`."""
     pool = _cpu_and_memory_pools(record, used_by_claims_mb=record.reserved).get(MEMORY)
     return pool is None or pool.available >= wanted_mb
 
 
 def pessimistic_stock(record: NodeRecord) -> Stock:
-    """Returns the least that the node has free."""
+    """Returns a lower bound on the node's free resources. CPUs or memory of unknown size count as zero."""
     pools = {CPUS: Pool(0), MEMORY: Pool(0)} | _cpu_and_memory_pools(record, used_by_claims_mb=0)
     return Stock(pools, _gpu_pools(record, unknown_count=1))
 
 
 def reported_gpu_groups(capabilities: NodeCapabilities | None) -> tuple[DeviceGroup, ...]:
-    """Returns the kinds of GPUs that a node lists, or else the kind that its labels describe."""
+    """Returns the node's GPU device groups. If it lists none, returns the group that its labels describe, if any."""
     if capabilities is None:
         return ()
     groups: tuple[DeviceGroup, ...] | None = capabilities.derived.get(reported_gpu_groups)
@@ -68,7 +68,10 @@ def reported_gpu_groups(capabilities: NodeCapabilities | None) -> tuple[DeviceGr
 
 
 def _cpu_and_memory_pools(record: NodeRecord, used_by_claims_mb: int) -> dict[str, Pool]:
-    """Returns all CPUs, claimed or not, and the free memory. `used_by_claims_mb`: the claimed memory that is in use."""
+    """Returns the node's CPU and memory pools, omitting a pool of unknown size. All CPUs count as free, even if claimed.
+
+    `used_by_claims_mb` is how much of the memory in use is assumed to belong to claims, and so is not subtracted twice.
+    """
     inventory = inventory_of(record.capabilities)
     pools: dict[str, Pool] = {}
     if inventory.usable_milli > 0:
@@ -85,14 +88,15 @@ def _cpu_and_memory_pools(record: NodeRecord, used_by_claims_mb: int) -> dict[st
 
 
 def _gpu_pools(record: NodeRecord, unknown_count: int) -> tuple[GpuPool, ...]:
-    have = record.capabilities
-    groups = reported_gpu_groups(have)
-    if have is None or not groups:
+    """Returns a pool for each GPU of the node. If only labels describe the GPUs and give no count, assumes `unknown_count`."""
+    capabilities = record.capabilities
+    groups = reported_gpu_groups(capabilities)
+    if capabilities is None or not groups:
         return ()
-    if groups[0] in have.devices:
+    if groups[0] in capabilities.devices:
         return resource_stock_of(record).gpus
     group = groups[0]
-    count = min(_first_int_label(have.labels, _COUNTS) or unknown_count, MAX_GPUS)
+    count = min(_first_int_label(capabilities.labels, _GPU_COUNT_LABELS) or unknown_count, MAX_GPUS)
     taken = len(record.gpus_taken)
     return tuple(
         GpuPool(number, group, claimed_milli=MILLI_PER_UNIT if number < taken else 0) for number in range(count)
@@ -100,12 +104,12 @@ def _gpu_pools(record: NodeRecord, unknown_count: int) -> tuple[GpuPool, ...]:
 
 
 def _gpu_groups_from_labels(labels: Mapping[str, CapValue]) -> tuple[DeviceGroup, ...]:
-    count = _first_int_label(labels, _COUNTS)
+    count = _first_int_label(labels, _GPU_COUNT_LABELS)
     keys = (key for key in labels if key in ("gpu", "gpus", "cuda") or key.startswith("gpu_"))
-    if count == 0 or not any(labels[key] for key in keys if key not in _OF_UNUSABLE_GPUS):
+    if count == 0 or not any(labels[key] for key in keys if key not in _UNUSABLE_GPU_LABELS):
         return ()
     is_unified = labels.get("gpu_memory_unified") is True
-    size_mb = _first_int_label(labels, _SIZES)
+    size_mb = _first_int_label(labels, _GPU_MEMORY_LABELS)
     if not size_mb and is_unified:
         size_mb = _first_int_label(labels, ("ram_mb",))
     elif not size_mb and count:
