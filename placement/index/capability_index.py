@@ -69,22 +69,26 @@ class CapabilityIndex:
     def with_record_changed(
         self, nodes: SlotArray[IndexedNode], slot: int, old: NodeCapabilities | None, new: NodeCapabilities | None
     ) -> CapabilityIndex:
-        """Returns the facets after the record of one node changed. `nodes`: the nodes of the new view."""
-        if old is new:
+        """Returns the index for `nodes`, after the capabilities in one slot changed from `old` to `new`."""
+        if old is new:  # the capabilities are unchanged, so all label indexes and cached answers stay valid
             return CapabilityIndex(
                 nodes, self.nodes_with_record, self._by_key, self._by_devices, self.answers, self.warnings
             )
+
+        # Update each label's index. Drop an index that has outgrown its form, so that the next query rebuilds it.
         by_key: dict[str, LabelIndex] = {}
-        for key, facet in tuple(self._by_key.items()):
-            moved = facet.with_value_changed(
-                slot, None if old is None else old.get(key), None if new is None else new.get(key)
-            )
-            if not moved.has_too_many_values:
-                by_key[key] = moved
+        for key, label_index in tuple(self._by_key.items()):
+            old_value = None if old is None else old.get(key)
+            new_value = None if new is None else new.get(key)
+            updated = label_index.with_value_changed(slot, old_value, new_value)
+            if not updated.has_too_many_values:
+                by_key[key] = updated
+
         by_devices = self._by_devices
         if by_devices is not None:
-            before, after = None if old is None else old.devices, None if new is None else new.devices
-            by_devices = move_slot_between_masks(by_devices, slot, before, after)
+            old_devices = None if old is None else old.devices
+            new_devices = None if new is None else new.devices
+            by_devices = move_slot_between_masks(by_devices, slot, old_devices, new_devices)
         return CapabilityIndex(nodes, with_bit(self.nodes_with_record, slot, on=new is not None), by_key, by_devices)
 
     def masks_by_devices(self) -> Mapping[tuple[DeviceGroup, ...], int]:
@@ -95,7 +99,10 @@ class CapabilityIndex:
     def index_for_label(
         self, key: str, build: Callable[[str, Iterator[tuple[int, NodeCapabilities]]], LabelIndex]
     ) -> LabelIndex:
-        """Returns the index of the label `key`. If none is cached, `build` creates it from the capabilities of all nodes."""
+        """Returns the index of the label `key`.
+
+        If none is cached, `build` creates it from the capabilities of all nodes.
+        """
         label_index = self._by_key.get(key)
         if label_index is None:
             label_index = build(key, self._slots_and_records())

@@ -45,13 +45,17 @@ def _record_if_living(node: IndexedNode | None) -> NodeRecord | None:
 
 
 def _tally_inputs(record: NodeRecord) -> tuple[int, int, tuple[int, ...]]:
-    """Returns values that change when the node must be counted again. New vitals, the most frequent change, are ignored."""
+    """Returns values that change when the node must be counted again.
+
+    New vitals, the most frequent change, are ignored.
+    """
     return id(record.usage), id(record.capabilities), record.gpus_taken
 
 
 def _add_to_tally(tally: ClusterTally, record: NodeRecord | None, sign: int) -> None:
-    if record is not None:
-        for key, amount in node_tally_entries(
-            free_capacity_of(record), () if record.usage is None else record.usage.shapes
-        ):
-            tally[key] += sign * amount
+    """Adds the node's claims and free capacity to the tally if `sign` is 1, and subtracts them if it is -1."""
+    if record is None:
+        return
+    claim_shapes = () if record.usage is None else record.usage.shapes
+    for key, amount in node_tally_entries(free_capacity_of(record), claim_shapes):
+        tally[key] += sign * amount

@@ -1,6 +1,7 @@
 """Redirects a claim for GPUs to the agent that owns them, when several agents share a machine.
 
-Each agent is a node. Only the *owner* of a GPU grants claims on it. A task that selects another node of the machine, by name or by label, should still get the machine's GPUs.
+Each agent is a node. Only the *owner* of a GPU grants claims on it. A task that selects another node of the machine, by
+name or by label, should still get the machine's GPUs.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ import attrs
 
 from ...capabilities.record.record import NodeCapabilities
 from ...capabilities.requirement.requirement import PlacementRequirement
-from ...capabilities.requirement.terms import Equals
+from ...capabilities.requirement.terms import Constraint, Equals
 from ..nodes.matching import meets_requirement
 from ..nodes.node_record import NodeRecord
 from ..nodes.node_stock import resource_stock_of
@@ -22,7 +23,8 @@ from ..resources.fit import demand_fits
 from .view import View
 
 _ANY_GPU = Demand(gpu_milli=1)
-# A node without labels, used to recognise terms that merely exclude nodes, such as `node.name!=box`: it meets only those.
+# A node without labels, used to recognise terms that merely exclude nodes, such as `node.name!=box`: it meets only
+# those.
 _BLANK_NODE = NodeRecord(node_id="-", name="-", capabilities=NodeCapabilities())
 # Maximum number of GPU owners to list in one requirement, so that it stays within the requirement language's limits.
 _MAX_LISTED_OWNERS = 32
@@ -46,35 +48,39 @@ def _with_named_only_gpus_offered(node: NodeRecord) -> NodeRecord:
 
 
 def offer_gpus_of_named_nodes(view: View, task: Task, *, names_gpus: bool = False) -> View:
-    """Returns a view in which the nodes that a task names offer the GPUs that their machine's service reserves."""
-    named = (
-        view.records
-        if names_gpus
-        else [node for it in node_names_in_requirement(task.requirement) for node in view.meant(it)]
-    )
-    for node in named:
-        if (opened := _with_named_only_gpus_offered(node)) is not node:
-            view = view.replace(opened)
+    """Returns a view in which the nodes that the task names also offer the GPUs that their system service reserves.
+
+    With `names_gpus`, the claim names specific GPUs, so every node offers those reserved GPUs.
+    """
+    if names_gpus:
+        nodes = view.records
+    else:
+        nodes = [node for name in node_names_in_requirement(task.requirement) for node in view.meant(name)]
+    for node in nodes:
+        offering = _with_named_only_gpus_offered(node)
+        if offering is not node:
+            view = view.replace(offering)
     return view
 
 
 def node_to_ask_for_demand(view: View, named: NodeRecord, demand: Demand) -> NodeRecord:
-    """Returns the node to ask for a demand on the `named` one. A node that takes no work passes none on."""
+    """Returns the node that should get a claim meant for `named`: that node, or an agent that owns that node's GPUs.
+
+    Only a demand for GPUs is redirected, and only while the named node is living and takes work.
+    """
     if not (named.gpu_owners and demand.gpu_count and named.takes_work and named.state.is_living):
         return named
-    numbers = {name for name in demand.named_gpus if isinstance(name, int)}
-    amount = attrs.evolve(demand, named_gpus=())
+    wanted_gpu_numbers = {name for name in demand.named_gpus if isinstance(name, int)}
+    demand_for_any_gpus = attrs.evolve(demand, named_gpus=())
 
     def suitability(node: NodeRecord) -> tuple[bool, ...]:
         stock = resource_stock_of(_with_named_only_gpus_offered(node))
-        has_named = numbers <= {gpu.number for gpu in stock.gpus}
-        return (
-            bool(stock.gpus),
-            has_named,
-            demand_fits(stock, amount, None),
-            demand_fits(stock.when_idle(), amount, None),
-        )
+        has_wanted_gpus = wanted_gpu_numbers <= {gpu.number for gpu in stock.gpus}
+        fits_now = demand_fits(stock, demand_for_any_gpus, None)
+        fits_when_idle = demand_fits(stock.when_idle(), demand_for_any_gpus, None)
+        return bool(stock.gpus), has_wanted_gpus, fits_now, fits_when_idle
 
+    # The named node is listed first, so that it wins a tie.
     return max((named, *gpu_owners_of(view, named)), key=suitability)
 
 
@@ -93,38 +99,44 @@ def _gpu_demand_of(task: Task) -> Demand:
 def requirement_for_gpu_owner(
     requirement: PlacementRequirement, named: NodeRecord, owner: NodeRecord, now: float
 ) -> PlacementRequirement:
-    """Returns a requirement without the terms that only the named node meets, such as those on its own labels."""
+    """Returns the requirement without the terms that the `named` node meets but the `owner` of its GPUs does not."""
     if owner is named:
         return requirement
-    alone = ((term, PlacementRequirement((term,))) for term in requirement.constraints)
-    return PlacementRequirement(
-        term for term, only in alone if meets_requirement(owner, only, now) or not meets_requirement(named, only, now)
-    )
+    kept_terms: list[Constraint] = []
+    for term in requirement.constraints:
+        single_term = PlacementRequirement((term,))
+        if meets_requirement(owner, single_term, now) or not meets_requirement(named, single_term, now):
+            kept_terms.append(term)
+    return PlacementRequirement(kept_terms)
 
 
 def _matches_with_unmatched_owner(view: View, task: Task, now: float) -> Iterator[tuple[NodeRecord, NodeRecord]]:
-    """Yields each node that the task selects by a label or runtime which its GPU owner lacks, with that owner."""
-    wanted, index = task.requirement, view.index
-    if wanted is None or wanted.is_empty() or not _gpu_demand_of(task).gpu_count:
+    """Yields (node, owner) for each node that meets a GPU task's requirement while the owner of its GPUs does not.
+
+    This happens when the task selects the node by a label or runtime that the other agent on its machine lacks.
+    """
+    requirement = task.requirement
+    if requirement is None or requirement.is_empty() or not _gpu_demand_of(task).gpu_count:
         return
-    sharing = index.filter_cached(index.living, "gpu_owners", lambda record: bool(record.gpu_owners))
-    for node in (
-        each.record
-        for each in index.indexed_nodes.items_in_mask(sharing)
-        if meets_requirement(each.record, wanted, now)
-    ):
-        owner = node_to_ask_for_task(view, node, task)
-        # To ask for a node with `only_for` is to ask for its machine's GPUs. An open node opens no owner.
-        if not passes_only_for(node if node.only_for else owner, wanted, now):
+    index = view.index
+    with_gpu_owners = index.filter_cached(index.living, "gpu_owners", lambda record: bool(record.gpu_owners))
+    for indexed_node in index.indexed_nodes.items_in_mask(with_gpu_owners):
+        node = indexed_node.record
+        if not meets_requirement(node, requirement, now):
             continue
-        alone = (PlacementRequirement((term,)) for term in wanted.constraints)
-        lacked = [term for term in alone if not meets_requirement(owner, term, now)]
-        if (
-            lacked
-            and owner.takes_work
-            and owner.state.is_living
-            and not any(meets_requirement(_BLANK_NODE, term, now) for term in lacked)
-        ):
+        owner = node_to_ask_for_task(view, node, task)
+        # Opting in to a node with `only_for` also opts in to its machine's GPUs. If the node has no `only_for`, the
+        # task must pass that of the owner.
+        if not passes_only_for(node if node.only_for else owner, requirement, now):
+            continue
+        single_terms = (PlacementRequirement((term,)) for term in requirement.constraints)
+        unmet_terms = [term for term in single_terms if not meets_requirement(owner, term, now)]
+        if not (unmet_terms and owner.takes_work and owner.state.is_living):
+            continue
+        # A term that even a blank node meets, such as `node.name!=box`, excludes the owner instead of selecting the
+        # node.
+        excludes_owner = any(meets_requirement(_BLANK_NODE, term, now) for term in unmet_terms)
+        if not excludes_owner:
             yield node, owner
 
 
@@ -139,31 +151,46 @@ def view_with_owners_gpus(view: View, task: Task, now: float) -> View:
 
 
 def extend_task_to_gpu_owners(view: View, task: Task, now: float) -> Task:
-    """Returns the task for a claim that names no node: its requirement also admits the owners for such nodes."""
+    """Returns the task with its requirement widened to admit the agents that own the GPUs of the nodes it selects.
+
+    This is for a claim that names no node. The new requirement is: the terms that all those owners meet, and either the
+    remaining terms or being one of the owners.
+    """
     owners = {owner.node_id: owner for _, owner in _matches_with_unmatched_owner(view, task, now)}
     if not owners or task.requirement is None:
         return task
+
+    # Only a limited number of owners can be listed, so prefer those on which the demand fits now.
     free_first = sorted(
         owners, key=lambda node_id: not demand_fits(resource_stock_of(owners[node_id]), _gpu_demand_of(task), None)
     )
-    ids, terms = sorted(free_first[:_MAX_LISTED_OWNERS]), task.requirement.constraints
-    met = [
+    owner_ids = sorted(free_first[:_MAX_LISTED_OWNERS])
+    listed_owners = [owners[node_id] for node_id in owner_ids]
+
+    terms = task.requirement.constraints
+    met_by_owners = [
         term
         for term in terms
-        if all(meets_requirement(owners[each], PlacementRequirement((term,)), now) for each in ids)
+        if all(meets_requirement(owner, PlacementRequirement((term,)), now) for owner in listed_owners)
     ]
-    rest = PlacementRequirement(term for term in terms if term not in met)
-    listed = PlacementRequirement().one_of("node.id", ids)
-    if any(owners[each].only_for for each in ids):  # an id does not ask for such a node
-        listed = listed.one_of("node.name", [owners[each].name for each in ids])
-    return attrs.evolve(task, requirement=PlacementRequirement(met).any_of(rest, listed))
+    remaining_terms = PlacementRequirement(term for term in terms if term not in met_by_owners)
+    is_an_owner = PlacementRequirement().one_of("node.id", owner_ids)
+    # A term on the id does not opt in to a node with `only_for`, but a term on the name does.
+    if any(owner.only_for for owner in listed_owners):
+        is_an_owner = is_an_owner.one_of("node.name", [owner.name for owner in listed_owners])
+    return attrs.evolve(task, requirement=PlacementRequirement(met_by_owners).any_of(remaining_terms, is_an_owner))
 
 
 def is_gpu_handover_pending(view: View, task: Task, now: float) -> bool:
-    """Returns True if GPUs that the task may get are between two owners, so that nobody offers them."""
-    wanted = task.requirement
-    return bool(_gpu_demand_of(task).gpu_count) and any(
-        not any(resource_stock_of(owner).gpus for owner in gpu_owners_of(view, node) if owner.state.is_living)
-        for node in view
-        if node.gpu_owners and node.state.is_living and (wanted is None or meets_requirement(node, wanted, now))
-    )
+    """Returns True if GPUs that the task may get are passing between two agents, so that neither offers them."""
+    if not _gpu_demand_of(task).gpu_count:
+        return False
+    requirement = task.requirement
+    for node in view:
+        if not (node.gpu_owners and node.state.is_living):
+            continue
+        if requirement is not None and not meets_requirement(node, requirement, now):
+            continue
+        if not any(resource_stock_of(owner).gpus for owner in gpu_owners_of(view, node) if owner.state.is_living):
+            return True
+    return False

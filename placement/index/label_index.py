@@ -1,6 +1,8 @@
 """The inverted index of one label: finds the nodes whose value satisfies a term.
 
-An index with few values has one bitset for each value, and lets the term check each value. An index with many values sorts them, which is faster for ranges and equality. An index may only skip nodes that a full check of the requirement would refuse; that check decides the answer.
+An index with few values has one bitset for each value, and lets the term check each value. An index with many values
+sorts them, which is faster for ranges and equality. An index may only skip nodes that a full check of the requirement
+would refuse; that check decides the answer.
 
 `capability_index` keeps one `LabelIndex` for each queried label.
 """
@@ -83,29 +85,32 @@ class LabelIndex:
         return cls(key, nodes_with_label, None, SortedSlots.from_entries((*value, slot) for value, slot in entries))
 
     def with_value_changed(self, slot: int, old: CapValue | None, new: CapValue | None) -> LabelIndex:
-        """Returns the facet after the label changed on one node; None: the node does not have the label."""
+        """Returns the index after the label's value changed on one node. None means that the node lacks the label."""
         if old is new or (type(old) is type(new) and old == new):
             return self
-        has = with_bit(self.nodes_with_label, slot, on=new is not None)
-        before = None if old is None else _tag_with_type(old)
-        after = None if new is None else _tag_with_type(new)
+        nodes_with_label = with_bit(self.nodes_with_label, slot, on=new is not None)
+        old_tagged = None if old is None else _tag_with_type(old)
+        new_tagged = None if new is None else _tag_with_type(new)
         if self._values is not None:
-            # The bitsets stay until there are twice `_MAX_VALUE_MASKS` values, so that the form does not switch back and forth.
-            return LabelIndex(self.key, has, move_slot_between_masks(self._values, slot, before, after))
-        order = self._order.with_entry_replaced(
-            None if before is None else (*before, slot), None if after is None else (*after, slot)
-        )
+            # Keep one bitset per value up to twice `_MAX_VALUE_MASKS` values, so that the form does not flap.
+            values = move_slot_between_masks(self._values, slot, old_tagged, new_tagged)
+            return LabelIndex(self.key, nodes_with_label, values)
+
+        # The index is in sorted form. Update the order by value, and the orders by version and number if they exist.
+        old_entry = None if old_tagged is None else (*old_tagged, slot)
+        new_entry = None if new_tagged is None else (*new_tagged, slot)
+        order = self._order.with_entry_replaced(old_entry, new_entry)
         versions = self._versions
         if versions is not None:
             versions = versions.with_entry_replaced(_version_entry(old, slot), _version_entry(new, slot))
         numbers = self._numbers
         if numbers is not None:
             numbers = numbers.with_entry_replaced(self._number_entry(old, slot), self._number_entry(new, slot))
-        return LabelIndex(self.key, has, None, order, versions, numbers)
+        return LabelIndex(self.key, nodes_with_label, None, order, versions, numbers)
 
     @property
     def has_too_many_values(self) -> bool:
-        """True if the label now has too many values for one bitset each, so the index should be rebuilt in sorted form."""
+        """True if the label has too many values for one bitset each, so the index should be rebuilt in sorted form."""
         return self._values is not None and len(self._values) > 2 * _MAX_VALUE_MASKS
 
     def distinct_values(self, kind: type[_Value]) -> frozenset[_Value]:
@@ -116,18 +121,19 @@ class LabelIndex:
         return self._distinct[kind]
 
     def mask_satisfying(self, term: SingleKeyTerm, nodes_with_record: int) -> int:
-        """Returns the bitset of nodes that satisfy the term. `nodes_with_record` is a bitset too."""
-        known = self._term_cache.get(term)
-        if known is None:
-            known = (
-                self._match_in_sorted_values(term)
-                if self._values is None
-                else self._match_in_value_masks(term, self._values)
-            )
+        """Returns the bitset of nodes that satisfy the term. `nodes_with_record`: the nodes with known capabilities."""
+        matching = self._term_cache.get(term)
+        if matching is None:
+            if self._values is None:
+                matching = self._match_in_sorted_values(term)
+            else:
+                matching = self._match_in_value_masks(term, self._values)
             if len(self._term_cache) < _MAX_CACHED_TERMS:
-                self._term_cache[term] = known
-        # A node without the label is checked like an empty record.
-        return known | (nodes_with_record & ~self.nodes_with_label) if term.fault({}) is None else known
+                self._term_cache[term] = matching
+        holds_without_label = term.fault({}) is None
+        if holds_without_label:
+            return matching | (nodes_with_record & ~self.nodes_with_label)
+        return matching
 
     def _match_in_value_masks(self, term: SingleKeyTerm, values: Mapping[TaggedValue, int]) -> int:
         return union_of_masks(slots for (_, value), slots in values.items() if term.fault({self.key: value}) is None)
@@ -194,7 +200,8 @@ class LabelIndex:
         low, high = (_STR, term.prefix), _first_key_after_prefix(term.prefix)
         if term.is_prefix:
             return order.mask_between(low, high)
-        # Skip values that lack the pattern's literal text, as most do. A substring search is ten times as fast as a match.
+        # Skip values that lack the pattern's literal text, as most do. A substring search is ten times as fast as a
+        # match.
         literal = term.literal
         likely = [entry for entry in order.entries_between(low, high) if literal in entry[1]]
         return mask_from_slots(slot for _, text, slot in likely if term.fault({self.key: text}) is None)
@@ -205,23 +212,27 @@ class LabelIndex:
         return self._sorted_versions().mask_before(term.edge)
 
     def _match_number_term(self, term: NumberTerm) -> int:
-        at, above = (term.edge,), (term.edge + 1,)
-        ranges = {-1: ((-math.inf,), at), 0: (at, above), 1: (above, (math.inf,))}
+        at_edge, above_edge = (term.edge,), (term.edge + 1,)
+        # `term.sides` lists where a value may lie: below the term's number (-1), at it (0), or above it (1).
+        ranges = {-1: ((-math.inf,), at_edge), 0: (at_edge, above_edge), 1: (above_edge, (math.inf,))}
         return union_of_masks(self._sorted_numbers().mask_between(*ranges[side]) for side in term.sides)
 
     def _match_form_term(self, term: FormTerm) -> int:
+        """Returns the bitset of the nodes that satisfy a term on a label whose values are decimals or versions."""
         # The sorted list of numbers has no units. So if the unit matters, test each node's value.
         if term.only_unit or term.billings:
             return mask_from_slots(slot for _, value, slot in self._order if term.fault({self.key: value}) is None)
-        is_measure = term.form is Form.DECIMAL
-        ranked = self._sorted_numbers() if is_measure else self._sorted_versions()
-        named = union_of_masks(ranked.mask_between(*span) for span in term.spans) | self._match_any_value(term.exact)
+        is_decimal = term.form is Form.DECIMAL
+        order = self._sorted_numbers() if is_decimal else self._sorted_versions()
+        in_ranges = union_of_masks(order.mask_between(*span) for span in term.spans)
+        listed = in_ranges | self._match_any_value(term.exact)
         if not term.excludes:
-            return named
+            return listed
         if term.sign == "not in":
-            return self.nodes_with_label & ~named
-        comparable = self._order.mask_between((_INT if is_measure else _STR,), (_STR + 1,))
-        return comparable & ~named
+            return self.nodes_with_label & ~listed
+        # Unlike `not in`, other negations hold only for values of a type that the term can compare.
+        comparable = self._order.mask_between((_INT if is_decimal else _STR,), (_STR + 1,))
+        return comparable & ~listed
 
     def _sorted_versions(self) -> SortedSlots:
         if self._versions is None:

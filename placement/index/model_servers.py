@@ -20,25 +20,36 @@ _MAX_NODES_CHECKED = 16
 def best_model_server(
     view: View, key: str, chosen: NodeRecord | None, client: str
 ) -> tuple[NodeRecord, ModelOffer] | None:
-    """Returns the server for this `model_lookup_key`: one that has it loaded, else one on the chosen node.
+    """Returns the best server for the model whose `model_lookup_key` is `key`, as its node and its offer.
 
-    Those that a program on the node `client` can reach come first, and among them the chosen node.
+    A server that has the model loaded is preferred, then one that a program on the node `client` can reach, then one on
+    the node that placement has `chosen`. Other nodes count only if they have the model loaded.
     """
-    found = [] if chosen is None else [(chosen, offer) for offer in model_offers_of(chosen) if key in offer.name_keys]
-    if not any(offer.model.loaded and offer.url_for_client(node, client) for node, offer in found):
-        # The placement has just asked the index the same, so this reads few nodes.
+    servers: list[tuple[NodeRecord, ModelOffer]] = []
+    if chosen is not None:
+        servers = [(chosen, offer) for offer in model_offers_of(chosen) if key in offer.name_keys]
+    chosen_node_suffices = any(offer.model.loaded and offer.url_for_client(node, client) for node, offer in servers)
+    if not chosen_node_suffices:
+        # The placement has just made the same query, so the index answers mostly from its cache.
         loaded = mask_with_model(view.index, view.index.living, ModelReadiness.LOADED, key)
         for node in islice(_records_in_mask(view.index, loaded), _MAX_NODES_CHECKED):
-            found += ((node, offer) for offer in model_offers_of(node) if key in offer.name_keys and offer.model.loaded)
-    return min(
-        found, key=lambda pair: (not pair[1].model.loaded, not pair[1].url_for_client(pair[0], client)), default=None
-    )
+            servers += (
+                (node, offer) for offer in model_offers_of(node) if key in offer.name_keys and offer.model.loaded
+            )
+
+    def loaded_and_reachable_first(server: tuple[NodeRecord, ModelOffer]) -> tuple[bool, bool]:
+        node, offer = server
+        return not offer.model.loaded, not offer.url_for_client(node, client)
+
+    return min(servers, key=loaded_and_reachable_first, default=None)
 
 
 def _records_in_mask(index: Index, mask: int) -> Iterator[NodeRecord]:
+    """Yields the records of the nodes in `mask` lazily, in slot order."""
     while mask:
-        yield index.indexed_nodes.items_in_mask(mask & -mask)[0].record
-        mask &= mask - 1
+        lowest_bit = mask & -mask
+        yield index.indexed_nodes.items_in_mask(lowest_bit)[0].record
+        mask ^= lowest_bit
 
 
 def is_model_only_served(index: Index, key: str) -> bool:

@@ -38,7 +38,7 @@ _OVERHEAD_BYTES_PER_ORDER = 256
 
 
 def _offered_and_claimed_cpus(record: NodeRecord) -> tuple[int, int]:
-    """Returns the CPUs that the node offers to claims, and the CPUs claimed on its machine, both in thousandths of a CPU."""
+    """Returns the CPUs that the node offers to claims, and the CPUs claimed on its machine, in thousandths."""
     usable, usage = inventory_of(record.capabilities).usable_milli, record.usage
     if usage is None:
         return usable, 0
@@ -47,26 +47,35 @@ def _offered_and_claimed_cpus(record: NodeRecord) -> tuple[int, int]:
 
 
 def load_sort_key(record: NodeRecord) -> tuple[int, int, int, int, str, str]:
-    """Returns the sort key within a tier: least loaded, greatest weight, most unclaimed CPUs, most GiB, name, id.
+    """Returns a key that sorts nodes by least load, greatest weight, most unclaimed CPUs, most free GiB, name and id.
 
     The load is the greater of the measured load and the claimed CPUs, in eighths of the node's CPUs, rounded down. A
     node with half the default weight counts as twice as loaded. Without a measured load, `UNKNOWN_LOAD` is added.
     """
-    inventory, vitals, weight = inventory_of(record.capabilities), record.vitals, max(1, record.weight)
+    inventory = inventory_of(record.capabilities)
+    vitals = record.vitals
+    weight = max(1, record.weight)
+
     offered, claimed = _offered_and_claimed_cpus(record)
-    eighths = 8 * claimed * DEFAULT_WEIGHT // (offered * weight) if offered > 0 else 0
-    load = cpu_load_centi(vitals, inventory)
-    if load is None or inventory.usable_milli <= 0:
-        eighths += UNKNOWN_LOAD
-    else:  # 8 x (centi / 100) / (milli / 1000), in whole numbers
-        eighths = max(eighths, 80 * load * DEFAULT_WEIGHT // (inventory.usable_milli * weight))
-    free = None if vitals is None else vitals.ram_available_mb
-    for_work = allocatable_memory_mb(inventory.total_mb, free or 0, record.reserved)
-    return eighths, -record.weight, claimed - offered, -(for_work // _MIB_PER_GIB), record.name, record.node_id
+    load_eighths = 8 * claimed * DEFAULT_WEIGHT // (offered * weight) if offered > 0 else 0
+    load_centi = cpu_load_centi(vitals, inventory)
+    if load_centi is None or inventory.usable_milli <= 0:
+        load_eighths += UNKNOWN_LOAD
+    else:
+        # The factor 80 converts to eighths in integer arithmetic: 8 * (load_centi / 100) / (usable_milli / 1000).
+        measured_eighths = 80 * load_centi * DEFAULT_WEIGHT // (inventory.usable_milli * weight)
+        load_eighths = max(load_eighths, measured_eighths)
+
+    free_mb = None if vitals is None else vitals.ram_available_mb
+    allocatable_gib = allocatable_memory_mb(inventory.total_mb, free_mb or 0, record.reserved) // _MIB_PER_GIB
+    return load_eighths, -record.weight, claimed - offered, -allocatable_gib, record.name, record.node_id
 
 
 def weighted_shuffle(nodes: Sequence[IndexedNode], seed: int) -> Iterator[IndexedNode]:
-    """Yields the nodes in random order. A node's chance to be first is proportional to its free CPUs times its weight."""
+    """Yields the nodes in random order.
+
+    A node's chance to be first is proportional to its free CPUs times its weight.
+    """
     scores = rendezvous_scores(
         seed,
         [node.record.derived.get(_hash_and_shuffle_weight) or _hash_and_shuffle_weight(node.record) for node in nodes],

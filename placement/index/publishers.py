@@ -25,7 +25,8 @@ _worker_fields_of = attrgetter(
 class ServicePublishers:
     """The bitset of the nodes that publish one service, including dead nodes and nodes that have left.
 
-    Views share this object until the workers of one of these nodes change, so the cache in `derived` survives unrelated updates.
+    Views share this object until the workers of one of these nodes change, so the cache in `derived` survives unrelated
+    updates.
     """
 
     mask: int
@@ -41,19 +42,23 @@ def publishers_by_service(nodes: Iterable[IndexedNode]) -> Mapping[str, ServiceP
 def update_publishers(
     by_name: Mapping[str, ServicePublishers], slot: int, old: NodeRecord | None, new: NodeRecord | None
 ) -> Mapping[str, ServicePublishers]:
-    """Returns the publishers after the record in a slot has changed. None stands for an empty slot."""
+    """Returns each service's publishers after the record in a slot changed. None stands for an empty slot."""
     if not by_name and not _published_names(new):
         return by_name
     if old is not None and new is not None and _worker_fields_of(old) == _worker_fields_of(new):
         return by_name
-    before, after = _published_names(old), _published_names(new)
-    if not before and not after:
+    old_names, new_names = _published_names(old), _published_names(new)
+    if not old_names and not new_names:
         return by_name
-    changed = dict(by_name)
-    for name in before | after:
-        if mask := with_bit(changed.pop(name).mask if name in changed else 0, slot, on=name in after):
-            changed[name] = ServicePublishers(mask)
-    return changed
+
+    # Give each of the node's services a new object, even if its bitset is the same, to discard its cached listings.
+    updated = dict(by_name)
+    for name in old_names | new_names:
+        old_mask = updated.pop(name).mask if name in updated else 0
+        new_mask = with_bit(old_mask, slot, on=name in new_names)
+        if new_mask:
+            updated[name] = ServicePublishers(new_mask)
+    return updated
 
 
 def _published_names(record: NodeRecord | None) -> set[str]:

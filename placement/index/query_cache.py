@@ -1,10 +1,15 @@
 """Caches the results of per-node tests, such as "does this demand fit?", and the tally of the cluster's claims.
 
-A repeated query looks only at the nodes that have changed since. Unlike a bitset for each resource pool, a cached test can call `try_allocate` itself, so it is exact for every kind of resource.
+A repeated query looks only at the nodes that have changed since. Unlike a bitset for each resource pool, a cached test
+can call `try_allocate` itself, so it is exact for every kind of resource.
 
-To find the changed nodes, a cached result has a *version* for each slot: an empty object that is replaced whenever the slot's record is. Storing the records themselves would keep a whole old view in memory for each different demand. A change counter would not work either, because two views derived from one view would give the same count to different records.
+To find the changed nodes, a cached result has a *version* for each slot: an empty object that is replaced whenever the
+slot's record is. Storing the records themselves would keep a whole old view in memory for each different demand. A
+change counter would not work either, because two views derived from one view would give the same count to different
+records.
 
-A view and all views derived from it share one `NodeQueryCache`. Any thread may use it: entries are replaced, never changed.
+A view and all views derived from it share one `NodeQueryCache`. Any thread may use it: entries are replaced, never
+changed.
 """
 
 from __future__ import annotations
@@ -46,7 +51,10 @@ class NodeQueryCache:
         self._claim_mix: ClusterClaimMix | None = None
 
     def _slot_versions(self, nodes: SlotArray[IndexedNode]) -> SlotArray[object]:
-        """Returns a version object for each slot. A slot gets a new version if its node differs from the latest query's."""
+        """Returns a version object for each slot.
+
+        A slot gets a new version if its node differs from the latest query's.
+        """
         if self._latest is None:
             versions = make_slot_array([object()] * nodes.size)
         else:
@@ -73,17 +81,18 @@ class NodeQueryCache:
     def filter_nodes(
         self, nodes: SlotArray[IndexedNode], mask: int, cache_key: Hashable, test: Callable[[NodeRecord], bool]
     ) -> int:
-        """Returns the nodes of the bitset `mask` that pass the test. `cache_key` identifies the test."""
+        """Returns the nodes of the bitset `mask` that pass the test. Results are cached under `cache_key`."""
         if not mask:
             return 0
-        stamps = self._slot_versions(nodes)
-        before, tested, passed = self._answers.get(cache_key) or (stamps, 0, 0)
-        if before is not stamps:
-            tested &= ~self._changed_slots_mask(before, stamps)
+        versions = self._slot_versions(nodes)
+        cached_versions, tested, passed = self._answers.get(cache_key) or (versions, 0, 0)
+        # Forget the results for nodes that have changed since they were tested.
+        if cached_versions is not versions:
+            tested &= ~self._changed_slots_mask(cached_versions, versions)
         passed &= tested
         if untested := mask & ~tested:
             passed |= mask_from_slots([node.slot for node in nodes.items_in_mask(untested) if test(node.record)])
-        _store_answer(self._answers, cache_key, (stamps, tested | mask, passed), nodes.size)
+        _store_answer(self._answers, cache_key, (versions, tested | mask, passed), nodes.size)
         return mask & passed
 
     def group_nodes(
@@ -94,24 +103,32 @@ class NodeQueryCache:
         key: Callable[[NodeRecord], Key],
         in_bulk: Callable[[int], Mapping[Key, int]] | None = None,
     ) -> Mapping[Key, int]:
-        """Returns the nodes by their key, as `filter_nodes` does for a test. The sets may have nodes outside `mask`.
+        """Groups the nodes of `mask` by `key(record)`, and returns a bitset for each key.
 
-        `in_bulk`: groups a bitset of many nodes as `key` would, but faster.
+        The groups are cached under `cache_key`, so they may also contain nodes outside `mask`. `in_bulk` is an optional
+        faster way to group a bitset of many nodes; it must agree with `key`.
         """
         if not mask:
             return {}
-        stamps = self._slot_versions(nodes)
-        before, known, groups = self._groups.get(cache_key) or (stamps, 0, dict[Key, int]())
-        if before is not stamps and (changed := known & self._changed_slots_mask(before, stamps)):
-            known ^= changed
-            groups = {name: left for name, group in groups.items() if (left := group & known)}
-        if unknown := mask & ~known:
-            if in_bulk is not None and not is_sparse(unknown, nodes.size):
-                added = in_bulk(unknown)
+        versions = self._slot_versions(nodes)
+        cached_versions, grouped, groups = self._groups.get(cache_key) or (versions, 0, dict[Key, int]())
+
+        # Take the nodes that have changed out of their cached groups, and drop the groups that become empty.
+        if cached_versions is not versions:
+            changed = grouped & self._changed_slots_mask(cached_versions, versions)
+            if changed:
+                grouped ^= changed
+                groups = {name: remaining for name, group in groups.items() if (remaining := group & grouped)}
+
+        # Add the nodes that are in no group yet. Build a new dict, because other threads may read the cached one.
+        if ungrouped := mask & ~grouped:
+            if in_bulk is not None and not is_sparse(ungrouped, nodes.size):
+                added = in_bulk(ungrouped)
             else:
-                added = masks_by_key((key(node.record), node.slot) for node in nodes.items_in_mask(unknown))
-            groups = {**groups, **{name: group | groups.get(name, 0) for name, group in added.items()}}
-        _store_answer(self._groups, cache_key, (stamps, known | mask, groups), nodes.size)
+                added = masks_by_key((key(node.record), node.slot) for node in nodes.items_in_mask(ungrouped))
+            extended_groups = {name: group | groups.get(name, 0) for name, group in added.items()}
+            groups = {**groups, **extended_groups}
+        _store_answer(self._groups, cache_key, (versions, grouped | mask, groups), nodes.size)
         return groups
 
     def packer(self, nodes: SlotArray[IndexedNode]) -> PackingScorer:
@@ -126,9 +143,11 @@ class NodeQueryCache:
 
 
 def _store_answer(answers: dict[Hashable, Any], cache_key: Hashable, answer: object, node_count: int) -> None:
-    """Stores an answer. Above the limits, forgets those that were not asked for longest."""
+    """Stores an answer in a cache, and evicts the least recently used answers if the cache is over its limits."""
     answers.pop(cache_key, None)
     answers[cache_key] = answer
-    if (over := len(answers) - max(1, min(_MAX_CACHED_QUERIES, _MAX_SLOT_VERSIONS // (node_count + 1)))) > 0:
-        for oldest in list(answers)[:over]:  # a copy, because other threads may store theirs
+    capacity = max(1, min(_MAX_CACHED_QUERIES, _MAX_SLOT_VERSIONS // (node_count + 1)))
+    excess = len(answers) - capacity
+    if excess > 0:
+        for oldest in list(answers)[:excess]:  # copy the keys, because other threads may add answers meanwhile
             answers.pop(oldest, None)

@@ -1,6 +1,8 @@
 """Groups the nodes of an index by the `RunModeGrade` of their best run mode for one workload.
 
-A run mode is how a workload runs: on one GPU, on several, in unified memory, offloaded, or on CPUs. Nodes with equal GPUs in equal use have the same run modes, so each such group is graded once, and only main memory splits it further. The index caches the result, and later calls grade only the nodes that have changed.
+A run mode is how a workload runs: on one GPU, on several, in unified memory, offloaded, or on CPUs. Nodes with equal
+GPUs in equal use have the same run modes, so each such group is graded once, and only main memory splits it further.
+The index caches the result, and later calls grade only the nodes that have changed.
 """
 
 from __future__ import annotations
@@ -21,30 +23,45 @@ from .index import Index
 def masks_by_run_mode_grade(
     index: Index, candidates: CandidateIndex, load: Load, among: int
 ) -> Mapping[RunModeGrade, int]:
-    """Returns the nodes of the bitset `among`, and maybe others, by their grade."""
-    table = run_mode_cache_for(load)
+    """Groups the nodes of the bitset `among` by the grade of their best run mode (`Way`) for the workload `load`.
 
-    def of_one(record: NodeRecord) -> RunModeGrade:
-        state, member = gpu_state_of_node(record), candidates.entries.get(index.slot_of[record.node_id])
-        memory_mb = 0 if member is None else member.memory[0]
-        way = next((way for way in table[state] if way.host_mb <= memory_mb), None)
-        return grade_run_mode(load, way, has_gpus=bool(state.usable))
+    A node's best run mode is the first that its GPUs allow and for which it has enough main memory. The groups are
+    cached, so they may also contain nodes outside `among`.
+    """
+    modes_by_gpu_state = run_mode_cache_for(load)
 
-    def of_many(mask: int) -> Mapping[RunModeGrade, int]:
-        alike: dict[tuple[int, bool], tuple[tuple[Way, ...], int]] = {}
-        for state, nodes in index.group_cached(mask, "gpu_state", gpu_state_of_node).items():
-            if among := nodes & mask:
-                ways = table[state]
-                key = id(ways), bool(state.usable)
-                alike[key] = ways, (alike[key][1] | among if key in alike else among)
+    def grade_one_node(record: NodeRecord) -> RunModeGrade:
+        gpu_state = gpu_state_of_node(record)
+        entry = candidates.entries.get(index.slot_of[record.node_id])
+        memory_mb = 0 if entry is None else entry.memory[0]
+        best_mode = next((mode for mode in modes_by_gpu_state[gpu_state] if mode.host_mb <= memory_mb), None)
+        return grade_run_mode(load, best_mode, has_gpus=bool(gpu_state.usable))
+
+    def grade_many_nodes(mask: int) -> Mapping[RunModeGrade, int]:
+        # 1. Merge the GPU states that share one list of run modes, so that each list is graded once.
+        groups: dict[tuple[int, bool], tuple[tuple[Way, ...], int]] = {}
+        for gpu_state, nodes_in_state in index.group_cached(mask, "gpu_state", gpu_state_of_node).items():
+            nodes = nodes_in_state & mask
+            if not nodes:
+                continue
+            modes = modes_by_gpu_state[gpu_state]
+            key = id(modes), bool(gpu_state.usable)
+            if key in groups:
+                nodes |= groups[key][1]
+            groups[key] = modes, nodes
+
+        # 2. Give each node the first run mode for which it has the main memory. None stands for no run mode.
         grades: defaultdict[RunModeGrade, int] = defaultdict(int)
-        with_memory = cache(candidates.mask_with_min_memory)
-        for (_, has_gpus), (ways, nodes) in alike.items():
-            left = nodes
-            for way in (*ways, None):
-                if fitting := left & with_memory(way.host_mb) if left and way is not None and way.host_mb else left:
-                    grades[grade_run_mode(load, way, has_gpus=has_gpus)] |= fitting
-                    left ^= fitting
+        mask_with_memory = cache(candidates.mask_with_min_memory)
+        for (_, has_gpus), (modes, nodes) in groups.items():
+            ungraded = nodes
+            for mode in (*modes, None):
+                fitting = ungraded
+                if ungraded and mode is not None and mode.host_mb:
+                    fitting &= mask_with_memory(mode.host_mb)
+                if fitting:
+                    grades[grade_run_mode(load, mode, has_gpus=has_gpus)] |= fitting
+                    ungraded ^= fitting
         return grades
 
-    return index.group_cached(among, (RunModeGrade, load), of_one, of_many)
+    return index.group_cached(among, (RunModeGrade, load), grade_one_node, grade_many_nodes)

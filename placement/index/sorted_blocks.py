@@ -84,7 +84,10 @@ class SortedSlots:
             yield from block[bisect_left(block, low) : bisect_left(block, high)]
 
     def _mask_of_first_blocks(self, blocks: int) -> int:
-        """Returns the bitset of the slots in the first `blocks` blocks. The first call computes this for every count."""
+        """Returns the bitset of the slots in the first `blocks` blocks.
+
+        The first call computes this for every count.
+        """
         if self._prefixes is None:
             self._prefixes = (0, *accumulate(self._masks, int.__or__))
         return self._prefixes[blocks]
@@ -103,7 +106,10 @@ def _find_block(blocks: list[Block], entry: SortEntry) -> int:
 
 
 def _remove_entry(blocks: list[Block], masks: list[int], entry: SortEntry) -> None:
-    """Removes the entry from its block, in place. Drops the block if it becomes empty, and tries to merge a small block."""
+    """Removes the entry from its block, in place.
+
+    Drops the block if it becomes empty, and tries to merge a small block.
+    """
     position = _find_block(blocks, entry)
     block = blocks[position]
     offset = bisect_left(block, entry)

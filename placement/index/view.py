@@ -31,7 +31,9 @@ class View:
 
     `here` is the id of the local node. `isolated` is True if the local node hears from no other node.
 
-    A change returns a new view, and does not disturb readers of the old view. Its cost does not depend on the number of nodes, unless a node is added or removed. Dead nodes and nodes that have left can be in the view, to explain answers; they are never chosen.
+    A change returns a new view, and does not disturb readers of the old view. Its cost does not depend on the number of
+    nodes, unless a node is added or removed. Dead nodes and nodes that have left can be in the view, to explain
+    answers; they are never chosen.
     """
 
     index: Index
@@ -79,7 +81,8 @@ class View:
     def meant(self, wanted: str) -> Sequence[NodeRecord]:
         """Returns the nodes that match an id, a name or an id prefix, narrowed to one node where a name is shared.
 
-        The agents of a machine share a name by default. The name then means the system service or, without a service, the only embedded agent that has a socket. If no single node stands out, all matches are returned.
+        The agents of a machine share a name by default. The name then means the system service or, without a service,
+        the only embedded agent that has a socket. If no single node stands out, all matches are returned.
         """
         nodes = self.matching(wanted)
         same_name = [node for node in nodes if node.name == wanted]

@@ -7,7 +7,9 @@ from .node_record import NodeRecord, NodeVitals
 def cpu_load_centi(vitals: NodeVitals | None, inventory: Inventory) -> int | None:
     """Returns the CPU load by which nodes are ranked, in hundredths of a CPU; None if the load is unknown.
 
-    The result is the greater of the load average and the measured CPU utilisation. Utilisation shows new work within 10 s, where the load average needs a minute. But it omits tasks that wait for a CPU or a disk. It also describes the whole machine, so it is ignored for an agent that may use only part of the machine.
+    The result is the greater of the load average and the measured CPU utilisation. Utilisation shows new work within 10
+    s, where the load average needs a minute. But it omits tasks that wait for a CPU or a disk. It also describes the
+    whole machine, so it is ignored for an agent that may use only part of the machine.
     """
     if vitals is None or vitals.load1_centi is None:
         return None
@@ -19,7 +21,8 @@ def cpu_load_centi(vitals: NodeVitals | None, inventory: Inventory) -> int | Non
 def idle_cpu_fraction(record: NodeRecord) -> float:
     """Returns the fraction of a node's CPUs that counts as idle when work is spread; 1 if the load is unknown.
 
-    The fraction is rounded up to eighths, so that noise does not change a seeded choice. It is at least one eighth, or a burst of work on a busy cluster would all go to the last idle CPU.
+    The fraction is rounded up to eighths, so that noise does not change a seeded choice. It is at least one eighth, or
+    a burst of work on a busy cluster would all go to the last idle CPU.
     """
     inventory = inventory_of(record.capabilities)
     load = cpu_load_centi(record.vitals, inventory)

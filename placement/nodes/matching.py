@@ -27,7 +27,8 @@ def capabilities_to_check(
 ) -> NodeCapabilities | None:
     """Returns the node's capabilities, extended by node facts such as `node.name` if the requirement refers to any.
 
-    Returns None if the capabilities are unknown; None satisfies only an empty requirement. But a requirement on node facts alone gets those facts even then. `now` uses the clock of `vitals_at`.
+    Returns None if the capabilities are unknown; None satisfies only an empty requirement. But a requirement on node
+    facts alone gets those facts even then. `now` uses the clock of `vitals_at`.
     """
     record = node.capabilities
     if not requirement.node_keys:

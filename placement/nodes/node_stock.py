@@ -1,6 +1,7 @@
 """Computes a node's resource stock (`Stock`: its pools of CPUs, memory and GPUs, with their use) from its record.
 
-A node grants claims by the same computation, so its decision differs from a view's prediction only if it has newer data.
+A node grants claims by the same computation, so its decision differs from a view's prediction only if it has newer
+data.
 """
 
 from __future__ import annotations
@@ -48,16 +49,21 @@ def free_capacity_of(record: NodeRecord) -> FreeCapacity:
 def try_allocate_on_node(
     record: NodeRecord, demand: Demand, requirement: PlacementRequirement | None
 ) -> Allocation | Shortage:
-    """Fits a demand into a node that satisfies the requirement. Ranking and filter ask in turn, so it is kept."""
-    last: tuple[Demand, object, Allocation | Shortage] | None = record.derived.get(Allocation)
-    if last is not None and last[0] == demand and last[1] is requirement:
-        return last[2]
-    binding = (
-        gpu_constraints_of(requirement, record.capabilities) if requirement is not None and demand.gpu_count else None
-    )
-    taken = try_allocate(resource_stock_of(record), demand, binding)
-    record.derived[Allocation] = demand, requirement, taken
-    return taken
+    """Returns what the demand would be allocated on a node that satisfies the requirement, or what the node lacks.
+
+    The latest result is cached in the record, because the ranking and the filter ask for it one after the other.
+    """
+    cached: tuple[Demand, object, Allocation | Shortage] | None = record.derived.get(Allocation)
+    if cached is not None:
+        cached_demand, cached_requirement, cached_result = cached
+        if cached_demand == demand and cached_requirement is requirement:
+            return cached_result
+    gpu_constraints = None
+    if requirement is not None and demand.gpu_count:
+        gpu_constraints = gpu_constraints_of(requirement, record.capabilities)
+    result = try_allocate(resource_stock_of(record), demand, gpu_constraints)
+    record.derived[Allocation] = demand, requirement, result
+    return result
 
 
 def demand_fits_node(demand: Demand, requirement: PlacementRequirement | None, record: NodeRecord) -> bool:
@@ -78,7 +84,7 @@ def would_get_minor_gpu(record: NodeRecord, demand: Demand, requirement: Placeme
 
 
 def could_get_minor_gpu(record: NodeRecord, demand: Demand) -> bool:
-    """Returns True if the demand states no GPU size, and the node has a GPU far smaller than its others, free or not."""
+    """Returns True if the demand states no GPU size, and the node has a GPU that is far smaller than its others."""
     return demand.is_unsized and bool(inventory_of(record.capabilities).minor_cards)
 
 
@@ -93,26 +99,40 @@ def has_matching_gpus_free(record: NodeRecord, requirement: PlacementRequirement
 
 
 def build_resource_stock(capabilities: NodeCapabilities | None, free_mb: int | None, usage: Usage) -> Stock:
-    """Returns the stock of a node with these capabilities, `free_mb` of measured memory, and these books."""
-    inventory, claimed, reserved = inventory_of(capabilities), dict(usage.claimed), dict(usage.reserved)
+    """Builds a node's pools of counters, CPUs, memory and GPUs, each with its size and its use.
+
+    `free_mb` is the measured free memory, and `usage` is the node's accounting of its claims.
+    """
+    inventory = inventory_of(capabilities)
+    claimed = dict(usage.claimed)
+    reserved = dict(usage.reserved)
+    other_agents = dict(usage.beside)  # what other agents on the same machine have granted
+
+    # 1. Named counters, CPUs and main memory.
     pools = {name: Pool(total, 0, claimed.get(name, 0)) for name, total in usage.counters}
-    beside = dict(usage.beside)
     if inventory.usable_milli > 0:
-        pools[CPUS] = Pool(inventory.usable_milli, reserved.get(CPUS, 0), claimed.get(CPUS, 0), beside.get(CPUS, 0))
-    if (total := inventory.total_mb) > 0:
-        system = inventory.system_reserve_mb if inventory.system_reserve_mb > 0 else SYSTEM_RESERVE_MB
-        own_mb, beside_mb = claimed.get(MEMORY, 0), beside.get(MEMORY, 0)
-        foreign = unclaimed_use_mb(used_memory_mb(capabilities, free_mb), own_mb + beside_mb, usage.foreign_mb)
-        # The system's reserve is meant for the first part of the foreign use, so that part is not taken off again.
-        pools[MEMORY] = Pool(total, system + reserved.get(MEMORY, 0), own_mb, max(0, foreign - system) + beside_mb)
+        pools[CPUS] = Pool(
+            inventory.usable_milli, reserved.get(CPUS, 0), claimed.get(CPUS, 0), other_agents.get(CPUS, 0)
+        )
+    if inventory.total_mb > 0:
+        system_mb = inventory.system_reserve_mb if inventory.system_reserve_mb > 0 else SYSTEM_RESERVE_MB
+        claimed_mb = claimed.get(MEMORY, 0)
+        other_agents_mb = other_agents.get(MEMORY, 0)
+        used_mb = used_memory_mb(capabilities, free_mb)
+        unclaimed_mb = unclaimed_use_mb(used_mb, claimed_mb + other_agents_mb, usage.foreign_mb)
+        # The system reserve is meant to cover memory in use without a claim, so subtract only the use beyond it.
+        outside_use_mb = max(0, unclaimed_mb - system_mb) + other_agents_mb
+        pools[MEMORY] = Pool(inventory.total_mb, system_mb + reserved.get(MEMORY, 0), claimed_mb, outside_use_mb)
     elif free_mb is not None:
         pools[MEMORY] = Pool(free_mb, reserved.get(MEMORY, 0), claimed.get(MEMORY, 0))
+
+    # 2. One pool for each GPU.
     groups = () if capabilities is None else capabilities.devices
-    if usage.gpus is None:
-        gpus = [GpuPool(*gpu) for gpu in enumerate(_expand_gpu_groups(groups))]
+    if usage.gpus is None:  # all GPUs are free
+        gpus = [GpuPool(*numbered_group) for numbered_group in enumerate(_expand_gpu_groups(groups))]
     else:
-        # The record and the usage travel apart, so for a moment one may name devices that the other lacks. A GPU that
-        # is lost has left the record for good, and is still shown.
+        # Capabilities and usage arrive separately, so for a moment the usage may name a GPU that the capabilities lack.
+        # Skip that GPU, unless it has a fault: a lost GPU has left the capabilities for good, and is still shown.
         gpus = [
             GpuPool(
                 gpu.number,
@@ -123,6 +143,8 @@ def build_resource_stock(capabilities: NodeCapabilities | None, free_mb: int | N
             for gpu in usage.gpus
             if gpu.group < len(groups) or gpu.fault
         ]
+
+    # 3. Mark the weak GPUs, and the GPUs that a claim gets only by naming them or this node.
     if inventory.minor_cards:
         gpus = [gpu._replace(is_minor=gpu.group in inventory.minor_cards) for gpu in gpus]
     if gpu_classes(capabilities) == {GpuClass.GRAPHICS}:
@@ -140,23 +162,31 @@ def used_memory_mb(capabilities: NodeCapabilities | None, free_mb: int | None) -
 
 
 def _stock_without_usage(record: NodeRecord, free_mb: int | None) -> Stock:
-    """Returns the stock of a node that has nothing to tell, or whose agent tells only `reserved` and `gpus_taken`."""
+    """Returns the resource pools of a node that publishes no `Usage`, the accounting of its claims.
+
+    Either the node has nothing to report, or its agent is of release 0.1 and reports only `reserved` and `gpus_taken`.
+    """
     usage = NO_USAGE
-    if record.reserved > 0:  # such an agent takes its claims off the measured memory
+    # An agent of release 0.1 subtracts its claims from the measured free memory, so count all used memory as unclaimed.
+    if record.reserved > 0:
         usage = Usage(claimed=((MEMORY, record.reserved),), foreign_mb=used_memory_mb(record.capabilities, free_mb))
     stock = build_resource_stock(record.capabilities, free_mb, usage)
+
+    # The agent's GPU numbers can have gaps. If they do not match the pools, only the count of claimed GPUs is known.
     numbers = {gpu.number for gpu in stock.gpus}
-    # Its numbers can have gaps. Then only their count is known.
-    taken = record.gpus_taken if numbers.issuperset(record.gpus_taken) else range(len(record.gpus_taken))
+    claimed_numbers = record.gpus_taken if numbers.issuperset(record.gpus_taken) else range(len(record.gpus_taken))
     gpus = [
-        gpu._replace(claimed_milli=MILLI_PER_UNIT, claimed_mb=gpu.memory_mb) if gpu.number in taken else gpu
+        gpu._replace(claimed_milli=MILLI_PER_UNIT, claimed_mb=gpu.memory_mb) if gpu.number in claimed_numbers else gpu
         for gpu in stock.gpus
     ]
     return Stock(stock.pools, tuple(gpus), (), record.is_basic)
 
 
 def _expand_gpu_groups(groups: tuple[DeviceGroup, ...]) -> Iterator[DeviceGroup]:
-    """Yields each GPU's device group, once per GPU. As in `gpu_count`, integrated GPUs count only without a discrete GPU."""
+    """Yields each GPU's device group, once per GPU.
+
+    As in `gpu_count`, integrated GPUs count only without a discrete GPU.
+    """
     gpus = [group for group in groups if group.kind == "gpu"]
     left = MAX_GPUS
     for group in [group for group in gpus if not group.unified] or gpus:

@@ -27,7 +27,8 @@ class Runtime:
     """One instance of an actor runtime. `handle` is the address or id by which its clients reach it.
 
     `slots` is the number of actors that it accepts, or None when unknown. `started` is the time of its first
-    publication, in Unix milliseconds on its node's clock. Nodes of release 0.3 and older report neither `started` nor `user`.
+    publication, in Unix milliseconds on its node's clock. Nodes of release 0.3 and older report neither `started` nor
+    `user`.
     """
 
     name: str

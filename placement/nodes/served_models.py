@@ -18,7 +18,9 @@ from .node_record import NodeRecord
 class ModelOffer(NamedTuple):
     """A model that one inference engine on a node offers.
 
-    `listen_url` is the URL to which the server is bound; None if the node does not report it, as with an agent of release 0.2. `max_context` is the longest context that the model allows. `name_keys` are the model's names, normalised by `normalise_model_name`.
+    `listen_url` is the URL to which the server is bound; None if the node does not report it, as with an agent of
+    release 0.2. `max_context` is the longest context that the model allows. `name_keys` are the model's names,
+    normalised by `normalise_model_name`.
     """
 
     model: ServedModel
@@ -33,17 +35,28 @@ class ModelOffer(NamedTuple):
         return found is not None and _is_loopback(found[2])
 
     def url_for_client(self, node: NodeRecord, client: str) -> str | None:
-        """Returns the URL for a program on the node with the id `client`; None if it has none."""
-        found, host = SERVER_URL.fullmatch(self.listen_url or ""), node.addr.rpartition(":")[0]
-        if found is None or (bound := _parse_ip_address(found[2])) is None:
+        """Returns the URL at which a program on the node with id `client` reaches this server on `node`, or None."""
+        url_match = SERVER_URL.fullmatch(self.listen_url or "")
+        if url_match is None:
             return None
-        if not bound.is_unspecified:
-            # If a node itself is reached at loopback, then the whole cluster is on one machine.
-            return self.listen_url if not bound.is_loopback or client == node.node_id or _is_loopback(host) else None
-        own = _parse_ip_address(host)
-        if own is None or own.version > bound.version:  # `::` also takes IPv4, but `0.0.0.0` no IPv6
+        scheme, bound_host, port_and_path = url_match.groups()
+        bound_address = _parse_ip_address(bound_host)
+        if bound_address is None:
+            return None
+        host = node.addr.rpartition(":")[0]
+
+        if not bound_address.is_unspecified:
+            # A loopback address works only on the same machine. If the node itself is reached at a loopback address,
+            # the whole cluster is on one machine.
+            is_reachable = not bound_address.is_loopback or client == node.node_id or _is_loopback(host)
+            return self.listen_url if is_reachable else None
+
+        # The server listens on all interfaces, so use the node's address if the server accepts that IP version:
+        # `::` also accepts IPv4, but `0.0.0.0` does not accept IPv6.
+        node_address = _parse_ip_address(host)
+        if node_address is None or node_address.version > bound_address.version:
             host = "127.0.0.1" if client == node.node_id else node.name
-        return f"{found[1]}{host}{found[3]}"
+        return f"{scheme}{host}{port_and_path}"
 
 
 def _parse_ip_address(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
@@ -67,20 +80,29 @@ def model_offers_of(node: NodeRecord) -> tuple[ModelOffer, ...]:
 
 
 def _list_model_offers(engines: Engines) -> Iterator[ModelOffer]:
-    stored = {model.name: model for model in engines.stored}
+    """Yields an offer for each model that a node's servers list, and for each further model that ollama has on disk."""
+    # Each row is a model, the name of its engine, and the URL of its server.
     rows: list[tuple[ServedModel, str, str | None]]
     rows = [(model, server.engine, server.url) for server in engines.servers for model in server.models]
-    for model in () if engines.servers else engines.models:
-        rows.append((ServedModel(name=model.name), LLAMA_SERVER if model.engine == LLAMA_CPP else model.engine, None))
-    loaded = {model.name for model, engine, _ in rows if engine == OLLAMA}
-    first = next((server.url for server in engines.servers if server.engine == OLLAMA), None)
-    rows += ((ServedModel(name=name, loaded=False), OLLAMA, first) for name in stored if name not in loaded)
+    # A node that reports no servers, such as an agent of release 0.2, lists only its loaded models, without URLs.
+    if not engines.servers:
+        for resident in engines.models:
+            engine = LLAMA_SERVER if resident.engine == LLAMA_CPP else resident.engine
+            rows.append((ServedModel(name=resident.name), engine, None))
+
+    # Add the models that ollama has on disk but has not loaded, with the URL of the first ollama server.
+    stored = {model.name: model for model in engines.stored}
+    loaded_in_ollama = {model.name for model, engine, _ in rows if engine == OLLAMA}
+    ollama_url = next((server.url for server in engines.servers if server.engine == OLLAMA), None)
+    rows += (
+        (ServedModel(name=name, loaded=False), OLLAMA, ollama_url) for name in stored if name not in loaded_in_ollama
+    )
+
     for model, engine, url in rows:
         on_disk = stored.get(model.name) if engine == OLLAMA else None
-        sized = model if on_disk is None else attrs.evolve(model, size_mb=on_disk.size_mb)
-        yield ModelOffer(
-            sized, engine, url, on_disk and on_disk.context, frozenset(map(normalise_model_name, model.names))
-        )
+        model_with_size = model if on_disk is None else attrs.evolve(model, size_mb=on_disk.size_mb)
+        max_context = on_disk and on_disk.context
+        yield ModelOffer(model_with_size, engine, url, max_context, frozenset(map(normalise_model_name, model.names)))
 
 
 def offers_model(node: NodeRecord, key: str, *, loaded: bool) -> bool:

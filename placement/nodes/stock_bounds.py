@@ -1,6 +1,7 @@
 """Upper and lower bounds on a node's free resources, for records with missing information.
 
-A hand-written record may say `gpu_nvidia` and nothing else, and a client's copy of a node lacks its claims. `optimistic_stock` fills each gap in the node's favour, and `pessimistic_stock` against the node.
+A hand-written record may say `gpu_nvidia` and nothing else, and a client's copy of a node lacks its claims.
+`optimistic_stock` fills each gap in the node's favour, and `pessimistic_stock` against the node.
 """
 
 from __future__ import annotations
@@ -43,7 +44,10 @@ def optimistic_stock(record: NodeRecord, wanted_gpus: int) -> Stock:
 
 
 def may_have_free_memory(record: NodeRecord, wanted_mb: int) -> bool:
-    """Returns True if the node may have `wanted_mb` of main memory free. Skips GPUs, so is faster than `optimistic_stock`."""
+    """Returns True if the node may have `wanted_mb` of main memory free.
+
+    Skips GPUs, so is faster than `optimistic_stock`.
+    """
     pool = _cpu_and_memory_pools(record, used_by_claims_mb=record.reserved).get(MEMORY)
     return pool is None or pool.available >= wanted_mb
 
@@ -68,7 +72,9 @@ def reported_gpu_groups(capabilities: NodeCapabilities | None) -> tuple[DeviceGr
 
 
 def _cpu_and_memory_pools(record: NodeRecord, used_by_claims_mb: int) -> dict[str, Pool]:
-    """Returns the node's CPU and memory pools, omitting a pool of unknown size. All CPUs count as free, even if claimed.
+    """Returns the node's CPU and memory pools, omitting a pool of unknown size.
+
+    All CPUs count as free, even if claimed.
 
     `used_by_claims_mb` is how much of the memory in use is assumed to belong to claims, and so is not subtracted twice.
     """
@@ -88,7 +94,10 @@ def _cpu_and_memory_pools(record: NodeRecord, used_by_claims_mb: int) -> dict[st
 
 
 def _gpu_pools(record: NodeRecord, unknown_count: int) -> tuple[GpuPool, ...]:
-    """Returns a pool for each GPU of the node. If only labels describe the GPUs and give no count, assumes `unknown_count`."""
+    """Returns a pool for each GPU of the node.
+
+    If only labels describe the GPUs and give no count, assumes `unknown_count`.
+    """
     capabilities = record.capabilities
     groups = reported_gpu_groups(capabilities)
     if capabilities is None or not groups:
@@ -104,17 +113,21 @@ def _gpu_pools(record: NodeRecord, unknown_count: int) -> tuple[GpuPool, ...]:
 
 
 def _gpu_groups_from_labels(labels: Mapping[str, CapValue]) -> tuple[DeviceGroup, ...]:
+    """Returns one device group for the GPUs that the labels describe, or no group if they show no usable GPU."""
     count = _first_int_label(labels, _GPU_COUNT_LABELS)
-    keys = (key for key in labels if key in ("gpu", "gpus", "cuda") or key.startswith("gpu_"))
-    if count == 0 or not any(labels[key] for key in keys if key not in _UNUSABLE_GPU_LABELS):
+    gpu_keys = (key for key in labels if key in ("gpu", "gpus", "cuda") or key.startswith("gpu_"))
+    if count == 0 or not any(labels[key] for key in gpu_keys if key not in _UNUSABLE_GPU_LABELS):
         return ()
+
+    # Without a label for one GPU's memory, use the main memory if it is unified, or else a share of the total VRAM.
     is_unified = labels.get("gpu_memory_unified") is True
     size_mb = _first_int_label(labels, _GPU_MEMORY_LABELS)
     if not size_mb and is_unified:
         size_mb = _first_int_label(labels, ("ram_mb",))
     elif not size_mb and count:
         size_mb = (_first_int_label(labels, ("gpu_vram_total_mb",)) or 0) // count
-    # The slug of several models has the words of each, so that each of their names finds the node.
+
+    # If the label lists several GPU models, the slug keeps the words of each, so any of their names matches the node.
     name = labels.get("gpu_models") or labels.get("gpu_name") or ""
     model = model_slug(str(name)) or None
     return (DeviceGroup(kind="gpu", model=model, memory_mb=size_mb or None, unified=is_unified or None),)
