@@ -1,7 +1,11 @@
-"""Decides which nodes are asked for a claim: one after the other for one copy, and as a plan for a group.
+"""Decides which nodes to ask for a claim (a lease on resources): in turn for one claim, and as a plan for a group.
 
-A view is always a little old. So the best node may refuse, and a node that looks full may have room. The owners decide;
-this module only says whom to ask.
+A group consists of several equal claims, called copies. A `part` is a `CopiesOnNode`: a node with a number of copies.
+A domain is a set of nodes with equal label values, such as a rack. Weak GPUs are integrated graphics, and minor GPUs,
+which are far smaller than the other GPUs of their node.
+
+The view of the cluster is always a little stale. So the best node may refuse, and a node that looks full may have free
+capacity. Each node decides for itself whether it grants a claim; this module only says whom to ask.
 """
 
 from __future__ import annotations
@@ -35,30 +39,36 @@ from .rules.running import explicit_demand_on
 from .rules.select import Decision
 from .rules.transient_nodes import should_avoid_transient_node
 
-# Limit of nodes to ask for one claim. Each refusal takes a round trip, and shows that the view is out of date.
+# Maximum number of nodes to ask for one claim. Each refusal takes a round trip, and shows that the view is stale.
 MAX_NODES_TO_ASK = 8
-# Limit of nodes at which a wait group waits, unless its copies need more. Each of them costs renewals.
+# Maximum number of nodes in whose queues one request waits, unless its claims need more nodes. The request must keep
+# renewing its place in each queue.
 MAX_WAIT_QUEUES = 64
 
 
 class WaitCandidate(NamedTuple):
-    """A node at which to wait. `part` has the copies that fit when it is idle; `free_copies`: by the view."""
+    """A node in whose queue a request could wait.
+
+    `part.copies` is the number of claims that fit on the node when it is idle. `free_copies` is the number that fit now,
+    according to gossip.
+    """
 
     part: CopiesOnNode
     free_copies: int
     is_last_resort: bool = False
-    """True for graphics that a group takes only for the copies that find no real GPU."""
+    """True if the node offers integrated graphics, which a group takes only for the claims that find no real GPU."""
 
 
 def with_nodes_avoided(options: Options, node_ids: Collection[str]) -> Options:
-    """Returns options that also avoid these nodes, as far as the limit allows."""
+    """Returns the options with these nodes added to `avoid`, which is cut off at `MAX_NAMED_NODES` entries."""
     return attrs.evolve(options, avoid=(*options.avoid, *node_ids)[:MAX_NAMED_NODES]) if node_ids else options
 
 
 def options_after_refusals(options: Options, refused: Collection[str]) -> Options:
-    """Returns the options for the next try.
+    """Returns the options for the next try, which avoid the nodes that have refused and have a new seed.
 
-    Each refusal halves the sample: the nodes that look best are those that other callers have just filled.
+    Each refusal also halves the number of nodes that are compared, because the nodes that look best are those that other
+    callers have just filled.
     """
     if not refused:
         return options
@@ -67,20 +77,21 @@ def options_after_refusals(options: Options, refused: Collection[str]) -> Option
 
 
 def one_copy_on_node(decision: Decision, node: NodeFacts) -> CopiesOnNode:
+    """Returns the request for a single claim on this node, with the resources that the task needs there."""
     assert node.record is not None  # noqa: S101 - the facts of a view are made of its records
-    asked = decision.situation
-    way = asked.way_to_claim(node)
-    demand = explicit_demand_on(node, asked.task) if way is None else way.demand
-    preference = preference_points(node, asked.options.prefer, asked.now) if asked.options.prefer else 0
-    domains = domains_of(node.record, asked)
+    situation = decision.situation
+    run_mode = situation.way_to_claim(node)
+    demand = explicit_demand_on(node, situation.task) if run_mode is None else run_mode.demand
+    preference = preference_points(node, situation.options.prefer, situation.now) if situation.options.prefer else 0
+    domains = domains_of(node.record, situation)
     return CopiesOnNode(
         node.record,
         demand or Demand(),
-        way=way,
+        way=run_mode,
         preference=preference,
         domains=domains,
         fallback=chosen_fallback(decision),
-        is_avoidable_transient=should_avoid_transient_node(asked, node),
+        is_avoidable_transient=should_avoid_transient_node(situation, node),
     )
 
 
@@ -89,7 +100,10 @@ def chosen_fallback(decision: Decision) -> ChosenFallback | None:
 
 
 def nodes_to_ask(decision: Decision, view: View) -> Iterator[CopiesOnNode]:
-    """Yields the chosen node; without one, the nodes that only look full, because the view may lack a release."""
+    """Yields a request for the chosen node or, if no node was chosen, for each node that looks full at the moment.
+
+    A node that looks full may have released resources that gossip has not reported yet.
+    """
     if decision.node is None:
         return temporarily_full_nodes(decision, view)
     part = one_copy_on_node(decision, decision.node)
@@ -114,9 +128,10 @@ def temporarily_full_nodes(
 
 
 def free_or_busy_nodes(decision: Decision, view: View, max_free_first: int) -> Iterator[NodeRecord]:
-    """Yields the nodes that fit or only look full, in an order that follows from the seed.
+    """Yields the nodes that fit now or look full at the moment, in a random order that the seed determines.
 
-    At most `max_free_first` nodes that fit come before those that look full, because a stale view is wrong about both.
+    At most `max_free_first` nodes that fit come before the nodes that look full, because a stale view can be wrong about
+    both kinds.
     """
     records = (node.record for node in decision.ranking.candidates if node.record is not None)
     fitting = sorted(records, key=lambda node: mix_hash(decision.seed, node_hash(node.node_id)))
@@ -128,7 +143,10 @@ def free_or_busy_nodes(decision: Decision, view: View, max_free_first: int) -> I
 
 
 def capacity_now(decision: Decision, copies: int, limits: Mapping[str, int]) -> list[CopiesOnNode]:
-    """Returns the nodes that fit, best first, each with the copies that it has room for. `limits`: by node id."""
+    """Returns the nodes that fit, best first, each with the number of claims that it can take now, up to `copies`.
+
+    `limits` gives a lower maximum for some nodes, by node id.
+    """
     parts = (one_copy_on_node(decision, node) for node in decision.eligible)
     return [_with_copies_that_fit(decision, part, min(copies, limits.get(part.node.node_id, copies))) for part in parts]
 
@@ -158,6 +176,7 @@ def limit_weak_gpus(decision: Decision, capacity: list[CopiesOnNode], shape: Gro
 
 
 def limit_integrated_graphics(capacity: list[CopiesOnNode], shape: GroupShape) -> list[CopiesOnNode]:
+    """Returns `capacity` with only as many claims on integrated graphics as the group cannot place on real GPUs."""
     real = [part._replace(copies=0) if part.gets_integrated_graphics else part for part in capacity]
     return _top_up_capacity(real, capacity, shape)
 
@@ -214,13 +233,13 @@ def limit_weak_gpus_of_candidates(
 
 
 def capacity_if_idle(decision: Decision, view: View, copies: int) -> list[CopiesOnNode]:
-    """Returns the nodes that could ever fit, each with the copies that it has room for when nothing runs on it."""
+    """Returns the nodes that fit or are only busy, each with the number of claims that it can take when idle."""
     parts = (*(one_copy_on_node(decision, node) for node in decision.eligible), *temporarily_full_nodes(decision, view))
     return [_with_copies_that_fit(decision, part, copies, is_idle=True) for part in parts]
 
 
 def capacity_if_all_return(decision: Decision, copies: int) -> list[CopiesOnNode]:
-    """Returns the same as `capacity_if_idle`, if also the nodes that are cordoned or away took work again."""
+    """Returns what `capacity_if_idle` would return if the cordoned and absent nodes took work again."""
     nodes = (*decision.eligible, *nodes_that_may_fit_later(decision.filtered.excluded, decision.situation))
     return [_with_copies_that_fit(decision, one_copy_on_node(decision, node), copies, is_idle=True) for node in nodes]
 
@@ -303,6 +322,7 @@ def _interleave_domains(domains: Sequence[Sequence[CopiesOnNode]], shape: GroupS
 def _with_copies_that_fit(
     decision: Decision, part: CopiesOnNode, max_copies: int, *, is_idle: bool = False
 ) -> CopiesOnNode:
+    """Returns `part` with the number of claims that fit on its node, up to `max_copies`: now, or when the node is idle."""
     stock = resource_stock_of(part.node).when_idle() if is_idle else resource_stock_of(part.node)
     binding = part.gpu_constraints(decision.situation.task.requirement)
     return part._replace(copies=allocate_copies(stock, part.demand, binding, max_copies)[0])

@@ -1,7 +1,7 @@
-"""Chooses which requirement a claim uses: the task's own, or one of its fallbacks.
+"""Chooses which requirement a claim uses: the task's own, or one of its fallback requirements.
 
-`place` takes the first requirement that one node meets now. A claim needs room for all its copies, and may wait.
-The functions here take a decision for each requirement, in the caller's order.
+`place` takes the first requirement that one node meets now. A claim differs: it needs capacity for all its copies, and
+it may wait. The `decisions` in this module are one placement decision for each requirement, in the caller's order.
 """
 
 from __future__ import annotations
@@ -21,20 +21,23 @@ from .rules.select import Decision
 
 
 def fallback_tasks(task: Task, options: Options) -> list[Task]:
-    """Returns the task as it is with each of its fallbacks."""
+    """Returns one variant of the task for each fallback requirement in the options."""
     return [attrs.evolve(task, requirement=fallback_with_implied_terms(each, task)) for each in options.fallbacks]
 
 
 def place_each_requirement(
     place: Callable[[Task, Options], Decision], task: Task, options: Options, avoid_graphics: Mapping[int, bool | None]
 ) -> list[Decision]:
-    """Returns the decision of `place` for each requirement. `avoid_graphics`: by the position of a fallback."""
+    """Calls `place` for the task's own requirement and for each fallback, and returns the decisions in that order.
+
+    `avoid_graphics` says, by the index of a fallback, whether the task must then stay off integrated graphics.
+    """
     if not options.fallbacks:
         return [place(task, options)]
-    alone = attrs.evolve(options, fallbacks=())
-    decisions = [place(task, alone)]
-    for position, other in enumerate(fallback_tasks(task, options)):
-        decision = place(attrs.evolve(other, avoids_graphics=avoid_graphics.get(position)), alone)
+    without_fallbacks = attrs.evolve(options, fallbacks=())
+    decisions = [place(task, without_fallbacks)]
+    for position, fallback_task in enumerate(fallback_tasks(task, options)):
+        decision = place(attrs.evolve(fallback_task, avoids_graphics=avoid_graphics.get(position)), without_fallbacks)
         decision.fallback = position
         decision.first_task = decisions[0].first_task
         decisions.append(decision)
@@ -44,7 +47,10 @@ def place_each_requirement(
 def choose_decision_to_claim(
     decisions: Sequence[Decision], view: View, shape: GroupShape, limits: Mapping[str, int]
 ) -> Decision:
-    """Returns the first decision with room for all copies now, or else the one to wait for. `limits`: by node id."""
+    """Returns the first decision whose nodes can take the whole group now, or else the decision to wait for.
+
+    `limits` gives the maximum number of claims for some nodes, by node id.
+    """
     if len(decisions) > 1:
         for decision in decisions:
             if has_capacity_now(decision, shape, limits):
@@ -53,7 +59,10 @@ def choose_decision_to_claim(
 
 
 def choose_decision_to_wait_for(decisions: Sequence[Decision], view: View, shape: GroupShape) -> Decision:
-    """Returns the first decision with room on idle nodes, or else with nodes that may return, or else the first."""
+    """Returns the first decision whose nodes could take the whole group once they are idle.
+
+    If there is none, cordoned and absent nodes are counted too. If that does not help, returns the first decision.
+    """
     if len(decisions) > 1:
         for decision in decisions:
             if shape.fits_in(capacity_if_idle(decision, view, shape.copies)):
@@ -73,19 +82,20 @@ def has_capacity_now(decision: Decision, shape: GroupShape, limits: Mapping[str,
 def first_layout_that_fits_now(
     decisions: Sequence[Decision], shape: GroupShape, limits: Mapping[str, int]
 ) -> list[CopiesOnNode]:
-    """Returns the layout for the first decision with room now; no parts if none has."""
+    """Returns the number of claims for each node under the first decision that fits now; empty if none fits."""
     for decision in decisions:
-        room = limit_weak_gpus(decision, capacity_now(decision, shape.copies, limits), shape)
-        if parts := shape.lay_out(room, decision.situation.now):
+        capacity = limit_weak_gpus(decision, capacity_now(decision, shape.copies, limits), shape)
+        if parts := shape.lay_out(capacity, decision.situation.now):
             return parts
     return []
 
 
 def change_task_and_fallbacks(task: Task, options: Options, change: Callable[[Task], Task]) -> tuple[Task, Options]:
-    """Applies a change of the task's requirement to its fallbacks too."""
+    """Applies `change` to the task, and to each fallback requirement in the options. Returns the new task and options."""
     if options.fallbacks:
         changed = [change(each).requirement for each in fallback_tasks(task, options)]
-        # The fallbacks now have their implied terms. Later, the terms of the change would pass for the caller's own.
+        # Clear the terms that the task's description implies, because the fallbacks now contain them. If they were
+        # added again later, the terms from `change` would be mistaken for terms that the caller wrote.
         task = attrs.evolve(task, implied_terms=())
         options = attrs.evolve(options, fallbacks=tuple(each for each in changed if each is not None))
     return change(task), options

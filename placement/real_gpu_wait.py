@@ -1,7 +1,7 @@
-"""Decides whether a request should wait for a real GPU, and not take the graphics of a processor.
+"""Decides whether a request should wait for a real GPU, and not take the integrated graphics of a processor.
 
-Integrated graphics (see `GpuClass`) are offered as GPUs, and are nearly always free. But a job that
-asks for any GPU would seldom run on them.
+Integrated graphics (see `GpuClass`) are offered as GPUs, and are nearly always free. But they are seldom of use to a
+job that asks for any GPU.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from .rules.select import Decision
 
 
 def may_get_integrated_graphics(view: View, task: Task, fallbacks: Sequence[PlacementRequirement]) -> bool:
-    """Returns True if the task or one of its fallbacks takes any GPU, and a node has only graphics."""
+    """Returns True if the task or a fallback accepts any kind of GPU, and some node has only integrated graphics."""
     if not (task.demand and task.demand.gpu_count):
         return False
     if task.requirement is not None and all(map(has_gpu_requirement, (task.requirement, *fallbacks))):
@@ -36,7 +36,7 @@ def may_get_integrated_graphics(view: View, task: Task, fallbacks: Sequence[Plac
 
 
 def require_real_gpus(task: Task) -> Task:
-    """Narrows a task that takes any GPU."""
+    """Adds a requirement that excludes integrated graphics, unless the task already says which GPU it needs."""
     wanted = task.requirement or PlacementRequirement()
     return task if has_gpu_requirement(wanted) else attrs.evolve(task, requirement=with_real_gpu(wanted))
 

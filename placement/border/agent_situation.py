@@ -1,4 +1,4 @@
-"""Lets pickles find `AgentSituation` under the module name that release 0.15 uses."""
+"""Re-exports `AgentSituation` under the module path that the pickles of releases since 0.15 contain."""
 
 from ..inputs.agent_situation import AgentSituation
 

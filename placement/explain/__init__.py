@@ -1,1 +1,1 @@
-"""Explanations of an answer: reasons, near misses, advice, warnings."""
+"""Explains the result of a placement or query: reasons against nodes, near misses, advice and warnings."""

@@ -1,4 +1,4 @@
-"""Chooses the node that a refusal names in its first line: the excluded node that comes nearest to fitting."""
+"""Chooses the node to name in the first line of a refusal: the excluded node that comes closest to fitting."""
 
 from __future__ import annotations
 
@@ -19,7 +19,9 @@ from .feasibility import (
 
 # The reasons which mean that the caller's own request excludes a node. Suggesting such a node would not help, even if
 # it fits in every other way.
-_UNWANTED = frozenset((ReasonKind.CONSTRAINT, ReasonKind.AVOIDED, ReasonKind.ANTI_AFFINITY, ReasonKind.LABEL_NEEDED))
+_EXCLUDED_BY_REQUEST = frozenset(
+    (ReasonKind.CONSTRAINT, ReasonKind.AVOIDED, ReasonKind.ANTI_AFFINITY, ReasonKind.LABEL_NEEDED)
+)
 
 
 def closest_excluded_node(excluded: Sequence[ExcludedNode], situation: Situation) -> ExcludedNode | None:
@@ -57,7 +59,7 @@ def _distance_from_fit(excluded: ExcludedNode, situation: Situation) -> _Distanc
         (lasting if is_permanent_reason(node, reason) else passing).append(reason)
     is_unknown = node.status != Status.COMPLETE
     details = (
-        not _UNWANTED.isdisjoint(kinds),
+        not _EXCLUDED_BY_REQUEST.isdisjoint(kinds),
         ReasonKind.AVOIDED in kinds,
         bool(demand and demand.gpu_count) and not (node.record and node.record.has_gpus),
         is_unknown,

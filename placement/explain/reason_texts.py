@@ -1,4 +1,4 @@
-"""The texts of reasons and amounts for people."""
+"""Turns the reasons that exclude a node into sentences for people."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from ..resources.fit_texts import claim_limit_text, shortage_text
 from ..rules.apple_turboquant import APPLE_EXCLUSION_TEXTS
 from ..rules.filter import Reason, ReasonKind
 
-# Texts for dead and left nodes: without and with a duration.
-_GONE = {"dead": ("dead", "dead for {}"), "left": ("left the cluster", "left the cluster {} ago")}
-_INCOMPLETE: dict[str, str] = {
+# For a node that is dead or has left: the text to use if the time is unknown, and the text that takes a duration.
+_GONE_NODE_TEXTS = {"dead": ("dead", "dead for {}"), "left": ("left the cluster", "left the cluster {} ago")}
+_INCOMPLETE_STATUS_TEXTS: dict[str, str] = {
     Status.PARTIAL: "its capabilities have not arrived yet",
     Status.ERROR: "its capabilities could not be read",
 }
@@ -25,7 +25,7 @@ _INCOMPLETE: dict[str, str] = {
 
 def reason_text(reason: Reason) -> str:
     """Returns the reason as a sentence without the node's name."""
-    return _TEXTS[reason.kind](reason) if reason.shortage is None else shortage_text(reason.shortage)
+    return _FORMATTER_BY_KIND[reason.kind](reason) if reason.shortage is None else shortage_text(reason.shortage)
 
 
 def _constant_formatter(text: str) -> Callable[[Reason], str]:
@@ -33,6 +33,8 @@ def _constant_formatter(text: str) -> Callable[[Reason], str]:
 
 
 def _memory_formatter(what: str) -> Callable[[Reason], str]:
+    """Returns a formatter for a memory shortage, whose sentence begins with `what`."""
+
     def text(reason: Reason) -> str:
         wanted, actual = _int_or_zero(reason.wanted), _int_or_zero(reason.actual)
         return (
@@ -44,6 +46,7 @@ def _memory_formatter(what: str) -> Callable[[Reason], str]:
 
 
 def _stall_formatter(who: str) -> Callable[[Reason], str]:
+    """Returns a formatter for memory pressure, whose sentence says how long `who` waited for memory."""
     return lambda reason: f"{who} waited for memory {reason.actual} % of the time; the limit is {reason.wanted} %"
 
 
@@ -77,13 +80,13 @@ def _recent_failure_text(reason: Reason) -> str:
 
 
 def status_text(status: str) -> str:
-    return _INCOMPLETE.get(status, f"its status is {status}")
+    return _INCOMPLETE_STATUS_TEXTS.get(status, f"its status is {status}")
 
 
 def _status_reason_text(reason: Reason) -> str:
-    if reason.actual not in _GONE:
+    if reason.actual not in _GONE_NODE_TEXTS:
         return status_text(str(reason.actual))
-    alone, dated = _GONE[str(reason.actual)]
+    alone, dated = _GONE_NODE_TEXTS[str(reason.actual)]
     return alone if reason.for_seconds is None else dated.format(duration_text(reason.for_seconds))
 
 
@@ -120,7 +123,7 @@ def _missing_tools_text(reason: Reason) -> str:
 
 
 def undetected_tools_advice(reason: Reason) -> str:
-    """Names the labels to set for missing tools that no agent looks for. Returns "" if there are none."""
+    """Returns advice to set labels by hand for the missing tools that agents do not detect; "" if there are none."""
     if reason.kind is not ReasonKind.MISSING_TOOLS or not isinstance(reason.wanted, tuple):
         return ""
     tools = [tool for tool in reason.wanted if tool_label(tool) not in LABELS]
@@ -150,7 +153,7 @@ def _model_shortfall_text(reason: Reason) -> str:
     )
 
 
-_TEXTS: dict[ReasonKind, Callable[[Reason], str]] = {
+_FORMATTER_BY_KIND: dict[ReasonKind, Callable[[Reason], str]] = {
     **{ReasonKind(kind): _constant_formatter(refusal.text) for kind, refusal in APPLE_EXCLUSION_TEXTS.items()},
     ReasonKind.STATUS: _status_reason_text,
     ReasonKind.UNREACHABLE: _constant_formatter("reports that other nodes cannot reach it at its address"),

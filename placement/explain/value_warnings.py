@@ -1,6 +1,7 @@
-"""Finds the value warnings of a request: those of `review` without its hints, and those about its options.
+"""Warns about values in a request that probably do not mean what the user intends, given the labels of the nodes.
 
-Every query and reservation runs these checks, so they read the nodes' values from the label index, and are cached.
+The warnings come from `review_without_hints` for the requirements, and from this module for the options. Every query
+and reservation runs these checks, so they read the nodes' values from the label index, and are cached.
 """
 
 from __future__ import annotations
@@ -25,10 +26,10 @@ from ..index.view import View
 from ..request.options import NO_OPTIONS, Options
 
 # Maximum number of entries in each cache of this module. Programs often repeat a query.
-_CACHED = 64
+_MAX_CACHE_ENTRIES = 64
 # Maximum number of a label's distinct values of one type that are checked. The checks can run in the event loop, and
 # are repeated after each change of the label.
-_MAX_VALUES = 256
+_MAX_VALUES_TO_CHECK = 256
 
 
 class _LabelValues(NamedTuple):
@@ -40,22 +41,22 @@ class _LabelValues(NamedTuple):
 
     @classmethod
     def from_view(cls, view: View, key: str) -> _LabelValues:
-        facet = _label_index(view, key)
-        return cls(facet.distinct_values(bool), facet.distinct_values(int), facet.distinct_values(str))
+        index = _label_index(view, key)
+        return cls(index.distinct_values(bool), index.distinct_values(int), index.distinct_values(str))
 
     def sample(self) -> list[CapValue]:
-        """Returns the values. Of a type with more than `_MAX_VALUES`, it returns an evenly spaced selection."""
+        """Returns the label's values. If one type has more than `_MAX_VALUES_TO_CHECK`, only an evenly spaced selection is kept."""
         sample: list[CapValue] = []
         for values in (self.bools, self.ints, self.texts):
-            step = math.ceil(len(values) / _MAX_VALUES) or 1
+            step = math.ceil(len(values) / _MAX_VALUES_TO_CHECK) or 1
             sample += sorted(values)[::step]
         return sample
 
 
 def value_warnings(view: View, requirement: PlacementRequirement | None, options: Options) -> tuple[str, ...]:
-    """Returns the warnings that every entry point gives for a request, without duplicates.
+    """Returns the warnings about suspicious values in a request, without duplicates. Every entry point reports these.
 
-    `likely_mistake_warnings` returns them too, along with hints that a sound request can also get.
+    `likely_mistake_warnings` returns the same warnings, along with hints that even a correct request can get.
     """
     warnings = () if requirement is None else _requirement_warnings(view, requirement)
     if options is NO_OPTIONS:
@@ -70,24 +71,27 @@ def value_warnings(view: View, requirement: PlacementRequirement | None, options
 
 
 def _requirement_warnings(view: View, requirement: PlacementRequirement) -> tuple[str, ...]:
-    facets = view.index.capability_index
-    cached = facets.warnings.get(requirement)
+    """Returns the warnings about the values in one requirement, from the index's cache if possible."""
+    index = view.index.capability_index
+    cached = index.warnings.get(requirement)
     if cached is not None and cached.requirement is requirement:
         return cached.texts
+    # Equal requirements can be typed differently, and the warnings depend on how each term was typed.
     spelling = spelling_cache_key(requirement)
     if cached is not None and cached.spelling == spelling:
         return cached.texts
     labels = tuple((key, _LabelValues.from_view(view, key)) for key in requirement.label_keys)
-    device_lists = tuple(facets.masks_by_devices()) if requirement.joint else ()
+    device_lists = tuple(index.masks_by_devices()) if requirement.joint else ()
     warnings = _review_requirement(requirement, spelling, labels, device_lists)
-    if len(facets.warnings) >= _CACHED:
-        facets.warnings.clear()
-    facets.warnings[requirement] = CachedWarnings(requirement, spelling, warnings)
+    if len(index.warnings) >= _MAX_CACHE_ENTRIES:
+        index.warnings.clear()
+    index.warnings[requirement] = CachedWarnings(requirement, spelling, warnings)
     return warnings
 
 
-# Unlike the cache in `CapabilityIndex`, this one survives changes of other labels.
-@functools.lru_cache(_CACHED)
+# This second cache is keyed by the values of the requirement's own labels. So it survives changes of other labels,
+# unlike the cache in `CapabilityIndex`.
+@functools.lru_cache(_MAX_CACHE_ENTRIES)
 def _review_requirement(
     requirement: PlacementRequirement,
     _spelling: Hashable,
@@ -117,9 +121,12 @@ def ineffective_preference_warnings(view: View, options: Options) -> Iterator[st
                     yield f"a preference names {name!r}, but no known node has that name"
 
 
-@functools.lru_cache(_CACHED)
+@functools.lru_cache(_MAX_CACHE_ENTRIES)
 def _has_several_numeric_values(key: str, label: _LabelValues) -> bool:
-    """Returns True if the label has different numbers other than 0. A version is no size: `cuda` means "has CUDA"."""
+    """Returns True if the nodes have at least two different nonzero numbers for this label.
+
+    Returns False for a version label, because a preference for `cuda` means "has CUDA", and not "has a higher version".
+    """
     if key_suggests_version(key) or form_of_key(key) in (Form.VERSION, Form.HUNDREDS):
         return False
     return len(set(filter(None, map(fixed_point_ignoring_unit, label.sample())))) > 1
@@ -135,9 +142,9 @@ def mixed_label_type_warnings(view: View, options: Options) -> Iterator[str]:
     Placement rules such as `spread` treat those as different values, for example as two different racks.
     """
     for label in options.labels_needed:
-        facet = _label_index(view, label)
-        texts = facet.distinct_values(str)
-        if texts and (twins := [number for number in facet.distinct_values(int) if str(number) in texts]):
+        index = _label_index(view, label)
+        texts = index.distinct_values(str)
+        if texts and (twins := [number for number in index.distinct_values(int) if str(number) in texts]):
             both = f'{label}={min(twins)} and {label}="{min(twins)}"'
             yield f"placement rules take {both} for different values; use one type on all nodes"
 

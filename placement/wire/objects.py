@@ -1,6 +1,7 @@
 """Converts tasks, options and policies to the plain maps that `requests` parses, so that clients can send them.
 
-A field that the maps lack raises `UnsendableField`. If it were dropped, work could be placed where it must not go.
+A field that the maps cannot express raises `UnsendableField`. If the field were silently dropped, work could be placed
+where it must not go.
 """
 
 from __future__ import annotations
@@ -21,11 +22,12 @@ from .demands import DEMAND_FIELDS, demand_from_arguments, demand_to_map
 from .model_fields import model_from_plain, model_to_map
 from .requests import options_from_map, task_from_map
 
-_NO_TASK = Task()
+_DEFAULT_TASK = Task()
 _TASK_FIELDS = frozenset((*task_from_map.schema["properties"], "demand"))
-_DEMAND = fields({name: check for name, (_, check) in DEMAND_FIELDS.items()})
-# These two have every switch on that their band allows, so that `without` can make any other policy of them.
-_RANK_OF_BAND = {RankPolicy.exact.band_mb: "exact", RankPolicy.need.band_mb: "need"}
+_DEMAND_CHECK = fields({name: check for name, (_, check) in DEMAND_FIELDS.items()})
+# Maps the memory band of a rank policy to the name of the preset to send. Both presets have every switch on that their
+# band allows, so any other policy with that band can be sent as the preset plus the switches to turn off.
+_RANK_NAME_BY_BAND = {RankPolicy.exact.band_mb: "exact", RankPolicy.need.band_mb: "need"}
 
 
 class UnsendableField(PlacementError):
@@ -57,29 +59,30 @@ def option_to_map(value: object) -> object:
 
 
 def task_without_guesses(inference: Inference) -> Task:
-    """Returns the task without the guesses of `infer_requirements`: its text, and what the caller has changed.
+    """Returns a task with only the description and the fields that the caller changed after `infer_requirements`.
 
-    An agent reads more from the text, such as the size of a model. It would take a guess for the caller's own demand.
+    The inferred fields are left out, because an agent would take them for explicit demands. The agent infers more from the
+    description by itself, such as the size of a model.
     """
     task = inference.task
     guessed = infer_requirements(task.description).task
     stated: dict[str, object] = {"description": task.description}
-    if guessed.workload_class != task.workload_class:  # a classifier has chosen the class
+    if guessed.workload_class != task.workload_class:  # the caller's classifier has chosen another workload class
         guessed = infer_requirements(task.description, lambda _: task.workload_class).task
         stated["workload_class"] = task.workload_class
-    return attrs.evolve(_NO_TASK, **stated | _changed_fields(task, guessed))
+    return attrs.evolve(_DEFAULT_TASK, **stated | _changed_fields(task, guessed))
 
 
 @as_check({"type": "object"})
 def task_and_demand_from_map(value: object, path: str) -> Task:
     """Parses the map of a task that may have a `demand`, as the `task` of an agent's decision does."""
     given = dict(check_str_keyed_map(value, path))
-    amounts = _DEMAND(given.pop("demand", None) or {}, f"{path}.demand")
+    amounts = _DEMAND_CHECK(given.pop("demand", None) or {}, f"{path}.demand")
     return attrs.evolve(task_from_map(given, path), demand=demand_from_arguments(amounts))
 
 
 def _changed_fields(value: object, default: attrs.AttrsInstance) -> dict[str, object]:
-    """Returns the fields in which the value differs from the usual one. The fields of a subclass do not count."""
+    """Returns the fields of `value` that differ from those of `default`. Fields that a subclass adds are ignored."""
     names = attrs.fields_dict(type(default))
     return {name: getattr(value, name) for name in names if getattr(value, name) != getattr(default, name)}
 
@@ -87,6 +90,7 @@ def _changed_fields(value: object, default: attrs.AttrsInstance) -> dict[str, ob
 def _sendable_fields(
     value: object, default: attrs.AttrsInstance, known: Container[str], path: str
 ) -> dict[str, object]:
+    """Returns the fields that differ from `default`. Raises `UnsendableField` if one of them is not in `known`."""
     changed = _changed_fields(value, default)
     for name in changed:
         if name not in known:
@@ -95,8 +99,8 @@ def _sendable_fields(
 
 
 def _task_to_map(task: Task) -> dict[str, object]:
-    sent = _sendable_fields(task, _NO_TASK, _TASK_FIELDS, "task")
-    # The agent checks a value of any other kind.
+    sent = _sendable_fields(task, _DEFAULT_TASK, _TASK_FIELDS, "task")
+    # Convert the model and the demand only if they have the expected types. The agent validates any other value.
     if isinstance(task.model, Model):
         sent["model"] = _sendable_model_map(task.model, task.context_tokens)
     if isinstance(task.demand, Demand):
@@ -105,6 +109,7 @@ def _task_to_map(task: Task) -> dict[str, object]:
 
 
 def _sendable_model_map(model: Model, context: int) -> dict[str, object]:
+    """Returns the map of a model. Raises `UnsendableField` if parsing the map would not give the same model back."""
     sent = model_to_map(model)
     received: Model = attrs.evolve(model_from_plain(sent, "task.model"), context=context)
     _sendable_fields(model, received, (), "task.model")
@@ -132,7 +137,8 @@ def _options_to_map(options: Options) -> dict[str, object]:
 
 
 def _policy_to_map(policy: Policy) -> dict[str, object]:
-    rank = _RANK_OF_BAND.get(policy.rank.band_mb)
+    """Returns the map of a policy: the name of a preset, and the switches that the policy has turned off."""
+    rank = _RANK_NAME_BY_BAND.get(policy.rank.band_mb)
     if rank is None or (rank == "exact" and policy.rank.by_score):
         raise UnsendableField("policy.rank.band_mb")
     usual = Policy.contract if rank == "exact" else Policy.agent

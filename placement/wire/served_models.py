@@ -14,7 +14,10 @@ from ..rules.select import Decision
 
 
 def model_offer_to_map(node: NodeRecord, offer: ModelOffer, client: str) -> dict[str, Any]:
-    """Returns a row of `models`, with the URL for a program on the node with the id `client`."""
+    """Describes a model that a node serves, as a row of the `models` call.
+
+    The row's URL is the one to use from the node whose id is `client`.
+    """
     model = offer.model
     return {
         "model": model.name,
@@ -33,7 +36,7 @@ def model_offer_to_map(node: NodeRecord, offer: ModelOffer, client: str) -> dict
 
 
 def server_map_for_decision(view: View, decision: Decision) -> dict[str, Any] | None:
-    """Returns the row of the best server that has the model of a placement, for a program on this node; or None."""
+    """Describes the best server that already has the task's model, with a URL for the local node; None if there is none."""
     chosen = None if decision.node is None else decision.node.record
     return server_map_for_model(view, decision.situation.task.model, chosen, view.here)
 

@@ -12,7 +12,9 @@ def test_an_encoded_version_is_printed_as_a_user_writes_it():
 
 def test_every_reason_has_its_words():
     of_shortages = {ReasonKind.CPUS, ReasonKind.GPUS, ReasonKind.COUNTER, ReasonKind.AGENT_VERSION}
-    assert {*reason_texts._TEXTS, *of_shortages} == set(ReasonKind), "add it to _TEXTS in explain/reason_texts.py"
-    assert set(feasibility._NAMES) | {ReasonKind.CONSTRAINT} == set(ReasonKind), (
-        "add it to _NAMES in placement/explain/feasibility.py; only a constraint is named by its terms"
+    assert {*reason_texts._FORMATTER_BY_KIND, *of_shortages} == set(ReasonKind), (
+        "add it to _FORMATTER_BY_KIND in explain/reason_texts.py"
+    )
+    assert set(feasibility._RULE_NAMES) | {ReasonKind.CONSTRAINT} == set(ReasonKind), (
+        "add it to _RULE_NAMES in placement/explain/feasibility.py; only a constraint is named by its terms"
     )
