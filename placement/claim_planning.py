@@ -49,8 +49,8 @@ MAX_WAIT_QUEUES = 64
 class WaitCandidate(NamedTuple):
     """A node in whose queue a request could wait.
 
-    `part.copies` is the number of claims that fit on the node when it is idle. `free_copies` is the number that fit now,
-    according to gossip.
+    `part.copies` is the number of claims that fit on the node when it is idle. `free_copies` is the number that fit
+    now, according to gossip.
     """
 
     part: CopiesOnNode
@@ -67,8 +67,8 @@ def with_nodes_avoided(options: Options, node_ids: Collection[str]) -> Options:
 def options_after_refusals(options: Options, refused: Collection[str]) -> Options:
     """Returns the options for the next try, which avoid the nodes that have refused and have a new seed.
 
-    Each refusal also halves the number of nodes that are compared, because the nodes that look best are those that other
-    callers have just filled.
+    Each refusal also halves the number of nodes that are compared, because the nodes that look best are those that
+    other callers have just filled.
     """
     if not refused:
         return options
@@ -113,25 +113,30 @@ def nodes_to_ask(decision: Decision, view: View) -> Iterator[CopiesOnNode]:
 def temporarily_full_nodes(
     decision: Decision, view: View, first_node_ids: Collection[str] = ()
 ) -> Iterator[CopiesOnNode]:
-    """Yields the nodes that lack only amounts that can become free: `first_node_ids`, and then as the seed says."""
-    asked = decision.situation
-    members = view.index.candidate_index(view.here).entries
-    slots = list(compress(count(), mask_to_flags(preselect_nodes(view.index, asked.task.requirement, None)[0])))
-    first = mix_hash(asked.options.seed, 0) % len(slots) if slots else 0
-    slots = slots[first:] + slots[:first]
-    if led := {view.index.slot_of.get(node_id) for node_id in first_node_ids}:
-        slots.sort(key=lambda slot: slot not in led)
-    for member in filter(None, map(members.get, slots)):
-        reasons = reasons_against(member.facts, asked)
-        if reasons and all(is_temporary_shortage(member.facts, reason) for reason in reasons):
-            yield one_copy_on_node(decision, member.facts)
+    """Yields a request for each node that is excluded only because its resources are in use at the moment.
+
+    The nodes in `first_node_ids` come first. The seed determines at which node the remaining ones start.
+    """
+    situation = decision.situation
+    candidates = view.index.candidate_index(view.here).entries
+    preselected, _ = preselect_nodes(view.index, situation.task.requirement, None)
+    slots = list(compress(count(), mask_to_flags(preselected)))  # the positions of the set bits
+    start = mix_hash(situation.options.seed, 0) % len(slots) if slots else 0
+    slots = slots[start:] + slots[:start]
+    if first_slots := {view.index.slot_of.get(node_id) for node_id in first_node_ids}:
+        slots.sort(key=lambda slot: slot not in first_slots)
+
+    for candidate in filter(None, map(candidates.get, slots)):
+        reasons = reasons_against(candidate.facts, situation)
+        if reasons and all(is_temporary_shortage(candidate.facts, reason) for reason in reasons):
+            yield one_copy_on_node(decision, candidate.facts)
 
 
 def free_or_busy_nodes(decision: Decision, view: View, max_free_first: int) -> Iterator[NodeRecord]:
     """Yields the nodes that fit now or look full at the moment, in a random order that the seed determines.
 
-    At most `max_free_first` nodes that fit come before the nodes that look full, because a stale view can be wrong about
-    both kinds.
+    At most `max_free_first` nodes that fit come before the nodes that look full, because a stale view can be wrong
+    about both kinds.
     """
     records = (node.record for node in decision.ranking.candidates if node.record is not None)
     fitting = sorted(records, key=lambda node: mix_hash(decision.seed, node_hash(node.node_id)))
@@ -152,27 +157,32 @@ def capacity_now(decision: Decision, copies: int, limits: Mapping[str, int]) -> 
 
 
 def count_claims_that_fit(decision: Decision, max_count: int, claim_size: Callable[[Demand], Demand]) -> int:
-    """Returns how many single claims fit by the view, up to `max_count`. `claim_size`: what such a claim takes."""
-    found = 0
+    """Returns how many separate claims fit on the eligible nodes now, up to `max_count`.
+
+    `claim_size` converts the task's demand on a node to the resources that one claim takes there.
+    """
+    total = 0
     for node in decision.ranking.candidates:
         part = one_copy_on_node(decision, node)
-        found += _with_copies_that_fit(
-            decision, part._replace(demand=claim_size(part.demand)), max_count - found
-        ).copies
-        if found == max_count:
+        part = part._replace(demand=claim_size(part.demand))
+        total += _with_copies_that_fit(decision, part, max_count - total).copies
+        if total == max_count:
             break
-    return found
+    return total
 
 
 def limit_weak_gpus(decision: Decision, capacity: list[CopiesOnNode], shape: GroupShape) -> list[CopiesOnNode]:
-    """Returns the room of `capacity_now` with only as many graphics, and then minor cards, as the copies need."""
+    """Reduces the result of `capacity_now`, so that the group uses only as many weak GPUs as it needs.
+
+    Integrated graphics are removed first, and then minor GPUs, which are far smaller than the others on their node.
+    """
     if uses_graphics_as_last_resort(decision.situation):
         capacity = limit_integrated_graphics(capacity, shape)
-    spared = [
+    without_minor_gpus = [
         _with_copies_that_fit(decision, part.excluding_minor_gpus(), part.copies) if part.may_get_minor_gpu else part
         for part in capacity
     ]
-    return _top_up_capacity(spared, capacity, shape)
+    return _top_up_capacity(without_minor_gpus, capacity, shape)
 
 
 def limit_integrated_graphics(capacity: list[CopiesOnNode], shape: GroupShape) -> list[CopiesOnNode]:
@@ -184,51 +194,67 @@ def limit_integrated_graphics(capacity: list[CopiesOnNode], shape: GroupShape) -
 def _top_up_capacity(
     limited: list[CopiesOnNode], capacity: list[CopiesOnNode], shape: GroupShape
 ) -> list[CopiesOnNode]:
-    """Adds to `limited`, a part of `capacity`, what the copies need of the rest; all of it, if that is too little."""
+    """Raises the `limited` capacity of the nodes towards their full `capacity`, until the group of claims fits.
+
+    Returns the full capacity if the group goes on a single node, or if even the full capacity is too small.
+    """
     if shape.fits_in(limited):
         return limited
-    if shape.copies == 1 or shape.strategy is Strategy.STRICT_PACK:  # any one node will do
+    needs_single_node = shape.copies == 1 or shape.strategy is Strategy.STRICT_PACK
+    if needs_single_node or not shape.fits_in(capacity):
         return capacity
-    if not shape.fits_in(capacity):
-        return capacity
-    # A group cannot add up the room of several domains. So only the domain that lacks the fewest copies is topped up.
-    by_id = {part.node.node_id: part for part in limited}
-    domains = [([by_id[part.node.node_id] for part in parts], parts) for parts in shape.domains_that_fit(capacity)]
-    kept, whole = max(domains, key=lambda pair: shape.max_copies_that_fit(pair[0]))
-    by_id |= {part.node.node_id: part for part in _top_up_domain(kept, whole, shape)}
-    return list(by_id.values())
+
+    # A group must fit within one domain, such as a rack. So top up only the domain that lacks the fewest claims.
+    limited_by_id = {part.node.node_id: part for part in limited}
+    domains: list[tuple[list[CopiesOnNode], Sequence[CopiesOnNode]]] = []
+    for full_parts in shape.domains_that_fit(capacity):
+        limited_parts = [limited_by_id[part.node.node_id] for part in full_parts]
+        domains.append((limited_parts, full_parts))
+    limited_parts, full_parts = max(domains, key=lambda pair: shape.max_copies_that_fit(pair[0]))
+    limited_by_id |= {part.node.node_id: part for part in _top_up_domain(limited_parts, full_parts, shape)}
+    return list(limited_by_id.values())
 
 
 def _top_up_domain(
     limited: list[CopiesOnNode], capacity: Sequence[CopiesOnNode], shape: GroupShape
 ) -> list[CopiesOnNode]:
+    """Raises the number of claims in `limited`, in place, until the group fits, and returns `limited`.
+
+    `capacity` lists the same nodes in the same order, each with the most claims that it can take.
+    """
     missing = shape.copies - shape.max_copies_that_fit(limited)
-    covered = {part.domains.apart for part in limited if part.copies}
-    # A spread group raises all nodes to one copy, then to two, and so on. Other groups fill one node after the other.
-    level = 1 if shape.strategy is Strategy.SPREAD else shape.copies
+    used_anti_affinity_values = {part.domains.apart for part in limited if part.copies}
+    # A spread group raises all nodes to one claim, then to two, and so on. Other groups fill one node after the other.
+    max_per_node = 1 if shape.strategy is Strategy.SPREAD else shape.copies
     while missing > 0:
-        for at, part in enumerate(capacity):
-            if shape.apart is not None and part.domains.apart in covered:
+        for position, part in enumerate(capacity):
+            if shape.apart is not None and part.domains.apart in used_anti_affinity_values:
                 continue
-            most = min(level, shape.max_copies_that_fit([part]))
-            if (more := min(missing, most - shape.max_copies_that_fit([limited[at]]))) > 0:
-                limited[at] = part._replace(copies=limited[at].copies + more)
-                covered.add(part.domains.apart)
-                missing -= more
-        level += 1
+            target = min(max_per_node, shape.max_copies_that_fit([part]))
+            current = shape.max_copies_that_fit([limited[position]])
+            added = min(missing, target - current)
+            if added > 0:
+                limited[position] = part._replace(copies=limited[position].copies + added)
+                used_anti_affinity_values.add(part.domains.apart)
+                missing -= added
+        max_per_node += 1
     return limited
 
 
 def limit_weak_gpus_of_candidates(
     decision: Decision, candidates: list[WaitCandidate], shape: GroupShape, limits: Mapping[str, int]
 ) -> list[WaitCandidate]:
-    """Applies `limit_weak_gpus` to the nodes at which to wait. `limits`: the room that nodes have told, by id."""
+    """Marks integrated graphics as a last resort, and excludes unneeded minor GPUs, on the nodes at which to wait.
+
+    `limits` gives, by node id, the number of claims that a node has said it can take.
+    """
     if uses_graphics_as_last_resort(decision.situation):
-        candidates = [each._replace(is_last_resort=each.part.gets_integrated_graphics) for each in candidates]
-    room = [part._replace(copies=min(free, limits.get(part.node.node_id, free))) for part, free, _ in candidates]
+        candidates = [node._replace(is_last_resort=node.part.gets_integrated_graphics) for node in candidates]
+    capacity = [part._replace(copies=min(free, limits.get(part.node.node_id, free))) for part, free, _ in candidates]
+    limited = limit_weak_gpus(decision, capacity, shape)
     return [
-        WaitCandidate(old.part.excluding_minor_gpus(), new.copies) if new.spares_minor else old
-        for old, new in zip(candidates, limit_weak_gpus(decision, room, shape), strict=True)
+        WaitCandidate(candidate.part.excluding_minor_gpus(), part.copies) if part.spares_minor else candidate
+        for candidate, part in zip(candidates, limited, strict=True)
     ]
 
 
@@ -247,82 +273,95 @@ def capacity_if_all_return(decision: Decision, copies: int) -> list[CopiesOnNode
 def choose_wait_candidates(
     decision: Decision, view: View, shape: GroupShape, reserved: Collection[str]
 ) -> list[WaitCandidate]:
-    """Returns the nodes at which to wait: those with room, best first, then the others; none if no group fits them.
+    """Returns the nodes in whose queues a group of claims should wait: free nodes, best first, then busy nodes.
 
-    Of too many, those stay that have room, whose ids are `reserved`, or that an idle layout of the group would use.
+    Returns no nodes if the group would not fit even on idle nodes. If there are too many nodes, it keeps those that are
+    free, those whose ids are in `reserved`, and those that the group would use if all nodes were idle.
     """
-    copies, now = shape.copies, decision.situation.now
+    copies = shape.copies
+    now = decision.situation.now
     free = [one_copy_on_node(decision, node) for node in decision.eligible]
     if copies == 1:
-        return _wait_candidates_for_one_copy(
-            decision, free, islice(temporarily_full_nodes(decision, view, reserved), MAX_WAIT_QUEUES)
-        )
+        busy = islice(temporarily_full_nodes(decision, view, reserved), MAX_WAIT_QUEUES)
+        return _wait_candidates_for_one_copy(decision, free, busy)
+
+    # Find the domains (nodes with equal `same` labels) that could hold the whole group if their nodes were idle.
     parts = (*free, *temporarily_full_nodes(decision, view))
     domains = shape.domains_that_fit([_with_copies_that_fit(decision, part, copies, is_idle=True) for part in parts])
     if not domains:
         return []
-    needed = set(reserved)
-    if decision.situation.labels_needed:  # the best nodes may be of no use together, so all free nodes count
-        if shape.apart is None:  # otherwise a node takes only the one copy that is known to fit
+
+    # Choose the nodes to keep.
+    kept_ids = set(reserved)
+    if decision.situation.labels_needed:
+        # With rules on labels, the best nodes may not form a valid group. So consider all free nodes.
+        if shape.apart is None:  # with anti-affinity, a node takes only one claim, which is already known to fit
             free = [_with_copies_that_fit(decision, part, copies) for part in free]
-        needed.update(part.node.node_id for part in shape.lay_out(free, now))
+        kept_ids.update(part.node.node_id for part in shape.lay_out(free, now))
         domains = _sort_domains_by_missing_copies(domains, free, shape)
-        idle = _interleave_domains(domains, shape)
+        by_priority = _interleave_domains(domains, shape)
     else:
         free = [_with_copies_that_fit(decision, part, copies) for part in free[: max(copies, MAX_WAIT_QUEUES)]]
-        idle = domains[0]
-    needed.update(part.node.node_id for part in shape.lay_out(domains[0], now))
-    room = {part.node.node_id: part.copies for part in free}
-    needed.update(part.node.node_id for part in idle[:MAX_WAIT_QUEUES])
-    chosen = (part for domain in domains for part in domain if part.node.node_id in needed)
-    return [WaitCandidate(part, room.get(part.node.node_id, 0)) for part in chosen]
+        by_priority = domains[0]
+    kept_ids.update(part.node.node_id for part in shape.lay_out(domains[0], now))
+    kept_ids.update(part.node.node_id for part in by_priority[:MAX_WAIT_QUEUES])
+
+    free_copies = {part.node.node_id: part.copies for part in free}
+    kept = (part for domain in domains for part in domain if part.node.node_id in kept_ids)
+    return [WaitCandidate(part, free_copies.get(part.node.node_id, 0)) for part in kept]
 
 
 def _wait_candidates_for_one_copy(
     decision: Decision, free: list[CopiesOnNode], full: Iterable[CopiesOnNode]
 ) -> list[WaitCandidate]:
-    free = sorted(free, key=lambda part: part.domains.placed)
-    nodes = [WaitCandidate(part, _with_copies_that_fit(decision, part, 1).copies) for part in free[:MAX_WAIT_QUEUES]]
-    full = sorted(full, key=lambda part: -part.preference)
-    nodes[MAX_WAIT_QUEUES // 2 : MAX_WAIT_QUEUES // 2] = [WaitCandidate(part, 0) for part in full]
+    """Returns up to `MAX_WAIT_QUEUES` nodes at which a single claim should wait.
+
+    Free nodes get the first half of the places, full nodes come next, and further free nodes fill what is left. The
+    result is then sorted so that the spread domains with the fewest earlier placements come first.
+    """
+    free = sorted(free, key=lambda part: part.domains.placed)[:MAX_WAIT_QUEUES]
+    free_nodes = [WaitCandidate(part, _with_copies_that_fit(decision, part, 1).copies) for part in free]
+    full_nodes = [WaitCandidate(part, 0) for part in sorted(full, key=lambda part: -part.preference)]
+    half = MAX_WAIT_QUEUES // 2
+    nodes = free_nodes[:half] + full_nodes + free_nodes[half:]
     return sorted(nodes[:MAX_WAIT_QUEUES], key=lambda node: node.part.domains.placed)
 
 
 def _sort_domains_by_missing_copies(
     domains: list[Sequence[CopiesOnNode]], free: Sequence[CopiesOnNode], shape: GroupShape
 ) -> list[Sequence[CopiesOnNode]]:
-    """Sorts the domains of `same` by the number of copies for which they lack room now."""
+    """Sorts the domains (nodes with equal `same` labels) by how many of the group's claims do not fit there now."""
     if len(domains) == 1:
         return domains
-    most = {
+    free_copies = {
         parts[0].domains.same: shape.max_copies_that_fit(parts)
-        for parts in group_by_domain(free, lambda it: it.domains.same)
+        for parts in group_by_domain(free, lambda part: part.domains.same)
     }
-    return sorted(domains, key=lambda parts: max(0, shape.copies - most.get(parts[0].domains.same, 0)))
+    return sorted(domains, key=lambda parts: max(0, shape.copies - free_copies.get(parts[0].domains.same, 0)))
 
 
 def _interleave_domains(domains: Sequence[Sequence[CopiesOnNode]], shape: GroupShape) -> list[CopiesOnNode]:
-    """Orders the nodes of the domains of `same`, so that the first `MAX_WAIT_QUEUES` nodes allow many layouts.
+    """Orders the nodes so that the first `MAX_WAIT_QUEUES` of them offer many ways to place the group.
 
-    Each domain gets its share of these places, and at least enough for one layout. Within a domain, the domains of
-    spread and anti-affinity take turns.
+    Each domain (nodes with equal `same` labels) gets an equal share of the first places, and at least enough for the
+    whole group. Within a domain, the values of the anti-affinity or spread label take turns.
     """
-    share = max(shape.copies, MAX_WAIT_QUEUES // len(domains))
-    first: list[CopiesOnNode] = []
-    rest: list[CopiesOnNode] = []
+    places_per_domain = max(shape.copies, MAX_WAIT_QUEUES // len(domains))
+    front: list[CopiesOnNode] = []
+    back: list[CopiesOnNode] = []
     for parts in domains[:MAX_WAIT_QUEUES]:
-        inner = group_by_domain(parts, lambda part: part.domains.apart if shape.apart else part.domains.spread)
-        rounds = islice(zip_longest(*inner), MAX_WAIT_QUEUES)
-        in_turns: list[CopiesOnNode] = [part for each in rounds for part in each if part is not None]
-        first += in_turns[:share]
-        rest += in_turns[share:]
-    return first + rest
+        by_label_value = group_by_domain(parts, lambda part: part.domains.apart if shape.apart else part.domains.spread)
+        rounds = islice(zip_longest(*by_label_value), MAX_WAIT_QUEUES)
+        round_robin: list[CopiesOnNode] = [part for one_round in rounds for part in one_round if part is not None]
+        front += round_robin[:places_per_domain]
+        back += round_robin[places_per_domain:]
+    return front + back
 
 
 def _with_copies_that_fit(
     decision: Decision, part: CopiesOnNode, max_copies: int, *, is_idle: bool = False
 ) -> CopiesOnNode:
-    """Returns `part` with the number of claims that fit on its node, up to `max_copies`: now, or when the node is idle."""
+    """Returns `part` with the number of claims, up to `max_copies`, that fit on its node now or when it is idle."""
     stock = resource_stock_of(part.node).when_idle() if is_idle else resource_stock_of(part.node)
     binding = part.gpu_constraints(decision.situation.task.requirement)
     return part._replace(copies=allocate_copies(stock, part.demand, binding, max_copies)[0])

@@ -91,7 +91,10 @@ def first_layout_that_fits_now(
 
 
 def change_task_and_fallbacks(task: Task, options: Options, change: Callable[[Task], Task]) -> tuple[Task, Options]:
-    """Applies `change` to the task, and to each fallback requirement in the options. Returns the new task and options."""
+    """Applies `change` to the task, and to each fallback requirement in the options.
+
+    Returns the new task and options.
+    """
     if options.fallbacks:
         changed = [change(each).requirement for each in fallback_tasks(task, options)]
         # Clear the terms that the task's description implies, because the fallbacks now contain them. If they were

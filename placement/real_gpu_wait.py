@@ -46,28 +46,34 @@ def worker_claim_ids(node: NodeRecord) -> set[str]:
 
 
 def idle_capacity(decision: Decision, view: View, copies: int) -> list[CopiesOnNode]:
-    """Returns the result of `capacity_if_idle`. For one copy, a node without workers is enough, and is found sooner."""
-    parts = chain(
-        (one_copy_on_node(decision, node) for node in decision.chosen), temporarily_full_nodes(decision, view)
-    )
-    plain = next((part for part in parts if not worker_claim_ids(part.node)), None) if copies == 1 else None
-    return capacity_if_idle(decision, view, copies) if plain is None else [plain]
+    """Returns the nodes that could take the task when idle, each with the number of claims that would fit.
+
+    For a single claim, the search stops at the first node on which no worker holds a claim, and returns only that node.
+    """
+    if copies == 1:
+        chosen = (one_copy_on_node(decision, node) for node in decision.chosen)
+        for part in chain(chosen, temporarily_full_nodes(decision, view)):
+            if not worker_claim_ids(part.node):
+                return [part]
+    return capacity_if_idle(decision, view, copies)
 
 
 def fits_beside_workers(
     idle: Sequence[CopiesOnNode], worker_gpus: Mapping[str, Collection[int]], shape: GroupShape
 ) -> bool:
-    """Returns True if the copies fit once all batch work has ended. A worker's GPU may never become free.
+    """Returns True if the group fits once all batch work has ended, without the GPUs that service workers hold.
 
-    `idle`: the result of `idle_capacity`. `worker_gpus`: the numbers of the workers' GPUs, by node id.
+    A worker may never release its GPU. `idle` is the result of `idle_capacity`, and `worker_gpus` has the numbers of
+    the workers' GPUs, by node id.
     """
 
-    def beside_workers(part: CopiesOnNode) -> CopiesOnNode:
-        if not (numbers := worker_gpus.get(part.node.node_id)):
+    def without_worker_gpus(part: CopiesOnNode) -> CopiesOnNode:
+        gpu_numbers = worker_gpus.get(part.node.node_id)
+        if not gpu_numbers:
             return part
-        binding = Binding(without=tuple(numbers))
-        return part._replace(
-            copies=allocate_copies(resource_stock_of(part.node).when_idle(), part.demand, binding, part.copies)[0]
-        )
+        constraints = Binding(without=tuple(gpu_numbers))
+        idle_resources = resource_stock_of(part.node).when_idle()
+        copies = allocate_copies(idle_resources, part.demand, constraints, part.copies)[0]
+        return part._replace(copies=copies)
 
-    return shape.fits_in(list(map(beside_workers, idle)))
+    return shape.fits_in(list(map(without_worker_gpus, idle)))

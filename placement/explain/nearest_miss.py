@@ -53,23 +53,28 @@ def _distance_from_fit(excluded: ExcludedNode, situation: Situation) -> _Distanc
     node, reasons = excluded
     demand = situation.task.demand
     kinds = {reason.kind for reason in reasons}
-    lasting: list[Reason] = []
-    passing: list[Reason] = []
+    permanent: list[Reason] = []
+    temporary: list[Reason] = []
     for reason in reasons:
-        (lasting if is_permanent_reason(node, reason) else passing).append(reason)
+        if is_permanent_reason(node, reason):
+            permanent.append(reason)
+        else:
+            temporary.append(reason)
+    is_excluded_by_request = not _EXCLUDED_BY_REQUEST.isdisjoint(kinds)
+    lacks_gpus = bool(demand and demand.gpu_count) and not (node.record and node.record.has_gpus)
     is_unknown = node.status != Status.COMPLETE
     details = (
-        not _EXCLUDED_BY_REQUEST.isdisjoint(kinds),
+        is_excluded_by_request,
         ReasonKind.AVOIDED in kinds,
-        bool(demand and demand.gpu_count) and not (node.record and node.record.has_gpus),
+        lacks_gpus,
         is_unknown,
-        _count_and_shortfall(node, lasting),
-        _count_and_shortfall(node, passing),
+        _count_and_shortfall(node, permanent),
+        _count_and_shortfall(node, temporary),
         # In a tie, a node that only needs a newer agent ranks before a node that lacks the hardware.
         ReasonKind.AGENT_VERSION not in kinds,
         node.name,
     )
-    return _DistanceFromFit(may_never_fit=bool(lasting) or is_unknown, details=details)
+    return _DistanceFromFit(may_never_fit=bool(permanent) or is_unknown, details=details)
 
 
 def _count_and_shortfall(node: NodeFacts, reasons: Sequence[Reason]) -> tuple[int, float]:
@@ -77,6 +82,6 @@ def _count_and_shortfall(node: NodeFacts, reasons: Sequence[Reason]) -> tuple[in
 
     Each failed term of the requirement counts as a separate condition.
     """
-    return sum(len(reason.terms) or 1 for reason in reasons), sum(
-        shortfall_fraction(node, reason) for reason in reasons
-    )
+    count = sum(len(reason.terms) or 1 for reason in reasons)
+    shortfall = sum(shortfall_fraction(node, reason) for reason in reasons)
+    return count, shortfall

@@ -134,23 +134,22 @@ def undetected_tools_advice(reason: Reason) -> str:
 
 
 def _model_shortfall_text(reason: Reason) -> str:
-    room = reason.no_room
-    if room is None:
+    """Returns a sentence that compares the memory which a model needs with the memory which the node has."""
+    memory = reason.no_room
+    if memory is None:
         return "the model does not fit"
-    where = " on GPUs" if room.needs_gpus else ""
-    if room.needs_gpus and not room.gpu_mb:
-        return f"needs {format_memory(room.need_mb)} on GPUs, has no GPU for it"
-    parts = (
-        f" ({format_memory(room.gpu_mb)} on GPUs, {format_memory(room.memory_mb)} of memory)"
-        if room.gpu_mb and room.memory_mb
-        else ""
-    )
-    short = room.need_mb - room.has_mb
-    outcome = f"{format_memory(short)} short" if short > 0 else "but cannot be divided to fit"
-    return (
-        f"needs {format_memory(room.need_mb)}{where}, "
-        f"has {'at most ' * room.is_lasting}{format_memory(room.has_mb)}{parts}, {outcome}"
-    )
+    needed = format_memory(memory.need_mb)
+    if memory.needs_gpus and not memory.gpu_mb:
+        return f"needs {needed} on GPUs, has no GPU for it"
+
+    where = " on GPUs" if memory.needs_gpus else ""
+    at_most = "at most " if memory.is_lasting else ""
+    breakdown = ""
+    if memory.gpu_mb and memory.memory_mb:
+        breakdown = f" ({format_memory(memory.gpu_mb)} on GPUs, {format_memory(memory.memory_mb)} of memory)"
+    missing_mb = memory.need_mb - memory.has_mb
+    outcome = f"{format_memory(missing_mb)} short" if missing_mb > 0 else "but cannot be divided to fit"
+    return f"needs {needed}{where}, has {at_most}{format_memory(memory.has_mb)}{breakdown}, {outcome}"
 
 
 _FORMATTER_BY_KIND: dict[ReasonKind, Callable[[Reason], str]] = {

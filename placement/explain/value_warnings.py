@@ -45,7 +45,10 @@ class _LabelValues(NamedTuple):
         return cls(index.distinct_values(bool), index.distinct_values(int), index.distinct_values(str))
 
     def sample(self) -> list[CapValue]:
-        """Returns the label's values. If one type has more than `_MAX_VALUES_TO_CHECK`, only an evenly spaced selection is kept."""
+        """Returns the label's values.
+
+        If one type has more than `_MAX_VALUES_TO_CHECK`, only an evenly spaced selection is kept.
+        """
         sample: list[CapValue] = []
         for values in (self.bools, self.ints, self.texts):
             step = math.ceil(len(values) / _MAX_VALUES_TO_CHECK) or 1
@@ -107,16 +110,19 @@ def ineffective_preference_warnings(view: View, options: Options) -> Iterator[st
     """Yields a warning for each preference that seems to rank nodes by a size, or to name a node, but does not."""
     for preference in options.prefer:
         terms = preference.requirement.constraints
+        # A preference that is a bare key only tests whether the label is set and is not 0.
         if len(terms) == 1 and isinstance(terms[0], IsTrue):
             key = terms[0].key
-            label = _LabelValues.from_view(view, key)
-            if _has_several_numeric_values(key, label):
+            values = _LabelValues.from_view(view, key)
+            is_unknown_label = not any(values)
+            if _has_several_numeric_values(key, values):
                 yield f"the preference {key} holds for every value but 0, so it does not rank nodes; add a bound"
-            elif not any(label) and _is_node_name(view, key):
+            elif is_unknown_label and _is_node_name(view, key):
                 yield f"no known node has {key}; did you mean node.name={key}?"
         if "node.name" in preference.requirement.node_keys:
-            on_names = (term for term in all_terms(terms) if term.key == "node.name")
-            for name in (str(value) for term in on_names for value in listed_values(term)):
+            name_terms = (term for term in all_terms(terms) if term.key == "node.name")
+            names = (str(value) for term in name_terms for value in listed_values(term))
+            for name in names:
                 if not _is_node_name(view, name):
                     yield f"a preference names {name!r}, but no known node has that name"
 

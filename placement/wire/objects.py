@@ -61,8 +61,8 @@ def option_to_map(value: object) -> object:
 def task_without_guesses(inference: Inference) -> Task:
     """Returns a task with only the description and the fields that the caller changed after `infer_requirements`.
 
-    The inferred fields are left out, because an agent would take them for explicit demands. The agent infers more from the
-    description by itself, such as the size of a model.
+    The inferred fields are left out, because an agent would take them for explicit demands. The agent infers more from
+    the description by itself, such as the size of a model.
     """
     task = inference.task
     guessed = infer_requirements(task.description).task

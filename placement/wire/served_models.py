@@ -36,7 +36,7 @@ def model_offer_to_map(node: NodeRecord, offer: ModelOffer, client: str) -> dict
 
 
 def server_map_for_decision(view: View, decision: Decision) -> dict[str, Any] | None:
-    """Describes the best server that already has the task's model, with a URL for the local node; None if there is none."""
+    """Describes the best server that has the task's model, with a URL for the local node; None if there is none."""
     chosen = None if decision.node is None else decision.node.record
     return server_map_for_model(view, decision.situation.task.model, chosen, view.here)
 
@@ -44,5 +44,9 @@ def server_map_for_decision(view: View, decision: Decision) -> dict[str, Any] | 
 def server_map_for_model(
     view: View, model: Model | None, chosen: NodeRecord | None, client: str
 ) -> dict[str, Any] | None:
-    found = (key := model_lookup_key(model)) and best_model_server(view, key, chosen, client)
-    return model_offer_to_map(*found, client) if found else None
+    """Describes the best server that has the model, with a URL for the node `client`; None if there is none."""
+    key = model_lookup_key(model)
+    if not key:
+        return None
+    server = best_model_server(view, key, chosen, client)
+    return model_offer_to_map(*server, client) if server else None
