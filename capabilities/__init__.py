@@ -1,7 +1,7 @@
 """shoal.capabilities: detects what a machine has, and checks it against requirements.
 
-Each name is imported at its first use. So only `detect` needs psutil and pynvml, and client commands can use
-`values.checks` without the rest.
+Each public name is imported when it is first used. So only `detect` needs psutil and pynvml, and client commands can
+import `values.checks` without loading the whole package.
 """
 
 from .support.lazy_names import make_lazy_getattr
@@ -94,7 +94,7 @@ _MODULES = (
 )  # fmt: skip
 
 
-if not TYPE_CHECKING:  # a type checker would accept every misspelled name
+if not TYPE_CHECKING:  # a type checker that saw `__getattr__` would accept every misspelled name
     __getattr__ = make_lazy_getattr(globals(), lambda _: (f".{path}" for path in _MODULES))
 
 

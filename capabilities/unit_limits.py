@@ -1,4 +1,7 @@
-"""Names the systemd unit whose limit makes a node offer less than its machine has, for the agent's doctor."""
+"""Finds the systemd units whose limits make a node offer less CPU or memory than its machine has.
+
+The agent's `doctor` command reports them.
+"""
 
 from collections.abc import Mapping
 from pathlib import PurePosixPath
@@ -13,7 +16,10 @@ from .values.values import CapValue
 
 
 class UnitLimit(NamedTuple):
-    """A limit of a systemd unit. It is no fault, because some administrators size a node in this way."""
+    """A systemd unit that limits the node's CPU or memory, and a sentence that describes the effect.
+
+    Such a limit is not an error: some administrators size a node in this way.
+    """
 
     unit: str
     effect: str
@@ -22,17 +28,23 @@ class UnitLimit(NamedTuple):
 def find_unit_limits(
     labels: Mapping[str, CapValue], reader: Reader | None = None, facades: Facades | None = None
 ) -> list[UnitLimit]:
-    """Returns the limits of this process's units that decide the size of a node with these labels. Never raises."""
+    """Returns the systemd limits on this process that reduce the node's memory or CPUs. Never raises.
+
+    `labels` are the node's labels, which give the size of the machine.
+    """
     probe = ProbeRun("cgroup", reader or SystemReader(), facades or system_facades())
-    groups = cgroup.find_cgroups(probe)
+    cgroups = cgroup.find_cgroups(probe)
     return [
-        limit for limit in (_memory_max_limit(probe, groups, labels), _cpu_quota_limit(probe, groups, labels)) if limit
+        limit
+        for limit in (_memory_max_limit(probe, cgroups, labels), _cpu_quota_limit(probe, cgroups, labels))
+        if limit
     ]
 
 
-def _memory_max_limit(probe: ProbeRun, groups: cgroup.Cgroups, labels: Mapping[str, CapValue]) -> UnitLimit | None:
-    lowest = min(cgroup.memory_limits(probe, groups), key=lambda limit: limit.size, default=None)
-    if lowest is None or lowest.path.endswith("memory.stat"):  # that file has the limit of an invisible ancestor
+def _memory_max_limit(probe: ProbeRun, cgroups: cgroup.Cgroups, labels: Mapping[str, CapValue]) -> UnitLimit | None:
+    lowest = min(cgroup.memory_limits(probe, cgroups), key=lambda limit: limit.size, default=None)
+    # A limit in memory.stat may belong to an ancestor cgroup that is not visible here, so its unit is unknown.
+    if lowest is None or lowest.path.endswith("memory.stat"):
         return None
     limit_mb = lowest.size // MIB
     machine_mb = labels.get("ram_mb")
@@ -42,9 +54,10 @@ def _memory_max_limit(probe: ProbeRun, groups: cgroup.Cgroups, labels: Mapping[s
     return _limit_if_systemd_unit(lowest.path, f"MemoryMax={limit_mb}M limits this node to {effect}")
 
 
-def _cpu_quota_limit(probe: ProbeRun, groups: cgroup.Cgroups, labels: Mapping[str, CapValue]) -> UnitLimit | None:
-    milli, path = cgroup.cpu_quota_milli(probe, groups)
-    if milli is None or milli != labels.get("cpu_usable_milli"):  # a cpuset or an operator's label may decide instead
+def _cpu_quota_limit(probe: ProbeRun, cgroups: cgroup.Cgroups, labels: Mapping[str, CapValue]) -> UnitLimit | None:
+    milli, path = cgroup.cpu_quota_milli(probe, cgroups)
+    # Report the quota only if it decides the usable CPUs. A cpuset or an operator's label may decide them instead.
+    if milli is None or milli != labels.get("cpu_usable_milli"):
         return None
     cpus = labels.get("cpu_count")
     if not isinstance(cpus, int) or milli >= cpus * 1000:
@@ -55,7 +68,10 @@ def _cpu_quota_limit(probe: ProbeRun, groups: cgroup.Cgroups, labels: Mapping[st
 
 
 def _limit_if_systemd_unit(path: str, text: str) -> UnitLimit | None:
-    """Returns None unless the cgroup file is a service's or a slice's. A container's limit surprises nobody."""
+    """Returns a `UnitLimit` if the cgroup file at `path` belongs to a systemd service or slice, or else None.
+
+    The limit of a container is not reported, because users expect it.
+    """
     group = PurePosixPath(path).parent
     if group.suffix not in (".service", ".slice"):
         return None

@@ -1,8 +1,8 @@
-"""Reads the command line of an inference engine, by one table for each engine.
+"""Parses the command line of an inference engine, using a table of flags for each engine.
 
-Used for the words of a task, for the command of a job, and for the processes of running servers. The command line
-imports it, so it must stay light. The tables follow `--help` of ollama 0.24 and llama-server b9222, and the argument
-parser of vLLM 0.35.
+It is used for task descriptions, for the commands of jobs, and for the processes of running servers. The CLI imports
+this module, so it must be quick to import. The tables follow `--help` of ollama 0.24 and llama-server b9222, and the
+argument parser of vLLM 0.35.
 """
 
 from __future__ import annotations
@@ -12,16 +12,19 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 OLLAMA, LLAMA_SERVER, VLLM = "ollama", "llama-server", "vllm"
-# The least compute capability of NVIDIA's cards for vLLM; 705 is 7.5. The wheel of 0.36 has no kernels for older ones.
+# The lowest NVIDIA compute capability that vLLM supports; 705 means 7.5. The wheel of vLLM 0.36 has no kernels for
+# older GPUs.
 VLLM_MIN_COMPUTE = 705
 
 
 class _FlagTable(NamedTuple):
-    """The flags of an engine. Each text is a list of names, separated by blanks.
+    """The flags of an engine. Each string is a space-separated list of names.
 
-    `settings`: setting -> its flags, and its variables of the environment. `ignored`: flags with a value that change no
-    need. `switches`: flags without a value; one that is a setting has the value `on`. Any other flag may change the
-    need, and is reported as unread.
+    `settings`: maps each setting to the flags and environment variables that set it.
+    `ignored`: flags that take a value, but do not affect the resources that the model needs.
+    `switches`: flags that take no value. A switch that is also in `settings` gives its setting the value `on`.
+
+    A flag that is not in the table may affect the resources needed, so it is reported in `EngineCommand.unread`.
     """
 
     settings: Mapping[str, str]
@@ -96,15 +99,15 @@ FLAG_TABLES = {
         " --enable-log-requests --disable-custom-all-reduce --enable-sleep-mode",
     ),
 }
-_SETTING_OF = {
+_SETTING_BY_FLAG = {
     engine: {name: setting for setting, names in table.settings.items() for name in names.split()}
     for engine, table in FLAG_TABLES.items()
 }
-_VLLM_FLAGS = (*_SETTING_OF[VLLM], *FLAG_TABLES[VLLM].ignored.split(), *FLAG_TABLES[VLLM].switches.split())
-# Flags of today's or an earlier vLLM that are also the beginning of one in the table.
-_NOT_SHORTENED = ("--config", "--device")
-# The words with which a command begins -> its engine, and True if the model follows them.
-_BEGINNINGS: Mapping[tuple[str, ...], tuple[str, bool]] = {
+_VLLM_FLAGS = (*_SETTING_BY_FLAG[VLLM], *FLAG_TABLES[VLLM].ignored.split(), *FLAG_TABLES[VLLM].switches.split())
+# Real flags of current or earlier vLLM versions that must not be mistaken for abbreviations of longer flags.
+_NOT_ABBREVIATIONS = ("--config", "--device")
+# Maps the first words of a command to its engine, and to whether the model is a positional argument.
+_ENGINE_BY_FIRST_WORDS: Mapping[tuple[str, ...], tuple[str, bool]] = {
     ("ollama", "run"): (OLLAMA, True),
     ("ollama", "serve"): (OLLAMA, False),
     ("ollama", "start"): (OLLAMA, False),
@@ -115,7 +118,8 @@ _BEGINNINGS: Mapping[tuple[str, ...], tuple[str, bool]] = {
     ("vllm", "serve"): (VLLM, True),
     ("vllm.entrypoints.openai.api_server",): (VLLM, False),
 }
-# Programs that run the command behind them. After any other, as in `pkill llama-server`, an engine is only an argument.
+# Programs that run their arguments as a command. After other programs, as in `pkill llama-server`, the name of an
+# engine is only an argument.
 _WRAPPERS = (
     "env", "nohup", "nice", "time", "timeout", "stdbuf", "numactl", "taskset", "uv", "uvx", "pixi", "conda", "mamba",
     "micromamba",
@@ -124,15 +128,17 @@ _PYTHON = re.compile(r"[pP]ython[0-9.]*")
 _VARIABLE = re.compile(r"([A-Za-z_]\w*)=(.*)", re.DOTALL)
 _WORD = re.compile(r""""([^"]*)"|'([^']*)'(?!\w)|(\S+)""")
 _FLAG = re.compile(r"--?[A-Za-z][\w.-]*(?:=.*)?", re.DOTALL)
-# Older releases of llama.cpp take `-fa` without a value.
+# The values that llama.cpp's `-fa` flag accepts. Older releases take no value, so any other word is not its value.
 _FLASH_VALUES = ("on", "off", "auto", "true", "false", "enabled", "disabled", "1", "0", "-1")
 
 
 class EngineCommand(NamedTuple):
-    """The command of an engine.
+    """The parsed command line of an inference engine.
 
-    `beginning`: the program and its subcommand. `settings`: the values as they were written. `unread`: flags that may
-    change the need, without their values. `before`, `rest`: the words around it that do not belong to it.
+    `beginning`: the program and its subcommand.
+    `settings`: the value of each recognised setting, as it was written.
+    `unread`: unrecognised flags, without their values. They may affect the resources that the model needs.
+    `before`, `rest`: the words before and after `beginning` that are not part of the engine's command.
     """
 
     engine: str
@@ -149,7 +155,10 @@ class EngineCommand(NamedTuple):
 
     @property
     def words(self) -> list[str]:
-        """The command with only what was read. Other words may be secret, such as a key or a prompt."""
+        """The command rebuilt from its settings and the names of unrecognised flags.
+
+        All other words are left out, because they may be secret, such as an API key or a prompt.
+        """
         table, variables, flags = FLAG_TABLES[self.engine].settings, list[str](), list[str]()
         for setting, value in self.settings.items():
             name = table.get(setting, "").partition(" ")[0]
@@ -168,7 +177,7 @@ def parse_engine_command(
     for at, word in enumerate(words):
         program = word.rpartition("/")[2]
         for beginning in ((program,), (program, *words[at + 1 : at + 2])):
-            if beginning in _BEGINNINGS and "=" not in word:
+            if beginning in _ENGINE_BY_FIRST_WORDS and "=" not in word:
                 return _parse_arguments(beginning, words[:at], words[at + len(beginning) :], environ or {})
         if in_prose or word.startswith("-") or _VARIABLE.fullmatch(word):
             continue
@@ -180,12 +189,15 @@ def parse_engine_command(
 
 
 def find_engine_command(description: str) -> EngineCommand | None:
-    """Reads the command within a description, if it has any setting or flag. A prompt in quotes is left out."""
+    """Finds and parses an engine's command inside free text. Returns None unless it has a setting or an unknown flag.
+
+    A quoted prompt after the command is dropped.
+    """
     words = [quoted or single or bare for quoted, single, bare in _WORD.findall(description) if bare != "\\"]
     command = parse_engine_command(words, in_prose=True)
     if command is None or not (command.settings or command.unread):
         return None
-    # The punctuation of a sentence may follow a value.
+    # Strip the punctuation of the surrounding sentence from the end of each value.
     settings = {setting: value.rstrip(",;.") for setting, value in command.settings.items()}
     return command._replace(settings=settings, rest=tuple(word for word in command.rest if " " not in word))
 
@@ -193,8 +205,8 @@ def find_engine_command(description: str) -> EngineCommand | None:
 def _parse_arguments(
     beginning: tuple[str, ...], before: Sequence[str], arguments: Sequence[str], environ: Mapping[str, str]
 ) -> EngineCommand:
-    engine, takes_model = _BEGINNINGS[beginning]
-    table, known = FLAG_TABLES[engine], _SETTING_OF[engine]
+    engine, takes_model = _ENGINE_BY_FIRST_WORDS[beginning]
+    table, known = FLAG_TABLES[engine], _SETTING_BY_FLAG[engine]
     settings = {setting: environ[name] for name, setting in known.items() if environ.get(name)}
     unread, others, rest = list[str](), list[str](), list[str]()
     for word in before:
@@ -216,7 +228,7 @@ def _parse_arguments(
 
 def _flags_and_values(words: Sequence[str], engine: str) -> Iterator[tuple[str, str]]:
     """Yields each flag with its value, and each other word with an empty flag."""
-    known, switches = _SETTING_OF[engine], FLAG_TABLES[engine].switches.split()
+    known, switches = _SETTING_BY_FLAG[engine], FLAG_TABLES[engine].switches.split()
     at = 0
     while at < len(words):
         word, following = words[at], words[at + 1] if at + 1 < len(words) else "--end"
@@ -240,13 +252,13 @@ def _flags_and_values(words: Sequence[str], engine: str) -> Iterator[tuple[str, 
 
 
 def _expand_vllm_flag(typed: str) -> str:
-    """Returns the flag of the table that vLLM's parser takes a word for, or else the word.
+    """Expands an abbreviated vLLM flag to its full name. Returns `typed` unchanged if no single known flag matches.
 
-    It accepts any unique beginning of a flag, and `--flag.key` for one key of a flag's JSON. A beginning that is unique
-    here but not among all of vLLM's flags does no harm, because vLLM then refuses to start.
+    vLLM accepts any unique prefix of a flag, and `--flag.key` for one key of a flag's JSON value. A prefix may be
+    unique in shoal's table but ambiguous to vLLM. That is harmless, because vLLM then refuses to start.
     """
     flag = typed.partition(".")[0]
     if flag in _VLLM_FLAGS:
         return flag
     begun = {whole for whole in _VLLM_FLAGS if whole.startswith(flag)}
-    return begun.pop() if len(begun) == 1 and flag.startswith("--") and flag not in _NOT_SHORTENED else typed
+    return begun.pop() if len(begun) == 1 and flag.startswith("--") and flag not in _NOT_ABBREVIATIONS else typed

@@ -1,10 +1,10 @@
-"""Control groups: finds the groups of this process, and the limits of these groups and all their ancestors.
+"""Finds the cgroups of this process, and the CPU and memory limits of those cgroups and their ancestors.
 
-Version 1 has one hierarchy for each controller, version 2 one for all, and hybrid systems have both. A container sees
-its own group at the root of the mount. So every level from the process's group to the root is read, and the lowest
+cgroup v1 has one hierarchy for each controller, v2 has one for all, and hybrid systems have both. A container sees its
+own cgroup at the root of the mount. So every directory from the process's cgroup up to the root is read, and the lowest
 limit applies. `cpu.shares` and `cpu.weight` are weights, not limits.
 
-`survey` runs it as a probe; `cpu`, `memory`, `resizing` and `vitals/` use the limits.
+`survey` runs this module as a probe; `cpu`, `memory`, `resizing` and `vitals/` use the limits.
 """
 
 import math
@@ -20,31 +20,34 @@ from ..access.reader import first_lines, parse_int
 from .mounts import Mount, read_mounts
 from .platform import container_kind
 
-# Limit of cgroup nesting, as a guard against invalid paths. No container runtime nests deeper.
-LEVELS = 64
-# Limit of lines read from /proc/self/cgroup, one per hierarchy. Version 1 has fewer controllers, so more are invalid.
-HIERARCHIES = 64
+# Maximum depth of nested cgroups, as a guard against invalid paths. No container runtime nests deeper.
+MAX_DEPTH = 64
+# Maximum number of lines to read from /proc/self/cgroup. Each line is one hierarchy, and real systems have fewer.
+MAX_HIERARCHIES = 64
 # A memory limit of this size or more means unlimited. Kernels write about 2^63 or 2^64; no machine has 2^60 bytes.
-UNLIMITED = 2**60
-# The kernel reclaims active page cache too, but running programs need some, such as their code. Like MemAvailable,
-# the free memory leaves a reserve for that: this share of the limit.
-NEEDED_CACHE = 1 / 32
-# Default period in cgroup v2, if cpu.max has only the quota.
+UNLIMITED_BYTES = 2**60
+# Fraction of a memory limit up to which active page cache counts as used. The kernel can reclaim that cache, but
+# running programs need some of it, such as their code. MemAvailable keeps a similar reserve.
+CACHE_RESERVE_FRACTION = 1 / 32
+# The kernel's default period of a CPU quota. It is assumed if the cgroup's files give no period.
 PERIOD_MICROSECONDS = 100_000
 # The kernel's defaults of cpu.shares (version 1) and cpu.weight (version 2).
 DEFAULT_SHARES, DEFAULT_WEIGHT = 1024, 100
 # The kernel's range of cpu.shares. The lowest value means that no CPU was requested.
 MIN_SHARES, MAX_SHARES = 2, 262_144
-# The mount point of version 2 on hybrid systems.
-UNIFIED = "/sys/fs/cgroup/unified"
-# Groups made by container runtimes. The weights of other groups (services, sessions) are not requests.
-_OF_CONTAINERS = re.compile(r"/docker(?:/|-[0-9a-f]{12})|/libpod[-_]")
-# Groups and variables of orchestrators that set a weight for every container, 1024 shares for one CPU.
-_OF_ORCHESTRATORS = re.compile(r"kubepods|^/ecs/|^/mesos/")
-ORCHESTRATORS = ("ECS_CONTAINER_METADATA_URI_V4", "ECS_CONTAINER_METADATA_URI", "MESOS_TASK_ID")
-# Nomad sets this variable. Its weights are MHz, not CPUs.
-NOMAD = "NOMAD_ALLOC_ID"
-# Containers of a whole system. Their weights are priorities that an administrator chose, not requests of CPUs.
+# The mount point of cgroup v2 on systems that also mount cgroup v1.
+HYBRID_V2_MOUNT = "/sys/fs/cgroup/unified"
+# Matches the cgroup paths that Docker and Podman create. The CPU weight of a container stands for a CPU request, unlike
+# that of a service or session.
+_CONTAINER_CGROUP = re.compile(r"/docker(?:/|-[0-9a-f]{12})|/libpod[-_]")
+# Matches the cgroup paths of orchestrators that set a CPU weight for every container, at 1024 shares per CPU.
+_ORCHESTRATOR_CGROUP = re.compile(r"kubepods|^/ecs/|^/mesos/")
+# Environment variables that show that ECS or Mesos runs this container.
+ORCHESTRATOR_VARIABLES = ("ECS_CONTAINER_METADATA_URI_V4", "ECS_CONTAINER_METADATA_URI", "MESOS_TASK_ID")
+# Nomad sets this environment variable in its tasks. Nomad's CPU weights stand for MHz, not for CPUs.
+NOMAD_VARIABLE = "NOMAD_ALLOC_ID"
+# Kinds of containers that run a whole operating system. Their CPU weights are priorities that an administrator chose,
+# not CPU requests.
 SYSTEM_CONTAINERS = frozenset({"lxc", "lxd", "incus", "systemd-nspawn", "openvz"})
 ONLINE_CPUS = "/sys/devices/system/cpu/online"
 
@@ -53,9 +56,10 @@ ONLINE_CPUS = "/sys/devices/system/cpu/online"
 class Cgroups:
     """The cgroup directories of this process, from its own cgroup up to the root of the mount.
 
-    `v1_dirs`: version 1, by controller. `v2_dirs`: version 2. `is_container`: a container runtime may have made the
-    cgroups, so a CPU weight stands for a CPU request. `is_orchestrated`: an orchestrator sets a weight for every
-    container, so even the default weight stands for a request.
+    `v1_dirs`: the cgroup v1 directories, by controller.
+    `v2_dirs`: the cgroup v2 directories.
+    `is_container`: a container runtime may have created the cgroups, so a CPU weight stands for a CPU request.
+    `is_orchestrated`: an orchestrator sets a weight for every container, so even the default weight is a CPU request.
     """
 
     version: int | None
@@ -73,7 +77,7 @@ class Cgroups:
 
 @attrs.frozen
 class MemoryLimit:
-    """The memory limit of one cgroup: its size in bytes, the file that has it, and the cgroup version."""
+    """The memory limit of one cgroup: its size in bytes, the file that it was read from, and the cgroup version."""
 
     size: int
     path: str
@@ -81,100 +85,110 @@ class MemoryLimit:
 
     def free_bytes(self, probe: ProbeRun) -> int:
         """Returns the bytes that are left under the limit now. Most of the page cache counts as free."""
-        level = self.path.rpartition("/")[0]
-        usage = probe.read_int(f"{level}/memory.current" if self.version == 2 else f"{level}/memory.usage_in_bytes")
+        directory = self.path.rpartition("/")[0]
+        usage = probe.read_int(
+            f"{directory}/memory.current" if self.version == 2 else f"{directory}/memory.usage_in_bytes"
+        )
         if usage is None:
             return self.size
-        text, prefix = probe.read_text(f"{level}/memory.stat"), "" if self.version == 2 else "total_"
+        text, prefix = probe.read_text(f"{directory}/memory.stat"), "" if self.version == 2 else "total_"
         inactive, active = (_stat_file_value(text, prefix + key) or 0 for key in ("inactive_file", "active_file"))
         active += _stat_file_value(text, "slab_reclaimable") or 0  # cached file names and inodes; only version 2 has it
-        used = max(0, usage - inactive - max(0, active - int(self.size * NEEDED_CACHE)))
+        used = max(0, usage - inactive - max(0, active - int(self.size * CACHE_RESERVE_FRACTION)))
         return max(0, self.size - used)
 
 
 def detect(probe: ProbeRun) -> None:
-    """Sets `cgroup_version`, and `cpu_guaranteed_milli` if a container has a share of CPU time."""
-    groups = find_cgroups(probe)
-    probe.set_label("cgroup_version", groups.version, "/proc/self/cgroup")
+    """Sets the label `cgroup_version` and, in a container that has a CPU request, `cpu_guaranteed_milli`."""
+    cgroups = find_cgroups(probe)
+    probe.set_label("cgroup_version", cgroups.version, "/proc/self/cgroup")
     kind, _ = container_kind(probe)
-    orchestrated = groups.is_orchestrated or kind == "kubernetes" or any(map(probe.facades.environment, ORCHESTRATORS))
-    requested = (groups.is_container and kind not in SYSTEM_CONTAINERS) or orchestrated
-    if not requested or probe.facades.environment(NOMAD):
+    orchestrated = (
+        cgroups.is_orchestrated or kind == "kubernetes" or any(map(probe.facades.environment, ORCHESTRATOR_VARIABLES))
+    )
+    requested = (cgroups.is_container and kind not in SYSTEM_CONTAINERS) or orchestrated
+    if not requested or probe.facades.environment(NOMAD_VARIABLE):
         return
-    milli, source = _cpu_request_milli(probe, groups, orchestrated=orchestrated)
+    milli, source = _cpu_request_milli(probe, cgroups, orchestrated=orchestrated)
     if milli is not None:
         # A weight can imply more than the online CPUs, and more than the quota.
-        online, quota = probe.read_range_list(ONLINE_CPUS), cpu_quota_milli(probe, groups)[0]
+        online, quota = probe.read_range_list(ONLINE_CPUS), cpu_quota_milli(probe, cgroups)[0]
         probe.set_label("cpu_guaranteed_milli", min(milli, len(online or ()) * 1000 or milli, quota or milli), source)
 
 
 def find_cgroups(probe: ProbeRun) -> Cgroups:
     """Finds the groups of this process by /proc/self/cgroup and the mounts, or at the usual paths."""
-    table = read_mounts(probe)
-    one: dict[str, tuple[str, ...]] = {}
-    two: tuple[str, ...] = ()
+    mounts = read_mounts(probe)
+    v1_dirs: dict[str, tuple[str, ...]] = {}
+    v2_dirs: tuple[str, ...] = ()
     contained = orchestrated = False
-    for line in first_lines(probe.read_text("/proc/self/cgroup") or "", HIERARCHIES):
+    for line in first_lines(probe.read_text("/proc/self/cgroup") or "", MAX_HIERARCHIES):
         number, _, rest = line.partition(":")
         controllers, separator, path = rest.partition(":")
         if not separator or not number.isdigit():
             continue
-        contained = contained or path == "/" or _OF_CONTAINERS.search(path) is not None
-        orchestrated = orchestrated or _OF_ORCHESTRATORS.search(path) is not None
+        contained = contained or path == "/" or _CONTAINER_CGROUP.search(path) is not None
+        orchestrated = orchestrated or _ORCHESTRATOR_CGROUP.search(path) is not None
         if controllers == "":
-            two = _dirs_up_to_mount(_v2_mount(probe, table), path)
+            v2_dirs = _dirs_up_to_mount(_v2_mount(probe, mounts), path)
         for controller in controllers.split(",") if controllers and not controllers.startswith("name=") else ():
-            one[controller] = _dirs_up_to_mount(_v1_mount(probe, table, controller), path)
-    if not two and not one:
-        two = ("/sys/fs/cgroup",)
+            v1_dirs[controller] = _dirs_up_to_mount(_v1_mount(probe, mounts, controller), path)
+    if not v2_dirs and not v1_dirs:
+        v2_dirs = ("/sys/fs/cgroup",)
     return Cgroups(
-        version=_cgroup_version(probe, one, two),
-        v1_dirs=one,
-        v2_dirs=two,
+        version=_cgroup_version(probe, v1_dirs, v2_dirs),
+        v1_dirs=v1_dirs,
+        v2_dirs=v2_dirs,
         is_container=contained,
         is_orchestrated=orchestrated,
     )
 
 
-def cpu_quota_milli(probe: ProbeRun, groups: Cgroups) -> tuple[int | None, str]:
+def cpu_quota_milli(probe: ProbeRun, cgroups: Cgroups) -> tuple[int | None, str]:
     """Returns the lowest CPU quota in thousandths of a CPU (None: unlimited), and the file that sets it."""
-    version, levels = groups.version_and_dirs("cpu")
-    return min(_cpu_quotas(probe, version, levels), key=itemgetter(0), default=(None, ""))
+    version, directories = cgroups.version_and_dirs("cpu")
+    return min(_cpu_quotas(probe, version, directories), key=itemgetter(0), default=(None, ""))
 
 
-def cpu_seconds_under_quota(probe: ProbeRun, groups: Cgroups) -> tuple[str, float] | None:
+def cpu_seconds_under_quota(probe: ProbeRun, cgroups: Cgroups) -> tuple[str, float] | None:
     """Returns the file of the lowest CPU quota, and the CPU seconds that its cgroup has used; None if unknown."""
-    (version, levels), path = groups.version_and_dirs("cpu"), cpu_quota_milli(probe, groups)[1]
+    (version, directories), path = cgroups.version_and_dirs("cpu"), cpu_quota_milli(probe, cgroups)[1]
     if not path:
         return None
-    level = path.rpartition("/")[0]
+    directory = path.rpartition("/")[0]
     if version == 2:
-        microseconds = _stat_file_value(probe.read_text(f"{level}/cpu.stat"), "usage_usec")
+        microseconds = _stat_file_value(probe.read_text(f"{directory}/cpu.stat"), "usage_usec")
         return None if microseconds is None else (path, microseconds / 1e6)
-    # Version 1 counts in the controller `cpuacct`, whose hierarchy may be mounted apart.
-    counting = dict(zip(reversed(levels), reversed(groups.v1_dirs.get("cpuacct", ())), strict=False)).get(level)
-    nanoseconds = probe.read_int(f"{counting}/cpuacct.usage") if counting else None
+    # cgroup v1 counts CPU time in the `cpuacct` controller, which may be mounted separately from `cpu`. Find the
+    # corresponding directory there.
+    accounting_dir = dict(zip(reversed(directories), reversed(cgroups.v1_dirs.get("cpuacct", ())), strict=False)).get(
+        directory
+    )
+    nanoseconds = probe.read_int(f"{accounting_dir}/cpuacct.usage") if accounting_dir else None
     return None if nanoseconds is None else (path, nanoseconds / 1e9)
 
 
-def read_cpuset(probe: ProbeRun, groups: Cgroups) -> tuple[frozenset[int] | None, str]:
+def read_cpuset(probe: ProbeRun, cgroups: Cgroups) -> tuple[frozenset[int] | None, str]:
     """Returns the CPUs of the innermost cgroup with a non-empty cpuset, and the path of the file that lists them."""
-    version, levels = groups.version_and_dirs("cpuset")
+    version, directories = cgroups.version_and_dirs("cpuset")
     names = ("cpuset.cpus.effective", "cpuset.cpus") if version == 2 else ("cpuset.effective_cpus", "cpuset.cpus")
-    for level in levels:
+    for directory in directories:
         for name in names:
-            cpus = probe.read_range_list(f"{level}/{name}")
+            cpus = probe.read_range_list(f"{directory}/{name}")
             if cpus:
-                return cpus, f"{level}/{name}"
+                return cpus, f"{directory}/{name}"
     return None, ""
 
 
-def memory_limits(probe: ProbeRun, groups: Cgroups) -> Iterator[MemoryLimit]:
-    """Yields the memory limits of all groups of this process, and the known limits of invisible ancestors."""
-    version, levels = groups.version_and_dirs("memory")
+def memory_limits(probe: ProbeRun, cgroups: Cgroups) -> Iterator[MemoryLimit]:
+    """Yields the memory limits of this process's cgroup and its ancestors.
+
+    With cgroup v1, this includes the limit of ancestors that are not visible inside a container.
+    """
+    version, directories = cgroups.version_and_dirs("memory")
     name = "memory.max" if version == 2 else "memory.limit_in_bytes"
-    for index, level in enumerate(levels):
-        path = f"{level}/{name}"
+    for index, directory in enumerate(directories):
+        path = f"{directory}/{name}"
         line = probe.read_line(path)
         if line is None or line == "max":
             continue
@@ -183,24 +197,27 @@ def memory_limits(probe: ProbeRun, groups: Cgroups) -> Iterator[MemoryLimit]:
             if limit != -1:
                 probe.warn(path, f"expected a memory limit above 0, got {line[:40]!r}")
             continue
-        # In version 1 without use_hierarchy, an ancestor limits only its own processes.
-        flat = version == 1 and index > 0 and probe.read_line(f"{level}/memory.use_hierarchy") == "0"
-        if limit < UNLIMITED and not flat:
+        # In cgroup v1, an ancestor with `use_hierarchy` turned off does not limit the cgroups below it.
+        limits_only_itself = version == 1 and index > 0 and probe.read_line(f"{directory}/memory.use_hierarchy") == "0"
+        if limit < UNLIMITED_BYTES and not limits_only_itself:
             yield MemoryLimit(limit, path, version)
     if version == 1:
-        yield from _v1_hierarchical_limit(probe, levels)
+        yield from _v1_hierarchical_limit(probe, directories)
 
 
-def _v1_hierarchical_limit(probe: ProbeRun, levels: tuple[str, ...]) -> Iterator[MemoryLimit]:
-    """Yields the lowest limit of all ancestors in version 1, including those outside a container's view.
+def _v1_hierarchical_limit(probe: ProbeRun, directories: tuple[str, ...]) -> Iterator[MemoryLimit]:
+    """Yields the lowest memory limit of all cgroup v1 ancestors, including those that a container cannot see.
 
-    The limit is in memory.stat of the innermost visible cgroup. The usage of other cgroups under this limit is unknown.
+    The kernel reports this limit in memory.stat of the innermost visible cgroup. How much of the limit other cgroups
+    use is unknown.
     """
-    statistics = ((level, probe.read_text(f"{level}/memory.stat")) for level in levels)
-    level, text = next(((level, text) for level, text in statistics if text is not None), (levels[0], None))
+    statistics = ((directory, probe.read_text(f"{directory}/memory.stat")) for directory in directories)
+    directory, text = next(
+        ((directory, text) for directory, text in statistics if text is not None), (directories[0], None)
+    )
     limit = _stat_file_value(text, "hierarchical_memory_limit")
-    if limit is not None and 0 < limit < UNLIMITED:
-        yield MemoryLimit(limit, f"{level}/memory.stat", version=1)
+    if limit is not None and 0 < limit < UNLIMITED_BYTES:
+        yield MemoryLimit(limit, f"{directory}/memory.stat", version=1)
 
 
 def _stat_file_value(text: str | None, key: str) -> int | None:
@@ -211,11 +228,11 @@ def _stat_file_value(text: str | None, key: str) -> int | None:
     return None
 
 
-def _cpu_request_milli(probe: ProbeRun, groups: Cgroups, *, orchestrated: bool) -> tuple[int | None, str]:
+def _cpu_request_milli(probe: ProbeRun, cgroups: Cgroups, *, orchestrated: bool) -> tuple[int | None, str]:
     """Returns the container's CPU request in milli-CPUs, derived from its cgroup weight, and the weight's file."""
-    version, levels = groups.version_and_dirs("cpu")
-    for level in levels:
-        path = f"{level}/cpu.weight" if version == 2 else f"{level}/cpu.shares"
+    version, directories = cgroups.version_and_dirs("cpu")
+    for directory in directories:
+        path = f"{directory}/cpu.weight" if version == 2 else f"{directory}/cpu.shares"
         value = probe.read_int(path)
         if value is None:
             continue
@@ -230,8 +247,8 @@ def _cpu_request_milli(probe: ProbeRun, groups: Cgroups, *, orchestrated: bool) 
 def _min_shares_for_weight(weight: int) -> int:
     """Returns the smallest `cpu.shares` value that a container runtime converts to this `cpu.weight`.
 
-    There are two conversions: a linear one (runc before 1.3.2, crun before 1.23) and a newer curve through (1024, 100).
-    A container cannot detect the runtime's version, so the smaller result is used as a lower bound.
+    Older runtimes (runc before 1.3.2, crun before 1.23) convert linearly. Newer ones use a curve that maps 1024 shares
+    to a weight of 100. A container cannot tell which runtime started it, so the smaller of the two results is returned.
     """
     by_line = MIN_SHARES + (weight - 1) * 262_142 // 9999
     by_curve = MIN_SHARES + bisect_left(range(MIN_SHARES, MAX_SHARES + 1), weight, key=_shares_to_weight)
@@ -239,52 +256,56 @@ def _min_shares_for_weight(weight: int) -> int:
 
 
 def _shares_to_weight(shares: int) -> int:
+    """Converts `cpu.shares` to `cpu.weight` with the formula of newer container runtimes."""
     if shares <= MIN_SHARES:
         return 1
     exponent = math.log2(shares)
     return math.ceil(10 ** ((exponent * exponent + 125 * exponent) / 612 - 7 / 34))
 
 
-def _cpu_quotas(probe: ProbeRun, version: int, levels: tuple[str, ...]) -> Iterator[tuple[int, str]]:
-    """Yields the CPU quota of each level that has one, in thousandths of a CPU, and its file."""
-    for level in levels:
+def _cpu_quotas(probe: ProbeRun, version: int, directories: tuple[str, ...]) -> Iterator[tuple[int, str]]:
+    """Yields the CPU quota in milli-CPUs, and the path of its file, for each cgroup directory that sets a quota."""
+    for directory in directories:
         if version == 2:
-            path = f"{level}/cpu.max"
+            path = f"{directory}/cpu.max"
             words = (probe.read_line(path) or "").split()
             if not words or words[0] == "max":
                 continue
             quota, period = parse_int(words[0]), parse_int(words[1]) if len(words) > 1 else PERIOD_MICROSECONDS
         else:
-            path = f"{level}/cpu.cfs_quota_us"
+            path = f"{directory}/cpu.cfs_quota_us"
             quota = probe.read_int(path)
             if quota in (None, -1):
                 continue
-            period = probe.read_int(f"{level}/cpu.cfs_period_us") or PERIOD_MICROSECONDS
+            period = probe.read_int(f"{directory}/cpu.cfs_period_us") or PERIOD_MICROSECONDS
         if quota is None or period is None or quota <= 0 or period <= 0:
             probe.warn(path, "the CPU quota is ignored, because quota or period is not a number above 0")
         else:
             yield max(1, quota * 1000 // period), path
 
 
-def _cgroup_version(probe: ProbeRun, one: dict[str, tuple[str, ...]], two: tuple[str, ...]) -> int | None:
-    """Returns 1 if memory or CPU are in a version 1 hierarchy (also on hybrid systems), otherwise 2."""
-    if "memory" in one or "cpu" in one:
+def _cgroup_version(probe: ProbeRun, v1_dirs: dict[str, tuple[str, ...]], v2_dirs: tuple[str, ...]) -> int | None:
+    """Returns the cgroup version in use, or None if no cgroups are found.
+
+    A system with both versions counts as v1 if its memory or CPU controller is in a v1 hierarchy.
+    """
+    if "memory" in v1_dirs or "cpu" in v1_dirs:
         return 1
-    if probe.exists("/sys/fs/cgroup/cgroup.controllers") or (two and probe.exists("/proc/self/cgroup")):
+    if probe.exists("/sys/fs/cgroup/cgroup.controllers") or (v2_dirs and probe.exists("/proc/self/cgroup")):
         return 2
     return 1 if probe.exists("/sys/fs/cgroup/memory") else None
 
 
-def _v2_mount(probe: ProbeRun, table: list[Mount]) -> Mount:
-    for mount in table:
+def _v2_mount(probe: ProbeRun, mounts: list[Mount]) -> Mount:
+    for mount in mounts:
         if mount.fs_type == "cgroup2":
             return mount
-    hybrid = probe.exists(f"{UNIFIED}/cgroup.controllers") or probe.exists(f"{UNIFIED}/cgroup.procs")
-    return Mount(UNIFIED if hybrid else "/sys/fs/cgroup")
+    hybrid = probe.exists(f"{HYBRID_V2_MOUNT}/cgroup.controllers") or probe.exists(f"{HYBRID_V2_MOUNT}/cgroup.procs")
+    return Mount(HYBRID_V2_MOUNT if hybrid else "/sys/fs/cgroup")
 
 
-def _v1_mount(probe: ProbeRun, table: list[Mount], controller: str) -> Mount:
-    for mount in table:
+def _v1_mount(probe: ProbeRun, mounts: list[Mount], controller: str) -> Mount:
+    for mount in mounts:
         if mount.fs_type == "cgroup" and controller in mount.options:
             return mount
     for name in (controller, "cpu,cpuacct", "cpuacct,cpu"):
@@ -294,13 +315,14 @@ def _v1_mount(probe: ProbeRun, table: list[Mount], controller: str) -> Mount:
 
 
 def _dirs_up_to_mount(mount: Mount, path: str) -> tuple[str, ...]:
-    """Returns the directories from a group up to the root of its mount.
+    """Returns the directory of the cgroup `path` and those of its ancestors, up to the mount point.
 
-    `path`: from /proc/self/cgroup. The mount shows only what is under `mount.root`. For a path outside (`/../x`, moved
-    after the namespace was created), only the root is returned.
+    `path` comes from /proc/self/cgroup. The mount shows only the cgroups under `mount.root`. A process that was moved
+    out of its cgroup namespace has a path such as `/../x`; for any path outside the mount, only the mount point is
+    returned.
     """
     root = mount.root.rstrip("/")
     if ".." in path.split("/") or not (path + "/").startswith(root + "/"):
         return (mount.point,)
-    parts = [part for part in path[len(root) :].split("/") if part][:LEVELS]
+    parts = [part for part in path[len(root) :].split("/") if part][:MAX_DEPTH]
     return tuple("/".join((mount.point, *parts[:depth])) for depth in range(len(parts), -1, -1))

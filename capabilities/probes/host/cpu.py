@@ -16,30 +16,32 @@ from .system import kernel_major_minor, normalise_arch
 CPU = "/sys/devices/system/cpu"
 NODE = "/sys/devices/system/node"
 
-# Limit of CPUs, as in the kernel (NR_CPUS). Each needs reads of several files, so invalid larger answers are ignored.
+# The kernel's maximum number of CPUs (NR_CPUS). Higher CPU numbers are invalid and are ignored, because each CPU costs
+# several file reads.
 MAX_CPUS = 8192
 
-# Architectures with a device tree (unless they have ACPI), and the first kernel that does not report clusters as
-# packages (Linux commit "arch_topology: Don't set cluster identifier as physical package identifier").
-TREE_ARCHITECTURES = ("arm", "riscv")
+# Architectures that describe their hardware in a device tree, unless the machine has ACPI.
+DEVICE_TREE_ARCHITECTURES = ("arm", "riscv")
 ACPI = "/sys/firmware/acpi/tables"
-PACKAGES_SINCE = (5, 19)
-# Files that together name the processor package of a CPU. Most architectures have only the last one.
+# The first kernel version that does not report a device tree's CPU clusters as packages (sockets). See the Linux commit
+# "arch_topology: Don't set cluster identifier as physical package identifier".
+RELIABLE_PACKAGES_KERNEL = (5, 19)
+# The sysfs files that together identify the package (socket) of a CPU. Most architectures have only the last file.
 PACKAGE_FILES = ("drawer_id", "book_id", "physical_package_id")
 
-# Plausible frequencies in MHz. Other values are placeholders or have another unit.
+# The range of plausible CPU frequencies in MHz. A value outside it is a placeholder or is in another unit.
 SLOWEST_MHZ, FASTEST_MHZ = 50, 20_000
 
 
 def detect(probe: ProbeRun) -> None:
-    """Sets all labels `cpu_*` (except `cpu_guaranteed_milli`) and `numa_*`."""
+    """Sets the labels `numa_*` and `cpu_*`, except `cpu_guaranteed_milli`, which the cgroup probe sets."""
     if not probe.on_linux:
         _detect_on_non_linux(probe)
         return
-    blocks = read_processors(probe)
+    processors = read_processors(probe)
     arch = normalise_arch(probe.facades.uname().machine)
     allowed = _cpu_affinity(probe)
-    online, source = _online_cpus(probe, frozenset(block.number for block in blocks), allowed)
+    online, source = _online_cpus(probe, frozenset(processor.number for processor in processors), allowed)
     probe.set_label("cpu_count", len(online) or None, source)
     probe.set_label("cpu_usable_milli", *_usable_milli_and_source(probe, find_cgroups(probe), online, allowed))
     numbers = _kernel_cpu_numbers(online, allowed)
@@ -47,15 +49,16 @@ def detect(probe: ProbeRun) -> None:
     _set_socket_count(probe, numbers, arch)
     _set_frequency_labels(probe, numbers)
     _set_numa_labels(probe)
-    probe.set_label("cpu_model", cpu_model_name(probe, blocks, arch), "/proc/cpuinfo")
-    for name in sorted(cpu_features(probe, blocks, arch)):
+    probe.set_label("cpu_model", cpu_model_name(probe, processors, arch), "/proc/cpuinfo")
+    for name in sorted(cpu_features(probe, processors, arch)):
         probe.set_label(f"cpu_feature_{name}", True, "/proc/cpuinfo")
 
 
 def _online_cpus(probe: ProbeRun, listed: frozenset[int], allowed: frozenset[int]) -> tuple[frozenset[int], str]:
-    """Returns the online CPUs and their source: the kernel's list, otherwise the source with most CPUs.
+    """Returns the numbers of the online CPUs, and where they were read.
 
-    /proc/cpuinfo, affinity and sysconf can show fewer CPUs, never more. On Android, cpuinfo shows one of eight.
+    If sysfs does not list them, the largest set from /proc/cpuinfo, the affinity mask and sysconf is used. These
+    sources can show too few CPUs, but never too many. On Android, /proc/cpuinfo shows one CPU of eight.
     """
     online = probe.read_range_list(ONLINE_CPUS)
     if online:
@@ -104,29 +107,31 @@ def cpu_sets(probe: ProbeRun) -> CpuSets:
     return CpuSets(available, allowed, probe.read_range_list(f"{CPU}/isolated") or frozenset())
 
 
-def usable_cpu_milli(probe: ProbeRun, groups: Cgroups) -> int | None:
-    """Returns `cpu_usable_milli` as it is now."""
+def usable_cpu_milli(probe: ProbeRun, cgroups: Cgroups) -> int | None:
+    """Returns how many milli-CPUs this process can use now, given its affinity, cpuset and quota; None if unknown."""
     return _usable_milli_and_source(
-        probe, groups, probe.read_range_list(ONLINE_CPUS) or frozenset(), _cpu_affinity(probe)
+        probe, cgroups, probe.read_range_list(ONLINE_CPUS) or frozenset(), _cpu_affinity(probe)
     )[0]
 
 
 def _usable_milli_and_source(
-    probe: ProbeRun, groups: Cgroups, online: frozenset[int], allowed: frozenset[int]
+    probe: ProbeRun, cgroups: Cgroups, online: frozenset[int], allowed: frozenset[int]
 ) -> tuple[int | None, str]:
-    """Returns `cpu_usable_milli` and its source: the minimum of CPU affinity, cgroup cpuset and cgroup quota.
+    """Returns how many milli-CPUs this process can use, and the file or call that sets that limit.
 
-    Affinity and cpuset use the kernel's CPU numbers, so they are intersected. The online list can have other numbers:
-    LXCFS renumbers it in containers but not the affinity. If a set is not within that list, only sizes are compared.
+    The result is the minimum of the affinity mask (`allowed`), the cgroup's cpuset, the online CPUs and the cgroup's
+    quota.
     """
     usable, source = allowed, "sched_getaffinity"
-    by_set, set_path = read_cpuset(probe, groups)
-    if by_set and (not usable or not usable <= by_set):
-        usable, source = _intersection_or_smaller(usable, by_set), set_path
+    # The affinity mask and the cpuset both use the kernel's CPU numbers, so they can be intersected.
+    cpuset, cpuset_path = read_cpuset(probe, cgroups)
+    if cpuset and (not usable or not usable <= cpuset):
+        usable, source = _intersection_or_smaller(usable, cpuset), cpuset_path
+    # In a container, LXCFS renumbers the online CPUs, so they are not intersected. Only the counts are compared.
     if online and (not usable or (not usable <= online and len(online) <= len(usable))):
         usable, source = online, ONLINE_CPUS
     milli = len(usable) * 1000
-    quota, quota_path = cpu_quota_milli(probe, groups)
+    quota, quota_path = cpu_quota_milli(probe, cgroups)
     if quota is not None and (quota < milli or not milli):
         milli, source = quota, quota_path
     return milli or None, source
@@ -175,25 +180,30 @@ def _set_socket_count(probe: ProbeRun, online: frozenset[int], arch: str) -> Non
         package = tuple(probe.read_int(f"{CPU}/cpu{cpu}/topology/{name}") for name in PACKAGE_FILES)
         if package[-1] is not None and package[-1] >= 0:
             packages.add(package)
-    if len(packages) > 1 and arch.startswith(TREE_ARCHITECTURES) and not probe.exists(ACPI):
+    if len(packages) > 1 and arch.startswith(DEVICE_TREE_ARCHITECTURES) and not probe.exists(ACPI):
         release = kernel_major_minor(probe)
         capacities = {probe.read_int(f"{CPU}/cpu{cpu}/cpu_capacity") for cpu in sorted(online)} - {None}
-        if arch == "arm" or (release < PACKAGES_SINCE if release is not None else len(capacities) > 1):
+        if arch == "arm" or (release < RELIABLE_PACKAGES_KERNEL if release is not None else len(capacities) > 1):
             return
     probe.set_label("cpu_sockets", len(packages) or None, f"{CPU}/cpu*/topology/physical_package_id")
 
 
 def _set_topology_from_cpuinfo(probe: ProbeRun, online: frozenset[int]) -> None:
-    """Sets the topology from /proc/cpuinfo, for x86 and s390x without topology files."""
-    blocks = [block for block in read_processors(probe) if block.number in online]
-    # IBM Z numbers sockets per book, and books per drawer.
-    packages = [tuple(block.fields.get(name) for name in ("drawer id", "book id", "physical id")) for block in blocks]
-    pairs = {(package, block.fields.get("core id")) for package, block in zip(packages, blocks, strict=True)}
-    if not pairs or any(package[-1] is None or core is None for package, core in pairs):
+    """Sets the core, socket and SMT labels from /proc/cpuinfo, for x86 and s390x without topology files in sysfs."""
+    processors = [processor for processor in read_processors(probe) if processor.number in online]
+    # On IBM Z, a socket's id is unique only within its book and drawer, so all three ids identify the socket.
+    packages = [
+        tuple(processor.fields.get(name) for name in ("drawer id", "book id", "physical id"))
+        for processor in processors
+    ]
+    cores = {
+        (package, processor.fields.get("core id")) for package, processor in zip(packages, processors, strict=True)
+    }
+    if not cores or any(package[-1] is None or core is None for package, core in cores):
         return
-    probe.set_label("cpu_physical", len(pairs), "/proc/cpuinfo")
+    probe.set_label("cpu_physical", len(cores), "/proc/cpuinfo")
     probe.set_label("cpu_sockets", len(set(packages)), "/proc/cpuinfo")
-    probe.set_label("cpu_smt", len(pairs) < len(blocks), "/proc/cpuinfo")
+    probe.set_label("cpu_smt", len(cores) < len(processors), "/proc/cpuinfo")
 
 
 def _set_hybrid_core_labels(probe: ProbeRun, online: frozenset[int], cores: dict[int, object], arch: str) -> None:
@@ -216,7 +226,10 @@ def _set_hybrid_core_labels(probe: ProbeRun, online: frozenset[int], cores: dict
 
 
 def _fast_and_slow_cpus(probe: ProbeRun, online: frozenset[int]) -> tuple[frozenset[int], frozenset[int]]:
-    """Returns (fast CPUs, slow CPUs); slow CPUs have the lowest `cpu_capacity`. Both are empty if any is unknown."""
+    """Returns (fast CPUs, slow CPUs), where the slow CPUs are those with the lowest `cpu_capacity`.
+
+    Both sets are empty if the capacity of any CPU is unknown.
+    """
     capacities = {cpu: probe.read_int(f"{CPU}/cpu{cpu}/cpu_capacity") or 0 for cpu in sorted(online)}
     lowest = min(capacities.values(), default=0)
     if lowest <= 0:
@@ -231,7 +244,7 @@ def _physical_core_count(cpus: Iterable[int], cores: dict[int, object]) -> int:
 
 
 def _set_frequency_labels(probe: ProbeRun, online: frozenset[int]) -> None:
-    """Sets maximum and base frequency of the fastest online CPU. cpufreq uses kHz, CPPC uses MHz."""
+    """Sets `cpu_max_mhz` and `cpu_base_mhz`, each to the highest value of any CPU."""
     policies = [f"{CPU}/cpufreq/{name}" for name in probe.list_dir(f"{CPU}/cpufreq") or () if name.startswith("policy")]
     policies = policies or [f"{CPU}/cpu{cpu}/cpufreq" for cpu in sorted(online)]
     maxima = [
@@ -240,19 +253,23 @@ def _set_frequency_labels(probe: ProbeRun, online: frozenset[int]) -> None:
     ]
     bases = [_read_mhz(probe, f"{path}/base_frequency") for path in policies]
     if not any(bases):
+        # Fall back to ACPI CPPC, which reports MHz where cpufreq reports kHz.
         bases = [_read_mhz(probe, f"{CPU}/cpu{cpu}/acpi_cppc/nominal_freq", divisor=1) for cpu in sorted(online)]
     for key, readings in (("cpu_max_mhz", maxima), ("cpu_base_mhz", bases)):
         probe.set_label(key, *max(filter(None, readings), key=itemgetter(0), default=(None, "")))
 
 
 def _read_mhz(probe: ProbeRun, path: str, divisor: int = 1000) -> tuple[int, str] | None:
-    """Returns the frequency in a file in MHz, and the path; None if it is missing or not plausible."""
+    """Reads a frequency file, and returns (MHz, `path`), or None if the value is missing or implausible."""
     mhz = (probe.read_sysfs_int(path) or 0) // divisor
     return (mhz, path) if SLOWEST_MHZ <= mhz <= FASTEST_MHZ else None
 
 
 def _set_numa_labels(probe: ProbeRun) -> None:
-    """Sets `numa_nodes` and `numa_cpu_nodes`. Memory expanders and HBM are nodes without CPUs."""
+    """Sets the number of NUMA nodes, and the number of those that have CPUs.
+
+    The two differ on machines with memory expanders or HBM, which appear as NUMA nodes without CPUs.
+    """
     nodes = probe.read_range_list(f"{NODE}/online")
     if not nodes:
         names = probe.list_dir(NODE) or ()
@@ -262,6 +279,7 @@ def _set_numa_labels(probe: ProbeRun) -> None:
     probe.set_label("numa_nodes", len(nodes), f"{NODE}/online")
     with_cpus = probe.read_range_list(f"{NODE}/has_cpu")
     if with_cpus is None:
+        # Without the `has_cpu` file, read the CPU list of each NUMA node.
         lists = {node: probe.read_range_list(f"{NODE}/node{node}/cpulist") for node in nodes}
         if any(cpus is None for cpus in lists.values()):
             return

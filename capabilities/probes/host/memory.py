@@ -15,21 +15,24 @@ from .platform import container_kind
 
 MEMINFO = "/proc/meminfo"
 ZFS_CACHE = "/proc/spl/kstat/zfs/arcstats"
-# Label -> directory under /sys/kernel/mm/hugepages.
+# Maps each huge page label to its directory under /sys/kernel/mm/hugepages.
 HUGE_PAGES = {"hugepages_2m": "hugepages-2048kB", "hugepages_1g": "hugepages-1048576kB"}
 
-# The lines of /proc/meminfo that are used. Some have no blank after the colon. A number of more than 15 digits is a
-# negative one, printed as unsigned.
+# Matches the needed lines of /proc/meminfo, with or without a space after the colon. Numbers of more than 15 digits do
+# not match, because they are negative values printed as unsigned.
 _SIZE = re.compile(
     r"^(MemTotal|MemFree|MemAvailable|SwapTotal|(?:Active|Inactive)\(file\)|SReclaimable):[ \t]*([0-9]{1,15})(?!\S)",
     re.MULTILINE,
 )
-# Lines of `ZFS_CACHE` have a name, the number of a type, and a value.
+# Matches the current and minimum size in ZFS's arcstats file, whose columns are name, type and value.
 _ZFS_SIZE = re.compile(r"^(size|c_min)[ \t]+[0-9]+[ \t]+([0-9]{1,18})(?!\S)", re.MULTILINE)
 
 
 def detect(probe: ProbeRun) -> None:
-    """Sets `ram_*`, `swap_mb` and the vital `ram_available_mb` in MiB, and `hugepages_*` as numbers of pages."""
+    """Sets the labels for RAM, swap and huge pages, and measures the available memory.
+
+    Sizes are in MiB; `hugepages_*` are numbers of pages.
+    """
     if not probe.on_linux:
         _detect_on_non_linux(probe)
         return
@@ -52,7 +55,7 @@ def read_meminfo(probe: ProbeRun) -> dict[str, int]:
 
 
 def machine_memory_mb(probe: ProbeRun) -> int | None:
-    """Returns the main memory in MiB, which a unified GPU shares."""
+    """Returns the machine's RAM in MiB, or None if it is unknown. A GPU with unified memory shares this RAM."""
     total = read_meminfo(probe).get("MemTotal")
     return total // MIB if total else None
 
@@ -60,7 +63,7 @@ def machine_memory_mb(probe: ProbeRun) -> int | None:
 def set_available_memory(
     probe: ProbeRun, sizes: Mapping[str, int], limits: Sequence[MemoryLimit], *, has_zfs: bool
 ) -> None:
-    """Sets the vital `ram_available_mb`: the available memory of the machine, or less under a cgroup's limit."""
+    """Sets `ram_available_mb` to the machine's available memory, or to what is free under a cgroup limit if less."""
     available = _available_bytes(sizes)
     if available is not None:
         available = min(sizes["MemTotal"], available + (_shrinkable_zfs_cache(probe) if has_zfs else 0))
@@ -70,7 +73,10 @@ def set_available_memory(
 
 
 def has_own_zfs_cache(probe: ProbeRun) -> bool:
-    """Returns False in LXC, where /proc/meminfo is the container's, but the cache is the host's."""
+    """Returns True if there is a ZFS cache, and it is part of the memory that /proc/meminfo describes.
+
+    In an LXC container it is not: /proc/meminfo describes the container, but the cache belongs to the host.
+    """
     if not probe.exists(ZFS_CACHE) or container_kind(probe)[0] == "lxc":
         return False
     return not any(mount.fs_type == "fuse.lxcfs" and mount.point == MEMINFO for mount in read_mounts(probe))
@@ -83,7 +89,7 @@ def _shrinkable_zfs_cache(probe: ProbeRun) -> int:
 
 
 def _available_bytes(sizes: Mapping[str, int]) -> int | None:
-    """Returns MemAvailable, or an estimate if it is missing or 0; None when unknown."""
+    """Returns MemAvailable from the meminfo `sizes`, or an estimate if it is missing or invalid; None if unknown."""
     total, available, free = sizes.get("MemTotal"), sizes.get("MemAvailable"), sizes.get("MemFree")
     if not total:
         return None
@@ -92,7 +98,7 @@ def _available_bytes(sizes: Mapping[str, int]) -> int | None:
     if free is None or free > total:
         return None
     pages = sizes.get("Active(file)", 0) + sizes.get("Inactive(file)", 0)
-    # Half of the reclaimable slab, like the kernel's own estimate.
+    # Count half of the reclaimable slab memory as available, like the kernel's own estimate.
     return min(total, free + pages + sizes.get("SReclaimable", 0) // 2)
 
 
@@ -110,7 +116,10 @@ def set_ram_labels(probe: ProbeRun, total: int | None, limits: Sequence[MemoryLi
 
 
 def _set_huge_page_labels(probe: ProbeRun) -> None:
-    """Sets the huge pages of the whole machine. NUMA nodes without memory have no directory for them."""
+    """Sets the number of huge pages of each size.
+
+    The machine-wide counters are read, because a NUMA node without memory has no directory for huge pages.
+    """
     for key, directory in HUGE_PAGES.items():
         path = f"/sys/kernel/mm/hugepages/{directory}/nr_hugepages"
         count = probe.read_int(path)

@@ -16,8 +16,8 @@ UNKNOWN_SPEEDS = frozenset({65535, 4294967295})
 # Highest plausible speed in Mbit/s. A higher one is treated as unknown.
 FASTEST_MBPS = 10_000_000
 
-# The beginning of an active port's state, `4: ACTIVE`.
-ACTIVE = "4:"
+# The prefix of an active RDMA port's `state` file, which reads `4: ACTIVE`.
+ACTIVE_STATE_PREFIX = "4:"
 
 _RATE = re.compile(r"([0-9]{1,6})(?:\.[0-9]+)?\s*Gb/sec")
 
@@ -34,9 +34,10 @@ def detect(probe: ProbeRun) -> None:
 
 
 def _link_speed_mbps(probe: ProbeRun, base: str) -> int | None:
-    """Returns the speed of an active hardware link in Mbit/s; None for virtual interfaces and unknown speeds.
+    """Returns the speed in Mbit/s of the network interface whose sysfs directory is `base`.
 
-    Virtual interfaces (veth, tap, bond, loopback) report meaningless speeds.
+    Returns None if the link is down, its speed is unknown, or the interface is virtual. Virtual interfaces (veth, tap,
+    bond, loopback) report meaningless speeds.
     """
     if not probe.exists(f"{base}/device") and probe.read_link(f"{base}/device") is None:
         return None
@@ -51,25 +52,31 @@ def _link_speed_mbps(probe: ProbeRun, base: str) -> int | None:
 
 
 def _set_rdma_labels(probe: ProbeRun) -> None:
-    """Sets the RDMA labels. The kernel lists all RDMA devices as infiniband; the link layer shows if it is Ethernet."""
+    """Sets the labels for RDMA devices, their active ports, their highest rate, and whether any port is InfiniBand.
+
+    The kernel lists all RDMA devices under `infiniband`, even Ethernet ones, so each port's link layer is checked.
+    """
     listed = probe.list_dir(RDMA)
     if listed is None:
         return
     devices = _without_virtual_functions(probe, listed)
     ports = [f"{RDMA}/{name}/ports/{port}" for name in devices for port in probe.list_dir(f"{RDMA}/{name}/ports") or ()]
-    # An inactive port reports a default rate.
-    active = [port for port in ports if (probe.read_sysfs(f"{port}/state") or "").startswith(ACTIVE)]
+    # Use only the active ports, because an inactive port reports a default rate.
+    active = [port for port in ports if (probe.read_sysfs(f"{port}/state") or "").startswith(ACTIVE_STATE_PREFIX)]
     layers = {probe.read_sysfs(f"{port}/link_layer") for port in active}
     rates = [int(rate[1]) for port in active if (rate := _RATE.match(probe.read_sysfs(f"{port}/rate") or ""))]
     probe.set_label("rdma_devices", len(devices), RDMA)
     probe.set_label("rdma_active_ports", len(active), RDMA)
-    # An active port without a link layer may be InfiniBand or Ethernet.
+    # Leave `infiniband` unset if no port is known to be InfiniBand and some port does not report its link layer.
     infiniband = "InfiniBand" in layers
     probe.set_label("infiniband", None if None in layers and not infiniband else infiniband, RDMA)
     probe.set_label("rdma_max_gbps", max(rates, default=None), RDMA)
 
 
 def _without_virtual_functions(probe: ProbeRun, devices: Sequence[str]) -> list[str]:
-    """Leaves out an SR-IOV virtual function if its card (`physfn`) is listed too. Guests see only the function."""
+    """Removes each SR-IOV virtual function whose physical device is also in `devices`.
+
+    A virtual machine sees only the virtual function, so there it is kept.
+    """
     cards = {probe.link_basename(f"{RDMA}/{device}/device") for device in devices} - {None}
     return [device for device in devices if probe.link_basename(f"{RDMA}/{device}/device/physfn") not in cards]

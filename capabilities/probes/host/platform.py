@@ -19,8 +19,8 @@ DMI = "/sys/class/dmi/id"
 CLOCKS = "/sys/devices/system/clocksource/clocksource0/available_clocksource"
 TPM = "/sys/class/tpm"
 
-# Text in vendor or product names -> hypervisor. The first match wins.
-FIRMWARE = (
+# Pairs of (substring of a DMI vendor or product name, hypervisor). The first match wins.
+HYPERVISORS_BY_DMI_TEXT = (
     ("KVM", "kvm"), ("KubeVirt", "kvm"), ("OpenStack", "kvm"), ("Amazon EC2", "kvm"), ("Google Compute Engine", "kvm"),
     ("RHEV", "kvm"), ("oVirt", "kvm"), ("VMware", "vmware"), ("VMW", "vmware"), ("innotek GmbH", "virtualbox"),
     ("VirtualBox", "virtualbox"), ("Xen", "xen"), ("HVM domU", "xen"), ("Bochs", "bochs"), ("Parallels", "parallels"),
@@ -28,9 +28,9 @@ FIRMWARE = (
 )  # fmt: skip
 
 # Hypervisors whose firmware name proves a virtual machine, even if they hide the processor's hypervisor flag.
-ONLY_VIRTUAL = frozenset({"vmware", "virtualbox", "bochs", "parallels", "bhyve", "qemu"})
+CONCLUSIVE_HYPERVISORS = frozenset({"vmware", "virtualbox", "bochs", "parallels", "bhyve", "qemu"})
 
-# A clock source that exists only in guests of this hypervisor.
+# Pairs of (clock source, hypervisor). Each clock source exists only in guests of that hypervisor.
 GUEST_CLOCKS = (("kvm-clock", "kvm"), ("hyperv", "hyperv"), ("xen", "xen"))
 
 # Rows: (DMI file, prefix of its content, cloud). One matching row identifies the cloud.
@@ -49,7 +49,7 @@ CLOUDS = (
     ("product_name", "OpenStack", "openstack"), ("sys_vendor", "Yandex", "yandex"),
     ("sys_vendor", "Nutanix", "nutanix"),
 )  # fmt: skip
-# The asset tag of Azure machines. Their vendor is the same as for all Hyper-V machines.
+# The DMI asset tag that identifies Azure. The vendor name cannot, because all Hyper-V machines have the same one.
 AZURE_TAG = "7783-7084-3265-9085-8269-3286-77"
 
 # Matches the product name of a physical machine at Google or Amazon.
@@ -58,7 +58,7 @@ _BARE_METAL = re.compile(r"metal\b", re.IGNORECASE)
 # Files that a runtime creates in a container, with the kind of container.
 MARKER_FILES = (("/.dockerenv", "docker"), ("/.flatpak-info", "flatpak"), ("/.singularity.d", "apptainer"))
 # Patterns in cgroup paths that identify a container runtime. Processes of the host are not in such cgroups.
-GROUP_MARKS = (
+RUNTIMES_BY_CGROUP = (
     (re.compile(r"/kubepods"), "kubernetes"),
     (re.compile(r"/docker[-/][0-9a-f]{12}"), "docker"),
     (re.compile(r"/libpod[-_]"), "podman"),
@@ -67,13 +67,19 @@ GROUP_MARKS = (
     (re.compile(r"/garden/"), "garden"),
     (re.compile(r"cri-containerd-[0-9a-f]{12}"), "containerd"),
 )
-# A runtime bind-mounts `MOUNTED_FILES` into a container. A part of their source path identifies the runtime.
-MOUNT_MARKS = (("/kubelet/pods/", "kubernetes"), ("/docker/containers/", "docker"), ("/overlay-containers/", "podman"))
+# Pairs of (part of a bind mount's source path, container runtime). A runtime bind-mounts files such as /etc/hosts into
+# its containers, so their source path identifies it.
+RUNTIMES_BY_MOUNT_SOURCE = (
+    ("/kubelet/pods/", "kubernetes"),
+    ("/docker/containers/", "docker"),
+    ("/overlay-containers/", "podman"),
+)
 MOUNTED_FILES = frozenset({"/etc/hosts", "/etc/hostname", "/etc/resolv.conf"})
-# Values of the environment variable `container` -> `container_kind`, where the two differ. WSL is not a container.
-CONTAINER_WORDS: dict[str, str | None] = {"wsl": None, "lxc-libvirt": "lxc"}
+# Maps the names that container managers declare to the label `container_kind`, where the two differ. WSL maps to None,
+# because it is not a container.
+CONTAINER_KIND_ALIASES: dict[str, str | None] = {"wsl": None, "lxc-libvirt": "lxc"}
 # Generic container kinds that name no runtime. They are used only if nothing more specific is found.
-ANY_CONTAINER = frozenset({"oci", "other", "container-other"})
+GENERIC_CONTAINER_KINDS = frozenset({"oci", "other", "container-other"})
 
 
 def detect(probe: ProbeRun) -> None:
@@ -85,7 +91,7 @@ def detect(probe: ProbeRun) -> None:
     probe.set_label("wsl", wsl, KERNEL_RELEASE)
     virt, source = _detect_hypervisor(probe, firmware, normalise_arch(probe.facades.uname().machine))
     if virt == "vm-other" and wsl:
-        # Hyper-V is detected by a clock source that containers do not see. Then only WSL is known.
+        # Containers on WSL do not see the clock source that identifies Hyper-V, so report WSL as the hypervisor.
         virt, source = "wsl", KERNEL_RELEASE
     elif virt is None and wsl and "WSL2" in (probe.read_line(KERNEL_RELEASE) or ""):
         virt, source = "hyperv", KERNEL_RELEASE
@@ -97,7 +103,7 @@ def detect(probe: ProbeRun) -> None:
 
 
 def _read_dmi_fields(probe: ProbeRun) -> dict[str, str]:
-    """Returns the readable texts of the firmware table by name. Some are readable only by root."""
+    """Returns the DMI (firmware) fields by name. Skips unreadable fields, since only root may read some of them."""
     texts: dict[str, str] = {}
     for name in sorted({name for name, _, _ in CLOUDS} | {"board_vendor", "bios_version"}):
         for directory in (DMI, "/sys/devices/virtual/dmi/id"):
@@ -135,9 +141,9 @@ def _hypervisor_from_hints(probe: ProbeRun, firmware: dict[str, str], arch: str)
     blocks = read_processors(probe)
     virtual = has_hypervisor_flag(blocks)
     text = " ".join(firmware.get(name, "") for name in ("sys_vendor", "product_name", "board_vendor", "bios_vendor"))
-    named = _first_substring_match(FIRMWARE, text)
+    named = _first_substring_match(HYPERVISORS_BY_DMI_TEXT, text)
     if arch in ("amd64", "386") and not virtual and any("flags" in block.fields for block in blocks):
-        return (named, DMI) if named in ONLY_VIRTUAL else (None, "/proc/cpuinfo")
+        return (named, DMI) if named in CONCLUSIVE_HYPERVISORS else (None, "/proc/cpuinfo")
     if virtual and (by_clock := _first_substring_match(GUEST_CLOCKS, probe.read_line(CLOCKS) or "")):
         return by_clock, CLOCKS
     if _BARE_METAL.search(firmware.get("product_name", "")):
@@ -152,7 +158,7 @@ def _first_substring_match(table: Iterable[tuple[str, str]], text: str) -> str |
 
 
 def _hypervisor_from_device_tree(probe: ProbeRun) -> str | None:
-    """Returns the hypervisor on machines without DMI: from the device tree, or a POWER partition."""
+    """Returns the hypervisor that the device tree indicates, or None. Machines without DMI tables need this."""
     compatible = probe.read_text("/proc/device-tree/hypervisor/compatible")
     if compatible is not None:
         words = compatible.split("\0")
@@ -208,12 +214,15 @@ def container_kind(probe: ProbeRun) -> tuple[str | None, str]:
 
 
 def _container_evidence(probe: ProbeRun) -> Iterator[tuple[str, str]]:
-    """Yields (kind, source) for each sign of a container, best first. An orchestrator comes before its runtime."""
+    """Yields (kind of container, source) for each sign that this process runs in a container.
+
+    The most reliable signs come first, and an orchestrator comes before the runtime that it uses.
+    """
     yield from _kubernetes_evidence(probe)
     if not _is_root_a_whole_disk(probe):
         yield from _marker_file_evidence(probe)
     declared = _declared_container_kind(probe)
-    if declared is not None and declared[0] not in ANY_CONTAINER:
+    if declared is not None and declared[0] not in GENERIC_CONTAINER_KINDS:
         yield declared
     yield from _kernel_evidence(probe)
     if declared is not None:
@@ -237,7 +246,7 @@ def _marker_file_evidence(probe: ProbeRun) -> Iterator[tuple[str, str]]:
 def _kernel_evidence(probe: ProbeRun) -> Iterator[tuple[str, str]]:
     for path in ("/proc/self/cgroup", "/proc/1/cgroup"):
         groups = probe.read_text(path, quiet=(errno.EACCES, errno.EPERM)) or ""
-        yield from ((kind, path) for pattern, kind in GROUP_MARKS if pattern.search(groups))
+        yield from ((kind, path) for pattern, kind in RUNTIMES_BY_CGROUP if pattern.search(groups))
     if probe.exists("/proc/vz") and not probe.exists("/proc/bc"):
         yield "openvz", "/proc/vz"
     yield from ((kind, "/proc/self/mountinfo") for kind in map(_container_kind_from_mount, read_mounts(probe)) if kind)
@@ -253,7 +262,7 @@ def _declared_container_kind(probe: ProbeRun) -> tuple[str, str] | None:
         (declared, "/proc/1/environ"),
         (probe.facades.environment("container"), "env container"),
     ):
-        if word and re.fullmatch(r"[a-z][a-z0-9-]{0,31}", word) and (kind := CONTAINER_WORDS.get(word, word)):
+        if word and re.fullmatch(r"[a-z][a-z0-9-]{0,31}", word) and (kind := CONTAINER_KIND_ALIASES.get(word, word)):
             return kind, source
     if probe.facades.environment("APPTAINER_CONTAINER") or probe.facades.environment("SINGULARITY_CONTAINER"):
         return "apptainer", "env APPTAINER_CONTAINER"
@@ -263,13 +272,13 @@ def _declared_container_kind(probe: ProbeRun) -> tuple[str, str] | None:
 def _container_kind_from_mount(mount: Mount) -> str | None:
     if mount.fs_type == "fuse.lxcfs" and mount.point.startswith("/proc/"):
         return "lxc"
-    return _first_substring_match(MOUNT_MARKS, mount.root) if mount.point in MOUNTED_FILES else None
+    return _first_substring_match(RUNTIMES_BY_MOUNT_SOURCE, mount.root) if mount.point in MOUNTED_FILES else None
 
 
 def _is_root_a_whole_disk(probe: ProbeRun) -> bool:
-    """Returns True if `/` is a whole file system on a disk, without the usual mounts of a container.
+    """Returns True if `/` is a whole file system on a disk, and the usual bind mounts of a container are absent.
 
-    A machine whose image was built from a container still has marker files such as /.dockerenv, but is not a container.
+    Such a machine is not a container, even if it has a file such as /.dockerenv because its image was built from one.
     """
     table = read_mounts(probe)
     root = root_mount(table)
@@ -279,7 +288,7 @@ def _is_root_a_whole_disk(probe: ProbeRun) -> bool:
 
 
 def _set_kvm_label(probe: ProbeRun) -> None:
-    """Sets `kvm`: only a process that may open the device can run virtual machines."""
+    """Sets the label `kvm` to whether this process can open /dev/kvm, which it needs to run virtual machines."""
     try:
         probe.facades.open_for_write("/dev/kvm")
     except OSError as error:
@@ -297,7 +306,7 @@ def _tpm_version(probe: ProbeRun) -> int | None:
         version = probe.read_sysfs_int(f"{base}/tpm_version_major")
         if version in (1, 2):
             return version
-        # Kernels before 5.6 have only a description.
+        # Kernels before 5.6 have no `tpm_version_major` file, so find the version in the TPM's description.
         for path in (f"{base}/device/description", f"{base}/device/caps", f"{base}/caps"):
             match = re.search(r"(?:TPM |TCG version: )([12])\.", probe.read_text(path, quiet=SYSFS_UNAVAILABLE) or "")
             if match is not None:

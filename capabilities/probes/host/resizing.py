@@ -1,6 +1,6 @@
-"""Notices that a running machine was resized, as a container or a virtual machine can be.
+"""Detects that the CPUs or memory of a running container or virtual machine have been resized.
 
-`survey` offers it to the agent, which looks several times a minute. So a look reads only a few files.
+The agent checks this several times a minute, through `survey`, so a check reads only a few files.
 """
 
 from typing import NamedTuple
@@ -12,10 +12,10 @@ from .platform import container_kind
 
 
 class MachineSize(NamedTuple):
-    """The kernel's figures that the labels for CPUs and memory follow from. `memory_bytes` is 0 if unknown.
+    """The kernel's values that determine the CPU and memory labels. `memory_bytes` is 0 if unknown.
 
-    `cpus`: the online CPUs, the cpuset and the quota, only to be compared. The CPU affinity is left out, because a
-    program that embeds the agent may pin its threads at any time.
+    `cpus` holds the online CPUs, the cpuset and the quota, and is only compared for equality. The CPU affinity is left
+    out, because a program that embeds the agent may pin its threads at any time.
     """
 
     memory_bytes: int = 0
@@ -24,22 +24,24 @@ class MachineSize(NamedTuple):
 
 
 def read_machine_size(probe: ProbeRun) -> MachineSize:
-    groups = cgroup.find_cgroups(probe)
+    cgroups = cgroup.find_cgroups(probe)
     cpus = (
         probe.read_range_list(cgroup.ONLINE_CPUS),
-        cgroup.read_cpuset(probe, groups),
-        cgroup.cpu_quota_milli(probe, groups),
+        cgroup.read_cpuset(probe, cgroups),
+        cgroup.cpu_quota_milli(probe, cgroups),
     )
-    return MachineSize(memory.read_meminfo(probe).get("MemTotal", 0), tuple(cgroup.memory_limits(probe, groups)), cpus)
+    return MachineSize(memory.read_meminfo(probe).get("MemTotal", 0), tuple(cgroup.memory_limits(probe, cgroups)), cpus)
 
 
 def detect_resize(probe: ProbeRun, before: MachineSize) -> tuple[MachineSize, dict[str, CapValue]]:
-    """Returns the present size and, if that differs from `before`, the labels for CPUs and memory."""
+    """Returns the machine's current size, and new CPU and memory labels if the size differs from `before`."""
     size = read_machine_size(probe)
-    if probe.warnings or not size.memory_bytes:  # a limit that cannot be read now would look like no limit
+    # Report no change after a read error, because an unreadable limit would look like a removed limit.
+    if probe.warnings or not size.memory_bytes:
         return before, {}
     if size.memory_bytes < before.memory_bytes and container_kind(probe)[0] is None:
-        size = size._replace(memory_bytes=before.memory_bytes)  # a balloon driver lowers MemTotal all the time
+        # Outside a container, ignore a drop in memory: a VM's balloon driver lowers MemTotal all the time.
+        size = size._replace(memory_bytes=before.memory_bytes)
     if size != before:
         cpu.detect(probe)
         cgroup.detect(probe)

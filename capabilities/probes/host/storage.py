@@ -16,22 +16,22 @@ from ..access.timed_calls import CallOutcome, TimedCall, run_in_threads
 from .mounts import Mount, read_mounts, root_mount
 
 BLOCK = "/sys/class/block"
-WHOLE = "/sys/block"
-NUMBERS = "/sys/dev/block"
+WHOLE_DISKS = "/sys/block"
+DEVICES_BY_NUMBER = "/sys/dev/block"
 
 # Timeout in seconds for reading the usage of one file system. A dead mount never answers.
 USAGE_SECONDS = 2.0
-# Limit of block devices visited under one file system, ample for LVM on RAID. It bounds the time of the probe.
-STACKED_DEVICES = 512
+# Maximum number of block devices to visit under one file system, to bound the time. It is ample for LVM on RAID.
+MAX_STACKED_DEVICES = 512
 
 # Names of block devices that are not disks: loop, memory, optical and floppy devices, and parts of disks.
 NOT_DISKS = re.compile(
     r"(loop|ram|zram|sr|scd|fd|dm-|md|bcache|zd|nullb|mtd|mtdblock|ubiblock|pmem)[0-9_]"
     r"|mmcblk[0-9]+(boot|rpmb|gp)|nvme[0-9]+c[0-9]+n"
 )
-# SCSI device types of disks.
+# The SCSI device type numbers that stand for disks.
 SCSI_DISKS = frozenset({0, 14, 20})
-# SCSI disks of hypervisors. Their rotational flag has no meaning.
+# Vendor names of the SCSI disks that hypervisors emulate. The rotational flag of these disks is meaningless.
 VIRTUAL_VENDORS = frozenset({"QEMU", "VMware", "VMware,", "VBOX", "Msft", "Virtio", "Google", "Xen", "NUTANIX"})
 # Model prefixes of virtual disks, in lower case.
 VIRTUAL_MODELS = (
@@ -41,29 +41,29 @@ VIRTUAL_NAMES = re.compile(r"(vd|xvd|ubd)[a-z]")
 PARTITION = re.compile(
     r"((?:nvme[0-9]+n|mmcblk|md|nbd|loop|pmem|bcache|drbd|rbd)[0-9]+)p[0-9]+|((?:sd|vd|xvd|hd|dasd|ubd)[a-z]+)[0-9]+"
 )
-# `dasd` is a disk of a mainframe, which is a part of a storage server.
+# Matches the names of network block devices. A mainframe's `dasd` disk counts, because it is on a storage server.
 NETWORK_NAMES = re.compile(r"(nbd|rbd|drbd|etherd|dasd)")
-# Network storage of a cloud: models of NVMe disks; vendors and models of SCSI disks.
+# Prefixes that identify a cloud's network disks: the model of an NVMe disk, or vendor and model of a SCSI disk.
 NETWORK_MODELS = (
     "Amazon Elastic Block Store", "Alibaba Cloud Elastic Block Storage", "nvme_card-pd", "MSFT NVMe Accelerator",
     "Google PersistentDisk", "ORACLE BlockVolume", "HC Volume", "DO Volume", "SCW b_ssd", "SCW sbs",
 )  # fmt: skip
 NETWORK_TRANSPORTS = frozenset({"tcp", "rdma", "fc"})
 
-NETWORK_SYSTEMS = frozenset({
+NETWORK_FILE_SYSTEMS = frozenset({
     "nfs", "nfs4", "cifs", "smb3", "smbfs", "ceph", "glusterfs", "fuse.glusterfs", "lustre", "beegfs", "gpfs", "afs",
     "ocfs2", "gfs2", "fuse.sshfs", "fuse.s3fs", "orangefs", "pvfs2", "quobyte", "fuse.juicefs",
 })  # fmt: skip
-VIRTUAL_SYSTEMS = frozenset({"9p", "virtiofs", "vboxsf", "fuse.vmhgfs-fuse", "prl_fs", "drvfs", "tmpfs", "ramfs"})
+VIRTUAL_FILE_SYSTEMS = frozenset({"9p", "virtiofs", "vboxsf", "fuse.vmhgfs-fuse", "prl_fs", "drvfs", "tmpfs", "ramfs"})
 
-# Beginning of a device-mapper uuid that joins several paths to one disk.
-MULTIPATH = "mpath-"
+# The prefix of the device-mapper UUID of a multipath device, which joins several paths to one disk.
+MULTIPATH_UUID_PREFIX = "mpath-"
 
-# A flash chip of a phone or board (UFS) has several units, which appear as one SCSI disk each.
+# Matches the sysfs path of a UFS flash chip, as in phones. One chip appears as several SCSI disks.
 UFS_CHIP = re.compile(r".*\.ufs[a-z]*/host[0-9]+/")
 
-# From slow to fast. A file system on several disks has the class of the slowest.
-CLASSES = ("network", "hdd", "virtual", "ssd", "nvme")
+# The disk classes, from slowest to fastest. A file system on several disks gets the class of its slowest disk.
+DISK_CLASSES = ("network", "hdd", "virtual", "ssd", "nvme")
 
 
 def detect(probe: ProbeRun) -> None:
@@ -100,9 +100,9 @@ def valid_disk_usages(probe: ProbeRun, paths: Sequence[str]) -> Mapping[str, Dis
 
 def _set_root_disk_labels(probe: ProbeRun, root: Mount) -> None:
     """Sets `disk_root_class` and `disk_root_device`. Both stay unset if `/` is an overlay, as in most containers."""
-    if root.fs_type in NETWORK_SYSTEMS or root.fs_type in VIRTUAL_SYSTEMS:
+    if root.fs_type in NETWORK_FILE_SYSTEMS or root.fs_type in VIRTUAL_FILE_SYSTEMS:
         probe.set_label(
-            "disk_root_class", "network" if root.fs_type in NETWORK_SYSTEMS else "virtual", f"mount {root.fs_type}"
+            "disk_root_class", "network" if root.fs_type in NETWORK_FILE_SYSTEMS else "virtual", f"mount {root.fs_type}"
         )
         return
     name = _block_device_name(probe, root)
@@ -111,19 +111,24 @@ def _set_root_disk_labels(probe: ProbeRun, root: Mount) -> None:
     disks = _deduplicate_multipath(probe, sorted(_disks_under(probe, name)))
     classes = {_disk_class(probe, disk) for disk in disks} - {None}
     probe.set_label("disk_root_device", ",".join(disks), f"{BLOCK}/{name}")
-    probe.set_label("disk_root_class", next((name for name in CLASSES if name in classes), None), f"{BLOCK}/{name}")
+    probe.set_label(
+        "disk_root_class", next((name for name in DISK_CLASSES if name in classes), None), f"{BLOCK}/{name}"
+    )
 
 
 def _block_device_name(probe: ProbeRun, root: Mount) -> str | None:
-    """Returns the kernel's name of a mount's block device, found by device number or else by the mount's source."""
+    """Returns the kernel's name for the block device of a mount, such as "sda1", or None if there is none.
+
+    The device number is tried first, and then the mount's source path.
+    """
     if root.device and not root.device.startswith("0:"):
-        name = probe.link_basename(f"{NUMBERS}/{root.device}")
+        name = probe.link_basename(f"{DEVICES_BY_NUMBER}/{root.device}")
         if name is not None:
             return name
         for name in probe.list_dir(BLOCK) or ():
             if probe.read_sysfs(f"{BLOCK}/{name}/dev") == root.device:
                 return name
-    # A file system on several disks names them all, separated by colons. The first one is used.
+    # The source of a file system on several disks lists all of them, separated by colons. Use the first disk.
     source = root.source.partition(":")[0]
     if not source.startswith("/dev/") or source == "/dev/root":
         return None
@@ -140,7 +145,7 @@ def _block_device_name(probe: ProbeRun, root: Mount) -> str | None:
 
 def _device_mapper_name(probe: ProbeRun, name: str) -> str | None:
     """Returns the kernel's name of a device-mapper disk."""
-    for directory in (BLOCK, WHOLE):
+    for directory in (BLOCK, WHOLE_DISKS):
         for candidate in probe.list_dir(directory) or ():
             if probe.read_sysfs(f"{directory}/{candidate}/dm/name") == name:
                 return candidate
@@ -148,11 +153,11 @@ def _device_mapper_name(probe: ProbeRun, name: str) -> str | None:
 
 
 def _disks_under(probe: ProbeRun, name: str) -> set[str]:
-    """Returns the disks that a block device consists of."""
+    """Returns the disks that hold the block device `name`, by following partitions, RAID, LVM and loop devices."""
     disks: set[str] = set()
     seen: set[str] = set()
     waiting = [name]
-    while waiting and len(seen) < STACKED_DEVICES:
+    while waiting and len(seen) < MAX_STACKED_DEVICES:
         device = waiting.pop()
         if device in seen:
             continue
@@ -179,9 +184,9 @@ def _underlying_devices(probe: ProbeRun, device: str) -> Sequence[str]:
 
 
 def _loop_backing_mount(probe: ProbeRun, device: str) -> Mount | None:
-    """Returns the mount that contains the file of a loop device; None for other devices, or if it is not visible.
+    """Returns the mount that holds a loop device's backing file; None for other devices, or if it is not visible.
 
-    The file backs a loop device under `/`, so it cannot be on `/`. A path that seems to be on `/` gives None.
+    The mount at `/` is never returned: the root file system is on the loop device, so it cannot hold the backing file.
     """
     path = probe.read_line(f"{_sysfs_dir(probe, device)}/loop/backing_file") if device.startswith("loop") else None
     if path is None:
@@ -206,14 +211,14 @@ def _deduplicate_multipath(probe: ProbeRun, disks: Iterable[str]) -> list[str]:
             probe.read_sysfs(f"{_sysfs_dir(probe, holder)}/dm/uuid")
             for holder in probe.list_dir(f"{base}/holders") or ()
         )
-        ids.extend(uuid for uuid in holders if uuid is not None and uuid.startswith(MULTIPATH))
+        ids.extend(uuid for uuid in holders if uuid is not None and uuid.startswith(MULTIPATH_UUID_PREFIX))
         serial = probe.read_sysfs(f"{base}/device/serial")
         by_identity.setdefault((next((name for name in ids if name), disk), serial), disk)
     return list(by_identity.values())
 
 
 def _sysfs_dir(probe: ProbeRun, name: str) -> str:
-    return f"{BLOCK}/{name}" if probe.exists(f"{BLOCK}/{name}") else f"{WHOLE}/{name}"
+    return f"{BLOCK}/{name}" if probe.exists(f"{BLOCK}/{name}") else f"{WHOLE_DISKS}/{name}"
 
 
 def _disk_of_partition(probe: ProbeRun, name: str) -> str:
@@ -225,20 +230,19 @@ def _disk_of_partition(probe: ProbeRun, name: str) -> str:
         if not parent or re.fullmatch(r"block|nvme[0-9]+", parent[0]) or not name.startswith(parent[0]):
             return name
         return parent[0]
-    if probe.exists(f"{WHOLE}/{name}"):
+    if probe.exists(f"{WHOLE_DISKS}/{name}"):
         return name
     match = PARTITION.fullmatch(name)
     return (match[1] or match[2]) if match is not None else name
 
 
 def _disk_class(probe: ProbeRun, disk: str) -> str | None:
-    """Returns nvme, ssd, hdd, virtual or network; None when unknown.
+    """Returns the class of a disk: nvme, ssd, hdd, virtual or network. Returns None if unknown, or if it is no disk.
 
-    Virtual and network disks are checked first, because they can appear as any kind. The rotational flag has no meaning
-    for devices that are not disks.
+    Virtual and network disks are recognised first, because they can pose as any kind of physical disk.
     """
     base, mount = _sysfs_dir(probe, disk), _loop_backing_mount(probe, disk)
-    if mount is not None and mount.fs_type in NETWORK_SYSTEMS:
+    if mount is not None and mount.fs_type in NETWORK_FILE_SYSTEMS:
         return "network"
     if NOT_DISKS.match(disk):
         return None
@@ -249,7 +253,7 @@ def _virtual_or_network_class(probe: ProbeRun, base: str, disk: str) -> str | No
     """Returns network or virtual, if name, model or bus show that the disk is not local hardware."""
     model = probe.read_sysfs(f"{base}/device/model") or ""
     vendor = probe.read_sysfs(f"{base}/device/vendor") or ""
-    path = probe.read_link(f"{BLOCK}/{disk}") or probe.read_link(f"{WHOLE}/{disk}") or ""
+    path = probe.read_link(f"{BLOCK}/{disk}") or probe.read_link(f"{WHOLE_DISKS}/{disk}") or ""
     cloud = f"{vendor} {model}".strip().startswith(NETWORK_MODELS)
     if NETWORK_NAMES.match(disk) or cloud or "/session" in path or "/rport-" in path:
         return "network"
@@ -259,7 +263,7 @@ def _virtual_or_network_class(probe: ProbeRun, base: str, disk: str) -> str | No
 
 
 def _physical_disk_class(probe: ProbeRun, base: str, disk: str) -> str | None:
-    """Returns the class by the interface of the disk, or by its rotational flag."""
+    """Returns the class of a disk from its interface (NVMe or MMC), or else from its rotational flag."""
     if disk.startswith("nvme"):
         return "network" if _is_remote_nvme(probe, base) else "nvme"
     if disk.startswith("mmcblk"):
@@ -279,8 +283,11 @@ def _is_remote_nvme(probe: ProbeRun, base: str) -> bool:
 
 
 def _set_disk_count_labels(probe: ProbeRun) -> None:
-    """Counts disks by class, and removable ones separately. Partitions, optical and virtual devices do not count."""
-    listed = [names for names in (probe.list_dir(BLOCK), probe.list_dir(WHOLE)) if names is not None]
+    """Sets the numbers of SSDs, hard disks, NVMe disks and removable disks.
+
+    Partitions, optical drives and virtual devices are not counted.
+    """
+    listed = [names for names in (probe.list_dir(BLOCK), probe.list_dir(WHOLE_DISKS)) if names is not None]
     if not listed:
         return
     kinds = {disk: _disk_count_category(probe, disk) for disk in sorted({name for names in listed for name in names})}
@@ -292,6 +299,7 @@ def _set_disk_count_labels(probe: ProbeRun) -> None:
 
 
 def _disk_count_category(probe: ProbeRun, disk: str) -> str | None:
+    """Returns "removable" or the disk class under which a block device is counted, or None if it is not counted."""
     base = _sysfs_dir(probe, disk)
     if NOT_DISKS.match(disk) or probe.exists(f"{base}/partition") or _disk_of_partition(probe, disk) != disk:
         return None
@@ -310,6 +318,6 @@ def _disk_count_category(probe: ProbeRun, disk: str) -> str | None:
 
 def _is_removable(probe: ProbeRun, base: str, disk: str, kind: str | None) -> bool:
     """Returns True for disks with the removable flag, for USB disks, and for SD cards (an eMMC chip reports MMC)."""
-    path = probe.read_link(f"{BLOCK}/{disk}") or probe.read_link(f"{WHOLE}/{disk}") or ""
+    path = probe.read_link(f"{BLOCK}/{disk}") or probe.read_link(f"{WHOLE_DISKS}/{disk}") or ""
     flagged = probe.read_sysfs(f"{base}/removable") == "1"
     return flagged or re.search(r"/usb[0-9]", path) is not None or kind == "SD"

@@ -11,11 +11,11 @@ from ..access.probe import ProbeRun
 
 SYSTEMS = {"Linux": "linux", "Darwin": "darwin", "Windows": "windows", "FreeBSD": "freebsd"}
 
-# Limit of characters that `parse_shell_variables` parses, to bound its time. A file such as os-release has about 1 KB.
-FIELDS_CHARACTERS = 32 * 1024
+# Maximum number of characters of a file such as os-release to parse, to bound the time. A real file has about 1 KB.
+MAX_PARSED_CHARACTERS = 32 * 1024
 
 # The kernel's host name before anybody sets one.
-UNSET = "(none)"
+UNSET_HOSTNAME = "(none)"
 
 KERNEL_RELEASE = "/proc/sys/kernel/osrelease"
 OS_RELEASE = ("/etc/os-release", "/usr/lib/os-release")
@@ -51,11 +51,11 @@ def normalise_arch(machine: str) -> str:
 def _set_label_from_file(probe: ProbeRun, key: str, path: str, from_uname: str) -> None:
     line = probe.read_line(path)
     value = line or from_uname
-    probe.set_label(key, None if value == UNSET else value, path if line else "uname")
+    probe.set_label(key, None if value == UNSET_HOSTNAME else value, path if line else "uname")
 
 
 def _set_kernel_version_labels(probe: ProbeRun) -> None:
-    """Sets `kernel_major` and `kernel_minor` from the label `kernel`. The rest of a release has no common form."""
+    """Sets `kernel_major` and `kernel_minor` from the kernel release, whose later parts have no fixed format."""
     match = _RELEASE.match(str(probe.labels.get("kernel", "")))
     if match is not None:
         probe.set_label("kernel_major", int(match[1]), probe.sources["kernel"])
@@ -83,7 +83,7 @@ def _set_distro_labels(probe: ProbeRun) -> None:
 def parse_shell_variables(text: str) -> dict[str, str]:
     """Parses `NAME=value` lines with shell quoting. Comments and invalid lines are skipped."""
     fields: dict[str, str] = {}
-    for line in text[:FIELDS_CHARACTERS].splitlines():
+    for line in text[:MAX_PARSED_CHARACTERS].splitlines():
         name, separator, value = line.strip().partition("=")
         if not separator or not re.fullmatch(r"[A-Za-z_][A-Za-z0-9_]*", name):
             continue

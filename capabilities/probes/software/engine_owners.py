@@ -1,8 +1,8 @@
-"""Checks the owner of an inference engine. Any local user can start a fake one, and its facts would attract work.
+"""Checks who owns an inference engine. Any local user can start a fake engine, whose models would attract work.
 
-The process, or the listener on its port, must belong to root, to the agent's user, or to a configured user. Systems
-other than Linux do not report the owner, so there every engine is trusted. On Linux an engine without a known owner is
-not trusted: a fake one can exit, or close its port, just before the check.
+The process, or the socket that listens on its port, must belong to root, the agent's user, or a configured user.
+Systems other than Linux do not report the owner, so there every engine is trusted. On Linux, an engine with an unknown
+owner is not trusted, because a fake engine can exit, or close its port, just before the check.
 """
 
 import ipaddress
@@ -15,7 +15,7 @@ from .processes import listening_sockets, process_uids
 
 
 def is_trusted_process(probe: ProbeRun, pid: str, name: str) -> bool:
-    """Returns True if the users of the process are trusted; otherwise adds a warning."""
+    """Returns True if the process runs as a user who is trusted to run engines. Warns about an untrusted user."""
     users = process_uids(probe, pid)
     if not users:
         return not probe.exists("/proc/self/status")
@@ -26,7 +26,7 @@ def is_trusted_process(probe: ProbeRun, pid: str, name: str) -> bool:
 
 
 def is_trusted_server(probe: ProbeRun, url: str, name: str) -> bool:
-    """Returns True if the server that answers at this URL is trusted; otherwise adds a warning."""
+    """Returns True if the server at `url` belongs to a user who is trusted to run engines. Otherwise adds a warning."""
     parts = urllib.parse.urlsplit(url)
     host, port = parts.hostname or "", parts.port or 80
     users = _listening_uids(probe, host, port)
@@ -46,7 +46,8 @@ def _untrusted_user_warning(uid: int) -> str:
 def _listening_uids(probe: ProbeRun, host: str, port: int) -> set[int]:
     """Returns the uids that listen on `host:port` or, if there are none, on the wildcard address with that port.
 
-    Sockets on other addresses do not count. Otherwise anybody could hide a real engine, by listening on 127.0.0.3.
+    Sockets on other addresses are ignored, so that an untrusted user cannot get a real engine rejected by listening on
+    the same port of, say, 127.0.0.3.
     """
     exact, everywhere = set[int](), set[int]()
     forms = _proc_net_addresses(host)
@@ -58,7 +59,7 @@ def _listening_uids(probe: ProbeRun, host: str, port: int) -> set[int]:
 
 
 def _proc_net_addresses(host: str) -> tuple[str, ...]:
-    """Returns an address as /proc/net/tcp and tcp6 write it: words of 32 bits in the byte order of the machine."""
+    """Returns a host's address as written in /proc/net/tcp and tcp6: hexadecimal 32-bit words in host byte order."""
     address = ipaddress.ip_address("127.0.0.1" if host in ("", "localhost") else host)
     forms = [address.packed]
     if address.version == 4:

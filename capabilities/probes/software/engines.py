@@ -6,7 +6,7 @@ from . import llama_cpp, ollama, vllm
 
 
 def detect(probe: ProbeRun) -> None:
-    """Sets the facts about engines, and adds all servers and loaded models."""
+    """Detects which inference engines are running, and adds their servers and loaded models to `probe`."""
     known = ollama.detect(probe)
     llama_cpp.detect(probe)
     vllm.detect(probe)

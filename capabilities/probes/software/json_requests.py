@@ -1,4 +1,4 @@
-"""Asks servers on this machine for JSON, and reads their answers, which may have any form."""
+"""Requests JSON from servers on this machine, and extracts values from responses that may be malformed."""
 
 import re
 from collections.abc import Mapping
@@ -8,49 +8,49 @@ from ...engines.state import MAX_MODEL_FIGURE
 from ..access.probe import ProbeRun
 from ..access.reader import MIB
 
-# Addresses that mean all interfaces -> the loopback address to ask.
+# Maps each wildcard address to the loopback address at which a server that is bound to it can be reached.
 WILDCARD_TO_LOOPBACK = {"0.0.0.0": "127.0.0.1", "::": "[::1]", "[::]": "[::1]", "": "127.0.0.1"}  # noqa: S104 - read, not bound
-# Limit of models that are read from an engine, so that a faulty server cannot report an endless list.
+# Maximum number of models to read from an engine, so that a faulty server cannot report an endless list.
 MAX_MODELS = 64
 
 _NAME = re.compile(r"[\w .:/@+\-]{1,128}")
 
 
 def request_json(probe: ProbeRun, url: str, body: object = None) -> object | None:
-    """Returns the JSON object that a process of this machine answers with status 200; otherwise None.
+    """Requests `url` and returns the JSON object in the response. Sends a POST if there is a `body`, or else a GET.
 
-    With a `body`, the request is a POST.
+    Returns None unless the server is on this machine, and responds with status 200 and a JSON object.
     """
     try:
-        answer = probe.facades.http(url) if body is None else probe.facades.http_post(url, body)
+        response = probe.facades.http(url) if body is None else probe.facades.http_post(url, body)
     except (OSError, ValueError):
         return None
-    is_object = isinstance(answer.json, dict)
-    return answer.json if answer.status == 200 and answer.local and is_object else None
+    is_object = isinstance(response.json, dict)
+    return response.json if response.status == 200 and response.local and is_object else None
 
 
 def http_status(probe: ProbeRun, url: str) -> int | None:
-    """Returns the status with which a process of this machine answers; None without an answer."""
+    """Returns the HTTP status of a GET request to `url`, or None if no server on this machine responds."""
     try:
-        answer = probe.facades.http(url)
+        response = probe.facades.http(url)
     except (OSError, ValueError):
         return None
-    return answer.status if answer.local else None
+    return response.status if response.local else None
 
 
 def json_field(value: object, name: str) -> object:
-    """Returns a member of a JSON object; None when there is none."""
+    """Returns the field `name` of a JSON object, or None if the field is missing or `value` is not an object."""
     return cast("Mapping[str, object]", value).get(name) if isinstance(value, Mapping) else None
 
 
 def json_list(value: object, name: str) -> list[object]:
-    """Returns a member of a JSON object that is a list; empty when there is none."""
+    """Returns the list in the field `name` of a JSON object, or an empty list if there is no such list."""
     member = json_field(value, name)
     return cast("list[object]", member) if isinstance(member, list) else []
 
 
 def is_model_name(value: object) -> TypeGuard[str]:
-    """Returns True for a text that can be shown as the name of a model."""
+    """Returns True if `value` is a short string of safe characters, which can be displayed as a model's name."""
     return isinstance(value, str) and _NAME.fullmatch(value) is not None
 
 

@@ -1,9 +1,10 @@
-"""Detects programs that tasks need, and the versions of those in `VERSIONED_TOOLS`.
+"""Detects installed programs that tasks may need, and the versions of those in `VERSIONED_TOOLS`.
 
-A program exists if its file is in a program directory. The version comes from a socket or file if possible. Otherwise
-the program is run with a deadline, without shell and input, and only if nobody except root and this user can change it.
+A program counts as installed if its file is in PATH or in `DIRECTORIES`. Its version is read from a socket or file if
+possible. Otherwise the program is run with a timeout, without a shell or input, and only if nobody except root and this
+user can modify it.
 
-`survey` runs it as a probe.
+`survey` runs this module as a probe.
 """
 
 import errno
@@ -22,27 +23,28 @@ from ..access.timed_calls import TimedCall, run_in_thread, run_in_threads
 from . import ollama
 from .json_requests import json_field, json_list, request_json
 
-# Directories of programs, in addition to PATH, which is short for services.
+# Directories to search for programs in addition to PATH, because a system service has only a short PATH.
 DIRECTORIES = (
     "/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin", "/snap/bin", "/usr/local/go/bin",
     "/usr/lib/go/bin", "/opt/homebrew/bin", "/usr/local/cuda/bin", "/opt/rocm/bin", "/opt/conda/bin",
     "/usr/lib/wsl/lib",
 )  # fmt: skip
-PATH_ENTRIES = 64
-# Seconds after which the search of all directories, which takes milliseconds, is taken to hang in one of them.
-_TOGETHER_SECONDS = 1.0
-# Limit in seconds for each directory after that. A file server that is slow but alive answers within it.
+MAX_PATH_ENTRIES = 64
+# Timeout in seconds for searching all directories in one thread. That normally takes milliseconds, so a timeout
+# suggests that a directory hangs.
+_COMBINED_SEARCH_SECONDS = 1.0
+# Timeout in seconds for each directory when they are searched separately. It is enough for a slow file server.
 _DIRECTORY_SECONDS = 4.0
-SEARCH_SECONDS = _TOGETHER_SECONDS + _DIRECTORY_SECONDS
+SEARCH_SECONDS = _COMBINED_SEARCH_SECONDS + _DIRECTORY_SECONDS
 
-# Programs without a version label.
+# Programs whose presence is detected, but not their version.
 UNVERSIONED_TOOLS = (
     "containerd", "gcc", "clang", "cmake", "make", "node", "npm", "cargo", "rustc", "java", "ffmpeg", "kubectl",
     "nerdctl", "apptainer", "singularity", "nvcc", "nvidia-smi", "rocm-smi", "uv", "conda", "bazel", "curl", "rsync",
     "tmux", "ssh", "bash", "perl", "ruby", "php", "dotnet", "terraform", "ansible", "qemu", "llama-cli", "vllm",
     "systemctl", "tar", "zig", "psql", "redis-server", "helm", "mlx_lm",
 )  # fmt: skip
-# Program -> its commands, best first, where they differ from its name.
+# Maps a program to the names of its executables, in order of preference, if they differ from the program's name.
 COMMANDS: dict[str, tuple[str, ...]] = {
     "mlx_lm": ("mlx_lm.server", "mlx_lm"),
     "node": ("node", "nodejs"),
@@ -56,7 +58,7 @@ _DOTTED = r"v?([0-9]+(?:\.[0-9]+)+[0-9A-Za-z.+~-]*)"
 
 @attrs.frozen
 class VersionedTool:
-    """A program with a version label. `argument` makes it print its version, and `version_pattern` extracts that."""
+    """A program whose version is detected. `argument` makes it print the version, which `version_pattern` extracts."""
 
     name: str
     argument: str
@@ -69,44 +71,45 @@ VERSIONED_TOOLS = (
     VersionedTool("git", "--version", re.compile(r"git version " + _DOTTED)),
     VersionedTool("go", "version", re.compile(r"go version go" + _DOTTED)),
     VersionedTool("python", "--version", re.compile(r"Python " + _DOTTED)),
-    # Without a server, the client prints warnings first, one of which contains its version.
+    # If no server is running, the ollama client prints its version inside a warning.
     VersionedTool("ollama", "--version", re.compile(r"version is " + _DOTTED)),
     VersionedTool("llama-server", "--version", re.compile(r"version: (?:b|v)?([0-9]+(?:\.[0-9]+)*)")),
 )
 _NAMES = (*UNVERSIONED_TOOLS, *(tool.name for tool in VERSIONED_TOOLS))
 _ALL_COMMANDS = tuple(command for name in _NAMES for command in COMMANDS.get(name, (name,)))
-# Versions that a build prints when none was set.
-NO_VERSIONS = frozenset({"0.0.0", "0.0", "0", ""})
+# Placeholder versions, which a program reports if it was built without a version number.
+PLACEHOLDER_VERSIONS = frozenset({"0.0.0", "0.0", "0", ""})
 
 DOCKER_SOCKET = "/var/run/docker.sock"
 
 
 def detect(probe: ProbeRun) -> None:
-    """Sets `tool_<name>`, and `tool_<name>_version` for the programs in `VERSIONED_TOOLS`."""
+    """Sets the label `tool_<name>` for each installed program, and `tool_<name>_version` for `VERSIONED_TOOLS`."""
     found = _search_directories(probe)
     paths = {name: _program_path(found, name) for name in _NAMES}
     for name, path in paths.items():
         if path is not None:
             probe.set_label(tool_label(name), True, path)
-    works = {
+    # Query the versions in parallel. A tool with a server is queried even if its program was not found.
+    version_calls = {
         f"version of {tool.name}": TimedCall(
             partial(_version_and_source, probe, tool, paths[tool.name]), PROGRAM_SECONDS + 1
         )
         for tool in VERSIONED_TOOLS
-        if paths[tool.name] is not None or tool.name in BY_SOCKET
+        if paths[tool.name] is not None or tool.name in SERVER_VERSION_READERS
     }
-    for job, outcome in run_in_threads(works).items():
+    for call_name, outcome in run_in_threads(version_calls).items():
         if outcome.problem is not None:
-            probe.warn(job, outcome.problem)
+            probe.warn(call_name, outcome.problem)
         if outcome.result is not None:
-            _set_version_label(probe, job.removeprefix("version of "), *outcome.result)
+            _set_version_label(probe, call_name.removeprefix("version of "), *outcome.result)
 
 
 def _set_version_label(probe: ProbeRun, name: str, version: str, source: str) -> None:
     # If the server answers, the tool counts as present, even if its program is not visible from here.
     if source.startswith("GET "):
         probe.set_label(tool_label(name), True, source)
-    if version not in NO_VERSIONS:
+    if version not in PLACEHOLDER_VERSIONS:
         probe.set_label(f"{tool_label(name)}_version", version, source)
 
 
@@ -114,14 +117,18 @@ def extract_version(output: str, version_pattern: re.Pattern[str]) -> str | None
     """Returns the version in the output of a program, from any line."""
     match = version_pattern.search(output)
     version = match[1].rstrip(".-+~") if match is not None else None
-    return None if version in NO_VERSIONS else version
+    return None if version in PLACEHOLDER_VERSIONS else version
 
 
 def _version_and_source(probe: ProbeRun, tool: VersionedTool, path: str | None) -> tuple[str, str] | None:
-    """Returns the version of a tool and its source. Raises OSError when the program fails."""
-    by_socket = BY_SOCKET.get(tool.name)
+    """Returns a tool's version and where it was read, or None if it is unknown.
+
+    The tool's server and Go's VERSION file are tried before the program at `path` is run. Raises OSError if running the
+    program fails for a reason other than that it is missing or not executable.
+    """
+    by_socket = SERVER_VERSION_READERS.get(tool.name)
     reported = by_socket(probe) if by_socket is not None else None
-    if reported is not None and (path is None or reported[0] not in NO_VERSIONS):
+    if reported is not None and (path is None or reported[0] not in PLACEHOLDER_VERSIONS):
         return reported
     if path is None:
         return None
@@ -130,12 +137,12 @@ def _version_and_source(probe: ProbeRun, tool: VersionedTool, path: str | None) 
     if not _is_trusted_program(probe, path):
         return None
     try:
-        answer = probe.facades.run((path, tool.argument))
+        result = probe.facades.run((path, tool.argument))
     except OSError as error:
         if error.errno in (errno.ENOENT, errno.EACCES, errno.ENOEXEC):
             return None
         raise
-    version = extract_version(f"{answer.output}\n{answer.errors}", tool.version_pattern)
+    version = extract_version(f"{result.output}\n{result.errors}", tool.version_pattern)
     return (version, f"{path} {tool.argument}") if version is not None else None
 
 
@@ -143,16 +150,16 @@ def _docker_version(probe: ProbeRun) -> tuple[str, str] | None:
     """Returns the version of the docker server, if this user may access it."""
     answer = request_json(probe, f"unix:{DOCKER_SOCKET}:/version") if probe.exists(DOCKER_SOCKET) else None
     version = json_field(answer, "Version")
-    # Podman can provide the same socket.
+    # Podman can serve Docker's socket too, and its version must not be reported as Docker's.
     is_podman = any(json_field(part, "Name") == "Podman Engine" for part in json_list(answer, "Components"))
     return (version, f"GET {DOCKER_SOCKET}/version") if isinstance(version, str) and not is_podman else None
 
 
-BY_SOCKET = {"docker": _docker_version, "ollama": ollama.running_server_version}
+SERVER_VERSION_READERS = {"docker": _docker_version, "ollama": ollama.running_server_version}
 
 
 def _go_version(probe: ProbeRun, path: str) -> tuple[str, str] | None:
-    """Returns the version from the file that every Go distribution has."""
+    """Returns Go's version and the path of the VERSION file that it was read from. `path` is the `go` program."""
     target = probe.read_link(path)
     real = posixpath.normpath(posixpath.join(posixpath.dirname(path), target)) if target else path
     file = posixpath.join(posixpath.dirname(posixpath.dirname(real)), "VERSION")
@@ -161,28 +168,32 @@ def _go_version(probe: ProbeRun, path: str) -> tuple[str, str] | None:
 
 
 def _program_directories(probe: ProbeRun) -> tuple[str, ...]:
-    listed = (probe.facades.environment("PATH") or "").split(":")[:PATH_ENTRIES]
+    listed = (probe.facades.environment("PATH") or "").split(":")[:MAX_PATH_ENTRIES]
     return tuple(dict.fromkeys((*(entry.rstrip("/") for entry in listed if entry.startswith("/")), *DIRECTORIES)))
 
 
 def _search_directories(probe: ProbeRun) -> dict[str, frozenset[str]]:
-    """Returns the commands in each directory, in the order of PATH. Skips a directory that hangs, with a warning."""
+    """Returns the known commands found in each program directory, in the order of PATH.
+
+    A directory that hangs is skipped with a warning.
+    """
     directories = _program_directories(probe)
 
     def search_all() -> dict[str, frozenset[str]]:
         return {directory: _commands_in(probe, directory) for directory in directories}
 
-    # 1. One thread for all directories. Many threads would take twice as long, because they contend for the GIL.
-    together = run_in_thread("programs", search_all, _TOGETHER_SECONDS)
+    # First search all directories in one thread. Many threads would take twice as long, as they contend for the GIL.
+    together = run_in_thread("programs", search_all, _COMBINED_SEARCH_SECONDS)
     if together.result is not None:
         return together.result
-    # 2. A thread and a deadline for each directory, so that a dead network mount hides only its own programs.
-    works = {
+    # The search in one thread failed. Give each directory its own thread and timeout, so that a dead network mount
+    # hides only the programs on it.
+    searches = {
         f"programs in {directory}": TimedCall(partial(_commands_in, probe, directory), _DIRECTORY_SECONDS)
         for directory in directories
     }
     found: dict[str, frozenset[str]] = {}
-    for directory, outcome in zip(directories, run_in_threads(works).values(), strict=True):
+    for directory, outcome in zip(directories, run_in_threads(searches).values(), strict=True):
         if outcome.result is None:
             probe.warn(directory, f"the programs in this folder are not detected: {outcome.problem}")
         else:
@@ -191,13 +202,14 @@ def _search_directories(probe: ProbeRun) -> dict[str, frozenset[str]]:
 
 
 def _commands_in(probe: ProbeRun, directory: str) -> frozenset[str]:
-    if not probe.exists(directory or "/"):  # many are absent, and each would cost a system call for every command
+    # Check the directory first: many do not exist, and each would cost a system call for every command.
+    if not probe.exists(directory or "/"):
         return frozenset()
     return frozenset(command for command in _ALL_COMMANDS if probe.exists(f"{directory}/{command}"))
 
 
 def _program_path(found: Mapping[str, frozenset[str]], name: str) -> str | None:
-    """Returns the path of a program; None if it is not installed. `found`: see `_search_directories`."""
+    """Returns the path of the program `name`, or None if it is not installed."""
     for command in COMMANDS.get(name, (name,)):
         for directory, commands in found.items():
             if command in commands:

@@ -77,8 +77,8 @@ def test_a_folder_that_hangs_hides_only_its_own_programs(monkeypatch):
             return path in {"/z", "/z/tar", "/nas", "/nas/make", "/a", "/a/tar", "/a/zig"}
 
     monkeypatch.setattr(timed_calls, "_hanging", {})
-    monkeypatch.setattr(tools, "BY_SOCKET", {})
-    monkeypatch.setattr(tools, "_TOGETHER_SECONDS", 0.01)
+    monkeypatch.setattr(tools, "SERVER_VERSION_READERS", {})
+    monkeypatch.setattr(tools, "_COMBINED_SEARCH_SECONDS", 0.01)
     monkeypatch.setattr(tools, "_DIRECTORY_SECONDS", 2.0)  # the other folders must answer in time on a loaded machine
     facades = attrs.evolve(system_facades(), environment={"PATH": "/z:/nas:/a"}.get)
     try:
