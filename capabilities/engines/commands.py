@@ -169,22 +169,26 @@ class EngineCommand(NamedTuple):
 def parse_engine_command(
     words: Sequence[str], environ: Mapping[str, str] | None = None, *, in_prose: bool = False
 ) -> EngineCommand | None:
-    """Reads a command; None if it runs no engine. Flags win over assignments, and those over `environ`.
+    """Parses a command line that runs an inference engine. Returns None if it runs none.
 
-    `in_prose`: any words may stand before the command.
+    Flags override `NAME=value` words before the command, and those override `environ`. With `in_prose`, any words may
+    come before the command; otherwise only Python and wrappers such as `env` or `nice` may.
     """
-    is_wrapped = False
-    for at, word in enumerate(words):
+    is_after_wrapper = False
+    for index, word in enumerate(words):
         program = word.rpartition("/")[2]
-        for beginning in ((program,), (program, *words[at + 1 : at + 2])):
+        # An engine is recognised by its program alone, or by its program and the subcommand in the next word.
+        for beginning in ((program,), (program, *words[index + 1 : index + 2])):
             if beginning in _ENGINE_BY_FIRST_WORDS and "=" not in word:
-                return _parse_arguments(beginning, words[:at], words[at + len(beginning) :], environ or {})
+                return _parse_arguments(beginning, words[:index], words[index + len(beginning) :], environ or {})
         if in_prose or word.startswith("-") or _VARIABLE.fullmatch(word):
             continue
-        if _PYTHON.fullmatch(program) or program in _WRAPPERS:
-            is_wrapped = program in _WRAPPERS
-        elif not is_wrapped or program.endswith((".py", ".sh")):
-            break
+        if program in _WRAPPERS:
+            is_after_wrapper = True
+        elif _PYTHON.fullmatch(program):
+            is_after_wrapper = False
+        elif not is_after_wrapper or program.endswith((".py", ".sh")):
+            break  # the command runs another program or a script, so an engine's name would be only an argument
     return None
 
 
@@ -205,49 +209,74 @@ def find_engine_command(description: str) -> EngineCommand | None:
 def _parse_arguments(
     beginning: tuple[str, ...], before: Sequence[str], arguments: Sequence[str], environ: Mapping[str, str]
 ) -> EngineCommand:
-    engine, takes_model = _ENGINE_BY_FIRST_WORDS[beginning]
-    table, known = FLAG_TABLES[engine], _SETTING_BY_FLAG[engine]
-    settings = {setting: environ[name] for name, setting in known.items() if environ.get(name)}
-    unread, others, rest = list[str](), list[str](), list[str]()
+    """Collects an engine's settings from `environ`, then the words `before` its program, then its `arguments`.
+
+    `beginning` is the program and its subcommand. A later source overrides an earlier one.
+    """
+    engine, takes_positional_model = _ENGINE_BY_FIRST_WORDS[beginning]
+    table = FLAG_TABLES[engine]
+    setting_by_name = _SETTING_BY_FLAG[engine]
+    settings = {setting: environ[name] for name, setting in setting_by_name.items() if environ.get(name)}
+
+    other_words_before: list[str] = []
     for word in before:
-        if (variable := _VARIABLE.fullmatch(word)) and variable[1] in known:
-            settings[known[variable[1]]] = variable[2]
-        elif word != "-m":  # that of `python -m`
-            others.append(word)
+        assignment = _VARIABLE.fullmatch(word)
+        if assignment and assignment[1] in setting_by_name:
+            name, value = assignment.groups()
+            settings[setting_by_name[name]] = value
+        elif word != "-m":  # drop the `-m` of `python -m`
+            other_words_before.append(word)
+
+    unknown_flags: list[str] = []
+    other_arguments: list[str] = []
     for flag, value in _flags_and_values(arguments, engine):
-        if flag in known and value:
-            settings[known[flag]] = value
-        elif flag and flag not in f"{table.ignored} {table.switches}".split():
-            unread.append(flag)
-        elif not flag and takes_model and "model" not in settings:
+        if flag in setting_by_name and value:
+            settings[setting_by_name[flag]] = value
+        elif flag:
+            if flag not in f"{table.ignored} {table.switches}".split():
+                unknown_flags.append(flag)
+        elif takes_positional_model and "model" not in settings:
             settings["model"] = value
-        elif not flag:
-            rest.append(value)
-    return EngineCommand(engine, beginning, settings, tuple(dict.fromkeys(unread)), tuple(others), tuple(rest))
+        else:
+            other_arguments.append(value)
+    unread = tuple(dict.fromkeys(unknown_flags))
+    return EngineCommand(engine, beginning, settings, unread, tuple(other_words_before), tuple(other_arguments))
 
 
 def _flags_and_values(words: Sequence[str], engine: str) -> Iterator[tuple[str, str]]:
-    """Yields each flag with its value, and each other word with an empty flag."""
-    known, switches = _SETTING_BY_FLAG[engine], FLAG_TABLES[engine].switches.split()
-    at = 0
-    while at < len(words):
-        word, following = words[at], words[at + 1] if at + 1 < len(words) else "--end"
-        at += 1
+    """Yields (flag, value) for each flag among an engine's arguments, and ("", word) for each positional argument.
+
+    A flag that takes no value gets "on", or "off" in vLLM's form `--no-<flag>`.
+    """
+    setting_by_flag = _SETTING_BY_FLAG[engine]
+    switches = FLAG_TABLES[engine].switches.split()
+    index = 0
+    while index < len(words):
+        word = words[index]
+        index += 1
         if not _FLAG.fullmatch(word):
             yield "", word
             continue
-        flag, equals, value = word.partition("=")
-        flag = flag.replace("_", "-")  # llama.cpp and vLLM take both
+
+        flag, equals_sign, value = word.partition("=")
+        flag = flag.replace("_", "-")  # llama.cpp and vLLM accept underscores in place of dashes
         if engine == VLLM:
-            if flag.startswith("--no-") and (switch := _expand_vllm_flag(f"--{flag[5:]}")) in switches:
-                yield switch, "off"
-                continue
+            if flag.startswith("--no-"):
+                negated = _expand_vllm_flag("--" + flag.removeprefix("--no-"))
+                if negated in switches:
+                    yield negated, "off"
+                    continue
             flag = _expand_vllm_flag(flag)
-        is_bare_flash = known.get(flag) == "flash_attention" and following not in _FLASH_VALUES
-        if not equals and (is_bare_flash or flag in switches):
-            value = "on"
-        elif not equals and not _FLAG.fullmatch(following):
-            value, at = following, at + 1
+
+        if not equals_sign:
+            next_word = words[index] if index < len(words) else None
+            # Older releases of llama.cpp take the flash attention flag without a value.
+            is_flash_switch = setting_by_flag.get(flag) == "flash_attention" and next_word not in _FLASH_VALUES
+            if is_flash_switch or flag in switches:
+                value = "on"
+            elif next_word is not None and not _FLAG.fullmatch(next_word):
+                value = next_word
+                index += 1
         yield flag, value
 
 

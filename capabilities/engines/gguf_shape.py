@@ -39,26 +39,39 @@ def architecture_metadata(header: Mapping[str, object]) -> ModelMetadata:
 
 
 def restore_layer_lists(header: Mapping[str, object], tensors: Mapping[str, object]) -> Mapping[str, object]:
-    """Returns the keys with the lists by layer that ollama leaves out, as far as the shapes of the tensors show them.
+    """Returns a GGUF header with the per-layer lists that ollama omitted, as far as the tensor shapes imply them.
 
-    ollama sends them only together with the vocabulary, which has many MiB.
+    ollama sends those lists only together with the vocabulary, which is many MiB in size.
     """
-    metadata, shapes, lists = architecture_metadata(header), ModelMetadata(tensors), dict[str, object]()
-    count, heads = min(metadata.number("block_count"), MAX_LAYERS), metadata.number("attention.head_count")
+    metadata = architecture_metadata(header)
+    tensor_shapes = ModelMetadata(tensors)
+    layer_count = min(metadata.number("block_count"), MAX_LAYERS)
+    heads = metadata.number("attention.head_count")
+    restored: dict[str, object] = {}
 
-    def outputs(tensor: str) -> list[int]:
-        return [(shapes.number_list(f"blk.{at}.{tensor}.weight") or [0])[-1] for at in range(count)]
+    def output_sizes(tensor: str) -> list[int]:
+        """Returns the last dimension of the named tensor in each layer, or 0 for a layer without that tensor."""
+        shapes = (tensor_shapes.number_list(f"blk.{layer}.{tensor}.weight") for layer in range(layer_count))
+        return [shape[-1] if shape else 0 for shape in shapes]
 
-    usual = metadata.number("attention.key_length") or metadata.number("embedding_length") // (heads or 1)
-    lengths, short = [usual] * count, metadata.number("attention.key_length_swa") or usual
-    if short != usual and short in (norms := outputs("attn_q_norm")):
-        lengths = [short if norm == short else usual for norm in norms]
-        lists["attention.sliding_window_pattern"] = [length == short for length in lengths]
-    widths = outputs("attn_kv_a_mqa" if metadata.number("attention.key_length_mla") else "attn_k")
-    if usual and any(widths):
-        lists["attention.head_count_kv"] = [width // length for width, length in zip(widths, lengths, strict=True)]
-    prefix = header.get("general.architecture")
-    return {**header, **{f"{prefix}.{key}": each for key, each in lists.items() if _is_list_omitted(metadata, key)}}
+    # If sliding-window layers have their own key length, recognise those layers by the size of their query norm.
+    full_length = metadata.number("attention.key_length") or metadata.number("embedding_length") // (heads or 1)
+    sliding_length = metadata.number("attention.key_length_swa") or full_length
+    key_lengths = [full_length] * layer_count
+    if sliding_length != full_length and sliding_length in (norm_sizes := output_sizes("attn_q_norm")):
+        key_lengths = [sliding_length if size == sliding_length else full_length for size in norm_sizes]
+        restored["attention.sliding_window_pattern"] = [length == sliding_length for length in key_lengths]
+
+    # A layer's number of KV heads is the width of its key projection divided by its key length.
+    key_widths = output_sizes("attn_kv_a_mqa" if metadata.number("attention.key_length_mla") else "attn_k")
+    if full_length and any(key_widths):
+        restored["attention.head_count_kv"] = [
+            width // length for width, length in zip(key_widths, key_lengths, strict=True)
+        ]
+
+    architecture = header.get("general.architecture")
+    omitted = {f"{architecture}.{key}": values for key, values in restored.items() if _is_list_omitted(metadata, key)}
+    return {**header, **omitted}
 
 
 def _is_list_omitted(metadata: ModelMetadata, key: str) -> bool:
@@ -85,42 +98,46 @@ def shape_from_gguf(header: Mapping[str, object], vocabulary: int = 0) -> ModelS
     )
 
 
-def _cache_layers(metadata: ModelMetadata, architecture: str, count: int) -> Iterator[Layer]:
-    heads = max(metadata.numbers_by_layer("attention.head_count", count))
-    kv_heads = metadata.numbers_by_layer("attention.head_count_kv", count, heads)
-    key = metadata.number("attention.key_length") or (metadata.number("embedding_length") // heads if heads else 0)
-    value = metadata.number("attention.value_length") or key
-    ratios, index = (
-        metadata.number_list("attention.compress_ratios")[:count],
-        metadata.number("attention.indexer.key_length"),
-    )
-    if ratios or metadata.number("attention.key_length_mla"):  # the one latent vector of a token is cached as its key
-        value = 0
-    yield from compressed_layers(ratios, key, index)
-    lengths = {
-        False: (key, value),
-        True: (
-            metadata.number("attention.key_length_swa") or key,
-            metadata.number("attention.value_length_swa") or value,
-        ),
-    }
-    state, sliding = _recurrent_state_size(metadata, heads), _sliding_window_flags(metadata, architecture, count)
-    interval = metadata.number("full_attention_interval") or _ATTENTION_INTERVALS.get(architecture, 1)
-    # In Nemotron H, a layer with a feed-forward block has nothing else.
-    is_stateless = (
-        metadata.numbers_by_layer("feed_forward_length", count)
-        if architecture.startswith("nemotron_h")
-        else [0] * count
-    )
-    own = count - metadata.number("attention.shared_kv_layers") - metadata.number("nextn_predict_layers")
-    for at in range(min(count, _CACHING_LAYERS.get(architecture, own))):
-        if kv_heads[at] and (at + 1) % interval == 0:
-            key, value = lengths[sliding[at]]
-            yield Layer(kv_heads[at] * key + (0 if ratios else index), kv_heads[at] * value, sliding[at])
+def _cache_layers(metadata: ModelMetadata, architecture: str, layer_count: int) -> Iterator[Layer]:
+    """Yields the size of each cache that a GGUF model keeps: KV caches for attention, and recurrent states."""
+    heads = max(metadata.numbers_by_layer("attention.head_count", layer_count))
+    kv_heads = metadata.numbers_by_layer("attention.head_count_kv", layer_count, heads)
+    default_key_length = metadata.number("embedding_length") // heads if heads else 0
+    key_length = metadata.number("attention.key_length") or default_key_length
+    value_length = metadata.number("attention.value_length") or key_length
+
+    compression_ratios = metadata.number_list("attention.compress_ratios")[:layer_count]
+    index_length = metadata.number("attention.indexer.key_length")
+    # Models with latent or compressed attention cache one vector for each token, which is counted as the key.
+    if compression_ratios or metadata.number("attention.key_length_mla"):
+        value_length = 0
+    yield from compressed_layers(compression_ratios, key_length, index_length)
+    if compression_ratios:
+        index_length = 0  # the compressed caches already include the attention index
+
+    sliding_key_length = metadata.number("attention.key_length_swa") or key_length
+    sliding_value_length = metadata.number("attention.value_length_swa") or value_length
+    state_size = _recurrent_state_size(metadata, heads)
+    slides = _sliding_window_flags(metadata, architecture, layer_count)
+    attention_interval = metadata.number("full_attention_interval") or _ATTENTION_INTERVALS.get(architecture, 1)
+    # In Nemotron H, a layer with a feed-forward block has no recurrent state.
+    is_stateless = [0] * layer_count
+    if architecture.startswith("nemotron_h"):
+        is_stateless = metadata.numbers_by_layer("feed_forward_length", layer_count)
+
+    # Skip the last layers if they reuse the cache of earlier layers, or serve only multi-token prediction.
+    uncached_count = metadata.number("attention.shared_kv_layers") + metadata.number("nextn_predict_layers")
+    cached_count = _CACHING_LAYERS.get(architecture, layer_count - uncached_count)
+    for layer in range(min(layer_count, cached_count)):
+        has_attention = kv_heads[layer] > 0 and (layer + 1) % attention_interval == 0
+        if has_attention:
+            keys = kv_heads[layer] * (sliding_key_length if slides[layer] else key_length)
+            values = kv_heads[layer] * (sliding_value_length if slides[layer] else value_length)
+            yield Layer(keys + index_length, values, slides[layer])
             if architecture == _PARALLEL_HYBRID:
-                yield Layer(state=state)
-        elif not is_stateless[at]:
-            yield Layer(state=state)
+                yield Layer(state=state_size)
+        elif not is_stateless[layer]:
+            yield Layer(state=state_size)
 
 
 def _sliding_window_flags(metadata: ModelMetadata, architecture: str, count: int) -> list[bool]:

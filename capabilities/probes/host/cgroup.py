@@ -84,17 +84,22 @@ class MemoryLimit:
     version: int
 
     def free_bytes(self, probe: ProbeRun) -> int:
-        """Returns the bytes that are left under the limit now. Most of the page cache counts as free."""
+        """Returns how many more bytes the cgroup can use under this limit. Most of the page cache counts as free."""
         directory = self.path.rpartition("/")[0]
-        usage = probe.read_int(
-            f"{directory}/memory.current" if self.version == 2 else f"{directory}/memory.usage_in_bytes"
-        )
+        usage_file = "memory.current" if self.version == 2 else "memory.usage_in_bytes"
+        usage = probe.read_int(f"{directory}/{usage_file}")
         if usage is None:
             return self.size
-        text, prefix = probe.read_text(f"{directory}/memory.stat"), "" if self.version == 2 else "total_"
-        inactive, active = (_stat_file_value(text, prefix + key) or 0 for key in ("inactive_file", "active_file"))
-        active += _stat_file_value(text, "slab_reclaimable") or 0  # cached file names and inodes; only version 2 has it
-        used = max(0, usage - inactive - max(0, active - int(self.size * CACHE_RESERVE_FRACTION)))
+
+        stats = probe.read_text(f"{directory}/memory.stat")
+        prefix = "" if self.version == 2 else "total_"
+        inactive_cache = _stat_file_value(stats, f"{prefix}inactive_file") or 0
+        active_cache = _stat_file_value(stats, f"{prefix}active_file") or 0
+        # Cached file names and inodes can be reclaimed too. Only cgroup v2 reports their size.
+        active_cache += _stat_file_value(stats, "slab_reclaimable") or 0
+        reserve = int(self.size * CACHE_RESERVE_FRACTION)
+        reclaimable = inactive_cache + max(0, active_cache - reserve)
+        used = max(0, usage - reclaimable)
         return max(0, self.size - used)
 
 
@@ -102,45 +107,57 @@ def detect(probe: ProbeRun) -> None:
     """Sets the label `cgroup_version` and, in a container that has a CPU request, `cpu_guaranteed_milli`."""
     cgroups = find_cgroups(probe)
     probe.set_label("cgroup_version", cgroups.version, "/proc/self/cgroup")
+
     kind, _ = container_kind(probe)
     orchestrated = (
         cgroups.is_orchestrated or kind == "kubernetes" or any(map(probe.facades.environment, ORCHESTRATOR_VARIABLES))
     )
-    requested = (cgroups.is_container and kind not in SYSTEM_CONTAINERS) or orchestrated
-    if not requested or probe.facades.environment(NOMAD_VARIABLE):
+    weight_is_request = (cgroups.is_container and kind not in SYSTEM_CONTAINERS) or orchestrated
+    if not weight_is_request or probe.facades.environment(NOMAD_VARIABLE):
         return
     milli, source = _cpu_request_milli(probe, cgroups, orchestrated=orchestrated)
-    if milli is not None:
-        # A weight can imply more than the online CPUs, and more than the quota.
-        online, quota = probe.read_range_list(ONLINE_CPUS), cpu_quota_milli(probe, cgroups)[0]
-        probe.set_label("cpu_guaranteed_milli", min(milli, len(online or ()) * 1000 or milli, quota or milli), source)
+    if milli is None:
+        return
+
+    # A CPU weight can imply more CPUs than are online, or than the quota allows, so cap the request at both.
+    if online := probe.read_range_list(ONLINE_CPUS):
+        milli = min(milli, len(online) * 1000)
+    quota, _ = cpu_quota_milli(probe, cgroups)
+    if quota:
+        milli = min(milli, quota)
+    probe.set_label("cpu_guaranteed_milli", milli, source)
 
 
 def find_cgroups(probe: ProbeRun) -> Cgroups:
-    """Finds the groups of this process by /proc/self/cgroup and the mounts, or at the usual paths."""
+    """Finds the cgroup directories of this process from /proc/self/cgroup and the mounts, or at the usual paths."""
     mounts = read_mounts(probe)
     v1_dirs: dict[str, tuple[str, ...]] = {}
     v2_dirs: tuple[str, ...] = ()
-    contained = orchestrated = False
+    is_container = False
+    is_orchestrated = False
     for line in first_lines(probe.read_text("/proc/self/cgroup") or "", MAX_HIERARCHIES):
-        number, _, rest = line.partition(":")
+        # Each line is `<hierarchy id>:<controllers>:<path>`. The line for cgroup v2 lists no controllers.
+        hierarchy_id, _, rest = line.partition(":")
         controllers, separator, path = rest.partition(":")
-        if not separator or not number.isdigit():
+        if not separator or not hierarchy_id.isdigit():
             continue
-        contained = contained or path == "/" or _CONTAINER_CGROUP.search(path) is not None
-        orchestrated = orchestrated or _ORCHESTRATOR_CGROUP.search(path) is not None
+        if path == "/" or _CONTAINER_CGROUP.search(path):
+            is_container = True
+        if _ORCHESTRATOR_CGROUP.search(path):
+            is_orchestrated = True
         if controllers == "":
             v2_dirs = _dirs_up_to_mount(_v2_mount(probe, mounts), path)
-        for controller in controllers.split(",") if controllers and not controllers.startswith("name=") else ():
-            v1_dirs[controller] = _dirs_up_to_mount(_v1_mount(probe, mounts, controller), path)
+        elif not controllers.startswith("name="):
+            for controller in controllers.split(","):
+                v1_dirs[controller] = _dirs_up_to_mount(_v1_mount(probe, mounts, controller), path)
     if not v2_dirs and not v1_dirs:
         v2_dirs = ("/sys/fs/cgroup",)
     return Cgroups(
         version=_cgroup_version(probe, v1_dirs, v2_dirs),
         v1_dirs=v1_dirs,
         v2_dirs=v2_dirs,
-        is_container=contained,
-        is_orchestrated=orchestrated,
+        is_container=is_container,
+        is_orchestrated=is_orchestrated,
     )
 
 
@@ -151,20 +168,23 @@ def cpu_quota_milli(probe: ProbeRun, cgroups: Cgroups) -> tuple[int | None, str]
 
 
 def cpu_seconds_under_quota(probe: ProbeRun, cgroups: Cgroups) -> tuple[str, float] | None:
-    """Returns the file of the lowest CPU quota, and the CPU seconds that its cgroup has used; None if unknown."""
-    (version, directories), path = cgroups.version_and_dirs("cpu"), cpu_quota_milli(probe, cgroups)[1]
+    """Returns the path of the lowest CPU quota's file, and the CPU seconds that its cgroup has used.
+
+    Returns None if there is no quota, or the usage cannot be read.
+    """
+    version, directories = cgroups.version_and_dirs("cpu")
+    _, path = cpu_quota_milli(probe, cgroups)
     if not path:
         return None
     directory = path.rpartition("/")[0]
     if version == 2:
         microseconds = _stat_file_value(probe.read_text(f"{directory}/cpu.stat"), "usage_usec")
         return None if microseconds is None else (path, microseconds / 1e6)
-    # cgroup v1 counts CPU time in the `cpuacct` controller, which may be mounted separately from `cpu`. Find the
-    # corresponding directory there.
-    accounting_dir = dict(zip(reversed(directories), reversed(cgroups.v1_dirs.get("cpuacct", ())), strict=False)).get(
-        directory
-    )
-    nanoseconds = probe.read_int(f"{accounting_dir}/cpuacct.usage") if accounting_dir else None
+    # cgroup v1 counts CPU time in the `cpuacct` controller, which may be mounted separately from `cpu`. Pair the
+    # directories of the two hierarchies by their depth.
+    cpuacct_dirs = cgroups.v1_dirs.get("cpuacct", ())
+    cpuacct_dir = dict(zip(reversed(directories), reversed(cpuacct_dirs), strict=False)).get(directory)
+    nanoseconds = probe.read_int(f"{cpuacct_dir}/cpuacct.usage") if cpuacct_dir else None
     return None if nanoseconds is None else (path, nanoseconds / 1e9)
 
 
@@ -229,18 +249,24 @@ def _stat_file_value(text: str | None, key: str) -> int | None:
 
 
 def _cpu_request_milli(probe: ProbeRun, cgroups: Cgroups, *, orchestrated: bool) -> tuple[int | None, str]:
-    """Returns the container's CPU request in milli-CPUs, derived from its cgroup weight, and the weight's file."""
+    """Returns the container's CPU request in milli-CPUs, derived from its cgroup weight, and the weight's file.
+
+    The request is None if the weight shows that no CPU was requested.
+    """
     version, directories = cgroups.version_and_dirs("cpu")
     for directory in directories:
         path = f"{directory}/cpu.weight" if version == 2 else f"{directory}/cpu.shares"
-        value = probe.read_int(path)
-        if value is None:
+        weight = probe.read_int(path)
+        if weight is None:
             continue
-        default = value == (DEFAULT_WEIGHT if version == 2 else DEFAULT_SHARES)
-        if value <= 0 or (default and not orchestrated):
+        # The default weight is a CPU request only under an orchestrator, which sets the weight of every container.
+        is_default = weight == (DEFAULT_WEIGHT if version == 2 else DEFAULT_SHARES)
+        if weight <= 0 or (is_default and not orchestrated):
             return None, path
-        shares = _min_shares_for_weight(value) if version == 2 else value
-        return (shares * 1000 // 1024 if shares > MIN_SHARES else None), path
+        shares = _min_shares_for_weight(weight) if version == 2 else weight
+        if shares <= MIN_SHARES:
+            return None, path
+        return shares * 1000 // 1024, path
     return None, ""
 
 

@@ -142,50 +142,67 @@ def _intersection_or_smaller(first: frozenset[int], second: frozenset[int]) -> f
     return first & second or min((first or second, second), key=len)
 
 
-def _set_topology_labels(probe: ProbeRun, listed: frozenset[int], online: frozenset[int], arch: str) -> None:
-    """Sets the labels for cores, SMT and hybrid cores. `listed`: the online CPUs as /proc/cpuinfo numbers them."""
-    cores: dict[int, object] = {}
-    shared = False
+def _set_topology_labels(probe: ProbeRun, cpuinfo_numbers: frozenset[int], online: frozenset[int], arch: str) -> None:
+    """Sets the labels for the number of physical cores, for SMT, and for hybrid (fast and slow) cores.
+
+    `online` has the online CPUs as sysfs numbers them, and `cpuinfo_numbers` as /proc/cpuinfo numbers them.
+    """
+    # Identify the physical core of each CPU by its lowest sibling thread, or else by its package and core ids.
+    core_by_cpu: dict[int, object] = {}
+    has_sibling_threads = False
     for cpu in sorted(online):
-        base = f"{CPU}/cpu{cpu}/topology"
-        siblings = probe.read_range_list(f"{base}/core_cpus_list") or probe.read_range_list(
-            f"{base}/thread_siblings_list"
-        )
-        core = probe.read_int(f"{base}/core_id") if siblings is None else None
+        topology = f"{CPU}/cpu{cpu}/topology"
+        siblings = probe.read_range_list(f"{topology}/core_cpus_list")
+        if not siblings:
+            siblings = probe.read_range_list(f"{topology}/thread_siblings_list")
+        core_id = probe.read_int(f"{topology}/core_id") if siblings is None else None
         if siblings:
-            cores[cpu] = min(siblings & online, default=cpu)
-            shared = shared or len(siblings & online) > 1
-        elif core is not None:
-            cores[cpu] = (probe.read_int(f"{base}/physical_package_id"), core)
-    if not cores:
-        _set_topology_from_cpuinfo(probe, listed)
-    elif len(cores) == len(online):
-        count = len(set(cores.values()))
-        probe.set_label("cpu_physical", count, f"{CPU}/cpu*/topology")
-        probe.set_label("cpu_smt", shared or count < len(online), f"{CPU}/cpu*/topology")
+            core_by_cpu[cpu] = min(siblings & online, default=cpu)
+            has_sibling_threads = has_sibling_threads or len(siblings & online) > 1
+        elif core_id is not None:
+            core_by_cpu[cpu] = (probe.read_int(f"{topology}/physical_package_id"), core_id)
+
+    if not core_by_cpu:
+        _set_topology_from_cpuinfo(probe, cpuinfo_numbers)
+    elif len(core_by_cpu) == len(online):
+        core_count = len(set(core_by_cpu.values()))
+        probe.set_label("cpu_physical", core_count, f"{CPU}/cpu*/topology")
+        probe.set_label("cpu_smt", has_sibling_threads or core_count < len(online), f"{CPU}/cpu*/topology")
     if "cpu_smt" not in probe.labels:
         active = probe.read_sysfs(f"{CPU}/smt/active")
         probe.set_label("cpu_smt", {"0": False, "1": True}.get(active or ""), f"{CPU}/smt/active")
-    _set_hybrid_core_labels(probe, online, cores, arch)
+    _set_hybrid_core_labels(probe, online, core_by_cpu, arch)
 
 
 def _set_socket_count(probe: ProbeRun, online: frozenset[int], arch: str) -> None:
-    """Sets the number of processor packages, if the kernel's files are reliable.
-
-    On systems with a device tree, kernels before 5.19 report clusters as packages, and on 32-bit Arm later ones too. So
-    more than one package is accepted only from later kernels, or with ACPI. IBM Z numbers the packages of each book.
-    """
+    """Sets `cpu_sockets` to the number of processor packages, unless the kernel may be counting CPU clusters."""
     packages: set[tuple[int | None, ...]] = set()
     for cpu in sorted(online):
-        package = tuple(probe.read_int(f"{CPU}/cpu{cpu}/topology/{name}") for name in PACKAGE_FILES)
-        if package[-1] is not None and package[-1] >= 0:
-            packages.add(package)
-    if len(packages) > 1 and arch.startswith(DEVICE_TREE_ARCHITECTURES) and not probe.exists(ACPI):
-        release = kernel_major_minor(probe)
-        capacities = {probe.read_int(f"{CPU}/cpu{cpu}/cpu_capacity") for cpu in sorted(online)} - {None}
-        if arch == "arm" or (release < RELIABLE_PACKAGES_KERNEL if release is not None else len(capacities) > 1):
-            return
+        # On IBM Z, a package's id is unique only within its book and drawer, so several ids identify a package.
+        ids = tuple(probe.read_int(f"{CPU}/cpu{cpu}/topology/{name}") for name in PACKAGE_FILES)
+        package_id = ids[-1]
+        if package_id is not None and package_id >= 0:
+            packages.add(ids)
+    if len(packages) > 1 and _may_report_clusters_as_packages(probe, online, arch):
+        return
     probe.set_label("cpu_sockets", len(packages) or None, f"{CPU}/cpu*/topology/physical_package_id")
+
+
+def _may_report_clusters_as_packages(probe: ProbeRun, online: frozenset[int], arch: str) -> bool:
+    """Returns True if the kernel may report each cluster of CPU cores as a separate package (socket).
+
+    This happens on systems with a device tree instead of ACPI: with kernels before 5.19, and with any kernel on 32-bit
+    Arm. If the kernel's version is unknown, cores of different capacities are taken as a sign of clusters.
+    """
+    if not arch.startswith(DEVICE_TREE_ARCHITECTURES) or probe.exists(ACPI):
+        return False
+    release = kernel_major_minor(probe)
+    capacities = {probe.read_int(f"{CPU}/cpu{cpu}/cpu_capacity") for cpu in sorted(online)} - {None}
+    if arch == "arm":
+        return True
+    if release is not None:
+        return release < RELIABLE_PACKAGES_KERNEL
+    return len(capacities) > 1
 
 
 def _set_topology_from_cpuinfo(probe: ProbeRun, online: frozenset[int]) -> None:
@@ -207,20 +224,26 @@ def _set_topology_from_cpuinfo(probe: ProbeRun, online: frozenset[int]) -> None:
 
 
 def _set_hybrid_core_labels(probe: ProbeRun, online: frozenset[int], cores: dict[int, object], arch: str) -> None:
-    """Detects two kinds of cores: by Intel's two PMUs, or by different capacities. SMT is not used as evidence."""
+    """Sets whether the CPU has both performance and efficiency cores, and how many of each.
+
+    SMT is not used as evidence of a core's kind.
+    """
+    # A hybrid Intel CPU has one performance monitoring unit (PMU) for each kind of core.
     fast = probe.read_range_list("/sys/devices/cpu_core/cpus")
     slow = probe.read_range_list("/sys/devices/cpu_atom/cpus")
     source = "/sys/devices/cpu_core, cpu_atom"
-    both = probe.exists("/sys/devices/cpu_core") and probe.exists("/sys/devices/cpu_atom")
-    if not both and not (fast and slow):
+    is_hybrid = probe.exists("/sys/devices/cpu_core") and probe.exists("/sys/devices/cpu_atom")
+    if not is_hybrid and not (fast and slow):
+        # Without Intel's PMUs, tell fast from slow cores by the capacity that the kernel reports for each CPU.
         source = f"{CPU}/cpu*/cpu_capacity"
         fast, slow = _fast_and_slow_cpus(probe, online)
-        # Without capacities, only these architectures are known to have one kind of core.
-        if not slow and not (online and arch in ("amd64", "386", "s390x")):
+        has_capacities = bool(slow)
+        known_to_be_uniform = bool(online) and arch in ("amd64", "386", "s390x")
+        if not has_capacities and not known_to_be_uniform:
             return
-        both = bool(fast)
-    probe.set_label("cpu_hybrid", both, source)
-    if both and fast and slow:
+        is_hybrid = bool(fast)
+    probe.set_label("cpu_hybrid", is_hybrid, source)
+    if is_hybrid and fast and slow:
         probe.set_label("cpu_performance_cores", _physical_core_count(fast & online, cores) or None, source)
         probe.set_label("cpu_efficiency_cores", _physical_core_count(slow & online, cores) or None, source)
 

@@ -114,43 +114,48 @@ def _read_dmi_fields(probe: ProbeRun) -> dict[str, str]:
 
 
 def _detect_hypervisor(probe: ProbeRun, firmware: dict[str, str], arch: str) -> tuple[str | None, str]:
-    """Returns the hypervisor's name and its source.
+    """Returns the name of the hypervisor, or None on a physical machine, and the file that shows it.
 
-    The order matters. Xen, the device tree and IBM Z name the hypervisor themselves, so they come first. All other
-    machines give only hints, which `_hypervisor_from_hints` weighs.
+    Xen, the device tree and IBM Z name the hypervisor directly, so they are checked before the less reliable hints.
     """
-    xen = probe.read_line("/sys/hypervisor/type")
-    if xen == "xen":
-        # Domain 0 runs on Xen, but it is the host.
-        return (
-            None if "control_d" in (probe.read_text("/proc/xen/capabilities") or "") else "xen"
-        ), "/sys/hypervisor/type"
-    tree = _hypervisor_from_device_tree(probe)
-    if tree is not None:
-        return tree, "/proc/device-tree"
+    if probe.read_line("/sys/hypervisor/type") == "xen":
+        # Xen's control domain (dom0) runs on the hypervisor, but counts as the physical host.
+        is_dom0 = "control_d" in (probe.read_text("/proc/xen/capabilities") or "")
+        return None if is_dom0 else "xen", "/sys/hypervisor/type"
+    from_device_tree = _hypervisor_from_device_tree(probe)
+    if from_device_tree is not None:
+        return from_device_tree, "/proc/device-tree"
     if arch == "s390x":
         return _hypervisor_from_s390_sysinfo(probe), "/proc/sysinfo"
     return _hypervisor_from_hints(probe, firmware, arch)
 
 
 def _hypervisor_from_hints(probe: ProbeRun, firmware: dict[str, str], arch: str) -> tuple[str | None, str]:
-    """Returns the hypervisor and its source by the processor's flag, then the clock source, then the firmware.
+    """Infers the hypervisor from the CPU's hypervisor flag, the clock source and the DMI fields, in that order.
 
-    The firmware comes last, because clouds give their physical and virtual machines the same vendor.
+    Returns its name, or None on a physical machine, and the source. DMI comes last, because clouds give their physical
+    and virtual machines the same vendor name.
     """
-    blocks = read_processors(probe)
-    virtual = has_hypervisor_flag(blocks)
-    text = " ".join(firmware.get(name, "") for name in ("sys_vendor", "product_name", "board_vendor", "bios_vendor"))
-    named = _first_substring_match(HYPERVISORS_BY_DMI_TEXT, text)
-    if arch in ("amd64", "386") and not virtual and any("flags" in block.fields for block in blocks):
-        return (named, DMI) if named in CONCLUSIVE_HYPERVISORS else (None, "/proc/cpuinfo")
-    if virtual and (by_clock := _first_substring_match(GUEST_CLOCKS, probe.read_line(CLOCKS) or "")):
-        return by_clock, CLOCKS
+    processors = read_processors(probe)
+    has_flag = has_hypervisor_flag(processors)
+    dmi_fields = ("sys_vendor", "product_name", "board_vendor", "bios_vendor")
+    dmi_text = " ".join(firmware.get(name, "") for name in dmi_fields)
+    from_dmi = _first_substring_match(HYPERVISORS_BY_DMI_TEXT, dmi_text)
+
+    # An x86 CPU without the hypervisor flag is physical, unless DMI names a product that is always virtual.
+    if arch in ("amd64", "386") and not has_flag and any("flags" in processor.fields for processor in processors):
+        if from_dmi in CONCLUSIVE_HYPERVISORS:
+            return from_dmi, DMI
+        return None, "/proc/cpuinfo"
+    if has_flag and (from_clock := _first_substring_match(GUEST_CLOCKS, probe.read_line(CLOCKS) or "")):
+        return from_clock, CLOCKS
     if _BARE_METAL.search(firmware.get("product_name", "")):
         return None, DMI
-    if "Microsoft Corporation" in text and "Virtual Machine" in text:
+    if "Microsoft Corporation" in dmi_text and "Virtual Machine" in dmi_text:
         return "hyperv", DMI
-    return (named, DMI) if named else ("vm-other" if virtual else None, "/proc/cpuinfo")
+    if from_dmi:
+        return from_dmi, DMI
+    return "vm-other" if has_flag else None, "/proc/cpuinfo"
 
 
 def _first_substring_match(table: Iterable[tuple[str, str]], text: str) -> str | None:
@@ -161,9 +166,11 @@ def _hypervisor_from_device_tree(probe: ProbeRun) -> str | None:
     """Returns the hypervisor that the device tree indicates, or None. Machines without DMI tables need this."""
     compatible = probe.read_text("/proc/device-tree/hypervisor/compatible")
     if compatible is not None:
-        words = compatible.split("\0")
-        return next((name for word, name in (("linux,kvm", "kvm"), ("xen", "xen"), ("vmware", "vmware"))
-                     if any(text.startswith(word) for text in words)), "vm-other")  # fmt: skip
+        entries = compatible.split("\0")
+        for prefix, hypervisor in (("linux,kvm", "kvm"), ("xen", "xen"), ("vmware", "vmware")):
+            if any(entry.startswith(prefix) for entry in entries):
+                return hypervisor
+        return "vm-other"
     if probe.exists("/proc/device-tree/ibm,partition-name"):
         emulated = "qemu" in (probe.read_text("/proc/device-tree/model") or "").lower()
         return "kvm" if emulated else "powervm"
@@ -254,15 +261,18 @@ def _kernel_evidence(probe: ProbeRun) -> Iterator[tuple[str, str]]:
 
 def _declared_container_kind(probe: ProbeRun) -> tuple[str, str] | None:
     """Returns the container kind that the container manager declares in /run or the environment, and its source."""
-    variables = (probe.read_text("/proc/1/environ", quiet=(errno.EACCES, errno.EPERM)) or "").split("\0")
-    declared = next((text.removeprefix("container=") for text in variables if text.startswith("container=")), None)
-    for word, source in (
+    pid1_environ = (probe.read_text("/proc/1/environ", quiet=(errno.EACCES, errno.EPERM)) or "").split("\0")
+    pid1_values = (entry.removeprefix("container=") for entry in pid1_environ if entry.startswith("container="))
+    declarations = (
         (probe.read_line("/run/systemd/container"), "/run/systemd/container"),
         (probe.read_line("/run/host/container-manager"), "/run/host/container-manager"),
-        (declared, "/proc/1/environ"),
+        (next(pid1_values, None), "/proc/1/environ"),
         (probe.facades.environment("container"), "env container"),
-    ):
-        if word and re.fullmatch(r"[a-z][a-z0-9-]{0,31}", word) and (kind := CONTAINER_KIND_ALIASES.get(word, word)):
+    )
+    for name, source in declarations:
+        if not name or not re.fullmatch(r"[a-z][a-z0-9-]{0,31}", name):
+            continue
+        if kind := CONTAINER_KIND_ALIASES.get(name, name):
             return kind, source
     if probe.facades.environment("APPTAINER_CONTAINER") or probe.facades.environment("SINGULARITY_CONTAINER"):
         return "apptainer", "env APPTAINER_CONTAINER"

@@ -196,24 +196,22 @@ def _loop_backing_mount(probe: ProbeRun, device: str) -> Mount | None:
 
 
 def _deduplicate_multipath(probe: ProbeRun, disks: Iterable[str]) -> list[str]:
-    """Removes duplicates: a drive with two ports appears as one disk for each path to it.
-
-    Paths to one drive have the same World Wide ID, or belong to the same multipath device. Serial numbers are compared
-    too, because some different NVMe drives report the same invalid ID.
-    """
+    """Returns one disk name for each physical drive. A drive with several paths appears once for each path."""
     by_identity: dict[object, str] = {}
     for disk in disks:
         base = _sysfs_dir(probe, disk)
+        # Disks are the same drive if they share a UFS flash chip, a World Wide ID, or a multipath device.
         chip = UFS_CHIP.match(probe.read_link(f"{BLOCK}/{disk}") or "")
         ids = [chip[0] if chip is not None else None]
         ids.extend(probe.read_sysfs(f"{base}/{name}") for name in ("wwid", "device/wwid"))
-        holders = (
-            probe.read_sysfs(f"{_sysfs_dir(probe, holder)}/dm/uuid")
-            for holder in probe.list_dir(f"{base}/holders") or ()
-        )
-        ids.extend(uuid for uuid in holders if uuid is not None and uuid.startswith(MULTIPATH_UUID_PREFIX))
+        for holder in probe.list_dir(f"{base}/holders") or ():
+            uuid = probe.read_sysfs(f"{_sysfs_dir(probe, holder)}/dm/uuid")
+            if uuid is not None and uuid.startswith(MULTIPATH_UUID_PREFIX):
+                ids.append(uuid)
+        drive_id = next(filter(None, ids), disk)
+        # Compare serial numbers too, because some different NVMe drives report the same invalid World Wide ID.
         serial = probe.read_sysfs(f"{base}/device/serial")
-        by_identity.setdefault((next((name for name in ids if name), disk), serial), disk)
+        by_identity.setdefault((drive_id, serial), disk)
     return list(by_identity.values())
 
 
