@@ -1,4 +1,4 @@
-"""Makes `os.fork` wait, in a program that embeds the agent, while a probe runs code during which a fork is unsafe."""
+"""Delays `os.fork` in an application that embeds the agent, while a probe runs code during which a fork is unsafe."""
 
 import contextlib
 import sys
@@ -10,10 +10,10 @@ from ...support.fork_waits import delay_forks
 
 
 class ForkDelay:
-    """Makes a fork wait up to `seconds` while another thread runs a step, which is a `critical_section`.
+    """Makes `os.fork` wait up to `seconds` while another thread is inside a `critical_section` block.
 
-    Steps do not wait for each other. Each instance registers hooks with `os.register_at_fork`. Python cannot remove
-    such hooks, so the instance lasts as long as the process.
+    Critical sections do not wait for each other. Each instance registers hooks with `os.register_at_fork`. Python
+    cannot remove these hooks, so the instance lives as long as the process.
     """
 
     def __init__(self, seconds: float) -> None:
@@ -23,13 +23,19 @@ class ForkDelay:
             delay_forks(self._before_fork, after_in_parent=self._after_fork, after_in_child=self.reset)
 
     def reset(self) -> None:
-        """Forgets all running steps. Called in a forked child, which lacks the threads that would finish the steps."""
+        """Forgets all running critical sections.
+
+        Called in a forked child, which lacks the threads that would finish them.
+        """
         self._forking = threading.RLock()
-        """Held during a fork, so that no step begins."""
+        """Held during a fork, so that no critical section can begin."""
         self._running: dict[threading.Event, int] = {}
-        """For each running step: the event that is set at its end, and the id of its thread."""
+        """For each running critical section: the event that is set when the section ends, and the id of its thread."""
         self._hung: threading.Event | None = None
-        """The end event of the last step for which a fork's wait timed out. Forks do not wait while that step runs."""
+        """The end event of the last critical section that made a fork time out.
+
+        Later forks skip the wait while that section still runs.
+        """
 
     @contextlib.contextmanager
     def critical_section(self) -> Generator[None]:
@@ -44,9 +50,10 @@ class ForkDelay:
             finished.set()
 
     def _before_fork(self) -> None:
+        """Blocks new critical sections, and waits up to `self.seconds` for the running sections to end."""
         if threading.get_ident() in self._running.copy().values():
-            # The forking thread is inside a step, so it would wait for itself. This happens under gevent, which starts
-            # programs with `os.fork`.
+            # The forking thread is itself inside a critical section, so waiting would be in vain. This happens under
+            # gevent, which starts programs with `os.fork`.
             return
         deadline = time.monotonic() + self.seconds
         if not self._forking.acquire(timeout=self.seconds) or self._hung in self._running:
@@ -57,7 +64,8 @@ class ForkDelay:
                 return
 
     def _after_fork(self) -> None:
-        with contextlib.suppress(RuntimeError):  # the wait did not get the lock, or this hook was added during the fork
+        # The lock is not held if `_before_fork` did not acquire it, or if the hooks were registered during the fork.
+        with contextlib.suppress(RuntimeError):
             self._forking.release()
 
 

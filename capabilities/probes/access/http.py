@@ -1,6 +1,6 @@
-"""One HTTP request to a process on this machine, over TCP or a Unix socket, with limits on time and size.
+"""Sends one HTTP request to a process on this machine, over TCP or a Unix socket, with limits on time and size.
 
-Probes call it as `facades.http` and `facades.http_post`. It must never look up a host name.
+Probes call this module as `facades.http` and `facades.http_post`. It must never look up a host name.
 """
 
 from __future__ import annotations
@@ -13,78 +13,90 @@ import urllib.parse
 import attrs
 import h11
 
-# Timeout of a request in seconds. It is short, because the server is local and a hanging one delays the detection.
-ANSWER_SECONDS = 0.5
-# The same for a POST, for which the server reads a file.
-POST_SECONDS = 2.0
-# Limit of an answer in bytes, ample for the list of loaded models. Without it, a local server could fill the memory.
-ANSWER_BYTES = 1024 * 1024
+# Timeout in seconds of a GET request. The timeout is short, because the server is local, and a hung server delays
+# hardware detection.
+GET_TIMEOUT_SECONDS = 0.5
+# Timeout in seconds of a POST request. A POST gets longer than a GET, because the server reads a file to respond.
+POST_TIMEOUT_SECONDS = 2.0
+# Maximum size in bytes of a response body, so that a local server cannot fill the agent's memory. A list of loaded
+# models is much smaller.
+MAX_RESPONSE_BYTES = 1024 * 1024
 
 
 @attrs.frozen
 class HttpAnswer:
-    """A reply: status, JSON body (or None), and whether a process of this machine sent it."""
+    """An HTTP response. `json` is the parsed body, or None if the body is not JSON.
+
+    `local` is True if a process on this machine sent the response.
+    """
 
     status: int
     json: object = None
     local: bool = True
 
 
-def get(url: str, seconds: float = ANSWER_SECONDS) -> HttpAnswer:
-    """Requests `http://address:port/path` or `unix:/socket:/path`. The address must be `localhost` or numeric.
+def get(url: str, seconds: float = GET_TIMEOUT_SECONDS) -> HttpAnswer:
+    """Sends a GET request to `http://address:port/path` or `unix:/socket:/path`, and returns the response.
 
-    Raises OSError when there is no HTTP answer in time, and ValueError for an invalid URL.
+    The address must be `localhost` or an IP address. Raises OSError if no HTTP response arrives within `seconds`, and
+    ValueError for an invalid URL.
     """
     return _send_request(url, None, seconds)
 
 
 def post(url: str, body: object) -> HttpAnswer:
-    """Like `get`, but sends `body` as JSON."""
-    return _send_request(url, json.dumps(body).encode(), POST_SECONDS)
+    """Sends `body` as JSON in a POST request, and returns the response. Takes the same URLs as `get`."""
+    return _send_request(url, json.dumps(body).encode(), POST_TIMEOUT_SECONDS)
 
 
-def _send_request(url: str, sent: bytes | None, seconds: float) -> HttpAnswer:
-    deadline = time.monotonic() + seconds
+def _send_request(url: str, request_body: bytes | None, timeout_s: float) -> HttpAnswer:
+    """Sends a GET request, or a POST request if there is a body, on a new connection. Returns the response."""
+    deadline = time.monotonic() + timeout_s
     family, address = _socket_address(url)
     with socket.socket(family, socket.SOCK_STREAM) as connection:
-        connection.settimeout(seconds)
+        connection.settimeout(timeout_s)
         connection.connect(address)
-        # Connect first: the agent imports h11 at its first use, and on most machines no server listens.
-        peer = h11.Connection(h11.CLIENT)
+        # Use h11 only after the connection has succeeded. The agent imports h11 lazily, and on most machines no server
+        # listens, so the import is saved.
+        protocol = h11.Connection(h11.CLIENT)
         local = _is_peer_local(connection)
-        connection.sendall(_encode_request(peer, url, sent))
+        connection.sendall(_encode_request(protocol, url, request_body))
         try:
-            status, body = _read_response(peer, connection, deadline)
+            status, body = _read_response(protocol, connection, deadline)
         except h11.RemoteProtocolError as error:
             raise OSError(f"the answer is not HTTP: {error}") from None
     return HttpAnswer(status=status, json=_parse_json(body), local=local)
 
 
-def _encode_request(peer: h11.Connection, url: str, body: bytes | None) -> bytes:
+def _encode_request(protocol: h11.Connection, url: str, body: bytes | None) -> bytes:
     path, host = _path_and_host(url)
-    # Without Max-Forwards, `shoal proxy` on an engine's port would pass for that engine, with another node's models.
+    # `Max-Forwards: 0` stops a `shoal proxy` from forwarding the request. A proxy that listens on an inference engine's
+    # port would otherwise be mistaken for a local engine, with another node's models.
     headers = [("Host", host), ("Accept", "application/json"), ("Connection", "close"), ("Max-Forwards", "0")]
     if body is not None:
         headers += [("Content-Type", "application/json"), ("Content-Length", str(len(body)))]
     try:
-        request = peer.send(h11.Request(method="GET" if body is None else "POST", target=path, headers=headers))
+        request = protocol.send(h11.Request(method="GET" if body is None else "POST", target=path, headers=headers))
     except (h11.LocalProtocolError, UnicodeEncodeError) as error:
         raise ValueError(f"{url!r} is not a URL: {error}") from None
-    return request + (peer.send(h11.Data(data=body)) if body else b"") + peer.send(h11.EndOfMessage())
+    return request + (protocol.send(h11.Data(data=body)) if body else b"") + protocol.send(h11.EndOfMessage())
 
 
-def _read_response(peer: h11.Connection, connection: socket.socket, deadline: float) -> tuple[int, bytes]:
-    """Reads a whole answer; returns its status and body."""
+def _read_response(protocol: h11.Connection, connection: socket.socket, deadline: float) -> tuple[int, bytes]:
+    """Reads a complete HTTP response, and returns its status code and body.
+
+    Raises TimeoutError at the monotonic time `deadline`, and OSError if the body is too large.
+    """
     parts: list[bytes] = []
     status = size = 0
-    while size <= ANSWER_BYTES:
-        event = peer.next_event()
+    while size <= MAX_RESPONSE_BYTES:
+        event = protocol.next_event()
         if event is h11.NEED_DATA:
-            left = deadline - time.monotonic()
-            if left <= 0:
+            seconds_left = deadline - time.monotonic()
+            if seconds_left <= 0:
                 raise TimeoutError("the server did not finish its answer in time")
-            connection.settimeout(left)
-            peer.receive_data(connection.recv(65536))
+            connection.settimeout(seconds_left)
+            protocol.receive_data(connection.recv(65536))
         elif isinstance(event, h11.Response):
             status = event.status_code
         elif isinstance(event, h11.Data):
@@ -92,13 +104,13 @@ def _read_response(peer: h11.Connection, connection: socket.socket, deadline: fl
             size += len(event.data)
         elif isinstance(event, h11.EndOfMessage | h11.ConnectionClosed):
             return status, b"".join(parts)
-    raise OSError(f"the answer is larger than the limit of {ANSWER_BYTES} bytes")
+    raise OSError(f"the answer is larger than the limit of {MAX_RESPONSE_BYTES} bytes")
 
 
 def _socket_address(url: str) -> tuple[socket.AddressFamily, str | tuple[str, int]]:
-    """Returns the address to connect to.
+    """Returns the address family and the socket address for a URL.
 
-    Host names are refused, because a DNS lookup uses the network and can take long.
+    Refuses host names other than `localhost`, because a DNS lookup uses the network and can be slow.
     """
     if url.startswith("unix:"):
         return socket.AF_UNIX, url.split(":", 2)[1]

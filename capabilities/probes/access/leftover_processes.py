@@ -1,14 +1,14 @@
-"""Finds and kills processes that a program left behind, by the output pipe that they still hold open.
+"""Finds and kills processes that a probe's program left behind, by the output pipe that they still hold open.
 
-Killing the process group misses children that called setsid(2). There were three alternatives. A subreaper (prctl(2))
-would also adopt the orphans of the embedding program. A control group needs permissions. A mark in the environment is
-also inherited by services that were started on purpose. A proper service closes the inherited pipe, so it is not
-killed. Works on Linux only; elsewhere nothing is found.
+Killing the process group misses children that called setsid(2). Three alternatives were rejected. A subreaper
+(prctl(2)) would also adopt the orphans of the *host*, the application that embeds the agent. A cgroup needs
+permissions. A marker in the environment is also inherited by services that were started on purpose. A proper service
+closes the inherited pipe, so this module does not kill it. The search works on Linux only; elsewhere nothing is found.
 
-A process that the host forked while the program started holds the pipe too, and so do its children and daemons. These
-must never be killed. Their parents and sessions prove nothing, but their descriptor does. The host opened the pipe with
-O_CLOEXEC, and a fork keeps that flag. The program got its copy through exec, which only a copy without the flag
-survives. A fork also inherits the pipe's read end, which the program never gets.
+If the host forks while the program starts, the forked process holds the pipe too, and so do its children and daemons.
+These processes must never be killed. Their parents and sessions do not identify them, but their file descriptors do.
+The host opened the pipe with O_CLOEXEC, and a fork keeps that flag. The program's descriptor has survived exec, so it
+lacks the flag. A fork also inherits the pipe's read end, which the program never gets.
 """
 
 import contextlib
@@ -33,9 +33,10 @@ def kill_pipe_writers(descriptor: int) -> int:
 
 
 def kill_process_group(group: int, session: int) -> None:
-    """Kills a process group whose leader may have been reaped, if the group is in the session of a probe's program.
+    """Kills the process group `group`, but only if the group belongs to `session`, the session of a probe's program.
 
-    The session shows that the group's id has not been reused: no process of the host can join an existing session.
+    The group's leader may have been reaped, so the group id could have been reused. The session check rules that out,
+    because an unrelated process cannot join an existing session.
     """
     for pid in _other_pids():
         with contextlib.suppress(OSError):
@@ -78,19 +79,19 @@ def _has_inherited_pipe(pid: int, pipe: str) -> bool:
     Such a process holds only the pipe's write end, and at least one of its descriptors for the pipe lacks O_CLOEXEC.
     """
     try:
-        copies = list(_pipe_descriptor_flags(pid, pipe))
+        descriptor_flags = list(_pipe_descriptor_flags(pid, pipe))
     except (OSError, ValueError):
         return False
-    if not all(flags & os.O_WRONLY for flags in copies):
+    if not all(flags & os.O_WRONLY for flags in descriptor_flags):
         return False
-    return any(not flags & os.O_CLOEXEC for flags in copies)
+    return any(not flags & os.O_CLOEXEC for flags in descriptor_flags)
 
 
 def _pipe_descriptor_flags(pid: int, pipe: str) -> Iterator[int]:
-    """Yields the open flags of each descriptor by which the process holds the pipe."""
+    """Yields the open(2) flags of each of the process's file descriptors that refer to the pipe."""
     with os.scandir(_PROC / str(pid) / "fd") as entries:
         for entry in entries:
             with contextlib.suppress(FileNotFoundError):  # the process has just closed this descriptor
-                if os.readlink(entry.path) == pipe:  # noqa: PTH115 - text, not a path
+                if os.readlink(entry.path) == pipe:  # noqa: PTH115 - the link's target is not a path
                     text = (_PROC / str(pid) / "fdinfo" / entry.name).read_text(encoding="ascii")
                     yield int(text.partition("flags:")[2].partition("\n")[0], 8)

@@ -1,6 +1,7 @@
-"""Asks Metal how much memory the GPU of a Mac may use, and prints the bytes. `other_systems` runs it as a program.
+"""Prints how many bytes of memory the GPU of a Mac may use, according to Apple's Metal API.
 
-In the agent's own process, the frameworks would stay in memory, and a fault in them would end the agent.
+`other_systems` runs this file in a subprocess. If the agent loaded Apple's frameworks itself, they would stay in
+memory, and a crash in them would kill the agent.
 """
 
 import ctypes
@@ -9,7 +10,7 @@ _FRAMEWORKS = "/System/Library/Frameworks"
 
 
 def working_set_bytes() -> int:
-    # Without Core Graphics, a program that has no window gets no default device.
+    # Load Core Graphics first. Without that framework, Metal gives no default device to a program that has no window.
     ctypes.CDLL(f"{_FRAMEWORKS}/CoreGraphics.framework/CoreGraphics")
     metal, runtime = ctypes.CDLL(f"{_FRAMEWORKS}/Metal.framework/Metal"), ctypes.CDLL("/usr/lib/libobjc.A.dylib")
     pointer = ctypes.c_void_p
@@ -20,4 +21,4 @@ def working_set_bytes() -> int:
 
 
 if __name__ == "__main__":
-    print(working_set_bytes())  # noqa: T201 - the program's answer
+    print(working_set_bytes())  # noqa: T201 - the parent process reads the result from stdout

@@ -20,84 +20,100 @@ from ...values.values import CapValue
 from . import programs
 from .reader import MIB, parse_int
 
-# Limit in bytes of a sysctl value; the ones used here are shorter.
-SYSCTL_BYTES = 1024
-# macOS's levels of memory pressure (normal, warning, critical) -> ours.
+# Size in bytes of the buffer for a sysctl value. The values that this module reads are shorter.
+SYSCTL_BUFFER_BYTES = 1024
+# Maps macOS's memory pressure levels (1 normal, 2 warning, 4 critical) to the values that shoal reports as `pressure`.
 PRESSURE_LEVELS: dict[int | None, str] = {1: "none", 2: "medium", 4: "high"}
 
 
 def read_basic_facts() -> dict[str, CapValue]:
-    """Returns labels and vitals by name, and `apple_silicon`. Unknown ones are left out."""
+    """Returns the CPU, memory, load and power facts of a non-Linux machine, by name. Omits unknown facts.
+
+    The keys are names of labels and vitals (changing measurements), plus `apple_silicon`.
+    """
     facts: dict[str, CapValue] = {}
 
-    def note(key: str, ask: Callable[[], CapValue | None]) -> None:
+    def record_fact(key: str, read: Callable[[], CapValue | None]) -> None:
         # psutil fails in many ways on rare systems, so each fact is read separately.
         with contextlib.suppress(Exception):
-            if (value := ask()) is not None:
+            if (value := read()) is not None:
                 facts[key] = value
 
-    note("cpu_physical", lambda: psutil.cpu_count(logical=False))
-    note("ram_mb", lambda: psutil.virtual_memory().total // MIB)
-    note("ram_available_mb", lambda: psutil.virtual_memory().available // MIB)
-    note("swap_mb", lambda: psutil.swap_memory().total // MIB)
-    note("load1_centi", lambda: int(psutil.getloadavg()[0] * 100))
+    record_fact("cpu_physical", lambda: psutil.cpu_count(logical=False))
+    record_fact("ram_mb", lambda: psutil.virtual_memory().total // MIB)
+    record_fact("ram_available_mb", lambda: psutil.virtual_memory().available // MIB)
+    record_fact("swap_mb", lambda: psutil.swap_memory().total // MIB)
+    record_fact("load1_centi", lambda: int(psutil.getloadavg()[0] * 100))
     battery = _read_battery()
     facts["battery"] = battery is not None
     facts["power_source"] = "ac" if battery is None or battery[1] else "battery"
     if battery is not None:
         facts["battery_percent"] = battery[0]
     if sys.platform == "darwin":
-        note("cpu_model", lambda: sysctl_text("machdep.cpu.brand_string"))
-        note("apple_silicon", lambda: sysctl_number("hw.optional.arm64") == 1 or None)
-        note("pressure", lambda: PRESSURE_LEVELS.get(sysctl_number("kern.memorystatus_vm_pressure_level")))
-        note("kernel", lambda: sysctl_text("kern.osrelease"))
-        note("distro_version", lambda: sysctl_text("kern.osproductversion"))
+        record_fact("cpu_model", lambda: sysctl_text("machdep.cpu.brand_string"))
+        record_fact("apple_silicon", lambda: sysctl_number("hw.optional.arm64") == 1 or None)
+        record_fact("pressure", lambda: PRESSURE_LEVELS.get(sysctl_number("kern.memorystatus_vm_pressure_level")))
+        record_fact("kernel", lambda: sysctl_text("kern.osrelease"))
+        record_fact("distro_version", lambda: sysctl_text("kern.osproductversion"))
     return facts
 
 
 def find_processes(names: re.Pattern[str]) -> Iterator[dict[str, Any]]:
-    """Yields the fields of a `Process` for each one whose name matches. macOS shows only those of the agent's user."""
+    """Yields the fields of a `Process` for each process whose name matches `names`.
+
+    On macOS, only the processes of the agent's user can be inspected.
+    """
     for process in psutil.process_iter():
         with contextlib.suppress(psutil.Error, OSError):
             if names.fullmatch(process.name()):
-                # psutil before 6.0 has the method under its old name.
-                listed = getattr(process, "net_connections", None) or getattr(process, "connections")  # noqa: B009
-                parent, sockets = process.parent(), listed("tcp")
+                # Before psutil 6.0, `net_connections` was called `connections`.
+                list_connections = getattr(process, "net_connections", None) or getattr(process, "connections")  # noqa: B009
+                parent, sockets = process.parent(), list_connections("tcp")
                 yield {
                     "pid": str(process.pid),
                     "parent": str(process.ppid()),
                     "parent_name": "" if parent is None else parent.name(),
                     "arguments": process.cmdline(),
                     "environ": process.environ(),
-                    "addresses": [tuple(each.laddr) for each in sockets if each.status == psutil.CONN_LISTEN],
+                    "addresses": [tuple(sock.laddr) for sock in sockets if sock.status == psutil.CONN_LISTEN],
                 }
 
 
 def boot_session_id() -> str:
-    """Returns an id of this boot; "" if unknown. The boot time is the second choice: setting the clock moves it."""
+    """Returns an id that changes at each boot, or "" if the system has none.
+
+    Prefers the kernel's boot UUID. The boot time is only a fallback, because setting the clock changes the boot time.
+    """
     with contextlib.suppress(Exception):
         return sysctl_text("kern.bootsessionuuid") or f"booted at {psutil.boot_time():.0f}"
     return ""
 
 
 def metal_memory_mb() -> int | None:
-    """Returns the limit that an administrator has set for the GPU of a Mac, or else Metal's own; None if unknown."""
+    """Returns how many MiB the GPU of a Mac may use, or None if unknown.
+
+    A limit that an administrator has set with sysctl overrides Metal's default.
+    """
     return sysctl_number("iogpu.wired_limit_mb") or _metal_default_mb()
 
 
 @functools.cache
 def _metal_default_mb() -> int | None:
+    """Runs `metal.py` in a subprocess to get Metal's default GPU memory limit. Returns None if that is not possible."""
     if executable_is_frozen_program():
         return None
     try:
-        answer = programs.run([sys.executable, "-I", str(Path(__file__).with_name("metal.py"))])
+        result = programs.run([sys.executable, "-I", str(Path(__file__).with_name("metal.py"))])
     except OSError:
         return None
-    return (parse_int(answer.output) or 0) // MIB or None
+    return (parse_int(result.output) or 0) // MIB or None
 
 
 def _read_battery() -> tuple[int, bool] | None:
-    """Returns the battery's charge in percent, and True on mains power; None without a battery or when psutil fails."""
+    """Returns the battery's charge in percent, and whether the machine is on mains power.
+
+    Returns None if there is no battery, or if psutil fails.
+    """
     try:
         battery = psutil.sensors_battery()
     except Exception:  # noqa: BLE001 - whatever psutil raises, the fact is unknown
@@ -108,7 +124,7 @@ def _read_battery() -> tuple[int, bool] | None:
 
 
 def sysctl_text(name: str) -> str | None:
-    """Returns a sysctl value as text; None when there is none."""
+    """Returns a sysctl value as text, or None if the value cannot be read."""
     value = _sysctl(name)
     return None if value is None else value.rstrip(b"\0").decode("utf-8", "replace")
 
@@ -120,8 +136,8 @@ def sysctl_number(name: str) -> int | None:
 
 def _sysctl(name: str) -> bytes | None:
     function = getattr(ctypes.CDLL(ctypes.util.find_library("c")), "sysctlbyname", None)
-    buffer = ctypes.create_string_buffer(SYSCTL_BYTES)
-    size = ctypes.c_size_t(SYSCTL_BYTES)
+    buffer = ctypes.create_string_buffer(SYSCTL_BUFFER_BYTES)
+    size = ctypes.c_size_t(SYSCTL_BUFFER_BYTES)
     if function is None or function(name.encode(), buffer, ctypes.byref(size), None, ctypes.c_size_t(0)) != 0:
         return None
     return buffer.raw[: size.value]

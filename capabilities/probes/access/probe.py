@@ -1,7 +1,7 @@
-"""`ProbeRun`, the one argument of every probe function: it reads the machine, and collects the findings.
+"""Defines `ProbeRun`, the only argument of every probe function. It reads the machine, and collects the findings.
 
-`survey` and `gpu_check` start their probes with `run_probes`. Never read the `ProbeRun` of a probe that has missed its
-deadline: its thread may still write it.
+`survey` and `gpu_check` start their probes with `run_probes`. Never read the `ProbeRun` of a probe that has timed out,
+because the probe's thread may still modify it.
 """
 
 import errno
@@ -16,16 +16,18 @@ from .machine import Facades, system_facades
 from .reader import CachedReader, Reader, SystemReader, describe_error, natural_sort_key, parse_int, parse_range_list
 from .timed_calls import CallOutcome, TimedCall, run_in_threads
 
-# Limit of entries that are used from one directory, ample for /proc of a busy server. It bounds the time of a probe.
-LIST_ENTRIES = 65536
+# Maximum number of entries that a probe uses from one directory, to bound the probe's run time. /proc on a busy server
+# has far fewer entries.
+MAX_DIRECTORY_ENTRIES = 65536
 # Errors that mean that a file, device or process does not exist. They cause no warning.
-ABSENT = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ENODEV, errno.ENXIO, errno.ESRCH})
+NOT_FOUND_ERRORS = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ENODEV, errno.ENXIO, errno.ESRCH})
 # Errors that sysfs attributes give on healthy machines: the device sleeps, is unplugged, or lacks the attribute.
 SYSFS_UNAVAILABLE = frozenset({errno.EINVAL, errno.ENODATA, errno.EOPNOTSUPP, errno.EAGAIN})
-# Every errno, for files of other processes, which can end or deny access at any time.
+# All errno values. Pass this as `quiet` when reading the files of another process, which can exit or deny access at any
+# time.
 ANY_ERROR = range(1, 256)
 
-Answer = TypeVar("Answer")
+Result = TypeVar("Result")
 ProbeFunction: TypeAlias = Callable[["ProbeRun"], None]
 
 
@@ -47,7 +49,10 @@ class ProbeRun(Findings):
 
     @property
     def on_linux(self) -> bool:
-        """True if the system has /proc and /sys. Other systems are asked through `facades.other_system`."""
+        """True if the system has /proc and /sys.
+
+        On other systems, probes get their facts from `facades.other_system`.
+        """
         return self.facades.uname().sysname in ("Linux", "")
 
     def read_text(self, path: str, *, quiet: Collection[int] = ()) -> str | None:
@@ -59,7 +64,10 @@ class ProbeRun(Findings):
         return (text.strip(" \t\r\n\0") or None) if text is not None else None
 
     def read_sysfs(self, path: str) -> str | None:
-        """Returns the line of a device's attribute in sysfs; None, without a warning, if it is unavailable now."""
+        """Returns the value of a sysfs attribute.
+
+        Returns None without a warning if the attribute is currently unavailable.
+        """
         return self.read_line(path, quiet=SYSFS_UNAVAILABLE)
 
     def read_sysfs_int(self, path: str) -> int | None:
@@ -67,7 +75,7 @@ class ProbeRun(Findings):
         return self.read_int(path, quiet=SYSFS_UNAVAILABLE)
 
     def read_int(self, path: str, *, quiet: Collection[int] = ()) -> int | None:
-        """Returns the decimal number in a file. Other content gives a warning."""
+        """Returns the decimal number in a file. Warns and returns None if the file contains other text."""
         line = self.read_line(path, quiet=quiet)
         if line is None:
             return None
@@ -77,7 +85,7 @@ class ProbeRun(Findings):
         return number
 
     def read_range_list(self, path: str) -> frozenset[int] | None:
-        """Returns the numbers of a kernel list such as `0-3,8`. An empty file is an empty set."""
+        """Returns the numbers in a file that holds a range list such as `0-3,8`. An empty file gives an empty set."""
         text = self.read_text(path)
         if text is None:
             return None
@@ -91,12 +99,12 @@ class ProbeRun(Findings):
         names = self._read_or_warn(self.reader.listdir, path, ())
         if names is None:
             return None
-        if len(names) > LIST_ENTRIES:
-            self.warn(path, f"the directory has {len(names)} entries; only {LIST_ENTRIES} are read")
-        return sorted(names[:LIST_ENTRIES], key=natural_sort_key)
+        if len(names) > MAX_DIRECTORY_ENTRIES:
+            self.warn(path, f"the directory has {len(names)} entries; only {MAX_DIRECTORY_ENTRIES} are read")
+        return sorted(names[:MAX_DIRECTORY_ENTRIES], key=natural_sort_key)
 
     def read_link(self, path: str, *, quiet: Collection[int] = SYSFS_UNAVAILABLE) -> str | None:
-        """Returns the target of a symbolic link, as written in it."""
+        """Returns the target of a symbolic link, without resolving the target further."""
         return self._read_or_warn(self.reader.readlink, path, quiet)
 
     def link_basename(self, path: str) -> str | None:
@@ -111,11 +119,11 @@ class ProbeRun(Findings):
             self.warn(path, describe_error(error))
             return False
 
-    def _read_or_warn(self, read: Callable[[str], Answer], path: str, quiet: Collection[int]) -> Answer | None:
+    def _read_or_warn(self, read: Callable[[str], Result], path: str, quiet: Collection[int]) -> Result | None:
         try:
             return read(path)
         except OSError as error:
-            if error.errno not in ABSENT and error.errno not in quiet:
+            if error.errno not in NOT_FOUND_ERRORS and error.errno not in quiet:
                 self.warn(path, describe_error(error))
         except ValueError as error:
             self.warn(path, describe_error(error))
@@ -125,19 +133,23 @@ class ProbeRun(Findings):
 def run_probes(
     probes: Mapping[str, tuple[ProbeFunction, float]], reader: Reader | None, facades: Facades | None
 ) -> dict[str, CallOutcome[ProbeRun]]:
-    """Runs probe functions in parallel, each with its time limit in seconds. By default they read the real machine."""
+    """Runs probe functions in parallel, and returns their outcomes by name.
+
+    `probes` maps each name to a function and its timeout in seconds. If `reader` or `facades` is None, the real machine
+    is used.
+    """
     files, machine = CachedReader(reader or SystemReader()), facades or system_facades()
-    works = {
+    calls = {
         name: TimedCall(partial(ProbeRun(name, files, machine).run, function), seconds)
         for name, (function, seconds) in probes.items()
     }
-    return run_in_threads(works)
+    return run_in_threads(calls)
 
 
 def findings_from_outcome(name: str, outcome: CallOutcome[ProbeRun]) -> Findings:
-    """Returns what a probe found, or a warning if it failed."""
+    """Returns the findings of a probe. If the probe failed or timed out, returns empty findings with one warning."""
     if outcome.result is not None:
         return outcome.result
-    nothing = Findings(name)
-    nothing.warn("probe", outcome.problem)
-    return nothing
+    findings = Findings(name)
+    findings.warn("probe", outcome.problem)
+    return findings

@@ -18,16 +18,17 @@ from ...support.saved_text import encoding_from_bom
 from .leftover_processes import kill_pipe_writers
 from .running_programs import SHELL, ProgramInShell, RunningProgram
 
-# Default limit in seconds: enough for `--version` of a slow interpreter on a loaded machine.
+# Default timeout in seconds for a program. Even a slow interpreter on a loaded machine prints its version in this time.
 PROGRAM_SECONDS = 3.0
-# Default limit of the output in bytes; a version line needs less.
-OUTPUT_BYTES = 64 * 1024
-# Seconds between two checks whether the program has ended while its output is open. Usually both end together, so this
-# is needed only when a child stays behind. A signal or pidfd would save nothing, and some systems lack them.
+# Default maximum number of bytes that a program may write to stdout, and to stderr. A version line needs far less.
+MAX_OUTPUT_BYTES = 64 * 1024
+# Interval in seconds at which to check whether the program has exited while its output pipes are still open. Usually
+# the pipes close at the exit, so polling matters only if a child process keeps them open. A signal or a pidfd would
+# save nothing, and some systems lack them.
 POLL_SECONDS = 0.02
-# Limit of reads after the end of the program. Output that comes later is from a child.
-_LATE_READS = 3
-# Limit of one read in bytes. It is the size of a pipe, so one read empties it.
+# Number of times that the output pipes are read after the program has exited. Any later output comes from its children.
+_READS_AFTER_EXIT = 3
+# Maximum number of bytes per read from an output pipe. This is a pipe's capacity, so one read empties the pipe.
 _READ_BYTES = 64 * 1024
 # Set once the application that embeds the agent has reaped a probe's child process, so that the child's exit status was
 # lost. The flag is needed because `signal.getsignal` does not show whether a thread or C code reaps children.
@@ -36,7 +37,10 @@ _host_has_reaped = threading.Event()
 
 @attrs.frozen
 class ProgramAnswer:
-    """Exit code of a program (negative: killed by this signal), and its output with undecodable bytes replaced."""
+    """The exit code, stdout (`output`) and stderr (`errors`) of a finished program.
+
+    An exit code of -N means that signal N killed the program. Undecodable bytes in the output are replaced.
+    """
 
     code: int
     output: str
@@ -44,14 +48,17 @@ class ProgramAnswer:
 
 
 def run(
-    argv: Sequence[str], *, seconds: float = PROGRAM_SECONDS, limit: int = OUTPUT_BYTES, unprivileged: bool = False
+    argv: Sequence[str], *, seconds: float = PROGRAM_SECONDS, limit: int = MAX_OUTPUT_BYTES, unprivileged: bool = False
 ) -> ProgramAnswer:
-    """Runs `argv` to its end. `unprivileged`: as the user nobody, if this process may switch users.
+    """Runs the command `argv` until it exits, and returns its exit code and output.
 
-    Returns when the program ends, even if a child keeps the output open. Such children are killed, also in another
-    session. A child that closed the output is a service, and continues to run.
+    With `unprivileged`, runs the command as the user `nobody` if this process is root.
 
-    Raises OSError when the program cannot start or writes more than `limit` bytes to stdout or stderr. Raises
+    Returns when the program exits, even if a child process keeps the output pipes open. A child that holds the pipes is
+    killed, even in another session. A child that has left the process group and closed the pipes counts as a service,
+    and keeps running.
+
+    Raises OSError if the program cannot start, or writes more than `limit` bytes to stdout or stderr. Raises
     TimeoutError (an OSError) after `seconds`.
     """
     deadline = time.monotonic() + seconds
@@ -62,8 +69,8 @@ def run(
             except ChildProcessError:
                 _host_has_reaped.set()  # the exit status is lost, so run the program again, in a shell that reports it
         return _collect_output(ProgramInShell(argv, unprivileged=unprivileged), deadline, limit)
-    except TimeoutError as late:
-        raise TimeoutError(f"{late} (the limit is {seconds:g} s)") from None
+    except TimeoutError as timeout:
+        raise TimeoutError(f"{timeout} (the limit is {seconds:g} s)") from None
 
 
 def _needs_shell() -> bool:
@@ -76,32 +83,33 @@ def _needs_shell() -> bool:
     return may_reap and os.access(SHELL, os.X_OK)
 
 
-def _collect_output(program: RunningProgram, deadline: float, limit: int) -> ProgramAnswer:
+def _collect_output(program: RunningProgram, deadline: float, max_bytes: int) -> ProgramAnswer:
     """Reads a program's output until its pipes close or it exits. Then waits for the exit code, and cleans up."""
     output, errors = bytearray(), bytearray()
     with contextlib.closing(program), selectors.DefaultSelector() as selector:
-        for stream, text in zip(program.streams, (output, errors), strict=True):
-            selector.register(stream, selectors.EVENT_READ, text)
+        for stream, buffer in zip(program.streams, (output, errors), strict=True):
+            selector.register(stream, selectors.EVENT_READ, buffer)
         while selector.get_map() and program.poll() is None:
-            _read_ready_streams(selector, min(_seconds_left(deadline), POLL_SECONDS), limit)
-        for _ in range(_LATE_READS):
-            _read_ready_streams(selector, 0, limit)
-        # The program and its group have ended. A stream that is still open is held by a process in another session.
+            _read_ready_streams(selector, min(_seconds_left(deadline), POLL_SECONDS), max_bytes)
+        for _ in range(_READS_AFTER_EXIT):
+            _read_ready_streams(selector, 0, max_bytes)
+        # Kill leftover processes. The program's group has exited, so a pipe that is still open is held by a process in
+        # another session.
         for key in selector.get_map().values():
             kill_pipe_writers(key.fd)
         code = _wait_for_exit_code(program, deadline)
-    answer = ProgramAnswer(code, output.decode(encoding_from_bom(output), "replace"), errors.decode("utf-8", "replace"))
-    program.raise_if_not_started(answer.errors)
-    return answer
+    result = ProgramAnswer(code, output.decode(encoding_from_bom(output), "replace"), errors.decode("utf-8", "replace"))
+    program.raise_if_not_started(result.errors)
+    return result
 
 
-def _read_ready_streams(selector: selectors.BaseSelector, seconds: float, limit: int) -> None:
+def _read_ready_streams(selector: selectors.BaseSelector, seconds: float, max_bytes: int) -> None:
     """Waits up to `seconds` for output, and appends it to the streams' buffers. Raises OSError above `limit` bytes."""
     for key, _ in selector.select(seconds):
         part = os.read(key.fd, _READ_BYTES)
         key.data.extend(part)
-        if len(key.data) > limit:
-            raise OSError(f"the program wrote more than {limit} bytes")
+        if len(key.data) > max_bytes:
+            raise OSError(f"the program wrote more than {max_bytes} bytes")
         if not part:
             selector.unregister(key.fileobj)
 

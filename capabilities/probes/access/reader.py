@@ -1,4 +1,4 @@
-"""Reads files for probes: a protocol of four methods, the real file system, a cache, and parsers of kernel formats."""
+"""File access for probes: the `Reader` protocol, its real and caching implementations, and parsers for kernel formats."""
 
 import copy
 import errno
@@ -9,20 +9,21 @@ from typing import Any, Protocol
 from ...support.saved_text import encoding_from_bom
 
 MIB = 1024 * 1024
-# Limit of a file in bytes, so that an endless file cannot fill the memory. The largest real ones are pci.ids (1.5 MiB)
-# and cpuinfo on 512 CPUs (1 MiB).
+# Maximum size in bytes of a file that a probe reads, so that an endless file cannot fill the memory. The largest real
+# files are pci.ids (1.5 MiB) and cpuinfo on 512 CPUs (1 MiB).
 READ_BYTES = 8 * MIB
-# Limit of numbers in a kernel list of CPUs or NUMA nodes. Kernels support at most 8192 CPUs, so more is invalid.
-SET_MEMBERS = 65536
-# Limit of characters in a kernel list: enough for every second number up to `SET_MEMBERS`.
-LIST_CHARACTERS = 256 * 1024
+# Exclusive upper bound for the CPU or NUMA node numbers in a range list such as `0-3,8`. Kernels support at most 8192
+# CPUs, so a list that reaches this bound is invalid.
+RANGE_LIST_NUMBER_LIMIT = 65536
+# Maximum length of a range list such as `0-3,8`. A list of every second CPU number below 65536 still fits.
+MAX_RANGE_LIST_CHARACTERS = 256 * 1024
 
 _INTEGER = re.compile(r"[+-]?[0-9]{1,20}", re.ASCII)
 _RANGE = re.compile(r"([0-9]{1,7})(?:-([0-9]{1,7}))?", re.ASCII)
 
 
 class Reader(Protocol):
-    """The file system for probes. All methods except `exists` may raise OSError."""
+    """Read-only access to the file system, for probes. All methods except `exists` may raise OSError."""
 
     def read_text(self, path: str) -> str: ...
 
@@ -34,10 +35,10 @@ class Reader(Protocol):
 
 
 class SystemReader:
-    """The real file system. Opening never blocks: a FIFO reads as empty."""
+    """Reads the real file system. Files are opened without blocking, so a FIFO without a writer reads as empty."""
 
     def read_text(self, path: str) -> str:
-        """Returns the whole file. Raises EFBIG when it is longer than `READ_BYTES`."""
+        """Returns the file's content. Raises OSError with EFBIG if the file is larger than the size limit."""
         content = bytearray()
         handle = os.open(path, os.O_RDONLY | getattr(os, "O_CLOEXEC", 0) | getattr(os, "O_NONBLOCK", 0))
         try:
@@ -50,13 +51,13 @@ class SystemReader:
         return content.decode(encoding_from_bom(content), "replace")
 
     def listdir(self, path: str) -> list[str]:
-        return os.listdir(path)  # noqa: PTH208 - paths are strings here, and a survey reads thousands
+        return os.listdir(path)  # noqa: PTH208 - avoids `Path` objects, since a detection reads thousands of paths
 
     def readlink(self, path: str) -> str:
-        return os.readlink(path)  # noqa: PTH115 - see above
+        return os.readlink(path)  # noqa: PTH115 - a `Reader` works with strings, not `Path` objects
 
     def exists(self, path: str) -> bool:
-        return os.path.exists(path)  # noqa: PTH110 - see above
+        return os.path.exists(path)  # noqa: PTH110 - a `Reader` works with strings, not `Path` objects
 
 
 class CachedReader:
@@ -82,8 +83,8 @@ class CachedReader:
         return self._call_cached("exists", path)
 
     def _call_cached(self, method: str, path: str) -> Any:
-        # Errors are stored and raised as copies. A traceback would keep this cache in a reference cycle,
-        # and a copy has the traceback too once Dask has installed tblib.
+        # Store and raise copies of errors, because an error's traceback would keep this cache in a reference cycle.
+        # Clear the stored copy's traceback explicitly: once Dask has installed tblib, copying keeps the traceback.
         if (method, path) not in self._results:
             try:
                 self._results[method, path] = getattr(self._reader, method)(path)
@@ -103,20 +104,23 @@ def describe_error(error: BaseException) -> str:
 
 
 def first_lines(text: str, limit: int) -> list[str]:
-    """Returns at most `limit` lines, and leaves the rest unsplit. Only a newline ends a line, as for the kernel."""
+    """Returns the first `limit` lines of the text. As in the kernel, only a line feed ends a line."""
     return text.split("\n", limit)[:limit]
 
 
 def parse_int(text: str) -> int | None:
-    """Parses at most 20 ASCII digits with an optional sign; None for anything else."""
+    """Parses a decimal integer of at most 20 ASCII digits, with an optional sign. Returns None for any other text."""
     text = text.strip()
     return int(text) if _INTEGER.fullmatch(text) else None
 
 
 def parse_range_list(text: str) -> frozenset[int] | None:
-    """Parses a kernel list (`0-3,8`); None for anything else."""
+    """Parses a kernel range list such as `0-3,8` into a set of numbers.
+
+    Returns None if the list is invalid or too large.
+    """
     numbers: set[int] = set()
-    if len(text) > LIST_CHARACTERS:
+    if len(text) > MAX_RANGE_LIST_CHARACTERS:
         return None
     for part in text.strip(" \t\r\n\0").split(","):
         if not part.strip():
@@ -126,7 +130,7 @@ def parse_range_list(text: str) -> frozenset[int] | None:
             return None
         first = int(match[1])
         last = int(match[2] or first)
-        if last < first or last >= SET_MEMBERS:
+        if last < first or last >= RANGE_LIST_NUMBER_LIMIT:
             return None
         numbers.update(range(first, last + 1))
     return frozenset(numbers)

@@ -1,8 +1,10 @@
-"""Runs probes in parallel threads, each with a deadline.
+"""Runs functions, such as probes, in parallel threads, each with a timeout.
 
-A thread that hangs in the kernel (a dead mount, a broken GPU) cannot be ended. It is abandoned, and the same work is
-not started again while it hangs. That thread must not prevent the process from exiting. `threading.Thread` also waits
-for each thread to start, which takes longer than the probes. So this module uses low-level threads with a lock each.
+A thread that hangs in the kernel (a dead mount, a broken GPU) cannot be stopped. The thread is abandoned, and the same
+call is not started again while the thread hangs.
+
+This module uses low-level threads with one lock each, for two reasons. A hung thread must not prevent the process from
+exiting. And `threading.Thread` waits for each thread to start, which takes longer than the probes themselves.
 """
 
 import _thread
@@ -15,55 +17,63 @@ import attrs
 from ...support.thread_starts import start_bare_thread
 from .reader import describe_error
 
-Answer = TypeVar("Answer")
+Result = TypeVar("Result")
 
-# Name of a job that timed out -> the lock that the job's thread holds until it ends.
+# Maps the name of each call that timed out to a lock, which stays locked until the call's thread exits.
 _hanging: dict[str, _thread.LockType] = {}
 
 
 @attrs.frozen
-class TimedCall(Generic[Answer]):
-    """A function to run, and its time limit in seconds."""
+class TimedCall(Generic[Result]):
+    """A function to run in a thread, and the number of seconds to wait for its result."""
 
-    function: Callable[[], Answer]
+    function: Callable[[], Result]
     timeout_s: float
 
 
 @attrs.frozen
-class CallOutcome(Generic[Answer]):
-    """Outcome of one job: its result, or the reason and errno of its failure, and its duration in seconds."""
+class CallOutcome(Generic[Result]):
+    """The outcome of a function that ran with a timeout.
 
-    result: Answer | None
+    On success, `result` holds the return value. On failure, `problem` describes the error, and `error_number` holds the
+    errno, if there is one. `seconds` is the duration of the call.
+    """
+
+    result: Result | None
     problem: str | None
     seconds: float
     error_number: int | None = None
 
 
-def run_in_threads(calls: Mapping[str, TimedCall[Answer]]) -> dict[str, CallOutcome[Answer]]:
-    """Runs all jobs in parallel. Returns when each job has ended or exceeded its time limit; never raises.
+def run_in_threads(calls: Mapping[str, TimedCall[Result]]) -> dict[str, CallOutcome[Result]]:
+    """Runs the calls in parallel, and returns their outcomes once each call has finished or timed out. Never raises.
 
-    Names are global to the process: a job is not started while an earlier job of the same name still hangs.
+    Names are global to the process: a call is skipped while an earlier call with the same name still hangs.
     """
     started = time.monotonic()
-    runners = {name: _CallThread(work, name) for name, work in calls.items()}
+    runners = {name: _CallThread(call, name) for name, call in calls.items()}
     return {name: runner.wait_for_outcome(started + calls[name].timeout_s) for name, runner in runners.items()}
 
 
-def run_in_thread(name: str, function: Callable[[], Answer], timeout_s: float) -> CallOutcome[Answer]:
+def run_in_thread(name: str, function: Callable[[], Result], timeout_s: float) -> CallOutcome[Result]:
     """Runs one function in a thread, and waits at most `timeout_s` for its outcome."""
     return run_in_threads({name: TimedCall(function, timeout_s)})[name]
 
 
-class _CallThread(Generic[Answer]):
-    """Runs one job in a thread. The lock `_ended` is held until the thread has stored the outcome."""
+class _CallThread(Generic[Result]):
+    """Runs one timed call in a new thread. The lock `_ended` is held until the thread has stored the outcome."""
 
-    def __init__(self, work: TimedCall[Answer], name: str) -> None:
-        self._work = work
+    def __init__(self, call: TimedCall[Result], name: str) -> None:
+        """Starts the thread.
+
+        Records a failure instead if an earlier call with this name still hangs, or no thread can start.
+        """
+        self._call = call
         self._name = name
-        self._outcome: CallOutcome[Answer] | None = None
+        self._outcome: CallOutcome[Result] | None = None
         self._ended = _thread.allocate_lock()
-        before = _hanging.get(name)
-        if before is not None and before.locked():
+        earlier_lock = _hanging.get(name)
+        if earlier_lock is not None and earlier_lock.locked():
             self._outcome = CallOutcome(None, "skipped, because an earlier attempt still hangs", 0.0)
             return
         self._ended.acquire()
@@ -76,16 +86,16 @@ class _CallThread(Generic[Answer]):
     def _run(self) -> None:
         started = time.monotonic()
         try:
-            self._outcome = CallOutcome(self._work.function(), None, time.monotonic() - started)
-        except Exception as error:  # noqa: BLE001 - a probe's fault is a warning, never a crash
-            number = error.errno if isinstance(error, OSError) else None
-            self._outcome = CallOutcome(None, describe_error(error), time.monotonic() - started, number)
+            self._outcome = CallOutcome(self._call.function(), None, time.monotonic() - started)
+        except Exception as error:  # noqa: BLE001 - a failed probe must cause a warning, never a crash
+            error_number = error.errno if isinstance(error, OSError) else None
+            self._outcome = CallOutcome(None, describe_error(error), time.monotonic() - started, error_number)
         finally:
             self._ended.release()
 
-    def wait_for_outcome(self, deadline: float) -> CallOutcome[Answer]:
+    def wait_for_outcome(self, deadline: float) -> CallOutcome[Result]:
         if self._ended.acquire(timeout=max(0.0, deadline - time.monotonic())):
             self._ended.release()
         else:
             _hanging[self._name] = self._ended
-        return self._outcome or CallOutcome(None, f"no answer within {self._work.timeout_s:g} s", self._work.timeout_s)
+        return self._outcome or CallOutcome(None, f"no answer within {self._call.timeout_s:g} s", self._call.timeout_s)

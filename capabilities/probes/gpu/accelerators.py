@@ -1,8 +1,9 @@
-"""Detects accelerators other than GPUs by vendor and device class, and counts the GPUs on the PCI bus.
+"""Detects accelerators other than GPUs by their PCI vendor and class, and counts the GPUs on the PCI bus.
 
-A device file proves nothing: NVIDIA's driver creates /dev/accel nodes too, and Google also makes network cards.
+A device file or a vendor id alone proves nothing: NVIDIA's driver creates /dev/accel nodes too, and Google also makes
+network cards.
 
-`survey` runs it as a probe.
+`survey` runs `detect` as a probe.
 """
 
 import re
@@ -16,12 +17,13 @@ from ..access.probe import ProbeRun
 from .pci import ACCELERATOR_CLASS, DRM, INTEL, PCI, PciDevice, pci_devices, pci_gpus, read_hex
 
 ACCEL = "/sys/class/accel"
-# The driver through which Windows shares its GPUs with WSL. Only the vendor's libraries can identify them.
+# The driver through which Windows shares its GPUs with WSL. Only the GPU vendor's libraries can identify these GPUs.
 WSL_DRIVER = "dxgkrnl"
 
 GOOGLE = 0x1AE0
-# Device numbers of Google's TPUs from the second generation on. Their device class varies.
-TPUS = frozenset({0x0027, 0x0056, 0x005E, 0x0062, 0x0063, 0x006F, 0x0076})
+# PCI device ids of Google's TPUs from the second generation on. The ids are listed because the PCI class of TPUs
+# varies.
+TPU_DEVICE_IDS = frozenset({0x0027, 0x0056, 0x005E, 0x0062, 0x0063, 0x006F, 0x0076})
 # PCI device ids of Intel's FPGA cards, which have the same PCI class as Intel's NPUs.
 INTEL_FPGAS = frozenset({0x09C4, 0x09C5, 0x0B2B, 0x0B2C, 0x0B30, 0xBCBD, 0xBCC0, 0xBCC1, 0xBCCE})
 
@@ -70,29 +72,33 @@ VENDORS = {
 
 # Drivers of on-chip NPUs, which have no PCI vendor id. RKNPU is Rockchip's own driver, which registers its NPU as a
 # graphics (DRM) device.
-ON_CHIP = {
+ON_CHIP_NPU_DRIVERS = {
     "rocket": Vendor("rockchip", "npu"), "ethosu": Vendor("arm", "npu"), "RKNPU": Vendor("rockchip", "npu"),
 }  # fmt: skip
 
 
 def detect(probe: ProbeRun) -> None:
-    """Sets the labels `tpu_count`, `npu_count`, `accelerator_<vendor>`, `gpu_pci_count`, and devices of these kinds."""
+    """Detects TPUs, NPUs and other accelerators, and adds them to the probe's devices.
+
+    Sets the labels `tpu_count`, `npu_count`, `accelerator_<vendor>` and `gpu_pci_count`.
+    """
     if not probe.on_linux:
         return
-    bus, gpus = pci_devices(probe), pci_gpus(probe)
+    bus_devices, gpus = pci_devices(probe), pci_gpus(probe)
     if gpus is not None:
         probe.set_label("gpu_pci_count", len(gpus), PCI)
-    probe.hidden_gpus = any(device.driver == WSL_DRIVER for device in bus or ())
-    for device in filter(_is_accelerator, bus or ()):
+    probe.hidden_gpus = any(device.driver == WSL_DRIVER for device in bus_devices or ())
+    for device in filter(_is_accelerator, bus_devices or ()):
         probe.devices.append(VENDORS[device.vendor].to_device_group(device.numa))
-    # /sys/class/accel lists PCI devices too. To avoid counting twice, use it only for vendors not found on the bus.
-    on_bus = {device.vendor for device in probe.devices}
+    # Add accelerators from the sysfs class directories. These list PCI devices too, so skip vendors found on the PCI
+    # bus.
+    vendors_on_bus = {device.vendor for device in probe.devices}
     probe.devices += [
         vendor.to_device_group()
         for vendor in _vendors_from_sysfs_classes(probe)
-        if vendor and vendor.name not in on_bus
+        if vendor and vendor.name not in vendors_on_bus
     ]
-    if probe.devices or bus is not None or probe.list_dir(ACCEL) is not None:
+    if probe.devices or bus_devices is not None or probe.list_dir(ACCEL) is not None:
         _set_count_labels(probe)
 
 
@@ -106,24 +112,31 @@ def _set_count_labels(probe: ProbeRun) -> None:
 def _is_accelerator(device: PciDevice) -> bool:
     """Returns True for a PCI device that is an accelerator of a known vendor, and that this system can use."""
     if device.vendor == GOOGLE:
-        # Google's network and storage controllers have other classes. Its virtual machines use TPUs through vfio; for
-        # other vendors, vfio means that a guest has the device.
-        return device.device in TPUS or device.base_class in (ACCELERATOR_CLASS, 0x08, 0xFF)
+        # Recognise a TPU by its id or PCI class; Google's network and storage controllers have other classes. A TPU
+        # counts even if it is bound to vfio, because Google's virtual machines use TPUs through vfio.
+        return device.device in TPU_DEVICE_IDS or device.base_class in (ACCELERATOR_CLASS, 0x08, 0xFF)
     if device.vendor not in VENDORS or device.is_passed_through:
         return False
     if device.vendor == INTEL:
         # Intel's co-processors are for encryption and compression, so they do not count as accelerators.
         return device.base_class == ACCELERATOR_CLASS and device.device not in INTEL_FPGAS
-    numbers = VENDORS[device.vendor].device_ids
-    return device.device in numbers if numbers else device.has_compute_class
+    device_ids = VENDORS[device.vendor].device_ids
+    return device.device in device_ids if device_ids else device.has_compute_class
 
 
 def _vendors_from_sysfs_classes(probe: ProbeRun) -> Iterator[Vendor | None]:
-    """Yields the vendor of each device in /sys/class/accel, and of each render node; None for other devices."""
+    """Yields the accelerator vendor of each device in /sys/class/accel and of each DRM render node.
+
+    Yields None for a device that is not a known accelerator.
+    """
     for name in probe.list_dir(ACCEL) or ():
         base = f"{ACCEL}/{name}/device"
         vendor = read_hex(probe, f"{base}/vendor") if re.fullmatch(r"accel[0-9]+", name) else None
-        yield VENDORS.get(vendor) if vendor is not None else ON_CHIP.get(probe.link_basename(f"{base}/driver") or "")
+        yield (
+            VENDORS.get(vendor)
+            if vendor is not None
+            else ON_CHIP_NPU_DRIVERS.get(probe.link_basename(f"{base}/driver") or "")
+        )
     for name in probe.list_dir(DRM) or ():
         if name.startswith("render"):
-            yield ON_CHIP.get(probe.link_basename(f"{DRM}/{name}/device/driver") or "")
+            yield ON_CHIP_NPU_DRIVERS.get(probe.link_basename(f"{DRM}/{name}/device/driver") or "")

@@ -1,6 +1,6 @@
-"""Finds out who uses a GPU: the user and the ancestors of each process that its driver lists.
+"""Looks up the name, the user and the ancestors of each process that a GPU's driver lists.
 
-The probes of NVIDIA and AMD call it at each look and each measurement.
+The NVIDIA and AMD probes call this module at each GPU scan and each measurement.
 """
 
 import re
@@ -10,21 +10,26 @@ from ..access.findings import GpuUser, valid_name_or_none
 from ..access.probe import ANY_ERROR, ProbeRun
 from ..access.reader import MIB
 
-# Limit of the processes of one GPU that are followed, the largest first. Each costs a few reads of /proc.
+# Maximum number of processes to track per GPU, because each process costs a few reads of /proc. The processes with the
+# most GPU memory are kept.
 MAX_USERS = 64
-# Limit of a process's ancestors. A job's tree is a few levels deep.
+# Maximum number of ancestors to look up for a process. A job's process tree is only a few levels deep.
 _MAX_ANCESTORS = 16
-_ORIGIN = re.compile(r"^PPid:\s+([0-9]{1,10})$.*?^Uid:\s+([0-9]{1,10})", re.MULTILINE | re.DOTALL)
+_PPID_AND_UID = re.compile(r"^PPid:\s+([0-9]{1,10})$.*?^Uid:\s+([0-9]{1,10})", re.MULTILINE | re.DOTALL)
 
 
 def read_gpu_processes(
-    probe: ProbeRun, computing: Mapping[int, int | None], drawing: Mapping[int, int | None]
+    probe: ProbeRun, compute_bytes: Mapping[int, int | None], graphics_bytes: Mapping[int, int | None]
 ) -> tuple[GpuUser, ...]:
-    """Returns the processes that have these numbers of bytes on a GPU, each with its user and its ancestors."""
-    sizes = {**drawing, **computing}
+    """Returns the processes that use the most memory on a GPU, each with its name, uid and ancestors.
+
+    The two mappings give the GPU memory in bytes, by pid, of the compute processes and of the graphics processes.
+    """
+    sizes = {**graphics_bytes, **compute_bytes}
     largest = sorted(sizes, key=lambda pid: (-(sizes[pid] or 0), pid))[:MAX_USERS]
     return tuple(
-        _read_gpu_process(probe, pid, sizes[pid], computes=pid in computing, draws=pid in drawing) for pid in largest
+        _read_gpu_process(probe, pid, sizes[pid], computes=pid in compute_bytes, draws=pid in graphics_bytes)
+        for pid in largest
     )
 
 
@@ -38,8 +43,8 @@ def _read_gpu_process(probe: ProbeRun, pid: int, size: int | None, *, computes: 
 
 
 def _parent_pid_and_uid(probe: ProbeRun, pid: int) -> tuple[int, int | None]:
-    """Returns the parent and the user of a process; 0 and None if it is gone or in another container."""
-    found = _ORIGIN.search(probe.read_text(f"/proc/{pid}/status", quiet=ANY_ERROR) or "")
+    """Returns a process's parent pid and its own uid, or (0, None) if the process has exited or is in another container."""
+    found = _PPID_AND_UID.search(probe.read_text(f"/proc/{pid}/status", quiet=ANY_ERROR) or "")
     return (int(found[1]), int(found[2])) if found else (0, None)
 
 

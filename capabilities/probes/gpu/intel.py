@@ -1,6 +1,6 @@
-"""Detects Intel GPUs: processor graphics, and cards, with their memory where the driver reports it.
+"""Detects integrated and discrete Intel GPUs, with their memory if the driver reports it.
 
-`survey` and `gpu_check` run it as a probe.
+`survey` and `gpu_check` run `detect` as a probe.
 """
 
 import re
@@ -16,7 +16,7 @@ from .visible_devices import in_affinity_mask
 
 DRIVERS = frozenset({"i915", "xe"})
 
-# Processor graphics always have this PCI address. Their virtual functions have a higher function number.
+# Intel's integrated GPU always has the PCI address 00:02.0. Its virtual functions have higher function numbers.
 PROCESSOR_GRAPHICS = re.compile(r"[0-9a-f]{4}:00:02\.[0-7]")
 
 
@@ -31,7 +31,7 @@ def detect(probe: ProbeRun) -> None:
         if device.vendor == INTEL and device.driver in DRIVERS
     ]
     mask = probe.facades.environment("ZE_AFFINITY_MASK")
-    # Level Zero numbers the cards by their addresses, and processor graphics last.
+    # Number the GPUs as Intel's Level Zero runtime does: discrete GPUs by PCI address, then the integrated GPU.
     for number, gpu in enumerate(sorted(gpus, key=lambda gpu: (gpu.integrated, gpu.card))):
         probe.gpus.append(attrs.evolve(gpu, number=number, is_allowed=in_affinity_mask(mask, number)))
     if devices is not None:
@@ -47,7 +47,7 @@ def _gpu_from_pci_device(probe: ProbeRun, device: PciDevice) -> DetectedGpu:
 
 
 def _card_memory_mb(probe: ProbeRun, device: PciDevice) -> int | None:
-    """Returns the memory of a card, which only some drivers report."""
+    """Returns the memory of a discrete GPU in MiB, or None if the driver does not report it."""
     names = probe.list_dir(f"{device.path}/drm") or [
         name for name in probe.list_dir(DRM) or () if probe.link_basename(f"{DRM}/{name}/device") == device.address
     ]

@@ -1,8 +1,8 @@
-"""Detects NVIDIA GPUs by NVML, with a deadline, or reports its failure.
+"""Detects NVIDIA GPUs through NVML, with a timeout, and reports NVML's failures.
 
-Older Jetson boards have no NVML. Their integrated GPU is detected by the device tree.
+Older Jetson boards have no NVML. Their integrated GPU is detected from the device tree.
 
-`survey` and `gpu_check` run it as a probe.
+`survey` and `gpu_check` run `detect` as a probe.
 """
 
 import contextlib
@@ -22,22 +22,23 @@ from .nvml_forks import forks_delayed
 from .pci import NVIDIA, PCI, PciDevice, pci_devices
 from .visible_devices import visible_indexes
 
-# Timeout in seconds of an NVML session with up to `_USUAL_CARDS`, and with any number. Without persistence mode,
-# opening NVML starts each idle card, which takes 1 to 3 s. A hung driver delays the agent's start by this timeout.
+# Timeout in seconds of an NVML session. A machine with more than 8 GPUs gets twice as long. Without persistence mode,
+# opening NVML initialises each idle GPU, which takes 1 to 3 s. A hung driver delays the agent's start by this timeout.
 NVML_SECONDS = 35.0
 MAX_NVML_SECONDS = 2 * NVML_SECONDS
-_USUAL_CARDS = 8
-# Seconds to open NVML from which a driver is slow. With persistence mode it takes milliseconds.
+_MAX_GPUS_FOR_SHORT_TIMEOUT = 8
+# The driver is labelled as slow if opening NVML takes at least this many seconds. In persistence mode, opening takes
+# milliseconds.
 _SLOW_SECONDS = 0.9
 
-# The driver that NVML needs.
+# The name of the kernel driver that NVML needs.
 DRIVER = "nvidia"
-# The variable that gives GPUs to a container.
-CONTAINER_GPUS = "NVIDIA_VISIBLE_DEVICES"
+# The environment variable that tells NVIDIA's container runtime which GPUs to give to a container.
+CONTAINER_GPUS_VARIABLE = "NVIDIA_VISIBLE_DEVICES"
 DRIVER_VERSION = "/proc/driver/nvidia/version"
 
-# Tegra chip in the device tree's `compatible` -> name and compute capability of its GPU.
-CHIPS = {
+# Maps a Tegra chip's id in the device tree's `compatible` property to the name and compute capability of its GPU.
+TEGRA_CHIPS = {
     "tegra124": ("Tegra K1", 302),
     "tegra210": ("Tegra X1", 503),
     "tegra186": ("Tegra X2", 602),
@@ -45,21 +46,24 @@ CHIPS = {
     "tegra234": ("Orin", 807),
     "tegra264": ("Thor", 1100),
 }
-TREES = ("/proc/device-tree", "/sys/firmware/devicetree/base")
-# Word in the name of the board -> chip. Used if `compatible` cannot be read.
-BOARDS = (
+DEVICE_TREE_PATHS = ("/proc/device-tree", "/sys/firmware/devicetree/base")
+# Pairs of a word in a Jetson board's model name and the board's Tegra chip. Used if the device tree's `compatible`
+# property names no known chip.
+JETSON_BOARDS = (
     ("Thor", "tegra264"), ("Orin", "tegra234"), ("Xavier", "tegra194"), ("TX2", "tegra186"), ("TX1", "tegra210"),
     ("Nano", "tegra210"), ("TK1", "tegra124"),
 )  # fmt: skip
-# A file that NVIDIA's system for Jetson boards always has.
+# This file exists on every Jetson board that runs NVIDIA's Linux distribution.
 TEGRA_RELEASE = "/etc/nv_tegra_release"
-# The nouveau driver cannot compute on these chips; nvgpu can. Without nouveau, nvgpu is assumed.
+# This directory exists if the nouveau driver is loaded, which cannot compute on Tegra chips. Without nouveau, the probe
+# assumes NVIDIA's nvgpu driver, which can compute.
 NOUVEAU = "/sys/module/nouveau"
 
 
 def detect(probe: ProbeRun) -> None:
     """Detects NVIDIA GPUs, and sets the labels specific to NVIDIA."""
-    # The session has separate findings, because a thread that hangs may write them later.
+    # Give the NVML thread its own findings object, because a hung thread may still write to that object after the
+    # timeout.
     own = ProbeRun(probe.name, probe.reader, probe.facades)
     outcome = run_in_thread(
         "nvml", lambda: own.run(_detect_with_nvml), session_timeout(len(_gpus_bound_to_driver(probe)))
@@ -77,18 +81,18 @@ def detect(probe: ProbeRun) -> None:
 
 
 def session_timeout(gpu_count: int) -> float:
-    """Returns the timeout of a session on a machine with so many cards."""
-    return NVML_SECONDS if gpu_count <= _USUAL_CARDS else MAX_NVML_SECONDS
+    """Returns the timeout in seconds for an NVML session on a machine with `gpu_count` GPUs."""
+    return NVML_SECONDS if gpu_count <= _MAX_GPUS_FOR_SHORT_TIMEOUT else MAX_NVML_SECONDS
 
 
 def _kernel_module_version(probe: ProbeRun) -> str | None:
-    """Returns the version of the loaded kernel module, even without a matching library."""
+    """Returns the version of the loaded NVIDIA kernel module. Works even if no matching NVML library is installed."""
     match = re.search(r"Kernel Module(?:\s+for\s+\S+)?\s+([0-9]+(?:\.[0-9]+)+)", probe.read_text(DRIVER_VERSION) or "")
     return match[1] if match is not None else None
 
 
 def _has_nvidia_pci_gpu(probe: ProbeRun) -> bool:
-    """Returns True if the PCI bus has an NVIDIA GPU that is not passed to a guest."""
+    """Returns True if the PCI bus has an NVIDIA GPU that is not passed through to a virtual machine."""
     devices = pci_devices(probe) or ()
     return any(device.vendor == NVIDIA and device.is_gpu and not device.is_passed_through for device in devices)
 
@@ -99,26 +103,32 @@ def _gpus_bound_to_driver(probe: ProbeRun) -> list[PciDevice]:
     return [device for device in devices if device.vendor == NVIDIA and device.is_gpu and device.driver == DRIVER]
 
 
-def _report_missing_gpus(probe: ProbeRun, shown: int | None, bound: Sequence[PciDevice]) -> None:
+def _report_missing_gpus(probe: ProbeRun, nvml_count: int | None, pci_gpus: Sequence[PciDevice]) -> None:
     """Reports GPUs that are on the PCI bus and missing in NVML. A failed GPU stays in the list of PCI devices.
 
     A container sees the whole bus but may use only some GPUs, so a container is checked only if it was given all GPUs.
     """
-    inside = container_kind(probe)[0] is not None
-    if probe.list_dir(PCI) is None or shown is None or (inside and probe.facades.environment(CONTAINER_GPUS) != "all"):
+    in_container = container_kind(probe)[0] is not None
+    if (
+        probe.list_dir(PCI) is None
+        or nvml_count is None
+        or (in_container and probe.facades.environment(CONTAINER_GPUS_VARIABLE) != "all")
+    ):
         return
-    missing = max(0, len(bound) - shown)
+    missing = max(0, len(pci_gpus) - nvml_count)
     probe.set_label("gpu_missing_count", missing, "NVML, /sys/bus/pci/devices")
     if missing:
-        addresses = ", ".join(device.address for device in bound)
-        probe.warn("NVML", f"shows only {shown} of the {len(bound)} GPUs that use the NVIDIA driver ({addresses})")
+        addresses = ", ".join(device.address for device in pci_gpus)
+        probe.warn(
+            "NVML", f"shows only {nvml_count} of the {len(pci_gpus)} GPUs that use the NVIDIA driver ({addresses})"
+        )
 
 
 def _detect_without_nvml(probe: ProbeRun) -> None:
-    """Detects a Jetson without NVML, or reports why an existing card does not appear in NVML."""
+    """Handles a machine where NVML found no GPU: detects a Jetson's GPU, or warns if the PCI bus has an NVIDIA GPU."""
     chip, source = _tegra_chip(probe)
     if source is not None and not probe.exists(NOUVEAU):
-        name, compute = CHIPS.get(chip or "", (None, None))
+        name, compute = TEGRA_CHIPS.get(chip or "", (None, None))
         gpu = DetectedGpu(vendor="nvidia", name=name and f"NVIDIA {name}", compute=compute, source=source)
         is_allowed = bool(visible_indexes(probe.facades.environment("CUDA_VISIBLE_DEVICES"), [None]))
         probe.gpus.append(attrs.evolve(gpu.on_chip(machine_memory_mb(probe)), is_allowed=is_allowed))
@@ -128,20 +138,26 @@ def _detect_without_nvml(probe: ProbeRun) -> None:
 
 
 def _tegra_chip(probe: ProbeRun) -> tuple[str | None, str | None]:
-    """Returns the Tegra chip's name and the file that identified it. The name is None for an unidentified chip."""
-    for tree in TREES:
+    """Returns the id of the machine's Tegra chip, and the path of the file that shows the machine to be a Tegra.
+
+    The id is None for an unidentified chip. Both values are None if the machine is not a Tegra.
+    """
+    for tree in DEVICE_TREE_PATHS:
         match = re.search(r"nvidia,(tegra[0-9]{3})", probe.read_text(f"{tree}/compatible") or "")
-        if match is not None and match[1] in CHIPS:
+        if match is not None and match[1] in TEGRA_CHIPS:
             return match[1], f"{tree}/compatible"
         model = probe.read_text(f"{tree}/model") or ""
         if "Jetson" in model:
-            return next((chip for word, chip in BOARDS if word in model), None), f"{tree}/model"
+            return next((chip for word, chip in JETSON_BOARDS if word in model), None), f"{tree}/model"
     return None, TEGRA_RELEASE if probe.exists(TEGRA_RELEASE) else None
 
 
 @contextlib.contextmanager
 def open_nvml(probe: ProbeRun) -> Generator[None]:
-    """Opens NVML, or raises NvmlFault. No session stays open, because that would prevent driver updates."""
+    """Keeps NVML initialised during the block. Raises NvmlFault if the initialisation fails.
+
+    NVML is shut down afterwards, because an open session would prevent driver updates.
+    """
     with forks_delayed():
         nvml_call(probe.facades.nvml, "nvmlInit")
         try:
@@ -153,6 +169,7 @@ def open_nvml(probe: ProbeRun) -> Generator[None]:
 
 
 def _detect_with_nvml(probe: ProbeRun) -> None:
+    """Opens an NVML session, and adds the GPUs and NVIDIA's labels to the probe's findings. Records NVML's errors."""
     began = time.monotonic()
     try:
         with open_nvml(probe):
@@ -160,9 +177,11 @@ def _detect_with_nvml(probe: ProbeRun) -> None:
                 probe.set_label("gpu_driver_slow", True, "NVML")
             from .nvml_session import detect_devices
 
-            shown, bound = detect_devices(probe), _gpus_bound_to_driver(probe)
-            _report_missing_gpus(probe, shown, bound)
-            if (shown or 0) < len(bound):  # a job may see cards that this process does not
+            nvml_count, pci_gpus = detect_devices(probe), _gpus_bound_to_driver(probe)
+            _report_missing_gpus(probe, nvml_count, pci_gpus)
+            # If NVML lists fewer GPUs than the PCI bus, a job may see more GPUs than this process, so the CUDA indexes
+            # are uncertain.
+            if (nvml_count or 0) < len(pci_gpus):
                 probe.gpus[:] = [attrs.evolve(gpu, cuda_number=None) for gpu in probe.gpus]
     except NvmlFault as fault:
         # A missing library is normal on a machine without an NVIDIA card.

@@ -1,6 +1,6 @@
-"""Reads how well each two NVIDIA cards are linked, as a score: 0 to 5 by their way over PCIe, and 6 for each NVLink.
+"""Scores the link between each pair of NVIDIA GPUs: 6 for each NVLink, or else 0 to 5 for their closeness on PCIe.
 
-That takes hundreds of calls on a large machine, so `gpu_check` asks only when it meets a new card.
+Scoring takes hundreds of NVML calls on a large machine, so `gpu_check` requests it only when a new GPU appears.
 """
 
 from collections import Counter
@@ -11,29 +11,33 @@ from ..access.findings import DetectedGpu
 from .nvml_optional_calls import NvmlCaller
 from .nvml_results import pci_address_of
 
-_NVLINK = 6
+_SCORE_PER_NVLINK = 6
 _MAX_LINKS = 36
 _P2P_NVLINK, _P2P_OK = 2, 0
-# nvmlGpuTopologyLevel_t: one board, one switch, several switches, one host bridge, one NUMA node. 50 is farther.
-_PCIE = {0: 5, 10: 4, 20: 3, 30: 2, 40: 1}
+# Maps the closest PCIe ancestor of two GPUs (`nvmlGpuTopologyLevel_t`) to a link score. The levels are: same board, one
+# switch, several switches, same host bridge, same NUMA node. More distant GPUs score 0.
+_PCIE_SCORES = {0: 5, 10: 4, 20: 3, 30: 2, 40: 1}
 
 
-def read_link_scores(ask: NvmlCaller, cards: Sequence[tuple[DetectedGpu, object]]) -> dict[str, dict[str, int]]:
-    """Returns the score for each two of these cards, by their identities."""
-    ends = {gpu.identity: _count_nvlinks_by_peer(ask, handle) for gpu, handle in cards}
+def read_link_scores(call_nvml: NvmlCaller, cards: Sequence[tuple[DetectedGpu, object]]) -> dict[str, dict[str, int]]:
+    """Returns a score for the link between each pair of GPUs, keyed by their identities. A faster link scores higher.
+
+    Each GPU is given with its NVML handle.
+    """
+    ends = {gpu.identity: _count_nvlinks_by_peer(call_nvml, handle) for gpu, handle in cards}
     scores: dict[str, dict[str, int]] = {gpu.identity: {} for gpu, _ in cards}
     for (one, first), (other, second) in combinations(cards, 2):
         links = ends[one.identity][other.address] if other.address else 0
-        # Behind an NVSwitch, no link ends at a card.
-        if not links and ask("nvmlDeviceGetP2PStatus", first, second, _P2P_NVLINK) == _P2P_OK:
+        # GPUs behind an NVSwitch have no direct NVLink to each other, so ask whether NVLink peer-to-peer access works.
+        if not links and call_nvml("nvmlDeviceGetP2PStatus", first, second, _P2P_NVLINK) == _P2P_OK:
             links = 1
-        level = None if links else ask("nvmlDeviceGetTopologyCommonAncestor", first, second)
-        score = _NVLINK * links + (_PCIE.get(level, 0) if type(level) is int else 0)
+        level = None if links else call_nvml("nvmlDeviceGetTopologyCommonAncestor", first, second)
+        score = _SCORE_PER_NVLINK * links + (_PCIE_SCORES.get(level, 0) if type(level) is int else 0)
         scores[one.identity][other.identity] = scores[other.identity][one.identity] = score
     return scores
 
 
-def _count_nvlinks_by_peer(ask: NvmlCaller, card: object) -> Counter[str | None]:
+def _count_nvlinks_by_peer(call_nvml: NvmlCaller, handle: object) -> Counter[str | None]:
     """Counts the active NVLinks of a card by the PCI address at their other end."""
-    active = (link for link in range(_MAX_LINKS) if ask("nvmlDeviceGetNvLinkState", card, link) == 1)
-    return Counter(pci_address_of(ask("nvmlDeviceGetNvLinkRemotePciInfo", card, link)) for link in active)
+    active = (link for link in range(_MAX_LINKS) if call_nvml("nvmlDeviceGetNvLinkState", handle, link) == 1)
+    return Counter(pci_address_of(call_nvml("nvmlDeviceGetNvLinkRemotePciInfo", handle, link)) for link in active)

@@ -1,7 +1,8 @@
-"""Asks NVML for facts that the agent can do without. A call that is missing, fails or hangs loses only its own fact.
+"""Calls NVML for facts that the agent can do without. A call that is missing, fails or hangs loses only its own result.
 
-A thread for each call would cost more than the calls. So one thread makes them all, and its caller watches it. If a
-call hangs, that thread is abandoned and the work begins again, without that function for as long as it hangs.
+A thread for each call would cost more than the calls themselves. So one thread makes all calls, and the calling thread
+acts as a watchdog. If a call hangs, the thread is abandoned and the work restarts. The hung NVML function is skipped
+for as long as it hangs.
 """
 
 import _thread
@@ -12,28 +13,38 @@ from typing import Generic, Protocol, TypeVar
 from ...support.thread_starts import start_bare_thread
 from ..access.nvml import Nvml, NvmlFault, nvml_call
 
-Answer = TypeVar("Answer")
+Result = TypeVar("Result")
 
-# Seconds between two checks of the progress. A call that is met twice hangs: these calls take milliseconds.
-CALL_SECONDS = 1.0
-# Limit of the fresh starts of one piece of work, so that it ends well within the deadline of the whole session.
-_ATTEMPTS = 3
+# Interval in seconds at which the watchdog checks the NVML thread. A call that is running at two consecutive checks
+# counts as hung, because these calls normally take milliseconds.
+WATCHDOG_INTERVAL_SECONDS = 1.0
+# Maximum number of attempts to run a batch of NVML calls, so that the batch finishes well within the timeout of the
+# whole NVML session.
+_MAX_ATTEMPTS = 3
 
-# Name of a function that has hung -> the lock that its thread holds until it ends. "" is the work between calls.
+# Maps the name of each NVML function that has hung to a lock, which stays locked until the hung thread exits. The name
+# "" means that the thread hung between two calls.
 _hanging: dict[str, _thread.LockType] = {}
 
 
 class NvmlCaller(Protocol):
-    """Calls a function of NVML. Returns its `NvmlFault` if it fails, and None if it hangs."""
+    """Calls the NVML function `name`, and returns its result.
+
+    If the call fails, returns the `NvmlFault` instead of raising it. Returns None if the function is skipped because of
+    a hang.
+    """
 
     def __call__(self, name: str, *arguments: object) -> object | None: ...
 
 
-def run_with_watchdog(nvml: Nvml, work: Callable[[NvmlCaller], Answer]) -> Answer | None:
-    """Returns the result of `work` in an open session; None if too many of its calls hang. `work` may be repeated."""
-    for _ in range(_ATTEMPTS):
+def run_with_watchdog(nvml: Nvml, work: Callable[[NvmlCaller], Result]) -> Result | None:
+    """Runs `work` in a thread with NVML initialised, and returns its result, or None if `work` could not finish.
+
+    If an NVML call hangs, `work` is run again, and the hung function is skipped. So `work` must be safe to repeat.
+    """
+    for _ in range(_MAX_ATTEMPTS):
         if not _is_hanging("") and (attempt := _WatchedNvmlThread(nvml, work)).run_and_watch():
-            return attempt.answer
+            return attempt.result
     return None
 
 
@@ -41,37 +52,44 @@ def _is_hanging(name: str) -> bool:
     return name in _hanging and _hanging[name].locked()
 
 
-class _WatchedNvmlThread(Generic[Answer]):
-    def __init__(self, nvml: Nvml, work: Callable[[NvmlCaller], Answer]) -> None:
+class _WatchedNvmlThread(Generic[Result]):
+    """One attempt to run a batch of NVML calls in a thread, while the calling thread watches for a hung call."""
+
+    def __init__(self, nvml: Nvml, work: Callable[[NvmlCaller], Result]) -> None:
         self._nvml, self._work = nvml, work
         self._ended = _thread.allocate_lock()
-        self._call = 0, ""
+        self._progress = 0, ""
+        """The thread's progress: the number of NVML calls begun, and the running call's name ("" between calls)."""
         self._is_abandoned = False
-        self.answer: Answer | None = None
+        self.result: Result | None = None
 
     def run_and_watch(self) -> bool:
-        """Runs the work. Returns False if one of its calls hangs."""
+        """Starts the thread and waits for it. Returns False if the thread hangs and was abandoned.
+
+        Returns True otherwise, even if no thread could be started, in which case there is no result.
+        """
         self._ended.acquire()
         try:
             start_bare_thread(self._run)
         except RuntimeError:
             return True
-        seen = -1, ""
-        while not self._ended.acquire(timeout=CALL_SECONDS):
-            if seen == self._call:
+        last_progress = -1, ""
+        while not self._ended.acquire(timeout=WATCHDOG_INTERVAL_SECONDS):
+            if last_progress == self._progress:
                 self._is_abandoned = True
-                _hanging[seen[1]] = self._ended
+                _hanging[last_progress[1]] = self._ended
                 return False
-            seen = self._call
+            last_progress = self._progress
         return True
 
     def _run(self) -> None:
         try:
-            # NVML counts its sessions. With one of its own, a hanging call does not have its handles freed under it.
+            # Initialise NVML again in this thread. NVML counts its initialisations, so the caller's shutdown then
+            # cannot free the handles that a hung call still uses.
             with contextlib.suppress(NvmlFault):
                 nvml_call(self._nvml, "nvmlInit")
                 try:
-                    self.answer = self._work(self._call_nvml)
+                    self.result = self._work(self._call_nvml)
                 finally:
                     nvml_call(self._nvml, "nvmlShutdown")
         finally:
@@ -80,10 +98,10 @@ class _WatchedNvmlThread(Generic[Answer]):
     def _call_nvml(self, name: str, *arguments: object) -> object | None:
         if self._is_abandoned or _is_hanging(name):
             return None
-        self._call = self._call[0] + 1, name
+        self._progress = self._progress[0] + 1, name
         try:
             return nvml_call(self._nvml, name, *arguments)
         except NvmlFault as fault:
             return fault
         finally:
-            self._call = self._call[0], ""
+            self._progress = self._progress[0], ""

@@ -1,4 +1,4 @@
-"""Reads the answers of NVML, whose types differ between the versions of `pynvml`. Nothing here raises."""
+"""Converts the results of NVML calls, whose types differ between versions of `pynvml`. No function here raises."""
 
 from collections.abc import Mapping, Sequence
 from typing import cast
@@ -7,7 +7,10 @@ from .pci import normalise_pci_address
 
 
 def decode_text(value: object) -> str | None:
-    """Returns text from NVML. Old modules return bytes, new ones str; None if it is not UTF-8."""
+    """Returns an NVML result as a string, or None if the result is not valid UTF-8 text.
+
+    Old versions of `pynvml` return bytes, and new versions return str.
+    """
     if isinstance(value, bytes):
         try:
             return value.rstrip(b"\0").decode("utf-8")
@@ -16,23 +19,23 @@ def decode_text(value: object) -> str | None:
     return value if isinstance(value, str) else None
 
 
-def struct_field(answer: object, name: str) -> object:
+def struct_field(struct: object, name: str) -> object:
     """Returns a field of an NVML structure or mapping."""
-    if isinstance(answer, Mapping):
-        return cast("Mapping[str, object]", answer).get(name)
+    if isinstance(struct, Mapping):
+        return cast("Mapping[str, object]", struct).get(name)
     try:
-        return getattr(answer, name, None)
+        return getattr(struct, name, None)
     except UnicodeDecodeError:  # pynvml decodes a text field when it is read
         return None
 
 
-def as_int_sequence(answer: object) -> Sequence[int]:
-    """Returns an answer that is a sequence of whole numbers; empty for anything else."""
-    values = cast("Sequence[int]", answer) if isinstance(answer, (list, tuple)) else ()
+def as_int_sequence(result: object) -> Sequence[int]:
+    """Returns an NVML result if it is a list or tuple of integers, or else an empty sequence."""
+    values = cast("Sequence[int]", result) if isinstance(result, (list, tuple)) else ()
     return values if all(type(value) is int for value in values) else ()
 
 
 def pci_address_of(pci_info: object) -> str | None:
-    """Returns the PCI address in an `nvmlPciInfo_t`, as the kernel writes it."""
+    """Returns the PCI address from an `nvmlPciInfo_t` structure, in the format that sysfs uses."""
     bus_id = decode_text(struct_field(pci_info, "busId"))
     return normalise_pci_address(bus_id) if bus_id and "/" not in bus_id else None

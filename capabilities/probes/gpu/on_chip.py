@@ -1,9 +1,9 @@
-"""Detects GPUs of systems on chip, which are not on a PCI bus, on Linux and macOS.
+"""Detects the GPUs of systems on a chip (SoCs), which are not on a PCI bus, on Linux and macOS.
 
 On Linux a device is identified by its driver, never by a device file. At most one GPU per vendor is counted, even if
-several drivers serve it. The display controller is a separate device, whose driver can have a render node too.
+several drivers serve it: the display controller is a separate device, whose driver can have a render node too.
 
-`survey` and `gpu_check` run it as two probes, one for each system.
+`survey` and `gpu_check` run `detect` (Linux) and `detect_apple` (macOS) as probes.
 """
 
 import re
@@ -14,42 +14,45 @@ from ..access.probe import SYSFS_UNAVAILABLE, ProbeRun
 from ..host.memory import machine_memory_mb
 from .pci import DRM
 
-# Beginning of a driver's name -> vendor of its GPUs.
+# Pairs of a prefix of a driver's name and the vendor of that driver's GPUs.
 VENDORS = (
     ("asahi", "apple"), ("msm", "qualcomm"), ("adreno", "qualcomm"), ("panfrost", "arm"), ("panthor", "arm"),
     ("lima", "arm"), ("mali", "arm"), ("v3d", "broadcom"), ("vc4", "broadcom"), ("etnaviv", "vivante"),
     ("powervr", "imagination"), ("pvr", "imagination"),
 )  # fmt: skip
-# Drivers with a render node but without a GPU to count: test devices, USB screens, and NVIDIA's chips, which the
-# NVIDIA probe counts.
-NO_GPUS = re.compile(r"vgem|vkms|evdi|udl|virtio|simple|tegra|drm$|gk20a|nvgpu|nouveau|host1x|amdgpu|RKNPU")
-# Up to this much memory, Metal allows two thirds of it by default; above, three quarters.
+# Matches the drivers whose render nodes this probe ignores, such as test devices, USB screens, and NVIDIA's chips. The
+# NVIDIA probe counts NVIDIA's chips.
+IGNORED_DRIVERS = re.compile(r"vgem|vkms|evdi|udl|virtio|simple|tegra|drm$|gk20a|nvgpu|nouveau|host1x|amdgpu|RKNPU")
+# On a Mac with at most this many MiB of RAM, Metal lets the GPU use two thirds of the RAM by default. On a larger Mac,
+# the share is three quarters.
 SMALL_MAC_MB = 32 * 1024
-# Devices of drivers outside the kernel's graphics system: class directory -> vendor.
-OTHER_CLASSES = (("/sys/class/kgsl/kgsl-3d0", "qualcomm"), ("/sys/class/misc/mali0", "arm"))
+# Pairs of a sysfs directory and a vendor, for GPUs whose drivers do not use the kernel's graphics subsystem (DRM).
+NON_DRM_GPUS = (("/sys/class/kgsl/kgsl-3d0", "qualcomm"), ("/sys/class/misc/mali0", "arm"))
 
 
 def detect(probe: ProbeRun) -> None:
-    """Detects GPUs of systems on chip under Linux."""
+    """Detects the GPU of a system on a chip under Linux, by the names of the graphics drivers."""
     if not probe.on_linux:
         return
-    known: dict[str, str] = {}
-    unknown: dict[str, str] = {}
+    path_by_vendor: dict[str, str] = {}
+    path_by_unknown_driver: dict[str, str] = {}
     names = probe.list_dir(DRM)
     probe.hidden_gpus = names is None and probe.exists(DRM)
     for name in names or ():
         driver = _platform_driver_name(probe, name)
         vendor = _vendor_of_driver(driver) if driver is not None else None
         if vendor is not None:
-            known.setdefault(vendor, f"{DRM}/{name}")
+            path_by_vendor.setdefault(vendor, f"{DRM}/{name}")
         elif driver is not None and name.startswith("render"):
-            unknown.setdefault(driver, f"{DRM}/{name}")
-    for path, vendor in OTHER_CLASSES:
+            path_by_unknown_driver.setdefault(driver, f"{DRM}/{name}")
+    for path, vendor in NON_DRM_GPUS:
         if probe.exists(path):
-            known.setdefault(vendor, path)
-    probe.gpus.extend(_integrated_gpu(probe, vendor, path) for vendor, path in known.items())
-    if not known:
-        probe.gpus.extend(_integrated_gpu(probe, None, path, number) for number, path in enumerate(unknown.values()))
+            path_by_vendor.setdefault(vendor, path)
+    probe.gpus.extend(_integrated_gpu(probe, vendor, path) for vendor, path in path_by_vendor.items())
+    if not path_by_vendor:
+        probe.gpus.extend(
+            _integrated_gpu(probe, None, path, number) for number, path in enumerate(path_by_unknown_driver.values())
+        )
 
 
 def detect_apple(probe: ProbeRun) -> None:
@@ -68,7 +71,7 @@ def detect_apple(probe: ProbeRun) -> None:
 
 
 def _metal_memory_mb(probe: ProbeRun, ram_mb: int) -> int:
-    """Returns the part of a Mac's memory that its GPU may use. If Metal does not answer, takes its usual share."""
+    """Returns how many MiB of a Mac's RAM the GPU may use. Assumes Metal's default share if Metal reports no limit."""
     usual = ram_mb * 2 // 3 if ram_mb <= SMALL_MAC_MB else ram_mb * 3 // 4
     return min(ram_mb, probe.facades.metal_memory_mb() or usual)
 
@@ -81,7 +84,10 @@ def _integrated_gpu(probe: ProbeRun, vendor: str | None, path: str, number: int 
 
 
 def _platform_driver_name(probe: ProbeRun, name: str) -> str | None:
-    """Returns the driver of a graphics device that is not on PCI or a similar bus; None for all others."""
+    """Returns the driver's name for the entry `name` of /sys/class/drm.
+
+    Returns None for a device on PCI or a similar bus, for an entry that is not a device, and for an ignored driver.
+    """
     base = f"{DRM}/{name}/device"
     if re.fullmatch(r"(card|renderD)[0-9]+", name) is None or probe.exists(f"{base}/vendor"):
         return None
@@ -91,11 +97,11 @@ def _platform_driver_name(probe: ProbeRun, name: str) -> str | None:
             r"^DRIVER=(\S+)$", probe.read_text(f"{base}/uevent", quiet=SYSFS_UNAVAILABLE) or "", re.MULTILINE
         )
         driver = match[1] if match is not None else None
-    return driver if driver is not None and NO_GPUS.match(driver) is None else None
+    return driver if driver is not None and IGNORED_DRIVERS.match(driver) is None else None
 
 
 def _vendor_of_driver(driver: str) -> str | None:
-    return next((vendor for start, vendor in VENDORS if driver.startswith(start)), None)
+    return next((vendor for prefix, vendor in VENDORS if driver.startswith(prefix)), None)
 
 
 def _apple_chip_name(probe: ProbeRun) -> str | None:

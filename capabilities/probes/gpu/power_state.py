@@ -1,6 +1,7 @@
-"""Reads whether NVIDIA cards are suspended, as a laptop's is while nobody uses it. Any call of NVML would wake them.
+"""Reads from sysfs whether the NVIDIA GPUs are suspended, as a laptop's GPU is while idle.
 
-`gpu_check` offers it to the agent, which then leaves them alone.
+Any NVML call would wake a suspended GPU. The agent gets the power state through `gpu_check`, and does not query
+suspended GPUs.
 """
 
 from collections.abc import Sequence
@@ -12,7 +13,12 @@ from .pci import PCI
 
 
 class GpuPowerState(NamedTuple):
-    """`may_sleep`: the kernel suspends all cards when they are idle. `is_asleep`: it has. `pci_addresses`: the bus."""
+    """The runtime power management state of the machine's discrete GPUs.
+
+    `may_sleep`: the kernel suspends all these GPUs when they are idle.
+    `is_asleep`: all these GPUs are suspended, or are being suspended.
+    `pci_addresses`: the addresses of all devices on the PCI bus, so that the caller can notice a hotplug.
+    """
 
     may_sleep: bool = False
     is_asleep: bool = False
@@ -20,6 +26,10 @@ class GpuPowerState(NamedTuple):
 
 
 def power_state_from_sysfs(probe: ProbeRun, gpus: Sequence[DetectedGpu]) -> GpuPowerState:
+    """Returns whether the discrete GPUs can be suspended, and whether they are.
+
+    Only NVIDIA GPUs count as suspendable.
+    """
     cards = [gpu for gpu in gpus if not gpu.integrated]
 
     def all_have(name: str, *values: str) -> bool:

@@ -1,1 +1,1 @@
-"""The changing load of the machine: functions that read it, and the sampler that runs every second."""
+"""Reads vitals, the machine's changing measurements such as load and temperature, and samples them every second."""

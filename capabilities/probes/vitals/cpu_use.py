@@ -1,7 +1,7 @@
-"""Measures how busy the CPUs are between two readings, and from that the load of a container.
+"""Measures how busy the CPUs were between two readings, and estimates a container's load from that.
 
-In a container, /proc/loadavg is the host's, unless lxcfs runs with `--enable-loadavg`. Other nodes divide the load by
-the container's CPUs, so an idle container on a large host would look overloaded.
+In a container, /proc/loadavg shows the host's load, unless lxcfs runs with `--enable-loadavg`. Other nodes divide the
+load by the container's CPU count, so an idle container on a large host would look overloaded.
 """
 
 import math
@@ -12,76 +12,94 @@ from ..access.probe import ProbeRun
 from ..host import cgroup, cpu
 
 PROC_STAT = "/proc/stat"
-# Least seconds between two readings of a container. The kernel counts in ticks, and enforces a quota in periods.
-SHORTEST_SECONDS = 2.0
-# The share of its CPUs from which a container counts as saturated.
-SATURATED = 0.95
+# Minimum number of seconds between two readings of a container's CPU use. Shorter intervals are imprecise, because the
+# kernel counts CPU time in ticks and enforces quotas in periods.
+MIN_INTERVAL_SECONDS = 2.0
+# A container counts as saturated when at least this fraction of its CPUs is in use.
+SATURATED_FRACTION = 0.95
 
-_TIMES = re.compile(r"^cpu([0-9]{0,5}) +([0-9 ]+)$", re.MULTILINE)
+_CPU_TIMES_ROW = re.compile(r"^cpu([0-9]{0,5}) +([0-9 ]+)$", re.MULTILINE)
 # The columns `idle` and `iowait` of /proc/stat.
 _IDLE_COLUMNS = (3, 4)
-# Number of columns that are summed. The later ones are guest time, which user time already includes.
-_COLUMNS = 8
+# Number of columns of /proc/stat that add up to the total CPU time. The later columns are guest time, which user time
+# already includes.
+_SUMMED_COLUMNS = 8
 
 
 class CpuBusyMeter:
-    """The share of time in which CPUs were busy, by /proc/stat."""
+    """Measures from /proc/stat which fraction of the time the CPUs were busy between two calls."""
 
     def __init__(self) -> None:
-        self._before: tuple[list[str], int, int] | None = None
+        self._previous: tuple[list[str], int, int] | None = None
+        """The previous reading: the names of the rows of /proc/stat, their total ticks, and their idle ticks."""
 
     def measure_permille(self, probe: ProbeRun, cpus: Collection[int] = ()) -> int | None:
-        """Returns the share since the last call; None at the first. `cpus`: by default all."""
+        """Returns how busy the `cpus` (by default all CPUs) were since the previous call, in thousandths.
+
+        Returns None on the first call, if the set of CPUs has changed, or if /proc/stat has no usable new data.
+        """
         rows = _cpu_time_rows(probe.read_text(PROC_STAT) or "", cpus)
-        times = [[int(word[:19]) for word in row.split()[:_COLUMNS]] for row in rows.values()]
+        times = [[int(word[:19]) for word in row.split()[:_SUMMED_COLUMNS]] for row in rows.values()]
         if not times or min(map(len, times)) <= max(_IDLE_COLUMNS):
             return None
         total, idle = sum(map(sum, times)), sum(row[column] for row in times for column in _IDLE_COLUMNS)
-        before, self._before = self._before, ([*rows], total, idle)
+        before, self._previous = self._previous, ([*rows], total, idle)
         if before is None or before[0] != [*rows] or (passed := total - before[1]) <= 0:
             return None
         return (passed - min(passed, max(0, idle - before[2]))) * 1000 // passed
 
 
-def _cpu_time_rows(text: str, cpus: Collection[int]) -> dict[str, str]:
-    """Returns the times of `cpus` by their numbers, or else the sum of all CPUs under "".
+def _cpu_time_rows(proc_stat: str, cpus: Collection[int]) -> dict[str, str]:
+    """Returns the rows of /proc/stat for `cpus`, keyed by CPU number.
 
-    lxcfs lists only the container's CPUs, and renumbers them from 0. Then the sum is the right row.
+    If `cpus` is empty or a row is missing, returns only the row that sums all CPUs, under the key "". That row is the
+    right one under lxcfs, which lists only the container's CPUs and renumbers them from 0.
     """
     if not cpus:
-        return dict(_TIMES.findall(text.partition("\n")[0]))
-    rows: dict[str, str] = dict(_TIMES.findall(text))
+        return dict(_CPU_TIMES_ROW.findall(proc_stat.partition("\n")[0]))
+    rows: dict[str, str] = dict(_CPU_TIMES_ROW.findall(proc_stat))
     names = [str(number) for number in sorted(cpus)]
-    return {name: rows[name] for name in names} if rows.keys() >= {*names} else _cpu_time_rows(text, ())
+    return {name: rows[name] for name in names} if rows.keys() >= {*names} else _cpu_time_rows(proc_stat, ())
 
 
 class ContainerLoadEstimator:
-    """Estimates how many of a container's CPUs are in use, by the container or by its neighbours.
+    """Estimates how many of a container's CPUs are in use, by the container itself or by other processes on the host.
 
-    `max_load_centi`: the highest load that this use explains, in 1/100; infinite before the second reading.
+    `max_load_centi` is the highest load average, times 100, that this CPU use can explain. The value is infinite until
+    two readings have been made.
     """
 
     def __init__(self) -> None:
         self.max_load_centi: float = math.inf
-        self._busy = CpuBusyMeter()
+        self._busy_meter = CpuBusyMeter()
         self._read_at = -math.inf
-        self._used: tuple[str, float] | None = None
+        self._quota_usage: tuple[str, float] | None = None
+        """The previous reading: the path of the lowest CPU quota's file, and the CPU seconds used under it."""
 
-    def update(self, probe: ProbeRun, groups: cgroup.Cgroups, now: float) -> None:
-        """Updates `max_load_centi`. `now`: monotonic seconds."""
-        if (seconds := now - self._read_at) < SHORTEST_SECONDS:
+    def update(self, probe: ProbeRun, cgroups: cgroup.Cgroups, now: float) -> None:
+        """Reads the CPU use since the previous reading, and recomputes the cap on the container's load average.
+
+        Does nothing if the previous reading is too recent. `now` is the monotonic time in seconds.
+        """
+        if (seconds := now - self._read_at) < MIN_INTERVAL_SECONDS:
             return
-        usable = (cpu.usable_cpu_milli(probe, groups) or 0) / 1000
-        busy_permille = self._busy.measure_permille(probe, cgroup.read_cpuset(probe, groups)[0] or ())
-        before, self._used, self._read_at = self._used, cgroup.cpu_seconds_under_quota(probe, groups), now
+        usable = (cpu.usable_cpu_milli(probe, cgroups) or 0) / 1000
+        busy_permille = self._busy_meter.measure_permille(probe, cgroup.read_cpuset(probe, cgroups)[0] or ())
+        before, self._quota_usage, self._read_at = (
+            self._quota_usage,
+            cgroup.cpu_seconds_under_quota(probe, cgroups),
+            now,
+        )
         if busy_permille is None or not usable:
             self.max_load_centi = math.inf
             return
         in_use = usable * busy_permille / 1000
-        # A container that exhausts its quota can leave nearly all of the host's CPUs idle.
-        if before is not None and self._used is not None and before[0] == self._used[0]:
-            in_use = max(in_use, (self._used[1] - before[1]) / seconds)
-        # Busy time leaves out waiting tasks. Without one, a container could never count as overloaded.
-        if in_use >= SATURATED * usable:
+        # Also consider the cgroup's own CPU time: a container can exhaust its quota while the host's CPUs are nearly
+        # idle.
+        if before is not None and self._quota_usage is not None and before[0] == self._quota_usage[0]:
+            in_use = max(in_use, (self._quota_usage[1] - before[1]) / seconds)
+        # Add one waiting task for a saturated container. Busy time excludes waiting tasks, so the container could
+        # otherwise never count as overloaded.
+        if in_use >= SATURATED_FRACTION * usable:
             in_use = usable + 1
         self.max_load_centi = round(100 * in_use)

@@ -1,6 +1,6 @@
-"""Reads values that change every second: load, pressure, temperature and power.
+"""Reads values that change every second: load, pressure stall information (PSI), temperature and power.
 
-`survey` runs it as a probe, and `sampler` repeats the readings.
+`survey` runs `detect` as a probe, and `sampler` repeats the readings.
 """
 
 import errno
@@ -15,20 +15,22 @@ THERMAL = "/sys/class/thermal"
 HARDWARE_MONITORS = "/sys/class/hwmon"
 POWER = "/sys/class/power_supply"
 
-# Range of plausible temperatures in C. Zones without a sensor report 0, -274 or -32768 C.
-COLDEST, HOTTEST = 1, 150
+# Range of plausible temperatures in degrees Celsius. Thermal zones without a sensor report 0, -274 or -32768.
+MIN_CELSIUS, MAX_CELSIUS = 1, 150
 
-# Limit of a battery's charge in percent. A new battery can have more than its nominal capacity.
-FULLEST_PERCENT = 110
+# Highest plausible battery charge in percent. A new battery can hold more than its nominal capacity.
+MAX_CHARGE_PERCENT = 110
 
-# Margin in 1/1000 C: a sensor at most this far below its lowest limit has the thermal state `fair`.
-WARM = 5_000
-# Trip points at which the machine slows down, and at which it shuts down. An `active` one only starts a fan.
+# A sensor has the thermal state `fair` when it is within this many millidegrees Celsius below its lowest limit.
+WARM_MARGIN_MILLICELSIUS = 5_000
+# Types of thermal trip points at which the machine throttles, and at which it shuts down. The type `active` is left
+# out, because it only starts a fan.
 THROTTLING_TRIPS, SHUTDOWN_TRIPS = frozenset({"passive"}), frozenset({"hot", "critical"})
-# Limit of trip points that are read per thermal zone, because each costs two file reads.
-TRIPS = 32
+# Maximum number of trip points to read per thermal zone, because each trip point costs two file reads.
+MAX_TRIP_POINTS = 32
 
-# Temperature sensors inside processors, for systems whose thermal zones do not include them.
+# Names of the hwmon drivers for CPU temperature sensors. On some systems, the thermal zones do not include these
+# sensors.
 PROCESSOR_MONITORS = frozenset({"coretemp", "k10temp", "zenpower", "cpu_thermal", "soc_thermal"})
 
 # Names that drivers give to the batteries of mice, keyboards, headsets and other devices.
@@ -41,7 +43,7 @@ _LOAD = re.compile(r"([0-9]{1,9})\.([0-9]{2}) ")
 
 
 def detect(probe: ProbeRun) -> None:
-    """Sets `psi_available`, and all vitals except those for memory and GPUs."""
+    """Measures load, pressure, temperature and power, and sets the label `psi_available`."""
     if not probe.on_linux:
         basics = probe.facades.other_system()
         for key in ("load1_centi", "battery", "battery_percent", "power_source"):
@@ -56,12 +58,13 @@ def detect(probe: ProbeRun) -> None:
 
 
 def set_load_and_pressure(probe: ProbeRun) -> None:
-    """Sets `load1_centi` and the `psi_*` vitals."""
+    """Records the one-minute load average and the CPU and memory pressure (PSI) in the probe's findings."""
     probe.set_vital("load1_centi", parse_load(probe.read_text("/proc/loadavg") or ""), "/proc/loadavg")
-    # If pressure is switched off in the kernel, the files exist but cannot be read.
-    off = (errno.EOPNOTSUPP, errno.EINVAL)
+    # Do not warn if PSI is disabled in the kernel. The pressure files then exist, but reading them gives these errors.
+    psi_disabled_errors = (errno.EOPNOTSUPP, errno.EINVAL)
     cpu, memory = (
-        parse_pressure_avg10(probe.read_text(f"{PRESSURE}/{name}", quiet=off) or "") for name in ("cpu", "memory")
+        parse_pressure_avg10(probe.read_text(f"{PRESSURE}/{name}", quiet=psi_disabled_errors) or "")
+        for name in ("cpu", "memory")
     )
     probe.set_vital("psi_cpu_some_avg10_centi", cpu.get("some"), PRESSURE)
     probe.set_vital("psi_memory_some_avg10_centi", memory.get("some"), PRESSURE)
@@ -69,7 +72,7 @@ def set_load_and_pressure(probe: ProbeRun) -> None:
 
 
 def parse_load(text: str) -> int | None:
-    """Returns the load average over one minute, in hundredths."""
+    """Returns the one-minute load average, times 100, from the content of /proc/loadavg."""
     match = _LOAD.match(text)
     return int(match[1]) * 100 + int(match[2]) if match is not None else None
 
@@ -81,14 +84,17 @@ def parse_pressure_avg10(text: str) -> dict[str, int]:
 
 
 class Sensors:
-    """The temperature sensors and power supplies of the machine. They change rarely, so the sampler keeps this list."""
+    """The machine's temperature sensors and power supplies.
+
+    Devices rarely change, so one instance serves many samples.
+    """
 
     def __init__(self, probe: ProbeRun) -> None:
         self._limits = {path: _thermal_limits(probe, path) for path in _temperature_files(probe)}
         self._supplies = _power_supplies(probe)
 
     def set_vitals(self, probe: ProbeRun) -> None:
-        """Sets the vitals `thermal_*`, `battery*` and `power_source`. Failed sensors are ignored."""
+        """Records the current temperature, thermal state, battery charge and power source. Ignores failed sensors."""
         values = {path: value for path in self._limits if (value := _read_millicelsius(probe, path))}
         probe.set_vital("thermal_max_celsius", max(values.values()) // 1000 if values else None, THERMAL)
         states = [_thermal_state(value, *self._limits[path]) for path, value in values.items()]
@@ -98,22 +104,24 @@ class Sensors:
 
 
 def _temperature_files(probe: ProbeRun) -> list[str]:
-    """Returns the files with temperatures: thermal zones, and sensors inside processors."""
-    zones = [f"{THERMAL}/{name}/temp" for name in probe.list_dir(THERMAL) or () if name.startswith("thermal_zone")]
+    """Returns the paths of the sysfs files that hold the temperatures of thermal zones and CPU sensors."""
+    paths = [f"{THERMAL}/{name}/temp" for name in probe.list_dir(THERMAL) or () if name.startswith("thermal_zone")]
     for monitor in probe.list_dir(HARDWARE_MONITORS) or ():
         base = f"{HARDWARE_MONITORS}/{monitor}"
         if probe.read_sysfs(f"{base}/name") in PROCESSOR_MONITORS:
             names = probe.list_dir(base) or ()
-            zones.extend(f"{base}/{name}" for name in names if re.fullmatch(r"temp[0-9]{1,3}_input", name))
-    return zones
+            paths.extend(f"{base}/{name}" for name in names if re.fullmatch(r"temp[0-9]{1,3}_input", name))
+    return paths
 
 
 def _thermal_limits(probe: ProbeRun, path: str) -> tuple[int | None, int | None]:
-    """Returns the temperatures of a sensor at which the machine throttles and shuts down, in 1/1000 C.
+    """Returns the temperatures, in millidegrees Celsius, at which a sensor makes the machine throttle and shut down.
 
-    A zone has trip points. If it has several for throttling, the lower ones only start the monitoring. A processor
-    sensor has `crit` and `emergency`. Its `max` is not a limit: for Intel it is where fans run at full speed, for AMD a
-    constant.
+    A thermal zone gives its limits as trip points. Of several throttling trip points, the highest counts, because the
+    lower ones only start the monitoring.
+
+    A hwmon CPU sensor gives its limits as `crit` and `emergency`. Its `max` is not a limit: on Intel, the fans reach
+    full speed there, and on AMD, the value is a constant.
     """
     if not path.startswith(THERMAL):
         stem = path.removesuffix("_input")
@@ -125,7 +133,7 @@ def _thermal_limits(probe: ProbeRun, path: str) -> tuple[int | None, int | None]
 
 def _trip_points(probe: ProbeRun, zone: str) -> Iterator[tuple[str, int]]:
     """Yields type and temperature of each trip point of a thermal zone."""
-    for number in range(TRIPS):
+    for number in range(MAX_TRIP_POINTS):
         kind = probe.read_sysfs(f"{zone}/trip_point_{number}_type")
         if kind is None:
             return
@@ -133,28 +141,31 @@ def _trip_points(probe: ProbeRun, zone: str) -> Iterator[tuple[str, int]]:
             yield kind, value
 
 
-def _thermal_state(value: int, throttling: int | None, shutdown: int | None) -> str | None:
-    """Returns the state of a sensor at this temperature; None if the sensor has no known limit."""
+def _thermal_state(temperature: int, throttling: int | None, shutdown: int | None) -> str | None:
+    """Classifies a temperature as nominal, fair, serious or critical. Returns None if both limits are unknown."""
     lowest = min(filter(None, (throttling, shutdown)), default=None)
     if lowest is None:
         return None
-    if shutdown is not None and value >= shutdown:
+    if shutdown is not None and temperature >= shutdown:
         return "critical"
-    if value >= lowest:
+    if temperature >= lowest:
         return "serious"
-    return "fair" if value >= lowest - WARM else "nominal"
+    return "fair" if temperature >= lowest - WARM_MARGIN_MILLICELSIUS else "nominal"
 
 
 def _read_millicelsius(probe: ProbeRun, path: str) -> int | None:
-    """Reads a temperature in 1/1000 C; None for an implausible one, which marks a failed sensor or an unused limit."""
+    """Reads a temperature in millidegrees Celsius.
+
+    Returns None for an implausible value, which indicates a failed sensor or an unused limit.
+    """
     value = probe.read_sysfs_int(path)
-    return value if value is not None and COLDEST <= value // 1000 <= HOTTEST else None
+    return value if value is not None and MIN_CELSIUS <= value // 1000 <= MAX_CELSIUS else None
 
 
 def _power_supplies(probe: ProbeRun) -> dict[str, str] | None:
-    """Returns the types of the machine's own power supplies by directory; None when they cannot be listed.
+    """Maps the sysfs directory of each of the machine's power supplies to its type. Returns None if listing fails.
 
-    Batteries of a mouse or headset are excluded, by their scope or by their name.
+    Excludes the batteries of peripherals, such as a mouse or a headset, which are recognised by their scope or name.
     """
     names = probe.list_dir(POWER)
     if names is None and probe.exists(POWER):
@@ -164,8 +175,8 @@ def _power_supplies(probe: ProbeRun) -> dict[str, str] | None:
         base = f"{POWER}/{name}"
         kind = probe.read_sysfs(f"{base}/type")
         scope = probe.read_sysfs(f"{base}/scope")
-        outside = scope == "Device" or (scope is None and PERIPHERALS.match(name) is not None)
-        if kind is not None and not outside:
+        is_peripheral = scope == "Device" or (scope is None and PERIPHERALS.match(name) is not None)
+        if kind is not None and not is_peripheral:
             supplies[base] = kind
     return supplies
 
@@ -180,10 +191,12 @@ def _set_power_vitals(probe: ProbeRun, supplies: dict[str, str]) -> None:
 
 
 def _power_source(probe: ProbeRun, supplies: dict[str, str], batteries: list[str]) -> str | None:
+    """Returns "ac" or "battery" for a machine that has a battery, or None if the power source is unknown."""
     adapters = {base: kind for base, kind in supplies.items() if kind not in ("Battery", "UPS")}
     online = [(kind, probe.read_sysfs(f"{base}/online")) for base, kind in adapters.items()]
     states = {probe.read_sysfs(f"{base}/status") for base in batteries}
-    # An unplugged adapter reports 0, but so does an unused USB port.
+    # Any adapter that is online proves mains power. An offline adapter proves less, since an unused USB port is offline
+    # too.
     if any(state in ("1", "2") for _, state in online):
         return "ac"
     if "Discharging" in states or ("Mains", "0") in online:
@@ -194,12 +207,12 @@ def _power_source(probe: ProbeRun, supplies: dict[str, str], batteries: list[str
 
 
 def _battery_percent(probe: ProbeRun, batteries: list[str]) -> int | None:
-    """Returns the charge in percent: as one battery reports it, or that of several batteries weighted by their size.
+    """Returns the overall battery charge in percent, or None if unknown.
 
-    If the sizes are unknown, it is the mean of the percentages.
+    Several batteries are weighted by their capacity. If the capacities are unknown, their percentages are averaged.
     """
     capacities = [probe.read_sysfs_int(f"{base}/capacity") for base in batteries]
-    percents = [min(100, value) for value in capacities if value is not None and 0 <= value <= FULLEST_PERCENT]
+    percents = [min(100, value) for value in capacities if value is not None and 0 <= value <= MAX_CHARGE_PERCENT]
     if len(batteries) == len(percents) == 1:
         return percents[0]
     for unit in ("energy", "charge"):

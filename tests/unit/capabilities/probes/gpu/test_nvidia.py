@@ -255,7 +255,7 @@ def test_the_real_facade_tells_what_the_binding_raises(monkeypatch):
     module.odd = lambda handle: 1 / 0
     monkeypatch.setitem(sys.modules, "pynvml", module)
     facade = SystemNvml()
-    facade._library = module
+    facade._binding = module
     for name, code in (("lost", 15), ("no_such_call", 13), ("odd", 999)):
         with pytest.raises(NvmlFault) as fault:
             facade.call(name, 0)
