@@ -56,7 +56,9 @@ class ForkDelay:
             # gevent, which starts programs with `os.fork`.
             return
         deadline = time.monotonic() + self.seconds
-        if not self._forking.acquire(timeout=self.seconds) or self._hung in self._running:
+        if not self._forking.acquire(timeout=self.seconds):
+            return
+        if self._hung in self._running:  # do not wait again for a critical section that is known to hang
             return
         for finished in self._running.copy():
             if not finished.wait(deadline - time.monotonic()):

@@ -10,14 +10,17 @@ _FRAMEWORKS = "/System/Library/Frameworks"
 
 
 def working_set_bytes() -> int:
+    """Returns Metal's `recommendedMaxWorkingSetSize` for the default GPU, or 0 if there is no GPU."""
     # Load Core Graphics first. Without that framework, Metal gives no default device to a program that has no window.
     ctypes.CDLL(f"{_FRAMEWORKS}/CoreGraphics.framework/CoreGraphics")
-    metal, runtime = ctypes.CDLL(f"{_FRAMEWORKS}/Metal.framework/Metal"), ctypes.CDLL("/usr/lib/libobjc.A.dylib")
+    metal = ctypes.CDLL(f"{_FRAMEWORKS}/Metal.framework/Metal")
+    objc = ctypes.CDLL("/usr/lib/libobjc.A.dylib")
     pointer = ctypes.c_void_p
     device = ctypes.CFUNCTYPE(pointer)(("MTLCreateSystemDefaultDevice", metal))()
-    selector = ctypes.CFUNCTYPE(pointer, ctypes.c_char_p)(("sel_registerName", runtime))
-    send = ctypes.CFUNCTYPE(ctypes.c_uint64, pointer, pointer)(("objc_msgSend", runtime))
-    return send(device, selector(b"recommendedMaxWorkingSetSize")) if device else 0
+    # Read the device's property by sending it an Objective-C message.
+    selector = ctypes.CFUNCTYPE(pointer, ctypes.c_char_p)(("sel_registerName", objc))
+    send_message = ctypes.CFUNCTYPE(ctypes.c_uint64, pointer, pointer)(("objc_msgSend", objc))
+    return send_message(device, selector(b"recommendedMaxWorkingSetSize")) if device else 0
 
 
 if __name__ == "__main__":

@@ -46,9 +46,12 @@ def read_basic_facts() -> dict[str, CapValue]:
     record_fact("load1_centi", lambda: int(psutil.getloadavg()[0] * 100))
     battery = _read_battery()
     facts["battery"] = battery is not None
-    facts["power_source"] = "ac" if battery is None or battery[1] else "battery"
-    if battery is not None:
-        facts["battery_percent"] = battery[0]
+    if battery is None:
+        facts["power_source"] = "ac"
+    else:
+        percent, is_plugged_in = battery
+        facts["power_source"] = "ac" if is_plugged_in else "battery"
+        facts["battery_percent"] = percent
     if sys.platform == "darwin":
         record_fact("cpu_model", lambda: sysctl_text("machdep.cpu.brand_string"))
         record_fact("apple_silicon", lambda: sysctl_number("hw.optional.arm64") == 1 or None)
@@ -65,18 +68,20 @@ def find_processes(names: re.Pattern[str]) -> Iterator[dict[str, Any]]:
     """
     for process in psutil.process_iter():
         with contextlib.suppress(psutil.Error, OSError):
-            if names.fullmatch(process.name()):
-                # Before psutil 6.0, `net_connections` was called `connections`.
-                list_connections = getattr(process, "net_connections", None) or getattr(process, "connections")  # noqa: B009
-                parent, sockets = process.parent(), list_connections("tcp")
-                yield {
-                    "pid": str(process.pid),
-                    "parent": str(process.ppid()),
-                    "parent_name": "" if parent is None else parent.name(),
-                    "arguments": process.cmdline(),
-                    "environ": process.environ(),
-                    "addresses": [tuple(sock.laddr) for sock in sockets if sock.status == psutil.CONN_LISTEN],
-                }
+            if not names.fullmatch(process.name()):
+                continue
+            # Before psutil 6.0, `net_connections` was called `connections`.
+            list_connections = getattr(process, "net_connections", None) or getattr(process, "connections")  # noqa: B009
+            parent = process.parent()
+            sockets = list_connections("tcp")
+            yield {
+                "pid": str(process.pid),
+                "parent": str(process.ppid()),
+                "parent_name": "" if parent is None else parent.name(),
+                "arguments": process.cmdline(),
+                "environ": process.environ(),
+                "addresses": [tuple(sock.laddr) for sock in sockets if sock.status == psutil.CONN_LISTEN],
+            }
 
 
 def boot_session_id() -> str:

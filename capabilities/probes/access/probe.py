@@ -138,10 +138,11 @@ def run_probes(
     `probes` maps each name to a function and its timeout in seconds. If `reader` or `facades` is None, the real machine
     is used.
     """
-    files, machine = CachedReader(reader or SystemReader()), facades or system_facades()
+    shared_reader = CachedReader(reader or SystemReader())
+    facades = facades or system_facades()
     calls = {
-        name: TimedCall(partial(ProbeRun(name, files, machine).run, function), seconds)
-        for name, (function, seconds) in probes.items()
+        name: TimedCall(partial(ProbeRun(name, shared_reader, facades).run, function), timeout_s)
+        for name, (function, timeout_s) in probes.items()
     }
     return run_in_threads(calls)
 

@@ -1,4 +1,4 @@
-"""File access for probes: the `Reader` protocol, its real and caching implementations, and parsers for kernel formats."""
+"""File access for probes: the `Reader` protocol, its implementations, and parsers for kernel formats."""
 
 import copy
 import errno

@@ -84,7 +84,8 @@ def detect(probe: ProbeRun) -> None:
     """
     if not probe.on_linux:
         return
-    bus_devices, gpus = pci_devices(probe), pci_gpus(probe)
+    bus_devices = pci_devices(probe)
+    gpus = pci_gpus(probe)
     if gpus is not None:
         probe.set_label("gpu_pci_count", len(gpus), PCI)
     probe.hidden_gpus = any(device.driver == WSL_DRIVER for device in bus_devices or ())
@@ -93,11 +94,10 @@ def detect(probe: ProbeRun) -> None:
     # Add accelerators from the sysfs class directories. These list PCI devices too, so skip vendors found on the PCI
     # bus.
     vendors_on_bus = {device.vendor for device in probe.devices}
-    probe.devices += [
-        vendor.to_device_group()
-        for vendor in _vendors_from_sysfs_classes(probe)
-        if vendor and vendor.name not in vendors_on_bus
-    ]
+    for vendor in _vendors_from_sysfs_classes(probe):
+        if vendor and vendor.name not in vendors_on_bus:
+            probe.devices.append(vendor.to_device_group())
+    # Report counts of zero only if the PCI bus or /sys/class/accel could be listed.
     if probe.devices or bus_devices is not None or probe.list_dir(ACCEL) is not None:
         _set_count_labels(probe)
 

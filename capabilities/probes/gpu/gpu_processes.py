@@ -33,17 +33,19 @@ def read_gpu_processes(
     )
 
 
-def _read_gpu_process(probe: ProbeRun, pid: int, size: int | None, *, computes: bool, draws: bool) -> GpuUser:
-    line, (parent, uid) = [pid], _parent_pid_and_uid(probe, pid)
-    while parent > 1 and len(line) <= _MAX_ANCESTORS:
-        line.append(parent)
+def _read_gpu_process(probe: ProbeRun, pid: int, gpu_bytes: int | None, *, computes: bool, draws: bool) -> GpuUser:
+    parent, uid = _parent_pid_and_uid(probe, pid)
+    ancestry = [pid]
+    while parent > 1 and len(ancestry) <= _MAX_ANCESTORS:
+        ancestry.append(parent)
         parent, _ = _parent_pid_and_uid(probe, parent)
     name = valid_name_or_none(probe.read_line(f"/proc/{pid}/comm", quiet=ANY_ERROR))
-    return GpuUser(pid, None if size is None else size // MIB, computes, uid, tuple(line), draws, name)
+    memory_mb = None if gpu_bytes is None else gpu_bytes // MIB
+    return GpuUser(pid, memory_mb, computes, uid, tuple(ancestry), draws, name)
 
 
 def _parent_pid_and_uid(probe: ProbeRun, pid: int) -> tuple[int, int | None]:
-    """Returns a process's parent pid and its own uid, or (0, None) if the process has exited or is in another container."""
+    """Returns a process's parent pid and its own uid, or (0, None) if it has exited or is in another container."""
     found = _PPID_AND_UID.search(probe.read_text(f"/proc/{pid}/status", quiet=ANY_ERROR) or "")
     return (int(found[1]), int(found[2])) if found else (0, None)
 

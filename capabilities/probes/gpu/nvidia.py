@@ -61,22 +61,26 @@ NOUVEAU = "/sys/module/nouveau"
 
 
 def detect(probe: ProbeRun) -> None:
-    """Detects NVIDIA GPUs, and sets the labels specific to NVIDIA."""
+    """Detects NVIDIA GPUs, and sets the labels specific to NVIDIA.
+
+    Queries NVML in a thread, since the driver can hang.
+    """
     # Give the NVML thread its own findings object, because a hung thread may still write to that object after the
     # timeout.
-    own = ProbeRun(probe.name, probe.reader, probe.facades)
-    outcome = run_in_thread(
-        "nvml", lambda: own.run(_detect_with_nvml), session_timeout(len(_gpus_bound_to_driver(probe)))
-    )
+    nvml_probe = ProbeRun(probe.name, probe.reader, probe.facades)
+    timeout_s = session_timeout(len(_gpus_bound_to_driver(probe)))
+    outcome = run_in_thread("nvml", lambda: nvml_probe.run(_detect_with_nvml), timeout_s)
     if outcome.result is None:
         probe.warn("NVML", outcome.problem)
         probe.set_label("gpu_error", "nvml:timeout", "NVML")
         probe.record_gpu_fault(Fault.SILENT)
     else:
         probe.merge(outcome.result)
+    # Fall back to the kernel's files for the facts that NVML did not provide.
     if "nvidia_driver" not in probe.labels:
         probe.set_label("nvidia_driver", _kernel_module_version(probe), DRIVER_VERSION)
-    if not probe.gpus and "gpu_failed_count" not in probe.labels:
+    nvml_listed_gpus = bool(probe.gpus) or "gpu_failed_count" in probe.labels
+    if not nvml_listed_gpus:
         _detect_without_nvml(probe)
 
 
@@ -177,7 +181,8 @@ def _detect_with_nvml(probe: ProbeRun) -> None:
                 probe.set_label("gpu_driver_slow", True, "NVML")
             from .nvml_session import detect_devices
 
-            nvml_count, pci_gpus = detect_devices(probe), _gpus_bound_to_driver(probe)
+            nvml_count = detect_devices(probe)
+            pci_gpus = _gpus_bound_to_driver(probe)
             _report_missing_gpus(probe, nvml_count, pci_gpus)
             # If NVML lists fewer GPUs than the PCI bus, a job may see more GPUs than this process, so the CUDA indexes
             # are uncertain.

@@ -19,21 +19,25 @@ _P2P_NVLINK, _P2P_OK = 2, 0
 _PCIE_SCORES = {0: 5, 10: 4, 20: 3, 30: 2, 40: 1}
 
 
-def read_link_scores(call_nvml: NvmlCaller, cards: Sequence[tuple[DetectedGpu, object]]) -> dict[str, dict[str, int]]:
+def read_link_scores(call_nvml: NvmlCaller, gpus: Sequence[tuple[DetectedGpu, object]]) -> dict[str, dict[str, int]]:
     """Returns a score for the link between each pair of GPUs, keyed by their identities. A faster link scores higher.
 
     Each GPU is given with its NVML handle.
     """
-    ends = {gpu.identity: _count_nvlinks_by_peer(call_nvml, handle) for gpu, handle in cards}
-    scores: dict[str, dict[str, int]] = {gpu.identity: {} for gpu, _ in cards}
-    for (one, first), (other, second) in combinations(cards, 2):
-        links = ends[one.identity][other.address] if other.address else 0
+    nvlinks_by_peer = {gpu.identity: _count_nvlinks_by_peer(call_nvml, handle) for gpu, handle in gpus}
+    scores: dict[str, dict[str, int]] = {gpu.identity: {} for gpu, _ in gpus}
+    for (gpu, handle), (peer, peer_handle) in combinations(gpus, 2):
+        nvlinks = nvlinks_by_peer[gpu.identity][peer.address] if peer.address else 0
         # GPUs behind an NVSwitch have no direct NVLink to each other, so ask whether NVLink peer-to-peer access works.
-        if not links and call_nvml("nvmlDeviceGetP2PStatus", first, second, _P2P_NVLINK) == _P2P_OK:
-            links = 1
-        level = None if links else call_nvml("nvmlDeviceGetTopologyCommonAncestor", first, second)
-        score = _SCORE_PER_NVLINK * links + (_PCIE_SCORES.get(level, 0) if type(level) is int else 0)
-        scores[one.identity][other.identity] = scores[other.identity][one.identity] = score
+        if not nvlinks and call_nvml("nvmlDeviceGetP2PStatus", handle, peer_handle, _P2P_NVLINK) == _P2P_OK:
+            nvlinks = 1
+        if nvlinks:
+            score = _SCORE_PER_NVLINK * nvlinks
+        else:
+            pcie_level = call_nvml("nvmlDeviceGetTopologyCommonAncestor", handle, peer_handle)
+            score = _PCIE_SCORES.get(pcie_level, 0) if type(pcie_level) is int else 0
+        scores[gpu.identity][peer.identity] = score
+        scores[peer.identity][gpu.identity] = score
     return scores
 
 

@@ -56,7 +56,8 @@ class _WatchedNvmlThread(Generic[Result]):
     """One attempt to run a batch of NVML calls in a thread, while the calling thread watches for a hung call."""
 
     def __init__(self, nvml: Nvml, work: Callable[[NvmlCaller], Result]) -> None:
-        self._nvml, self._work = nvml, work
+        self._nvml = nvml
+        self._work = work
         self._ended = _thread.allocate_lock()
         self._progress = 0, ""
         """The thread's progress: the number of NVML calls begun, and the running call's name ("" between calls)."""
@@ -75,9 +76,10 @@ class _WatchedNvmlThread(Generic[Result]):
             return True
         last_progress = -1, ""
         while not self._ended.acquire(timeout=WATCHDOG_INTERVAL_SECONDS):
-            if last_progress == self._progress:
+            if last_progress == self._progress:  # the thread has made no progress for a whole interval
                 self._is_abandoned = True
-                _hanging[last_progress[1]] = self._ended
+                _, hung_function = last_progress
+                _hanging[hung_function] = self._ended
                 return False
             last_progress = self._progress
         return True

@@ -31,40 +31,52 @@ NON_DRM_GPUS = (("/sys/class/kgsl/kgsl-3d0", "qualcomm"), ("/sys/class/misc/mali
 
 
 def detect(probe: ProbeRun) -> None:
-    """Detects the GPU of a system on a chip under Linux, by the names of the graphics drivers."""
+    """Detects the GPU of a system on a chip under Linux, by the names of the graphics drivers.
+
+    Adds one GPU for each recognised vendor. If no vendor is recognised, adds one GPU for each unknown driver that has a
+    render node.
+    """
     if not probe.on_linux:
         return
     path_by_vendor: dict[str, str] = {}
     path_by_unknown_driver: dict[str, str] = {}
-    names = probe.list_dir(DRM)
-    probe.hidden_gpus = names is None and probe.exists(DRM)
-    for name in names or ():
+    drm_entries = probe.list_dir(DRM)
+    # If /sys/class/drm exists but cannot be listed, the machine may have GPUs that this probe cannot see.
+    probe.hidden_gpus = drm_entries is None and probe.exists(DRM)
+    for name in drm_entries or ():
         driver = _platform_driver_name(probe, name)
-        vendor = _vendor_of_driver(driver) if driver is not None else None
+        if driver is None:
+            continue
+        vendor = _vendor_of_driver(driver)
         if vendor is not None:
             path_by_vendor.setdefault(vendor, f"{DRM}/{name}")
-        elif driver is not None and name.startswith("render"):
+        elif name.startswith("render"):
             path_by_unknown_driver.setdefault(driver, f"{DRM}/{name}")
     for path, vendor in NON_DRM_GPUS:
         if probe.exists(path):
             path_by_vendor.setdefault(vendor, path)
-    probe.gpus.extend(_integrated_gpu(probe, vendor, path) for vendor, path in path_by_vendor.items())
+
+    for vendor, path in path_by_vendor.items():
+        probe.gpus.append(_integrated_gpu(probe, vendor, path))
     if not path_by_vendor:
-        probe.gpus.extend(
-            _integrated_gpu(probe, None, path, number) for number, path in enumerate(path_by_unknown_driver.values())
-        )
+        for number, path in enumerate(path_by_unknown_driver.values()):
+            probe.gpus.append(_integrated_gpu(probe, None, path, number))
 
 
 def detect_apple(probe: ProbeRun) -> None:
     """Detects the GPU and the neural engine of an Apple processor under macOS."""
     if probe.on_linux:
         return
-    basics = probe.facades.other_system()
-    if basics.get("apple_silicon") is not True:
+    facts = probe.facades.other_system()
+    if facts.get("apple_silicon") is not True:
         return
-    name, memory, source = basics.get("cpu_model"), basics.get("ram_mb"), "sysctl hw.optional.arm64"
-    gpu = DetectedGpu(vendor="apple", name=name if isinstance(name, str) else None, source=source)
-    probe.gpus.append(gpu.on_chip(_metal_memory_mb(probe, memory) if type(memory) is int else None))
+    source = "sysctl hw.optional.arm64"
+    chip_name = facts.get("cpu_model")
+    ram_mb = facts.get("ram_mb")
+    gpu = DetectedGpu(vendor="apple", name=chip_name if isinstance(chip_name, str) else None, source=source)
+    shared_mb = _metal_memory_mb(probe, ram_mb) if type(ram_mb) is int else None
+    probe.gpus.append(gpu.on_chip(shared_mb))
+    # Report the neural engine as one NPU.
     probe.set_label("npu_count", 1, source)
     probe.set_label("accelerator_apple", 1, source)
     probe.devices.append(DeviceGroup(kind="npu", vendor="apple", unified=True))

@@ -7,6 +7,7 @@ load by the container's CPU count, so an idle container on a large host would lo
 import math
 import re
 from collections.abc import Collection
+from typing import NamedTuple
 
 from ..access.probe import ProbeRun
 from ..host import cgroup, cpu
@@ -26,27 +27,47 @@ _IDLE_COLUMNS = (3, 4)
 _SUMMED_COLUMNS = 8
 
 
+class _CpuTicks(NamedTuple):
+    """One reading of /proc/stat: the names of the rows that were summed, and their total and idle clock ticks."""
+
+    row_names: list[str]
+    total: int
+    idle: int
+
+
 class CpuBusyMeter:
     """Measures from /proc/stat which fraction of the time the CPUs were busy between two calls."""
 
     def __init__(self) -> None:
-        self._previous: tuple[list[str], int, int] | None = None
-        """The previous reading: the names of the rows of /proc/stat, their total ticks, and their idle ticks."""
+        self._previous: _CpuTicks | None = None
 
     def measure_permille(self, probe: ProbeRun, cpus: Collection[int] = ()) -> int | None:
         """Returns how busy the `cpus` (by default all CPUs) were since the previous call, in thousandths.
 
         Returns None on the first call, if the set of CPUs has changed, or if /proc/stat has no usable new data.
         """
-        rows = _cpu_time_rows(probe.read_text(PROC_STAT) or "", cpus)
-        times = [[int(word[:19]) for word in row.split()[:_SUMMED_COLUMNS]] for row in rows.values()]
-        if not times or min(map(len, times)) <= max(_IDLE_COLUMNS):
+        current = _sum_cpu_ticks(_cpu_time_rows(probe.read_text(PROC_STAT) or "", cpus))
+        if current is None:
             return None
-        total, idle = sum(map(sum, times)), sum(row[column] for row in times for column in _IDLE_COLUMNS)
-        before, self._previous = self._previous, ([*rows], total, idle)
-        if before is None or before[0] != [*rows] or (passed := total - before[1]) <= 0:
+        previous = self._previous
+        self._previous = current
+        if previous is None or previous.row_names != current.row_names:
             return None
-        return (passed - min(passed, max(0, idle - before[2]))) * 1000 // passed
+        elapsed_ticks = current.total - previous.total
+        if elapsed_ticks <= 0:
+            return None
+        idle_ticks = min(elapsed_ticks, max(0, current.idle - previous.idle))
+        return (elapsed_ticks - idle_ticks) * 1000 // elapsed_ticks
+
+
+def _sum_cpu_ticks(rows: dict[str, str]) -> _CpuTicks | None:
+    """Adds up the ticks in rows of /proc/stat. Returns None if there are no rows, or if a row is too short."""
+    times = [[int(word[:19]) for word in row.split()[:_SUMMED_COLUMNS]] for row in rows.values()]
+    if not times or min(map(len, times)) <= max(_IDLE_COLUMNS):
+        return None
+    total = sum(map(sum, times))
+    idle = sum(row[column] for row in times for column in _IDLE_COLUMNS)
+    return _CpuTicks(list(rows), total, idle)
 
 
 def _cpu_time_rows(proc_stat: str, cpus: Collection[int]) -> dict[str, str]:
@@ -81,25 +102,28 @@ class ContainerLoadEstimator:
 
         Does nothing if the previous reading is too recent. `now` is the monotonic time in seconds.
         """
-        if (seconds := now - self._read_at) < MIN_INTERVAL_SECONDS:
+        elapsed_s = now - self._read_at
+        if elapsed_s < MIN_INTERVAL_SECONDS:
             return
-        usable = (cpu.usable_cpu_milli(probe, cgroups) or 0) / 1000
-        busy_permille = self._busy_meter.measure_permille(probe, cgroup.read_cpuset(probe, cgroups)[0] or ())
-        before, self._quota_usage, self._read_at = (
-            self._quota_usage,
-            cgroup.cpu_seconds_under_quota(probe, cgroups),
-            now,
-        )
-        if busy_permille is None or not usable:
+        usable_cpus = (cpu.usable_cpu_milli(probe, cgroups) or 0) / 1000
+        cpuset, _ = cgroup.read_cpuset(probe, cgroups)
+        busy_permille = self._busy_meter.measure_permille(probe, cpuset or ())
+        previous_usage = self._quota_usage
+        self._quota_usage = cgroup.cpu_seconds_under_quota(probe, cgroups)
+        self._read_at = now
+        if busy_permille is None or not usable_cpus:
             self.max_load_centi = math.inf
             return
-        in_use = usable * busy_permille / 1000
+        busy_cpus = usable_cpus * busy_permille / 1000
         # Also consider the cgroup's own CPU time: a container can exhaust its quota while the host's CPUs are nearly
         # idle.
-        if before is not None and self._quota_usage is not None and before[0] == self._quota_usage[0]:
-            in_use = max(in_use, (self._quota_usage[1] - before[1]) / seconds)
+        if previous_usage is not None and self._quota_usage is not None:
+            previous_quota_file, previous_cpu_s = previous_usage
+            quota_file, cpu_s = self._quota_usage
+            if quota_file == previous_quota_file:
+                busy_cpus = max(busy_cpus, (cpu_s - previous_cpu_s) / elapsed_s)
         # Add one waiting task for a saturated container. Busy time excludes waiting tasks, so the container could
         # otherwise never count as overloaded.
-        if in_use >= SATURATED_FRACTION * usable:
-            in_use = usable + 1
-        self.max_load_centi = round(100 * in_use)
+        if busy_cpus >= SATURATED_FRACTION * usable_cpus:
+            busy_cpus = usable_cpus + 1
+        self.max_load_centi = round(100 * busy_cpus)

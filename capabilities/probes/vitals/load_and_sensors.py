@@ -191,35 +191,39 @@ def _set_power_vitals(probe: ProbeRun, supplies: dict[str, str]) -> None:
 
 
 def _power_source(probe: ProbeRun, supplies: dict[str, str], batteries: list[str]) -> str | None:
-    """Returns "ac" or "battery" for a machine that has a battery, or None if the power source is unknown."""
+    """Returns "ac" or "battery" for a machine that has a battery, or None if the power source is unknown.
+
+    `supplies` maps the sysfs directory of each power supply to its type. `batteries` are the batteries' directories.
+    """
     adapters = {base: kind for base, kind in supplies.items() if kind not in ("Battery", "UPS")}
-    online = [(kind, probe.read_sysfs(f"{base}/online")) for base, kind in adapters.items()]
-    states = {probe.read_sysfs(f"{base}/status") for base in batteries}
-    # Any adapter that is online proves mains power. An offline adapter proves less, since an unused USB port is offline
+    adapter_states = [(kind, probe.read_sysfs(f"{base}/online")) for base, kind in adapters.items()]
+    battery_states = {probe.read_sysfs(f"{base}/status") for base in batteries}
+    # Any adapter that is online proves AC power. An offline adapter proves less, since an unused USB port is offline
     # too.
-    if any(state in ("1", "2") for _, state in online):
+    if any(online in ("1", "2") for _, online in adapter_states):
         return "ac"
-    if "Discharging" in states or ("Mains", "0") in online:
+    is_mains_unplugged = ("Mains", "0") in adapter_states
+    if "Discharging" in battery_states or is_mains_unplugged:
         return "battery"
-    if states & {"Charging", "Full", "Not charging"}:
+    if battery_states & {"Charging", "Full", "Not charging"}:
         return "ac"
     return "battery" if adapters else None
 
 
 def _battery_percent(probe: ProbeRun, batteries: list[str]) -> int | None:
-    """Returns the overall battery charge in percent, or None if unknown.
-
-    Several batteries are weighted by their capacity. If the capacities are unknown, their percentages are averaged.
-    """
-    capacities = [probe.read_sysfs_int(f"{base}/capacity") for base in batteries]
-    percents = [min(100, value) for value in capacities if value is not None and 0 <= value <= MAX_CHARGE_PERCENT]
+    """Returns the overall charge in percent of the batteries with these sysfs directories, or None if unknown."""
+    reported = [probe.read_sysfs_int(f"{base}/capacity") for base in batteries]
+    percents = [min(100, value) for value in reported if value is not None and 0 <= value <= MAX_CHARGE_PERCENT]
+    # 1. Use the percentage that a single battery reports.
     if len(batteries) == len(percents) == 1:
         return percents[0]
+    # 2. Weight the batteries by their size, which a driver reports either as energy or as charge.
     for unit in ("energy", "charge"):
-        now = [_read_non_negative_int(probe, f"{base}/{unit}_now") for base in batteries]
-        full = [_read_non_negative_int(probe, f"{base}/{unit}_full") for base in batteries]
-        if batteries and None not in now and all(full):
-            return min(100, sum(filter(None, now)) * 100 // sum(filter(None, full)))
+        levels = [_read_non_negative_int(probe, f"{base}/{unit}_now") for base in batteries]
+        sizes = [_read_non_negative_int(probe, f"{base}/{unit}_full") for base in batteries]
+        if batteries and None not in levels and all(sizes):
+            return min(100, sum(filter(None, levels)) * 100 // sum(filter(None, sizes)))
+    # 3. If the sizes are unknown, average the reported percentages.
     return sum(percents) // len(percents) if percents else None
 
 
