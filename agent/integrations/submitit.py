@@ -60,7 +60,7 @@ def _queues(node: str, _thread: int) -> QueueFinder:
 
     with JobClient(None) as agent:
         queues = QueueFinder(agent)
-        queues.all_queues_at(node)  # now they need the agent no more
+        queues.all_queues_of_node(node)  # now they need the agent no more
     return queues
 
 

@@ -17,7 +17,7 @@ from .claiming.agent_client import JobClient
 from .lifecycle.worker import PublishedWorker, instance_name_for_port
 from .model.options import JobOptions
 from .model.spec import JobTerms
-from .preparing.build_spec import validated_worker_terms
+from .preparing.build_spec import validated_worker_options
 
 # Seconds to wait for a withdrawn worker with the same port to disappear from the list of workers.
 _WITHDRAWAL_WAIT_SECONDS = 2.0
@@ -47,7 +47,7 @@ def validated_server_terms(
     if port is None:
         raise BadArgument("the server's port is missing", hint="give it with --port N", path="port")
     return JobTerms().replace(
-        **validated_worker_terms(JobOptions(command=(), publish=name or "", port=port, health=health, labels=labels))
+        **validated_worker_options(JobOptions(command=(), publish=name or "", port=port, health=health, labels=labels))
     )
 
 

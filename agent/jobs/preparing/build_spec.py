@@ -18,7 +18,7 @@ from ...client.models.engine_jobs import job_task
 from ...errors import BadArgument, UsageError
 from ..keeper import run_environment
 from ..model.spec import IN_PLACE_VARIABLE, PORT_PLACEHOLDER, JobSpec, encode_variables, requests_no_resources
-from .closed_nodes import without_closed_nodes
+from .closed_nodes import without_nodes_reserved_for_other_work
 
 if TYPE_CHECKING:
     from ...client.client import Client
@@ -61,7 +61,7 @@ def build_job_spec(agent: Client, options: JobOptions, *, reads_command: bool = 
     if not command:
         example = "llama-server -m model.gguf --host 0.0.0.0 --port {port}" if options.publish else "python train.py"
         raise UsageError("no command was given", hint=f"put it after --, as in: --gpus 1 -- {example}")
-    worker_terms = validated_worker_terms(options)
+    worker_terms = validated_worker_options(options)
     directory = os.fsencode(os.path.abspath(options.cwd)) if options.cwd else None
     environment = os.environb if options.env is None else encode_variables(options.env)
 
@@ -107,7 +107,7 @@ def build_job_spec(agent: Client, options: JobOptions, *, reads_command: bool = 
     )
 
 
-def validated_worker_terms(options: JobOptions) -> dict[str, object]:
+def validated_worker_options(options: JobOptions) -> dict[str, object]:
     """Validates the worker options, and returns them as fields of `JobTerms`; {} without `publish`.
 
     Raises BadArgument.
@@ -169,7 +169,7 @@ def validated_health_path(health: object) -> str:
     return health if health.startswith("/") else f"/{health}"
 
 
-def port_placeholder_warnings(spec: JobSpec) -> list[str]:
+def unreplaced_port_placeholder_warnings(spec: JobSpec) -> list[str]:
     """Returns a warning if the command has `{port}`, but the job is no worker, so that shoal will not replace it.
 
     This is not an error, because the program may expect the literal text.
@@ -179,7 +179,7 @@ def port_placeholder_warnings(spec: JobSpec) -> list[str]:
     return ["{port} is replaced only with --publish NAME, so the command gets it as it is; SHOAL_PORT has a free port"]
 
 
-def may_run_without_inferred_needs(agent: Client, spec: JobSpec, *, has_model: bool) -> bool:
+def may_engine_run_without_estimated_resources(agent: Client, spec: JobSpec, *, has_model: bool) -> bool:
     """Returns True if an inference engine may work although no node has the resources inferred from its command line.
 
     ollama may use a remote server, and llama.cpp can mmap a model that exceeds the memory. vLLM does need its GPUs,
@@ -198,7 +198,7 @@ def may_run_without_inferred_needs(agent: Client, spec: JobSpec, *, has_model: b
     if node := spec.request.get("node"):
         return not agent.show(node).get("gpu_count")
     requirement = spec.request.get("requirement", "")
-    nodes = without_closed_nodes(agent, requirement, agent.members(requirement, labels=["gpu_count"]))
+    nodes = without_nodes_reserved_for_other_work(agent, requirement, agent.members(requirement, labels=["gpu_count"]))
     return not any(member.get("gpu_count") for member in nodes)
 
 

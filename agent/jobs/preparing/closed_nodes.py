@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 _MAX_EXPLAINED_NODES = 1000
 
 
-def without_closed_nodes(agent: Client, requirement: str, members: Iterable[Node]) -> list[Node]:
+def without_nodes_reserved_for_other_work(agent: Client, requirement: str, members: Iterable[Node]) -> list[Node]:
     """Returns `members` without the nodes whose `only_for` setting rejects work with this requirement.
 
     This uses `explain`, because `find` also omits nodes that are down or cordoned, and a job would wait for those.

@@ -45,7 +45,7 @@ def container_warnings(arguments: Sequence[str], text: str, *, is_worker: bool) 
 
 def _find_container_commands(text: str) -> Iterator[tuple[str, ContainerCommand]]:
     """Yields a pair for each container command in a script: the text before it, such as `sudo `, and the command."""
-    for line in re.split(r"[;&|\n]", re.sub(_COMMAND_SUBSTITUTION_PATTERN, _simplify_substitution, text)):
+    for line in re.split(r"[;&|\n]", re.sub(_COMMAND_SUBSTITUTION_PATTERN, _mask_command_substitution, text)):
         if engine := re.search(_CONTAINER_ENGINE_PATTERN, line):
             before, rest = line[: engine.start()], line[engine.start() :]
             try:
@@ -56,7 +56,7 @@ def _find_container_commands(text: str) -> Iterator[tuple[str, ContainerCommand]
                 yield before, command
 
 
-def _simplify_substitution(substitution: re.Match[str]) -> str:
+def _mask_command_substitution(substitution: re.Match[str]) -> str:
     """Replaces a command substitution such as `$(id -u)` with a single word, unless it starts a container."""
     if re.search(f"{_CONTAINER_ENGINE_PATTERN}(?:run|create) ", substitution[0]):
         return substitution[0]

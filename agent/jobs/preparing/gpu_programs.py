@@ -59,7 +59,7 @@ _GPU_PROGRAMS = (
 )
 
 
-def check_gpu_needs(agent: Client, options: JobOptions, spec: JobSpec) -> tuple[JobSpec, list[str]]:
+def apply_program_gpu_constraints(agent: Client, options: JobOptions, spec: JobSpec) -> tuple[JobSpec, list[str]]:
     """Checks the job's GPU request against what its program, such as vLLM, is known to need.
 
     Returns the job, restricted to GPUs that are new enough for the program, and any warnings.
@@ -67,7 +67,7 @@ def check_gpu_needs(agent: Client, options: JobOptions, spec: JobSpec) -> tuple[
     text = _command_and_script_text(spec)
     program = _find_gpu_program(text)
     are_needs_inferred = "command" in spec.request.get("task", {})  # the agent infers them from the command line
-    warnings = [] if are_needs_inferred else _gpu_amount_warnings(program, options, text)
+    warnings = [] if are_needs_inferred else _insufficient_gpu_request_warnings(program, options, text)
     if not program or not program.least_compute:
         return spec, warnings
 
@@ -94,7 +94,7 @@ def job_container_warnings(spec: JobSpec) -> list[str]:
     return container_warnings(arguments, re.sub(_MENTION_PATTERN, "", text), is_worker=bool(spec.terms.publish))
 
 
-def launcher_warnings(spec: JobSpec) -> list[str]:
+def distributed_launcher_warnings(spec: JobSpec) -> list[str]:
     """Returns a warning if a distributed job uses a launcher that would make each copy train alone.
 
     `torchrun --standalone`, and `deepspeed` without a hostfile, ignore the variables that --distributed sets.
@@ -113,7 +113,7 @@ def launcher_warnings(spec: JobSpec) -> list[str]:
     return []
 
 
-def thread_count_hints(spec: JobSpec) -> list[str]:
+def thread_oversubscription_hints(spec: JobSpec) -> list[str]:
     """Returns a hint if each torchrun rank would start one thread per CPU of the job, and so oversubscribe the CPUs.
 
     torchrun limits each of several ranks to one thread only if OMP_NUM_THREADS is unset. But shoal sets that variable
@@ -127,7 +127,7 @@ def thread_count_hints(spec: JobSpec) -> list[str]:
     if "OMP_NUM_THREADS" in inherited or "OMP_NUM_THREADS" in text:
         return []
     ranks = max((_torchrun_rank_count(command, spec) for command in re.findall(_TORCHRUN_PATTERN, text)), default=0)
-    if ranks < 2 or (threads := _requested_whole_units(spec, "cpus")) < 2:
+    if ranks < 2 or (threads := _requested_amount_rounded_down(spec, "cpus")) < 2:
         return []
     advice = f"to share the CPUs among {ranks} ranks, set OMP_NUM_THREADS={max(1, threads // ranks)}"
     return [f"each of torchrun's ranks starts {threads} threads; {advice}"]
@@ -141,10 +141,10 @@ def _torchrun_rank_count(torchrun: str, spec: JobSpec) -> int:
     if flag is not None and flag[1]:
         return int(flag[1])
     # Assume one process per GPU. --distributed sets that, and `gpu`, `auto` or a shell variable usually mean it too.
-    return _requested_whole_units(spec, "gpus")
+    return _requested_amount_rounded_down(spec, "gpus")
 
 
-def _requested_whole_units(spec: JobSpec, name: str) -> int:
+def _requested_amount_rounded_down(spec: JobSpec, name: str) -> int:
     """Returns the requested "cpus" or "gpus" per copy of the job, rounded down; 0 if missing or invalid."""
     # Parse only the usual forms, which is enough for a hint. The full parser imports attrs, which slows the command.
     amount = re.fullmatch(r"([0-9]{1,9})(m|[.,][0-9]*)?", str(spec.request.get(name, 0)))
@@ -167,7 +167,7 @@ def warnings_for_python_api(spec: JobSpec, warnings: list[str]) -> list[str]:
     ]
 
 
-def cpu_fallback_server_name(spec: JobSpec) -> str:
+def name_of_server_that_falls_back_to_cpu(spec: JobSpec) -> str:
     """Returns the name of the job's model server if it silently falls back to the CPU without a GPU; else ""."""
     found = re.search(
         r"\b(?:llama-server|transformers serve)(?!\S)", re.sub(_MENTION_PATTERN, "", _command_and_script_text(spec))
@@ -182,7 +182,7 @@ def _find_gpu_program(text: str) -> _GpuProgram | None:
     return None
 
 
-def _gpu_amount_warnings(program: _GpuProgram | None, options: JobOptions, text: str) -> list[str]:
+def _insufficient_gpu_request_warnings(program: _GpuProgram | None, options: JobOptions, text: str) -> list[str]:
     """Returns a warning if the job requests no GPU, or only a share of one, but its program needs more.
 
     This is only for commands from which the agent does not infer the job's needs.

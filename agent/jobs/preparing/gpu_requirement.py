@@ -15,7 +15,7 @@ from ....capabilities.values.devices import DeviceGroup, model_matches_name
 from ....capabilities.values.errors import RequirementError
 from ...client.client import Client
 from ..model.options import JobOptions
-from .closed_nodes import without_closed_nodes
+from .closed_nodes import without_nodes_reserved_for_other_work
 
 gpus_too_old_message = gpu_constraints.gpus_too_old_message
 
@@ -67,7 +67,7 @@ def _candidate_gpus(agent: Client, options: JobOptions) -> list[DeviceGroup]:
     nodes = agent.members(options.require or "", states=("alive", "suspect", "dead"))
     named = options.node or ""
     if not named:
-        nodes = without_closed_nodes(agent, options.require or "", nodes)
+        nodes = without_nodes_reserved_for_other_work(agent, options.require or "", nodes)
     return [
         group
         for node in nodes

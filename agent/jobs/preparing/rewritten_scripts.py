@@ -24,13 +24,13 @@ if TYPE_CHECKING:
 _submitted_scripts: deque[tuple[bytes, int, Callable[[float], object]]] = deque(maxlen=1000)
 
 
-def remember_script(batch: BatchJob, wait: Callable[[float], object]) -> None:
-    """Records a submitted job for `rewritten_script_warnings`, if the job may run its script from the original path."""
+def record_submitted_script(batch: BatchJob, wait: Callable[[float], object]) -> None:
+    """Records a submitted job that may run its script from the original path, to detect a later rewrite."""
     if batch.script and is_executable_with_content(path := _script_path(batch), batch.script):
         _submitted_scripts.append((path, hash(batch.script), wait))
 
 
-def rewritten_script_warnings(batch: BatchJob) -> list[str]:
+def warnings_if_script_changed_since_earlier_job(batch: BatchJob) -> list[str]:
     """Returns a warning if the script has changed since an earlier job, which is still unfinished, was submitted.
 
     The text names no job, so a loop of submissions gets the same warning each time.

@@ -9,9 +9,25 @@ from typing import TYPE_CHECKING
 from ...errors import BadArgument
 from ..model.plain import PlainValue
 from ..model.spec import IN_PLACE_VARIABLE
-from ..queue.batch import BatchJob, parse_array_indices, split_array_spec, validated_log_pattern, validated_task_lines
-from .build_spec import build_job_spec, ignored_sbatch_warnings, missing_program_warnings, port_placeholder_warnings
-from .gpu_programs import check_gpu_needs, job_container_warnings, launcher_warnings, warnings_for_python_api
+from ..queue.batch import (
+    BatchJob,
+    parse_array_indices,
+    split_array_ranges_and_limit,
+    validated_log_pattern,
+    validated_task_lines,
+)
+from .build_spec import (
+    build_job_spec,
+    ignored_sbatch_warnings,
+    missing_program_warnings,
+    unreplaced_port_placeholder_warnings,
+)
+from .gpu_programs import (
+    apply_program_gpu_constraints,
+    distributed_launcher_warnings,
+    job_container_warnings,
+    warnings_for_python_api,
+)
 
 if TYPE_CHECKING:
     from ..claiming.agent_client import JobClient
@@ -36,23 +52,25 @@ class Submission(PlainValue):
 def build_submission(
     agent: JobClient, options: JobOptions, lines_from: str = "each_line", *, in_place: bool = True
 ) -> Submission:
-    """Builds a job from the options and any `#SBATCH` lines, and collects warnings. It queues nothing.
+    """Builds a job from the user's options and the script's `#SBATCH` lines, without queueing it. Raises UsageError.
 
-    `lines_from` is the name by which error messages refer to the source of `each_line`. With `in_place`, a script runs
-    from its original path, and the queue's copy is only for nodes that lack the file. Raises UsageError.
+    `lines_from` is only for error messages: it names the source of the input lines in `options.each_line`.
+
+    The job includes a copy of its script. If `in_place` is True, nodes that have the original file run that file
+    instead.
     """
     # Complete the options from the array's `%N` suffix and from the script's directives.
     if isinstance(options.array, str):
-        ranges, limit = split_array_spec(options.array)
+        ranges, limit = split_array_ranges_and_limit(options.array)
         options = options.replace(array=ranges).with_defaults(max_running=limit)
     script = find_job_script(options)
     if script:
         options = script.apply_directives(options)
-        options = script.apply_node_lists(agent, options)
+        options = script.apply_nodelist_and_exclude(agent, options)
         options = script.apply_gpu_type(agent, options)
 
     # Build the job.
-    spec, gpu_warnings = check_gpu_needs(agent, options, build_job_spec(agent, options))
+    spec, gpu_warnings = apply_program_gpu_constraints(agent, options, build_job_spec(agent, options))
     if script and in_place:
         spec = spec.replace(variables={**spec.variables, IN_PLACE_VARIABLE: b"1"})
     batch = BatchJob(
@@ -61,12 +79,12 @@ def build_submission(
         retries=options.retries,
         after=options.after,
         after_any=options.after_any,
-        log=_log_pattern(options.log),
-        error_log=_log_pattern(options.error_log),
+        log=_parse_log_path_pattern(options.log),
+        error_log=_parse_log_path_pattern(options.error_log),
     )
-    tasks = _array_tasks(options, batch.spec.arguments, lines_from)
+    tasks = _array_indices_or_input_lines(options, batch.spec.arguments, lines_from)
     if script:
-        batch = script.attach_to_batch(batch, tasks)
+        batch = script.add_script_to_job(batch, tasks)
 
     # Collect the warnings. The command line prints all of them, and Python's `submit` issues a subset.
     script_warnings = script.warnings if script else ignored_sbatch_warnings(batch.spec)
@@ -74,13 +92,13 @@ def build_submission(
         *script_warnings,
         *gpu_warnings,
         *missing_program_warnings(batch.spec),
-        *port_placeholder_warnings(batch.spec),
+        *unreplaced_port_placeholder_warnings(batch.spec),
     ]
     container_warnings = job_container_warnings(spec)
     python_warnings = common_warnings + warnings_for_python_api(spec, container_warnings)
-    all_warnings = common_warnings + container_warnings + launcher_warnings(spec)
+    all_warnings = common_warnings + container_warnings + distributed_launcher_warnings(spec)
     if script:
-        all_warnings += script.shared_node_warnings(options)
+        all_warnings += script.warnings_if_ranks_may_share_node(options)
     return Submission(batch=batch, tasks=tasks, warnings=all_warnings, python_warnings=python_warnings)
 
 
@@ -96,11 +114,11 @@ def find_job_script(options: JobOptions) -> JobScript | None:
     return load_job_script(options.command[0], options.cwd or "")
 
 
-def _log_pattern(typed: str | None) -> bytes:
+def _parse_log_path_pattern(typed: str | None) -> bytes:
     return validated_log_pattern(os.fsencode(os.path.expanduser(typed or "")))
 
 
-def _array_tasks(
+def _array_indices_or_input_lines(
     options: JobOptions, arguments: Sequence[bytes], lines_from: str
 ) -> Sequence[int] | Sequence[bytes] | None:
     if options.each_line is None:

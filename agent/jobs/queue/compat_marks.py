@@ -47,7 +47,7 @@ def mark_required_release(database: Database, job: int, release: str) -> None:
     database.execute("INSERT INTO needs VALUES (?, ?, NULL, ?)", (job, needed, release))
 
 
-def required_later_release(database: Database, job: int) -> str:
+def newer_release_required_by_job(database: Database, job: int) -> str:
     """Returns the release that a job requires, if that is later than the running release; otherwise ""."""
     query = f"SELECT must_succeed FROM needs WHERE job = ? AND typeof(needed) = 'text' AND {IS_BINDING_SQL}"  # noqa: S608
     return next((row[0] for row in database.execute(query, (job,))), "")

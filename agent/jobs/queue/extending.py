@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 _MAX_EXTENSION_SECONDS = 1 << 30
 
 
-def check_agent_can_extend(agent: JobClient) -> None:
+def check_agent_supports_time_extension(agent: JobClient) -> None:
     """Raises Refused if the local agent's release is too old to extend a time limit."""
     if why := upgrade_message(agent.version(), "extend", "the agent of this node"):
         raise Refused(why)
@@ -41,7 +41,7 @@ def extend_job(agent: JobClient, queue: QueueClient, target: JobId, by_s: float)
     """
     if type(by_s) not in (int, float) or not 0 < by_s < _MAX_EXTENSION_SECONDS:
         raise BadArgument(f"argument time: expected a time above 0, such as 2h, got {by_s!r}", path="time")
-    check_agent_can_extend(agent)
+    check_agent_supports_time_extension(agent)
     job = queue.call(SetTimeLimit(target=target))  # without `time_s`, this request only reads the job
     spec = JobSpec.from_map(job["spec"])
     if not job["claims"] and not job["waiting"]:
@@ -57,11 +57,11 @@ def extend_job(agent: JobClient, queue: QueueClient, target: JobId, by_s: float)
         if target.task is not None:
             array = target.replace(task=None)
             raise Refused(f"task {target} still waits, and has the limit of its array", hint=f"extend {array}")
-        _check_extended_job_fits(agent, spec.replace(terms=spec.terms.replace(time_s=new_limit_s)))
+        _check_job_schedulable_with_new_time_limit(agent, spec.replace(terms=spec.terms.replace(time_s=new_limit_s)))
     claims = job["claims"]
-    extendable = _extend_claims(agent, claims, {"by_s": by_s, "check": True})
+    extendable = _extend_claim_time_limits(agent, claims, {"by_s": by_s, "check": True})
     if len(extendable) < len(claims):
-        _check_no_unknown_tasks(queue, target)
+        _raise_if_any_task_state_unknown(queue, target)
 
     waiting_count = 0
     if target.task is None:
@@ -70,7 +70,7 @@ def extend_job(agent: JobClient, queue: QueueClient, target: JobId, by_s: float)
         job = queue.call(SetTimeLimit(target=target, time_s=new_limit_s))
         claims = job["claims"]
         waiting_count = job["waiting"]
-    extended = _extend_claims(agent, claims, {"by_s": by_s})
+    extended = _extend_claim_time_limits(agent, claims, {"by_s": by_s})
     return {
         "running": len(extended),
         "waiting": waiting_count,
@@ -79,7 +79,7 @@ def extend_job(agent: JobClient, queue: QueueClient, target: JobId, by_s: float)
     }
 
 
-def _check_extended_job_fits(agent: JobClient, extended_spec: JobSpec) -> None:
+def _check_job_schedulable_with_new_time_limit(agent: JobClient, extended_spec: JobSpec) -> None:
     """Raises Refused if no node could ever start the job with its longer time limit."""
     try:
         agent.dry_run_request(reserve_arguments(extended_spec, new_id(), [], is_submitted=True) | IGNORE_PEAK_MEMORY)
@@ -88,7 +88,7 @@ def _check_extended_job_fits(agent: JobClient, extended_spec: JobSpec) -> None:
             raise Refused(f"with that limit the job could not start: {refusal.answer['reason']}") from None
 
 
-def _check_no_unknown_tasks(queue: QueueClient, target: JobId) -> None:
+def _raise_if_any_task_state_unknown(queue: QueueClient, target: JobId) -> None:
     """Raises TryAgain if a task of `target` is in the state `unknown`.
 
     A claim that the agent cannot find has usually ended, but it may also be on a node that the agent does not know.
@@ -99,7 +99,7 @@ def _check_no_unknown_tasks(queue: QueueClient, target: JobId) -> None:
         raise TryAgain(f"{task['id']} cannot be extended now: {task['reason']}", hint="nothing was extended")
 
 
-def _extend_claims(agent: JobClient, claims: dict[str, str], args: dict[str, Any]) -> list[dict[str, Any]]:
+def _extend_claim_time_limits(agent: JobClient, claims: dict[str, str], args: dict[str, Any]) -> list[dict[str, Any]]:
     """Calls the agent's `extend` for each claim, and returns the answers. `claims` maps task ids to claim ids.
 
     Claims that are not found are skipped. Any other error is raised, with a hint on what has been extended so far.

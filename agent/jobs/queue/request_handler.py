@@ -76,7 +76,7 @@ class PendingRequest:
         return self.received_at + seconds if self.age_s < seconds else math.inf
 
     @property
-    def changes_jobs(self) -> bool:
+    def is_mutating(self) -> bool:
         return isinstance(self.request, SubmitBatch | CancelJobs | RetryJob | SetTimeLimit)
 
     @property
@@ -142,26 +142,26 @@ class QueueRequestHandler:
                 self._dispatcher.clear_node_faults(job_kind_digest(request.batch))
                 return {"id": job}
             case OpenLinks():
-                return self._open_links(call, request)
+                return self._connect_to_requested_nodes(call, request)
             case FetchLog():
                 return self._fetch_log(call, request)
-            case _ if time.monotonic() < self._catch_up_until and self._dispatcher.is_catching_up:
+            case _ if time.monotonic() < self._catch_up_until and self._dispatcher.is_awaiting_status_after_restart:
                 # After a restart, delay the request until the nodes have reported the states of the running tasks.
                 return None
             case CancelJobs():
                 return self._cancel_jobs(request)
             case SetTimeLimit():
-                return self._handle_time_limit(request)
+                return self._handle_set_time_limit(request)
             case RetryJob(target=target):
                 count = self._store.retry_tasks(target)
                 self._dispatcher.clear_node_faults(self._store.job_row(target)["kind"], target.job)
-                return {"tasks": count, "request": self._store.load_batch(target.job).spec.request}
+                return {"tasks": count, "request": self._store.load_job_definition(target.job).spec.request}
             case _:
                 return answer_read_only_request(
                     request, self._store, JobReports(self._store, self._dispatcher, time.time()), call.age_s
                 )
 
-    def _handle_time_limit(self, request: SetTimeLimit) -> dict[str, Any]:
+    def _handle_set_time_limit(self, request: SetTimeLimit) -> dict[str, Any]:
         """Stores the job's new time limit, if one is given. Returns the job's spec, waiting count and active claims."""
         target = request.target
         job = self._store.job_row(target)
@@ -174,7 +174,7 @@ class QueueRequestHandler:
             if is_target and self._store.is_current_attempt(attempt):
                 task_id = JobId(job=attempt.job, task=attempt.task if job["is_array"] else None)
                 claim_ids[str(task_id)] = attempt.claim_id
-        spec = self._store.load_batch(target.job).spec.replace(variables={})
+        spec = self._store.load_job_definition(target.job).spec.replace(variables={})
         return {"spec": spec.to_map(), "waiting": self._store.task_counts(target)[WAITING], "claims": claim_ids}
 
     def _cancel_jobs(self, request: CancelJobs) -> dict[str, Any]:
@@ -194,7 +194,7 @@ class QueueRequestHandler:
                 self._cancel_claims(attempt)
         return {"cancelled": dict(reversed(cancelled.items()))}
 
-    def _open_links(self, call: PendingRequest, request: OpenLinks) -> dict[str, Any] | None:
+    def _connect_to_requested_nodes(self, call: PendingRequest, request: OpenLinks) -> dict[str, Any] | None:
         """Starts ssh logins at the requested nodes, and reports the outcome.
 
         Returns None while logins are in progress. The event loop then calls this method again.

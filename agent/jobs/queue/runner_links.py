@@ -94,7 +94,7 @@ class RunnerSession:
             inbox.post(self, ended)
 
 
-class _NodeLink:
+class _NodeConnectionState:
     """The state of a job queue's ssh connection to one node, including the backoff for logins."""
 
     def __init__(self, name: str) -> None:
@@ -129,7 +129,7 @@ class RunnerLinks:
         self._inbox = inbox
         self._socket = socket
         self._queue_id = queue_id
-        self._nodes: dict[str, _NodeLink] = {}
+        self._nodes: dict[str, _NodeConnectionState] = {}
         self._next_ping_at = 0.0
         self._ssh_environment = ssh_environment
         self._newest_ssh_agent_at = ssh_agent_started_at(ssh_environment.variables)
@@ -162,7 +162,7 @@ class RunnerLinks:
 
         `max_backoff_s` shortens that backoff to at most this many seconds.
         """
-        node = self._nodes.setdefault(node_id, _NodeLink(name))
+        node = self._nodes.setdefault(node_id, _NodeConnectionState(name))
         now = time.monotonic()
         if not node.is_down or now < node.failed_at + min(max_backoff_s, node.backoff_s):
             return
@@ -174,7 +174,7 @@ class RunnerLinks:
             node.forced_login_at = now
         self._start_login(node_id, node)
 
-    def _start_login(self, node_id: str, node: _NodeLink) -> None:
+    def _start_login(self, node_id: str, node: _NodeConnectionState) -> None:
         if node.opening is None:
             session = node.opening = RunnerSession(node_id, node.name)
             start_daemon_thread(lambda: session.run(self._inbox, self._socket, self._ssh_environment, self._queue_id))
@@ -191,7 +191,7 @@ class RunnerLinks:
         if isinstance(message, PrepareCopy):
             problem = self._replace_outdated_runner(node_id, node, message)
             if not problem:
-                problem = self._check_runner_features(node_id, node, message)
+                problem = self._error_if_runner_lacks_features(node_id, node, message)
             if problem:
                 skipped = end_with_error(TryAgain(problem), skip=True)
                 self._inbox.post(node.open, CopyStatus(key=message.key, ended=skipped))
@@ -199,7 +199,7 @@ class RunnerLinks:
         node.open.writer.send(message)
         return True
 
-    def _replace_outdated_runner(self, node_id: str, node: _NodeLink, request: PrepareCopy) -> str:
+    def _replace_outdated_runner(self, node_id: str, node: _NodeConnectionState, request: PrepareCopy) -> str:
         """Logs in again if the node's runner process is older than the node's agent, as after an upgrade.
 
         Returns why the task must wait while that login is in progress; otherwise "".
@@ -217,7 +217,7 @@ class RunnerLinks:
             self._start_login(node_id, node)
         return f"{node.name} was upgraded, so your queue logs in there again" if node.opening else ""
 
-    def _check_runner_features(self, node_id: str, node: _NodeLink, request: PrepareCopy) -> str:
+    def _error_if_runner_lacks_features(self, node_id: str, node: _NodeConnectionState, request: PrepareCopy) -> str:
         """Returns an error message if the node's runner process is too old for the job's options; otherwise "".
 
         While the runner is too old, this also starts a new login to replace it, at a limited rate.
@@ -300,7 +300,7 @@ class RunnerLinks:
         node.unanswered_pings = 0
         return True
 
-    def _handle_link_ended(self, node: _NodeLink, session: RunnerSession, ended: LinkEnded) -> bool:
+    def _handle_link_ended(self, node: _NodeConnectionState, session: RunnerSession, ended: LinkEnded) -> bool:
         """Handles a closed connection or a failed login: logs in again at once, or starts a backoff.
 
         Returns False if the node is still reachable over another connection.
@@ -323,10 +323,10 @@ class RunnerLinks:
         else:
             node.backoff_s = min(max(2 * node.backoff_s, _FIRST_BACKOFF_SECONDS), _MAX_BACKOFF_SECONDS)
         if ended.absence is not None and ended.absence.is_forgotten and node.is_down:
-            self._drop_link(session.node_id)
+            self._close_and_forget_connection(session.node_id)
         return node.is_down
 
-    def _drop_link(self, node_id: str) -> None:
+    def _close_and_forget_connection(self, node_id: str) -> None:
         node = self._nodes.pop(node_id)
         for session in filter(None, (node.open, node.opening)):
             session.runner.kill()
@@ -350,4 +350,4 @@ class RunnerLinks:
 
     def close(self) -> None:
         for node_id in list(self._nodes):
-            self._drop_link(node_id)
+            self._close_and_forget_connection(node_id)

@@ -89,7 +89,7 @@ def silent_queue(request, monkeypatch, tmp_path):
 
     monkeypatch.setattr(LocalQueue, "_connect_or_start", lambda _: ours)
     monkeypatch.setattr(RemoteProcess, "connect", log_in)
-    monkeypatch.setattr("shoal.agent.jobs.queue.multi_node.connections._close_bridge", lambda *_: None)
+    monkeypatch.setattr("shoal.agent.jobs.queue.multi_node.connections._close_ssh_connection", lambda *_: None)
     agent = SimpleNamespace(call=lambda *_: {"node": {"name": "alpha", "node_id": "a"}})
     queues = {"own": LocalQueue("s", "here"), "far": RemoteQueue(agent, "alpha")}
     monkeypatch.setattr(SharedHomeQueue, "_connect_to_process", lambda _: queues[request.param])

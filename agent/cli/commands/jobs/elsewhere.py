@@ -36,7 +36,7 @@ def _readable(queues: QueueFinder) -> list[SharedHomeQueue]:
     found: list[SharedHomeQueue] = []
     for queue in queues.home_queues:
         try:
-            if not queue.is_expired:
+            if not queue.are_all_jobs_past_retention:
                 found.append(queue)
         except ShoalError as error:
             output.warn(f"your jobs of {queue.name} are left out: {error.message}")
@@ -45,19 +45,19 @@ def _readable(queues: QueueFinder) -> list[SharedHomeQueue]:
 
 def home_queues(queues: QueueFinder) -> list[QueueClient]:
     """Returns the other queues of the home. One that has finished is read from its store, which needs no login."""
-    return [queue if queue.has_unfinished_jobs() else queue.offline_copy("") for queue in _readable(queues)]
+    return [queue if queue.has_unfinished_jobs() else queue.as_offline_client("") for queue in _readable(queues)]
 
 
 def other_queues(queues: QueueFinder, *, logs_in: bool) -> list[QueueClient]:
     """Returns the queues to list besides this node's. Without `logs_in`, it only names those outside the home."""
     found = home_queues(queues)
-    nodes = sorted(queues.claims_of_unshared_queues())
+    nodes = sorted(queues.claims_of_queues_outside_shared_home())
     if nodes and not logs_in:
         output.warn(f"you also have jobs that were submitted on {listed(nodes)}; to list them, add --everywhere")
         return found
     for node in nodes:
         try:
-            found.append(queues.queue_at(node))
+            found.append(queues.current_queue_of_node(node))
         except ShoalError as error:
             output.warn(f"your jobs of {node} are left out: {error.message}")
     return found
@@ -86,7 +86,7 @@ def from_each(queues: Sequence[QueueClient], read: Callable[[QueueClient], T]) -
     for asked in queues:
         queue, node = asked, asked.job_id_suffix.removeprefix("@")
         if queue not in outcomes and isinstance(queue, SharedHomeQueue):
-            work(queue := queue.offline_copy(f"{node} does not answer"))
+            work(queue := queue.as_offline_client(f"{node} does not answer"))
         outcome = outcomes.get(queue, Unreachable("it does not answer"))
         if isinstance(outcome, ShoalError):
             output.warn(f"your jobs of {node} are left out: {outcome.message}")
@@ -112,12 +112,14 @@ def unfinished_elsewhere(queues: QueueFinder, name: str | None) -> list[tuple[li
     """Returns for each other queue the ids of its unfinished jobs, or of those with a name, and a way to reach it."""
     found: list[tuple[list[str], Callable[[], QueueClient]]] = []
     for queue in _readable(queues):
-        ids = [f"{job}{queues.job_id_suffix(queue, job)}" for job in queue.snapshot.store.unfinished_job_ids(name)]
+        ids = [
+            f"{job}{queues.node_suffix_for_job_id(queue, job)}" for job in queue.snapshot.store.unfinished_job_ids(name)
+        ]
         if ids:
             found.append((ids, lambda queue=queue: queue))
-    for node, rows in sorted(queues.claims_of_unshared_queues().items()):
+    for node, rows in sorted(queues.claims_of_queues_outside_shared_home().items()):
         if jobs := sorted({parse_job_id(row["job"]).job for row in rows if name in (None, row["note"])}):
-            found.append(([f"{job}@{node}" for job in jobs], functools.partial(queues.queue_at, node)))
+            found.append(([f"{job}@{node}" for job in jobs], functools.partial(queues.current_queue_of_node, node)))
     return found
 
 

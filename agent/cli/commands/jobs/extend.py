@@ -12,7 +12,7 @@ from ....errors import NoMatch, UsageError
 from ....jobs.claiming.agent_client import JobClient
 from ....jobs.queue.batch import parse_job_id
 from ....jobs.queue.client import QueueFinder
-from ....jobs.queue.extending import check_agent_can_extend, extend_job
+from ....jobs.queue.extending import check_agent_supports_time_extension, extend_job
 from ... import claim_texts, output
 from ...command import TIMEOUT_S, Subcommand
 from ...output import Answer
@@ -42,7 +42,7 @@ class _Extend(Subcommand):
 
 def _extend(options: argparse.Namespace) -> None:
     agent = JobClient(options.socket or None, TIMEOUT_S)
-    check_agent_can_extend(agent)
+    check_agent_supports_time_extension(agent)
     found = _of_job(agent, options.id, options.time) or _of_claim(agent, options.id, options.time)
     parts = [f"{options.id}: the time limit is now {format_duration(found['time_s'])}"]
     if found["running"] + found["waiting"] > 1:

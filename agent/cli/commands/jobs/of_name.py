@@ -87,7 +87,7 @@ class NamedJobs:
         queues = [self._queues.local_queue, *home_queues(self._queues)]
         for node in self._supervisor_nodes():
             try:
-                if isinstance(queue := self._queues.queue_at(node), RemoteQueue):
+                if isinstance(queue := self._queues.current_queue_of_node(node), RemoteQueue):
                     queues.append(queue)
             except ShoalError as error:
                 output.warn(f"your jobs of {node} are left out: {error.message}")
@@ -96,7 +96,7 @@ class NamedJobs:
             return queue.call(ListJobs(limit=_SEARCHED_JOBS))["jobs"] if queue.exists else ()
 
         return [
-            (parse_job_id(job["id"] + self._queues.job_id_suffix(queue, job["shown"]["job"])), job)
+            (parse_job_id(job["id"] + self._queues.node_suffix_for_job_id(queue, job["shown"]["job"])), job)
             for queue, jobs in from_each(queues, read)
             for job in jobs
             if job["shown"]["name"] == self._name

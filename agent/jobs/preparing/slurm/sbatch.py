@@ -18,7 +18,7 @@ from typing import Any
 
 from .....capabilities.values.errors import closest_match
 from ....errors import ShoalError, UsageError
-from ...queue.batch import parse_job_id, split_array_spec
+from ...queue.batch import parse_job_id, split_array_ranges_and_limit
 
 DIRECTIVE_PATTERN = re.compile(r"^[^\S\n]*#SBATCH(?!\w)", re.MULTILINE | re.IGNORECASE)
 
@@ -183,7 +183,7 @@ _PARSER_BY_DIRECTIVE: dict[str, Callable[[str], object]] = {
     "nodes": lambda text: _parse_positive_count(text.partition("-")[0]),
     "gres": _parse_gres,
     "time": _parse_time_limit,
-    "array": split_array_spec,
+    "array": split_array_ranges_and_limit,
     "signal": _parse_signal,
     "export": _parse_exports,
     **dict.fromkeys(("nodelist", "exclude"), _parse_hostlist),
@@ -287,7 +287,7 @@ class SbatchDirectives:
         get = self.values.get
         return get("ntasks-per-node") or math.ceil(get("ntasks", 1) / get("nodes", 1))
 
-    def srun_defaults(self, gpus: int) -> tuple[int | None, int, int]:
+    def default_srun_task_and_node_counts(self, gpus: int) -> tuple[int | None, int, int]:
         """Returns the default counts for `srun`: total tasks (None if not given), nodes, and tasks per node."""
         get = self.values.get
         return get("ntasks"), get("nodes", 1), get("ntasks-per-node") or get("ntasks-per-gpu", 0) * gpus or 1

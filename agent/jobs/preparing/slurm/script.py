@@ -90,14 +90,14 @@ class JobScript:
         )
         return options.replace(command=[*self._interpreter, *options.command])
 
-    def shared_node_warnings(self, options: JobOptions) -> list[str]:
+    def warnings_if_ranks_may_share_node(self, options: JobOptions) -> list[str]:
         """Returns a warning if the script asks for several nodes, and its copies may still share a node."""
         nodes = self._directives.values.get("nodes", 1)
-        if nodes <= 1 or (options.copies or 1) == 1 or _has_node_for_each_copy(options):
+        if nodes <= 1 or (options.copies or 1) == 1 or _requires_separate_node_per_rank(options):
             return []
         return [f"{self._path} asks for {nodes} nodes, but its copies may share a node; use --strategy strict_spread"]
 
-    def apply_node_lists(self, agent: JobClient, options: JobOptions) -> JobOptions:
+    def apply_nodelist_and_exclude(self, agent: JobClient, options: JobOptions) -> JobOptions:
         """Returns the options with the script's `--nodelist` and `--exclude` applied as placement constraints.
 
         Names that are not in this cluster are ignored with a warning. If the user has chosen a node, neither list
@@ -148,7 +148,7 @@ class JobScript:
             self._directives.warn_about_directive(directive, text)
         return options
 
-    def attach_to_batch(self, batch: BatchJob, tasks: Sequence[int] | Sequence[bytes] | None) -> BatchJob:
+    def add_script_to_job(self, batch: BatchJob, tasks: Sequence[int] | Sequence[bytes] | None) -> BatchJob:
         """Returns `batch` with a copy of the script, Slurm's variables, and the directives not yet applied.
 
         Call `apply_directives` first. `tasks` holds the indices or input lines of a job array, or None for a single
@@ -166,7 +166,7 @@ class JobScript:
         explicit_indices = [task for task in tasks or () if isinstance(task, int)]
         task_indices = explicit_indices or range(len(tasks or ()))  # an array of lines is numbered from 0
         if task_indices:
-            exported |= shell.array_bound_variables(task_indices)
+            exported |= shell.slurm_array_range_variables(task_indices)
         exported_names = [*exported] if tasks is None else [*exported, _TASK_ID_VARIABLE]
 
         # To detect later edits, checksum the Python code that the script starts. The job has a copy of the script
@@ -180,17 +180,17 @@ class JobScript:
             shell_variables = shell.slurm_job_variables(self._directives, name, _user_name(), self._amounts)
             if task_indices:
                 current_index = '"$SHOAL_TASK"' if explicit_indices else '"${SHOAL_TASK_NUMBER:-0}"'
-                shell_variables |= shell.array_id_variables(task_indices, current_index)
-            exported["SHOAL_SLURM"] = shell.shell_definitions(shell_variables, self._directives, gpus)
-            total_tasks, nodes, tasks_per_node = self._directives.srun_defaults(gpus)
+                shell_variables |= shell.slurm_array_job_id_variables(task_indices, current_index)
+            exported["SHOAL_SLURM"] = shell.slurm_emulation_shell_code(shell_variables, self._directives, gpus)
+            total_tasks, nodes, tasks_per_node = self._directives.default_srun_task_and_node_counts(gpus)
             steps = (total_tasks or nodes * tasks_per_node, spec.request.get("copies", 1))
-            line_by_warning = script_warnings.shell_script_warnings(
+            line_by_warning = script_warnings.slurm_usage_warnings_for_shell_script(
                 text, [*exported_names, "SLURM_TMPDIR"], shell_variables, os.fsdecode(directory), steps=steps
             )
-            text = shell.with_prologue(text)
+            text = shell.with_slurm_emulation_prologue(text)
             terms = terms.replace(has_tmpdir=True)
         else:
-            line_by_warning = script_warnings.program_warnings(text, exported_names)
+            line_by_warning = script_warnings.slurm_usage_warnings_for_program(text, exported_names)
         for warning, line_number in line_by_warning.items():
             self._directives.warn_at_line(line_number, warning)
         terms = self._apply_signal_directive(terms)
@@ -236,7 +236,7 @@ def _python_paths_in(script_text: str) -> Iterator[bytes]:
             yield from (os.fsencode(word) for word in line.split() if word.endswith(".py"))
 
 
-def _has_node_for_each_copy(options: JobOptions) -> bool:
+def _requires_separate_node_per_rank(options: JobOptions) -> bool:
     """Returns True if a hard rule puts each copy on a different node. Both kinds of `spread` are only soft rules."""
     if options.strategy == "strict_spread":
         return True

@@ -76,7 +76,7 @@ def _code_lines(text: str) -> Iterator[tuple[int, str]]:
         number += line.count("\n") + 1
 
 
-def shell_script_warnings(
+def slurm_usage_warnings_for_shell_script(
     text: str, exported: Collection[str], shell_only: Collection[str], directory: str | None, *, steps: tuple[int, int]
 ) -> dict[str, int]:
     """Returns warnings about the Slurm features in a shell script that shoal lacks, each with its first line number.
@@ -95,7 +95,7 @@ def shell_script_warnings(
     first_line_by_warning: dict[str, int] = {}
     checked_paths: set[str] = set()
     for line_number, line in _code_lines(text):
-        warnings = _variable_warnings(line, defined, exported, shell_only)
+        warnings = _missing_slurm_variable_warnings(line, defined, exported, shell_only)
         if copies > 1 and _HOSTNAME_SUBSTITUTION.search(_PRINT_COMMAND.sub("", line)):
             warnings.append(f"each copy runs this script, so $(hostname) differs between them; {_MASTER_ADDR_ADVICE}")
         warnings += (f"shoal has no {name}; {_COMMAND_ADVICE[name]}" for name in _SLURM_COMMAND.findall(line))
@@ -109,9 +109,9 @@ def shell_script_warnings(
             inner_text = _read_text_or_empty(os.path.join(directory, os.path.expanduser(path)))
             has_bash_shebang = "bash" in inner_text.partition("\n")[0]
             if shell_command in (".", "source", "bash") or (not shell_command and has_bash_shebang):
-                inner_warnings = shell_script_warnings(inner_text, exported, defined, None, steps=steps)
+                inner_warnings = slurm_usage_warnings_for_shell_script(inner_text, exported, defined, None, steps=steps)
             else:
-                inner_warnings = program_warnings(inner_text, exported, shell_only)
+                inner_warnings = slurm_usage_warnings_for_program(inner_text, exported, shell_only)
             warnings += (f"{path}: {warning}" for warning in inner_warnings)
         for warning in warnings:
             first_line_by_warning.setdefault(warning, line_number)
@@ -124,7 +124,7 @@ def _names_exported_by_script(text: str) -> list[str]:
     return _SLURM_VARIABLE_NAME.findall(exports.replace("$SLURM", "").replace("{SLURM", ""))
 
 
-def _variable_warnings(
+def _missing_slurm_variable_warnings(
     line: str, defined: Collection[str], exported: Collection[str], shell_only: Collection[str]
 ) -> list[str]:
     """Returns warnings for Slurm variables in a line that are undefined, or not exported to their reader."""
@@ -179,7 +179,9 @@ def _srun_warnings(line: str, default_tasks: int, copies: int, *, is_only_step: 
     return ["each srun in the background starts at once, free CPUs or not; submit an --array with --max-running"]
 
 
-def program_warnings(text: str, exported: Collection[str], shell_only: Collection[str] = ()) -> dict[str, int]:
+def slurm_usage_warnings_for_program(
+    text: str, exported: Collection[str], shell_only: Collection[str] = ()
+) -> dict[str, int]:
     """Returns warnings for a program that uses `srun` or an unexported Slurm variable, each with its first line number.
 
     `shell_only` names the variables that the calling shell script has, and could export.

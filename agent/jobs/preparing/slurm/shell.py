@@ -148,18 +148,18 @@ SEVERAL_TASKS_ADVICE = (
 )
 
 
-def with_prologue(text: str) -> str:
+def with_slurm_emulation_prologue(text: str) -> str:
     """Inserts the code that loads the Slurm emulation right after the script's `#!` line, without adding a line."""
     first, line_end, rest = text.lstrip().partition("\n")
     return f"{text[: len(text) - len(text.lstrip())]}{first}{line_end}{SLURM_PROLOGUE if line_end else ''}{rest}"
 
 
-def shell_definitions(variables: Mapping[str, str], directives: SbatchDirectives, gpus: int) -> str:
+def slurm_emulation_shell_code(variables: Mapping[str, str], directives: SbatchDirectives, gpus: int) -> str:
     """Returns the shell code that defines Slurm's variables, `srun` and `scontrol`. It is passed in SHOAL_SLURM.
 
     The values of `variables` are inserted as shell syntax, so they must already be quoted.
     """
-    tasks, nodes, tasks_per_node = directives.srun_defaults(gpus)
+    tasks, nodes, tasks_per_node = directives.default_srun_task_and_node_counts(gpus)
     # Assign only unset variables, so that a nested bash keeps the script's exports, such as Lightning's SLURM_JOB_NAME.
     assignments = "".join(f'[ -n "${{{name}+set}}" ] || {name}={value}\n' for name, value in variables.items())
     # Unset the restart count in the first attempt, because scripts resume from a checkpoint if it is set.
@@ -211,7 +211,7 @@ def slurm_job_variables(
     return variables
 
 
-def array_id_variables(indices: Sequence[int], current_index: str) -> dict[str, str]:
+def slurm_array_job_id_variables(indices: Sequence[int], current_index: str) -> dict[str, str]:
     """Returns Slurm's job id variables for a task of a job array, as shell expressions.
 
     `indices` holds the indices of all tasks. `current_index` is the shell expression for the running task's index.
@@ -223,7 +223,7 @@ def array_id_variables(indices: Sequence[int], current_index: str) -> dict[str, 
     }
 
 
-def array_bound_variables(indices: Sequence[int]) -> dict[str, str]:
+def slurm_array_range_variables(indices: Sequence[int]) -> dict[str, str]:
     """Returns Slurm's variables for a job array's size and index range, by which a task picks its share of the data."""
     steps = {later - earlier for earlier, later in itertools.pairwise(sorted(indices))}
     return {

@@ -4,13 +4,13 @@ A node is avoided for one of five reasons:
 
     reason                            avoided by                                   recorded in
     its link is down                  all jobs, until a login succeeds             `RunnerLinks.link_errors`
-    a copy could not start there      the job's kind, for 2 s to a minute          `JobKindFaults.backoff`
-    it cannot run the program         the job, if another node fits                `JobFaults.wrong_arch_nodes`
-    tasks fail there at once          the job, for 5 minutes or more               `JobFaults.failing_nodes`
+    a copy could not start there      the job's kind, for 2 s to a minute          `NodeFaultsOfJobKind.backoff`
+    it cannot run the program         the job, if another node fits                `NodeFaultsOfJob.wrong_arch_nodes`
+    tasks fail there at once          the job, for 5 minutes or more               `NodeFaultsOfJob.failing_nodes`
     the task has failed there         the task's retry, if another node fits       `TaskAttempt.failed_node_ids`
 
-The peak memory of earlier runs excludes nodes too. The agent applies that rule, and `JobKindFaults` says when to drop
-the rule.
+The peak memory of earlier runs excludes nodes too. The agent applies that rule, and `NodeFaultsOfJobKind` says when to
+drop the rule.
 
 Avoiding nodes must not keep a job waiting forever. The queue does not know which nodes fit, so only a refusal tells it
 that no other node does. `ClaimRequests.handle_refusal` then drops one reason at a time. Only one reason can fail a job:
@@ -40,7 +40,7 @@ from .failing_nodes import FailingNodes
 _PEAK_MEMORY_SECONDS = 300.0
 
 
-class JobKindFaults:
+class NodeFaultsOfJobKind:
     """The reasons to avoid nodes that apply to all jobs of one kind, which are jobs with equal resource needs."""
 
     def __init__(self) -> None:
@@ -49,27 +49,30 @@ class JobKindFaults:
         self._last_failed_job: dict[str, int] = {}
         """By node id, the job that most recently failed to start on that node."""
         self._use_peak_memory_until = math.inf
-        """The time until which the peak memory of earlier runs excludes nodes.
+        """Until this time, the jobs avoid nodes with less free memory than their earlier runs needed.
 
-        A grant before then resets it to infinity.
+        It is infinite while no timeout is running.
         """
 
-    def uses_peak_memory(self, now: float) -> bool:
+    def should_filter_nodes_by_peak_memory(self, now: float) -> bool:
         return now < self._use_peak_memory_until
 
-    def ignore_peak_memory(self) -> None:
+    def disable_peak_memory_filter(self) -> None:
         self._use_peak_memory_until = -math.inf
 
-    def record_waiting(self, now: float) -> None:
-        """Starts the timeout after which earlier runs' peak memory is ignored, unless it has already started."""
+    def start_peak_memory_filter_timeout(self, now: float) -> None:
+        """Starts the timeout for jobs that wait for resources, unless the timeout has already started.
+
+        Once it expires, the jobs may also use nodes with less free memory than their earlier runs needed.
+        """
         self._use_peak_memory_until = min(self._use_peak_memory_until, now + _PEAK_MEMORY_SECONDS)
 
-    def record_grant(self, now: float) -> None:
-        """Stops the timeout after which earlier runs' peak memory is ignored.
+    def cancel_peak_memory_filter_timeout(self, now: float) -> None:
+        """Cancels the timeout on filtering nodes by earlier runs' peak memory, because a job has got resources.
 
-        A timeout that has expired stays expired.
+        A timeout that has already expired stays expired.
         """
-        if self.uses_peak_memory(now):
+        if self.should_filter_nodes_by_peak_memory(now):
             self._use_peak_memory_until = math.inf
 
     def record_start_failure(
@@ -104,7 +107,7 @@ class JobKindFaults:
         return None
 
 
-class JobFaults:
+class NodeFaultsOfJob:
     """The reasons to avoid nodes that apply to a single job."""
 
     def __init__(self) -> None:
@@ -133,10 +136,10 @@ class JobFaults:
         self.wrong_arch_nodes = {}
         self.skips_wrong_arch = True
 
-    def handle_infeasible_request(self, kind: JobKindFaults, avoided: Sequence[str], asked_at: float) -> None:
-        """Stops skipping the `wrong_arch_nodes` if no node can run the program.
+    def handle_infeasible_request(self, kind: NodeFaultsOfJobKind, avoided: Sequence[str], asked_at: float) -> None:
+        """Stops avoiding the nodes of the wrong CPU architecture, if no other node can run the job's program either.
 
-        The user then gets a log and an exit code.
+        The job then starts and fails, so that the user gets a log and an exit code.
 
         The job keeps waiting while some node might run the program: a node that is avoided only for a temporary fault,
         or a node that has run it before and may be rebooting.

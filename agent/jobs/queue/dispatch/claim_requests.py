@@ -45,9 +45,9 @@ from ...model.plain import PlainValue
 from ..attempt import TaskAttempt
 from ..batch import FAILED, WAITING, JobId
 from ..database import StoreUnwritable
-from ..process.start_lock import is_lock_file_released, write_claim_note
+from ..process.start_lock import is_lock_file_released, write_claim_id_to_lock_file
 from ..store import JobStore, nodes_where_task_failed
-from .avoidance import JobFaults, JobKindFaults
+from .avoidance import NodeFaultsOfJob, NodeFaultsOfJobKind
 
 if TYPE_CHECKING:
     from ..runner_links import RunnerLinks
@@ -77,7 +77,7 @@ _MAX_FAILED_STARTS = 5
 _PRUNE_SECONDS = 60.0
 
 
-class _RequestContent(PlainValue):
+class _ClaimRequestParameters(PlainValue):
     """What a claim request asks for. When any field changes, the queue replaces the request."""
 
     job: int
@@ -93,7 +93,7 @@ class _RequestContent(PlainValue):
     """True if the request avoids some nodes only because the named task has failed on them before."""
 
 
-class _SharedRequest:
+class _SharedClaimRequest:
     """A claim request that tasks with equal needs share.
 
     The request is sent again after each grant, as long as any of those tasks waits.
@@ -103,7 +103,10 @@ class _SharedRequest:
         self.key: RequestKey = key
         self.kind: str = key[0]
         self.since: float = since
-        """The time from which the request's age counts. A grant resets it, and `_put_new_jobs_first` adjusts it."""
+        """The time from which the request's age counts.
+
+        A grant resets it, and `_prioritize_unstarted_jobs` adjusts it.
+        """
         self.waiter: ClaimWaiter | None = None
         """The open call to the agent; None while the request is unsent or paused."""
         self.paused_until: float = -math.inf
@@ -111,13 +114,13 @@ class _SharedRequest:
         self.refusal: str = ""
         """The reason of the last refusal since the last grant, to show to the user."""
         self._last_unusable_nodes: frozenset[str] = frozenset()
-        """The value of `unusable_avoided_nodes` from the previous call to the agent.
+        """The value of `avoided_nodes_unsuitable_for_job` from the previous call to the agent.
 
         It is used until `waiter` has a new value.
         """
 
         # The next four attributes describe the request as it was last sent to the agent.
-        self.asked: _RequestContent = _RequestContent(job=0, task=0, avoid=(), tasks=0, since=since)
+        self.asked: _ClaimRequestParameters = _ClaimRequestParameters(job=0, task=0, avoid=(), tasks=0, since=since)
         self.args: Mapping[str, Any] = {}
         self.asked_at: float = -math.inf
         self.start_lock: bytes = b""
@@ -127,7 +130,7 @@ class _SharedRequest:
         """
 
     @property
-    def unusable_avoided_nodes(self) -> frozenset[str]:
+    def avoided_nodes_unsuitable_for_job(self) -> frozenset[str]:
         """The nodes on the request's avoid list that the job could not use even if they were healthy.
 
         A fault on one of these nodes therefore does not explain why the job is waiting.
@@ -136,7 +139,7 @@ class _SharedRequest:
             return self._last_unusable_nodes
         return self.waiter.unusable_avoided_nodes
 
-    def describe_wait(self, job: int) -> str:
+    def waiting_reason(self, job: int) -> str:
         """Returns what the agent says about the wait, worded for `job`, or "" if the request is not waiting."""
         if self.waiter is None:
             return ""
@@ -149,12 +152,12 @@ class _SharedRequest:
         return text
 
     def withdraw(self) -> None:
-        self._last_unusable_nodes = self.unusable_avoided_nodes
+        self._last_unusable_nodes = self.avoided_nodes_unsuitable_for_job
         if self.waiter is not None:
             self.waiter.close()
         self.waiter = None
 
-    def must_send(self, wanted: _RequestContent, now: float) -> bool:
+    def must_send(self, wanted: _ClaimRequestParameters, now: float) -> bool:
         """Returns True if the request is due to be sent: `wanted` differs from what was sent, or a pause is over."""
         if wanted.replace(tasks=0) != self.asked.replace(tasks=0):
             return True
@@ -164,7 +167,7 @@ class _SharedRequest:
         return wanted.tasks != self.asked.tasks and now >= self.asked_at + _RESEND_SECONDS
 
 
-class _JobHistory:
+class _JobSchedulingHistory:
     """The turns and faults of one job. An array gets a history at its first grant; other jobs only after a fault."""
 
     def __init__(self) -> None:
@@ -175,11 +178,14 @@ class _JobHistory:
         """
         self.failed_starts = 0
         """The number of consecutive attempts that could not start. Failures due to missing files do not count."""
-        self.faults = JobFaults()
+        self.faults = NodeFaultsOfJob()
 
 
-class _DesiredRequest:
-    """A claim request that should exist, for `task` of `job`. `is_new` is True if the job has not started any task."""
+class _DesiredClaimRequest:
+    """Describes a request for resources that the job queue should have open at the agent.
+
+    The request is for task number `task` of `job`. `is_new` is True if none of the job's tasks has started yet.
+    """
 
     def __init__(self, job: sqlite3.Row, task: int, *, is_new: bool, avoids_nodes_for_retry: bool) -> None:
         self.job = job
@@ -190,13 +196,14 @@ class _DesiredRequest:
         """The number of tasks that share the request. `_desired_requests` adds them up."""
 
 
-class PendingGrant:
-    """A granted request whose task has not started yet. The `waiter` holds the claims meanwhile.
+class ClaimsAwaitingTaskStart:
+    """Resources that the agent has granted to a task which has not started yet. `waiter` holds them until the start.
 
-    If the task does not start, the request's age is restored from `since`, and the job's position from `turn`.
+    `since` and `turn` save the request's age and the job's place in the queue. Both are restored if the task does not
+    start.
     """
 
-    def __init__(self, request: _SharedRequest, waiter: ClaimWaiter, turn: int) -> None:
+    def __init__(self, request: _SharedClaimRequest, waiter: ClaimWaiter, turn: int) -> None:
         self.waiter: ClaimWaiter = waiter
         self.key: RequestKey = request.key
         self.args: Mapping[str, Any] = request.args
@@ -228,12 +235,12 @@ class ClaimRequests:
         self._attempts = attempts
         self._wall_clock = wall_clock
         self._monotonic_clock = monotonic_clock
-        self._requests: dict[RequestKey, _SharedRequest] = {}
-        self._grants: dict[str, PendingGrant] = {}
+        self._requests: dict[RequestKey, _SharedClaimRequest] = {}
+        self._grants: dict[str, ClaimsAwaitingTaskStart] = {}
         """The grants whose task has not started yet, by claim id."""
-        self._kind_faults: dict[str, JobKindFaults] = {}
+        self._kind_faults: dict[str, NodeFaultsOfJobKind] = {}
         """The node faults by job kind, for each kind that has a request or a pending grant, or still avoids a node."""
-        self._histories: dict[int, _JobHistory] = {}
+        self._histories: dict[int, _JobSchedulingHistory] = {}
         """The histories by job id.
 
         `JobStore.ready_jobs` lists each of these jobs separately, not grouped with similar jobs.
@@ -258,21 +265,21 @@ class ClaimRequests:
             self._requests.pop(key).withdraw()
         for key, desired in desired_requests.items():
             if key not in self._requests:
-                self._requests[key] = _SharedRequest(key, self._monotonic_submit_time(desired.job, now))
-        self._put_new_jobs_first(desired_requests, now)
+                self._requests[key] = _SharedClaimRequest(key, self._monotonic_submit_time(desired.job, now))
+        self._prioritize_unstarted_jobs(desired_requests, now)
         for key, desired in desired_requests.items():
             self._send_request_if_due(self._requests[key], desired, now)
-        self._prune_histories(now)
+        self._prune_job_histories_and_faults(now)
 
     def _monotonic_submit_time(self, job: sqlite3.Row, now: float) -> float:
         """Returns the time of a job's submission, converted to the monotonic clock."""
         return now - max(0.0, self._wall_clock() - job["submitted_at"])
 
-    def _job_history(self, job: int) -> _JobHistory:
+    def _get_or_create_job_history(self, job: int) -> _JobSchedulingHistory:
         """Returns a job's history, and creates it if the job has none."""
-        return self._histories.setdefault(job, _JobHistory())
+        return self._histories.setdefault(job, _JobSchedulingHistory())
 
-    def _desired_requests(self, now: float) -> dict[RequestKey, _DesiredRequest]:
+    def _desired_requests(self, now: float) -> dict[RequestKey, _DesiredClaimRequest]:
         """Returns the claim requests that should exist, in the order in which they should be served.
 
         Tasks share a request if their jobs are of one kind (have equal needs) and they avoid the same nodes. Each
@@ -281,8 +288,8 @@ class ClaimRequests:
         jobs = self._store.ready_jobs(ungrouped=self._histories)
         oldest_kinds = set(itertools.islice(dict.fromkeys(job["kind"] for job in jobs), MAX_KINDS))
         admitted_jobs = (job for job in jobs if job["kind"] in oldest_kinds)
-        requests: dict[RequestKey, _DesiredRequest] = {}
-        for job in sorted(admitted_jobs, key=self._turn_order_key):
+        requests: dict[RequestKey, _DesiredClaimRequest] = {}
+        for job in sorted(admitted_jobs, key=self._round_robin_sort_key):
             has_failed = job["id"] in self._histories and self._histories[job["id"]].faults.has_failed
             job_avoids = frozenset(self._nodes_avoided_by_job(job["id"], now))
             # Without a failure, all tasks of the job can join an earlier job's request, and need not be read from disk.
@@ -291,11 +298,11 @@ class ClaimRequests:
                 earlier.tasks += job["tasks"]
                 continue
             remaining_tasks = job["tasks"]
-            for task, task_avoids in self._next_tasks(job["id"]):
+            for task, task_avoids in self._next_tasks_with_avoided_nodes(job["id"]):
                 key = (job["kind"], job_avoids | task_avoids)
                 if key not in requests and len(requests) < _MAX_REQUESTS:
-                    has_started, _ = self._turn_order_key(job)
-                    requests[key] = _DesiredRequest(
+                    has_started, _ = self._round_robin_sort_key(job)
+                    requests[key] = _DesiredClaimRequest(
                         job, task, is_new=not has_started, avoids_nodes_for_retry=not task_avoids <= job_avoids
                     )
                 if key in requests:
@@ -305,20 +312,21 @@ class ClaimRequests:
                 remaining_tasks -= 1
         return requests
 
-    def _turn_order_key(self, job: sqlite3.Row) -> tuple[bool, int]:
+    def _round_robin_sort_key(self, job: sqlite3.Row) -> tuple[bool, int]:
         """Returns a sort key that puts jobs that have not started a task first, then the least recently served job."""
         turn = self._histories[job["id"]].turn if job["id"] in self._histories else 0
         return bool(turn or job["has_started"]), turn
 
-    def _next_tasks(self, job: int) -> Iterator[tuple[int, frozenset[str]]]:
-        """Yields a job's next waiting task, with the nodes that the task avoids because it has failed on them.
+    def _next_tasks_with_avoided_nodes(self, job: int) -> Iterator[tuple[int, frozenset[str]]]:
+        """Yields the one or two waiting tasks of a job to request resources for, each with the node ids that it avoids.
 
-        If that task avoids any node, also yields the first task that has never run, which can still use those nodes.
+        The first is the job's next waiting task. If it is a retry, it avoids the nodes on which it has failed. Those
+        nodes should not stay idle, so in that case the job's first task that is not a retry is yielded too.
         """
-        first = self._store.first_task(job, WAITING)
+        first = self._store.first_task_in_state(job, WAITING)
         task_avoids = frozenset(nodes_where_task_failed(first))
         if task_avoids:
-            faults = self._job_history(job).faults
+            faults = self._get_or_create_job_history(job).faults
             faults.has_failed = True
             if first["number"] in faults.unrestricted_retries:
                 task_avoids = frozenset[str]()
@@ -333,11 +341,13 @@ class ClaimRequests:
         busy = (node_id for each in self._attempts.values() if each.job == job for node_id in each.node_ids)
         return self._histories[job].faults.avoided_nodes(now, busy)
 
-    def _put_new_jobs_first(self, desired_requests: Mapping[RequestKey, _DesiredRequest], now: float) -> None:
+    def _prioritize_unstarted_jobs(
+        self, desired_requests: Mapping[RequestKey, _DesiredClaimRequest], now: float
+    ) -> None:
         """Adjusts the requests' ages so that new jobs, which have not started a task, are served before started jobs.
 
-        The nodes serve the oldest request first. Ages only move between this queue's requests, or go back to a job's
-        submission.
+        The nodes serve the oldest request first. This is fair to other users, because a request only takes over the age
+        of another request of this queue, or the age of its own job.
         """
         new = [(self._requests[key], desired) for key, desired in desired_requests.items() if desired.is_new]
         if not new or len(desired_requests) == 1:
@@ -358,35 +368,37 @@ class ClaimRequests:
                 first_new.since = min(first_new.since, request.since)
                 request.since = now
 
-    def _send_request_if_due(self, request: _SharedRequest, desired: _DesiredRequest, now: float) -> None:
+    def _send_request_if_due(self, request: _SharedClaimRequest, desired: _DesiredClaimRequest, now: float) -> None:
         """Sends the request to the agent, unless an identical request is already waiting or was just refused."""
-        if self._cancel_if_start_lock_released(request, desired.job["id"]):
+        if self._cancel_job_if_supervisor_withdrew_it(request, desired.job["id"]):
             return
         job = desired.job
-        kind = self._kind_faults.setdefault(request.kind, JobKindFaults())
-        kind.record_waiting(now)
-        wanted = _RequestContent(
+        kind = self._kind_faults.setdefault(request.kind, NodeFaultsOfJobKind())
+        kind.start_peak_memory_filter_timeout(now)
+        wanted = _ClaimRequestParameters(
             job=job["id"],
             task=desired.task,
             avoid=sorted({*request.key[1], *kind.backoff.active_faults(now), *self._links.link_errors()}),
             tasks=desired.tasks,
             since=request.since,
-            heeds_peaks=bool(job["name"]) and kind.uses_peak_memory(now),
+            heeds_peaks=bool(job["name"]) and kind.should_filter_nodes_by_peak_memory(now),
             spares_retry=desired.avoids_nodes_for_retry,
         )
         if request.must_send(wanted, now):
             self._send_request(request, wanted, job, now)
 
-    def _send_request(self, request: _SharedRequest, wanted: _RequestContent, job: sqlite3.Row, now: float) -> None:
+    def _send_request(
+        self, request: _SharedClaimRequest, wanted: _ClaimRequestParameters, job: sqlite3.Row, now: float
+    ) -> None:
         """Withdraws the request from the agent, and sends it again with the `wanted` content and the same age."""
         request.withdraw()
         try:
-            batch = self._store.load_batch(wanted.job)
+            batch = self._store.load_job_definition(wanted.job)
         except BadFrame as error:
             self.end_waiting_tasks(JobId(job=wanted.job), FAILED, f"its definition cannot be read: {error.message}")
             return
         request.start_lock = batch.tie
-        if self._cancel_if_start_lock_released(request, wanted.job):
+        if self._cancel_job_if_supervisor_withdrew_it(request, wanted.job):
             return
 
         # The claim's id ends with the queue's id, because a job's number does not identify its queue.
@@ -403,7 +415,7 @@ class ClaimRequests:
         # lock file before the claim can exist.
         has_one_claim = not job["is_array"] and args.get("copies", 1) == 1
         if batch.tie and has_one_claim:
-            write_claim_note(batch.tie, args["claim_id"], batch.spec.terms.publish)
+            write_claim_id_to_lock_file(batch.tie, args["claim_id"], batch.spec.terms.publish)
 
         request.waiter = self._request_claims(args)
         request.asked = wanted
@@ -411,7 +423,7 @@ class ClaimRequests:
         request.asked_at = now
         request.paused_until = -math.inf
 
-    def _cancel_if_start_lock_released(self, request: _SharedRequest, job: int) -> bool:
+    def _cancel_job_if_supervisor_withdrew_it(self, request: _SharedClaimRequest, job: int) -> bool:
         """Cancels a waiting job whose supervisor has withdrawn it or has exited.
 
         Returns True if the job was cancelled.
@@ -422,7 +434,7 @@ class ClaimRequests:
         self.end_waiting_tasks(JobId(job=job), CANCELLED, "its supervisor has withdrawn it, or has ended")
         return True
 
-    def _prune_histories(self, now: float) -> None:
+    def _prune_job_histories_and_faults(self, now: float) -> None:
         """Drops the fault records of job kinds that are no longer in use, and the histories of finished jobs."""
         requested_kinds = {request.kind for request in self._requests.values()}
         granted_kinds = {grant.key[0] for grant in self._grants.values()}
@@ -444,8 +456,8 @@ class ClaimRequests:
             ):
                 self._allow_retry_on_any_node(request.asked)
 
-    def _allow_retry_on_any_node(self, asked: _RequestContent) -> None:
-        self._job_history(asked.job).faults.unrestricted_retries.add(asked.task)
+    def _allow_retry_on_any_node(self, asked: _ClaimRequestParameters) -> None:
+        self._get_or_create_job_history(asked.job).faults.unrestricted_retries.add(asked.task)
 
     def clear_node_faults(self, kind: str, job: int | None = None) -> None:
         """Forgets the missing-file faults of a job kind, and the node faults of a retried `job`.
@@ -457,7 +469,7 @@ class ClaimRequests:
         if job in self._histories:
             self._histories[job].faults.clear_node_faults()
 
-    def _request_of_waiter(self, waiter: ClaimWaiter) -> _SharedRequest | None:
+    def _request_of_waiter(self, waiter: ClaimWaiter) -> _SharedClaimRequest | None:
         return next((request for request in self._requests.values() if request.waiter is waiter), None)
 
     def handle_refusal(self, waiter: ClaimWaiter, refusal: ClaimsRefused) -> None:
@@ -484,16 +496,16 @@ class ClaimRequests:
         elif refusal.verdict == "infeasible":
             self._handle_infeasible_request(request, kind)
 
-    def _handle_infeasible_request(self, request: _SharedRequest, kind: JobKindFaults) -> None:
+    def _handle_infeasible_request(self, request: _SharedClaimRequest, kind: NodeFaultsOfJobKind) -> None:
         """Relaxes one restriction of a request that no node can satisfy, or fails the job if no node has its files.
 
-        The first restriction to go excludes nodes with less free memory than earlier runs used. The next excludes nodes
+        First, it allows nodes with less free memory than earlier runs used. At a later refusal, it may allow nodes
         whose processor could not run the job's program.
         """
         asked = request.asked
         history = self._histories.get(asked.job)
         if asked.heeds_peaks:
-            kind.ignore_peak_memory()
+            kind.disable_peak_memory_filter()
         elif history is not None and history.faults.wrong_arch_nodes:
             history.faults.handle_infeasible_request(kind, asked.avoid, request.asked_at)
         else:
@@ -504,7 +516,7 @@ class ClaimRequests:
             if why is not None:
                 self.end_waiting_tasks(JobId(job=asked.job), FAILED, why)
 
-    def should_skip_wrong_arch(self, grant: PendingGrant) -> bool:
+    def should_requeue_on_arch_mismatch(self, grant: ClaimsAwaitingTaskStart) -> bool:
         """Returns True if a node with the wrong CPU architecture should return the task to the queue, not fail it."""
         if "node" in grant.args:
             return False
@@ -520,32 +532,34 @@ class ClaimRequests:
         except StoreUnwritable as error:
             self.disk_problem = error.message
 
-    def accept_grant(self, waiter: ClaimWaiter) -> PendingGrant | None:
+    def accept_grant(self, waiter: ClaimWaiter) -> ClaimsAwaitingTaskStart | None:
         """Records that the agent has granted a request. Returns None if the request was withdrawn meanwhile.
 
         The caller must finish a returned grant with `mark_grant_used` or `release_unused_grant`.
         """
         request = self._request_of_waiter(waiter)
-        if request is None or self._cancel_if_start_lock_released(request, request.asked.job):
+        if request is None or self._cancel_job_if_supervisor_withdrew_it(request, request.asked.job):
             return None
         now = self._monotonic_clock()
 
         # The job has now had its turn, so it goes behind the other jobs.
         is_array = "_" in request.args["job"]  # the id of an array's task looks like 7_0
-        history = self._job_history(request.asked.job) if is_array else self._histories.get(request.asked.job)
+        history = (
+            self._get_or_create_job_history(request.asked.job) if is_array else self._histories.get(request.asked.job)
+        )
         previous_turn = 0
         if history is not None:
             history.faults.unrestricted_retries.discard(request.asked.task)
             previous_turn = history.turn
             history.turn = next(self._turns)
 
-        grant = PendingGrant(request, waiter, previous_turn)
+        grant = ClaimsAwaitingTaskStart(request, waiter, previous_turn)
         self._grants[request.args["claim_id"]] = grant
         # Reset the request for its next task. The waiter now belongs to the grant, and stays open to hold the claims.
         request.waiter = None
         request.refusal = ""
         request.since = now
-        self._kind_faults[request.kind].record_grant(now)
+        self._kind_faults[request.kind].cancel_peak_memory_filter_timeout(now)
         return grant
 
     def mark_grant_used(self, attempt: TaskAttempt) -> None:
@@ -574,14 +588,17 @@ class ClaimRequests:
         job = self._store.job_row(JobId(job=attempt.job))
         # A wrong CPU architecture affects only this job, because jobs with the same needs may run other programs.
         if end.is_foreign:
-            self._job_history(attempt.job).faults.wrong_arch_nodes[attempt.node_ids[rank]] = end.error_message
+            self._get_or_create_job_history(attempt.job).faults.wrong_arch_nodes[attempt.node_ids[rank]] = (
+                end.error_message
+            )
             return
         # Do not wait for the missing files of a job that was just submitted and never ran: they are likely a mistake.
         files_may_return = (
-            self._store.has_run(attempt.job) or self._wall_clock() > job["submitted_at"] + _MISSING_FILES_SECONDS
+            self._store.has_any_task_started(attempt.job)
+            or self._wall_clock() > job["submitted_at"] + _MISSING_FILES_SECONDS
         )
         files_timeout_s = _MISSING_FILES_SECONDS if files_may_return else 0.0
-        kind = self._kind_faults.setdefault(job["kind"], JobKindFaults())
+        kind = self._kind_faults.setdefault(job["kind"], NodeFaultsOfJobKind())
         kind.record_start_failure(attempt, rank, end, self._monotonic_clock(), files_timeout_s)
 
     def record_attempt_end(self, attempt: TaskAttempt) -> None:
@@ -591,7 +608,7 @@ class ClaimRequests:
             attempt.task_state == WAITING and end is not None and end.problem is not None and not end.lacks_files
         )
         if is_failed_start:
-            history = self._job_history(attempt.job)
+            history = self._get_or_create_job_history(attempt.job)
             history.failed_starts += 1
             if history.failed_starts >= _MAX_FAILED_STARTS:
                 history.turn = next(self._turns)
@@ -616,12 +633,12 @@ class ClaimRequests:
         # List up to two node faults. Skip the connection errors of nodes that the job could not use anyway.
         faults = [*avoided.values(), *(fault.reason for fault in kind.backoff.active_faults(now).values())]
         request = self._request_for_job(job, frozenset(avoided))
-        unusable_nodes = frozenset[str]() if request is None else request.unusable_avoided_nodes
+        unusable_nodes = frozenset[str]() if request is None else request.avoided_nodes_unsuitable_for_job
         faults += (error for node_id, error in self._links.link_errors().items() if node_id not in unusable_nodes)
         if len(faults) > 2:
             faults[2:] = [f"and {len(faults) - 2} more nodes are left out"]
 
-        text = request.describe_wait(job["id"]) if request else ""
+        text = request.waiting_reason(job["id"]) if request else ""
         if not (text or faults):
             text = (request and request.refusal) or "waiting for its turn"
         return "; ".join(filter(None, (self.disk_problem, text, *faults)))
@@ -636,7 +653,7 @@ class ClaimRequests:
                 return request.asked.task, request.waiter.starts_within_s
         return None
 
-    def _request_for_job(self, job: sqlite3.Row, avoided: frozenset[str]) -> _SharedRequest | None:
+    def _request_for_job(self, job: sqlite3.Row, avoided: frozenset[str]) -> _SharedClaimRequest | None:
         """Returns the request that names a job, or else the request that the job shares with an earlier job."""
         own = (request for request in self._requests.values() if request.asked.job == job["id"])
         return next(own, self._requests.get((job["kind"], avoided)))

@@ -34,7 +34,7 @@ def build_prepare_messages(  # noqa: PLR0913 - each argument supplies a part of 
     """
     claims = answer["claims"]
     attempt_number = task["attempt"] + 1
-    spec, task_variables = batch.task_spec(attempt.job, attempt.task, task["line"], attempt_number)
+    spec, task_variables = batch.task_spec_and_variables(attempt.job, attempt.task, task["line"], attempt_number)
     shown_id = JobId(job=attempt.job, task=attempt.task if batch.is_array else None)
     local_variables = spec.variables
     if login_variables is not None:
@@ -56,13 +56,13 @@ def build_prepare_messages(  # noqa: PLR0913 - each argument supplies a part of 
             notes = [f"attempt {attempt_number} on {claim['name']}", *notes]
 
         message = PrepareCopy(
-            key=attempt.copy_key(rank),
+            key=attempt.id_of_rank(rank),
             launch=launch.replace(assigned=assigned_variables),
             terms=with_cpu_fallback_label(spec.terms, answer.get("need") or {}),
             variables=local_variables if is_local else without_login_variables(spec.variables),
             is_local=is_local,
-            log=batch.log_path(batch.log, placeholders) if batch.log else default_log,
-            error_log=batch.error_log and batch.log_path(batch.error_log, placeholders),
+            log=batch.expand_log_pattern(batch.log, placeholders) if batch.log else default_log,
+            error_log=batch.error_log and batch.expand_log_pattern(batch.error_log, placeholders),
             heading="".join(f"shoal: {note}\n" for note in notes),
             script=batch.script,
             script_at=batch.script_at,

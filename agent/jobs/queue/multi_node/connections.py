@@ -87,7 +87,7 @@ class QueueClient(ABC):
         request = ListTasks(target=target)
         while True:
             page = self.call(request)
-            definitions = {job: _decode_definition(raw) for job, raw in page.get("definitions", {}).items()}
+            definitions = {job: _decode_job_definition(raw) for job, raw in page.get("definitions", {}).items()}
             for task in page["tasks"]:
                 yield _DEFINITION_DEFAULTS | definitions.get(str(task["job"]), {}) | self._decode_task(task)
             if page["next"] is None:
@@ -119,7 +119,7 @@ class QueueClient(ABC):
         return {**task, **texts, "logs": logs, "id": task["id"] + self.job_id_suffix}
 
 
-def _decode_definition(definition: Mapping[str, Any]) -> dict[str, Any]:
+def _decode_job_definition(definition: Mapping[str, Any]) -> dict[str, Any]:
     return {
         **definition,
         "command": [*map(os.fsdecode, definition["command"])],
@@ -251,7 +251,7 @@ class RemoteQueue(QueueClient):
             self._bridge.connect(
                 agent, caller or SshEnvironment(variables=dict(os.environb), directory=b"."), BRIDGE_FLAG
             )
-        weakref.finalize(self, _close_bridge, self._bridge.write_fd, self._bridge.messages, os.getpid())
+        weakref.finalize(self, _close_ssh_connection, self._bridge.write_fd, self._bridge.messages, os.getpid())
 
     @contextlib.contextmanager
     def _disconnect_after(self, seconds: float) -> Generator[None]:
@@ -282,7 +282,7 @@ class RemoteQueue(QueueClient):
         return answer
 
 
-def _close_bridge(write_fd: int, messages: Iterator[JobMessage], owner_pid: int) -> None:
+def _close_ssh_connection(write_fd: int, messages: Iterator[JobMessage], owner_pid: int) -> None:
     """Closes the input of ssh, so that ssh and the remote process exit.
 
     A background thread reaps ssh, because ssh may hang if the network is cut.

@@ -24,7 +24,7 @@ from ...system.ssh import SshEnvironment, is_login_denied
 from ..batch import DONE, RemoteDependency
 from ..client_messages import ListJobs
 from .home_queue import SharedHomeQueue, find_node_row, host_down_error, is_alive_or_suspect
-from .home_stores import find_home_stores
+from .home_stores import find_job_stores_in_home
 
 if TYPE_CHECKING:
     from ..store import JobStore
@@ -139,7 +139,7 @@ class RemoteDependencyPoller:
         stores.
         """
         problem = f"the store of {need.target.node} is not in your home now"
-        for store in find_home_stores(os.path.dirname(self._directory)):
+        for store in find_job_stores_in_home(os.path.dirname(self._directory)):
             if store.origin.node_id != need.origin_id or store.directory == self._directory:
                 continue
             queue = SharedHomeQueue(self._agent_socket, "", store, need.target.node)
@@ -170,10 +170,10 @@ class RemoteDependencyPoller:
                 client = SharedHomeQueue(self._agent_socket, own_id, store, queue.name, self._get_ssh_environment())
                 self._next_wake_at[store.key] = time.monotonic() + _WAKE_SECONDS
                 # Use a separate thread, so that a hanging ssh login does not delay the next poll.
-                start_daemon_thread(lambda: self._wake_queue(client))
+                start_daemon_thread(lambda: self._ping_queue_to_start_it(client))
         return ""
 
-    def _wake_queue(self, queue: SharedHomeQueue) -> None:
+    def _ping_queue_to_start_it(self, queue: SharedHomeQueue) -> None:
         """Sends a harmless request, which starts the queue. A failure other than a denied login is retried soon."""
         with contextlib.suppress(ShoalError):
             queue.call(ListJobs(limit=0))
@@ -182,7 +182,7 @@ class RemoteDependencyPoller:
 
 
 def _load_remote_dependencies(store: JobStore, job: int) -> list[RemoteDependency]:
-    return [RemoteDependency.from_map(fields) for fields in store.load_batch_or_blank(job).needs_elsewhere]
+    return [RemoteDependency.from_map(fields) for fields in store.load_job_definition_or_blank(job).needs_elsewhere]
 
 
 def is_dependency_met(store: JobStore, dependency: RemoteDependency) -> bool | None:

@@ -21,7 +21,7 @@ from ...detached.state_dirs import RETENTION_SECONDS
 from ...model.plain import message_from_map
 from ...system.ssh import SshEnvironment
 from ..client_messages import FetchLog, ListJobs, QueueAnswer
-from ..files import is_of_this_machine, is_queue_listening
+from ..files import is_queue_hosted_on_this_machine, is_queue_listening
 from .connections import LocalQueue, QueueClient, RemoteQueue
 
 if TYPE_CHECKING:
@@ -77,7 +77,7 @@ class SharedHomeQueue(QueueClient):
         from .store_snapshot import StoreSnapshot  # sqlite3 is slow to import
 
         stored = StoreSnapshot(self.store.directory)
-        _track_open_store(self)
+        _track_open_store_and_evict_oldest(self)
         return stored
 
     @functools.cached_property
@@ -98,21 +98,24 @@ class SharedHomeQueue(QueueClient):
         """Returns True if `node`, the suffix of a job id such as `17@NODE`, can refer to this queue."""
         return node == self.name or (len(node) >= ID_DIGITS and self.store.origin.node_id.startswith(node))
 
-    def offline_copy(self, problem: str) -> SharedHomeQueue:
+    def as_offline_client(self, problem: str) -> SharedHomeQueue:
         """Returns a copy that answers listings from the store, without an ssh login."""
         twin = copy.copy(self)
-        _track_open_store(twin)
+        _track_open_store_and_evict_oldest(twin)
         twin.problem = Unreachable(problem)
         twin._failed_at = math.inf  # noqa: SLF001
         return twin
 
     @property
-    def is_expired(self) -> bool:
+    def are_all_jobs_past_retention(self) -> bool:
         """True if all jobs in the store ended longer ago than the retention period.
 
         Raises ShoalError on a read error.
         """
-        return not self.has_unfinished_jobs() and self.snapshot.store.last_end_time() < time.time() - RETENTION_SECONDS
+        return (
+            not self.has_unfinished_jobs()
+            and self.snapshot.store.latest_job_end_time() < time.time() - RETENTION_SECONDS
+        )
 
     def send_raw_request(self, request: Mapping[str, Any]) -> QueueAnswer:
         """Sends a request to the queue's process. If that fails, answers a read-only request from the store on disk."""
@@ -165,7 +168,7 @@ class SharedHomeQueue(QueueClient):
                 return RemoteQueue(agent, store.host_id, key, self._ssh_environment)
 
             # The queue's node id is gone, but its machine may have come back under a new id and still run the queue.
-            if is_of_this_machine(store.directory, self._agent_socket):
+            if is_queue_hosted_on_this_machine(store.directory, self._agent_socket):
                 if is_queue_listening(store.directory):
                     return LocalQueue(self._agent_socket, self._own_id, store.key)
             elif not store.is_taken_over:
@@ -183,7 +186,7 @@ class SharedHomeQueue(QueueClient):
             raise host_down_error(agent, store, self.name, host)
 
 
-def _track_open_store(queue: SharedHomeQueue) -> None:
+def _track_open_store_and_evict_oldest(queue: SharedHomeQueue) -> None:
     """Records that a queue's store is open, and drops the oldest open store if there are too many.
 
     A dropped store closes when its last reader is done, and is reopened on demand.
@@ -220,7 +223,9 @@ def explain_host_absence(
     elif store.is_taken_over:
         name = f"the node that took over from {name}"
 
-    if is_of_this_machine(store.directory, agent.socket_path) or is_alive_or_suspect(find_node_row(agent, name)):
+    if is_queue_hosted_on_this_machine(store.directory, agent.socket_path) or is_alive_or_suspect(
+        find_node_row(agent, name)
+    ):
         return f"{name} has come back with a new id", True
     if record is None:
         is_forgotten = store.host_id in status.get("forgotten", ())  # an agent lists forgotten nodes only for a while

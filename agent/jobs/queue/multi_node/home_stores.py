@@ -51,7 +51,7 @@ class StoreLocation(PlainValue):
         return TAKEOVER_SEPARATOR in self.key
 
 
-def find_home_stores(jobs_directory: str) -> list[StoreLocation]:
+def find_job_stores_in_home(jobs_directory: str) -> list[StoreLocation]:
     directories = (os.path.join(jobs_directory, name) for name in list_directory(jobs_directory))
     return [read_store_location(each) for each in directories if os.path.exists(os.path.join(each, STORE_FILE))]
 
@@ -69,7 +69,7 @@ def read_store_location(directory: str) -> StoreLocation:
         )
 
 
-def write_origin(directory: str, origin: StoreOrigin) -> None:
+def write_origin_node_file(directory: str, origin: StoreOrigin) -> None:
     """Writes the store's `origin` file atomically. The caller must hold the queue's lock. Raises OSError."""
     path = os.path.join(directory, _ORIGIN)
     try:

@@ -14,11 +14,12 @@ import time
 from ....errors import ShoalError
 from ...detached import state_dirs
 from ..database import StoreUnwritable, open_database_read_only
-from ..files import ids_folder
+from ..files import job_id_registry_folder
 from ..store import JobStore
-from .home_stores import find_home_stores
+from .home_stores import find_job_stores_in_home
 
-# Seconds for which a queue counts up from its last job id before it lists the shared folder of ids again.
+# Seconds between scans of the shared folder that records the used job ids. Between scans, a queue searches for a free
+# id upwards from the last id that it allocated.
 _RELIST_SECONDS = 60.0
 # A job id's marker file is removed once it is this many seconds older than the file of the highest id. Every queue has
 # listed the folder again by then, so no queue can take the removed id a second time.
@@ -30,7 +31,7 @@ class JobIdAllocator:
 
     def __init__(self, directory: str) -> None:
         self._directory = directory
-        self._folder = ids_folder(directory)
+        self._folder = job_id_registry_folder(directory)
         self._last_id = 0
         self._listed_at = -math.inf
 
@@ -41,17 +42,17 @@ class JobIdAllocator:
         """
         try:
             if time.monotonic() > self._listed_at + _RELIST_SECONDS:
-                self._last_id = self._highest_taken()
+                self._last_id = self._scan_for_highest_used_id()
                 self._listed_at = time.monotonic()
-            number = max(above, self._last_id, self._highest_of_earlier_releases()) + 1
-            while number == excluded or not self.mark_taken(number):
+            number = max(above, self._last_id, self._highest_id_in_legacy_stores()) + 1
+            while number == excluded or not self.try_reserve_id(number):
                 number += 1
         except OSError as error:
             raise StoreUnwritable(self._folder, error) from None
         self._last_id = number
         return number
 
-    def mark_taken(self, number: int) -> bool:
+    def try_reserve_id(self, number: int) -> bool:
         """Creates the marker file of a job id. Returns False if the id was already taken. Raises OSError."""
         os.makedirs(self._folder, 0o700, exist_ok=True)
         try:
@@ -60,7 +61,7 @@ class JobIdAllocator:
             return False
         return True
 
-    def _highest_taken(self) -> int:
+    def _scan_for_highest_used_id(self) -> int:
         """Returns the highest job id that has a marker file, and removes old marker files.
 
         File ages are measured against the highest id's file, so only the file server's clock matters.
@@ -77,17 +78,17 @@ class JobIdAllocator:
                 os.unlink(path)
         return max(numbers, default=0)
 
-    def _highest_of_earlier_releases(self) -> int:
+    def _highest_id_in_legacy_stores(self) -> int:
         """Returns the highest job id in the home's stores of release 0.3, which creates no files for its ids.
 
         A store that cannot be read is skipped, so that it does not block `submit`.
         """
         highest = 0
-        for store in find_home_stores(os.path.dirname(self._directory)):
+        for store in find_job_stores_in_home(os.path.dirname(self._directory)):
             if store.directory != self._directory and not store.shares_ids:
                 with (
                     contextlib.suppress(ShoalError),
                     contextlib.closing(open_database_read_only(store.directory)) as database,
                 ):
-                    highest = max(highest, JobStore(store.directory, database).highest_id())
+                    highest = max(highest, JobStore(store.directory, database).highest_job_id())
         return highest

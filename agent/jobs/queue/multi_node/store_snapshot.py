@@ -19,7 +19,7 @@ from ..database import open_database_read_only
 from ..reports import JobReports
 from ..request_handler import answer_read_only_request
 from ..store import JobStore
-from .home_stores import find_home_stores
+from .home_stores import find_job_stores_in_home
 
 if TYPE_CHECKING:
     from ..dispatch import Dispatcher
@@ -68,7 +68,7 @@ def remove_old_logs_in_home(directory: str, queue_id: str, order: RemoveOldLogs)
     """
     folders = runner_folders()
     remove_old_logs(folders.pop(queue_id, []), order)
-    for other in find_home_stores(os.path.dirname(directory)):
+    for other in find_job_stores_in_home(os.path.dirname(directory)):
         if other.directory != directory:
             with contextlib.suppress(ShoalError), contextlib.closing(StoreSnapshot(other.directory).store) as store:
                 remove_old_logs(folders.get(store.queue_id, []), store.log_cleanup_request(time.time()))

@@ -15,7 +15,7 @@ from ...detached import state_dirs
 from ..files import TAKEOVER_SEPARATOR, is_queue_listening, remove_machine_marker
 from ..process.lock import QueueLock
 from .home_queue import SharedHomeQueue, explain_host_absence, find_node_row, is_alive_or_suspect
-from .home_stores import write_origin
+from .home_stores import write_origin_node_file
 from .job_ids import JobIdAllocator
 
 
@@ -39,11 +39,11 @@ def take_over_queue(agent: JobClient, own_id: str, queue: SharedHomeQueue) -> No
     try:
         with contextlib.closing(QueueLock(store.directory)) as lock:
             lock.acquire()
-            JobIdAllocator(store.directory).mark_taken(queue.snapshot.store.highest_id())
-            write_origin(store.directory, store.origin.replace(name=name))
+            JobIdAllocator(store.directory).try_reserve_id(queue.snapshot.store.highest_job_id())
+            write_origin_node_file(store.directory, store.origin.replace(name=name))
             os.rename(store.directory, target)
             remove_machine_marker(target)
-            _move_runner_folders_back(target, store.directory)
+            _move_log_folders_back(target, store.directory)
             state_dirs.sync_directory(os.path.dirname(target))
     except StateInUse:
         if is_queue_listening(store.directory):
@@ -56,7 +56,7 @@ def take_over_queue(agent: JobClient, own_id: str, queue: SharedHomeQueue) -> No
         raise StateUnusable(store.directory, f"{error.strerror}", error.errno) from None
 
 
-def _move_runner_folders_back(moved: str, original: str) -> None:
+def _move_log_folders_back(moved: str, original: str) -> None:
     """Moves the folders that hold task logs back to the original directory, because stores record the logs' paths."""
     for name in state_dirs.list_directory(moved):
         if os.path.isdir(folder := os.path.join(moved, name)):

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 from ....errors import StateInUse
 from ..files import connect_to_queue, peer_pid
 from ..runner_links import ssh_agent_started_at
-from .inheritance import read_process_limits, should_replace_for_limits
+from .inheritance import has_caller_looser_limits, read_process_limits
 
 if TYPE_CHECKING:
     from .lock import QueueLock
@@ -48,7 +48,7 @@ def should_replace_older_queue(pid: int, *, is_needed: bool) -> bool:
     if queue_limits.namespaces != own_limits.namespaces:
         return False
     can_log_in = bool(ssh_agent_started_at(os.environb)) or not queue_had_ssh_agent
-    would_tighten_limits = should_replace_for_limits(own_limits, queue_limits)
+    would_tighten_limits = has_caller_looser_limits(own_limits, queue_limits)
     return is_needed or (can_log_in and not would_tighten_limits)
 
 

@@ -11,7 +11,7 @@ import os
 
 from ....errors import StateInUse
 from ...detached.state_dirs import try_lock
-from ..files import LOCK_FILE, STORE_FILE, ids_folder
+from ..files import LOCK_FILE, STORE_FILE, job_id_registry_folder
 
 
 class QueueLock:
@@ -30,18 +30,18 @@ class QueueLock:
         descriptor = os.open(self._path, os.O_RDWR | os.O_CREAT, 0o600)
         self.close()
         self.descriptor = descriptor
-        if not (try_lock(descriptor) and self._is_at_its_path()):
+        if not (try_lock(descriptor) and self._path_refers_to_open_file()):
             raise StateInUse(self._directory)
 
     @property
     def is_intact(self) -> bool:
         """True if the lock file's path still leads to the file that this object has open."""
         try:
-            return self._is_at_its_path()
+            return self._path_refers_to_open_file()
         except OSError:
             return False
 
-    def _is_at_its_path(self) -> bool:
+    def _path_refers_to_open_file(self) -> bool:
         return os.path.samestat(os.fstat(self.descriptor), os.stat(self._path))
 
     def close(self) -> None:
@@ -61,7 +61,7 @@ def is_store_gone(directory: str, descriptor: int) -> bool:
     try:
         os.stat(os.path.join(directory, STORE_FILE))
     except FileNotFoundError:
-        if os.path.isdir(ids_folder(directory)) or os.fstat(descriptor).st_nlink == 0:
+        if os.path.isdir(job_id_registry_folder(directory)) or os.fstat(descriptor).st_nlink == 0:
             return True
         raise
     return False

@@ -40,6 +40,7 @@ class StartLock:
     """
 
     def __init__(self) -> None:
+        """Creates the lock in the held state, with no lock file yet. `release` runs the callbacks in `_at_release`."""
         self.requirement: str = ""
         self.has_published: bool = False
         self.is_released: bool = False
@@ -88,9 +89,9 @@ class StartLock:
                 os.unlink(path)
             with contextlib.suppress(OSError):
                 fcntl.lockf(descriptor, fcntl.LOCK_UN)
-            # The job queue writes the id of each claim that it requests for the job into this file. The queue accepts
-            # no new claim once the file is unlocked, so the id that is read here is final.
-            self._final_notes |= _read_claim_note(descriptor)
+            # Read the job's claim id, which the job queue writes into this file. Do so after unlocking: the queue then
+            # accepts no further claim for the job, so the id is final.
+            self._final_notes |= _read_claim_from_lock_file(descriptor)
             self._files.remove(descriptor)
             with contextlib.suppress(OSError):
                 os.close(descriptor)
@@ -113,7 +114,7 @@ class StartLock:
         with self._lock:
             notes = dict(self._final_notes)
             for descriptor in self._files:
-                notes |= _read_claim_note(descriptor)
+                notes |= _read_claim_from_lock_file(descriptor)
             return notes
 
 
@@ -133,7 +134,7 @@ def is_lock_file_released(path: bytes) -> bool:
     return True
 
 
-def write_claim_note(path: bytes, claim_id: str, publishes: str) -> None:
+def write_claim_id_to_lock_file(path: bytes, claim_id: str, publishes: str) -> None:
     """Writes a claim id into the lock file at `path`, to tell a job's supervisor which claim the job will request.
 
     Errors are ignored, because a supervisor that finds the file empty falls back to guessing the job's claim.
@@ -147,7 +148,7 @@ def write_claim_note(path: bytes, claim_id: str, publishes: str) -> None:
             os.truncate(path, 0)  # erase the previous note, which names a claim that the job no longer asks for
 
 
-def _read_claim_note(descriptor: int) -> dict[str, str]:
+def _read_claim_from_lock_file(descriptor: int) -> dict[str, str]:
     """Returns {claim id: published name} from a lock file, or {} if the file has no complete line or is unreadable."""
     try:
         text = os.pread(descriptor, _NOTE_BYTES, 0).decode(errors="replace")

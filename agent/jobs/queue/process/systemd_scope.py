@@ -51,11 +51,11 @@ class _SystemdUnit:
             return False
         systemctl = ["systemctl"]
         if self.is_user_unit:
-            systemctl = [*_user_systemd_prefix(), "systemctl", "--user"]
+            systemctl = [*_command_prefix_for_user_systemd(), "systemctl", "--user"]
         return command_output(*systemctl, "show", "--value", "--property=KillMode", "--", self.name) in _KILL_ALL_MODES
 
 
-def check_scope_variable() -> None:
+def validate_systemd_scope_env_var() -> None:
     """Raises UsageError if SHOAL_QUEUE_SCOPE has an unknown value. An empty variable counts as unset."""
     value = os.environ.get(_SCOPE_VARIABLE, "")
     if value not in ("", _USER_SCOPE):
@@ -65,29 +65,29 @@ def check_scope_variable() -> None:
         )
 
 
-def queue_scope_prefix() -> list[str]:
+def systemd_scope_command_prefix() -> list[str]:
     """Returns the command prefix that starts a new queue in its own systemd scope, or [] for none.
 
     Raises UsageError.
     """
-    check_scope_variable()
+    validate_systemd_scope_env_var()
     if words := logout.logout_survival_prefix()[0]:
         return words
-    if _is_user_scope_requested() and not _user_scope_obstacle():
-        return new_scope_prefix(*_user_systemd_prefix())
+    if _is_user_scope_requested() and not _why_user_scope_is_unavailable():
+        return new_scope_prefix(*_command_prefix_for_user_systemd())
     return []
 
 
-def scope_warnings(node_id: str) -> list[str]:
+def ineffective_systemd_scope_warnings(node_id: str) -> list[str]:
     """Returns a warning with the reason if SHOAL_QUEUE_SCOPE=user is set, but has no effect on this node's queue."""
     if not _is_user_scope_requested():
         return []
     unit = _SystemdUnit(_queue_pid(node_id))
     if unit.is_user_unit and logout.is_linger_enabled() and not unit.kills_all_on_stop():
         return []
-    if obstacle := _user_scope_obstacle():
+    if obstacle := _why_user_scope_is_unavailable():
         reason = obstacle
-    elif not new_scope_prefix(*_user_systemd_prefix()):
+    elif not new_scope_prefix(*_command_prefix_for_user_systemd()):
         reason = f"systemd-run --user does not work; see: systemctl status user@{os.getuid()}"
     elif unit.name:
         reason = f"your job queue already runs in {unit.name}, and stays there until it has no more work"
@@ -96,7 +96,7 @@ def scope_warnings(node_id: str) -> list[str]:
     return [f"{_USER_SCOPE_SETTING} has no effect: {reason}"]
 
 
-def enclosing_service_hints(node_id: str) -> list[str]:
+def hints_if_queue_runs_in_systemd_service(node_id: str) -> list[str]:
     """Returns a hint if this node's queue runs inside a systemd service whose stop would kill its local jobs."""
     pid = _queue_pid(node_id)
     unit = _SystemdUnit(pid)
@@ -107,7 +107,9 @@ def enclosing_service_hints(node_id: str) -> list[str]:
         remedy = f"run: {_ENABLE_LINGER}"
     elif _has_private_mounts(pid):
         remedy = "submit your first job over ssh"
-    elif _is_user_scope_requested():  # no remedy here, because `scope_warnings` explains why the setting has no effect
+    elif (
+        _is_user_scope_requested()
+    ):  # no remedy here, because `ineffective_systemd_scope_warnings` explains why the setting has no effect
         return [danger]
     elif logout.is_linger_enabled():
         remedy = f"set {_USER_SCOPE_SETTING} in that service"
@@ -120,7 +122,7 @@ def _is_user_scope_requested() -> bool:
     return os.environ.get(_SCOPE_VARIABLE) == _USER_SCOPE
 
 
-def _user_scope_obstacle() -> str:
+def _why_user_scope_is_unavailable() -> str:
     """Returns the reason why this process must not start a queue in a systemd user scope, or "" if it may."""
     if not os.path.isdir(_BOOTED):
         return "systemd does not run here"
@@ -138,15 +140,15 @@ def _has_private_mounts(pid: int) -> bool:
 
     Only root may read /proc/1/ns, so this compares the ids of the root mounts, which differ between namespaces.
     """
-    own = _root_mount(pid)
-    if init_mount := _root_mount(1):
+    own = _root_mountinfo_fields(pid)
+    if init_mount := _root_mountinfo_fields(1):
         return own[:1] != init_mount[:1]
     # Init is hidden by the hidepid option of /proc. Look for a slave mount instead, because systemd makes a service's
     # private mounts slaves of the machine's mounts.
     return any(field.startswith(b"master:") for field in own)
 
 
-def _root_mount(pid: int) -> list[bytes]:
+def _root_mountinfo_fields(pid: int) -> list[bytes]:
     """Returns the fields of the mountinfo line for `/`, or [] for a hidden process.
 
     The first field is the mount's id; see proc(5).
@@ -158,7 +160,7 @@ def _root_mount(pid: int) -> list[bytes]:
     return []
 
 
-def _user_systemd_prefix() -> list[str]:
+def _command_prefix_for_user_systemd() -> list[str]:
     """Returns a command prefix that sets XDG_RUNTIME_DIR, which tools need in order to find the user's systemd.
 
     That variable is not set inside a system service.

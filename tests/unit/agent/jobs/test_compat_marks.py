@@ -32,7 +32,7 @@ def test_the_mark_of_a_known_release_hinders_nothing_and_goes_with_its_job(datab
     store.cancel_tasks(FIRST, [], [], 1.0)
     assert store.retry_tasks(FIRST) == 1
     assert ([row["id"] for row in store.ready_jobs(())], store.jobs_with_remote_dependencies()) == ([1], [])
-    assert store.load_batch(1).spec.terms.time_s == 60
+    assert store.load_job_definition(1).spec.terms.time_s == 60
     assert len(database.execute("SELECT * FROM needs")) == 1
     store.cancel_tasks(FIRST, [], [], 1.0)
     store.remove_expired_jobs(1e9)

@@ -12,7 +12,7 @@ from shoal.agent.jobs.queue.batch import BatchJob, JobId, RemoteDependency
 from shoal.agent.jobs.queue.client_messages import SubmitBatchV04
 from shoal.agent.jobs.queue.multi_node import dependencies
 from shoal.agent.jobs.queue.multi_node.home_queue import SharedHomeQueue
-from shoal.agent.jobs.queue.multi_node.home_stores import StoreOrigin, read_store_location, write_origin
+from shoal.agent.jobs.queue.multi_node.home_stores import StoreOrigin, read_store_location, write_origin_node_file
 
 
 class Home:
@@ -23,7 +23,7 @@ class Home:
         for name in ("alpha", "beta"):
             (self.directory / name).mkdir()
         self.alpha, self.beta = (type(queue)(self.directory / name, spec, grant) for name in ("alpha", "beta"))
-        write_origin(self.alpha.directory, StoreOrigin(node_id="alpha", name="alpha"))
+        write_origin_node_file(self.alpha.directory, StoreOrigin(node_id="alpha", name="alpha"))
         self.needs = dependencies.RemoteDependencyPoller(
             self.beta.directory, str(self.directory / "no.sock"), lambda: None
         )
@@ -37,10 +37,10 @@ class Home:
     def look(self):
         store = self.beta.store
         wanted = {
-            job: [*map(RemoteDependency.from_map, store.load_batch(job).needs_elsewhere)]
+            job: [*map(RemoteDependency.from_map, store.load_job_definition(job).needs_elsewhere)]
             for job in store.jobs_with_remote_dependencies()
         }
-        self.beta.dispatcher.apply_remote_dependencies(**vars(self.needs.check_dependencies(wanted)))
+        self.beta.dispatcher.apply_remote_dependency_results(**vars(self.needs.check_dependencies(wanted)))
         self.beta.dispatcher.reconcile_requests()
         return self.beta.tasks("state", "reason")
 
@@ -101,7 +101,7 @@ def test_a_queue_is_asked_when_its_node_is_back_and_seldom_otherwise(home, monke
     agent = SimpleNamespace(socket_path="s", hello=lambda: {"node_id": "beta"}, call=lambda *_: {"node": node})
     monkeypatch.setattr(dependencies, "JobClient", lambda *_: contextlib.nullcontext(agent))
     monkeypatch.setattr(
-        dependencies.RemoteDependencyPoller, "_wake_queue", lambda _self, queue: logins.append(queue.name)
+        dependencies.RemoteDependencyPoller, "_ping_queue_to_start_it", lambda _self, queue: logins.append(queue.name)
     )
     monkeypatch.setattr(dependencies, "start_daemon_thread", lambda work: work())
     home.alpha.submit()

@@ -92,11 +92,11 @@ def test_a_queue_does_not_go_on_with_a_store_that_another_has_written(queue, spe
 def test_a_store_that_cannot_be_read_is_not_set_aside(queue, monkeypatch, failures):
     """SQLite reports EIO as a corrupt file."""
     queue.submit()
-    sound, left = database._try_open_once, [None] * failures
+    sound, left = database._try_open_database_once, [None] * failures
     with monkeypatch.context() as patch, contextlib.suppress(StoreUnwritable):
         patch.setattr(
             database,
-            "_try_open_once",
+            "_try_open_database_once",
             lambda path, **how: left.pop() if left and path.startswith(queue.directory) else sound(path, **how),
         )
         queue.restart()

@@ -90,7 +90,7 @@ def test_a_departed_node_of_an_earlier_release_loses_only_the_logs_of_old_tasks(
     node = shutil.copytree(released, tmp_path / "shoal/jobs/departed")
     store = StoreSnapshot(str(node)).store
     shutil.copytree(node / store.queue_id, node / "of_another_home")
-    last_end, unfinished = store.last_end_time(), set(map(str, store.unfinished_job_ids()))
+    last_end, unfinished = store.latest_job_end_time(), set(map(str, store.unfinished_job_ids()))
     before = {path: path.read_bytes() for path in node.rglob("*") if path.is_file()}
     for path in before:
         os.utime(path, (0, 0))

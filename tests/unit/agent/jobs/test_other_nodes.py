@@ -67,7 +67,7 @@ def test_a_claim_leads_to_its_queue_after_that_has_outlived_the_id_of_its_node(q
     queues.home_queues, queues.user_job_claims = [earlier], [claim]
     monkeypatch.setenv("SHOAL_JOB", "1")
     monkeypatch.setenv("SHOAL_CLAIM", claim["claim_id"])
-    assert queues.claims_of_unshared_queues() == {}
+    assert queues.claims_of_queues_outside_shared_home() == {}
     assert queues.queue_of_job(JobId(job=1)) is earlier
 
 
@@ -78,7 +78,7 @@ def test_the_name_of_a_node_means_its_present_queue_and_then_its_earlier_ones(tm
     queues.home_queues = [
         SharedHomeQueue("s", "here", read_store_location(str(tmp_path / key)), name) for key, name in names.items()
     ]
-    assert [queue.store.key for queue in queues.all_queues_at("alpha")] == ["new-id", "old-id"]
+    assert [queue.store.key for queue in queues.all_queues_of_node("alpha")] == ["new-id", "old-id"]
 
 
 def test_a_job_that_has_lost_its_claim_never_means_another_job_by_its_own_id(queue, monkeypatch):
@@ -114,7 +114,7 @@ def test_a_job_is_shown_with_the_id_of_its_node_if_two_nodes_have_the_name(tmp_p
 
     queues = QueueFinder(SimpleNamespace(socket_path="s", hello=lambda: {"node_id": "here"}, call=call))
     queue = SharedHomeQueue("s", "here", read_store_location(str(tmp_path / "0123456789abcdef")), "ubuntu")
-    assert queues.job_id_suffix(queue, 1) == "@01234567"
+    assert queues.node_suffix_for_job_id(queue, 1) == "@01234567"
 
 
 def test_after_a_takeover_tasks_and_ssh_get_the_login_of_the_new_host(queue, spec, monkeypatch):

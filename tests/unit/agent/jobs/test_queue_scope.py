@@ -55,21 +55,25 @@ def machine(monkeypatch, tmp_path):
 
 def test_by_default_the_queue_stays_in_the_service_and_no_tool_runs(machine, monkeypatch):
     monkeypatch.delenv("SHOAL_QUEUE_SCOPE")
-    assert (systemd_scope.queue_scope_prefix(), systemd_scope.scope_warnings("node"), machine.ran) == ([], [], [])
+    assert (
+        systemd_scope.systemd_scope_command_prefix(),
+        systemd_scope.ineffective_systemd_scope_warnings("node"),
+        machine.ran,
+    ) == ([], [], [])
 
 
 @pytest.mark.parametrize("mounts_of_init", [SHARED_MOUNTS, ""], ids=["plain", "hidepid"])
 def test_on_request_the_queue_starts_in_a_scope(machine, mounts_of_init):
     machine.mounts_of_init = mounts_of_init
     assert f"XDG_RUNTIME_DIR=/run/user/{os.getuid()} systemd-run --user --scope" in " ".join(
-        systemd_scope.queue_scope_prefix()
+        systemd_scope.systemd_scope_command_prefix()
     )
 
 
 def test_another_value_is_an_error_that_names_the_allowed_one(machine, monkeypatch):
     monkeypatch.setenv("SHOAL_QUEUE_SCOPE", "1")
     with pytest.raises(UsageError, match="SHOAL_QUEUE_SCOPE: expected 'user', got '1'"):
-        systemd_scope.queue_scope_prefix()
+        systemd_scope.systemd_scope_command_prefix()
 
 
 @pytest.mark.parametrize(
@@ -83,21 +87,23 @@ def test_another_value_is_an_error_that_names_the_allowed_one(machine, monkeypat
 )
 def test_if_no_scope_is_possible_the_queue_starts_in_place_with_a_warning(machine, situation, reason):
     vars(machine).update(situation)
-    assert systemd_scope.queue_scope_prefix() == []
-    (warning,) = systemd_scope.scope_warnings("node")
+    assert systemd_scope.systemd_scope_command_prefix() == []
+    (warning,) = systemd_scope.ineffective_systemd_scope_warnings("node")
     assert reason in warning
 
 
 def test_without_systemd_the_warning_does_not_advise_lingering(machine, tmp_path):
     tmp_path.rmdir()
     machine.lingers = False
-    assert systemd_scope.scope_warnings("node") == ["SHOAL_QUEUE_SCOPE=user has no effect: systemd does not run here"]
+    assert systemd_scope.ineffective_systemd_scope_warnings("node") == [
+        "SHOAL_QUEUE_SCOPE=user has no effect: systemd does not run here"
+    ]
 
 
 @pytest.mark.parametrize("cgroup", [HUB, SESSION, f"{OF_USER}/code.service"])
 def test_a_queue_that_runs_elsewhere_is_reported_with_its_unit(machine, cgroup):
     machine.queue_cgroup = cgroup
-    (warning,) = systemd_scope.scope_warnings("node")
+    (warning,) = systemd_scope.ineffective_systemd_scope_warnings("node")
     assert f"already runs in {cgroup.split('/')[-1].strip()}," in warning
 
 
@@ -105,7 +111,7 @@ def test_a_queue_that_runs_elsewhere_is_reported_with_its_unit(machine, cgroup):
 def test_a_queue_that_is_safe_causes_no_warning_even_in_a_sandbox(machine, unit):
     machine.queue_cgroup = f"{OF_USER}/{unit}"
     machine.mounts = PRIVATE_MOUNTS
-    assert systemd_scope.scope_warnings("node") == []
+    assert systemd_scope.ineffective_systemd_scope_warnings("node") == []
 
 
 @pytest.mark.parametrize(
@@ -126,7 +132,7 @@ def test_a_queue_that_is_safe_causes_no_warning_even_in_a_sandbox(machine, unit)
 def test_the_hint_names_the_service_and_a_remedy_that_works_there(machine, monkeypatch, situation, remedy):
     monkeypatch.delenv("SHOAL_QUEUE_SCOPE")
     vars(machine).update(situation)
-    (hint,) = systemd_scope.enclosing_service_hints("node")
+    (hint,) = systemd_scope.hints_if_queue_runs_in_systemd_service("node")
     assert "inside hub.service" in hint
     assert hint.endswith(remedy)
 
@@ -134,4 +140,4 @@ def test_the_hint_names_the_service_and_a_remedy_that_works_there(machine, monke
 @pytest.mark.parametrize("cgroup", ["", "0::/\n", SESSION, "0::/system.slice/cron.service", f"{OF_USER}/run-r1.scope"])
 def test_a_queue_that_stops_with_no_service_causes_no_hint(machine, cgroup):
     machine.queue_cgroup = cgroup
-    assert systemd_scope.enclosing_service_hints("node") == []
+    assert systemd_scope.hints_if_queue_runs_in_systemd_service("node") == []

@@ -7,7 +7,7 @@ import psutil
 import pytest
 from shoal.agent.jobs.queue.batch import BatchJob
 from shoal.agent.jobs.queue.dispatch import claim_requests
-from shoal.agent.jobs.queue.process.start_lock import StartLock, write_claim_note
+from shoal.agent.jobs.queue.process.start_lock import StartLock, write_claim_id_to_lock_file
 
 
 @pytest.fixture
@@ -44,11 +44,11 @@ def test_only_a_job_with_one_claim_gets_a_note(queue, spec, start_lock, tasks, c
 
 def test_a_released_lock_keeps_its_last_note_and_no_file(start_lock, tmp_path):
     path = start_lock.create_lock_file(str(tmp_path))
-    write_claim_note(path, "the-first", "web")
-    write_claim_note(path, "second", "web")
+    write_claim_id_to_lock_file(path, "the-first", "web")
+    write_claim_id_to_lock_file(path, "second", "web")
     start_lock.release()
-    write_claim_note(path, "late", "web")
-    write_claim_note(start_lock.create_lock_file(str(tmp_path)), "later", "web")
+    write_claim_id_to_lock_file(path, "late", "web")
+    write_claim_id_to_lock_file(start_lock.create_lock_file(str(tmp_path)), "later", "web")
     assert (start_lock.job_claims(), list(tmp_path.iterdir())) == ({"second": "web"}, [])
 
 

@@ -67,8 +67,8 @@ def test_an_id_reads_as_it_is_written(text):
 
 def test_only_an_array_has_placeholders_and_a_line_is_never_read_as_one(spec):
     batch = BatchJob(spec=spec.replace(arguments=[b"x", b"--a={}/{}", b"{{}}"]))
-    assert batch.task_spec(1, 0, None, 1)[0] == batch.spec
-    job, named = batch.replace(is_array=True).task_spec(1, 0, b"{{}} \\1", 1)
+    assert batch.task_spec_and_variables(1, 0, None, 1)[0] == batch.spec
+    job, named = batch.replace(is_array=True).task_spec_and_variables(1, 0, b"{{}} \\1", 1)
     assert (job.arguments[1:], named[b"SHOAL_TASK"]) == ([b"--a={{}} \\1/{{}} \\1", b"{}"], b"{{}} \\1")
 
 

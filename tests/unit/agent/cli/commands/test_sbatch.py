@@ -42,10 +42,10 @@ def read(tmp_path, monkeypatch):
         (tmp_path / "job.sh").write_bytes(content if isinstance(content, bytes) else content.encode())
         options, script = parse_job(submit.parser("submit"), [*flags, "job.sh", "x"]), load_job_script("job.sh")
         options = script.apply_directives(options_of(options).replace(each_line=options.each_line and ["a"]))
-        options = script.apply_gpu_type(Cluster(), script.apply_node_lists(Cluster(), options))
+        options = script.apply_gpu_type(Cluster(), script.apply_nodelist_and_exclude(Cluster(), options))
         terms = JobTerms(time_s=options.time)
         spec = JobSpec(arguments=[], directory=b"/data", variables={b"SLURM_JOB_ID": b"5"}, request={}, terms=terms)
-        return options, script.attach_to_batch(BatchJob(spec=spec, after=options.after or ()), None), script.warnings
+        return options, script.add_script_to_job(BatchJob(spec=spec, after=options.after or ()), None), script.warnings
 
     return read
 
@@ -293,7 +293,7 @@ def test_an_executable_script_from_windows_is_copied(tmp_path, content):
 def test_a_pattern_of_slurm_gives_its_file(pattern, path):
     converted = validated_log_pattern(convert_log_pattern(pattern, name="a/{b}", user="ann", is_array=False).encode())
     batch = BatchJob(spec=JobSpec(directory=b"/"))
-    assert batch.log_path(converted, {"job": 17, "node": "n"}) == path
+    assert batch.expand_log_pattern(converted, {"job": 17, "node": "n"}) == path
 
 
 def test_any_directive_is_read_or_refused():

@@ -24,9 +24,9 @@ def run(request, tmp_path, monkeypatch):
         options, script = parse_job(submit.parser("submit"), ["job.sh"]), load_job_script("job.sh")
         options = script.apply_directives(options_of(options))
         spec = JobSpec(arguments=[], directory=bytes(tmp_path), variables={}, request={}, name=options.name or "")
-        batch = script.attach_to_batch(BatchJob(spec=spec, is_array=tasks is not None), tasks)
+        batch = script.add_script_to_job(BatchJob(spec=spec, is_array=tasks is not None), tasks)
         line = tasks[task] if tasks and isinstance(tasks[0], bytes) else None
-        named = batch.task_spec(17, task, line, 1)[1]
+        named = batch.task_spec_and_variables(17, task, line, 1)[1]
         (tmp_path / "copy").write_bytes(batch.script)
         given = {"PATH": os.defpath, "TMPDIR": str(tmp_path), "SHOAL_NODE": "alpha", **variables}
         done = subprocess.run(

@@ -7,7 +7,7 @@ from shoal.agent.cli.commands.jobs.options import parse_job
 from shoal.agent.cli.commands.jobs.submit import submit
 from shoal.agent.jobs.model.spec import JobSpec
 from shoal.agent.jobs.preparing.build_spec import ignored_sbatch_warnings, missing_program_warnings
-from shoal.agent.jobs.queue.batch import split_array_spec, validated_log_pattern
+from shoal.agent.jobs.queue.batch import split_array_ranges_and_limit, validated_log_pattern
 
 
 def parsed(line):
@@ -61,7 +61,7 @@ def test_a_value_that_a_repeated_option_drops_gets_a_warning(capsys):
 
 
 def test_the_forms_of_slurm_and_python_in_an_array_and_a_log():
-    assert (split_array_spec("0-9%2"), split_array_spec("0-9")) == (("0-9", 2), ("0-9", None))
+    assert (split_array_ranges_and_limit("0-9%2"), split_array_ranges_and_limit("0-9")) == (("0-9", 2), ("0-9", None))
     assert validated_log_pattern(b"{task:03d}.log") == b"{task:03}.log"
 
 

@@ -35,7 +35,7 @@ def run(tmp_path, monkeypatch):
         script.chmod(0o755)
         batch = build_submission(AGENT, JobOptions(command=["project/job", "a b"], env=variables), **how).batch
         meanwhile(script)
-        spec, named = batch.task_spec(17, 0, None, 1)
+        spec, named = batch.task_spec_and_variables(17, 0, None, 1)
         order = PrepareCopy(key="a", log=b"log", is_local=False, variables=spec.variables)
         order = order.replace(script=batch.script, script_at=batch.script_at)
         with contextlib.closing(CopyStatusFile(str(tmp_path / "ann's runner"), order)) as file:

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 from shoal.agent.cli.requirement_hints import job_hints
 from shoal.agent.jobs.model.options import JobOptions
-from shoal.agent.jobs.preparing.gpu_programs import thread_count_hints
+from shoal.agent.jobs.preparing.gpu_programs import thread_oversubscription_hints
 from shoal.agent.jobs.preparing.gpu_requirement import model_matches_name
 from shoal.agent.jobs.preparing.submission import build_submission
 from shoal.capabilities import DeviceGroup, NodeCapabilities
@@ -157,7 +157,7 @@ def test_distributed_copies_that_meet_give_none(job, text):
 def test_ranks_that_would_each_take_all_cpus_get_a_hint_with_their_share(command, options, threads):
     options = {"cpus": 8, "gpus": 4, "env": {"PATH": os.defpath}} | options
     made = build_submission(Cluster(), JobOptions(command=["env", *command.split()], **options))
-    shares = [hint.rpartition(", set ")[2] for hint in thread_count_hints(made.batch.spec)]
+    shares = [hint.rpartition(", set ")[2] for hint in thread_oversubscription_hints(made.batch.spec)]
     assert shares == ([f"OMP_NUM_THREADS={threads}"] if threads else [])
     assert "OMP_NUM_THREADS" not in " ".join(made.warnings)
 
