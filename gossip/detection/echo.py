@@ -14,7 +14,7 @@ from ..wire.frames import PAYLOAD_BYTES
 from ..wire.messages import Ack
 
 # Maximum number of diagnostic pings remembered, so that unanswered pings cannot fill the memory.
-_MAX_OPEN = 512
+_MAX_REMEMBERED_PINGS = 512
 
 
 class DiagnosticPings:
@@ -40,7 +40,7 @@ class DiagnosticPings:
         if full:
             ping += items.pack_padding(PAYLOAD_BYTES - len(ping))
         core.send_datagram(ping, entry.status.address)
-        put_bounded(self._sent, number, False, _MAX_OPEN)
+        put_bounded(self._sent, number, False, _MAX_REMEMBERED_PINGS)
         return number
 
     def on_ack(self, ack: Ack) -> None:

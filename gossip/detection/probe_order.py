@@ -37,7 +37,10 @@ class ProbeOrder:
         self._last = core.rng.randbytes(NODE_ID_BYTES)
         """The last target of the round-robin over all members."""
         self._last_in_contact = self._last
-        """The last target of the round-robin over members that have sent packets. Used while ids may be invented."""
+        """The last target of the round-robin over members that have sent this node a packet.
+
+        That round-robin runs while the member table may hold fake ids, which an attacker invented.
+        """
 
     def next_target(self, now: float) -> bytes | None:
         """Returns the member to probe now, or None if no other member is alive or suspect."""
@@ -48,16 +51,18 @@ class ProbeOrder:
             preferred = self._successor_target(now)
             if preferred is not None:
                 return preferred
-        # Take turns among all members. Skip the ring neighbour, which gets every second probe, unless it is alone.
+        # Probe all members in turn. The next alive member on the ring of ids (the neighbour) already gets every second
+        # probe, so choose it only if there is no other member.
         neighbour = self._next_alive_after(self._core.identity.node_id)
         target = next((node_id for node_id in living.iter_after(self._last) if node_id != neighbour), neighbour)
         self._last = target or self._last
         return target
 
     def _successor_target(self, now: float) -> bytes | None:
-        """Returns the next alive member after this node on the ring of ids.
+        """Returns the next alive member after this node on the ring of sorted node ids.
 
-        While the table may hold invented ids, takes turns among the members that have sent this node a packet instead.
+        If a limit on the member table was hit recently, that member may be an attacker's fake. The members that have
+        sent this node a packet are then returned in turn instead.
         """
         core = self._core
         if not core.member_limits.has_refused_recently(now):

@@ -25,11 +25,11 @@ from ..state.member_entry import MemberEntry, RttEstimate
 from ..values.effects import ConnectionRefused, Outcome
 
 # Weights of a new sample in the smoothed round-trip time and in its mean deviation, as in TCP (RFC 6298).
-_GAIN, _DEVIATION_GAIN = 1 / 8, 1 / 4
+_RTT_GAIN, _DEVIATION_GAIN = 1 / 8, 1 / 4
 # Bounds of the adaptive deadline for a direct ack, as multiples of `probe_timeout`.
-_SHORTEST_DIRECT, _LONGEST_DIRECT = 0.2, 4.0
+_MIN_ACK_TIMEOUT_FACTOR, _MAX_ACK_TIMEOUT_FACTOR = 0.2, 4.0
 # Largest share of a probe interval to wait for a direct ack. The indirect probe needs the remaining time.
-_DIRECT_SHARE = 0.75
+_MAX_ACK_WAIT_SHARE = 0.75
 
 
 @attrs.define(eq=False)
@@ -41,9 +41,9 @@ class ProbeRound:
     generation: int
     sent_at: float
     was_silent: bool
-    """True if this node had not heard the target for 30 s when the round began (see `sweep`)."""
+    """True if the target had sent this node no packet for 30 s when the probe began."""
     is_roll_call: bool = False
-    """True if this is an extra probe of a ring successor, started to confirm suspicions quickly (see `roll_call`)."""
+    """True if this probe belongs to a roll call: extra probes that each node sends to confirm suspicions quickly."""
     is_indirect: bool = False
     """True after the indirect probe began: ping requests to relays, and the ping over TCP."""
     relays: set[bytes] = attrs.Factory(set[bytes])
@@ -55,9 +55,12 @@ class ProbeRound:
     """True if the target answered over TCP with a newer generation. Its restart explains the unanswered UDP ping."""
     is_done: bool = False
     awaits_nack: bool = False
-    """True if this roll-call probe failed without any nack or later ack. A late nack may still justify a suspicion."""
+    """True if this extra (roll-call) probe has failed, but no relay has confirmed that with a nack yet.
+
+    A late nack can then still make the target suspect. A late ack clears the flag.
+    """
     send_failed: bool = False
-    """True if the ping never left this machine (see `route_outages`)."""
+    """True if the operating system could not send the ping, for example because it has no route to the target."""
     is_reset_doubtful: bool = False
     """True if a TCP reset during this probe may have come from a filter or another node, and not from the target."""
 
@@ -86,8 +89,11 @@ def direct_ack_timeout(core: NodeCore, entry: MemberEntry) -> float:
     if estimate := entry.rtt or core.rtt:
         rtt, deviation = estimate
         wait = rtt + 4 * deviation
-        wait = min(max(wait, _SHORTEST_DIRECT * settings.probe_timeout), _LONGEST_DIRECT * settings.probe_timeout)
-    return min(wait, _DIRECT_SHARE * settings.probe_interval) * core.health.multiplier
+        wait = min(
+            max(wait, _MIN_ACK_TIMEOUT_FACTOR * settings.probe_timeout),
+            _MAX_ACK_TIMEOUT_FACTOR * settings.probe_timeout,
+        )
+    return min(wait, _MAX_ACK_WAIT_SHARE * settings.probe_interval) * core.health.multiplier
 
 
 def add_rtt_sample(estimate: RttEstimate | None, sample: float) -> RttEstimate:
@@ -95,4 +101,4 @@ def add_rtt_sample(estimate: RttEstimate | None, sample: float) -> RttEstimate:
     if estimate is None:
         return sample, sample / 2
     rtt, deviation = estimate
-    return rtt + _GAIN * (sample - rtt), deviation + _DEVIATION_GAIN * (abs(rtt - sample) - deviation)
+    return rtt + _RTT_GAIN * (sample - rtt), deviation + _DEVIATION_GAIN * (abs(rtt - sample) - deviation)

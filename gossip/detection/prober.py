@@ -43,16 +43,18 @@ from .sweep import SilentMemberSweep, is_silent
 
 # Seconds for which a late ack still updates the round-trip estimate. If late acks were ignored, a slow peer would
 # always get a timeout that it cannot meet.
-_LATE_SECONDS = 10.0
-# Probe intervals after the ping in which a late nack can still make the target of a failed roll-call probe suspect.
+_LATE_ACK_SECONDS = 10.0
+# Probe intervals after a ping during which a relay's late nack can still make the target suspect. This applies only to
+# roll calls, the extra probes that confirm suspicions.
 _LATE_NACK_INTERVALS = 3
 # Share of a probe's remaining time that a relay may wait for the target, so that the relay's nack arrives in time.
-_RELAY_SHARE = 0.8
+_RELAY_WAIT_SHARE = 0.8
 # Indirect probes prefer relays that sent a packet within the last second, then those within the last 10 seconds.
-_RECENT_SECONDS = (1.0, 10.0)
-# Maximum number of unresponsive relays remembered. A forgotten relay may raise the local health multiplier again.
-_MAX_SILENT_RELAYS = 1024
-_MAX_DRAWS = 8  # attempts per probe interval to find a target that is not being probed already
+_RECENT_CONTACT_SECONDS = (1.0, 10.0)
+# Maximum number of unresponsive relays remembered, to bound memory. A forgotten relay's next missing nack counts
+# against this node's local health again.
+_MAX_UNRESPONSIVE_RELAYS = 1024
+_MAX_TARGET_ATTEMPTS = 8  # attempts per probe interval to find a target that is not being probed already
 
 
 class Prober:
@@ -92,7 +94,7 @@ class Prober:
             if target not in self._in_flight:
                 self._core.count("probes of a sweep")
                 self._start_round(target, now)
-        for _ in range(_MAX_DRAWS):
+        for _ in range(_MAX_TARGET_ATTEMPTS):
             target = self._order.next_target(now)
             if target is None:
                 return
@@ -101,7 +103,7 @@ class Prober:
                 return
 
     def start_roll_call(self, now: float) -> None:
-        """Starts a roll call: extra probes of this node's ring successors, which confirm suspicions quickly."""
+        """Starts a roll call: extra probes of the members after this node on the ring of ids, to confirm suspicions."""
         self._roll_call.choose_targets(now)
         for _ in range(self._core.settings.max_accusers):
             self._probe_next_in_roll_call(now)
@@ -124,11 +126,12 @@ class Prober:
                 probe.is_reset_doubtful = True
 
     def _drop_old_rounds(self, now: float) -> None:
-        limit = now - _LATE_SECONDS * self._core.health.multiplier
+        limit = now - _LATE_ACK_SECONDS * self._core.health.multiplier
         for request, probe in list(self._probes.items()):
             if probe.sent_at > limit:
                 return
-            self._close_round(probe)  # a round left open by a process pause would block further probes of its target
+            # A pause of this process can leave a round open, which would block further probes of its target.
+            self._close_round(probe)
             del self._probes[request]
 
     def _start_round(self, target: bytes, now: float) -> None:
@@ -148,8 +151,8 @@ class Prober:
     def build_ping(self, entry: MemberEntry, request_id: int, now: float) -> bytes:
         """Returns a ping to a member, with queued updates and other members' vitals piggybacked on it."""
         ping = self._core.pack_ping(entry.status, request_id, now)
-        # Piggyback nothing for a member that probably does not exist: the updates would be lost, and would flood
-        # whoever owns its address.
+        # A long-silent member that gets extra probes may be fake. Piggyback nothing on its ping: the updates would be
+        # lost, and would flood whoever owns its address.
         if self._is_sweep_target(entry, now):
             return ping
         free_bytes = PAYLOAD_BYTES - wire.PING_BYTES - VITALS_BYTES - len(self._core.own_address_item())
@@ -180,7 +183,8 @@ class Prober:
             self._close_round(probe)
             return
         if probe.is_roll_call:
-            # Ping the target again, under a new request id: an ack to the first id would count as a slow round trip.
+            # Ping the target again, in case the first ping was lost. Use a new request id: with the first id, the ack
+            # would be timed from the first ping and inflate the round-trip estimate.
             core.send_datagram(
                 core.pack_ping(entry.status, core.new_request_id(), now, with_vitals=False), entry.status.address
             )
@@ -199,7 +203,7 @@ class Prober:
     ) -> None:
         """Asks relays to ping the target of a probe (SWIM's ping-req), and to ack or nack within `seconds_left`."""
         core = self._core
-        wait_ms = min(int(seconds_left * _RELAY_SHARE * 1000), 0xFFFF)  # the field has 16 bits
+        wait_ms = min(int(seconds_left * _RELAY_WAIT_SHARE * 1000), 0xFFFF)  # the field has 16 bits
         target_fields = (probe.target, target.status.generation, wait_ms)
         relays = self._choose_relays(probe.target, now)
         if self._is_sweep_target(target, now):
@@ -221,10 +225,15 @@ class Prober:
         drawn = core.rng.sample(recent, len(recent)) + core.table.living.sample(core.rng, wanted + 1)
         entries = core.table.entries(node_id for node_id in dict.fromkeys(drawn) if node_id != target)
         usable = [entry for entry in entries if entry.state is State.ALIVE]
-        usable.sort(key=lambda entry: (self._is_silent_relay(entry), bisect(_RECENT_SECONDS, now - entry.last_contact)))
+        usable.sort(
+            key=lambda entry: (
+                self._is_unresponsive_relay(entry),
+                bisect(_RECENT_CONTACT_SECONDS, now - entry.last_contact),
+            )
+        )
         return usable[:wanted]
 
-    def _is_silent_relay(self, entry: MemberEntry) -> bool:
+    def _is_unresponsive_relay(self, entry: MemberEntry) -> bool:
         """Returns whether this member left a ping request unanswered, and has sent no packet since."""
         return entry.last_contact < self._nack_missed_at.get(entry.node_id, NEVER)
 
@@ -263,13 +272,13 @@ class Prober:
         core.round_trips.observe(sample)
 
     def on_nack(self, nack: Nack, now: float) -> None:
-        """Records that a relay could not reach the target. This also proves that others hear this node."""
+        """Records a relay's report (nack) that it could not reach the target. Ends the probe if all attempts failed."""
         probe = self._probes.get(nack.request_id)
         if probe is None or nack.sender.node_id not in probe.relays:
             return
         probe.nacks.add(nack.sender.node_id)
-        # Accept a late nack for a roll-call probe, because its target is probed only once. A roll call keeps all nodes
-        # busy at the same time, so nacks are often a little late.
+        # A roll call (extra probes that confirm suspicions) probes each target only once, so a late nack must still
+        # count. Nacks are often late then, because all nodes run their roll calls at the same time.
         if probe.awaits_nack and now < probe.sent_at + _LATE_NACK_INTERVALS * self._core.settings.probe_interval:
             self._suspect_if_justified(probe, now)
         self._end_round_if_failed(probe, now)
@@ -341,25 +350,27 @@ class Prober:
         if not is_in_grace and self._may_suspect(probe, entry, now):
             self._member_updater.suspect_member(entry, now, refused=probe.is_connection_refused(entry.last_contact))
         elif probe.is_roll_call and entry.state is State.SUSPECT:
-            # This node could not confirm the suspicion, for example because all its relays are dead. Probe again.
+            # This node could not confirm the suspicion, for example because all its relays are dead. Schedule another
+            # round of extra probes to try again.
             self._roll_call.schedule(now)
 
     def _update_local_health(self, probe: ProbeRound, now: float) -> None:
-        """Adjusts the local health multiplier after a failed probe: up per missing nack, down per received nack.
+        """Adjusts Lifeguard's local health multiplier, which lengthens this node's timeouts, after a failed probe.
 
-        An unresponsive relay counts only once until it is heard again, because after many deaths at once it would count
-        in every round. If no packet at all arrived since the ping, this node may be isolated rather than slow, so the
-        multiplier does not change.
+        Each relay that sent no nack raises the multiplier, and each nack lowers it. An unresponsive relay counts only
+        once until it sends a packet again; otherwise dead relays would count in every probe after a mass failure. If no
+        packet at all arrived since the ping, this node may be isolated rather than slow, so the multiplier stays
+        unchanged.
         """
         core = self._core
-        missing = 0
+        missing_nacks = 0
         for relay in core.table.entries(probe.relays - probe.nacks):
-            if relay.state is State.ALIVE and not self._is_silent_relay(relay):
-                missing += 1
-                put_bounded(self._nack_missed_at, relay.node_id, now, _MAX_SILENT_RELAYS)
+            if relay.state is State.ALIVE and not self._is_unresponsive_relay(relay):
+                missing_nacks += 1
+                put_bounded(self._nack_missed_at, relay.node_id, now, _MAX_UNRESPONSIVE_RELAYS)
         had_contact = (core.health.last_contact or NEVER) > probe.sent_at
         if probe.nacks or had_contact:
-            core.health.raise_score(missing - len(probe.nacks))
+            core.health.raise_score(missing_nacks - len(probe.nacks))
 
     def _may_suspect(self, probe: ProbeRound, entry: MemberEntry, now: float) -> bool:
         """Returns whether a failed probe is enough evidence to suspect its target, whose entry is `entry`."""
@@ -370,8 +381,8 @@ class Prober:
             return False  # the target has restarted since the ping, so the failure concerns its previous process
         silence = core.health.seconds_since_contact(now)
         min_timeout = min_suspicion_timeout(core.settings, core.table.cluster_size)
-        # Require a nack, as proof that this node still receives packets. That is waived if no other alive member could
-        # send a nack, or if no packet at all has arrived for two minimum suspicion timeouts.
+        # The probe may have failed because this node receives nothing, so require a relay's nack as proof that packets
+        # arrive. Waive that proof if no relay exists, or if this node has received no packet for a long time.
         if silence < 2 * min_timeout:
             if core.health.isolated:
                 return False
@@ -382,9 +393,9 @@ class Prober:
                 core.count("accusations without witness withheld")
                 return False
         if entry.status.rank is not Rank.ALIVE:
-            return True  # confirming an existing suspicion is not limited
-        # Unconfirmed suspicions are limited, to restrain a node that receives nothing. A sweep (extra probes of
-        # long-silent members) is exempt if nacks prove that this node receives packets.
+            return True  # the limit below applies only to new suspicions, and this one exists already
+        # A node that receives nothing would suspect every member, so a node may open only a few suspicions that no peer
+        # has confirmed. While long-silent members are probed in bulk (the sweep), a nack lifts that limit.
         return (self._sweep.is_running and bool(probe.nacks)) or self._member_updater.may_open_suspicion()
 
     def _close_round(self, probe: ProbeRound) -> None:

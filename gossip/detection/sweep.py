@@ -31,7 +31,7 @@ FAILURES_TO_START = 8
 # have capacity left for regular probes.
 MAX_PROBES = 16
 # Maximum number of table entries scanned per probe interval, so that a large table does not delay other work.
-_MAX_READ = 512
+_MAX_SCANNED_ENTRIES = 512
 # Seconds without a packet after which a member counts as silent. Testing for "never sent a packet" would miss invented
 # members, because an attacker can send packets under their ids.
 SILENT_SECONDS = 30.0
@@ -42,7 +42,7 @@ def is_silent(entry: MemberEntry, now: float) -> bool:
 
 
 class SilentMemberSweep:
-    """Counts the failed probes of silent members, and chooses more silent members to probe."""
+    """Chooses extra members to probe while probes of long-silent members keep failing, to weed out fake members."""
 
     def __init__(self, core: NodeCore) -> None:
         self._core = core
@@ -65,12 +65,15 @@ class SilentMemberSweep:
         self._failures //= 2
 
     def next_targets(self, now: float) -> list[bytes]:
-        """Returns the long-silent members to probe in this interval. Stops the sweep once the ring has none left."""
+        """Returns the long-silent members that get an extra probe in this probe interval.
+
+        Each call continues the scan of the member table. The extra probes stop when a full scan finds no such member.
+        """
         table = self._core.table
         targets: list[bytes] = []
         if not self.is_running:
             return targets
-        for entry in table.entries(islice(table.living.iter_after(self._last), _MAX_READ)):
+        for entry in table.entries(islice(table.living.iter_after(self._last), _MAX_SCANNED_ENTRIES)):
             self._last = entry.node_id
             self._skipped += 1
             if entry.state is State.ALIVE and is_silent(entry, now):

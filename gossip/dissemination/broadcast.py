@@ -27,14 +27,15 @@ from ..wire import items
 from ..wire.frames import PAYLOAD_BYTES
 from .transmit_queue import MIN_ROW_BYTES, TransmitLimitedQueue
 
-# Bytes of a packet that sections may use even while member rows are queued: 40 % of a datagram, enough for 60 labels.
+# Bytes of a packet that sections (the payloads that members publish) may use even while member rows are queued: 40 % of
+# a datagram, enough for a node's record with 60 labels.
 SECTION_SHARE_BYTES = 480
 # Size of the largest section that fits a packet and so is gossiped. Nodes pull larger sections over TCP.
 MAX_GOSSIPED_SECTION_BYTES = PAYLOAD_BYTES - wire.PING_BYTES - VITALS_BYTES - items.SECTION_OVERHEAD
-_TYPICAL_ROW = 56  # bytes of a row with an IPv4 address and one section
-_DRAWN_SHARE = 3  # candidates drawn for each receiver, so that suspected members can be skipped
-# A gossip tick sends one packet per this many queued rows, if that exceeds the fanout. Only the failure or start of
-# over a hundred nodes queues so many. Each row is then sent sooner, but not more often.
+_TYPICAL_ROW_BYTES = 56  # bytes of a row with an IPv4 address and one section
+_CANDIDATES_PER_RECEIVER = 3  # candidates drawn for each receiver, so that suspected members can be skipped
+# With a long queue, a gossip tick has one receiver per this many queued rows, instead of `fanout` receivers. That sends
+# each row sooner, but not more often. Only the failure or start of over a hundred nodes queues so many rows.
 ROWS_PER_RECEIVER = 32
 # Maximum receivers per gossip tick, as a multiple of the fanout. It bounds the traffic during a mass failure.
 MAX_FANOUT_MULTIPLIER = 4
@@ -57,9 +58,9 @@ class Broadcaster:
 
     @property
     def _is_merging_first_sync(self) -> bool:
-        """True while a joining node merges its first sync.
+        """True while this node is joining and merges the member table that it has downloaded.
 
-        It gossips none of that, since the others know it already.
+        Nothing is queued for gossip meanwhile, because the other members know that table already.
         """
         return self._core.member_limits.origin is UpdateOrigin.JOIN
 
@@ -74,16 +75,17 @@ class Broadcaster:
             return
         entry = self._core.table.get_for_update(node_id)
         is_full_row_queued = node_id in self.rows and not entry.gossips_status_only
-        # A transient member's row keeps its section versions, because one of them marks the member as transient, which
-        # tells the receiver how long to keep its tombstone.
+        # Never omit the section versions of a transient member (whose id lasts for one run). One of them marks it as
+        # transient, and receivers need the mark to know how long to keep its entry after it ends.
         entry.gossips_status_only = status_only and not is_full_row_queued and not entry.is_transient
         self.rows.push(node_id, first=first)
         self._schedule_tick(now)
 
     def queue_section(self, node_id: bytes, kind: int, now: float) -> None:
-        """Queues a section for gossip, if it fits a packet.
+        """Queues a member's section (a published payload) for gossip, if it fits a packet.
 
-        Nothing is queued while this node merges its first sync, or while its table is stale after a long pause.
+        Nothing is queued while this node merges the table that it downloaded on joining, or while its table is outdated
+        after a long pause of this process.
         """
         section = self._core.table.section(node_id, kind)
         if (
@@ -131,7 +133,7 @@ class Broadcaster:
             status = entry.status
             if status.address is None:
                 continue
-            # If the receiver is not alive in this node's table, its own row comes first, so that it can refute.
+            # If this node lists the receiver as suspect or dead, start the packet with that row, so that it can refute.
             first = b"" if status.rank is Rank.ALIVE else core.table.packed_row(entry)
             core.send_datagram(
                 core.pack_message(wire.GOSSIP, (first, *self.take_broadcasts(budget - len(first)))), status.address
@@ -140,10 +142,10 @@ class Broadcaster:
     def _choose_receivers(self, count: int, now: float) -> list[bytes]:
         """Returns up to `count` random members to gossip to. Suspects come last, because pings inform them anyway.
 
-        The SWIM paper draws all receivers from the table. A hostile member that invents a thousand ids would then
-        attract nearly all gossip, including refutations. So while there are suspects, or ids were refused recently,
-        half of the receivers are recent senders, which certainly exist. At other times that would miss more nodes,
-        because recent senders often have the updates already.
+        If all receivers were drawn from the table, as in SWIM, a thousand fake members would attract nearly all gossip,
+        including refutations. Suspects and recently refused node ids are signs of fake members. With either sign, up to
+        half of the receivers are recent senders, which certainly exist. At other times recent senders are not
+        preferred, because they often have the updates already.
         """
         core, table = self._core, self._core.table
         suspects, rng = table.suspects, core.rng
@@ -151,11 +153,12 @@ class Broadcaster:
         if suspects or core.member_limits.has_refused_recently(now):
             recent = table.living.filter_contained(core.recent_senders)
         preferred = rng.sample(recent, min(len(recent), (count + 1) // 2))
-        # After an idle time, include the ring successor, so that every node gets the update from its predecessor.
+        # Random receivers would miss some nodes. So the first gossip after an idle time also goes to the next member on
+        # the ring of ids: every node is next after some other node.
         if self._was_idle and not preferred:
             preferred = list(islice(table.living.iter_after(core.identity.node_id), 1))
         self._was_idle = False
-        drawn = table.living.sample(rng, _DRAWN_SHARE * count if suspects else count)
+        drawn = table.living.sample(rng, _CANDIDATES_PER_RECEIVER * count if suspects else count)
         receivers = list(dict.fromkeys([*preferred, *drawn]))
         if suspects:
             receivers.sort(key=suspects.__contains__)
@@ -168,7 +171,7 @@ class Broadcaster:
         limit = retransmit_limit(self._core.settings, self._core.table.cluster_size)
         if not self.sections:
             return self.rows.take_least_sent(self._packed_row, free_bytes, limit)
-        queued_row_bytes = len(self.rows) * _TYPICAL_ROW
+        queued_row_bytes = len(self.rows) * _TYPICAL_ROW_BYTES
         section_bytes = max(min(SECTION_SHARE_BYTES, free_bytes), free_bytes - queued_row_bytes)
         sections = self.sections.take_least_sent(self._packed_section, section_bytes, limit)
         rows = self.rows.take_least_sent(self._packed_row, free_bytes - sum(map(len, sections)), limit)

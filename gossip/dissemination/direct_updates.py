@@ -51,22 +51,23 @@ from .sections import TIMER_ROUNDING, SectionExchange
 MAX_FAN_OUT_MEMBERS = 512
 # Maximum rate of updates sent directly to all members, for the whole cluster, because each wakes every member.
 UPDATES_PER_SECOND = 40
-# Backlog in seconds, at `UPDATES_PER_SECOND`, above which nodes have a collector batch their updates. Shorter bursts
-# are sent directly.
+# The cluster counts as busy when its updates exceed `UPDATES_PER_SECOND` by this many seconds' worth. Nodes then send
+# their updates to one member (the collector) for batching, instead of to every member.
 _BUSY_SECONDS = 0.5
-# A node's byte budget for direct updates grows with the cluster: one gossip bandwidth for every this many members.
-_MEMBERS_A_BUDGET = 100
-# Seconds of its byte budget that a node may use in advance, so that publishing a resource claim does not delay
-# publishing the worker that follows it.
+# A node may use as much bandwidth for direct updates as for gossip, times the cluster size divided by this number. That
+# factor is kept between 1 and `MAX_FANOUT_MULTIPLIER`.
+_MEMBERS_PER_BUDGET_STEP = 100
+# Burst allowance for direct updates, in seconds of bandwidth. A node often publishes a resource claim and then the
+# worker that uses it, and the first update must not delay the second.
 _BURST_SECONDS = 2.0
 # Sending to all members waits 20 ms after every 32 datagrams, so that probes get their turn and socket buffers drain.
-_SLICE, _SLICE_SECONDS = 32, 0.02
-# Number of recent section versions that each ping or ack advertises. With two, a member misses an update and both its
-# repetitions once in 8000 times at 5 % loss.
-_ADVERTS = 2
+_DATAGRAMS_PER_GROUP, _GROUP_INTERVAL_SECONDS = 32, 0.02
+# Number of recent section versions that each ping or ack mentions, so that a member notices a lost update. With two, at
+# 5 % packet loss, a member misses an update and both mentions of it once in 8000 times.
+_ADVERTS_PER_PACKET = 2
 # Bytes left for updates in a packet, after its header and an IPv6 address. A section of `MAX_GOSSIPED_SECTION_BYTES`
 # fits even if DEFLATE enlarges it.
-_UPDATES_ROOM = PAYLOAD_BYTES - wire.HEADER_BYTES - len(items.pack_address(("::", 1)))
+_MAX_UPDATES_BYTES = PAYLOAD_BYTES - wire.HEADER_BYTES - len(items.pack_address(("::", 1)))
 
 
 class DirectUpdater:
@@ -87,8 +88,11 @@ class DirectUpdater:
         """Rate limit on the bytes that this node sends directly to all members."""
         self._cluster_load = LeakyBucket()
         """Measures how far the updates of other nodes exceed the rate `UPDATES_PER_SECOND`."""
-        self._tick_ends = self._delayed_until = NEVER
-        """When nodes next send their changed resource claims together, and until when this node delays its sections."""
+        self._joint_send_at = self._delayed_until = NEVER
+        """The time of the next joint send, and the time until which this node delays its unsent sections.
+
+        Nodes send their changed resource claims at the same moment, so that receivers wake up less often.
+        """
         self._body = b""
         self._receivers: list[Address] = []
         """Addresses of the members to which the current update, `_body`, has yet to be sent."""
@@ -119,12 +123,13 @@ class DirectUpdater:
             kind: Section(me.status.generation, version, items.section_digest(payload), payload),
         }
         self._core.report_change(me.node_id, ChangeKind.SECTION, kind)
-        # Delay only resource claims, so that nodes send them together and receivers wake up less often.
+        # A change of resource claims waits until other nodes send theirs, so that receivers wake up less often. Any
+        # other change ends that wait.
         if kind != SectionKind.CLAIMS:
             self._delayed_until = NEVER
         elif not self._timers:
-            self._delayed_until = self._tick_ends
-        self._send_if_idle(now)
+            self._delayed_until = self._joint_send_at
+        self._send_updates_if_idle(now)
 
     def on_send_timer(self, now: float) -> None:
         """Continues sending this node's updates, after a wait for a rate limit or between two groups of datagrams."""
@@ -133,16 +138,16 @@ class DirectUpdater:
 
     def on_offer_timer(self, token: Token, now: float) -> None:
         self._offers.on_offer_timeout(token, now)
-        self._send_if_idle(now)
+        self._send_updates_if_idle(now)
 
-    def _send_if_idle(self, now: float) -> None:
+    def _send_updates_if_idle(self, now: float) -> None:
         if self._core.me.unsent_sections and not self._receivers:
             self._send_due_updates(now)
 
     def _send_due_updates(self, now: float) -> None:
-        """Starts sending this node's changed sections if the rate limits allow, and serves the next few receivers.
+        """Starts sending this node's changed sections if the rate limits allow, and sends the next group of datagrams.
 
-        Sets a timer if receivers or changed sections remain.
+        Sets a timer to continue if receivers or changed sections remain.
         """
         core = self._core
         if (
@@ -151,14 +156,14 @@ class DirectUpdater:
             and now >= self._next_update_time(now)
             and not core.is_checking_identity
         ):
-            self._start_update(now)
-        for address in self._receivers[:_SLICE]:
+            self._start_sending_sections(now)
+        for address in self._receivers[:_DATAGRAMS_PER_GROUP]:
             self._batches.send_with_cookie(self._body, address)
-        del self._receivers[:_SLICE]
+        del self._receivers[:_DATAGRAMS_PER_GROUP]
         if self._receivers:
-            self._set_timer_within(_SLICE_SECONDS, now)
+            self._set_timer_within(_GROUP_INTERVAL_SECONDS, now)
         elif self._sendable_sections():
-            self._set_timer_within(max(self._next_update_time(now) - now, _SLICE_SECONDS), now)
+            self._set_timer_within(max(self._next_update_time(now) - now, _GROUP_INTERVAL_SECONDS), now)
 
     def _set_timer_within(self, seconds: float, now: float) -> None:
         if not self._timers or now + seconds + TIMER_ROUNDING < self._timers[0]:
@@ -166,11 +171,18 @@ class DirectUpdater:
             self._core.set_timer(Purpose.UPDATE, seconds)
 
     def _sendable_sections(self) -> dict[int, Section]:
-        """Returns this node's unsent sections, oldest first, except those whose previous version is still under way."""
+        """Returns this node's unsent sections by kind, oldest first.
+
+        Leaves out a section whose previous version still waits to be batched, because the next change builds on that
+        version.
+        """
         return {kind: unsent for kind, unsent in self._core.me.unsent_sections.items() if kind not in self._offers}
 
     def _needs_collector(self, now: float) -> bool:
-        """Returns True if the cluster is too large or busy, or this node over its budget, to send to every member."""
+        """Returns True if an update must go to one member for batching, instead of directly to every member.
+
+        That is the case if the cluster is too large or too busy, or if this node has used up its bandwidth.
+        """
         return (
             self._core.table.cluster_size > MAX_FAN_OUT_MEMBERS
             or self._cluster_load.level_seconds(now) > _BUSY_SECONDS
@@ -181,8 +193,8 @@ class DirectUpdater:
         """Returns the earliest time at which the rate limits let this node send its next update."""
         earliest = self._sent_at + 1 / UPDATES_PER_SECOND
         if not self.uses_batches:
-            # Wait for a busy cluster only until every member could have sent one update, so none can silence the
-            # others.
+            # Wait until the cluster's update rate is within its limit, but no longer than it takes every member to send
+            # one update. Without that cap, one busy member could silence all others.
             my_turn = min(self._cluster_load.empty_at, self._sent_at + self._seconds_for_all_to_update())
             return max(earliest, self._delayed_until, my_turn, self._budget.empty_at - _BURST_SECONDS)
         if self._needs_collector(now):
@@ -193,10 +205,15 @@ class DirectUpdater:
         return self._core.table.cluster_size / UPDATES_PER_SECOND
 
     def _fan_out_seconds(self) -> float:
-        return min(self._core.table.cluster_size, MAX_FAN_OUT_MEMBERS) // _SLICE * _SLICE_SECONDS
+        return min(self._core.table.cluster_size, MAX_FAN_OUT_MEMBERS) // _DATAGRAMS_PER_GROUP * _GROUP_INTERVAL_SECONDS
 
-    def _start_update(self, now: float) -> None:
-        """Starts sending this node's changed sections: whole, as deltas through a collector, or as its own batch."""
+    def _start_sending_sections(self, now: float) -> None:
+        """Starts sending this node's changed sections, in one of three ways.
+
+        If some member cannot read batches, whole sections go to all members. If sending to all members costs too much,
+        the changes (deltas) go to one member for batching. Otherwise this node sends its own batch of deltas to all
+        members.
+        """
         self._sent_at = now
         if not self.uses_batches:
             self._send_whole_sections(now)
@@ -213,7 +230,7 @@ class DirectUpdater:
             self._start_fan_out(self._batches.append_held_batches(items.pack_batch(batch), now), now)
 
     def _take_deltas(self) -> tuple[SectionDelta, ...]:
-        """Returns the deltas of as many unsent sections as fit one batch, and marks those sections as offered."""
+        """Returns the changes (deltas) of as many unsent sections as fit one batch, and marks them as being sent."""
         me = self._core.me
         deltas = [
             make_delta(me.node_id, kind, me.sections.get(kind), unsent)
@@ -226,13 +243,14 @@ class DirectUpdater:
         return tuple(deltas)
 
     def _send_whole_sections(self, now: float) -> None:
-        """Sends as many unsent sections as fit one datagram to all members, whole, for releases that read no deltas."""
+        """Sends as many unsent sections as fit one datagram to all members, in the format that older releases read."""
         core = self._core
         adverts = self.advert_items(PAYLOAD_BYTES, now)
         updates = [
             SectionUpdate(kind, unsent.version, unsent.payload) for kind, unsent in self._sendable_sections().items()
         ]
-        # Fall back to gossip for a section that was accepted before a member of an older release joined.
+        # Gossip the section if it cannot be sent whole. That happens if it was accepted as a delta, and a member of an
+        # older release has joined since.
         if not self.can_publish(updates[0].payload):
             self._sections.publish_own(updates[0].kind, updates[0].payload, now)
             return
@@ -246,8 +264,8 @@ class DirectUpdater:
     def _start_fan_out(self, body: bytes, now: float) -> None:
         """Queues `body` for sending to every alive member, and charges the bytes to this node's budget."""
         core, table = self._core, self._core.table
-        # Each owner begins at its own place in the ring, so that simultaneous updates reach a member one by one.
-        # Suspects are left out: datagrams to a machine without power stay in the send buffer until ARP gives up.
+        # Start after this node on the ring of ids, so that updates that several nodes send at once reach a member one
+        # by one. Skip suspects: datagrams to a machine without power stay in the send buffer until ARP gives up.
         members = islice(table.entries(table.living.iter_after(core.me.node_id)), MAX_FAN_OUT_MEMBERS)
         addresses = (entry.status.address for entry in members if entry.state is State.ALIVE)
         self._body = body
@@ -258,7 +276,7 @@ class DirectUpdater:
 
     def _byte_budget_per_second(self) -> float:
         settings = self._core.settings
-        groups = min(max(self._core.table.cluster_size / _MEMBERS_A_BUDGET, 1), MAX_FANOUT_MULTIPLIER)
+        groups = min(max(self._core.table.cluster_size / _MEMBERS_PER_BUDGET_STEP, 1), MAX_FANOUT_MULTIPLIER)
         return groups * settings.fanout * DATAGRAM_BYTES / settings.gossip_tick
 
     def handle_message(self, message: Message, now: float) -> None:
@@ -287,26 +305,30 @@ class DirectUpdater:
         """Applies the section changes (deltas) of a received batch, and advertises the new ones to other members."""
         me = self._core.me.node_id
         new = [delta for delta in batch.deltas if delta.node_id != me and self._deltas.merge_delta(delta, sender, now)]
-        # Only a batch with something new is announced. Otherwise members could pass an old batch around for ever.
+        # List the batch's number in later packets only if the batch brought something new. Members request the listed
+        # batches that they lack, so an old batch could otherwise circulate for ever.
         if owners := {delta.node_id for delta in new}:
             sent_at = now
             if owners == {batch.origin}:
                 sent_at += self._fan_out_seconds()
             self._batches.schedule_announcement(batch, sent_at)
             self._record_cluster_load(len(owners), now, limit=2 * _BUSY_SECONDS)
-        for delta in new[-_ADVERTS:]:
+        for delta in new[-_ADVERTS_PER_PACKET:]:
             self._store_advert(delta.advert, now)
         self._offers.on_batch(batch, now)
-        self._send_if_idle(now)
+        self._send_updates_if_idle(now)
 
     def _record_cluster_load(self, count: int, now: float, *, limit: float) -> None:
         self._cluster_load.add(count / UPDATES_PER_SECOND, now, limit)
-        if now >= self._tick_ends - _SLICE_SECONDS:
-            self._tick_ends = now + self._core.settings.gossip_tick
+        if now >= self._joint_send_at - _GROUP_INTERVAL_SECONDS:
+            self._joint_send_at = now + self._core.settings.gossip_tick
 
     def _store_advert(self, advert: SectionAdvert, now: float) -> None:
         put_bounded(
-            self._adverts, (advert.node_id, advert.section_version.kind), (now, items.pack_advert(advert)), _ADVERTS
+            self._adverts,
+            (advert.node_id, advert.section_version.kind),
+            (now, items.pack_advert(advert)),
+            _ADVERTS_PER_PACKET,
         )
 
     def advert_items(self, free_bytes: int, now: float) -> list[bytes]:
@@ -326,7 +348,7 @@ def _make_advert(node_id: bytes, kind: int, section: Section) -> SectionAdvert:
     return SectionAdvert(node_id, section.generation, SectionVersion(kind, section.version, section.digest))
 
 
-def _pack_if_fits(updates: list[SectionUpdate], max_bytes: int = _UPDATES_ROOM) -> bytes | None:
+def _pack_if_fits(updates: list[SectionUpdate], max_bytes: int = _MAX_UPDATES_BYTES) -> bytes | None:
     """Packs section updates into one packet item. Returns None if the item is larger than `max_bytes`."""
     packed = items.pack_section_updates(updates)
     return packed if packed is not None and len(packed) <= max_bytes else None

@@ -23,15 +23,17 @@ from ..wire.messages import SenderStatus, VitalsItem
 # Shortest and longest time in seconds between two updates of this node's vitals. For 10 s after a member joins or
 # restarts, the vitals are updated at the shortest interval.
 MIN_UPDATE_INTERVAL, MAX_UPDATE_INTERVAL = 1.0, 30.0
-# Maximum seconds by which received vitals can be older than they seem: a ping omits their age, and packets can wait.
+# Maximum seconds by which this node can underestimate the age of received vitals (load figures). A ping does not say
+# when its vitals were measured, and packets can be delayed.
 _LONGEST_DELAY = 2 * MAX_UPDATE_INTERVAL
 # Maximum number of members whose vitals wait to be relayed, because each ping and ack scans them all.
-_MAX_FRESH = 64
-_MAX_SENDS = 6
-_MAX_RELAYED_AGE = 60.0  # maximum age in seconds of vitals to relay; newer vitals would overtake older ones
-# A cluster counts as small if every member probes every other within this many seconds (see `probe_order`). Vitals are
-# stale after 120 s, which allows three such cycles: one until a relay has them, one until a member that cannot reach
-# their owner asks the relay, and one until the relay next talks to that member.
+_MAX_QUEUED_VITALS = 64
+_MAX_SENDS = 6  # times that this node relays one measurement of another node
+# Maximum age in seconds of vitals to relay. Older ones are useless, because a newer measurement will arrive first.
+_MAX_RELAYED_AGE = 60.0
+# A cluster counts as small if every member probes every other within this many seconds. Vitals (load figures) are stale
+# after 120 s, and may need three such cycles to reach a member that cannot ping their node: the relay receives them,
+# the member sends the relay a ping request, and the relay sends the member its next packet.
 _SMALL_CLUSTER_CYCLE_SECONDS = 40.0
 
 
@@ -42,7 +44,7 @@ class VitalsRelay:
         self._core = core
         self._send_counts: dict[bytes, int] = {}
         """The members whose vitals wait to be relayed, and how often this node has sent those vitals."""
-        self._owed: dict[bytes, list[bytes]] = {}
+        self._unreached_by_receiver: dict[bytes, list[bytes]] = {}
         """For each member, the nodes that it could not reach. Their vitals go into the next packet to that member."""
         self._tokens = 0.0
         self._filled_at = NEVER
@@ -53,7 +55,8 @@ class VitalsRelay:
         if me.vitals is not None and me.began_at is not None:
             current = Vitals.unpack(me.vitals)
             age = now - me.vitals_at
-            # A new member needs fresh vitals: it estimates this node's clock from them, and pings omit their age.
+            # After a member joins or restarts, update often. That member estimates this node's clock from the vitals in
+            # a ping, and takes them to be freshly measured.
             is_due = (
                 age >= MAX_UPDATE_INTERVAL
                 or self._has_recent_join_or_restart(now)
@@ -61,7 +64,7 @@ class VitalsRelay:
             )
             if age < MIN_UPDATE_INTERVAL or not is_due:
                 return
-            # Always count up, because refuting a forged counter can leave the counter ahead of the clock.
+            # The counter follows the clock, but must always grow: overriding a forged counter can put it ahead.
             counter = max(current.counter + 1, int((now - me.began_at) / COUNTER_TICK_SECONDS))
         else:
             me.began_at = now - COUNTER_TICK_SECONDS
@@ -73,7 +76,8 @@ class VitalsRelay:
     def merge_vitals(self, item: VitalsItem, now: float) -> None:
         """Stores another node's vitals (load figures) if they are newer, and queues them for relaying if worthwhile.
 
-        Also estimates when the owner's vitals counter was 0, which relates the owner's clock to this node's clock.
+        The counter in the vitals follows that node's clock. So this also estimates the local time at which the counter
+        was 0, which relates the two clocks.
         """
         core = self._core
         entry = core.table.get(item.node_id)
@@ -86,8 +90,9 @@ class VitalsRelay:
             return
         entry = core.table.get_for_update(item.node_id)
         entry.vitals_at = max(entry.vitals_at, measured_at)
-        # Keep the earliest estimate of when the owner's counter was 0, because network delay only makes it later. A gap
-        # above `_LONGEST_DELAY` is not delay: the earlier estimate was forged, or the owner's clock is slow.
+        # Estimate the local time at which the other node's counter was 0. Network delay only makes the estimate later,
+        # so keep the earliest one. But replace it if the new one is later than delay can explain: then the old one was
+        # forged, or the other node's clock is slow.
         began = measured_at - COUNTER_TICK_SECONDS * int.from_bytes(item.packed[:COUNTER_BYTES], "big")
         known_began = entry.began_at if item.generation == entry.vitals_generation else None
         if known_began is None or not known_began <= began <= known_began + _LONGEST_DELAY:
@@ -100,7 +105,7 @@ class VitalsRelay:
         entry.vitals_at = measured_at
         core.report_change(item.node_id, ChangeKind.VITALS)
         if before is None or self._is_worth_relaying(before, item.packed, now):
-            put_bounded(self._send_counts, item.node_id, 0, _MAX_FRESH)
+            put_bounded(self._send_counts, item.node_id, 0, _MAX_QUEUED_VITALS)
 
     def _is_worth_relaying(self, before: bytes, after: bytes, now: float) -> bool:
         if not self._is_small_cluster or self._has_recent_join_or_restart(now):
@@ -115,19 +120,24 @@ class VitalsRelay:
         return self._core.has_grown_recently(now) or now - self._core.restart_seen_at < YOUNG_SECONDS
 
     def queue_vitals_for(self, receiver_id: bytes, unreached_id: bytes) -> None:
-        """Queues the vitals of `unreached_id` for `receiver_id`, whose direct ping of it failed.
+        """Queues the vitals (load figures) of `unreached_id` for the next packet to `receiver_id`.
 
-        Small clusters only.
+        The receiver's ping to that node failed, so it missed the vitals in the ack. Does nothing in a large cluster.
         """
-        owed = self._owed.get(receiver_id, [])
-        if self._is_small_cluster and unreached_id not in owed:
-            put_bounded(self._owed, receiver_id, [*owed, unreached_id][-_MAX_FRESH:], _MAX_FRESH)
+        unreached_ids = self._unreached_by_receiver.get(receiver_id, [])
+        if self._is_small_cluster and unreached_id not in unreached_ids:
+            put_bounded(
+                self._unreached_by_receiver,
+                receiver_id,
+                [*unreached_ids, unreached_id][-_MAX_QUEUED_VITALS:],
+                _MAX_QUEUED_VITALS,
+            )
 
     def forged_vitals_item(self, sender: SenderStatus, packed: bytes) -> bytes:
-        """Returns the vitals stored for the sender, as a packet item, if they are forged; otherwise b"".
+        """Returns the vitals stored for the sender as a packet item if they are forged, or else b"".
 
-        `packed` holds the vitals that the sender has just sent. A stored counter above theirs is forged, because the
-        owner only counts up. Receiving the item makes the owner raise its counter.
+        `packed` holds the vitals that the sender has just sent. A node's counter only grows, so a higher stored counter
+        is forged. On receiving the item, the sender raises its counter above the forged one.
         """
         entry = self._core.table.get(sender.node_id)
         if entry is None or entry.vitals is None or not packed or entry.vitals_generation != sender.generation:
@@ -142,7 +152,7 @@ class VitalsRelay:
         Vitals of nodes that the receiver could not reach come first, then the most recently measured ones.
         """
         budget = self._core.settings.vitals_budget
-        if not (self._send_counts or receiver_id in self._owed) or not budget:
+        if not (self._send_counts or receiver_id in self._unreached_by_receiver) or not budget:
             return []
         self._tokens = min(float(budget), self._tokens + (now - self._filled_at) * budget)
         self._filled_at = now
@@ -165,10 +175,10 @@ class VitalsRelay:
 
     def _take_queued_vitals(self, receiver_id: bytes, count: int, now: float) -> list[bytes]:
         """Returns vitals of up to `count` nodes that the receiver could not reach. Any others stay queued."""
-        owed = self._owed.pop(receiver_id, [])
-        if owed[count:]:
-            self._owed[receiver_id] = owed[count:]
-        return [item for entry in self._core.table.entries(owed[:count]) if (item := entry.packed_vitals(now))]
+        unreached_ids = self._unreached_by_receiver.pop(receiver_id, [])
+        if unreached_ids[count:]:
+            self._unreached_by_receiver[receiver_id] = unreached_ids[count:]
+        return [item for entry in self._core.table.entries(unreached_ids[:count]) if (item := entry.packed_vitals(now))]
 
     def _measured_at(self, node_id: bytes) -> float:
         entry = self._core.table.get(node_id)

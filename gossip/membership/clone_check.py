@@ -24,7 +24,10 @@ class CloneCheck:
         self._core = core
 
     def lookup(self, member: Address) -> bytes:
-        """Returns a sync request that makes the node at `member` reveal its table entry for this node's id."""
+        """Returns a sync request whose reply shows whether the node at `member` already lists this node's id.
+
+        The request bears a random sender id, and asks for the rows from the hash bucket of this node's id on.
+        """
         core = self._core
         nobody = SenderStatus(core.rng.randbytes(NODE_ID_BYTES), 1, 0)
         body = [
@@ -40,7 +43,7 @@ class CloneCheck:
         return next((row.status.address for row in rows if row.status.node_id == self._core.identity.node_id), None)
 
     def ping(self, address: Address, now: float) -> bytes:
-        """Returns a ping for TCP that whichever node runs at `address` will ack."""
+        """Returns a ping, framed for TCP, that names no target id, so that any node at `address` acks it."""
         core = self._core
         return core.frames.wrap_stream(
             core.pack_ping(core.me.status._replace(node_id=ANY_NODE_ID), core.new_request_id(), now), address

@@ -27,10 +27,10 @@ class GracefulLeave:
         self._broadcaster = broadcaster
 
     def start_leaving(self, now: float, *, is_joining: bool) -> None:
-        """Tells others that this node leaves. The effect `Left` follows later. Further calls do nothing.
+        """Announces that this node leaves, and sets the timer that later emits `Left`. Further calls do nothing.
 
-        With `is_joining`, the node lingers for one repetition even if it knows no members. A seed may have added this
-        node already, and would suspect it if it exited at once.
+        With `is_joining`, the node waits briefly even if it knows no members. The seed node that it asked to join may
+        have added it already, and would suspect it if it exited at once.
         """
         core = self._core
         if core.is_leaving:

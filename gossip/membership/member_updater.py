@@ -43,12 +43,13 @@ from .unknown_senders import UnknownSenderVerifier
 
 # Rate limit for telling nodes that they are suspected or declared dead. Without it, forged suspicions would make this
 # node flood a victim (amplification).
-_WARNINGS_A_SECOND = 50
+_SUSPECT_NOTICES_PER_SECOND = 50
 # Rate limit for pinging new nodes that a full table refused, so that forged rows cannot make this node flood a victim.
-_RESERVE_PINGS_A_SECOND = 10
-# Seconds after a member's restart from which its row is assumed to list all its sections, whoever sent the row.
+_ADMISSION_PINGS_PER_SECOND = 10
+# Seconds after a member's restart until this node assumes that it has heard of all sections (published payloads) of the
+# new process. Until then, a section that the member's row omits may still exist.
 _COMPLETE_ROW_SECONDS = 30.0
-_ENDED = {Rank.DEAD: State.DEAD, Rank.LEFT: State.LEFT}
+_GONE_STATE_BY_RANK = {Rank.DEAD: State.DEAD, Rank.LEFT: State.LEFT}
 
 
 class RowOutcome(enum.Enum):
@@ -76,14 +77,18 @@ class MemberUpdater:
         self._sections = sections
         self._suspicions = suspicions
         self._unknown_senders = unknown_senders
-        self._reserve_pings = RateLimit(_RESERVE_PINGS_A_SECOND)
-        self._warnings = RateLimit(_WARNINGS_A_SECOND)
-        self._accused_warned_at = NEVER
+        self._admission_ping_limit = RateLimit(_ADMISSION_PINGS_PER_SECOND)
+        self._suspect_notice_limit = RateLimit(_SUSPECT_NOTICES_PER_SECOND)
+        self._suspects_notified_at = NEVER
         self._restarted_at: dict[bytes, float] = {}
-        """Time when each member was seen to restart, as long as its list of section versions may be incomplete."""
+        """Time when each member was seen to restart. Removed once this node knows which sections it now publishes."""
 
     def merge_row(self, row: MemberRow, sender_id: bytes, now: float, age: int | None = None) -> RowOutcome:
-        """Merges a row about another node, received from `sender_id`. `age`: seconds since that node died or left."""
+        """Merges a received row (a member's status and section versions) about another node into the member table.
+
+        `sender_id` is the node that sent the row. For a dead or left member, `age` is the seconds since it died or
+        left.
+        """
         status = row.status
         entry = self._core.table.get(status.node_id)
         if entry is None:
@@ -101,7 +106,10 @@ class MemberUpdater:
         return outcome
 
     def mark_versions_complete(self, node_id: bytes) -> None:
-        """Records that a restarted member's row now lists all its sections. Reports those lost in the restart."""
+        """Records that this node now knows which sections (published payloads) a restarted member has.
+
+        Reports a change for each section that the member had before the restart and no longer publishes.
+        """
         if self._restarted_at.pop(node_id, None) is None or self._core.table.get(node_id) is None:
             return
         entry = self._core.table.get_for_update(node_id)
@@ -117,9 +125,10 @@ class MemberUpdater:
             self.mark_versions_complete(node_id)
 
     def _refuse_if_over_limit(self, status: MemberStatus, sender_id: bytes, now: float) -> bool:
-        """Returns True if the table's size limit or rate limits refuse this new node id.
+        """Returns True if the member table's size limit or rate limits refuse this new node id.
 
-        If only the entries reserved for verified nodes are free, pings the node, whose ack can then admit it.
+        The last entries of the table are reserved for nodes that have acked a ping. If only those are free, an alive
+        node is refused but pinged, so that its ack can admit it.
         """
         core, table_size = self._core, len(self._core.table)
         refusal = core.member_limits.reason_to_refuse_id(
@@ -133,24 +142,28 @@ class MemberUpdater:
             has_reserve
             and status.rank is Rank.ALIVE
             and status.address is not None
-            and self._reserve_pings.try_acquire(now)
+            and self._admission_ping_limit.try_acquire(now)
         ):
             self._unknown_senders.ping_address(status.address, now)
         return True
 
     def _add_new_member(self, row: MemberRow, sender_id: bytes, now: float, age: int) -> RowOutcome:
-        """Adds a node that is not in the table yet, and gossips its row, unless it has expired or a limit refuses it.
+        """Adds an unknown node to the member table, and gossips its row.
 
-        A node that died or left `age` seconds ago is added as a tombstone, which callers do not see.
+        A dead or left node is added as a tombstone, an entry hidden from callers; `age` is the seconds since it died or
+        left. Returns IGNORED if that tombstone has expired, or if a limit refuses the node.
         """
         core = self._core
         status = cap_accusers(row.status, core.settings.max_accusers)
-        is_gone = status.rank in _ENDED
-        entry = MemberEntry(MemberRow(status, row.section_versions), _ENDED.get(status.rank, State.ALIVE), now)
+        is_gone = status.rank in _GONE_STATE_BY_RANK
+        entry = MemberEntry(
+            MemberRow(status, row.section_versions), _GONE_STATE_BY_RANK.get(status.rank, State.ALIVE), now
+        )
         entry.is_tombstone = is_gone
         entry.ended_at = now - age
         entry.is_reaped = is_gone and age >= core.settings.reap_after
-        # Ignore expired tombstones, or nodes would hand back to each other those that they have just dropped.
+        # Ignore a tombstone that is due for removal, or nodes would keep re-adding the tombstones that their peers
+        # drop. A transient node (whose id lasts for one run) may be removed as soon as its entry is reaped.
         is_expired = age > core.settings.forget_after or (entry.is_reaped and entry.is_transient)
         if is_expired or self._refuse_if_over_limit(row.status, sender_id, now):
             return RowOutcome.IGNORED
@@ -171,7 +184,10 @@ class MemberUpdater:
     def _merge_into_entry(
         self, entry: MemberEntry, row: MemberRow, sender_id: bytes, now: float, age: int | None
     ) -> RowOutcome:
-        """Merges a received row into a known member's entry. If that changes the entry, passes the update on."""
+        """Merges a received row into a known member's entry, and queues the row for gossip if the entry changed.
+
+        If a peer has declared the member dead but it may still refute, only the member itself is notified.
+        """
         core = self._core
         stored = entry.row
         status = merge_statuses(stored.status, row.status, core.settings.max_accusers)
@@ -183,7 +199,7 @@ class MemberUpdater:
         was_reaped = entry.is_reaped
         entry.row = MemberRow(status, section_versions)
         if status is not stored.status:
-            self._update_state(entry, stored.status, now, age)
+            self._apply_status_change(entry, stored.status, now, age)
         core.table.mark_changed(entry, now)
         has_new_versions = (
             section_versions != stored.section_versions
@@ -201,7 +217,7 @@ class MemberUpdater:
             )
         return RowOutcome.NEWER
 
-    def _update_state(self, entry: MemberEntry, before: MemberStatus, now: float, age: int | None) -> None:
+    def _apply_status_change(self, entry: MemberEntry, before: MemberStatus, now: float, age: int | None) -> None:
         """Brings a member's entry in line with its new status, and reports the changes. `before` is the old status."""
         status = entry.row.status
         # Discard what this node measured about the member's previous process or previous address.
@@ -220,10 +236,11 @@ class MemberUpdater:
             if not entry.is_tombstone:
                 self._core.report_change(entry.node_id, ChangeKind.ADDRESS)
         if entry.state is State.SUSPECT and not restarted and status.incarnation > before.incarnation:
-            self._on_refuted(entry, before, now)
+            self._postpone_deaths_if_healing(entry, before, now)
         if entry.state is State.ALIVE or not is_same_incarnation(status, before):
             entry.reset_suspicion(now)
-        # Derive the state from the status. An alive or suspect member that a peer declares dead gets time to refute.
+        # Set the local state from the new status. If a peer declares an alive or suspect member dead, treat the member
+        # as suspect first, so that it has time to refute.
         previous_state = entry.state
         if status.rank is Rank.ALIVE:
             state_changes.set_state(self._core, entry, State.ALIVE, now)
@@ -232,24 +249,26 @@ class MemberUpdater:
         elif status.rank is Rank.SUSPECT or (entry.is_living and not entry.is_unconfirmed):
             self._suspicions.start_or_shorten(entry, now)
         else:
-            # Declare the member dead at once. This includes an entry that no peer has confirmed since this process was
-            # paused: its time to refute has passed, and other nodes may have dropped it.
+            # Declare the member dead at once: it was dead or had left already, or its entry dates from before a long
+            # pause of this process. In the second case its time to refute has passed, and other nodes may have dropped
+            # it.
             state_changes.set_state(self._core, entry, State.DEAD, now)
         state_changes.report_state_change(self._core, entry, previous_state, restarted=restarted)
         state_changes.merge_tombstone_age(self._core, entry, now, age)
 
-    def _on_refuted(self, refuter: MemberEntry, status: MemberStatus, now: float) -> None:
-        """Postpones declaring members dead if the refuted `status` was a death or a fully confirmed suspicion.
+    def _postpone_deaths_if_healing(self, refuter: MemberEntry, status: MemberStatus, now: float) -> None:
+        """Handles a member's refutation of `status`, which may show that a network partition has ended.
 
-        Such a refutation suggests that a partition has ended. So this node also notifies the other members that it has
-        suspected. Gossip avoids suspects, so they would otherwise hear of the suspicion only by chance.
+        It shows that if `status` was a death, or a suspicion with the maximum number of accusers. This node then
+        postpones declaring members dead, and notifies the other members that it has suspected. Gossip avoids suspects,
+        so they would otherwise learn of the suspicion only by chance.
         """
         core = self._core
         if status.rank is not Rank.DEAD and len(status.accusers) < core.settings.max_accusers:
             return
         self._suspicions.postpone_deaths(now)
-        if now >= self._accused_warned_at + core.settings.probe_interval:
-            self._accused_warned_at = now
+        if now >= self._suspects_notified_at + core.settings.probe_interval:
+            self._suspects_notified_at = now
             own_accuser_id = core.identity.node_id[:ACCUSER_BYTES]
             for entry in core.table.entries(sorted(core.table.suspects)):
                 if own_accuser_id in entry.status.accusers and entry is not refuter:
@@ -258,7 +277,7 @@ class MemberUpdater:
     def _notify_suspect(self, entry: MemberEntry, now: float) -> None:
         """Tells a node at once that it is suspected or declared dead, so that it can refute."""
         address = entry.row.status.address
-        if address is not None and self._warnings.try_acquire(now):
+        if address is not None and self._suspect_notice_limit.try_acquire(now):
             self._core.send_datagram(self._core.pack_message(wire.GOSSIP, (pack_row(entry.row),)), address)
 
     def suspect_member(self, entry: MemberEntry, now: float, *, refused: bool) -> None:
@@ -267,15 +286,17 @@ class MemberUpdater:
         `refused` says that the member's machine refused the TCP connection, so no agent listens there.
         """
         status = entry.row.status
-        mine = self._core.identity.node_id[:ACCUSER_BYTES]
+        own_accuser_id = self._core.identity.node_id[:ACCUSER_BYTES]
         self._core.count("accusations")
         if refused:
             self._core.count("accusations of a refusal")
-        accused = status._replace(rank=Rank.SUSPECT, accusers=(mine,), refused_accusers=(mine,) if refused else ())
+        accused = status._replace(
+            rank=Rank.SUSPECT, accusers=(own_accuser_id,), refused_accusers=(own_accuser_id,) if refused else ()
+        )
         self.merge_row(entry.row._replace(status=accused), status.node_id, now)
 
     def may_open_suspicion(self) -> bool:
-        """Returns True if this node may suspect one more member: few of its suspicions lack a peer's confirmation."""
+        """Returns True if this node is below its limit of suspicions that no other node has confirmed."""
         table = self._core.table
         mine = (self._core.identity.node_id[:ACCUSER_BYTES],)
         unconfirmed = sum(entry.status.accusers == mine for entry in table.entries(table.suspects))
@@ -298,7 +319,7 @@ class MemberUpdater:
         self._broadcaster.queue_row(node_id, now, first=True)
 
     def reap_gone_members(self, now: float) -> None:
-        """Removes dead nodes: first their sections (`reap_after`), later their tombstones (`forget_after`)."""
+        """Drops the data of dead and left members after `reap_after`, and their entries after `forget_after`."""
         core = self._core
         for node_id in list(core.table.gone):
             entry = core.table.get_for_update(node_id)

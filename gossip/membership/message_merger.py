@@ -88,9 +88,10 @@ class MessageMerger:
         return result
 
     def _merge_direct_updates(self, message: Message, now: float) -> None:
-        """Merges the section updates that bypass gossip, and schedules pulls of advertised versions that are missing.
+        """Merges the section updates that members send directly instead of by gossip.
 
-        Versions of this node's own sections are checked for forgery instead.
+        If the message mentions a section version that this node lacks, schedules its download. If it mentions a version
+        of this node's own section, checks that version for forgery instead.
         """
         sender, items = message.sender, message.items
         self._direct_updater.handle_message(message, now)
@@ -107,10 +108,11 @@ class MessageMerger:
     def merge_sender_status(
         self, sender: SenderStatus, address: Address | None, now: float, advertised: Address | None = None
     ) -> RowOutcome:
-        """Merges the sender's statement that it is alive, which every packet implies, and records the contact.
+        """Marks the sender of a packet as alive in the incarnation that it states, and records the time of contact.
 
         `address` is where the sender can be reached, or None if unknown. `advertised` is the address that the sender
-        states in the packet, if any. The result OUTDATED means that the sender needs a correction.
+        states in the packet, if any. Returns OUTDATED if the member table overrules the sender, which must then be sent
+        its row.
         """
         entry = self._core.table.get(sender.node_id)
         stored = None if entry is None else entry.row.status
@@ -137,9 +139,9 @@ class MessageMerger:
     def _merge_sender_address(self, sender: SenderStatus, advertised: Address | None, now: float) -> RowOutcome:
         """Handles a member that advertises another address than the stored one, for example IPv6 instead of IPv4.
 
-        Both addresses belong to the same incarnation, so comparing table hashes shows no difference. All nodes choose
-        the same one of the two addresses (see `precedence`). If they choose the wrong one, the member gets a
-        correction, and answers with a new incarnation.
+        Neither address is newer, because both belong to the same incarnation, so all nodes pick one by the same rule
+        (see `precedence`). If the stored address wins, returns OUTDATED. The member is then sent its row, and overrides
+        the address with a new incarnation.
         """
         outcome = self._merge_alive_status(sender, advertised, now)
         return outcome if self._core.table.address_of(sender.node_id) == advertised else RowOutcome.OUTDATED
@@ -161,7 +163,11 @@ class MessageMerger:
         return RowOutcome.OUTDATED if changed or behind else RowOutcome.KNOWN
 
     def merge_items(self, items: MessageItems, sender: bytes, now: float) -> MergeResult:
-        """Merges the rows, sections and vitals of a message, and collects the ids whose rows the sender has wrong."""
+        """Merges the member rows, sections and vitals of a message from the node `sender`.
+
+        The result says whether anything was new, and lists the nodes whose rows the sender has sent in an outdated
+        version.
+        """
         has_updates = False
         outdated_ids: list[bytes] = []
         ages = dict(items.ages)
@@ -170,13 +176,13 @@ class MessageMerger:
         own_id = self._core.identity.node_id
         for row in items.rows:
             node_id = row.status.node_id
-            # Believe a dead or left sender only about itself and about this node. Those two rows must be merged, or two
-            # nodes that regard each other as dead would never recover.
+            # Ignore what a dead or left sender says about third nodes. Its rows about itself and about this node are
+            # still merged, or two nodes that regard each other as dead would never recover.
             if not trusted and node_id not in {sender, own_id}:
                 self._core.count("rows of the dead ignored")
                 continue
             outcome = self._merge_row(row, sender, now, ages.get(node_id))
-            # A member's own row lists all its sections, whereas a relayed row may list only some.
+            # A row sent by the member itself lists all its sections; a row relayed by another node may omit some.
             if node_id == sender and row.section_versions and outcome in (RowOutcome.NEWER, RowOutcome.KNOWN):
                 self._member_updater.mark_versions_complete(sender)
             has_updates = has_updates or outcome is RowOutcome.NEWER
@@ -218,7 +224,8 @@ class MessageMerger:
                 new_version = SectionVersion(SectionKind.RECORD, summary.record_version, summary.record_digest)
                 status = entry.status._replace(rank=Rank.ALIVE, accusers=(), refused_accusers=())
                 self._merge_row(MemberRow(status, (new_version,)), sender.node_id, now)
-        if entry.may_lack_versions and summary.table_hash == self._core.table.hash:  # the hash covers its sections
+        # The table hash covers section versions, so equal hashes show that no section of the sender is missing.
+        if entry.may_lack_versions and summary.table_hash == self._core.table.hash:
             self._member_updater.mark_versions_complete(sender.node_id)
         if message.vitals:
             self._vitals.merge_vitals(VitalsItem(sender.node_id, sender.generation, 0.0, message.vitals), now)

@@ -35,7 +35,7 @@ _UNPINGED_INTERVALS = 6
 # Probe intervals without a ping after which this node is unreachable even if nobody suspects it. For a reachable node
 # this happens about once in ten years.
 _UNSUSPECTED_INTERVALS = 20
-# Probe intervals between two broadcasts of the reachability section, while this node is unreachable.
+# Probe intervals after which an unreachable node gossips again that it is unreachable.
 _REBROADCAST_INTERVALS = 5
 
 
@@ -57,16 +57,17 @@ class ReachabilityMonitor:
         """Records that this node refuted a suspicion. Repeated refutations without pings mark it as unreachable."""
         self._refutation_times.append(now)
         first = self._refutation_times[0]
-        many = len(self._refutation_times) == _REFUTATIONS and now - first <= _REFUTED_SECONDS
+        has_refuted_often = len(self._refutation_times) == _REFUTATIONS and now - first <= _REFUTED_SECONDS
         unpinged = now - self._pinged_at >= _UNPINGED_INTERVALS * self._core.settings.probe_interval
-        if many and unpinged and self._pinged_at < first and not self.unreachable:
+        if has_refuted_often and unpinged and self._pinged_at < first and not self.unreachable:
             self._publish_reachability(now, unreachable=True)
 
     def check_for_missing_pings(self, now: float) -> None:
         """Declares this node unreachable if expected pings do not arrive. Called once per probe interval."""
         core = self._core
         interval = core.settings.probe_interval * core.health.multiplier
-        # Missing pings prove nothing while the table may hold invented members, which attract the pings.
+        # Missing pings prove nothing while the table may hold fake members, because peers spend their pings on those.
+        # Suspects and recently refused node ids are signs of fake members.
         in_doubt = core.table.suspects or core.member_limits.has_refused_recently(now)
         has_skipped_checks = now - self._checked_at > 2 * interval
         if not core.table.living or in_doubt or core.health.isolated or has_skipped_checks:
@@ -79,7 +80,7 @@ class ReachabilityMonitor:
             self._publish_reachability(now, unreachable=True)
 
     def _rebroadcast_section(self, now: float) -> None:
-        """Gossips again that this node is unreachable. Peers that missed it cannot connect to this node to pull it."""
+        """Gossips again that this node is unreachable, because peers that missed it cannot connect to fetch it."""
         self._sent_at = now
         me = self._core.me.node_id
         self._broadcaster.queue_row(me, now)

@@ -46,16 +46,18 @@ from ..values.vitals import COUNTER_BYTES, COUNTER_ROLLOVER, COUNTER_TICK_SECOND
 from ..wire.messages import Ack, MemberRow, Ping, SectionVersion
 from .reachability import ReachabilityMonitor
 
-# Rate limit for overriding forged versions and counters. A skipped forgery is found again by the next sync.
+# Rate limit for republishing this node's data above a forged version or counter. If a forgery is skipped, the next sync
+# finds it again.
 _OVERRIDES_A_SECOND = 4
 # Rate limit for handling statuses that may force this node into a new generation, which is written to disk. One message
 # can hold thousands. A skipped status arrives again in the acks to this node's pings.
 _ROLLOVERS_A_SECOND = 4
 # Rate limit for gossiping refutations at once; further ones wait for the gossip timer. Without it, forged suspicions
 # would make this node flood others (amplification).
-_BURSTS_A_SECOND = 4
-# When to repeat the ping that looks for a clone of this node, in probe timeouts, so that one lost packet hides none.
-_REPEATED_AT = (0.5, 1.0)
+_IMMEDIATE_GOSSIPS_PER_SECOND = 4
+# Delays, in probe timeouts, after which the ping to a possible clone of this node is repeated. Without repeats, one
+# lost packet would hide the clone.
+_IDENTITY_PING_DELAYS = (0.5, 1.0)
 
 
 class Refuter:
@@ -68,19 +70,20 @@ class Refuter:
         self._broadcaster = broadcaster
         self._sections = sections
         self._reachability = reachability
-        self._overrides = RateLimit(_OVERRIDES_A_SECOND)
-        self._rollovers = RateLimit(_ROLLOVERS_A_SECOND)
+        self._override_limit = RateLimit(_OVERRIDES_A_SECOND)
+        self._rollover_limit = RateLimit(_ROLLOVERS_A_SECOND)
         self._logged_at: dict[str, float] = {}
-        self._bursts = RateLimit(_BURSTS_A_SECOND)
+        self._immediate_gossip_limit = RateLimit(_IMMEDIATE_GOSSIPS_PER_SECOND)
         self._checked_status: MemberStatus | None = None
         """The status that started the running check for another process with this node's id; None if none runs."""
         self._check_request = 0
 
     def refute_status(self, status: MemberStatus, now: float) -> bool:
-        """Handles a status that a peer reports for this node, and refutes it if it is wrong and not outdated.
+        """Corrects a wrong status that a peer reports for this node. Returns True if this node acted on it.
 
-        A suspicion or death is refuted at once. A status that may come from another process with this node's id starts
-        the identity check, which pings that process. Returns True if either happened.
+        A suspicion or death is refuted at once. A status that may come from another process with this node's id makes
+        this node ping that process first. An outdated status is ignored, and so is every status while this node is
+        leaving. Statuses that could force a new generation are rate limited.
         """
         core, mine = self._core, self._core.me.status
         if core.is_leaving or status.generation < mine.generation:
@@ -89,14 +92,15 @@ class Refuter:
         if status.incarnation < mine.incarnation and not needs_new_generation:
             return False
         is_last_incarnation = status.incarnation + 1 >= INCARNATION_ROLLOVER
-        if (needs_new_generation or is_last_incarnation) and not self._rollovers.try_acquire(now):
+        if (needs_new_generation or is_last_incarnation) and not self._rollover_limit.try_acquire(now):
             return False
         if needs_new_generation:
             return self._start_identity_check(status, now)
         if status.rank is not Rank.ALIVE:
             if not status.refused_accusers:
-                # Only unanswered probes suggest that this node is slow. A refused connection comes from a packet
-                # filter, and a higher multiplier would delay the pings whose acks report the suspicion.
+                # Unanswered probes suggest that this node is slow, so it lengthens its own timeouts. A refused
+                # connection suggests a packet filter instead. This node then hears of suspicions only in the acks to
+                # its own pings, which a longer probe interval would delay.
                 core.health.raise_score()
             core.count("refuted")
             if is_last_incarnation:
@@ -118,14 +122,18 @@ class Refuter:
             self.refute_status(ping.target_status, now)
 
     def is_accused_by(self, ping: Ping) -> bool:
-        """Returns True if a ping calls this node suspect, dead or left, or gives it a version it has not reached."""
+        """Returns True if a ping reports a status for this node that would override the real one.
+
+        That is a suspicion, death or leave, or a generation or incarnation that this node has not reached.
+        """
         mine = self._core.me.status
         return ping.target == mine.node_id and precedence_key(ping.target_status) > precedence_key(mine)
 
     def refute_status_in_ack(self, ack: Ack, now: float) -> None:
-        """Refutes a suspicion of this node that an ack reports in its short `receiver_status` item.
+        """Refutes the ack's report that this node is suspect or dead, if the ack has one.
 
-        A status of another generation is ignored: only a whole row can reveal another process with this node's id.
+        A report about another generation is ignored. It has no address, so it cannot reveal another process with this
+        node's id.
         """
         me, seen = self._core.identity, ack.items.receiver_status
         if seen is not None and seen.generation == me.generation and seen.rank in {Rank.SUSPECT, Rank.DEAD}:
@@ -148,10 +156,11 @@ class Refuter:
             for received in section_versions
             if received > own_versions.get(received.kind, SectionVersion(received.kind, 0, b""))
         ]
-        if not forged or not self._overrides.try_acquire(now):
+        if not forged or not self._override_limit.try_acquire(now):
             return bool(forged)
         self._log_forgery("section.forged", now, kind=forged[0].kind, version=forged[0].version)
-        # If a forged version is too high to count on from, start a new generation, in which versions begin at 1.
+        # A forged version can be so high that the version field would soon overflow. Start a new generation then, in
+        # which versions begin at 1.
         if any(received.version >= SECTION_VERSION_ROLLOVER for received in forged):
             self.advance_generation(generation + 1, now)
         else:
@@ -165,7 +174,7 @@ class Refuter:
         core, own_vitals = self._core, self._core.me.vitals
         if core.is_leaving or own_vitals is None or generation != core.me.status.generation:
             return
-        if packed[:COUNTER_BYTES] <= own_vitals[:COUNTER_BYTES] or not self._overrides.try_acquire(now):
+        if packed[:COUNTER_BYTES] <= own_vitals[:COUNTER_BYTES] or not self._override_limit.try_acquire(now):
             return
         counter = int.from_bytes(packed[:COUNTER_BYTES], "big")
         self._log_forgery("vitals.forged", now, counter=counter)
@@ -199,7 +208,7 @@ class Refuter:
         core.is_checking_identity = True
         self._check_request = core.new_request_id()
         self.send_identity_ping(self._check_request, now)
-        for share in _REPEATED_AT:
+        for share in _IDENTITY_PING_DELAYS:
             core.set_timer(Purpose.IDENTITY_PING, share * core.settings.probe_timeout, number=self._check_request)
         core.set_timer(Purpose.IDENTITY_CHECK, 2 * core.settings.probe_timeout, number=self._check_request)
         return True
@@ -240,9 +249,9 @@ class Refuter:
         self._checked_status, self._core.is_checking_identity = None, False
         mine = self._core.me.status
         if status.rank is Rank.ALIVE and status.generation == mine.generation and status.address != mine.address:
-            # A peer stored the source address of this node's packets (other IP family, NAT) as its address. From now
-            # on, each packet carries the advertised address. Otherwise the peer repeats the mistake at each
-            # incarnation.
+            # A peer has mistaken the source address of this node's packets (NAT, or the other IP family) for this
+            # node's address. Put the advertised address in every packet from now on, or the peer would repeat the
+            # mistake at each new incarnation.
             self._core.record_observed_address(status.address)
         self._supersede_status(status, now)
 
@@ -265,7 +274,10 @@ class Refuter:
             self._publish_status(mine._replace(address=address, incarnation=mine.incarnation + 1), now)
 
     def advance_generation(self, generation: int, now: float) -> None:
-        """Starts the given generation. Takes a new node id instead if it reaches `GENERATION_LIMIT`."""
+        """Moves this node to a higher generation, as a restart would, and has the identity saved to disk.
+
+        If `generation` has reached `GENERATION_LIMIT`, takes a new node id instead.
+        """
         if generation >= GENERATION_LIMIT:
             self.take_new_id(now)
             return
@@ -281,7 +293,7 @@ class Refuter:
         node_id = core.rng.randbytes(NODE_ID_BYTES)
         generation = old.generation if old.generation + 1 < GENERATION_LIMIT else 1
         core.identity = Identity(node_id=node_id, generation=generation, boot_id=core.rng.randbytes(BOOT_ID_BYTES))
-        # A clone of this machine would also repeat this node's nonces.
+        # Renew the source of encryption nonces, because a clone of this machine would generate the same nonces.
         core.frames.renew()
         core.emit(Persist(core.identity))
         core.emit(Conflict(old.node_id, node_id, core.me.status.address))
@@ -328,5 +340,5 @@ class Refuter:
             core.report_change(status.node_id, change)
         core.table.mark_changed(core.me, now)
         self._broadcaster.queue_row(status.node_id, now, first=True)
-        if self._bursts.try_acquire(now):
+        if self._immediate_gossip_limit.try_acquire(now):
             self._broadcaster.gossip_now(now)

@@ -28,20 +28,21 @@ from ..state.member_entry import NEVER, MemberEntry
 from ..values.effects import ChangeKind, Purpose
 from ..values.member import ACCUSER_BYTES, Rank
 
-# Minimum probe intervals between two roll calls (bursts of extra probes). Under packet loss, suspicions never stop.
+# Minimum probe intervals between two roll calls (bursts of extra probes that confirm suspicions). Packet loss causes
+# new suspicions all the time, so without a minimum the extra probes would never stop.
 PAUSE_INTERVALS = 2
-# Maximum number of probes in one roll call. With `PAUSE_INTERVALS`, this keeps a relay below the 25 ping requests a
-# second that it accepts.
+# Maximum number of extra probes in one roll call. A failed probe sends ping requests to relays; with `PAUSE_INTERVALS`,
+# this limit keeps a relay below the 25 requests a second that it accepts.
 MAX_TARGETS = 32
 # The network counts as lossy if the refutations since the last roll call are at least this share of the open
 # suspicions.
 _REFUTED_SHARE = 0.25
 # Maximum number of table entries scanned for one roll call, so that a table full of suspects does not delay other work.
-_MAX_READ = 512
+_MAX_SCANNED_ENTRIES = 512
 
 
 class RollCall:
-    """Schedules roll calls: extra probes of this node's ring successors, which confirm suspicions quickly."""
+    """Schedules roll calls: extra probes of the next members on the ring of ids, to confirm suspicions quickly."""
 
     def __init__(self, core: NodeCore) -> None:
         self._core = core
@@ -50,7 +51,7 @@ class RollCall:
         self._refuted_before = 0
         """Total number of refutations that this node had seen when the last roll call began."""
         self.remaining_targets: Iterator[bytes] = iter(())
-        """Ids of the ring successors that the current roll call may still probe, the nearest first."""
+        """Ids of the members that the current burst of extra probes may still probe, in ring order from this node."""
 
     @property
     def _min_interval(self) -> float:
@@ -63,7 +64,11 @@ class RollCall:
             self._core.set_timer(Purpose.ROLL_CALL, self._began_at + self._min_interval - now)
 
     def choose_targets(self, now: float) -> None:
-        """Begins a roll call: stores in `remaining_targets` the ring successors to probe to confirm suspicions."""
+        """Chooses the members that get an extra probe to confirm suspicions, and stores them in `remaining_targets`.
+
+        The targets are the next members after this node on the ring of ids. There are none if no member is suspect, or
+        if this node may not suspect anyone at present.
+        """
         core, table = self._core, self._core.table
         refuted = core.changes[ChangeKind.REFUTED] - self._refuted_before
         follows_recent_call = now < self._began_at + 2 * self._min_interval
@@ -76,9 +81,10 @@ class RollCall:
         may_suspect = now >= core.no_accusations_until and not is_inactive
         targets: list[bytes] = []
         if may_suspect and table.suspects:
-            successors = table.entries(islice(table.living.iter_after(core.identity.node_id), _MAX_READ))
+            successors = table.entries(islice(table.living.iter_after(core.identity.node_id), _MAX_SCANNED_ENTRIES))
             targets = [entry.node_id for entry in islice(filter(self._can_add_accusation, successors), MAX_TARGETS)]
-        # Under packet loss, more probes cause more false suspicions. Probe only suspects among the nearest successors.
+        # Many refutations indicate packet loss, under which extra probes cause false suspicions. So keep only the first
+        # few targets, and only if they are suspect already.
         if is_lossy:
             targets = [node_id for node_id in targets[: core.settings.max_accusers] if node_id in table.suspects]
         self.remaining_targets = iter(targets)

@@ -10,8 +10,12 @@ from ..state.member_entry import MemberEntry
 from ..values.effects import ChangeKind
 from ..values.member import NO_SECTIONS, State
 
-_EVENT = {State.SUSPECT: ChangeKind.SUSPECTED, State.DEAD: ChangeKind.FAILED, State.LEFT: ChangeKind.LEFT}
-# Tolerance for comparing two nodes' ages of the same death or leave, as a share of `reap_after`: 86 s of a day.
+_CHANGE_KIND_BY_STATE = {
+    State.SUSPECT: ChangeKind.SUSPECTED,
+    State.DEAD: ChangeKind.FAILED,
+    State.LEFT: ChangeKind.LEFT,
+}
+# How far two nodes may disagree on the time since a member died or left, as a share of `reap_after` (86 s of a day).
 _AGE_TOLERANCE = 0.001
 
 
@@ -40,7 +44,10 @@ def set_state(core: NodeCore, entry: MemberEntry, state: State, now: float) -> N
 
 
 def report_state_change(core: NodeCore, entry: MemberEntry, previous: State, *, restarted: bool = False) -> None:
-    """Emits `Changed` for the step from `previous` to the entry's current state; nothing if it stays a tombstone."""
+    """Emits the `Changed` events for a member's move from the state `previous` to its current state.
+
+    Emits nothing for a hidden entry (tombstone) whose member is still dead or has left.
+    """
     if entry.is_tombstone:
         if not entry.is_living:
             return
@@ -48,21 +55,23 @@ def report_state_change(core: NodeCore, entry: MemberEntry, previous: State, *, 
         core.report_change(entry.node_id, ChangeKind.JOINED)
     elif entry.state is State.ALIVE and previous is not State.ALIVE and not restarted:
         core.report_change(entry.node_id, ChangeKind.REFUTED)
-    if entry.state is not previous and entry.state in _EVENT:
-        core.report_change(entry.node_id, _EVENT[entry.state])
+    if entry.state is not previous and entry.state in _CHANGE_KIND_BY_STATE:
+        core.report_change(entry.node_id, _CHANGE_KIND_BY_STATE[entry.state])
 
 
 def merge_tombstone_age(core: NodeCore, entry: MemberEntry, now: float, age: int | None) -> None:
-    """Backdates a member's death or leave if a peer reports a greater `age`, and reaps the entry if it is old enough.
+    """Backdates a member's death or leave if a peer reports a greater `age`, in seconds since that event.
 
-    If the greatest age did not win, nodes would keep resetting each other's ages, and the tombstone would never expire.
+    Once the age reaches `reap_after`, the member's data is dropped. The greatest age must win: otherwise nodes would
+    keep resetting each other's ages, and the entry would never expire.
     """
     if age is None or entry.is_living:
         return
     reap_after = core.settings.reap_after
     tolerance = _AGE_TOLERANCE * reap_after
     stored_age = now - entry.ended_at
-    # Detect an operator's `forget` on another node: nothing else makes an up-to-date age jump to `reap_after`.
+    # An operator's `forget` command sets a member's age to `reap_after`. So if the reported age is suddenly that value,
+    # the command has run on another node.
     has_jumped = stored_age + tolerance < reap_after <= age <= reap_after + tolerance
     if has_jumped and entry.state is State.LEFT and not entry.is_unconfirmed:
         entry.is_forgotten = True

@@ -36,8 +36,9 @@ MAX_WAITING = 128
 MAX_WAITING_BYTES = 2 * wire.MAX_STREAM_BYTES
 # Maximum open TCP pings, in total and per host, so that unverified senders cannot use up all sockets.
 MAX_STREAMS, MAX_STREAMS_PER_HOST = 64, 16
-# Rate limit for pinging members that seem to have returned, but connect from another host than they advertise.
-_RETURNS_A_SECOND = 10
+# Rate limit for pinging a member that seems to have restarted or recovered, but whose TCP connection comes from a host
+# other than its advertised one.
+_REJOIN_PINGS_PER_SECOND = 10
 _UNVERIFIED_COUNTER = "streams with an unproven address"
 
 MergeCallback = Callable[[float], object]
@@ -65,7 +66,7 @@ class StreamSenderVerifier:
         self._waiting: dict[bytes, _PendingVerification] = {}
         self._streams: dict[Token, str] = {}
         """The host of each open ping over TCP."""
-        self._returns = RateLimit(_RETURNS_A_SECOND)
+        self._rejoin_ping_limit = RateLimit(_REJOIN_PINGS_PER_SECOND)
 
     def is_known_sender(self, message: Message) -> bool:
         """Returns True if the sender is another member, and advertises an address that the table has for it."""
@@ -100,12 +101,12 @@ class StreamSenderVerifier:
             core.count(_UNVERIFIED_COUNTER)
             if not self.is_known_sender(message):
                 self._unknown_senders.ping_rate_limited(advertised, now)
-            elif self._sender_has_returned(message) and self._returns.try_acquire(now):
-                # Ping the member, but merge only its ack and drop the request. Without UDP, a member that was declared
-                # dead has no other way to rejoin.
+            elif self._sender_seems_to_rejoin(message) and self._rejoin_ping_limit.try_acquire(now):
+                # Ping the member, so that its ack marks it alive again; the empty callback drops the request itself. If
+                # UDP is blocked, a member that was declared dead has no other way to rejoin.
                 self._queue_until_acked(sender, advertised, lambda _: None, 0, now)
 
-    def _sender_has_returned(self, message: Message) -> bool:
+    def _sender_seems_to_rejoin(self, message: Message) -> bool:
         """Returns True if the sender is stored as dead or left, or with an older generation or incarnation."""
         entry = self._core.table.get(message.sender.node_id)
         return entry is not None and (not entry.is_living or message.sender > entry.status[:3])
@@ -182,6 +183,9 @@ class StreamSenderVerifier:
 
 
 def _advertises_one_address(message: Message) -> bool:
-    """Returns whether the sender's own rows agree with the message's address item. Only that item is verified."""
+    """Returns whether every row that the sender gives about itself has the address that the message advertises.
+
+    Only the advertised address is verified by a ping, so a row must not bring in another one.
+    """
     own = (row.status for row in message.items.rows if row.status.node_id == message.sender.node_id)
     return all(status.address == message.items.address for status in own)

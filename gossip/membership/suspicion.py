@@ -49,7 +49,7 @@ from . import state_changes
 from .roll_call import RollCall
 
 # Seconds by which a timer may come early because of rounding.
-_ROUNDING = 0.001
+_TIMER_ROUNDING_SECONDS = 0.001
 # With fewer members alive than this, one refused connection is enough to shorten a suspicion.
 _SMALL_CLUSTER = 4
 # Probe intervals for which deaths are postponed after a confirmed suspicion was refuted. While a partition heals, the
@@ -72,8 +72,8 @@ class SuspicionTimers:
         Each confirmation shortens the timeout. If a peer has declared the member dead, the minimum timeout applies.
         """
         settings, size = self._core.settings, self._core.table.cluster_size
-        # Look for confirmations of a new suspicion, but not if the status has no accusers: that is an old death. A
-        # healing partition brings one for each member on this side, and extra probes would add to the load.
+        # A new suspicion starts extra probes (a roll call) to confirm it. A status without accusers does not: it is an
+        # old declaration of death. Those arrive in bulk when a partition heals, and extra probes would add to the load.
         if entry.row.status.accusers and entry.suspicion_deadline == math.inf:
             self._roll_call.schedule(now)
         state_changes.set_state(self._core, entry, State.SUSPECT, now)
@@ -87,7 +87,11 @@ class SuspicionTimers:
             self._core.set_timer(Purpose.SUSPICION, deadline - now, key=entry.node_id)
 
     def _deadline_after_refusals(self, entry: MemberEntry, now: float) -> float:
-        """Returns the early deadline for a suspect that refuses TCP connections; infinity if too few nodes saw that."""
+        """Returns the earlier time of death for a suspect whose machine refuses TCP connections.
+
+        Returns infinity if too few probing nodes were refused. Records the time of the first reported refusal in
+        `entry`.
+        """
         core, status = self._core, entry.row.status
         if not status.refused_accusers:
             return math.inf
@@ -98,20 +102,28 @@ class SuspicionTimers:
         return entry.refused_at + refused_suspicion_timeout(core.settings)
 
     def postpone_deaths(self, now: float) -> None:
-        """Delays declaring suspects dead, because refuting a confirmed suspicion suggests that the network healed."""
+        """Delays declaring suspects dead for a short time.
+
+        Call it when a member has refuted a confirmed suspicion: the network has probably healed, so more refutations
+        are on their way.
+        """
         self._postponed_until = now + HOLD_INTERVALS * self._core.settings.probe_interval
 
     def declare_dead_if_due(self, node_id: bytes, now: float) -> None:
         """Handles the timer of a suspicion: declares the member dead if its deadline has passed."""
         entry = self._core.table.get(node_id)
-        if entry is None or entry.state is not State.SUSPECT or now < entry.suspicion_deadline - _ROUNDING:
+        if (
+            entry is None
+            or entry.state is not State.SUSPECT
+            or now < entry.suspicion_deadline - _TIMER_ROUNDING_SECONDS
+        ):
             return
         entry = self._core.table.get_for_update(node_id)
-        # While the network heals, wait longer for a refutation, but not beyond the timeout of an unconfirmed suspicion,
-        # and not for a member that refuses connections.
+        # While deaths are postponed because a partition is healing, extend the deadline, at most to the longest
+        # suspicion timeout. A member whose machine refuses connections gets no extension.
         max_timeout = suspicion_timeout(self._core.settings, self._core.table.cluster_size, 0)
         postponed_until = min(self._postponed_until, entry.suspected_at + max_timeout)
-        if now < postponed_until - _ROUNDING and entry.refused_at is None:
+        if now < postponed_until - _TIMER_ROUNDING_SECONDS and entry.refused_at is None:
             entry.suspicion_deadline = postponed_until
             self._core.set_timer(Purpose.SUSPICION, postponed_until - now, key=node_id)
             return

@@ -15,10 +15,12 @@ from ..values.effects import Isolation
 from ..values.member import State
 from . import state_changes
 
-# Probe intervals for which a transient member stays visible as dead or left. By then all nodes have reported its end.
+# Probe intervals for which a transient member (whose id lasts for one run) stays visible as dead or left. By then,
+# every node has reported the death or leave.
 SHOWN_INTERVALS = 5
-# Maximum number of tombstones of transient nodes. A tombstone need only outlast the gossip about its node, which takes
-# seconds. A time limit instead would stop the attempts to reach a node that is partitioned for longer.
+# Maximum number of hidden entries (tombstones) kept for transient nodes, whose ids last for one run. A tombstone need
+# only outlast the gossip about its node, which takes seconds. The limit is a count and not a time, so that this node
+# keeps trying to reach a node through a long partition.
 MAX_TOMBSTONES = 256
 
 
@@ -29,11 +31,12 @@ def reap_transient_members(core: NodeCore, broadcaster: Broadcaster, now: float)
     expired = [entry for entry in table.entries(table.gone_transients) if entry.state_changed_at <= due]
     for node_id in [entry.node_id for entry in expired if not entry.is_reaped]:
         entry = table.get_for_update(node_id)
-        entry.ended_at = min(entry.ended_at, now - settings.reap_after)  # this age makes older releases reap it too
+        # Backdate the end by `reap_after`, so that nodes of older releases also drop the member's data on receiving it.
+        entry.ended_at = min(entry.ended_at, now - settings.reap_after)
         state_changes.reap_entry(core, entry, now)
         broadcaster.queue_row(node_id, now)
     if len(expired) > MAX_TOMBSTONES:
-        # Drop the oldest tombstones first, but keep those of nodes that may only be partitioned for longest.
+        # Drop the oldest tombstones first. Those of nodes that may be alive behind a partition are dropped last.
         expired.sort(key=lambda entry: (_may_be_partitioned(entry), entry.state_changed_at))
         for entry in expired[:-MAX_TOMBSTONES]:
             table.remove(entry.node_id, now)
@@ -45,7 +48,11 @@ def _may_be_partitioned(entry: MemberEntry) -> bool:
 
 
 def end_isolation_if_alone(core: NodeCore) -> None:
-    """Stops treating silence as isolation if no peer remains, and every dead peer was transient and cannot return."""
+    """Stops expecting packets, and ends any isolation, once this node's last peers are gone for good.
+
+    That applies if no peer is alive or suspect, each former peer has left or was transient (its id lasts for one run),
+    and at least one was transient.
+    """
     table, health = core.table, core.health
     if table.living or not table.gone_transients or health.last_contact is None:
         return

@@ -56,7 +56,7 @@ class UnknownSenderVerifier:
     def verified_address(self, message: Message) -> Address | None:
         """Returns the pinged address if `message` answers a ping of this node, or else None.
 
-        Only the first node id that answers a ping is accepted.
+        One ping verifies only one node id, so answers under any id but the first responder's return None.
         """
         if not isinstance(message, (Ack, NotMeReply)):
             return None

@@ -15,11 +15,12 @@ from ..values.member import Address, MemberStatus
 from .member_entry import NEVER
 from .rate_limits import LOG_INTERVAL_SECONDS, RateLimit, put_bounded
 
-# Maximum number of addresses tracked. In a large cluster, only ring neighbours hear two nodes often enough to notice.
+# Maximum number of addresses watched for conflicts. A few suffice: in a large cluster, only the neighbours on the ring
+# of ids get packets from both nodes often enough to notice a conflict.
 _MAX_ADDRESSES = 64
 # Number of alternations between the same two senders that prove an address conflict. A single late message from a
 # process that has exited causes three.
-_TURNS = 4
+_MIN_ALTERNATIONS = 4
 
 _Process = tuple[bytes, int]  # node id and generation
 
@@ -30,7 +31,7 @@ class _AddressSenders:
 
     last: _Process
     before: _Process | None = None
-    turns: int = 0
+    alternations: int = 0
     """How often in a row the sender has alternated between the processes `last` and `before`."""
     reported_at: float = NEVER
 
@@ -43,9 +44,10 @@ class AddressConflictDetector:
         self._reports = RateLimit(1)
 
     def find_conflicting_node(self, status: MemberStatus, now: float) -> bytes | None:
-        """Records the sender of a message. Returns the id of another running node with the same address.
+        """Records the sender of a message, and returns the id of another running node with the same address, if any.
 
-        Returns None if there is no conflict, or if the conflict was reported within the last minute.
+        Two nodes conflict if their messages keep alternating. A conflict is returned at most once a minute per address,
+        and once a second in total; otherwise the result is None.
         """
         if status.address is None:
             return None
@@ -56,11 +58,11 @@ class AddressConflictDetector:
         if process == other:
             return None
         if process == senders.before:
-            senders.turns += 1
+            senders.alternations += 1
         else:
-            senders.turns = 1
+            senders.alternations = 1
         senders.last, senders.before = process, other
-        if senders.turns < _TURNS:
+        if senders.alternations < _MIN_ALTERNATIONS:
             return None
         was_reported_recently = now - senders.reported_at < LOG_INTERVAL_SECONDS
         if was_reported_recently or not self._reports.try_acquire(now):

@@ -32,14 +32,14 @@ YOUNG_SECONDS = 10.0
 # The member table is "quiet" when it has not changed for this multiple of `dissemination_time`. By then, gossip has
 # delivered all updates.
 QUIET_MULTIPLIER = 2
-# Maximum number of members in `recent_senders`. Indirect probes prefer relays heard within 10 s, and fewer members than
-# this probe a node in that time.
-_MAX_RECENT = 32
+# Maximum number of members in `recent_senders`. Indirect probes choose their relays among the senders of the last 10 s,
+# and fewer members than this ping a node in that time.
+_MAX_RECENT_SENDERS = 32
 _NO_RECORD = (0, bytes(8))
 _REQUEST_BITS = 64
 # Maximum local health score (Lifeguard): probe timeouts grow to at most nine times their normal length. A slower node
 # has practically stopped.
-_WORST_HEALTH = 8
+_MAX_HEALTH_SCORE = 8
 
 
 class LocalHealth:
@@ -61,7 +61,7 @@ class LocalHealth:
 
         A negative `by` lowers the multiplier.
         """
-        self.score = min(_WORST_HEALTH, max(0, self.score + by))
+        self.score = min(_MAX_HEALTH_SCORE, max(0, self.score + by))
 
     def lower_score(self) -> None:
         """Lowers the local health multiplier by one step, after a successful probe."""
@@ -114,12 +114,15 @@ class NodeCore:
         self.is_joining = False
         """True from the command to join until the first complete sync."""
         self.is_loading_table = False
-        """True between the pages of the first sync. Meanwhile this node takes part in no other sync (see `join`)."""
+        """True while a joining node downloads the member table in several pages. Meanwhile it joins no other sync."""
         self.is_leaving = False
         self.is_checking_identity = False
         """True while this node checks whether another process uses its node id. Gossip is suspended meanwhile."""
         self.is_stale = False
-        """True from a long pause of this process until the next sync. Meanwhile it sends no rows about other nodes."""
+        """True from a long pause of this process until a sync has refreshed the member table.
+
+        Meanwhile this node sends no rows about other nodes, because they may be outdated.
+        """
         self.no_accusations_until = NEVER
         """Time before which this node suspects nobody.
 
@@ -173,13 +176,13 @@ class NodeCore:
         A sender with this node's own id is a clone, and is skipped because it must not be a relay.
         """
         if node_id != self.identity.node_id:
-            put_bounded(self.recent_senders, node_id, None, _MAX_RECENT)
+            put_bounded(self.recent_senders, node_id, None, _MAX_RECENT_SENDERS)
 
     def check_address_conflict(self, sender: MemberStatus, now: float) -> None:
         """Logs a warning if the sender of a message shares its address with another running node."""
         me = self.me.row.status
-        # A conflict shows as two senders that alternate. This node receives no packets from itself, so it is counted as
-        # a sender before each message that advertises its address.
+        # The detector looks for two nodes that take turns in sending from one address. This node gets no packets from
+        # itself, so if the sender has this node's address, record a turn for this node first.
         statuses = (me, sender) if sender.address == me.address else (sender,)
         for status in statuses:
             other_id = self._address_conflicts.find_conflicting_node(status, now)
@@ -198,11 +201,11 @@ class NodeCore:
             self.table.get_for_update(node_id).reached_address = address
 
     def record_observed_address(self, observed: Address | None) -> None:
-        """Handles a peer's report that this node's packets come from `observed`, and not from the address it stored.
+        """Handles a peer's report that this node's packets come from `observed`, not from the address it has stored.
 
-        From now on, every packet carries this node's advertised address. That is needed even if `observed` is the
-        advertised address: the peer has then stored a wrong address, for example of the other IP family, and no sync
-        would correct it, because table hashes do not cover addresses.
+        From now on, every packet carries this node's advertised address. If `observed` is the advertised address, the
+        peer has stored a wrong one, for example of the other IP family. Packets must carry the address in that case
+        too, because syncs compare hashes that leave out addresses.
         """
         if observed is not None:
             self.sends_address = True
@@ -249,7 +252,10 @@ class NodeCore:
         self.counters[counter] += 1
 
     def count_refusal(self, what: str, reason: str, now: float, sender: bytes | None = None) -> None:
-        """Counts a node id or section that exceeded `member_limits`. Logs a summary at most once a minute."""
+        """Counts a node id or section that a limit kept out of the member table.
+
+        Logs a summary at most once a minute.
+        """
         self.count(f"{what} refused: {reason}")
         if reasons := self.member_limits.take_refusal_summary(now):
             source = {} if sender is None else {"sender": sender.hex()}
@@ -288,7 +294,8 @@ class NodeCore:
         bucket = self._summary_bucket = (self._summary_bucket + 1) % len(table.bucket_hashes)
         quiet = self.seconds_until_quiet()
         flags = 0
-        # Say whether the hashes have been stable for long enough that gossip cannot explain a difference.
+        # Flag each hash that has not changed for so long that all gossip has arrived. If the receiver's hash differs
+        # even so, an update was lost.
         if now - table.changed_at >= quiet:
             flags |= MessageFlag.QUIET_TABLE
         if now - table.bucket_changed_at[bucket] >= quiet:

@@ -33,7 +33,8 @@ NEVER = float("-inf")
 _LIVENESS = struct.Struct(">16sQIBB")
 _VERSION = struct.Struct(">BQI")
 _TRANSIENT = section_digest(TRANSIENT_MARK)
-# Cached, because a member is read at each change of its resource claims, and mostly has the same vitals as before.
+# Unpacking is cached, because callers read a member at each change of its resource claims, and its vitals (load
+# figures) have rarely changed in between.
 _unpack_vitals = lru_cache(maxsize=512)(Vitals.unpack)
 
 RttEstimate = tuple[float, float]
@@ -59,15 +60,16 @@ class MemberEntry:
     unsent_sections: Mapping[int, Section] = NO_SECTIONS
     """This node's own changed sections that wait to be sent. Local readers see them; rows and hashes do not yet."""
     offered_sections: Mapping[int, Section] = NO_SECTIONS
-    """This node's own sections that wait at a collector, the member that batches updates.
+    """This node's own sections that were sent to a collector (the member that batches updates) and wait there.
 
-    Table hashes leave these sections out, because a long queue at the collector would keep all nodes syncing.
+    Table hashes leave these sections out. Peers do not have them yet, so the hashes would differ and cause needless
+    syncs for as long as the collector's queue is long.
     """
     vitals: bytes | None = None
     vitals_generation: int = 0
     vitals_at: float = NEVER
     began_at: float | None = None
-    """Earliest estimate of the time when the member's vitals counter was 0, on this node's clock."""
+    """Estimated local time at which the counter in the member's vitals was 0. It relates the two nodes' clocks."""
     last_contact: float = NEVER
     rtt: RttEstimate | None = None
     udp_broken: bool = False
@@ -77,17 +79,20 @@ class MemberEntry:
     reached_address: Address | None = None
     """An address at which the member answered this node, by UDP or TCP. It is stored for the next start."""
     is_tombstone: bool = False
-    """True if the entry is hidden from callers: it was reaped, or the node was dead or had left when first heard of."""
+    """True if the entry is hidden from callers.
+
+    That is so once a dead or left member's data was dropped, or if the node was already gone when first heard of.
+    """
     is_reaped: bool = False
     """True once the sections and vitals of a dead or left member were dropped. Table hashes omit a reaped entry."""
     has_timed_out: bool = False
-    """True if this node reaped the entry because its own `reap_after` timeout expired, not on a peer's report."""
+    """True if the member's data was dropped because `reap_after` expired on this node, not on a peer's report."""
     is_forgotten: bool = False
     """True if this node saw an operator remove the member with `forget`, on this node or on another node."""
     is_unconfirmed: bool = False
     """True from a long pause of this process until a peer confirms the entry. An unconfirmed entry is not sent."""
     may_lack_versions: bool = False
-    """True after a restart of the member, while its row may name only some of its sections (see `MemberUpdater`)."""
+    """True after the member restarted, until this node knows all the sections that the new process publishes."""
     gossips_status_only: bool = False
     """True if only the member's status changed, so that gossip can omit its section versions."""
     packed_row: bytes | None = None

@@ -37,7 +37,10 @@ class MemberTable:
         self.gone: set[bytes] = set()
         """Ids of the members that are dead or have left, including tombstones."""
         self.gone_transients: dict[bytes, None] = {}
-        """Ids of the transient members that are dead or have left. A dict, so that simulations repeat in order."""
+        """Ids of the dead or left members that were transient, which means that their ids last for one run.
+
+        It is a dict and not a set, so that its order is the same in each run of a simulation.
+        """
         self.hash: int = 0
         """Sum of the hashes of all entries, modulo 2**32. Nodes compare it to find out whether they must sync."""
         self.bucket_hashes: list[int] = [0] * BUCKETS
@@ -99,10 +102,11 @@ class MemberTable:
     def packed_row(self, entry: MemberEntry) -> bytes:
         """Returns the entry in wire format, from a cache.
 
-        Only a reaped entry includes the age of its death or leave.
+        The seconds since the member died or left are included only if its data has been dropped (reaped).
         """
         if entry.packed_row is None:
-            # A reaped entry gets the age `reap_after`, so that receivers reap it too. A sync sends the true age.
+            # If this node has dropped the member's data, send the age `reap_after`, so that receivers drop it too. Only
+            # a sync sends the true age.
             entry.packed_row = pack_row(entry.outgoing_row(), self._reap_age if entry.is_reaped else None)
         return entry.packed_row
 

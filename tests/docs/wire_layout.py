@@ -129,7 +129,7 @@ def limits():
     yield "size of a stream frame", f"{codec.MAX_STREAM_BYTES >> 20} MiB"
     part = f"{item_parser.SLICE_BYTES >> 10} KiB"
     yield "part of a long message that is applied in one turn", part
-    reserve = f"the last {100 // rate_limits._RESERVE_SHARE} % only for nodes that answered a ping"
+    reserve = f"the last {100 // rate_limits._ENTRIES_PER_RESERVED_ENTRY} % only for nodes that answered a ping"
     yield "ids in the table", f"`max_members`, {members}; {reserve}"
     sections = f"{rate_limits.SECTION_BYTES_PER_MEMBER >> 10} KiB for each of `max_members`"
     yield "bytes of all sections, except of members that answered this node", sections
