@@ -1,1 +1,1 @@
-"""Language models: their names, the memory that they need, and the ways to run them on a node."""
+"""Language models: their names, their memory estimates, and their run modes (on GPUs, offloaded or on CPUs)."""

@@ -1,4 +1,7 @@
-"""The demands with which a model could run on a node's GPUs, best first. `ways` tries them."""
+"""Proposes the demands (amounts to claim) with which a model could run on a node's GPUs, best first.
+
+`ways.py` tries to allocate each demand, and turns those that fit into run modes.
+"""
 
 from __future__ import annotations
 
@@ -15,15 +18,19 @@ from .gpu_state import round_down_to_step
 from .load import Load
 from .need import Need
 
-# Offload needs at least this part of the weights on the GPUs. Less is not worth taking a GPU for.
-_LEAST_OFFLOAD = 1 / 32
-_CACHED = 4096
+# Minimum fraction of a model's weights that must fit on the GPUs for offloading. A smaller fraction is not worth
+# claiming a GPU.
+_MIN_WEIGHTS_FRACTION_ON_GPUS = 1 / 32
+_CACHE_SIZE = 4096
 
 
 def candidate_gpu_demands(
     load: Load, stock: Stock, gpus: Sequence[GpuPool], *, whole: bool
 ) -> Iterator[tuple[Demand, bool]]:
-    """Yields the demands that are worth trying, each with True if it leaves a part of the model in main memory."""
+    """Yields pairs of a demand to try and a flag that is True if the demand offloads layers to main memory.
+
+    `whole`: propose whole GPUs instead of shares of a GPU.
+    """
     demands = _demands_by_gpu_fraction if load.gpu_part and not load.own.gpu_memory_mb else _demands_by_model_size
     return demands(load, stock, gpus, whole=whole)
 
@@ -31,6 +38,7 @@ def candidate_gpu_demands(
 def _demands_by_model_size(
     load: Load, stock: Stock, gpus: Sequence[GpuPool], *, whole: bool
 ) -> Iterator[tuple[Demand, bool]]:
+    """Yields (demand, is_offload) pairs for an engine that takes only as much GPU memory as the model needs."""
     need, own = load.need, load.own
     if need is None or own.gpu_memory_mb:
         yield (own if own.gpu_count else attrs.evolve(own, gpu_milli=MILLI_PER_UNIT)), False
@@ -57,7 +65,10 @@ def _demands_by_model_size(
 def _demands_by_gpu_fraction(
     load: Load, stock: Stock, gpus: Sequence[GpuPool], *, whole: bool
 ) -> Iterator[tuple[Demand, bool]]:
-    """For an engine that takes a fixed part of each GPU. The model must fit into that part."""
+    """Yields (demand, is_offload) pairs for an engine, such as vLLM, that takes a fixed fraction of each GPU.
+
+    The model must fit into that fraction. These engines never offload.
+    """
     part, own = load.gpu_part, load.own
     need = Need(*(math.ceil(mb / part) for mb in load.need or (0,)))
     if own.gpu_count > 1:
@@ -91,44 +102,56 @@ def _demands_by_gpu_fraction(
 
 
 def unified_memory_taken_mb(fraction: float, size_mb: int) -> int:
-    """Returns what an engine takes of unified memory. That is never all free, because the system lives in it too."""
+    """Returns the MiB of unified memory that an engine takes when it may fill `fraction` of the GPU.
+
+    A fraction of 1 is reduced, because the operating system always occupies some of the unified memory.
+    """
     return int((VLLM_WHOLE_GPU_FRACTION if fraction == 1 else fraction) * size_mb)
 
 
 def _need_per_gpu_mb(need: Need, count: int) -> int:
+    """Returns the MiB that each GPU needs when the model is split evenly across `count` GPUs."""
     return -(-(need.weights_mb + need.cache_mb) // count) + need.scratch_mb
 
 
 def _multi_gpu_split(need: Need, free: Sequence[int], counts: Iterable[int]) -> tuple[int, int] | None:
-    """Returns the first count of GPUs that hold the model, and the MiB that each must have. `free`: largest first."""
+    """Returns the first of `counts` for which that many GPUs hold the model, and the MiB to require of each GPU.
+
+    `free` lists the free MiB of each GPU, largest first. Returns None if no count is enough.
+    """
     for count in counts:
-        each = _need_per_gpu_mb(need, count)
-        if free[count - 1] >= each:
-            return count, each
-        # Engines split unevenly too. But the node may grant any GPUs above the least amount, so the smallest must do.
-        least = round_down_to_step(free[count - 1])
-        if least > need.scratch_mb and sum([mb for mb in free if mb >= least][-count:]) >= each * count:
-            return count, least
+        per_gpu_mb = _need_per_gpu_mb(need, count)
+        if free[count - 1] >= per_gpu_mb:
+            return count, per_gpu_mb
+        # Engines can also split a model unevenly. The node may grant any GPUs that have the required minimum free, so
+        # even the smallest of those GPUs must hold the model together.
+        min_mb = round_down_to_step(free[count - 1])
+        if min_mb > need.scratch_mb and sum([mb for mb in free if mb >= min_mb][-count:]) >= per_gpu_mb * count:
+            return count, min_mb
     return None
 
 
 def _offload_demands(need: Need, own: Demand, free: Sequence[int], most_mb: int) -> Iterator[Demand]:
-    """Yields the demands that fill GPUs and put the rest into memory: all free GPUs, then what is left of one.
+    """Yields demands that put as much of the model as possible on GPUs, and the remainder in main memory.
 
-    `most_mb`: the most that a share can get on one GPU.
+    There are two options: all free GPUs, or a share of one GPU. The option that holds more of the model comes first.
+    `free` lists the MiB of each free GPU, largest first. `most_mb` is the largest share that any one GPU can give.
     """
     least = round_down_to_step(free[-1]) if free else 0
     whole = (MILLI_PER_UNIT * len(free), least, sum(max(0, mb - need.scratch_mb) for mb in free))
     share = (0, round_down_to_step(most_mb), round_down_to_step(most_mb) - need.scratch_mb)
     for milli, each, held in sorted((whole, share), key=lambda option: -option[2]):
         rest = need.weights_mb + need.cache_mb - held
-        if held >= need.weights_mb * _LEAST_OFFLOAD and each and rest > 0:
+        if held >= need.weights_mb * _MIN_WEIGHTS_FRACTION_ON_GPUS and each and rest > 0:
             yield demand_with_gpus(own, milli, each, rest)
 
 
-@functools.lru_cache(_CACHED)
+@functools.lru_cache(_CACHE_SIZE)
 def demand_with_gpus(base: Demand, gpu_milli: int, gpu_memory_mb: int, memory_mb: int = 0) -> Demand:
-    """Returns the demand with these GPUs and at least this memory: the caller's amount includes the model."""
+    """Returns `base` with the given GPU amounts, and with at least `memory_mb` of main memory.
+
+    The two amounts of main memory are not added, because the caller's amount already includes the model.
+    """
     shown = base.gpu_memory_shown if gpu_memory_mb == base.gpu_memory_mb else ""
     return attrs.evolve(
         base,

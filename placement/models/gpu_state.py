@@ -1,6 +1,7 @@
-"""`GpuState`: the GPUs of a node as far as ways to run depend on them, and the few of them that decide a way.
+"""`GpuState`: a node's GPUs and their use, reduced to what affects a model's run modes.
 
-Ten thousand busy nodes have about a thousand states, but far fewer deciding parts. So `ways` judges those.
+Ten thousand busy nodes have about a thousand distinct states. Often only a few of a node's GPUs decide the run mode,
+and those subsets have far fewer states. So `ways.py` computes run modes for the subsets where it can.
 """
 
 from __future__ import annotations
@@ -14,38 +15,43 @@ from ...capabilities.values.devices import can_run_models
 from ..resources.fit import gpu_share_sort_key
 from ..resources.stock import GpuPool, Stock
 
-# Step in MiB of the least memory of unequal GPUs. An exact figure would be refused after any change of the measurement.
+# The GPU memory that a demand requires is rounded down to a multiple of this many MiB. A demand for the exact free
+# memory would be refused after the slightest change in the measurement.
 _STEP_MB = 256
-# Step in MiB to which foreign use of a GPU is rounded up, so that many nodes have the same state.
-_FOREIGN_STEP_MB = 128
+# GPU memory in use without a claim is rounded up to a multiple of this many MiB, so that many nodes share a cached
+# state.
+_UNCLAIMED_USE_STEP_MB = 128
 MAX_CACHED_STATES = 4096
-"""Limit of cached states."""
+"""Maximum number of entries in each cache that is keyed by GPU state."""
 
 
 @attrs.frozen(eq=False)
 class GpuState:
-    """Nodes with equal GPUs in equal use share one object.
+    """A node's GPUs and their use, as a cache key. Nodes with equal GPUs in equal use share one object.
 
-    `is_basic`: the node's agent grants only whole GPUs, and takes no amount of GPU memory.
+    `is_basic`: the node's agent is of release 0.1, which grants only whole GPUs and accepts no amount of GPU memory.
     """
 
     gpus: tuple[GpuPool, ...]
     is_basic: bool
     usable: tuple[GpuPool, ...] = attrs.field(init=False)
-    """Those that run models."""
+    """The GPUs that can run language models."""
 
     def __attrs_post_init__(self) -> None:
         object.__setattr__(self, "usable", tuple(gpu for gpu in self.gpus if can_run_models(gpu.group)))
 
     @functools.cached_property
     def has_shareable_gpus_of_one_vendor(self) -> bool:
-        """True for several cards of one vendor that can be shared."""
+        """True if the node has several usable GPUs, all of one vendor, and grants shares of them.
+
+        Unified memory and MIG slices make this False.
+        """
         kinds = {(gpu.group.vendor, bool(gpu.group.unified or gpu.group.mig)) for gpu in self.usable}
         return len(self.usable) > 1 and not self.is_basic and len(kinds) == 1 and not kinds.pop()[1]
 
     @functools.cached_property
     def memory_mb(self) -> int:
-        """The memory of all GPUs that run models."""
+        """The total memory of the GPUs that can run language models."""
         return sum(gpu.memory_mb for gpu in self.usable)
 
     @functools.cached_property
@@ -54,13 +60,19 @@ class GpuState:
 
     @functools.cached_property
     def single_gpu_states(self) -> tuple[tuple[int, GpuState], ...]:
-        """The free MiB of each GPU and its state alone, in the order in which `try_allocate` tries them for a share."""
+        """For each distinct usable GPU: its free MiB, and the state of a node that has only that GPU.
+
+        The order is the one in which `try_allocate` tries GPUs for a share.
+        """
         gpus = dict.fromkeys(gpu._replace(number=0) for gpu in sorted(self.usable, key=gpu_share_sort_key))
         return tuple((_free_mb(gpu), _interned_state((gpu,), self.is_basic)) for gpu in gpus)
 
     @functools.cached_property
     def state_of_freest_gpus(self) -> GpuState:
-        """The state of the GPUs that a model gets if none holds it alone: the free ones, or that with most room."""
+        """The state reduced to the GPUs that matter when no single GPU can hold a model.
+
+        It keeps the free GPUs, and the GPUs with the most free memory.
+        """
         least = round_down_to_step(self.most_free_mb)
         return _renumbered_state(
             (gpu for gpu in self.usable if gpu.is_free or _free_mb(gpu) >= least > 0), self.is_basic
@@ -72,7 +84,10 @@ _free_mb = Stock({}).gpu_free_mb
 
 
 def gpu_state_of_stock(stock: Stock) -> GpuState:
-    """Returns the state of a stock's GPUs. It forgets their numbers, and never has more free than they have."""
+    """Returns the state of a node's GPUs, normalised so that similar nodes share one state.
+
+    The GPUs are sorted and renumbered. Their use is rounded up, so the state never overstates the free memory.
+    """
     return _renumbered_state(
         sorted(map(_with_rounded_use, stock.gpus), key=lambda gpu: (gpu.memory_mb, gpu[2:])), stock.is_basic
     )
@@ -83,11 +98,15 @@ def _renumbered_state(gpus: Iterable[GpuPool], is_basic: bool) -> GpuState:  # n
 
 
 def _with_rounded_use(gpu: GpuPool) -> GpuPool:
+    """Returns the GPU with its unclaimed memory use rounded up, unless rounding would change `is_busy`.
+
+    Every GPU without a free share is reported as reserved, because the details of its use do not matter.
+    """
     if not gpu.free_milli:
         return GpuPool(0, gpu.group, is_reserved=True, name=gpu.name)
     rounded = gpu._replace(
-        foreign_mb=gpu.foreign_mb + -gpu.foreign_mb % _FOREIGN_STEP_MB,
-        graphics_mb=gpu.graphics_mb + -gpu.graphics_mb % _FOREIGN_STEP_MB,
+        foreign_mb=gpu.foreign_mb + -gpu.foreign_mb % _UNCLAIMED_USE_STEP_MB,
+        graphics_mb=gpu.graphics_mb + -gpu.graphics_mb % _UNCLAIMED_USE_STEP_MB,
     )
     return rounded if rounded.is_busy == gpu.is_busy else gpu
 

@@ -1,4 +1,4 @@
-"""`Load`: the work for which `ways` finds a way on each node."""
+"""`Load`: a workload, such as a model to serve, for which `ways.py` finds a run mode on each node."""
 
 from __future__ import annotations
 
@@ -15,11 +15,14 @@ from .gpu_state import GpuState
 from .model import Engine, Model
 from .need import Need, estimate_model_memory
 
-_CACHED = 4096
+_CACHE_SIZE = 4096
 
 
 class Speed(enum.IntEnum):
-    """The classes of ways; more is faster. It is worth waiting for a faster class, but not within one."""
+    """The speed class of a run mode; higher is faster.
+
+    Work may wait for a node of a faster class, but waiting for a better node of the same class is not worthwhile.
+    """
 
     CPU = 0
     OFFLOAD = 1
@@ -28,13 +31,17 @@ class Speed(enum.IntEnum):
 
 @attrs.frozen(kw_only=True, cache_hash=True)
 class Load:
-    """The work to find a way for.
+    """A workload that needs a run mode: on one GPU, on several, in unified memory, offloaded, or on CPUs.
 
-    `need`: None for work of unknown size, which takes whole GPUs. `own`: the caller's demand, which every way includes;
-    if it has GPUs, they are the only way. `trains`: the work takes its GPUs whole, and cannot run outside them.
-    `gpu_part`: the part of each GPU that the engine takes whatever it needs, or 0. Such an engine runs only on GPUs.
-    `replicas`: the copies that share the GPUs of `own`. `may_split`: False if such an engine uses only one GPU.
-    `model`: given if its need differs between nodes. `avoids_graphics`: see `Task`.
+    - `need`: the memory estimate. None for work of unknown size, which takes whole GPUs.
+    - `own`: the caller's explicit demand, which every run mode includes. If it has GPUs, the work must run on GPUs.
+    - `trains`: the work takes whole GPUs, and cannot offload to main memory.
+    - `gpu_part`: the fraction of each GPU that the engine takes whatever the model's size, or 0. An engine with a
+      fixed fraction runs only on GPUs.
+    - `replicas`: the number of copies of the model that divide the GPUs of `own` among them.
+    - `may_split`: False if an engine with a fixed fraction uses only one GPU.
+    - `model`: set if the memory estimate differs between nodes.
+    - `avoids_graphics`: the work does not use integrated graphics (see `Task`).
     """
 
     need: Need | None
@@ -64,20 +71,26 @@ class Load:
 
     @property
     def model_with_adaptive_context(self) -> Model | None:
-        """The model, if its engine chooses the context by a node's memory. `need` then is the least."""
+        """The model, if its engine chooses the context length by the node's memory; None if not.
+
+        For such a model, `need` is the estimate for the shortest context.
+        """
         return self.model if self.model is not None and context_depends_on_memory(self.model) else None
 
     def with_model(self, model: Model) -> Load:
         return attrs.evolve(self, need=estimate_model_memory(model), model=model)
 
     def with_ollama_context(self, state: GpuState) -> Load:
-        """Returns the load with the context that ollama takes on a node with these GPUs. Other loads stay."""
+        """Returns the workload with the context length that ollama would choose on a node with these GPUs.
+
+        The workload is returned unchanged if ollama does not choose its context length.
+        """
         model = self.model_with_adaptive_context
         if model is None or model.engine is not Engine.OLLAMA:
             return self
         return with_context_length(self, ollama_default_context(model, state.memory_mb))
 
 
-@functools.lru_cache(_CACHED)
+@functools.lru_cache(_CACHE_SIZE)
 def with_context_length(load: Load, context: int) -> Load:
     return load if load.model is None else load.with_model(attrs.evolve(load.model, context=context))

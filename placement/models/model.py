@@ -1,6 +1,6 @@
-"""`Model`: a language model with the figures that are known of it, and how a task uses it.
+"""`Model`: a language model's known metadata, and the settings with which a task runs the model.
 
-`name_parser` and `wire/requests` build it; `need` computes its memory.
+`name_parser.py` and `wire/requests` build a `Model`; `need.py` estimates its memory.
 """
 
 from __future__ import annotations
@@ -14,11 +14,12 @@ import attrs
 from ...capabilities.engines.model_shape import ModelShape
 from ...capabilities.engines.state import StoredModel
 
-_NOT_IN_KEY = re.compile(r"^.*/|:latest$|\.gguf$|[-_: ]")
+# Matches what is ignored when model names are compared: an owner or folder, `:latest`, `.gguf`, and separators.
+_IGNORED_IN_NAME = re.compile(r"^.*/|:latest$|\.gguf$|[-_: ]")
 
 
 class Tuning(enum.StrEnum):
-    """Methods of fine-tuning, from the largest need to the smallest."""
+    """Fine-tuning methods, ordered from the most memory to the least."""
 
     FULL = "full"
     LORA = "lora"
@@ -26,7 +27,7 @@ class Tuning(enum.StrEnum):
 
 
 class Engine(enum.StrEnum):
-    """The programs whose defaults are known."""
+    """The inference engines whose default settings shoal knows."""
 
     OLLAMA = "ollama"
     LLAMA_CPP = "llama.cpp"
@@ -37,11 +38,11 @@ CACHE_BITS = {
     "f32": 32.0, "f16": 16.0, "bf16": 16.0, "q8_0": 8.5, "q5_1": 6.0, "q5_0": 5.5, "q4_1": 5.0, "q4_0": 4.5,
     "iq4_nl": 4.5, "fp8": 8.0, "nvfp4": 4.5,
 }  # fmt: skip
-"""Bits of one number in each type of cache, with its share of the block's scale."""
+"""Bits per stored number for each KV cache type, including the overhead of the quantisation block's scale."""
 
 
 class Attention(NamedTuple):
-    """The dimensions of a model whose layers are all alike. A `ModelShape` says more, and wins."""
+    """The attention dimensions of a model whose layers are all alike. `Model.shape` takes precedence if it is set."""
 
     layers: int
     heads: int
@@ -52,10 +53,15 @@ class Attention(NamedTuple):
 
 @attrs.frozen(kw_only=True, cache_hash=True)
 class Model:
-    """A model and its use. A figure that is 0, empty or None is unknown, and `need` assumes the usual one.
+    """A language model and the settings that it runs with.
 
-    `active_parameters`: those that a mixture of experts uses for one token. `weights_mb`: size of the files. `context`:
-    in tokens. `tuning`: None for inference. `is_given`: False if the name was picked out of a sentence.
+    A value of 0, empty or None means unknown, and the memory estimate then assumes a typical value.
+
+    - `active_parameters`: the parameters that a mixture of experts uses for one token.
+    - `weights_mb`: the size of the model's files.
+    - `context`: the context length in tokens.
+    - `tuning`: the fine-tuning method; None for inference.
+    - `is_given`: False if the name was extracted from a description of the task.
     """
 
     name: str = ""
@@ -64,38 +70,41 @@ class Model:
     weights_mb: int = 0
     quantisation: str = ""
     bits: float = 0.0
-    """For each weight on average, where only some of them are quantised."""
+    """Average bits per weight, for a model in which only some weights are quantised."""
     attention: Attention | None = None
     shape: ModelShape | None = None
     max_context: int = 0
-    """The model's own context: the most that it was trained for."""
+    """The longest context, in tokens, that the model was trained for."""
     context: int = 0
     tuning: Tuning | None = None
     is_given: bool = True
     engine: Engine | None = None
-    """The program that runs it. Its defaults then apply, instead of the usual ones."""
+    """The inference engine that runs the model.
+
+    The engine's defaults replace the generic ones in the memory estimate.
+    """
     flash_attention: bool = True
     key_type: str = ""
-    """The type of the cached keys, from `CACHE_BITS`; empty for 16 bits."""
+    """The data type of the keys in the KV cache, as named in `CACHE_BITS`; empty means 16 bits."""
     value_type: str = ""
     parallel: int = 0
-    """The sequences that are served at once. In ollama each has the whole `context`; in other engines they share it."""
+    """The number of sequences served at once. ollama gives each sequence a full `context`; other engines share one."""
     gpu_fraction: float = 0.0
-    """The part of each GPU to which vLLM is limited; 0 if its command sets none."""
+    """The fraction of each GPU's memory that vLLM may use; 0 if vLLM's command line sets no limit."""
     replicas: int = 1
-    """The copies among which the task's GPUs are divided. Each needs all weights."""
+    """The number of model copies that divide the task's GPUs among them. Each copy needs all the weights."""
     may_split: bool = True
     """False if vLLM's command uses one GPU, however large the model is."""
     keeps_context: bool = False
-    """True if llama.cpp is told to take the model's own context, and so does not lower it."""
+    """True if llama.cpp is told to use the model's maximum context, and so does not shorten the context to fit."""
     pins_layers: bool = False
     """True if llama.cpp is told to put all layers on GPUs, and so does not offload."""
     is_count_guessed: bool = False
-    """True if `parameters` was estimated from files of an unknown type."""
+    """True if `parameters` was estimated from the size of files whose quantisation is unknown."""
 
     @property
     def has_parameter_count(self) -> bool:
-        """False if the number of parameters is a guess. Without a quantisation, the files' size does not tell it."""
+        """False if the parameter count is only a guess, as when the file size is known but the quantisation is not."""
         return not self.is_count_guessed and bool(self.parameters or self.quantisation or not self.weights_mb)
 
     @property
@@ -103,7 +112,7 @@ class Model:
         return self.parameters > 0 or self.weights_mb > 0
 
     def with_stored_metadata(self, stored: StoredModel) -> Model:
-        """Returns the model with the figures that an engine reports of it."""
+        """Returns the model updated with the metadata that an engine reports for its stored copy."""
         dimensions = (stored.layers, stored.heads, stored.kv_heads, stored.key_length, stored.value_length)
         shaped = attrs.evolve(
             self,
@@ -113,7 +122,7 @@ class Model:
             shape=stored.shape,
             max_context=stored.context or 0,
         )
-        if self.engine is Engine.VLLM:  # it loads other files of the same model
+        if self.engine is Engine.VLLM:  # vLLM loads different files, so the stored size and quantisation do not apply
             return shaped
         return attrs.evolve(
             shaped, weights_mb=stored.size_mb or 0, quantisation=stored.quantisation or self.quantisation
@@ -121,7 +130,7 @@ class Model:
 
 
 def attention_from_dimensions(*dimensions: int | None) -> Attention | None:
-    """Returns the attention with these fields; None if layers, heads or KV heads are unknown."""
+    """Builds an `Attention` from its five fields, in order. Returns None if layers, heads or KV heads are unknown."""
     layers, heads, kv_heads, key_length, value_length = dimensions
     if not (layers and heads and kv_heads):
         return None
@@ -131,4 +140,4 @@ def attention_from_dimensions(*dimensions: int | None) -> Attention | None:
 
 def normalise_model_name(name: str) -> str:
     """Returns the form in which names are compared: `meta/Llama-3.3-70B` and `llama3.3:70b` are the same model."""
-    return _NOT_IN_KEY.sub("", name.lower())
+    return _IGNORED_IN_NAME.sub("", name.lower())

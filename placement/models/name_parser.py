@@ -1,6 +1,6 @@
-"""Reads a model from its name (`llama3.3:70b-instruct-q8_0`).
+"""Parses a model's size and quantisation from its name, such as `llama3.3:70b-instruct-q8_0`.
 
-Only the conventions of names are known here. An engine that has the model gives better figures.
+This relies on naming conventions alone. An engine that has stored the model reports more accurate metadata.
 """
 
 from __future__ import annotations
@@ -13,22 +13,29 @@ from .need import BILLION, BITS_PER_WEIGHT
 
 NUMBER_PATTERN = r"[0-9]{1,4}(?:\.[0-9]{1,3})?"
 _END = r"(?![a-z0-9])"
-# A size stands alone or behind a family's name (`mistral7b`), so that the end of a commit's hash is not one.
+# Matches a model's size, such as `70b`, `8x7b` or `e4b`. The groups are the number of experts, the number and the unit.
+# The size must stand alone or follow a family name (`mistral7b`), so that the end of a commit hash does not match.
 MODEL_SIZE = re.compile(
     rf"(?:(?<![a-z0-9.])e?|(?<=[a-z]{{2}}[g-z])|(?<=[g-z][a-z]{{2}}))(?:([0-9]{{1,3}})x)?({NUMBER_PATTERN})([mbt]){_END}"
 )
-_ACTIVE = re.compile(rf"[-_:]a({NUMBER_PATTERN})b{_END}")
+# Matches the active parameters of a mixture of experts, such as `-a3b` in `qwen3-30b-a3b`.
+_ACTIVE_PARAMETERS = re.compile(rf"[-_:]a({NUMBER_PATTERN})b{_END}")
+# Matches the number of experts after a model's size, such as the 16 in `17b-16e`.
 _EXPERTS = re.compile(rf"b-([0-9]{{1,3}})e{_END}")
 _SCALES = {"m": 10**6, "b": BILLION, "t": 1000 * BILLION}
-# Experts share their attention, so 8x7b has 47 billion parameters, and 8x22b has 141.
-_UNSHARED = 0.82
-# Llama 4 is named by its experts and its active parameters, from which the total does not follow.
-_TOTALS = {(16, 17 * BILLION): 109 * BILLION, (128, 17 * BILLION): 400 * BILLION}
-# Gemma's `e2b` and `e4b` leave out tables of embeddings of about this size.
-_UNCOUNTED = 3_500_000_000
+# Experts share their attention layers, so a model has only about this fraction of (experts x size) parameters: 8x7b has
+# 47 billion, and 8x22b has 141 billion.
+_UNSHARED_EXPERT_FRACTION = 0.82
+# Total parameters of Llama 4 by (experts, active parameters). Its names give only those two numbers, and the total
+# cannot be computed from them.
+_LLAMA4_TOTAL_PARAMETERS = {(16, 17 * BILLION): 109 * BILLION, (128, 17 * BILLION): 400 * BILLION}
+# Approximate number of embedding parameters that the sizes in Gemma's names `e2b` and `e4b` do not count.
+_GEMMA_EMBEDDING_PARAMETERS = 3_500_000_000
 
-# `w4a16` and `nvfp4a16` go on with the bits of the activations, which do not change the size of the weights.
+# Matches the activation width at the end of `w4a16` or `nvfp4a16`. It is ignored, as it does not affect the weights'
+# size.
 _ACTIVATIONS = r"(?:a(?:fp)?(?:4|8|16))?"
+# Matches the name of a quantisation, such as `q4_k_m`, `bf16`, `awq`, `4-bit` or `half precision`.
 _QUANTISATION = re.compile(
     rf"(?<![a-z0-9])(i?q[1-8](?:_[a-z0-9]{{1,3}}){{0,2}}|(?:b?f|fp)(?:16|32)|(?:mx|nv)?fp[48]|awq|gptq|(?:int|nf)[48]"
     rf"|(?:[2-8]|16)[- ]?bits?|(?:half|full)[- ]precision|unquanti[sz]ed|w[2-8](?=a(?:fp)?[0-9])){_ACTIVATIONS}{_END}"
@@ -40,16 +47,18 @@ _OTHER_SPELLINGS = {
     "MXFP8": "FP8", "NVFP8": "FP8", **{f"W{bits}": f"{bits}BIT" for bits in (2, 3, 4, 5, 6, 8)},
 }  # fmt: skip
 
+# Matches a token count, such as `8192`, `32,768` or `32k`. The groups are the number and the unit.
 CONTEXT_LENGTH = r"([0-9]{1,3}(?:,[0-9]{3}){1,2}|[0-9]{1,9}) ?([km]?)"
 _TOKEN_SCALES = {"": 1, "k": 1 << 10, "m": 1 << 20}
 
 
 def model_from_name(name: str, *, is_gguf: bool = False) -> Model:
-    """Returns what a name says of its model. It may give no size, as `mistral:latest` does."""
-    # Folders above a file say nothing of it.
+    """Builds a `Model` from what its name reveals. The size stays 0 for a name such as `mistral:latest`."""
+    # Parse only the last path component, because folder names say nothing about the model.
     text = name.lower().rstrip("/").rpartition("/")[2]
     parameters, active = _parse_parameter_counts(text)
-    # A repository of Hugging Face has 16-bit weights unless its name says otherwise. A tag or GGUF file has not.
+    # A Hugging Face repository has 16-bit weights unless its name says otherwise. That default does not apply to ollama
+    # tags or GGUF files.
     is_repository = "/" in name and ":" not in name and "gguf" not in name.lower() and not is_gguf
     family = find_model_family(name, parameters / BILLION)
     quantisation = parse_quantisation(text) or family.quantisation or ("BF16" if is_repository else "")
@@ -57,7 +66,7 @@ def model_from_name(name: str, *, is_gguf: bool = False) -> Model:
 
 
 def _parse_parameter_counts(name: str) -> tuple[int, int]:
-    """Returns the parameters and the active parameters in a name; 0 where it gives none."""
+    """Returns the total and the active parameter count in a model's name; each is 0 if the name does not give it."""
     sizes = list(MODEL_SIZE.finditer(name))
     # In `qwen2.5-7b-instruct-1m`, the million is the context.
     size = next((size for size in sizes if size[3] == "b"), sizes[0] if sizes else None)
@@ -65,16 +74,19 @@ def _parse_parameter_counts(name: str) -> tuple[int, int]:
         return 0, 0
     parameters = round(float(size[2]) * _SCALES[size[3]])
     if experts := size[1] or next(iter(_EXPERTS.findall(name)), None):
-        total = round(max(1, int(experts) * _UNSHARED) * parameters)
-        return _TOTALS.get((int(experts), parameters), total), parameters
+        total = round(max(1, int(experts) * _UNSHARED_EXPERT_FRACTION) * parameters)
+        return _LLAMA4_TOTAL_PARAMETERS.get((int(experts), parameters), total), parameters
     if size[0].startswith("e"):
-        return parameters + _UNCOUNTED, parameters
-    active = _ACTIVE.search(name)
+        return parameters + _GEMMA_EMBEDDING_PARAMETERS, parameters
+    active = _ACTIVE_PARAMETERS.search(name)
     return parameters, round(float(active[1]) * BILLION) if active else 0
 
 
 def parse_quantisation(text: str) -> str:
-    """Returns the quantisation that a lower-case text names, as a key of `BITS_PER_WEIGHT`; the last of several."""
+    """Returns the quantisation named in a lower-case text, as a key of `BITS_PER_WEIGHT`; empty if there is none.
+
+    If the text names several quantisations, the last one wins.
+    """
     # In `nvfp4-w4a4`, the format says more than the width.
     words = sorted(_QUANTISATION.findall(text), key=lambda word: not word.startswith("w"))
     for word in reversed(words):
@@ -91,6 +103,6 @@ def parse_quantisation(text: str) -> str:
 
 
 def parse_token_count(text: str) -> int | None:
-    """Returns the tokens of `8192`, `32k` or `1M`, where k is 1024; None for other text."""
+    """Parses a token count such as `8192`, `32k` or `1M`, where k is 1024. Returns None for any other text."""
     match = re.fullmatch(CONTEXT_LENGTH, text.strip().lower())
     return None if match is None else int(match[1].replace(",", "")) * _TOKEN_SCALES[match[2]]

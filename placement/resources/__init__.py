@@ -1,1 +1,1 @@
-"""Amounts: what a task takes, what a node has free, if the one fits into the other, and what that costs."""
+"""Resource accounting: what a task demands, what a node has free, whether the demand fits, and how well it packs."""

@@ -1,4 +1,4 @@
-"""Says in words which amount is short, by how much, and who holds it."""
+"""Explains an allocation or a shortage: which resource is short, by how much, and who holds it."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from .stock import Allocation, GpuPool, Stock
 from .usage import MAX_CLAIMS
 
 AGENT_TOO_OLD_TEXT = "its agent has an older version, which grants only memory and whole GPUs"
-_STATES = {
+_GPU_STATE_TEXTS = {
     "claimed": "claimed",
     "shared": "partly claimed",
     "busy": "in use without a claim",
@@ -41,6 +41,7 @@ def allocation_text(demand: Demand, allocation: Allocation, stock: Stock) -> str
 
 
 def _gpu_choice_reasons(demand: Demand, allocation: Allocation, stock: Stock) -> Iterator[str]:
+    """Yields phrases that explain why the allocation got these GPUs and not others."""
     chosen = [gpu for gpu in stock.gpus if gpu.number in allocation.gpus]
     others = [gpu for gpu in stock.gpus if gpu.is_free and gpu.number not in allocation.gpus]
     links = chosen[0].links
@@ -69,7 +70,7 @@ def _join_numbers(numbers: Iterable[int]) -> str:
 
 
 def packing_benefit_text(stock: Stock, allocation: Allocation, others: Iterable[tuple[str, Stock]]) -> str:
-    """Says what the choice of this node saves. `others`: the other nodes that fit, with their names."""
+    """Explains why this node packs the work best. `others` has the name and resources of each other node that fits."""
     whole = [(sum(gpu.is_free for gpu in other.gpus), name) for name, other in others]
     count, name = max(whole, default=(0, ""))
     reasons = [
@@ -83,7 +84,7 @@ def packing_benefit_text(stock: Stock, allocation: Allocation, others: Iterable[
 
 
 def claim_limit_text(user_claims: int, total_claims: int) -> str:
-    """Says why a user with `user_claims` of a node's `total_claims` claims gets no more."""
+    """Explains why a user who holds `user_claims` of a node's `total_claims` claims is refused another claim."""
     if total_claims >= MAX_CLAIMS:
         return f"the node already holds {MAX_CLAIMS} claims, which is the limit"
     rest = f"the remaining {MAX_CLAIMS - total_claims} are left for other users"
@@ -91,7 +92,7 @@ def claim_limit_text(user_claims: int, total_claims: int) -> str:
 
 
 def shortage_text(shortage: Shortage) -> str:
-    """Returns a sentence for each pool that is short; first for those that waiting cannot fill."""
+    """Describes each resource that is short. Permanent shortages, which waiting cannot fix, come first."""
     singles = [shortage._replace(pools=(name,)) for name in shortage.pools]
     if len(singles) > 1:
         singles.sort(key=lambda single: not single.is_lasting)
@@ -99,7 +100,10 @@ def shortage_text(shortage: Shortage) -> str:
 
 
 def wanted_and_available(shortage: Shortage, pool: str) -> tuple[int, int]:
-    """Returns the wanted and the available amount of a pool, in its units; GPU memory if only that was asked for."""
+    """Returns the requested and the available amount of a resource pool, in the pool's units.
+
+    GPUs are counted in thousandths, or in MiB if the demand asks only for GPU memory.
+    """
     stock, demand = shortage.stock, shortage.demand
     if pool != GPUS:
         return dict(demand.sums).get(pool, 0), stock.pools[pool].available if pool in stock.pools else 0
@@ -115,7 +119,7 @@ def _pool_shortage_text(shortage: Shortage, pool: str) -> str:
     if pool == AGENT_TOO_OLD:
         return AGENT_TOO_OLD_TEXT
     text = _gpu_shortage_text(shortage) if pool == GPUS else _scalar_shortage_text(shortage, pool)
-    if pool == GPUS and shortage.is_lasting:  # the claims of the moment are not the cause
+    if pool == GPUS and shortage.is_lasting:  # describe the idle node, because the current claims are not the cause
         idle = _gpu_shortage_text(shortage._replace(stock=shortage.stock.when_idle()))
         return text if idle == text else f"even when idle, {idle}"
     holders = shortage.stock.holders_of(pool)
@@ -123,6 +127,7 @@ def _pool_shortage_text(shortage: Shortage, pool: str) -> str:
 
 
 def _scalar_shortage_text(shortage: Shortage, name: str) -> str:
+    """Describes a shortage of CPUs, main memory or a counter, and lists what occupies the resource."""
     pool = shortage.stock.pools.get(name)
     if pool is None:
         return f"has no resource {name}"
@@ -131,14 +136,15 @@ def _scalar_shortage_text(shortage: Shortage, name: str) -> str:
     beside = dict(shortage.stock.beside).get(name, 0)
     parts = {"claimed": pool.claimed, "granted by other agents of its machine": beside}
     parts |= {"in use without a claim": max(0, pool.foreign - beside), "reserved": pool.reserved}
-    rest = ", ".join(f"{show(amount)} {what}" for what, amount in parts.items() if amount)
+    breakdown = ", ".join(f"{show(amount)} {what}" for what, amount in parts.items() if amount)
     title = {CPUS: "CPUs", MEMORY: "memory request"}.get(name, name)
     needs, has = _format_distinctly(wanted, available) if name == MEMORY else (show(wanted), show(available))
     text = f"{title}: needs {needs}, has {has}, {show(wanted - available)} short"
-    return f"{text} (of {show(pool.total)}: {rest})" if rest else text
+    return f"{text} (of {show(pool.total)}: {breakdown})" if breakdown else text
 
 
 def _gpu_shortage_text(shortage: Shortage) -> str:
+    """Explains why the node cannot grant the requested GPUs, giving the most basic cause that applies."""
     stock, demand = shortage.stock, shortage.demand
     gpus = allowed_gpus(stock, demand, shortage.binding)
     if not stock.gpus:
@@ -153,13 +159,16 @@ def _gpu_shortage_text(shortage: Shortage) -> str:
     text = _gpu_share_shortage_text(shortage, gpus) if demand.is_share else _whole_gpu_shortage_text(shortage, gpus)
     text += _nominal_size_hint(shortage, gpus)
     states = Counter(gpu.state for gpu in gpus)
-    rest = ", ".join(f"{states[state]} {words}" for state, words in _STATES.items() if states[state])
+    state_counts = ", ".join(f"{states[state]} {words}" for state, words in _GPU_STATE_TEXTS.items() if states[state])
     fault = next((f"; GPU {gpu.number} {gpu.fault}" for gpu in gpus if gpu.fault), "")
-    return f"{text} ({rest}{fault})" if rest else text
+    return f"{text} ({state_counts}{fault})" if state_counts else text
 
 
 def _nominal_size_hint(shortage: Shortage, gpus: Sequence[GpuPool]) -> str:
-    """Returns the spelling that fits, for a caller who has asked for exactly the size of a card, as with `24GiB`."""
+    """Suggests writing `24G` to a caller whose exact `24GiB` is slightly more than a GPU of that nominal size has.
+
+    Returns an empty string if the other spelling would not help.
+    """
     demand = shortage.demand
     whole_gib, rest = divmod(demand.gpu_memory_mb, 1024)
     if rest or demand.gpu_memory_shown:
@@ -180,14 +189,16 @@ def _named_gpu_problem_text(shortage: Shortage, number: int | str, allowed: Sequ
     if gpu.fault:
         return f"GPU {number} {gpu.fault}"
     if gpu.is_reserved:
-        return f"GPU {number} is {_STATES['reserved']}"
+        return f"GPU {number} is {_GPU_STATE_TEXTS['reserved']}"
     return f"GPU {number} is held by another claim" if gpu.claimed_milli and not shortage.demand.is_share else ""
 
 
 def _whole_gpu_shortage_text(shortage: Shortage, gpus: Sequence[GpuPool]) -> str:
+    """Explains why a demand for whole GPUs does not fit on `gpus`, the GPUs that the request allows."""
     stock, demand = shortage.stock, shortage.demand
     usable = [gpu for gpu in gpus if can_grant_whole_gpu(stock, demand, gpu)]
     free = [gpu for gpu in gpus if gpu.is_free]
+    # Enough GPUs could be granted one by one, so no combination of them is acceptable.
     if len(usable) >= demand.gpu_count:
         return (
             f"no {demand.gpu_count} of the free GPUs go together: they must be of one vendor, not be MIG slices, and"
@@ -195,6 +206,7 @@ def _whole_gpu_shortage_text(shortage: Shortage, gpus: Sequence[GpuPool]) -> str
             if demand.gpu_count > 1
             else "no free GPU satisfies the requirement by itself"
         )
+    # Enough GPUs are free, so they lack memory.
     if len(free) >= demand.gpu_count:
         best = sorted((free_gpu_memory_mb(stock, demand, gpu) for gpu in free), reverse=True)[demand.gpu_count - 1]
         return _gpu_memory_shortage_text(demand.gpu_memory_mb, best, demand.gpu_count)
@@ -204,21 +216,24 @@ def _whole_gpu_shortage_text(shortage: Shortage, gpus: Sequence[GpuPool]) -> str
 
 
 def _gpu_share_shortage_text(shortage: Shortage, gpus: Sequence[GpuPool]) -> str:
+    """Explains why a share of a GPU fits on none of `gpus`, using the amounts of the GPU that comes closest."""
     stock, demand = shortage.stock, shortage.demand
     wanted, available = wanted_and_available(shortage, GPUS)
     if not demand.gpu_milli and available < wanted:
         return _gpu_memory_shortage_text(wanted, available, 1)
-    roomy = [gpu for gpu in gpus if gpu.free_milli >= gpu_share_amounts(demand, gpu)[0]]
-    if not roomy:
+    with_free_share = [gpu for gpu in gpus if gpu.free_milli >= gpu_share_amounts(demand, gpu)[0]]
+    if not with_free_share:
         best = max(gpus, key=lambda gpu: gpu.free_milli - gpu_share_amounts(demand, gpu)[0])
         milli, free = gpu_share_amounts(demand, best)[0], best.free_milli
         return (
             f"share of a GPU: needs {milli_to_units(milli)}, has {milli_to_units(free)}, "
             f"{milli_to_units(milli - free)} short"
         )
-    if all(gpu.is_exclusive and not gpu.is_free for gpu in roomy):
-        return f"GPU {_join_numbers(gpu.number for gpu in roomy)} cannot be shared: the compute mode is exclusive"
-    best = max(roomy, key=lambda gpu: free_gpu_memory_mb(stock, demand, gpu) - gpu_share_amounts(demand, gpu)[1])
+    if all(gpu.is_exclusive and not gpu.is_free for gpu in with_free_share):
+        return f"GPU {_join_numbers(gpu.number for gpu in with_free_share)} cannot be shared: the compute mode is exclusive"
+    best = max(
+        with_free_share, key=lambda gpu: free_gpu_memory_mb(stock, demand, gpu) - gpu_share_amounts(demand, gpu)[1]
+    )
     needed, free = gpu_share_amounts(demand, best)[1], free_gpu_memory_mb(stock, demand, best)
     return (
         _gpu_memory_shortage_text(needed, free, 1)
@@ -234,7 +249,7 @@ def _gpu_memory_shortage_text(wanted: int, available: int, count: int) -> str:
 
 
 def _format_distinctly(wanted: int, available: int) -> tuple[str, str]:
-    """Returns two amounts of memory as texts, in MiB if rounding would make them look equal."""
+    """Formats two amounts of memory, in exact MiB if rounding would make them look equal."""
     return (
         (f"{wanted}MiB", f"{available}MiB")
         if format_memory(wanted) == format_memory(available)

@@ -1,7 +1,8 @@
-"""Chooses the best cards of a node: idle ones first, then the best-linked set, then the one that leaves others whole.
+"""Chooses the best GPUs of a node: idle GPUs first, then the best-linked set, then the set that breaks fewest links.
 
-A node's links are a text with one character for each two GPUs (0-1, 0-2, 1-2, 0-3 ...), whose code less 48 is their
-score: up to 5 by their way over PCIe, and 6 for each NVLink. It is empty if all pairs are alike, as behind an NVSwitch.
+A node's links are encoded as a string with one character for each pair of GPUs (0-1, 0-2, 1-2, 0-3 ...). The
+character's code minus 48 is the pair's score: up to 5 for the path over PCIe, and 6 for each NVLink. The string is
+empty if all pairs have the same score, as behind an NVSwitch.
 """
 
 from __future__ import annotations
@@ -14,19 +15,21 @@ from itertools import accumulate, compress
 from .stock import GpuPool
 
 NVLINK_SCORE = 6
-# Limit of the numbers of linked GPUs, so that the text stays below 500 bytes.
+# Links are recorded only for GPUs with a number below this limit, so that the encoded links stay below 500 bytes.
 MAX_LINKED_GPUS = 32
 _ZERO, _HIGHEST = ord("0"), ord("~")
-# Limit of cached choices. A cluster has few kinds of machines, and each has a few hundred states.
+# Maximum number of cached GPU choices. A cluster has few kinds of machines, and each kind has a few hundred states.
 _MAX_CACHED = 4096
-# Weights in the value of a set. Each outweighs any sum of the next: a job's use, links, a desktop's use, lost links.
-_USED, _LINK, _TOUCHED = 1 << 42, 1 << 24, 1 << 17
-# Limit of the steps of one search, which then gives the best set so far. It keeps a forged section cheap.
+# Weights in the score of a GPU set. Each criterion outweighs all later ones: unclaimed use by a job, links within the
+# set, light use by a desktop, and (with weight 1) the links that the remaining GPUs lose.
+_JOB_USE_WEIGHT, _LINK_WEIGHT, _LIGHT_USE_WEIGHT = 1 << 42, 1 << 24, 1 << 17
+# Maximum steps of one search, which then returns the best set so far. This bounds the CPU time that forged link data
+# from another node can cost.
 _MAX_STEPS = 400
 
 
 def encode_link_scores(scores: Mapping[tuple[int, int], int]) -> str:
-    """Returns the text for these scores, by the higher and the lower number of each pair."""
+    """Encodes link scores as a string with one character per GPU pair. Each key is (higher, lower) GPU number."""
     scores = {pair: score for pair, score in scores.items() if pair[0] < MAX_LINKED_GPUS}
     if len(set(scores.values())) < 2:
         return ""
@@ -41,7 +44,7 @@ def link_score(links: str, gpu_number: int, other_number: int) -> int:
 
 
 def choose_best_gpus(gpus: Sequence[GpuPool], count: int) -> list[GpuPool]:
-    """Returns the best `count` of these free GPUs. Among equals, earlier ones win."""
+    """Returns the best `count` of these free GPUs, by least unclaimed use and then by links. Earlier GPUs win ties."""
     links = gpus[0].links
     if not links or len(gpus) > MAX_LINKED_GPUS:
         return sorted(gpus, key=lambda gpu: gpu.unclaimed_use_rank)[:count]
@@ -53,37 +56,50 @@ def choose_best_gpus(gpus: Sequence[GpuPool], count: int) -> list[GpuPool]:
 
 @functools.lru_cache(_MAX_CACHED)
 def _search_best_linked_set(links: str, gpus: tuple[tuple[int, tuple[int, int]], ...], count: int) -> tuple[int, ...]:
-    """Returns the places of the best set, by branch and bound. Trying all sets would take 12 870 steps for 8 of 16."""
+    """Returns the indices into `gpus` of the best set of `count` GPUs, found by branch and bound.
+
+    Each item of `gpus` is a GPU's number and its `unclaimed_use_rank`. An exhaustive search would take 12 870 steps to
+    choose 8 of 16 GPUs.
+    """
     table = _link_score_matrix(links)
     numbers = [min(number, MAX_LINKED_GPUS) for number, _ in gpus]
     rows = [[table[one][other] for other in numbers] for one in numbers]
     idle = [not used for _, (used, _) in gpus]
-    # What a GPU costs by itself: somebody's use of it, and the links that the idle GPUs lose with it.
-    alone = [
-        -_USED * used - _TOUCHED * touched - sum(compress(row, idle))
+    # The score of each GPU on its own: a penalty for unclaimed use, and for the links to idle GPUs that taking it
+    # breaks.
+    base_scores = [
+        -_JOB_USE_WEIGHT * used - _LIGHT_USE_WEIGHT * touched - sum(compress(row, idle))
         for row, (_, (used, touched)) in zip(rows, gpus, strict=True)
     ]
-    # The most that a GPU can gain from so many further members. Each end of a link counts half of it.
-    hopes = [[0, *accumulate(sorted(row, reverse=True)[: count - 1])] for row in rows]
+    # For each GPU, an upper bound on its link scores with 0, 1, 2 ... further members of the set. The search counts
+    # half of a link at each end.
+    link_bounds = [[0, *accumulate(sorted(row, reverse=True)[: count - 1])] for row in rows]
     best: tuple[float, tuple[int, ...]] = -math.inf, ()
-    steps = _MAX_STEPS
+    steps_left = _MAX_STEPS
 
     def grow(members: tuple[int, ...], value: int, gains: list[int], rest: list[int]) -> None:
-        nonlocal best, steps
-        steps -= 1
+        """Extends the partial set `members` with GPUs from `rest`, and records the best complete set.
+
+        `value` is the score of `members`. `gains` holds the score that each GPU would add.
+        """
+        nonlocal best, steps_left
+        steps_left -= 1
         missing = count - len(members)
-        ranked = sorted([(-gains[at] - _LINK // 2 * hopes[at][missing - 1], at) for at in rest])
-        bounds, rest = [-bound for bound, _ in ranked], [at for _, at in ranked]
-        for place, at in enumerate(rest[: len(rest) - missing + 1]):
-            if steps < 0 or value + sum(bounds[place : place + missing]) <= best[0]:
+        # Try the most promising GPUs first, and stop once the upper bound cannot beat the best set so far.
+        ranked = sorted(
+            [(-gains[index] - _LINK_WEIGHT // 2 * link_bounds[index][missing - 1], index) for index in rest]
+        )
+        bounds, rest = [-bound for bound, _ in ranked], [index for _, index in ranked]
+        for place, index in enumerate(rest[: len(rest) - missing + 1]):
+            if steps_left < 0 or value + sum(bounds[place : place + missing]) <= best[0]:
                 return
             if missing == 1:
-                best = value + gains[at], (*members, at)
+                best = value + gains[index], (*members, index)
             else:
-                more = [gain + _LINK * link for gain, link in zip(gains, rows[at], strict=True)]
-                grow((*members, at), value + gains[at], more, rest[place + 1 :])
+                more = [gain + _LINK_WEIGHT * link for gain, link in zip(gains, rows[index], strict=True)]
+                grow((*members, index), value + gains[index], more, rest[place + 1 :])
 
-    grow((), 0, alone, list(range(len(gpus))))
+    grow((), 0, base_scores, list(range(len(gpus))))
     return best[1]
 
 
