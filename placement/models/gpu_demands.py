@@ -39,27 +39,38 @@ def _demands_by_model_size(
     load: Load, stock: Stock, gpus: Sequence[GpuPool], *, whole: bool
 ) -> Iterator[tuple[Demand, bool]]:
     """Yields (demand, is_offload) pairs for an engine that takes only as much GPU memory as the model needs."""
-    need, own = load.need, load.own
-    if need is None or own.gpu_memory_mb:
-        yield (own if own.gpu_count else attrs.evolve(own, gpu_milli=MILLI_PER_UNIT)), False
+    need = load.need
+    explicit = load.own
+    # If the model's size is unknown, or the caller has set the GPU memory, the caller's demand is the only candidate.
+    if need is None or explicit.gpu_memory_mb:
+        yield (explicit if explicit.gpu_count else attrs.evolve(explicit, gpu_milli=MILLI_PER_UNIT)), False
         return
-    if own.gpu_count:
-        yield (
-            demand_with_gpus(own, own.gpu_milli, _need_per_gpu_mb(need, max(1, own.gpu_count // load.replicas))),
-            False,
-        )
+
+    # 1. The GPUs that the caller has asked for, or else one GPU that holds the whole model.
+    if explicit.gpu_count:
+        yield _demand_on_requested_gpus(load, need), False
     elif any(stock.gpu_free_mb(gpu) >= need.total_mb for gpu in gpus):
-        yield demand_with_gpus(own, MILLI_PER_UNIT * whole, need.total_mb), False
+        yield demand_with_gpus(explicit, MILLI_PER_UNIT if whole else 0, need.total_mb), False
+
+    # 2. For each vendor, split the model across several GPUs. If no split fits, offload layers to main memory.
     discrete = [gpu for gpu in gpus if not gpu.group.unified]
     for vendor in dict.fromkeys(gpu.group.vendor for gpu in discrete):
-        alike = [gpu for gpu in discrete if gpu.group.vendor == vendor]
-        free = sorted((stock.gpu_free_mb(gpu) for gpu in alike if gpu.is_free and not gpu.group.mig), reverse=True)
-        counts = (count for count in range(2, len(free) + 1) if own.gpu_count in (0, count))
-        if several := _multi_gpu_split(need, free, counts):
-            yield demand_with_gpus(own, MILLI_PER_UNIT * several[0], several[1]), False
+        of_vendor = [gpu for gpu in discrete if gpu.group.vendor == vendor]
+        free = sorted((stock.gpu_free_mb(gpu) for gpu in of_vendor if gpu.is_free and not gpu.group.mig), reverse=True)
+        counts = (count for count in range(2, len(free) + 1) if explicit.gpu_count in (0, count))
+        if split := _multi_gpu_split(need, free, counts):
+            gpu_count, per_gpu_mb = split
+            yield demand_with_gpus(explicit, MILLI_PER_UNIT * gpu_count, per_gpu_mb), False
         elif load.may_use_cpu:
-            most = 0 if whole else max(map(stock.gpu_free_mb, alike))
-            yield from ((demand, True) for demand in _offload_demands(need, own, free, most))
+            largest_share_mb = 0 if whole else max(map(stock.gpu_free_mb, of_vendor))
+            for demand in _offload_demands(need, explicit, free, largest_share_mb):
+                yield demand, True
+
+
+def _demand_on_requested_gpus(load: Load, need: Need) -> Demand:
+    """Returns the caller's demand, with the memory that each GPU needs when the replicas divide the GPUs evenly."""
+    gpus_per_replica = max(1, load.own.gpu_count // load.replicas)
+    return demand_with_gpus(load.own, load.own.gpu_milli, _need_per_gpu_mb(need, gpus_per_replica))
 
 
 def _demands_by_gpu_fraction(
@@ -69,36 +80,47 @@ def _demands_by_gpu_fraction(
 
     The model must fit into that fraction. These engines never offload.
     """
-    part, own = load.gpu_part, load.own
-    need = Need(*(math.ceil(mb / part) for mb in load.need or (0,)))
-    if own.gpu_count > 1:
-        yield (
-            demand_with_gpus(own, own.gpu_milli, _need_per_gpu_mb(need, max(1, own.gpu_count // load.replicas))),
-            False,
-        )
+    fraction = load.gpu_part
+    explicit = load.own
+    # Scale the estimate up to the GPU size whose fraction holds the model.
+    need = Need(*(math.ceil(mb / fraction) for mb in load.need or (0,)))
+    if explicit.gpu_count > 1:
+        yield _demand_on_requested_gpus(load, need), False
         return
-    is_share = not (whole or own.gpu_milli) and part < VLLM_WHOLE_GPU_FRACTION
-    for size, unified in sorted(
-        {(gpu.memory_mb, bool(gpu.group.unified)) for gpu in gpus}, key=lambda pair: pair[::-1]
-    ):
-        if size >= need.total_mb and is_share:
-            yield demand_with_gpus(own, math.ceil(round(part * MILLI_PER_UNIT, 3)), int(part * size)), False
-        elif size >= need.total_mb:
-            unified_mb = max(load.total_mb, unified_memory_taken_mb(part, size))
-            each_mb = unified_mb if unified else load.total_mb if own.is_share else need.total_mb
-            yield demand_with_gpus(own, own.gpu_milli or MILLI_PER_UNIT, each_mb), False
-    if own.gpu_count:
+
+    # 1. One GPU of each size that is large enough: discrete GPUs before unified memory, and small before large.
+    is_share = not (whole or explicit.gpu_milli) and fraction < VLLM_WHOLE_GPU_FRACTION
+    for is_unified, size_mb in sorted({(bool(gpu.group.unified), gpu.memory_mb) for gpu in gpus}):
+        if size_mb < need.total_mb:
+            continue
+        if is_share:
+            share_milli = math.ceil(round(fraction * MILLI_PER_UNIT, 3))
+            yield demand_with_gpus(explicit, share_milli, int(fraction * size_mb)), False
+            continue
+        if is_unified:
+            gpu_memory_mb = max(load.total_mb, unified_memory_taken_mb(fraction, size_mb))
+        elif explicit.is_share:
+            gpu_memory_mb = load.total_mb
+        else:
+            gpu_memory_mb = need.total_mb
+        yield demand_with_gpus(explicit, explicit.gpu_milli or MILLI_PER_UNIT, gpu_memory_mb), False
+    if explicit.gpu_count:
         return
-    # For a node on which a share would be of the wrong card. In unified memory, this would claim less than vLLM takes.
+
+    # 2. One whole GPU, in case the node would put a share on a GPU of the wrong size. Skip this with unified memory,
+    # where it would claim less memory than vLLM takes.
     if is_share and not any(gpu.group.unified for gpu in gpus):
-        yield demand_with_gpus(own, MILLI_PER_UNIT, need.total_mb), False
+        yield demand_with_gpus(explicit, MILLI_PER_UNIT, need.total_mb), False
     if not load.may_split:
         return
-    # It divides the model evenly.
+
+    # 3. The fewest whole GPUs that hold the model. The engine splits the model evenly across them.
     free = sorted((stock.gpu_free_mb(gpu) for gpu in gpus if gpu.is_free and not gpu.group.unified), reverse=True)
-    count = next((count for count in range(2, len(free) + 1) if free[count - 1] >= _need_per_gpu_mb(need, count)), 0)
-    if count:
-        yield demand_with_gpus(own, MILLI_PER_UNIT * count, _need_per_gpu_mb(need, count)), False
+    for count in range(2, len(free) + 1):
+        per_gpu_mb = _need_per_gpu_mb(need, count)
+        if free[count - 1] >= per_gpu_mb:
+            yield demand_with_gpus(explicit, MILLI_PER_UNIT * count, per_gpu_mb), False
+            return
 
 
 def unified_memory_taken_mb(fraction: float, size_mb: int) -> int:
@@ -131,19 +153,22 @@ def _multi_gpu_split(need: Need, free: Sequence[int], counts: Iterable[int]) -> 
     return None
 
 
-def _offload_demands(need: Need, own: Demand, free: Sequence[int], most_mb: int) -> Iterator[Demand]:
+def _offload_demands(need: Need, explicit: Demand, free: Sequence[int], largest_share_mb: int) -> Iterator[Demand]:
     """Yields demands that put as much of the model as possible on GPUs, and the remainder in main memory.
 
     There are two options: all free GPUs, or a share of one GPU. The option that holds more of the model comes first.
-    `free` lists the MiB of each free GPU, largest first. `most_mb` is the largest share that any one GPU can give.
+    `free` lists the MiB of each free GPU, largest first.
     """
-    least = round_down_to_step(free[-1]) if free else 0
-    whole = (MILLI_PER_UNIT * len(free), least, sum(max(0, mb - need.scratch_mb) for mb in free))
-    share = (0, round_down_to_step(most_mb), round_down_to_step(most_mb) - need.scratch_mb)
-    for milli, each, held in sorted((whole, share), key=lambda option: -option[2]):
-        rest = need.weights_mb + need.cache_mb - held
-        if held >= need.weights_mb * _MIN_WEIGHTS_FRACTION_ON_GPUS and each and rest > 0:
-            yield demand_with_gpus(own, milli, each, rest)
+    smallest_mb = round_down_to_step(free[-1]) if free else 0
+    share_mb = round_down_to_step(largest_share_mb)
+    # Each option is (GPU thousandths, MiB to require of each GPU, MiB of the model that the GPUs hold).
+    all_free_gpus = (MILLI_PER_UNIT * len(free), smallest_mb, sum(max(0, mb - need.scratch_mb) for mb in free))
+    one_share = (0, share_mb, share_mb - need.scratch_mb)
+    for gpu_milli, per_gpu_mb, on_gpus_mb in sorted((all_free_gpus, one_share), key=lambda option: -option[2]):
+        offloaded_mb = need.weights_mb + need.cache_mb - on_gpus_mb
+        is_worth_a_gpu = on_gpus_mb >= need.weights_mb * _MIN_WEIGHTS_FRACTION_ON_GPUS
+        if is_worth_a_gpu and per_gpu_mb and offloaded_mb > 0:
+            yield demand_with_gpus(explicit, gpu_milli, per_gpu_mb, offloaded_mb)
 
 
 @functools.lru_cache(_CACHE_SIZE)

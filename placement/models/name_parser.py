@@ -68,15 +68,19 @@ def model_from_name(name: str, *, is_gguf: bool = False) -> Model:
 def _parse_parameter_counts(name: str) -> tuple[int, int]:
     """Returns the total and the active parameter count in a model's name; each is 0 if the name does not give it."""
     sizes = list(MODEL_SIZE.finditer(name))
-    # In `qwen2.5-7b-instruct-1m`, the million is the context.
-    size = next((size for size in sizes if size[3] == "b"), sizes[0] if sizes else None)
-    if size is None:
+    if not sizes:
         return 0, 0
-    parameters = round(float(size[2]) * _SCALES[size[3]])
-    if experts := size[1] or next(iter(_EXPERTS.findall(name)), None):
+    # Prefer a size in billions: in `qwen2.5-7b-instruct-1m`, the `1m` is the context length.
+    size = next((size for size in sizes if size[3] == "b"), sizes[0])
+    experts_prefix, number, unit = size.groups()
+    parameters = round(float(number) * _SCALES[unit])
+
+    # A mixture of experts, named as `8x7b` or `17b-16e`.
+    experts = experts_prefix or next(iter(_EXPERTS.findall(name)), None)
+    if experts:
         total = round(max(1, int(experts) * _UNSHARED_EXPERT_FRACTION) * parameters)
         return _LLAMA4_TOTAL_PARAMETERS.get((int(experts), parameters), total), parameters
-    if size[0].startswith("e"):
+    if size[0].startswith("e"):  # Gemma's `e2b` or `e4b`
         return parameters + _GEMMA_EMBEDDING_PARAMETERS, parameters
     active = _ACTIVE_PARAMETERS.search(name)
     return parameters, round(float(active[1]) * BILLION) if active else 0
@@ -85,18 +89,16 @@ def _parse_parameter_counts(name: str) -> tuple[int, int]:
 def parse_quantisation(text: str) -> str:
     """Returns the quantisation named in a lower-case text, as a key of `BITS_PER_WEIGHT`; empty if there is none.
 
-    If the text names several quantisations, the last one wins.
+    If the text names several quantisations, the last one wins, except that a format beats a width such as `w4`.
     """
-    # In `nvfp4-w4a4`, the format says more than the width.
+    # Try widths last: in `nvfp4-w4a4`, the format `nvfp4` is more specific than the width `w4`.
     words = sorted(_QUANTISATION.findall(text), key=lambda word: not word.startswith("w"))
     for word in reversed(words):
-        name = re.sub(r"[- ]|S$(?<=BITS)", "", word.upper())
-        # A variant that is not listed, such as Q4_K_XL, counts as the usual one of its width.
-        known = (
-            name
-            if name in BITS_PER_WEIGHT
-            else _OTHER_SPELLINGS.get(name) or _OTHER_SPELLINGS.get(name.lstrip("I")[:2])
-        )
+        name = re.sub(r"[- ]|S$(?<=BITS)", "", word.upper())  # `4-bits` becomes `4BIT`
+        if name in BITS_PER_WEIGHT:
+            return name
+        # An unlisted variant, such as Q4_K_XL, counts as the most common quantisation of the same bit width.
+        known = _OTHER_SPELLINGS.get(name) or _OTHER_SPELLINGS.get(name.lstrip("I")[:2])
         if known:
             return known
     return ""

@@ -69,7 +69,10 @@ def _insufficient_pools(stock: Stock, demand: Demand) -> tuple[str, ...]:
     short: tuple[str, ...] = ()
     for name, amount in demand.sums:
         pool = stock.pools.get(name)
-        if name not in (CPUS, MEMORY) if pool is None else pool.available < amount:
+        if pool is None:
+            if name not in (CPUS, MEMORY):  # a missing counter is short, but unknown CPUs or memory set no limit
+                short += (name,)
+        elif pool.available < amount:
             short += (name,)
     return short
 
@@ -190,9 +193,7 @@ def _candidate_gpu_sets(gpus: Sequence[GpuPool], count: int) -> Iterator[Sequenc
     for groups in ([*same_numa_node, *same_model], _group_gpus_by(ordered, "vendor")):
         large_enough = [members for members in groups if len(members) >= count]
         yield from sorted((choose_best_gpus(members, count) for members in large_enough), key=_total_unclaimed_use_rank)
-        for (
-            members
-        ) in large_enough:  # more sets, in case a requirement on total GPU memory rejects the best
+        for members in large_enough:  # more sets, in case a requirement on total GPU memory rejects the best
             yield from (members[first : first + count] for first in range(len(members) - count + 1))
 
 
@@ -219,31 +220,36 @@ def _allocate_gpu_share(stock: Stock, demand: Demand, binding: Binding | None) -
     work come last. A GPU in exclusive compute mode cannot be shared, so it is allocated whole.
     """
     max_claimed_milli = MILLI_PER_UNIT - (demand.gpu_milli or 1)
-    candidates = [
-        gpu
-        for gpu in allowed_gpus(stock, demand, binding)
-        if gpu.claimed_milli <= max_claimed_milli and not gpu.is_reserved
-    ]
+    allowed = allowed_gpus(stock, demand, binding)
+    candidates = [gpu for gpu in allowed if gpu.claimed_milli <= max_claimed_milli and not gpu.is_reserved]
+
+    # Order the candidates. The sorts are stable, so each step takes precedence over the steps before it.
     if len(candidates) > 1:
         if candidates[0].links and (unclaimed := [gpu for gpu in candidates if not gpu.claimed_milli]):
-            candidates.insert(0, candidates.pop(candidates.index(choose_best_gpus(unclaimed, 1)[0])))
+            # Among the unclaimed GPUs, prefer the one that costs the other GPUs the fewest links.
+            preferred = choose_best_gpus(unclaimed, 1)[0]
+            candidates.insert(0, candidates.pop(candidates.index(preferred)))
         candidates.sort(key=gpu_share_sort_key)
         if demand.is_unsized:
             candidates.sort(key=lambda gpu: gpu.is_minor)
+
     for gpu in candidates:
         milli, memory_mb = gpu_share_amounts(demand, gpu)
-        free = free_gpu_memory_mb(stock, demand, gpu)
+        free_mb = free_gpu_memory_mb(stock, demand, gpu)
         # Tolerate a little unclaimed use, such as a desktop's, so that two half shares still fit on one GPU. The last
         # share then gets less memory.
-        tolerated = 0 if demand.gpu_memory_mb or gpu.is_busy else min(gpu.foreign_mb, busy_threshold_mb(gpu.memory_mb))
-        has_room = milli <= gpu.free_milli and (
-            memory_mb <= free + tolerated or fits_by_nominal_size(demand, gpu, free)
+        tolerated_mb = 0
+        if not (demand.gpu_memory_mb or gpu.is_busy):
+            tolerated_mb = min(gpu.foreign_mb, busy_threshold_mb(gpu.memory_mb))
+        fits = milli <= gpu.free_milli and (
+            memory_mb <= free_mb + tolerated_mb or fits_by_nominal_size(demand, gpu, free_mb)
         )
         if gpu.is_exclusive:
-            has_room, milli = has_room and gpu.is_free, MILLI_PER_UNIT
-            memory_mb = free = gpu.memory_mb
-        if has_room and (binding is None or binding.accepts_gpu_set((gpu,), stock.gpus)):
-            return _build_allocation(stock, demand, (gpu,), milli, min(memory_mb, free))
+            fits = fits and gpu.is_free
+            milli = MILLI_PER_UNIT
+            memory_mb = free_mb = gpu.memory_mb
+        if fits and (binding is None or binding.accepts_gpu_set((gpu,), stock.gpus)):
+            return _build_allocation(stock, demand, (gpu,), milli, min(memory_mb, free_mb))
     return None
 
 

@@ -43,26 +43,32 @@ def allocation_text(demand: Demand, allocation: Allocation, stock: Stock) -> str
 def _gpu_choice_reasons(demand: Demand, allocation: Allocation, stock: Stock) -> Iterator[str]:
     """Yields phrases that explain why the allocation got these GPUs and not others."""
     chosen = [gpu for gpu in stock.gpus if gpu.number in allocation.gpus]
-    others = [gpu for gpu in stock.gpus if gpu.is_free and gpu.number not in allocation.gpus]
+    other_free = [gpu for gpu in stock.gpus if gpu.is_free and gpu.number not in allocation.gpus]
     links = chosen[0].links
+
+    def has_nvlink(first: int, second: int) -> bool:
+        return link_score(links, first, second) >= NVLINK_SCORE
+
     if demand.is_share and chosen[0].is_exclusive:
         yield "all of it, because it admits one process only"
     if demand.named_gpus or chosen[0].claimed_milli:
         return
+
+    # Several GPUs are chosen for their links to each other. A single GPU is chosen to leave linked pairs intact.
     if len(chosen) > 1 and links:
-        is_linked = all(link_score(links, *pair) >= NVLINK_SCORE for pair in combinations(allocation.gpus, 2))
+        is_linked = all(has_nvlink(*pair) for pair in combinations(allocation.gpus, 2))
         yield "linked by NVLink" if is_linked else "the best-linked set that is free"
     elif links:
-        idle = [gpu.number for gpu in others if not gpu.unclaimed_use_rank[0]]
-        kept = sorted(
-            {number for pair in combinations(idle, 2) if link_score(links, *pair) >= NVLINK_SCORE for number in pair}
-        )
-        if kept and all(link_score(links, allocation.gpus[0], number) < NVLINK_SCORE for number in idle):
-            yield f"keeps the linked GPUs {_join_numbers(kept)} together"
-    if used := [
-        gpu.number for gpu in others if gpu.unclaimed_use_rank[0] > max(own.unclaimed_use_rank[0] for own in chosen)
-    ]:
-        yield f"somebody uses GPU {_join_numbers(used)}"
+        idle = [gpu.number for gpu in other_free if not gpu.unclaimed_use_rank[0]]
+        still_linked = sorted({number for pair in combinations(idle, 2) if has_nvlink(*pair) for number in pair})
+        if still_linked and not any(has_nvlink(allocation.gpus[0], number) for number in idle):
+            yield f"keeps the linked GPUs {_join_numbers(still_linked)} together"
+
+    # Name the free GPUs that were skipped because they have more unclaimed use than the chosen GPUs.
+    chosen_use_rank = max(gpu.unclaimed_use_rank[0] for gpu in chosen)
+    skipped = [gpu.number for gpu in other_free if gpu.unclaimed_use_rank[0] > chosen_use_rank]
+    if skipped:
+        yield f"somebody uses GPU {_join_numbers(skipped)}"
 
 
 def _join_numbers(numbers: Iterable[int]) -> str:
@@ -221,19 +227,17 @@ def _gpu_share_shortage_text(shortage: Shortage, gpus: Sequence[GpuPool]) -> str
     wanted, available = wanted_and_available(shortage, GPUS)
     if not demand.gpu_milli and available < wanted:
         return _gpu_memory_shortage_text(wanted, available, 1)
-    with_free_share = [gpu for gpu in gpus if gpu.free_milli >= gpu_share_amounts(demand, gpu)[0]]
-    if not with_free_share:
+    candidates = [gpu for gpu in gpus if gpu.free_milli >= gpu_share_amounts(demand, gpu)[0]]
+    if not candidates:
         best = max(gpus, key=lambda gpu: gpu.free_milli - gpu_share_amounts(demand, gpu)[0])
         milli, free = gpu_share_amounts(demand, best)[0], best.free_milli
         return (
             f"share of a GPU: needs {milli_to_units(milli)}, has {milli_to_units(free)}, "
             f"{milli_to_units(milli - free)} short"
         )
-    if all(gpu.is_exclusive and not gpu.is_free for gpu in with_free_share):
-        return f"GPU {_join_numbers(gpu.number for gpu in with_free_share)} cannot be shared: the compute mode is exclusive"
-    best = max(
-        with_free_share, key=lambda gpu: free_gpu_memory_mb(stock, demand, gpu) - gpu_share_amounts(demand, gpu)[1]
-    )
+    if all(gpu.is_exclusive and not gpu.is_free for gpu in candidates):
+        return f"GPU {_join_numbers(gpu.number for gpu in candidates)} cannot be shared: the compute mode is exclusive"
+    best = max(candidates, key=lambda gpu: free_gpu_memory_mb(stock, demand, gpu) - gpu_share_amounts(demand, gpu)[1])
     needed, free = gpu_share_amounts(demand, best)[1], free_gpu_memory_mb(stock, demand, best)
     return (
         _gpu_memory_shortage_text(needed, free, 1)
@@ -250,8 +254,6 @@ def _gpu_memory_shortage_text(wanted: int, available: int, count: int) -> str:
 
 def _format_distinctly(wanted: int, available: int) -> tuple[str, str]:
     """Formats two amounts of memory, in exact MiB if rounding would make them look equal."""
-    return (
-        (f"{wanted}MiB", f"{available}MiB")
-        if format_memory(wanted) == format_memory(available)
-        else (format_memory(wanted), format_memory(available))
-    )
+    if format_memory(wanted) == format_memory(available):
+        return f"{wanted}MiB", f"{available}MiB"
+    return format_memory(wanted), format_memory(available)
