@@ -1,6 +1,7 @@
-"""Parses a value in a requirement. The label decides whether it is a number, an amount of memory or a version.
+"""Parses a value in a requirement. The label decides whether the value is a number, an amount of memory or a version.
 
-Each function takes the key, and the definition of its label or device field (None if the key is not well-known).
+The parameter `label` is the definition of the key's label or device field, or None if the key is not well-known. A
+*bare* value is one without quotes.
 """
 
 import re
@@ -18,8 +19,8 @@ from ..values.units import has_unconvertible_unit
 from ..values.values import INT, CapValue, Kind
 
 _VERSION = re.compile(r"v[0-9].*", re.DOTALL)
-# For an unknown label, a bound that ends in one of these units is an amount of memory; `1.1b` and `24H2` are versions.
-_UNIT_LIKE = re.compile(r"[KMGTP]i?|[KMGTPkmgtp]i?[Bb]")
+# Matches a unit of memory. It tells an amount such as `24GB` from a version that ends in letters, such as `1.1b`.
+_MEMORY_UNIT = re.compile(r"[KMGTP]i?|[KMGTPkmgtp]i?[Bb]")
 
 
 def parse_quantity_or_series(key: str, sign: str, raw: str) -> Unquoted | None:
@@ -50,7 +51,7 @@ def parse_bare_value(key: str, label: LabelDefinition | None, raw: str) -> CapVa
 
 
 def parse_bare_bound(key: str, label: LabelDefinition | None, raw: str, operator: str) -> int | str:
-    """Parses the Int or version after `>=`, `<=`, `>` or `<`."""
+    """Parses the unquoted value after `>=`, `<=`, `>` or `<`. Returns an Int, or a version as text."""
     if _VERSION.fullmatch(raw):
         return raw
     if printed := parse_rounded_size(key, label, raw):
@@ -65,12 +66,18 @@ def parse_bare_bound(key: str, label: LabelDefinition | None, raw: str, operator
 
 
 def parse_rounded_size(key: str, label: LabelDefinition | None, raw: str) -> tuple[int, int] | None:
-    """Returns the range of MiB that an amount copied from a table stands for; None for any other value."""
+    """Returns the range of MiB that shoal's tables round to the text `raw`, such as `24.0G`.
+
+    Returns None if the key does not hold an amount of memory, or if tables never print a size in this format.
+    """
     return rounded_size_range(raw) if form_of(key, label) is Form.MEBIBYTES else None
 
 
 def parse_quoted_bound(key: str, label: LabelDefinition | None, text: str, operator: str) -> int | str:
-    """Returns the quoted version or amount after an operator. Versions with blanks or brackets must be quoted."""
+    """Parses the quoted value after `>=`, `<=`, `>` or `<`, which must be a version or an amount of memory.
+
+    Users have to quote a version that contains spaces or brackets.
+    """
     if form_of(key, label) is Form.MEBIBYTES and _looks_like_memory(text):
         return parse_bare_bound(key, label, text, operator)
     is_text = label.kind is Kind.STR if label is not None else not INT.fullmatch(text)
@@ -82,7 +89,7 @@ def parse_quoted_bound(key: str, label: LabelDefinition | None, text: str, opera
 
 def _looks_like_memory(raw: str) -> bool:
     match = AMOUNT.fullmatch(raw)
-    return match is not None and _UNIT_LIKE.fullmatch(match[3]) is not None
+    return match is not None and _MEMORY_UNIT.fullmatch(match[3]) is not None
 
 
 def check_label_takes_pattern(key: str, label: LabelDefinition | None, raw: str) -> None:
@@ -95,6 +102,7 @@ def check_label_takes_pattern(key: str, label: LabelDefinition | None, raw: str)
 
 
 def _invalid_bound_error(key: str, label: LabelDefinition | None, raw: str, operator: str) -> AmountError:
+    """Builds the error for an invalid value after `>=`, `<=`, `>` or `<`, with a hint at the likely intent."""
     if label is None and fixed_point_or_none(raw) is not None:
         return AmountError(problem=f"{raw} is not an Int or a version", hint=f"write {key}{operator}number({raw})")
     if AMOUNT.fullmatch(raw):

@@ -1,4 +1,13 @@
-"""A property that can be added to a released class. Clients and `placement` share it; this is their lowest layer."""
+"""Defines a property that can be added to a released class without breaking the subclasses in users' programs.
+
+A program that was written before the property existed may use the same name for an attribute of its own subclass:
+
+    property                                   programs written for
+    `host` of `Node` and of `NodeFacts`        0.13 or earlier
+    `Node.only_for`, `Decision.warnings`       0.14 or earlier
+
+The module is here because both the client and `placement` may import this package.
+"""
 
 from __future__ import annotations
 
@@ -7,11 +16,11 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    # Type checkers know that this decorator allows an assignment.
+    # Type checkers see `cached_property` instead, because they know that it allows assignment to the attribute.
     from functools import cached_property as overridable_property
 else:
 
-    class overridable_property:  # noqa: N801 - a decorator, like `property`
+    class overridable_property:  # noqa: N801 - the name is in lower case because this is a decorator, like `property`
         """A property without `__set__`, so that a program's subclass can still assign an attribute of the same name.
 
         `cached_property` allows that too, but it needs a `__dict__`, and adds to the pickles of its instances.
@@ -27,11 +36,13 @@ else:
 
         def __get__(self, instance: object, owner: type) -> object:
             if instance is None:
-                if self._name in owner.__annotations__:  # a dataclass would take this property for the field's default
+                # If a dataclass subclass declares a field of this name, hide the property. The dataclass would take
+                # the property for the field's default value.
+                if self._name in owner.__annotations__:
                     raise AttributeError(self._name)
                 return self
             if owner is not self._home:
-                # A subclass may get its own attribute from a later base class, or from `__getattr__`.
+                # Prefer an attribute that the subclass gets from a later base class or from its `__getattr__`.
                 with contextlib.suppress(AttributeError):
                     return getattr(super(self._home, instance), self._name)
                 with contextlib.suppress(AttributeError, KeyError):

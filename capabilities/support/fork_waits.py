@@ -1,4 +1,4 @@
-"""Lets a fork's hook wait without losing the exception of a signal handler. Clients and probes share this module.
+"""Lets a before-fork hook block without losing an exception that a signal handler raises meanwhile.
 
 Python ignores an exception in a hook of `os.register_at_fork`, and forks anyway. A signal handler that runs during a
 hook's wait raises its exception there, so a program would outlive the `sys.exit` in its handler of SIGTERM.
@@ -64,7 +64,11 @@ def _handler_at(code: CodeType, offset: int) -> int | None:
 def delay_forks(
     wait: Callable[[], object], *, after_in_parent: Callable[[], object], after_in_child: Callable[[], object]
 ) -> None:
-    """Calls `wait` before each fork. `after_in_parent` also runs if the wait was interrupted or skipped."""
+    """Registers fork hooks, so that each `os.fork` first calls `wait`, which may block.
+
+    If a signal handler raises an exception during `wait`, the code that forks gets the exception, and the child exits.
+    `after_in_parent` runs even if the wait was interrupted or skipped.
+    """
 
     def before() -> None:
         try:
@@ -72,7 +76,7 @@ def delay_forks(
                 wait()
         except BaseException as error:
             forking = sys._getframe().f_back  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
-            if forking is None:  # a C program forks, so no Python code could take the exception
+            if forking is None:  # C code called fork, so there is no Python frame in which to raise the exception
                 raise
             _ForkTracer(_raise_after_fork, error, forking.f_lasti).install(forking)
 
@@ -87,4 +91,5 @@ def delay_forks(
 
 
 def _is_interrupted() -> bool:
+    """Returns True if an exception has interrupted a hook's wait for the current fork, and has yet to be re-raised."""
     return sys.gettrace() is _trace_no_calls

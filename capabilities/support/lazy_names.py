@@ -1,6 +1,6 @@
 """Imports the public names of a package at their first use (PEP 562), so that commands start fast.
 
-The packages of `agent`, `placement` and `capabilities` share it. It is here because this is the lowest of their layers.
+`agent`, `placement` and `capabilities` all use this module. It is here because the other two may import `capabilities`.
 """
 
 from __future__ import annotations
@@ -14,9 +14,10 @@ if TYPE_CHECKING:
 
 
 def make_lazy_getattr(package: dict[str, Any], modules: Callable[[str], Iterable[str]]) -> Callable[[str], object]:
-    """Returns the `__getattr__` for the package with these globals. It finds only the names in `__all__`.
+    """Returns a module-level `__getattr__` that imports each name in the package's `__all__` at its first use.
 
-    `modules` returns the relative modules to search for a name, in order.
+    `package` is the package's `globals()`. `modules(name)` returns the relative modules to search for the name, in
+    order.
     """
 
     def find(name: str) -> object:

@@ -1,32 +1,33 @@
-"""Small parts of messages for people: counts, shortened lists and ids.
+"""Formats small parts of messages for users: counts, shortened lists, ids, sizes and durations.
 
-Placement, the agent and client commands share them, so that all messages agree. Commands must start fast, so this
-module imports nothing large.
+Placement, the agent and client commands share these helpers, so that their messages agree. Commands must start quickly,
+so this module imports nothing large.
 """
 
 from collections.abc import Sequence
 
-# Hex digits of a node id in tables and logs, as in short ids of containers. Each command accepts them as a prefix.
+# Number of hex digits of a node id that tables and logs show, as for container ids. Commands accept the shortened id.
 SHORT_ID = 12
-# Characters of a GPU's uuid in tables: `GPU-` and eight digits. A claim accepts them too.
+# Number of characters of a GPU's UUID that tables show: `GPU-` and eight digits. Claims accept the shortened UUID too.
 SHORT_UUID = 12
-# The beginning of the warning for a task whose words mean nothing to shoal.
+# The beginning of the warning that shoal understood no word of a task's description. The CLI tests for this text.
 NOT_UNDERSTOOD = "nothing in the task was understood"
-# A part of the warning for a program for which all cards are too old.
+# A part of the warning that all GPUs are too old for a program. The client recognises that warning by this text.
 NEEDS_COMPUTE = "needs compute capability"
-# The end of the reason for a cordon that only free disk space lifts.
+# The end of the reason that a node gives when it cordons itself because its disk is full. The CLI tests for this text,
+# because only freeing disk space lifts that cordon.
 FOR_DISK_RESERVE = "(reserve.disk)"
-# Units of amounts in tables, with their size in MiB. Values below 100 are shown with one decimal.
+# The units in which tables show amounts of memory, as (size in MiB, symbol), largest first.
 _UNITS = ((1 << 20, "T"), (1 << 10, "G"))
 
 
 def singular_or_plural(count: int, singular: str, plural: str) -> str:
-    """Returns the form of a word that agrees with the count."""
+    """Returns `singular` if the count is 1, and `plural` for any other count."""
     return singular if count == 1 else plural
 
 
 def pluralise(count: int, noun: str) -> str:
-    """Returns the count with a regular noun: `1 node`, `2 nodes`."""
+    """Returns the count followed by the noun, with a plural `s` if needed: `1 node`, `2 nodes`."""
     return f"{count} {noun}{singular_or_plural(count, '', 's')}"
 
 
@@ -41,7 +42,7 @@ def join_truncated(first: Sequence[str], total: int) -> str:
 
 
 def format_mb(mb: int) -> str:
-    """Returns MiB as tables show them, such as `512M` or `7.5G`."""
+    """Formats an amount in MiB as tables show it, such as `512M`, `7.5G` or `128G`."""
     for size, unit in _UNITS:
         if mb >= size:
             value = mb / size
@@ -54,7 +55,7 @@ def short_id(node_id: str) -> str:
 
 
 def format_duration(seconds: float) -> str:
-    """Returns a duration as a flag takes it: `2h`, `1h30m`, `45s`."""
+    """Formats a duration in the notation that command-line flags accept: `2h`, `1h30m`, `45s`."""
     minutes, rest = divmod(round(seconds, 3), 60)
     parts = ((minutes // 60, "h"), (minutes % 60, "m"), (rest, "s"))
     return "".join(f"{count:g}{unit}" for count, unit in parts if count) or "0s"

@@ -1,7 +1,7 @@
-"""Decodes the files that people write, as their editors and shells save them, and parses TOML within limits.
+"""Decodes text files in the encodings that editors and shells produce, and parses TOML in bounded time.
 
-Used for the configuration, label files, the output of hooks, keys, seeds and tasks. Client commands import this module,
-so it does not import attrs, and imports `tomllib` only when it is needed.
+shoal uses this module for its configuration, label files, the output of hooks, keys, seeds and tasks. Client commands
+import it and must start quickly, so it does not import attrs, and imports `tomllib` only when needed.
 """
 
 from __future__ import annotations
@@ -10,19 +10,22 @@ import codecs
 import re
 from typing import Any
 
-# `>` in Windows PowerShell writes UTF-16. UTF-32 comes first, because one of its marks begins like one of UTF-16.
-_MARKS = (
+# Byte order marks with their encodings. For example, `>` in Windows PowerShell writes UTF-16. UTF-32 is tested first,
+# because its little-endian mark begins with the little-endian mark of UTF-16.
+_BYTE_ORDER_MARKS = (
     ((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE), "utf-32"),
     ((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE), "utf-16"),
 )
-# What a lenient decoder puts in the place of an invalid byte.
+# The character that `decode_text_file` puts in place of an invalid byte when it is called with `lenient=True`.
 UNDECODED = "\N{REPLACEMENT CHARACTER}"
 SAVE_AS_UTF8 = "save the file as UTF-8"
-# Limit of parts in a dotted key; the longest label has as many. `tomllib` needs time and memory quadratic in the parts.
+# Maximum number of parts in a dotted TOML key; the longest label key has this many. The limit is needed because
+# `tomllib` takes time and memory that are quadratic in the number of parts.
 KEY_PARTS = 64
 
-_PART = r"""\.[ \t]*(?:[A-Za-z0-9_-]++|"(?:[^"\\\n]|\\.)*+"|'[^'\n]*+')[ \t]*"""
-# Rows: (pattern in the line of a syntax error, hint). The first matching row wins.
+# Matches a dot and the part of a TOML key that follows it, which may be quoted.
+_DOTTED_KEY_PART = r"""\.[ \t]*(?:[A-Za-z0-9_-]++|"(?:[^"\\\n]|\\.)*+"|'[^'\n]*+')[ \t]*"""
+# Hints for common TOML mistakes, as (pattern for the line with the syntax error, hint). The first matching row wins.
 _TOML_HINTS = (
     ("[\u201c\u201d\u201e\u2018\u2019]", 'the line has typographic quotes; write straight ones: "'),
     ("[\u00a0\u2000-\u200d\u202f\u2060\u3000]", "the line has a no-break or invisible space; type it again"),
@@ -37,19 +40,24 @@ _TOML_HINTS = (
 
 
 class TextEncodingError(ValueError):
-    """Bytes that are not text in a known encoding. The message names the line and the remedy."""
+    """Raised if bytes are not text in a supported encoding. The message says how to fix the file."""
 
 
 def encoding_from_bom(data: bytes | bytearray) -> str:
-    """Returns the encoding that the byte order mark names; UTF-8 without a mark. Other encodings are never guessed."""
-    return next((encoding for marks, encoding in _MARKS if data.startswith(marks)), "utf-8")
+    """Returns the encoding that the data's byte order mark indicates, or UTF-8 if there is no mark.
+
+    It never guesses.
+    """
+    return next((encoding for marks, encoding in _BYTE_ORDER_MARKS if data.startswith(marks)), "utf-8")
 
 
 def decode_text_file(data: bytes, *, lenient: bool = False) -> str:
-    """Returns the normalised text of a file. `lenient`: invalid bytes become `UNDECODED`, as comments may have some.
+    """Decodes the content of a text file, and normalises its line endings.
+
+    With `lenient`, invalid bytes become the replacement character, so that a stray byte in a comment does no harm.
 
     Raises:
-        NotText: a byte is invalid, or the text contains NUL.
+        TextEncodingError: a byte is invalid, or the text contains NUL.
     """
     encoding = encoding_from_bom(data)
     try:
@@ -60,10 +68,12 @@ def decode_text_file(data: bytes, *, lenient: bool = False) -> str:
 
 
 def normalise_newlines(text: str) -> str:
-    """Returns the text with LF as line end, and without byte order marks, which `cat` also leaves between files.
+    """Converts all line endings to LF, and removes byte order marks from the beginning of each line.
+
+    Marks occur after the first line if files were joined with `cat`.
 
     Raises:
-        NotText: the text contains NUL.
+        TextEncodingError: the text contains NUL.
     """
     if "\0" in text:
         raise TextEncodingError(
@@ -73,7 +83,7 @@ def normalise_newlines(text: str) -> str:
 
 
 class TomlSyntaxError(ValueError):
-    """Text that is not TOML, or exceeds a limit. `line` counts from 1, and is 0 if it is unknown."""
+    """Raised if text is not valid TOML, or exceeds a limit. `line` counts from 1, and is 0 if the line is unknown."""
 
     def __init__(self, problem: str, line: int = 0) -> None:
         super().__init__(problem)
@@ -81,20 +91,20 @@ class TomlSyntaxError(ValueError):
 
 
 def parse_toml(text: str) -> dict[str, Any]:
-    """Parses TOML in linear time.
+    """Parses TOML in linear time, by first refusing keys with so many parts that `tomllib` would be slow.
 
     Raises:
-        NotToml: the message has a hint if the line shows a common mistake.
+        TomlSyntaxError: the text is invalid. The message has a hint if the line shows a common mistake.
     """
     import tomllib
 
-    for dotted in re.finditer(f"(?:{_PART})++", text):
-        if dotted[0].count(".") >= KEY_PARTS and len(re.findall(_PART, dotted[0])) >= KEY_PARTS:
+    for dotted in re.finditer(f"(?:{_DOTTED_KEY_PART})++", text):
+        if dotted[0].count(".") >= KEY_PARTS and len(re.findall(_DOTTED_KEY_PART, dotted[0])) >= KEY_PARTS:
             line = text.count("\n", 0, dotted.start()) + 1
             raise TomlSyntaxError(f"a key has more than {KEY_PARTS} parts (at line {line})", line)
     try:
         return tomllib.loads(text)
-    except ValueError as error:  # also a number with more digits than Python converts
+    except ValueError as error:  # wider than TOMLDecodeError, to catch a number with too many digits for `int`
         place = re.search(r"\(at (?:line ([0-9]+), column [0-9]+|end of document)\)$", str(error))
         if place is None:
             raise TomlSyntaxError(str(error)) from None

@@ -1,4 +1,4 @@
-"""Makes the exit of an old Python wait until each new thread has begun to run. Clients and probes share this module.
+"""Avoids a crash of older Python versions at exit, by delaying the exit until each new thread has begun to run.
 
 At its exit, Python frees the state of all daemon threads. Before 3.11.6 and in 3.12.0, a thread that the kernel has not
 yet run then reads that state, and the process dies of SIGSEGV or SIGABRT (CPython's gh-108987). Debian 12 has 3.11.2.
@@ -19,15 +19,18 @@ from collections.abc import Callable
 from types import BuiltinFunctionType
 
 EXIT_CAN_CRASH = sys.version_info[:3] < (3, 11, 6) or sys.version_info[:3] == (3, 12, 0)
-# Limit of the exit's wait. An interrupted start may leave a thread that never begins.
+# Maximum time that the exit waits for new threads. A thread whose start was interrupted may never begin to run.
 _WAIT_SECONDS = 1.0
 _POLL_SECONDS = 0.001
-# One token for each bare thread of this process that has not begun to run.
+# Holds one token for each thread that `start_bare_thread` has started, until that thread begins to run.
 _starting: set[object] = set()
 
 
 def start_bare_thread(work: Callable[[], object]) -> None:
-    """Starts a daemon thread without importing `threading` or waiting. Raises RuntimeError if no thread is left."""
+    """Runs `work` in a new daemon thread, without importing `threading` and without waiting for the thread to begin.
+
+    Raises RuntimeError if the system cannot start another thread.
+    """
     token = object()
 
     def run() -> None:
@@ -50,17 +53,21 @@ def _is_any_thread_starting() -> bool:
 
 
 class _ExitWait:
-    """Waits when `atexit` drops it, which is after all exit handlers. Threads may still start while those run."""
+    """An object whose destructor waits until all new threads have begun to run.
+
+    `atexit` releases the object only after all exit handlers have run, so threads that those handlers start are
+    covered.
+    """
 
     def __del__(self) -> None:
-        # gevent and eventlet replace locks and threads. Their greenlets cannot cause the crash, and a wait would run
-        # the program's greenlets after its exit handlers.
+        # Do not wait if gevent or eventlet has replaced locks and threads. Their greenlets cannot cause the crash at
+        # exit, and waiting would let the program's greenlets run after its exit handlers.
         if not isinstance(_thread.allocate_lock, BuiltinFunctionType):
             return
-        # The usual exit reads no clock, which the program may have replaced with a mock.
+        # Return before reading the clock if no thread is starting, because the program may have mocked the clock.
         if not _is_any_thread_starting():
             return
-        # A held lock serves as the sleep, because those libraries may also replace only `time.sleep`.
+        # Sleep by waiting for a held lock, because gevent or eventlet may have patched `time.sleep` even if not locks.
         pause = _thread.allocate_lock()
         pause.acquire()
         deadline = time.monotonic() + _WAIT_SECONDS

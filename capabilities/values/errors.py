@@ -1,24 +1,26 @@
-"""The errors of this package. Each names the invalid part and, if possible, the nearest valid value.
+"""Defines the exceptions of `capabilities`.
 
-Client commands import this module, and must start fast, so it does not import attrs.
+Each message names the invalid part and, if possible, suggests a valid value.
+
+Client commands import this module and must start quickly, so it does not import attrs.
 """
 
 import reprlib
 from collections.abc import Iterable
 
-# Limit of characters of a refused value in a message: enough to recognise it.
+# Maximum number of characters of an invalid value that an error message quotes. That is enough to recognise the value.
 SHOWN_CHARACTERS = 80
-# Limit of conflicting terms in a message, so that it stays short. Further terms are only counted.
+# Maximum number of conflicting terms that an error message lists, so that it stays short. Further terms are counted.
 SHOWN_TERMS = 6
-# Limit of bits of a number in a message; a larger one is shown by its size. Python refuses to print very long numbers.
+# A message gives only the bit length of an integer with more bits than this. Python refuses to print very long numbers.
 _SHOWN_BITS = 256
-# Unlike `repr`, this works for deeply nested values.
+# `reprlib` is used because the built-in `repr` fails on deeply nested values.
 _REPR = reprlib.Repr()
 _REPR.maxstring = _REPR.maxother = _REPR.maxlong = SHOWN_CHARACTERS
 
 
 def short_repr(value: object) -> str:
-    """Returns the value in Python's notation, shortened for a log line; a type by its name."""
+    """Returns `repr(value)`, shortened to fit into a message or log line. For a class, returns the class's name."""
     if isinstance(value, type):
         return value.__name__
     if isinstance(value, int) and value.bit_length() > _SHOWN_BITS:
@@ -44,7 +46,7 @@ class CapabilityError(Exception):
 
 
 class ValueRefused(CapabilityError):
-    """An invalid value. Nothing was changed. `hint` is empty, or names the nearest valid value."""
+    """Raised for an invalid value, before anything was changed. `hint` suggests a valid value, or is empty."""
 
     def __init__(self, path: str, wanted: str, got: object, hint: str = "") -> None:
         super().__init__(path, wanted, got, hint)
@@ -54,7 +56,7 @@ class ValueRefused(CapabilityError):
         self.hint = hint
 
     def at(self, path: str) -> "ValueRefused":
-        """Returns the same refusal with another path."""
+        """Returns a copy of this error that names `path` as the location of the invalid value."""
         return ValueRefused(path, self.wanted, self.got, self.hint)
 
     def __str__(self) -> str:
@@ -63,7 +65,10 @@ class ValueRefused(CapabilityError):
 
 
 class RecordError(CapabilityError):
-    """Bytes that are not a record, or a record that is too large to send. `path`: the invalid field."""
+    """Raised if bytes do not decode to a capability record, or if a record is too large to send.
+
+    `path` names the invalid field.
+    """
 
     def __init__(self, path: str, problem: str) -> None:
         super().__init__(path, problem)
@@ -75,11 +80,11 @@ class RecordError(CapabilityError):
 
 
 class RequirementError(CapabilityError):
-    """A requirement that cannot be built or decoded. The message names the term."""
+    """Raised if a requirement cannot be built or decoded. The message names the invalid term."""
 
 
 class ContradictionError(RequirementError):
-    """Terms that no record can satisfy together. `terms`: their text forms."""
+    """Raised if no node could satisfy all terms of a requirement at once. `terms` has the conflicting terms as text."""
 
     def __init__(self, terms: tuple[str, ...]) -> None:
         super().__init__(terms)
@@ -92,7 +97,7 @@ class ContradictionError(RequirementError):
 
 
 class RequirementSyntaxError(RequirementError):
-    """Text that is not a requirement. `column` counts from 1; `hint`: the nearest valid form, or ""."""
+    """Raised if text cannot be parsed as a requirement. `column` counts from 1. `hint` suggests a fix, or is empty."""
 
     def __init__(self, text: str, column: int, problem: str, hint: str = "") -> None:
         super().__init__(text, column, problem, hint)

@@ -1,9 +1,9 @@
-"""Reads the value of a label from a flag, a variable or a line of a file, and says when it is probably a mistake.
+"""Parses a label's value from a flag, an environment variable or a file, and warns about likely mistakes.
 
-The rules are those of the requirement language, so the text that sets a label also finds it. One difference: text that
-needs quotes in a requirement, such as text with a space, needs no quotes here.
+The rules are those of the requirement language, so the text that sets a label also finds it. There is one difference:
+text that needs quotes in a requirement, such as text with a space, needs no quotes here.
 
-Client commands import this module, so it does not import attrs.
+Client commands import this module and must start quickly, so it does not import attrs.
 """
 
 import re
@@ -14,31 +14,33 @@ from .quoting import unquote
 from .units import unit_contradicts_key
 from .values import BARE_MB, INT, INT_CHARACTERS, INT_MAX, INT_MIN, CapValue
 
-# Opening quote -> the quotes that close it. Word processors and chat programs insert the typographic ones.
+# Maps each opening quote to the quotes that can close it. Word processors and chat programs insert typographic quotes.
 QUOTES = {'"': '"', "'": "'", "\u201c": "\u201d", "\u201e": "\u201c\u201d", "\u2018": "\u2019"}
-# Words that people write for a Bool, in lower case. Only `true` and `false` have no other meaning: `no` is a country.
+# Words that people write for a Bool, in lower case. All but `true` and `false` can also mean something else; for
+# example, `no` is the country code of Norway.
 BOOL_WORDS = {"true": True, "yes": True, "on": True, "1": True, "false": False, "no": False, "off": False, "0": False}
 
 _SOUNDS_FALSE = re.compile(r"\W*(?:false(?:[\s,;#].*)?|no|off|0)\W*", re.IGNORECASE)
 
 
 class LabelTextError(ValueError):
-    """Text that cannot be parsed as the value of a label. The message says why."""
+    """Raised if text cannot be parsed as the value of a label. The message says why."""
 
 
 def parse_bool(text: str) -> bool | None:
-    """Returns the Bool for `true` and `false` in any case; None for other text."""
+    """Parses `true` or `false`, ignoring case. Returns None for any other text."""
     return {"true": True, "false": False}.get(text.lower())
 
 
 def label_from_text(given: str, *, literal: bool = False) -> CapValue:
-    """Parses a label's value, without the blanks around it.
+    """Parses text into a label's value, ignoring surrounding whitespace.
 
-    `true` and `false` are Bool. Whole numbers without leading zeros are Int. Quoted text and all other text are Str.
-    `literal`, for feature files: a backslash is no escape, and a number above 64 bits is a Str.
+    `true` and `false` become Bools, and whole numbers without leading zeros become Ints. Quoted text and all other text
+    become Strs. `literal` is for the files of node-feature-discovery: a backslash is then an ordinary character, and a
+    number of more than 64 bits becomes a Str.
 
     Raises:
-        NoLabelText: the number has more than 64 bits, or the quoted text is malformed.
+        LabelTextError: the number has more than 64 bits, or the quoted text is malformed.
     """
     text = given.strip()
     if (truth := parse_bool(text)) is not None:
@@ -59,12 +61,15 @@ def without_quotes(text: str) -> str:
 
 
 def is_false_like_text(value: object) -> bool:
-    """Returns True for a Str such as `no`. A requirement takes it for true, like every Str that is not empty."""
+    """Returns True for text that sounds false, such as `no` or `off`. Requirements treat all non-empty text as true."""
     return isinstance(value, str) and _SOUNDS_FALSE.fullmatch(value) is not None
 
 
 def label_warning(key: str, value: object) -> str:
-    """Returns a warning about a valid label that probably does not mean what was intended; else an empty text."""
+    """Returns a warning if a label is valid but probably a mistake, such as `scratch_mb=16`.
+
+    Returns "" if it looks fine.
+    """
     if key.endswith("_mb") and type(value) is int and 1 < value < BARE_MB:
         return f"{key}={value} means {value} MiB; write {key}={value}GiB for GiB"
     if isinstance(value, str) and infer_form_from_key(key) is Form.DECIMAL and unit_contradicts_key(key, value):

@@ -1,4 +1,7 @@
-"""Re-exports `ModelShape`, because pickles refer to it by this module. New code uses `engines/model_shape`."""
+"""Re-exports `ModelShape` under the module name that its pickles use. New code imports `engines/model_shape`.
+
+Releases 0.3 to 0.15 defined the class here, and later releases still write this module's name into pickles.
+"""
 
 from ..engines.model_shape import ModelShape
 

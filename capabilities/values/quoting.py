@@ -1,15 +1,17 @@
-"""Writes and reads quoted text. Requirements and labels share this, so the text that set a label also finds it."""
+"""Quotes and unquotes text. Requirements and labels share these rules, so the text that sets a label also finds it."""
 
 import re
 
 from .errors import RequirementSyntaxError
 
 _ESCAPES = {'"': '\\"', "\\": "\\\\", "\n": "\\n", "\r": "\\r", "\t": "\\t"}
-_ESCAPED = {"n": "\n", "r": "\r", "t": "\t"}
-# Plain characters, or one escape up to the last character of Unicode. Compiled at first use, so commands start fast.
+_CHARACTER_BY_ESCAPE_LETTER = {"n": "\n", "r": "\r", "t": "\t"}
+# Matches one piece of quoted text: a run of plain characters, a quote, or an escape (up to U+10FFFF). The pattern is
+# compiled at its first use, so that commands start quickly.
 _PIECE = r"""[^"'\\]+|["']|\\(?:(["'\\nrt])|u([0-9a-fA-F]{4})|U(00(?:0[0-9a-fA-F]|10)[0-9a-fA-F]{4}))"""
-# Limit of pieces in a quoted text, well above the longest Str, so that a huge text is refused quickly.
-_PIECES = 1024
+# Maximum number of pieces (escapes or runs of plain characters) in a quoted text. It is well above what the longest
+# label value needs, and lets a huge text be refused quickly.
+_MAX_PIECES = 1024
 
 
 def quote(text: str) -> str:
@@ -26,10 +28,10 @@ def _escape(character: str) -> str:
 
 
 def unquote(text: str, start: int) -> tuple[str, int]:
-    """Reads the quoted text that begins at `start`. Returns its content, and the position after the closing quote.
+    """Parses the quoted text whose opening quote is at `start`. Returns its content and the position after its end.
 
     Raises:
-        RequirementSyntaxError: an unknown escape, no closing quote, or far too much text.
+        RequirementSyntaxError: an escape is unknown, the closing quote is missing, or the text is far too long.
     """
     pattern, parts, at = re.compile(_PIECE), list[str](), start + 1
     while piece := pattern.match(text, at):
@@ -37,9 +39,11 @@ def unquote(text: str, start: int) -> tuple[str, int]:
         if piece[0] == text[start]:
             return "".join(parts), at
         number = piece[2] or piece[3]
-        if len(parts) > _PIECES:
-            raise RequirementSyntaxError(text, start + 1, f"the quoted text has more than {_PIECES} characters")
-        parts.append(chr(int(number, 16)) if number else _ESCAPED.get(piece[1], piece[1]) or piece[0])
+        if len(parts) > _MAX_PIECES:
+            raise RequirementSyntaxError(text, start + 1, f"the quoted text has more than {_MAX_PIECES} characters")
+        parts.append(
+            chr(int(number, 16)) if number else _CHARACTER_BY_ESCAPE_LETTER.get(piece[1], piece[1]) or piece[0]
+        )
     if at == len(text):
         raise RequirementSyntaxError(text, start + 1, "the closing quote is missing")
     raise RequirementSyntaxError(text, at + 1, "unknown escape", 'escapes are \\" \\\\ \\n \\r \\t \\u0000 \\U00000000')

@@ -1,11 +1,11 @@
-"""Names that other systems have for facts about a machine, with shoal's names for the same facts.
+"""Maps the names that other systems use for facts about a machine to shoal's own (*native*) names.
 
-The selector parser translates only the names in `KUBERNETES`, whose values match shoal's. Hints use all names.
-The builder methods of a requirement accept the `native_value` too.
+The selector parser translates only the keys in `KUBERNETES`, because their values match shoal's. Error hints use all
+the tables. The builder methods of a requirement also translate values, with `native_value`.
 """
 
-# Kubernetes node label -> shoal's label with the same values. The kubelet, NVIDIA's GPU feature discovery and
-# node-feature-discovery set these labels.
+# Maps Kubernetes node labels to the shoal labels that have the same values. The Kubernetes labels are set by the
+# kubelet, by NVIDIA's GPU feature discovery and by node-feature-discovery.
 KUBERNETES = {
     "kubernetes.io/arch": "arch", "beta.kubernetes.io/arch": "arch", "kubernetes.io/os": "os",
     "beta.kubernetes.io/os": "os", "kubernetes.io/hostname": "hostname",
@@ -22,9 +22,9 @@ KUBERNETES = {
     "feature.node.kubernetes.io/cpu-cpuid.FMA3": "cpu_feature_fma",
 }  # fmt: skip
 
-# Other systems' names (lower case) -> shoal's names, for hints only. Fuzzy matching would miss these names, or their
-# values have another form.
-_OTHERS = {
+# Maps other systems' keys, in lower case, to shoal's keys. This table is only for error hints: fuzzy matching would
+# miss these keys, or their values have a different format from shoal's.
+_KEYS_FOR_HINTS = {
     # Everyday words
     "cpus": "cpu_count", "ncpus": "cpu_count", "cores": "cpu_physical", "sockets": "cpu_sockets", "ram": "ram_mb",
     "mem": "ram_mb", "memory": "ram_mb", "swap": "swap_mb", "gpu": "gpu_count", "gpus": "gpu_count",
@@ -35,7 +35,7 @@ _OTHERS = {
     "ip": "node.address", "age": "node.age", "seen": "node.age",
     # Kubernetes
     "nvidia.com/gpu": "gpu_count", "amd.com/gpu": "gpu_amd_count", "metadata.name": "node.name",
-    # Nomad, after `attr.`
+    # Nomad's node attributes, without their prefix `attr.`
     "kernel.name": "os", "kernel.version": "kernel", "cpu.arch": "arch", "cpu.numcores": "cpu_count",
     "cpu.modelname": "cpu_model", "memory.totalbytes": "ram_mb", "os.name": "distro", "os.version": "distro_version",
     "unique.hostname": "hostname", "unique.name": "node.name", "driver.docker": "tool_docker",
@@ -44,7 +44,8 @@ _OTHERS = {
     "opsys": "os", "machine": "hostname", "totalcpus": "cpu_count", "totalmemory": "ram_mb", "realmemory": "ram_mb",
     "totalgpus": "gpu_count", "cudacapability": "gpu_compute_capability", "nodename": "node.name",
 }  # fmt: skip
-# Names of architectures in uname(2) and elsewhere -> the value of `arch`. Others keep the system's name.
+# Maps architecture names from uname(2) and other sources to values of the label `arch`. An unlisted architecture keeps
+# the name that the operating system gives it.
 ARCHITECTURES = {
     "x86_64": "amd64", "x64": "amd64", "amd64": "amd64", "aarch64": "arm64", "arm64": "arm64", "aarch64_be": "arm64be",
     "i386": "386", "i486": "386", "i586": "386", "i686": "386", "i86pc": "386", "x86": "386", "armv5tel": "arm",
@@ -60,8 +61,8 @@ _NVIDIA_VERSIONS = {
     "nvidia.com/cuda.driver": "nvidia_driver", "nvidia.com/cuda.runtime": "cuda",
     "nvidia.com/gpu.compute": "gpu_compute_capability",
 }  # fmt: skip
-_SYSTEMS = {"macos": "darwin", "osx": "darwin", "win32": "windows"}
-_SCOPES = ("attr.", "node.", "meta.", "target.", "my.")
+_OS_NAMES = {"macos": "darwin", "osx": "darwin", "win32": "windows"}
+_SCOPE_PREFIXES = ("attr.", "node.", "meta.", "target.", "my.")
 
 
 def native_key(name: str) -> str | None:
@@ -72,16 +73,19 @@ def native_key(name: str) -> str | None:
         if name.startswith(prefix):
             return key
     plain = strip_scope_prefix(name.lower())
-    return _OTHERS.get(plain) or _OTHERS.get(plain.removesuffix("_mb"))
+    return _KEYS_FOR_HINTS.get(plain) or _KEYS_FOR_HINTS.get(plain.removesuffix("_mb"))
 
 
 def native_value(key: str, value: str) -> str:
-    """Returns shoal's value of `arch` or `os` for a value of another system; otherwise the same value."""
-    names = {"os": _SYSTEMS, "arch": ARCHITECTURES}.get(key)
+    """Translates another system's value for `arch` or `os` to shoal's, as from `x86_64` to `amd64`.
+
+    Values of other keys are returned unchanged.
+    """
+    names = {"os": _OS_NAMES, "arch": ARCHITECTURES}.get(key)
     return value if names is None else names.get(value.lower(), value.lower())
 
 
 def strip_scope_prefix(name: str) -> str:
     """Removes a scope prefix of Nomad or HTCondor, such as `attr.` or `TARGET.`, from an attribute name."""
-    scope = next((scope for scope in _SCOPES if name.lower().startswith(scope)), "")
+    scope = next((scope for scope in _SCOPE_PREFIXES if name.lower().startswith(scope)), "")
     return name[len(scope) :]
