@@ -54,13 +54,16 @@ def parse_bare_bound(key: str, label: LabelDefinition | None, raw: str, operator
     """Parses the unquoted value after `>=`, `<=`, `>` or `<`. Returns an Int, or a version as text."""
     if _VERSION.fullmatch(raw):
         return raw
-    if printed := parse_rounded_size(key, label, raw):
-        return printed[0] if operator in (">=", "<") else printed[1]
-    is_text = label is not None and label.kind is Kind.STR
-    number = None if is_text else parse_int_in_form(key, raw, form_of(key, label))
+    # A rounded size such as `24.0G` stands for a range. Choose the end that treats the whole range as equal to it.
+    if size_range := parse_rounded_size(key, label, raw):
+        smallest, largest = size_range
+        return smallest if operator in (">=", "<") else largest
+    is_text_label = label is not None and label.kind is Kind.STR
+    number = None if is_text_label else parse_int_in_form(key, raw, form_of(key, label))
     if number is not None:
         return number
-    if (is_text or label is None) and raw[:1].isdigit() and not _looks_like_memory(raw):
+    may_hold_version = is_text_label or label is None
+    if may_hold_version and raw[:1].isdigit() and not _looks_like_memory(raw):
         return raw
     raise _invalid_bound_error(key, label, raw, operator)
 
@@ -105,11 +108,12 @@ def _invalid_bound_error(key: str, label: LabelDefinition | None, raw: str, oper
     """Builds the error for an invalid value after `>=`, `<=`, `>` or `<`, with a hint at the likely intent."""
     if label is None and fixed_point_or_none(raw) is not None:
         return AmountError(problem=f"{raw} is not an Int or a version", hint=f"write {key}{operator}number({raw})")
+    # The value has a unit, so the user may have meant a similar key that holds memory, such as `ram_mb` for `ram`.
     if AMOUNT.fullmatch(raw):
-        names = (key.lower() + "_mb", key.lower(), native_key(key), closest_key(key))
-        memory = next((name for name in names if name and lookup_label(name)), "")
-        known = memory.endswith("_mb")
-        hint = f"did you mean {memory}?" if known else "only keys that end in _mb take a unit of memory"
+        candidates = (key.lower() + "_mb", key.lower(), native_key(key), closest_key(key))
+        meant_key = next((name for name in candidates if name and lookup_label(name)), "")
+        holds_memory = meant_key.endswith("_mb")
+        hint = f"did you mean {meant_key}?" if holds_memory else "only keys that end in _mb take a unit of memory"
         return AmountError(problem=f"{key} is not an amount of memory", hint=hint)
     may_be_text = raw[:1].isalpha() and (label is None or label.kind is Kind.STR)
     hint = f"write {key}={raw} for equality" if may_be_text else f"example: {key}{operator}5"

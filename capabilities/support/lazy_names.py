@@ -21,9 +21,11 @@ def make_lazy_getattr(package: dict[str, Any], modules: Callable[[str], Iterable
     """
 
     def find(name: str) -> object:
-        for path in modules(name) if name in package["__all__"] else ():
-            if hasattr(module := import_module(path, package["__name__"]), name):
-                return package.setdefault(name, getattr(module, name))
+        if name in package["__all__"]:
+            for path in modules(name):
+                module = import_module(path, package["__name__"])
+                if hasattr(module, name):
+                    return package.setdefault(name, getattr(module, name))
         raise AttributeError(f"module {package['__name__']!r} has no attribute {name!r}")
 
     return find

@@ -98,19 +98,35 @@ def parse_toml(text: str) -> dict[str, Any]:
     """
     import tomllib
 
-    for dotted in re.finditer(f"(?:{_DOTTED_KEY_PART})++", text):
-        if dotted[0].count(".") >= KEY_PARTS and len(re.findall(_DOTTED_KEY_PART, dotted[0])) >= KEY_PARTS:
-            line = text.count("\n", 0, dotted.start()) + 1
-            raise TomlSyntaxError(f"a key has more than {KEY_PARTS} parts (at line {line})", line)
+    _refuse_long_dotted_keys(text)
     try:
         return tomllib.loads(text)
     except ValueError as error:  # wider than TOMLDecodeError, to catch a number with too many digits for `int`
-        place = re.search(r"\(at (?:line ([0-9]+), column [0-9]+|end of document)\)$", str(error))
-        if place is None:
-            raise TomlSyntaxError(str(error)) from None
-        lines = text.rstrip("\n").split("\n")
-        line = min(int(place[1] or len(lines)), len(lines))
-        hints = (f"; {hint}" for pattern, hint in _TOML_HINTS if re.search(pattern, lines[line - 1][:200] + " "))
-        raise TomlSyntaxError(f"{error}{'' if 'overwrite' in str(error) else next(hints, '')}", line) from None
+        raise _toml_error_with_hint(str(error), text) from None
     except RecursionError:
         raise TomlSyntaxError("the values are nested too deeply") from None
+
+
+def _refuse_long_dotted_keys(text: str) -> None:
+    for match in re.finditer(f"(?:{_DOTTED_KEY_PART})++", text):
+        dotted = match[0]
+        # Counting dots is quick, but a quoted part may contain dots too, so the parts are then counted exactly.
+        if dotted.count(".") >= KEY_PARTS and len(re.findall(_DOTTED_KEY_PART, dotted)) >= KEY_PARTS:
+            line = text.count("\n", 0, match.start()) + 1
+            raise TomlSyntaxError(f"a key has more than {KEY_PARTS} parts (at line {line})", line)
+
+
+def _toml_error_with_hint(message: str, text: str) -> TomlSyntaxError:
+    """Converts an error message of `tomllib` to an error with the line number, and with a hint if one fits the line."""
+    location = re.search(r"\(at (?:line ([0-9]+), column [0-9]+|end of document)\)$", message)
+    if location is None:
+        return TomlSyntaxError(message)
+    lines = text.rstrip("\n").split("\n")
+    line_number = min(int(location[1] or len(lines)), len(lines))
+    # "Cannot overwrite a value" reports a duplicate key, so a hint about the line's syntax would mislead.
+    if "overwrite" not in message:
+        line_start = lines[line_number - 1][:200] + " "
+        for pattern, hint in _TOML_HINTS:
+            if re.search(pattern, line_start):
+                return TomlSyntaxError(f"{message}; {hint}", line_number)
+    return TomlSyntaxError(message, line_number)

@@ -41,26 +41,32 @@ def parse_duration(given: str, path: str = "") -> float:
     text = given.strip()
     if not text or len(text) > TYPED_CHARACTERS:
         raise ValueRefused(path, _WANTED, given)
+
+    # Rewrite the clock formats with units, so that `1:30:00` becomes `0d1h30m00s`.
     if clock := _CLOCK.fullmatch(text):
         text = "{}d{}h{}m{}s".format(*clock.groups("0"))
     elif clock := _DAYS_AND_HOURS.fullmatch(text):
         text = "{}d{}h{}m".format(*clock.groups("0"))
     elif clock := _SHORT_CLOCK.fullmatch(text):
         raise ValueRefused(path, _WANTED, given, "write {0}h{1}m or {0}m{1}s".format(*clock.groups()))
-    total, position = 0.0, 0
+
+    # Add up the parts, each of which is a number with its unit.
+    seconds = 0.0
+    position = 0
     while position < len(text):
         part = _NUMBER_AND_UNIT.match(text, position)
         if part is None:
             raise ValueRefused(path, _WANTED, given)
         number, unit = part.groups()
-        if not unit and part[0] != text:
+        is_only_part = part[0] == text
+        if not unit and not is_only_part:
             raise ValueRefused(path, _WANTED, given, f"{number} needs a unit")
         if unit == "M":  # `M` is refused as ambiguous: it means months in systemd, and probably in `--since 3M` too
             raise ValueRefused(path, _WANTED, given, "write m for minutes, and months as days")
-        length = MILLISECONDS.get(unit.lower() or "s")
-        if length is None:
+        unit_ms = MILLISECONDS.get(unit.lower() or "s")
+        if unit_ms is None:
             raise ValueRefused(path, _WANTED, given, "units are ms, s, m, h, d and w")
-        digits, scale = parse_fraction(number, path)
-        total += digits * length / (scale * 1000)
+        numerator, denominator = parse_fraction(number, path)
+        seconds += numerator * unit_ms / (denominator * 1000)
         position = part.end()
-    return total
+    return seconds

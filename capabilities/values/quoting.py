@@ -33,17 +33,26 @@ def unquote(text: str, start: int) -> tuple[str, int]:
     Raises:
         RequirementSyntaxError: an escape is unknown, the closing quote is missing, or the text is far too long.
     """
-    pattern, parts, at = re.compile(_PIECE), list[str](), start + 1
-    while piece := pattern.match(text, at):
-        at = piece.end()
-        if piece[0] == text[start]:
-            return "".join(parts), at
-        number = piece[2] or piece[3]
+    pattern = re.compile(_PIECE)
+    parts: list[str] = []
+    position = start + 1
+    while piece := pattern.match(text, position):
+        position = piece.end()
+        is_closing_quote = piece[0] == text[start]
+        if is_closing_quote:
+            return "".join(parts), position
         if len(parts) > _MAX_PIECES:
             raise RequirementSyntaxError(text, start + 1, f"the quoted text has more than {_MAX_PIECES} characters")
-        parts.append(
-            chr(int(number, 16)) if number else _CHARACTER_BY_ESCAPE_LETTER.get(piece[1], piece[1]) or piece[0]
-        )
-    if at == len(text):
+        escaped = piece[1]
+        hex_code_point = piece[2] or piece[3]
+        if hex_code_point:
+            parts.append(chr(int(hex_code_point, 16)))
+        elif escaped:
+            parts.append(_CHARACTER_BY_ESCAPE_LETTER.get(escaped, escaped))
+        else:
+            parts.append(piece[0])
+    # The loop has stopped either at the end of the text, or at a backslash that begins no valid escape.
+    if position == len(text):
         raise RequirementSyntaxError(text, start + 1, "the closing quote is missing")
-    raise RequirementSyntaxError(text, at + 1, "unknown escape", 'escapes are \\" \\\\ \\n \\r \\t \\u0000 \\U00000000')
+    hint = 'escapes are \\" \\\\ \\n \\r \\t \\u0000 \\U00000000'
+    raise RequirementSyntaxError(text, position + 1, "unknown escape", hint)
