@@ -72,10 +72,10 @@ class SupervisorContextManager:
 
     @contextlib.contextmanager
     def _run_supervisor(self, loop: HostLoop | None, abandoned: Future[None]) -> Generator[Supervisor]:
-        """Runs the supervisor during the block.
+        """Runs the supervisor during the `with` block, on the embedded agent or else on a new client.
 
-        Without an embedded agent, completing the future `abandoned` closes the supervisor's client. The supervisor can
-        then no longer see the service, and so decides nothing.
+        `loop` is the event loop in which an async `start` function runs. Completing the future `abandoned` closes the
+        new client, so that the supervisor can make no more decisions.
         """
         with contextlib.ExitStack() as stack:
             agent = self._embedded
@@ -83,36 +83,39 @@ class SupervisorContextManager:
                 client = stack.enter_context(Client(self._socket_path))
                 abandoned.add_done_callback(lambda _: client.close())
                 agent = client
-            awaiting = loop and partial(_await_start_in_host_loop, loop)
+            awaiting = loop and partial(_run_awaitable_in_event_loop, loop)
             yield stack.enter_context(
                 supervise_with_client(agent, queue_socket=self._socket_path, awaiting=awaiting, **self._arguments)
             )
 
     @contextlib.asynccontextmanager
     async def _run_supervisor_async(self) -> AsyncGenerator[AsyncSupervisor]:
-        """Runs the blocking supervisor from async code. It is started and stopped in threads, to keep the loop free."""
+        """Runs the blocking supervisor during an `async with` block.
+
+        Starting and stopping the supervisor both block, so each runs in a thread to keep the event loop responsive.
+        """
         loop = current_loop()
         stack = contextlib.ExitStack()
-        abandoned = Future[None]()
-        entered = in_thread(_THREAD_NAME, lambda: stack.enter_context(self._run_supervisor(loop, abandoned)))
+        abandoned = Future[None]()  # Completing this future disconnects the supervisor from the agent.
+        startup = in_thread(_THREAD_NAME, lambda: stack.enter_context(self._run_supervisor(loop, abandoned)))
 
-        def leave() -> None:
-            # If the caller was cancelled early, the supervisor may still be starting, which takes up to a minute with
-            # a frozen agent. So wait only briefly, and then leave the cleanup to the thread that is starting it.
-            if self._embedded is None and wait([entered], ENDING_SECONDS).not_done:
+        def stop_supervisor() -> None:
+            # The startup may still be running if the caller was cancelled early. If an external agent is frozen, that
+            # takes up to a minute. So wait only briefly, then disconnect, and clean up whenever the startup ends.
+            if self._embedded is None and wait([startup], ENDING_SECONDS).not_done:
                 abandoned.set_result(None)
-                entered.add_done_callback(lambda _: stack.close())
+                startup.add_done_callback(lambda _: stack.close())
                 return
-            wait([entered])
+            wait([startup])
             stack.close()
 
         try:
-            yield AsyncSupervisor(await loop.result(entered), loop)
+            yield AsyncSupervisor(await loop.result(startup), loop)
         finally:
-            await loop.close(after=in_thread(_THREAD_NAME, leave))
+            await loop.close(after=in_thread(_THREAD_NAME, stop_supervisor))
 
 
-def _await_start_in_host_loop(loop: HostLoop, started: Awaitable[object]) -> object:
+def _run_awaitable_in_event_loop(loop: HostLoop, started: Awaitable[object]) -> object:
     """Runs an async `start` function as a task of the program's event loop, and blocks until the task has finished."""
     start = interruptible_start()
     return loop.run(started, first=start and start.runs_here)

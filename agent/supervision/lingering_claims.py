@@ -49,6 +49,7 @@ class LingeringClaimTracker:
         is_running: Callable[[], bool],
         report: Callable[[SupervisorEvent], object],
     ) -> None:
+        """Prepares to track the resource claims of the service `name`, for workers that may be shutting down."""
         self._client = client
         self._name = name
         self._start_thread = start_thread
@@ -56,8 +57,11 @@ class LingeringClaimTracker:
         self._report = report
         self._grace = GRACE_SECONDS if grace is None else grace
         self._isolated_node_id: str | None = None
+        """The id of the local node while it is cut off from all other nodes; None at other times."""
         self._listed_claims: set[WorkerClaim] = set()
+        """The claims of the workers that were listed and reachable in the latest view."""
         self._awaited_claims: dict[WorkerClaim, MachineLiveness] = {}
+        """The claims whose end a thread is waiting for, each with what is known about its machine being up."""
         self._survival_seconds: dict[WorkerClaim, float] = {}
         """For each claim, the seconds for which its worker can keep running after the node's agent has gone."""
         self._agent_addresses: dict[str, str] = {}
@@ -66,37 +70,51 @@ class LingeringClaimTracker:
         """True if all nodes must be asked for their claims: a worker may have begun to stop while there was no view."""
 
     def update_from_view(self, view: ServiceView, user: str) -> list[WorkerClaim]:
-        """Returns the claims that may not have ended, but whose workers are unlisted or cut off. Raises ShoalError."""
-        # 1. Collect the claims of the previous view and of this view, and those that are already awaited.
+        """Returns the resource claims of workers that are unlisted or unreachable, but may still be running.
+
+        With `--stop-first`, a replacement worker must wait until these claims have ended. Raises ShoalError.
+        """
+        # Begin with the claims of the previous view. After a time without a view, also ask all nodes for theirs.
         known = set(self._listed_claims)
         if self.needs_full_scan:
             known.update(self._fetch_stopping_claims(user))
             self.needs_full_scan = False
+
+        # Add the claims of the workers that are listed now, and the claims whose end is already being waited for.
         self._isolated_node_id = view.isolated_node_id
         reachable = [worker for worker in view.workers if not self._is_cut_off(worker.node_id)]
         self._listed_claims = {WorkerClaim(worker.claim_id or "", worker.node_id, worker.node) for worker in reachable}
         already_awaited = self._awaited_claims.copy()
         known.update(self._listed_claims, already_awaited)
 
-        # 2. Ask for the lease of each new claim now, while its agent can still answer. Forget the claims that are gone.
-        for claim in known - set(self._survival_seconds):
+        self._update_survival_times(known)
+        self._watch_unlisted_claims(known, already_awaited)
+        return sorted(self._awaited_claims.copy())
+
+    def _update_survival_times(self, claims: set[WorkerClaim]) -> None:
+        """Finds out how long each new claim's worker could outlive its agent, and forgets claims that are not given."""
+        # Ask now, while the claim's agent can still answer. Assume the default lease until it does.
+        for claim in claims - set(self._survival_seconds):
             self._survival_seconds[claim] = SUPERVISED_TTL_SECONDS + self._grace
             self._start_thread(partial(self._fetch_survival_time, claim))
-        for claim in set(self._survival_seconds) - known:
+        for claim in set(self._survival_seconds) - claims:
             del self._survival_seconds[claim]
-        for node_id in set(self._agent_addresses) - {claim.node_id for claim in known}:
+        for node_id in set(self._agent_addresses) - {claim.node_id for claim in claims}:
             del self._agent_addresses[node_id]
 
-        # 3. Start a thread that awaits the end of each newly unlisted claim. Claims on one node share their probes.
+    def _watch_unlisted_claims(
+        self, claims: set[WorkerClaim], already_awaited: dict[WorkerClaim, MachineLiveness]
+    ) -> None:
+        """Starts a thread that waits for the end of each claim whose worker has just left the list of workers."""
+        # Claims on the same node share one record of whether its machine is up, so that it is not probed for each.
         liveness_by_node = {claim.node_id: liveness for claim, liveness in already_awaited.items()}
-        for claim in known:
+        for claim in claims:
             if claim in self._listed_claims:
                 self._awaited_claims.pop(claim, None)
             elif claim not in already_awaited:
                 liveness = liveness_by_node.setdefault(claim.node_id, MachineLiveness(time.monotonic()))
                 self._awaited_claims[claim] = liveness
                 self._start_thread(partial(self._wait_for_claim_end, claim, liveness))
-        return sorted(self._awaited_claims.copy())
 
     def _fetch_stopping_claims(self, user: str) -> list[WorkerClaim]:
         """Asks all nodes for the claims of this service's workers that are cancelled or shutting down."""

@@ -114,8 +114,8 @@ def _crowded_node_labels(
         for spare in emptiest_nodes:
             if workers_per_node[spare] > worker_count - 2:
                 continue
-            # A node with less than half the CPUs should have fewer workers. But if all workers share one node, any
-            # second node lets the service survive a failure.
+            # Suggest only a spare node with at least half the crowded node's CPUs, because a much smaller node should
+            # have fewer workers. But if all workers share one node, any second node helps to survive a failure.
             if len(workers_per_node) == 1 or 2 * cpu_count_of(spare) >= cpu_count_of(crowded):
                 return {CROWDED_NODE: crowded, SPARE_NODE: spare_nodes[spare]}
     return {}

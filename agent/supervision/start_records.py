@@ -65,27 +65,38 @@ class StartRecords:
             self.withdraw(number)
 
     def build_origins(self) -> StartOrigins:
-        """Returns which start made each known claim, so that the reconciler can match workers to their starts.
+        """Returns which worker launch (start) made each resource claim.
 
-        Call this after reading the view, so that the result covers the claim of every listed worker.
+        The reconciler uses this to tell which launch a newly listed worker came from. Call this method after reading
+        the list of workers, so that the result covers the claim of every listed worker.
         """
-        start_of_claim: dict[ClaimKey, int] = {}
-        identified: set[int] = set()
-        granted: set[int] = set()
-        presumed: set[int] = set()
+        start_number_by_claim: dict[ClaimKey, int] = {}
+        with_recognisable_worker: set[int] = set()
+        with_uncertain_claim: set[int] = set()
+        with_direct_claim: set[int] = set()
         for record in self._all_records():
-            job_claims = record.start_lock.job_claims()
-            if self._name in job_claims.values():
-                identified.add(record.number)
+            # Decide whether the launch's worker can be recognised by its claim.
+            service_by_job_claim = record.start_lock.job_claims()
+            if self._name in service_by_job_claim.values():
+                # The launch has submitted a job that publishes this service, so that job's claim is the worker's.
+                with_recognisable_worker.add(record.number)
             elif record.is_claiming_for_worker:
-                identified.add(record.number)
-                presumed.add(record.number)
-            for claim_id in job_claims:
-                start_of_claim[None, claim_id] = record.number
-            for key in record.claims.granted:
-                start_of_claim[key] = record.number
-                granted.add(record.number)
-        return StartOrigins(start_of_claim, identified, granted, presumed)
+                # The launch reserves resources itself. They are probably for the worker, but may be for a cache.
+                with_recognisable_worker.add(record.number)
+                with_uncertain_claim.add(record.number)
+
+            # Index the launch's claims. A job's claim id is unique in the cluster, so its key needs no node id.
+            for claim_id in service_by_job_claim:
+                start_number_by_claim[None, claim_id] = record.number
+            for node_and_claim_id in record.claims.granted:
+                start_number_by_claim[node_and_claim_id] = record.number
+                with_direct_claim.add(record.number)
+        return StartOrigins(
+            start_number_by_claim,
+            identified_starts=with_recognisable_worker,
+            granted_starts=with_direct_claim,
+            presumed_starts=with_uncertain_claim,
+        )
 
     def handed_over_claims(self) -> dict[int, WorkerClaim]:
         """Returns, by start number, the last claim that each pending start has made for an actor to take over."""

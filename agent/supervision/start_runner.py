@@ -28,7 +28,7 @@ _GRANT_TIMEOUT_SECONDS = 3.0
 _GOSSIP_SECONDS = 5.0
 # While waiting for a worker's job to exit, check this often whether the supervisor is still running.
 _JOB_POLL_SECONDS = 30.0
-# Time between two checks of whether the claims that a start has handed over to actors still exist.
+# Seconds between two checks of whether an actor that is being launched still holds its resources.
 _CLAIM_POLL_SECONDS = 1.0
 _MAX_REASON_CHARACTERS = 300
 _LOG_TAIL_LINES = 15
@@ -60,10 +60,11 @@ def run_start_function(
     return None
 
 
-def watch_handed_over_claims(client: AnyClient, claims: StartClaims) -> StartFailure | None:
-    """Polls the claims that a start has handed to actors. Returns a failure if they all end before a worker appears.
+def watch_for_actor_load_failure(client: AnyClient, claims: StartClaims) -> StartFailure | None:
+    """Detects an actor that crashes while it loads, by polling the resource claims that were reserved for it.
 
-    Some actors publish nothing while they load, so the end of their claim is the only sign of a crash.
+    Returns a failure if all those claims end before the actor is listed as a worker. Some actors publish nothing while
+    they load, so there is no other sign of a crash.
     """
     while claims.handed_over and not claims.is_withdrawn:
         time.sleep(_CLAIM_POLL_SECONDS)

@@ -75,6 +75,7 @@ class DomainFilter:
 
     @property
     def is_waiting_for_vacated_domain(self) -> bool:
+        """True if the next worker waits for capacity in a failure domain, such as a rack, that has lost a worker."""
         return not self._vacated_domains.isdisjoint(self._awaited_domains)
 
     def restrict_search(
@@ -113,9 +114,9 @@ class DomainFilter:
     def widen_search_if_timed_out(
         self, search: CapacitySearch, free: FreeNodes, waited_s: float, *, is_below_count: bool
     ) -> bool:
-        """Stops waiting for the emptiest failure domains if no node in them has become free in time.
+        """Gives up waiting for a free node in the preferred failure domains, such as racks, after a timeout.
 
-        Returns True if it has stopped waiting. The caller should then search again, and will get more domains.
+        Returns True if it has given up. The caller should then search again, because more domains are now allowed.
         """
         is_waiting = bool(search.crowded_domains) and not free.names_by_id
         if not is_waiting:
@@ -131,6 +132,7 @@ class DomainFilter:
         if waited_s < timeout_s:
             return False
 
+        # Give up on the awaited domains, so that the next search no longer prefers them.
         self._vacated_domains -= self._awaited_domains
         if not is_below_count:
             self._unsuitable_domains |= self._awaited_domains

@@ -57,7 +57,7 @@ _FAST_GPU_WAIT_SECONDS = 10.0
 CPU_REFUSED_MESSAGE = "the new command has failed on a GPU; to run it on a node without one, choose that node with --on"
 
 
-def _would_prefer_fast_node(
+def _is_fast_gpu_node_better(
     small_gpu: NodeGpu | None, *, small_gpu_node_crowding: CrowdingKey, fast_node_crowding: CrowdingKey
 ) -> bool:
     """Returns True if a worker is better placed on a node with a fast GPU than on a node with the given slow GPU.
@@ -91,7 +91,7 @@ def faster_free_nodes(
             # A second worker would crowd the node, so move within one node only to leave integrated graphics.
             if node == current_node and observed.gpu is not NodeGpu.GRAPHICS:
                 continue
-            is_better = _would_prefer_fast_node(
+            is_better = _is_fast_gpu_node_better(
                 observed.gpu,
                 small_gpu_node_crowding=distribution.crowding_key(current_node),
                 fast_node_crowding=distribution.crowding_key(node),
@@ -133,12 +133,15 @@ class FastGpuAffinity:
     def update_fast_gpu_deficit(
         self, sets: WorkerSets, count: int, now: float, *, has_failed: bool, has_unlisted_claims: bool
     ) -> None:
-        """Computes how many more new workers need a fast GPU, for the service to keep as many as before the update.
+        """Records which nodes would lose a worker on a fast GPU through this rolling update.
+
+        An update should end with as many workers on fast GPUs as the service had before. The shortfall is the deficit.
 
         `count` is the wanted number of workers. `has_failed` is True if the update's first new worker has failed.
         `has_unlisted_claims` is True if a stopping or loading worker holds resources without being listed.
         """
-        # 1. The target is the highest number of old or stable new workers that have been on fast GPUs at once.
+        # 1. Find how many workers should be on fast GPUs: the peak during this update, but at most `count`. A new
+        #    worker adds to the peak only once it is stable.
         stable_new_workers = [observed for observed in sets.current if observed.is_stable]
         established_by_node = _fast_gpu_workers_by_node(sets.outdated + stable_new_workers)
         if established_by_node.total() > self._peak_by_node.total():
@@ -146,8 +149,8 @@ class FastGpuAffinity:
             self._peak_topology = topology_by_node(sets.replicas)
         target = min(count, self._peak_by_node.total())
 
-        # 2. Count the workers that will stay on fast GPUs. Include the old workers if the next worker replaces none of
-        #    them, but only fills a vacancy, for example after the count was raised.
+        # 2. Count the workers that will stay on fast GPUs. Old workers count as staying if the next worker is an
+        #    addition and replaces none of them, as after `count` was raised.
         fills_vacancy = len(sets.replicas) < count and not has_failed
         if fills_vacancy:
             staying_by_node = _fast_gpu_workers_by_node(sets.replicas)
@@ -160,6 +163,7 @@ class FastGpuAffinity:
         else:
             self._deficit_by_node = Counter[str]()
 
+        # 4. Record the facts that later decide how long the next worker waits for a fast GPU.
         self._is_predecessor_gone = _fast_gpu_workers_by_node(sets.replicas).total() < target
         self._current_workers = sets.current
         if has_unlisted_claims:
@@ -168,35 +172,40 @@ class FastGpuAffinity:
     def handle_search_result(
         self, search: CapacitySearch, free: FreeNodes, no_capacity_for_s: float, now: float
     ) -> None:
-        """Decides from a search result whether to begin or to stop insisting on a fast GPU for the next worker.
+        """Decides whether the next worker of a rolling update must wait for a fast GPU, or may take any GPU.
 
-        `no_capacity_for_s` is the time for which the searches have found no free node.
+        `free` is the result of the latest search for nodes. `no_capacity_for_s` is the time for which the searches have
+        found no free node.
         """
         if self._state is _AffinityState.WAIVED:
+            # The wait for a fast GPU has already been given up for this worker.
             return
         needs_more_fast_gpus = bool(self._deficit_by_node)
         if not needs_more_fast_gpus:
+            # Enough workers are on fast GPUs, so any GPU will do.
             self._state = _AffinityState.PREFERRED
         elif self._state is _AffinityState.PREFERRED:
+            # Begin to require a fast GPU if the worker could otherwise land on a slow one.
             if self._risks_slower_gpu(free):
                 self._state = _AffinityState.REQUIRED
         else:
-            # Count the wait for a fast GPU only from the time when the old worker released its resources.
+            # A fast GPU is required. Waive that if the wait is hopeless or has taken too long. The wait counts only
+            # from the time when the old worker released its resources.
             waited_s = min(no_capacity_for_s, now - self._last_unlisted_claim_at)
             if self._should_stop_waiting(search, free, waited_s):
                 self._state = _AffinityState.WAIVED
 
     def handle_queued_start_failure(self) -> None:
-        """Stops insisting on a fast GPU after a start has failed to wait for one in the wait queue.
+        """Lets the next worker take a slow GPU, because the attempt to queue for a fast GPU has failed.
 
-        Not every user's `start` function can wait, because that needs support for `node=None`. The service then accepts
-        a slow GPU, unless its old worker has already freed a fast one.
+        Queuing calls the user's `start` function with `node=None`, which not every function supports. A fast GPU stays
+        required if the old worker has already freed one.
         """
         if self.is_required and not self._is_predecessor_gone:
             self._state = _AffinityState.WAIVED
 
     def handle_stable_worker(self) -> None:
-        """Resets the state after a worker has been replaced, so that the need for a fast GPU is decided anew."""
+        """Stops requiring a fast GPU once a new worker is stable. The need is decided afresh for the next worker."""
         self._state = _AffinityState.PREFERRED
 
     def _risks_slower_gpu(self, free: FreeNodes) -> bool:
@@ -207,7 +216,7 @@ class FastGpuAffinity:
         distribution = distribution_of(self._current_workers, {**self._peak_topology, **free.topology})
         least_fast_node_crowding = min(distribution.crowding_key(node) for node in self._deficit_by_node)
         return all(
-            _would_prefer_fast_node(
+            _is_fast_gpu_node_better(
                 small_gpu,
                 small_gpu_node_crowding=distribution.crowding_key(node),
                 fast_node_crowding=least_fast_node_crowding,

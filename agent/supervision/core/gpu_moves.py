@@ -75,6 +75,7 @@ class GpuMoveController:
     """Watches for free GPUs while a worker runs on slow hardware, and decides when to move that worker."""
 
     def __init__(self, role: SupervisorRole, outbox: ActionOutbox) -> None:
+        """Begins with no slow worker known, and no move to a faster GPU in progress."""
         self._role = role
         self._outbox = outbox
         self.slow_workers: list[ObservedWorker] = []
@@ -110,7 +111,8 @@ class GpuMoveController:
     def update_from_workers(self, sets: WorkerSets, *, has_starts: bool, may_stop: bool, is_on_demand: bool) -> None:
         """Finds the workers on slow hardware, and decides whether to search for a faster GPU for them.
 
-        `has_starts` is True while a worker is being started. `may_stop` is True if no worker's state is in doubt.
+        A worker *moves* by being replaced with a new worker on the faster GPU. `has_starts` is True while a worker is
+        being launched. `may_stop` is True if no worker's state is in doubt.
         """
         role = self._role
         self.slow_workers = _slowest_workers(sets.current)

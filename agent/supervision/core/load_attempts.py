@@ -124,6 +124,7 @@ class LoadAttemptSelector:
     """Chooses the nodes for the next attempt to load one service's model, based on where earlier loads have failed."""
 
     def __init__(self, failures: NodeFailureTracker) -> None:
+        """Begins with no history of where the model has loaded or failed. `failures` keeps the long-term counts."""
         self._failures = failures
         self._last_loaded_node: str | None = None
         """The node on which the model last loaded; None if it never has, or if that node no longer fits."""
@@ -195,9 +196,10 @@ class LoadAttemptSelector:
             yield LoadAttempt(only_node=self._last_loaded_node, needs_exclusive_gpu=exclusive, waits_behind_jobs=True)
 
     def handle_search_result(self, attempt: LoadAttempt, free: FreeNodes, *, is_blocked: bool) -> None:
-        """Records the search result for an attempt's nodes, and rules the attempt out if it cannot get a node.
+        """Rules out one choice of nodes for loading the model (`attempt`), if a search shows that it gets no node.
 
-        `is_blocked` is True if the attempt's start has been waiting too long, for example for a batch job to finish.
+        It also records how fast the model would run on those nodes. `is_blocked` is True if the load has been waiting
+        too long for a node, for example behind a batch job.
         """
         self._record_search_result(attempt, free)
         if self._has_known_good_node:
@@ -233,7 +235,8 @@ class LoadAttemptSelector:
         """Excludes each node on which the model keeps failing, unless a load there would evict no other model."""
         nodes_without_eviction = set(free.names_by_id)
         if attempt.needs_exclusive_gpu:
-            # A worker that needs the whole GPU evicts other models even on a node that has free capacity.
+            # Treat a node that runs another on-demand model as an eviction, even if it has free memory. This attempt
+            # needs the GPU to itself.
             nodes_without_eviction.difference_update(free.neighbours)
         for node_id in self._failures.nodes_with_failed_loads(at_least=_CONCLUSIVE_LOAD_COUNT):
             may_evict = attempt.allows_node(node_id) and node_id not in nodes_without_eviction
@@ -277,9 +280,9 @@ class LoadAttemptSelector:
         elif len(self._exclusive_instances) < _CONCLUSIVE_LOAD_COUNT:
             self._exclusive_instances.add(instance)
         self.reset_tried_nodes()
-        self.end_round()
+        self.reset_retry_limits()
 
-    def end_round(self) -> None:
+    def reset_retry_limits(self) -> None:
         """Resets the limits on evictions and on retries with a whole GPU, when a backoff begins or a load succeeds.
 
         It keeps the list of failed nodes, so that the first attempt after a backoff goes to a different node.

@@ -166,6 +166,11 @@ class OnDemandController:
     def __init__(
         self, idle_seconds: int, failures: NodeFailureTracker, on_round_failed: Callable[[Revision], None]
     ) -> None:
+        """Begins with the service asleep, and with no failed load of its model.
+
+        `idle_seconds` is the time without requests after which the worker stops; 0 without `--idle`. `on_round_failed`
+        is called with the failed revision whenever a backoff begins.
+        """
         self._idle_seconds = idle_seconds
         self._failures = failures
         self._on_round_failed = on_round_failed
@@ -187,7 +192,10 @@ class OnDemandController:
     def update_demand(
         self, view: ServiceView, role: SupervisorRole, sets: WorkerSets, now: float, *, is_updating: bool
     ) -> None:
-        """Decides from a new view whether the service runs on demand, and whether it needs a worker now."""
+        """Sets `wants_worker`, which says whether an on-demand service should start or keep its worker now.
+
+        An on-demand service runs its one worker only while it is needed. `is_updating` is True during a rolling update.
+        """
         state_of_active = demand_state(view.supervisors)
         self.is_on_demand = self._idle_seconds > 0 or state_of_active is not None
         self._has_stable_worker = any(observed.is_stable and observed.is_serving for observed in sets.current)
@@ -207,14 +215,15 @@ class OnDemandController:
         if isinstance(self._round, _Retrying) and not has_demand and not sets.loading:
             self._begin_backoff(self._round.revision, now)
 
-        # 3. Want a worker unless a backoff or another delay prevents the start.
+        # 3. Ask for a worker if there is demand, unless a recent failed or vanished worker delays the next launch.
         wanted_before = self.wants_worker
         self.wants_worker = has_demand and not self.is_start_delayed(now)
         if self.wants_worker and not wanted_before and not sets.loading:
             # The demand is new, so the stored search results are from an earlier request and may be stale.
             self._attempts.clear_search_results()
 
-        # 4. Reset the timer that reports a start as blocked, unless a start has really been waiting for a node.
+        # 4. Restart the timer after which the service is reported as blocked. That timer should run only while a
+        #    wanted worker waits for a node.
         if view.lingering_claims:
             self._start_progress.restart(now, "its previous worker is still stopping")
         elif sets.replicas or not wanted_before:
@@ -261,13 +270,13 @@ class OnDemandController:
         """Records that a new worker has vanished. The worker counts as failed only if its job reports a failure."""
         self._vanished.expect_job_result(observed, now)
 
-    def handle_job_failure(
+    def count_job_failure_as_failed_load(
         self, start_number: int, failure: StartFailure, listed: Iterable[ObservedWorker], now: float
     ) -> bool:
-        """Counts a failed job as a failed load of the model. Returns True if it was counted.
+        """Records a failed load of the model if the failed job ran a worker that was still new. Returns True if so.
 
-        The job counts only if its worker is among the `listed` workers or has just vanished, and was neither stable nor
-        told to stop.
+        The worker must be among the `listed` workers, or have just vanished. A worker that was stable, or was told to
+        stop, does not count.
         """
         for observed in (*listed, self._vanished.observed):
             if observed is None or not _is_failed_load(observed, start_number, failure):
@@ -303,7 +312,7 @@ class OnDemandController:
         has_backed_off_before = isinstance(self._round, _BackedOff)
         if may_work_elsewhere and not has_backed_off_before:
             self._round = _Retrying(revision)
-            # It is now known why the worker has vanished, so the next attempt need not wait for its job's result.
+            # Retry at once. The next launch was delayed only to learn whether the worker had crashed, and it has.
             self._vanished.forget_worker()
             self._vanished.end_start_delay()
             self._start_progress.record_progress(now)
@@ -318,7 +327,7 @@ class OnDemandController:
         self._round = _BackedOff(seconds, until=now + seconds)
         self.wants_worker = False
         self._vanished.forget_worker()
-        self._attempts.end_round()
+        self._attempts.reset_retry_limits()
         self._on_round_failed(revision)
 
     def record_successful_load(self, worker: Worker) -> None:

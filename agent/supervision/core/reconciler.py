@@ -121,10 +121,15 @@ class Reconciler:
     """
 
     def __init__(self, own_instance: str, service: ServiceSpec, revision: Revision | None = None) -> None:
+        """Builds the components that make one supervisor's decisions. They put their actions into a shared outbox."""
         self._service = service
         self._outbox = ActionOutbox()
+
+        # Whether this supervisor may act: is it the active one, and can it reach the cluster?
         self.role: SupervisorRole = SupervisorRole(own_instance, service, revision, self._outbox)
         self._isolation = IsolationTracker(self._outbox)
+
+        # When and where new workers start.
         self._failures = NodeFailureTracker(service.count)
         self._starter = WorkerStarter(self._failures, self._outbox)
         self._rollout = RollingUpdate(self.role, self._outbox)
@@ -132,6 +137,8 @@ class Reconciler:
         self._gpu_moves = GpuMoveController(self.role, self._outbox)
         self._on_demand = OnDemandController(service.idle_seconds, self._failures, self._rollout.record_worker_failure)
         self._stop_first = StopFirstGate(self.role, self._outbox)
+
+        # What has become of the existing workers, and when they are stopped.
         self._tracker = WorkerTracker(
             self.role,
             self._outbox,
@@ -142,6 +149,8 @@ class Reconciler:
             service.start_timeout_s,
         )
         self._stopper = WorkerStopper(self.role, self._outbox, self._tracker, service.start_timeout_s)
+
+        # The planners turn the result of a search for free nodes into actions, by using the components above.
         self._planner_components = PlannerComponents(
             service=service,
             role=self.role,
@@ -225,7 +234,7 @@ class Reconciler:
         if free.names_by_id:
             self._next_reconcile = _NextReconcile.SOON
         if self.pending_search.is_for_move:
-            self._begin_move_if_due(free, now)
+            self._move_to_faster_gpu_if_due(free, now)
         else:
             self._place_missing_workers(self.pending_search, free, now)
         return self._outbox.take_actions()
@@ -312,28 +321,31 @@ class Reconciler:
         return {node_id for node_id in (*nodes_with_lost_worker, *nodes_with_start) if node_id}
 
     def _trusted_view(self, view: ServiceView, now: float) -> ServiceView | None:
-        """Returns the part of the view that this supervisor may act on, or None if it must wait.
+        """Returns the part of the cluster view that this supervisor may act on, or None if it must wait.
 
-        It also withdraws the pending starts that have become pointless because the local node lost or regained contact.
+        A supervisor whose node is cut off from all other nodes first waits, and then manages only its own node.
         """
-        starter = self._starter
-        isolated_node = view.isolated_node_id
         if self._isolation.has_connectivity_changed(view):
-            # Restart all timers, because they measured time under a view that no longer applies.
-            self.role.reset_assist_timer()
-            self._stopper.reset_surplus_timers()
-            starter.reset_search_timers()
-            # A queued start must wait for the local node alone during an isolation, and for any node at other times.
-            for_wrong_nodes = [start for start in starter.queued_starts if start.search.only_node != isolated_node]
-            starter.withdraw_starts(*for_wrong_nodes)
+            self._handle_connectivity_change(view.isolated_node_id)
         self._isolation.update_from_view(view, now)
 
+        # While this node is cut off, cancel the launches of workers on the other nodes.
+        isolated_node = view.isolated_node_id
         if isolated_node is not None:
-            on_other_nodes = [start for start in starter.placed_starts if start.node_id != isolated_node]
-            starter.withdraw_starts(*on_other_nodes, unavailability=NodeUnavailability.UNREACHABLE)
+            on_other_nodes = [start for start in self._starter.placed_starts if start.node_id != isolated_node]
+            self._starter.withdraw_starts(*on_other_nodes, unavailability=NodeUnavailability.UNREACHABLE)
 
         worker_nodes = (node_id for node_id, _ in self._tracker.observed_workers)
         return self._isolation.trusted_view(view, worker_nodes)
+
+    def _handle_connectivity_change(self, isolated_node: str | None) -> None:
+        """Resets the timers and cancels unsuitable queued launches, after this node has lost or regained contact."""
+        self.role.reset_assist_timer()
+        self._stopper.reset_surplus_timers()
+        self._starter.reset_search_timers()
+        # While this node is cut off, a queued launch must ask for this node only. At other times it may take any node.
+        for_wrong_nodes = [start for start in self._starter.queued_starts if start.search.only_node != isolated_node]
+        self._starter.withdraw_starts(*for_wrong_nodes)
 
     def _update_components(
         self, view: ServiceView, origins: StartOrigins, now: float, *, all_workers_alive: bool
@@ -360,7 +372,7 @@ class Reconciler:
 
         # 3. Advance the rolling update, and decide whether an on-demand service needs its worker.
         sets = self._tracker.worker_sets(now)
-        self._stop_first.update_from_view(view, may_stop=all_workers_alive)
+        self._stop_first.record_unreleased_claims(view, may_stop=all_workers_alive)
         has_unlisted_claims = self._has_unlisted_claims(view, origins, now)
         self._rollout.update_from_workers(
             sets, now, has_unlisted_claims=has_unlisted_claims, may_stop=all_workers_alive
@@ -461,7 +473,11 @@ class Reconciler:
         )
 
     def _plan_search(self, missing: int, sets: WorkerSets, view: ServiceView, now: float) -> None:
-        """Withdraws pending starts that are no longer useful, and sets `pending_search` if free nodes are needed."""
+        """Decides whether the caller must search for free nodes, and if so sets `pending_search`.
+
+        It first cancels the pending worker launches (starts) that are no longer useful. `missing` is the number of
+        workers that this supervisor wants to add.
+        """
         starter = self._starter
 
         # 1. Decide how many nodes are needed, and withdraw the pending starts beyond that number.
@@ -474,7 +490,8 @@ class Reconciler:
         else:
             starter.withdraw_surplus_starts(nodes_needed, starter.placed_starts)
 
-        # 2. Withdraw a queued start that could get a node with the port in use, or a rack that anti-affinity forbids.
+        # 2. Cancel each launch in the wait queue that could get an unsuitable node: one where the service's port is in
+        #    use, or one in a rack that anti-affinity forbids.
         port_in_use_on = self._nodes_with_port_in_use(view)
         for start in starter.queued_starts:
             if not port_in_use_on.issubset(start.search.excluded_nodes):
@@ -483,11 +500,11 @@ class Reconciler:
 
         # 3. Search for nodes for the missing workers. If no node is needed, search for a faster GPU when that is due.
         if not nodes_needed:
-            self._end_search_for_starts(sets)
+            self._end_search_for_new_workers(sets)
             if now >= self._gpu_moves.next_search_at:
-                self.pending_search = self._build_move_search(sets, view, port_in_use_on)
+                self.pending_search = self._build_faster_gpu_search(sets, view, port_in_use_on)
         elif nodes_needed > len(starter.placed_starts) and starter.may_search(now):
-            self._request_start_search(sets, view, port_in_use_on, now)
+            self._request_search_for_new_workers(sets, view, port_in_use_on, now)
 
     def _limit_starts_for_stop_first(self, missing: int, sets: WorkerSets) -> int:
         """Withdraws the starts that `--stop-first` does not allow yet. Returns the number of nodes to search for."""
@@ -499,16 +516,18 @@ class Reconciler:
             return missing
         return startable
 
-    def _request_start_search(self, sets: WorkerSets, view: ServiceView, port_in_use_on: set[str], now: float) -> None:
+    def _request_search_for_new_workers(
+        self, sets: WorkerSets, view: ServiceView, port_in_use_on: set[str], now: float
+    ) -> None:
         """Sets `pending_search` to a search for nodes on which the missing workers can start."""
         starter = self._starter
         planner = self._choose_planner(sets)
-        search = self._build_start_search(sets, view, port_in_use_on, now)
+        search = self._build_new_worker_search(sets, view, port_in_use_on, now)
         search = planner.restrict_search(search)
         vacancies = self.role.count - len(sets.replicas) - len(starter.placed_starts)
         search = self._domain_filter.restrict_search(search, sets, starter.planned_distribution(sets), vacancies)
 
-        # Withdraw a queued start that still excludes a failure domain which the new search allows.
+        # Cancel a launch in the wait queue if it excludes a failure domain, such as a rack, that is allowed again.
         for start in starter.queued_starts:
             if not start.search.crowded_domains.issubset(search.crowded_domains):
                 starter.withdraw_starts(start)
@@ -522,7 +541,7 @@ class Reconciler:
         nodes_with_start = {start.node_id or "" for start in self._starter.placed_starts}
         return {*view.vacating_nodes, *nodes_with_worker, *nodes_with_start}
 
-    def _end_search_for_starts(self, sets: WorkerSets) -> None:
+    def _end_search_for_new_workers(self, sets: WorkerSets) -> None:
         """Leaves the cluster's wait queue and resets the search timers, because no further node is needed."""
         # Stay in the wait queue while a worker loads on a node that has failed before, as it will probably fail again.
         is_retrying = any(self._failures.consecutive_failures(observed.worker.node_id) for observed in sets.loading)
@@ -531,7 +550,7 @@ class Reconciler:
         self._starter.reset_search_timers()
         self._outbox.reset_topic("capacity")
 
-    def _build_move_search(self, sets: WorkerSets, view: ServiceView, port_in_use_on: set[str]) -> CapacitySearch:
+    def _build_faster_gpu_search(self, sets: WorkerSets, view: ServiceView, port_in_use_on: set[str]) -> CapacitySearch:
         """Returns a search for nodes with a faster GPU, to which one of the slow workers could move."""
         staying_workers = [observed for observed in sets.current if observed not in self._gpu_moves.slow_workers]
         staying = distribution_of(staying_workers, {})
@@ -545,14 +564,19 @@ class Reconciler:
             workers_per_domain=tuple(sorted(staying.by_spread_domain.items())),
         )
 
-    def _build_start_search(
+    def _build_new_worker_search(
         self, sets: WorkerSets, view: ServiceView, port_in_use_on: set[str], now: float
     ) -> CapacitySearch:
-        """Returns a search for nodes that can take a new worker, except nodes in backoff or with the port in use."""
+        """Builds the query for nodes that can take a new worker.
+
+        It excludes the nodes that are in backoff after a failure, and those on which the service's fixed port is in
+        use.
+        """
         rollout = self._rollout
         in_place_candidates: set[str] = set()
         is_capacity_being_freed = view.vacating_nodes or view.actors_in_grace or view.lingering_claims or sets.stopping
         if is_capacity_being_freed:
+            # A worker is still stopping, so the time without a free node does not count as a shortage yet.
             self._starter.reset_no_capacity_timer()
         elif rollout.wants_surge and not self._starter.placed_starts:
             # If no node is free for the update's extra worker, the update may stop an outdated worker to free its node.
@@ -606,7 +630,7 @@ class Reconciler:
         )
         planner.start_or_stop_workers(outcome, now)
 
-    def _begin_move_if_due(self, free: FreeNodes, now: float) -> None:
+    def _move_to_faster_gpu_if_due(self, free: FreeNodes, now: float) -> None:
         """Begins to move a slow worker to a faster GPU, if one of the free nodes has been available for long enough."""
         failed_nodes = self._failures.nodes_with_failed_loads().union(self._failures.penalized_nodes())
         node_id = self._gpu_moves.choose_move_target(free, self._tracker.worker_sets(now), failed_nodes, now)

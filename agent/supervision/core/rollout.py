@@ -85,6 +85,7 @@ class RollingUpdate:
     """Tracks one supervisor's rolling update: when the next worker may be replaced, and whether it has failed."""
 
     def __init__(self, role: SupervisorRole, outbox: ActionOutbox) -> None:
+        """Begins with no rolling update in progress. `role` says which revision this supervisor wants to roll out."""
         self._role = role
         self._outbox = outbox
         self._phase = _UpdatePhase.IDLE
@@ -132,36 +133,31 @@ class RollingUpdate:
             self._role.promote_revision()
 
     def update_from_workers(self, sets: WorkerSets, now: float, *, has_unlisted_claims: bool, may_stop: bool) -> None:
-        """Advances the update from the latest state of the workers: aborts it, finishes it, or allows its next step.
+        """Advances the rolling update: aborts it, finishes it, or lets it replace the next outdated worker.
 
         `has_unlisted_claims` is True if a stopping or loading worker holds resources without being listed. `may_stop`
         is True if no worker is suspected dead or unreachable.
         """
         are_new_workers_stable = all(observed.is_stable for observed in sets.current)
-        may_begin_step = self._role.is_active and may_stop and are_new_workers_stable
+        may_replace_next = self._role.is_active and may_stop and are_new_workers_stable
 
-        # 1. Update the timers. The wait for a new worker counts only while capacity is free and a start is allowed.
-        if self._vacancy_timer.is_running and (has_unlisted_claims or not may_begin_step):
-            self._vacancy_timer.restart(now)
-        # After the second failure, the abort may wait from this time until gossip shows the failed worker's GPU free.
-        if has_unlisted_claims or sets.stopping or not self.has_canary_failed_twice:
-            self._last_claim_at = now
-
-        # 2. Abort the update if its first new worker has failed twice, or could not start.
+        # 1. Abort the update if its first new worker has failed twice, or could not start in time.
+        self._update_abort_timers(sets, now, has_unlisted_claims=has_unlisted_claims, may_replace_next=may_replace_next)
         failure_reason = self._canary_failure_reason(now)
         if failure_reason:
             self._abort(failure_reason)
             return
 
-        # 3. Continue the update while outdated workers remain, and finish it once all new workers are stable.
-        self.wants_surge = bool(sets.outdated) and may_begin_step
+        # 2. While outdated workers remain, ask for one extra worker (a surge) to replace the next of them. Finish the
+        #    update when none remains and all new workers are stable.
+        self.wants_surge = bool(sets.outdated) and may_replace_next
         if sets.outdated:
             if self._role.is_active:
                 self._track_outdated_workers(sets.outdated)
         elif are_new_workers_stable:
             self._finish_if_complete()
 
-        # 4. Work out whether the next new worker should get a fast GPU, because an old worker had one.
+        # 3. Work out whether the next new worker should get a fast GPU, because an old worker had one.
         if self.is_in_progress:
             has_canary_failed = self._role.revision.is_canary and self._failure_count > 0
             self.gpu_affinity.update_fast_gpu_deficit(
@@ -169,6 +165,18 @@ class RollingUpdate:
             )
         else:
             self.gpu_affinity = FastGpuAffinity()
+
+    def _update_abort_timers(
+        self, sets: WorkerSets, now: float, *, has_unlisted_claims: bool, may_replace_next: bool
+    ) -> None:
+        """Restarts the two timers that lead to aborting the update, for as long as they should not run."""
+        # The timeout for starting a new worker runs only while capacity is free and the worker is allowed to start.
+        if self._vacancy_timer.is_running and (has_unlisted_claims or not may_replace_next):
+            self._vacancy_timer.restart(now)
+        # After two failed workers, the abort may be delayed until gossip shows their GPU as free. That delay begins
+        # once those workers have released their resources.
+        if has_unlisted_claims or sets.stopping or not self.has_canary_failed_twice:
+            self._last_claim_at = now
 
     def _canary_failure_reason(self, now: float) -> str:
         """Returns why the update must be aborted now, or "" if it need not be.
@@ -262,10 +270,11 @@ class RollingUpdate:
     def begin_in_place_replacement(
         self, sets: WorkerSets, nodes: Collection[str], waited_s: float, now: float
     ) -> ObservedWorker | None:
-        """Picks an outdated worker on one of the `nodes`, which the caller must stop before its replacement starts.
+        """Picks the outdated worker that a rolling update stops next, before that worker's replacement starts.
 
-        Returns None if there is no such worker, or if it is too early to stop one. `waited_s` is the time for which the
-        searches for free nodes have had the same outcome.
+        The worker is on one of the `nodes`, and the caller must stop it. Returns None if there is no such worker, or if
+        it is too early to stop one. `waited_s` is the time for which the searches for free nodes have had the same
+        outcome.
         """
         candidates = [observed for observed in sets.outdated if observed.worker.node_id in nodes]
         if not candidates:

@@ -36,13 +36,13 @@ class StartOrigins(NamedTuple):
 
     start_number_by_claim: Mapping[ClaimKey, int] = {}
     identified_starts: Collection[int] = ()
-    """The numbers of the starts whose worker can be recognised, because it will run under a known claim."""
+    """The numbers of the worker launches whose worker can be recognised, because it will run under a known claim."""
     granted_starts: Collection[int] = ()
     """The numbers of the starts in which the user's `start` function has reserved resources directly, not via a job."""
     presumed_starts: Collection[int] = ()
-    """The numbers of the starts whose known claim is probably the worker's, but may be for a helper such as a cache.
+    """The numbers of the worker launches whose known claim is only probably the worker's.
 
-    They are a subset of `identified_starts`.
+    The claim may instead be for another process, such as a cache. These launches are also in `identified_starts`.
     """
 
     def start_number_of(self, worker: Worker) -> int | None:

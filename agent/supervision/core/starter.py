@@ -160,9 +160,10 @@ class WorkerStarter:
     def update_from_view(
         self, handovers: Mapping[int, WorkerClaim], topology: Mapping[str, NodeTopology], now: float
     ) -> None:
-        """Stores the latest view's handed-over claims and failure domains.
+        """Stores the nodes' failure domains, and the claims that were reserved for actors which are still loading.
 
-        A queued start that has handed a claim to an actor has left the wait queue, so it gets that claim's node.
+        If a launch in the wait queue has obtained such a claim, it is no longer queued. It is moved to the claim's
+        node.
         """
         self._handovers = handovers
         self._topology = topology
@@ -184,9 +185,10 @@ class WorkerStarter:
         self.withdraw_starts(*revocable[keep_count:])
 
     def withdraw_starts_with_stale_domains(self, sets: WorkerSets) -> None:
-        """Withdraws each queued start whose list of failure domains to avoid, for anti-affinity, is out of date.
+        """Cancels each launch in the cluster's wait queue whose anti-affinity exclusions are out of date.
 
-        The list is out of date if it lacks a domain that has a worker, or includes a domain that has none.
+        A queued launch excludes the failure domains, such as racks, that had a worker when it was queued. That list is
+        out of date if another domain has gained a worker, or an excluded domain has none left.
         """
         for start in self.queued_starts:
             # Ignore workers on nodes with recent failures. Otherwise each retry on such a node would make the queued
@@ -202,10 +204,10 @@ class WorkerStarter:
                 self.withdraw_starts(start)
 
     def match_worker_to_start(self, worker: Worker, origins: StartOrigins, *, has_returned: bool) -> int | None:
-        """Returns the number of the start that launched a newly listed worker, or None if no start matches.
+        """Returns the number of the launch request (start) that created a newly listed worker; None if none matches.
 
-        That start may have been withdrawn already. `has_returned` is True if the worker is not really new, but was
-        listed before, for example until a network partition.
+        The matching request may have been cancelled already. `origins` says which request made which resource claim.
+        `has_returned` is True if the worker was listed before, for example until a network partition.
         """
         # Prefer the start that made the worker's resource claim. If there is none, guess the start.
         start_by_claim = origins.start_number_of(worker)
@@ -239,29 +241,29 @@ class WorkerStarter:
         return any(start.number == start_number for start in self._pending_since)
 
     def _guess_start_number(self, worker: Worker, origins: StartOrigins, *, may_have_own_claim: bool) -> int | None:
-        """Guesses which start has launched a worker, for when the worker's resource claim does not reveal that.
+        """Guesses which launch request (start) has created a worker whose resource claim does not reveal that.
 
-        `origins.identified_starts` are unlikely candidates, because their workers would be recognised by their claims.
+        `may_have_own_claim` is True if the worker is new, and its claim belongs to no known request.
 
         A wrong guess usually just causes a surplus worker. But if the worker really came from a later job, the guessed
-        job is cancelled, and a worker is missing until the later start times out.
+        job is cancelled, and a worker is missing until the later request times out.
         """
         starts_on_node = [start.number for start in self.placed_starts if start.node_id == worker.node_id]
         queued_starts = [start.number for start in self.queued_starts]
 
-        # 1. Take the oldest start on the worker's node, or else the queued start. Skip the starts whose worker would be
-        #    recognised by its claim.
+        # 1. Take the oldest pending request for the worker's node, or else the one in the wait queue. Skip a request
+        #    whose claim is known, because its worker would have been recognised by that claim.
         for number in starts_on_node + queued_starts:
             if number not in origins.identified_starts:
                 return number
 
-        # 2. Take a start on the worker's node whose known claim may be for a helper process, and not for the worker.
+        # 2. Take a request for the worker's node whose known claim may belong to another process, such as a cache.
         if may_have_own_claim:
             for number in starts_on_node:
                 if number in origins.presumed_starts:
                     return number
 
-        # 3. Take the latest start if it is no longer pending. Its withdrawal may have come too late to stop it.
+        # 3. Take the latest request if it is no longer pending. It may have been cancelled too late to stop the worker.
         latest = self._last_start_number
         if latest and not self._is_pending(latest) and latest not in origins.identified_starts:
             return latest

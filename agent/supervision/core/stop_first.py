@@ -70,7 +70,8 @@ class StopFirstGate:
         self._may_stop = False
         """True if it is safe to stop a worker, because no worker is suspected dead or unreachable."""
 
-    def update_from_view(self, view: ServiceView, *, may_stop: bool) -> None:
+    def record_unreleased_claims(self, view: ServiceView, *, may_stop: bool) -> None:
+        """Stores the claims of unlisted workers that may still run, and logs each new one as a reason to wait."""
         for claim in view.lingering_claims:
             if claim not in self._lingering_claims:
                 self._outbox.log(f"waits for the claim {claim.claim_id} on {claim.node} to end before any successor")

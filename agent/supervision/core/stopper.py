@@ -60,7 +60,7 @@ class WorkerStopper:
         """Keeps a worker after all if its stop request was lost, it still serves, and too few other workers serve."""
         for observed in self._tracker.observed_workers.values():
             still_serves = observed.is_serving and observed.worker.state != "suspect"
-            if not (_is_stop_lost(observed, now) and still_serves):
+            if not (_has_stop_request_timed_out(observed, now) and still_serves):
                 continue
             if len(self._tracker.worker_sets(now).serving) < self._role.count:
                 observed.stop_sent_at = None
@@ -100,7 +100,7 @@ class WorkerStopper:
             # No worker serves, so the failures probably have a common cause. Replace only one worker, as a test.
             unhealthy_to_stop = choose_workers_to_stop(unhealthy, self._role, 1)
 
-        with_lost_stop = [observed for observed in sets.stopping if _is_stop_lost(observed, now)]
+        with_lost_stop = [observed for observed in sets.stopping if _has_stop_request_timed_out(observed, now)]
         return {
             **dict.fromkeys(with_lost_stop, StopCause.STOP_REPEATED),
             **dict.fromkeys(sets.timed_out, StopCause.START_TIMEOUT),
@@ -125,7 +125,7 @@ class WorkerStopper:
         self._outbox.add(StopWorker(observed.worker, cause))
 
 
-def _is_stop_lost(observed: ObservedWorker, now: float) -> bool:
+def _has_stop_request_timed_out(observed: ObservedWorker, now: float) -> bool:
     return observed.stop_sent_at is not None and now >= observed.stop_sent_at + _STOP_RETRY_SECONDS
 
 

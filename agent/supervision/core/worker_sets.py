@@ -104,7 +104,7 @@ class ObservedWorker:
         run_mode = "offload" if ON_CPU in self.worker.labels else None
         return SpeedClass.from_run_mode(run_mode, self.gpu)
 
-    def is_busy_actor(self, role: SupervisorRole) -> bool:
+    def is_unresponsive_within_health_time(self, role: SupervisorRole) -> bool:
         """Returns True for an up-to-date actor that does not respond, but is still within its own `health_time`.
 
         It always returns False while some supervisor's release lacks this rule, so that all rank the workers alike.
@@ -145,7 +145,11 @@ class ObservedWorker:
             yield SupervisorEvent(f"{describe_worker(worker)} will be replaced: {self.retirement_cause.value}")
 
     def _update_readiness(self, now: float, *, was_suspect: bool) -> Iterator[SupervisorAction]:
-        """Updates whether the worker serves and is stable. Yields a log event if its state has changed."""
+        """Updates `is_serving`, `has_served` and `is_stable` from the worker's state in the cluster's list of workers.
+
+        It yields a log event if that state has changed, and a connectivity probe if the worker has become ready. A
+        worker is suspect while gossip suspects that its node is dead.
+        """
         worker = self.worker
         is_suspect = worker.state == "suspect"
         is_listed_as_serving = worker.state != "starting"
@@ -327,9 +331,10 @@ class WorkerSets(NamedTuple):
         return StopCause.SURPLUS
 
     def _surge_worker(self, role: SupervisorRole) -> ObservedWorker | None:
-        """Returns the extra worker that a rolling update has started above the count, unless that worker is stable.
+        """Returns the extra worker that a rolling update has started above the count, until it is stable.
 
-        If several workers qualify, it returns the most valuable one. If none does, it returns None.
+        Such a worker must not be stopped as surplus. If several workers qualify, the one that would be stopped last is
+        returned. If none does, the result is None.
         """
         # The extra worker may belong to this supervisor's update, or to the update of a newer supervisor.
         if self.outdated:
@@ -403,14 +408,14 @@ def _stop_priority(
     All supervisors with the same revision must compute the same order, or they would stop different workers.
     """
     worker = observed.worker
-    is_useful = observed.is_serving or observed.is_busy_actor(role)
+    is_useful = observed.is_serving or observed.is_unresponsive_within_health_time(role)
 
-    # Rank earlier revisions of the same command like the current revision. Even a changed worker count makes a new
-    # revision, and stopping the earlier workers first could spoil the spread.
+    # Give all revisions of this supervisor's own command the same number, so that the older ones are not stopped first.
+    # They may differ only in the worker count, and stopping them first could leave the workers unevenly spread.
     is_own_command = role.matches_own_revision(observed.revision) and not role.is_newer_than_own(observed.revision)
     revision_number, _ = role.effective_rank(role.revision if is_own_command else observed.revision)
 
-    # For a worker on a small APU, an even spread matters more than speed. So its slowness only breaks later ties.
+    # A worker on a small APU is slow, but an even spread matters more. So its slowness is compared after the spread.
     slowness = observed.slowness_rank(role)
     is_on_small_apu = observed.gpu is NodeGpu.SMALL_APU and observed.speed is SpeedClass.SMALL_GPU
     slowness_before_spread = 0 if is_on_small_apu else slowness
@@ -458,10 +463,10 @@ def _rank_superseded_actors(workers: Sequence[ObservedWorker]) -> dict[ObservedW
 
 
 def _latest_replaced_start_by_node(workers: Sequence[ObservedWorker]) -> dict[str, int]:
-    """Returns, for each node, the start time of the youngest actor there that a serving worker has replaced.
+    """Finds the actors that serving workers have replaced. Returns the latest start time among them, per node.
 
-    A worker's label `FOLLOWS` lists the actors that it has replaced, as "NODE:STARTED NODE:STARTED ...". Each NODE is a
-    prefix of a node id, and so are the keys of the result.
+    Each worker lists the actors that it has replaced in its label `FOLLOWS`, as "NODE:STARTED NODE:STARTED ...". NODE
+    is a prefix of a node id, and so is each key of the result.
     """
     latest_start: dict[str, int] = {}
     for observed in workers:

@@ -89,7 +89,7 @@ class WorkerTracker:
                 self._rollout.handle_stable_worker()
 
     def _track_new_worker(self, worker: Worker, view: ServiceView, origins: StartOrigins, now: float) -> ObservedWorker:
-        """Returns a record for a newly listed worker. If a pending start launched the worker, completes that start."""
+        """Returns a record for a newly listed worker, and marks the request that launched the worker as complete."""
         observed = ObservedWorker(worker, Revision.from_labels(worker), state_since=now)
         has_returned = _incarnation_key(worker) in self._vanished_incarnations
         start_number = self._starter.match_worker_to_start(worker, origins, has_returned=has_returned)
@@ -232,16 +232,19 @@ class WorkerTracker:
         self._outbox.add(_start_failure_event(text, start_number, failure, is_warning=True))
 
     def _handle_failure_of_closed_start(self, start_number: int, failure: StartFailure, now: float) -> None:
-        """Handles the failure of a start that is no longer pending, because it was withdrawn or its worker appeared.
+        """Handles a failed worker launch that is no longer pending, because it was cancelled or its worker appeared.
 
-        The exit of a permanent worker is counted when the worker vanishes, so here its cause is only logged.
+        For a permanent service, the failure is only logged, because it is counted when the worker vanishes. For an
+        on-demand service, it may also count as a failed load of the model.
         """
         if failure.is_refusal:
             return
         self._outbox.add(_start_failure_event(failure.text, start_number, failure))
         if not self._on_demand.is_on_demand:
             return
-        is_failed_load = self._on_demand.handle_job_failure(start_number, failure, self.observed_workers.values(), now)
+        is_failed_load = self._on_demand.count_job_failure_as_failed_load(
+            start_number, failure, self.observed_workers.values(), now
+        )
         if is_failed_load:
             # Withdraw any queued start, because its candidate nodes were chosen before this failure was known.
             self._starter.withdraw_starts(*self._starter.queued_starts)

@@ -116,7 +116,9 @@ def test_a_worker_that_claims_for_itself_is_replaced_although_its_start_handed_a
         note_claims([{"claim_id": "cache", "node_id": f"id-{node}", "name": node}], is_handover=True)
         workers.append(cluster.add_worker(node))
 
-    monkeypatch.setattr("shoal.agent.supervision.loop.watch_handed_over_claims", lambda *_: None)  # the helper lives on
+    monkeypatch.setattr(
+        "shoal.agent.supervision.loop.watch_for_actor_load_failure", lambda *_: None
+    )  # the helper lives on
     workers = []
     with cluster.supervise(1, start=start):
         clock.sleep(20)
@@ -136,7 +138,7 @@ def test_a_queued_start_ends_with_its_worker_although_the_owner_of_the_gpu_has_g
         clock.sleep(2)
         cluster.add_worker(node, claim_id=claim_id)
 
-    monkeypatch.setattr("shoal.agent.supervision.loop.watch_handed_over_claims", lambda *_: None)
+    monkeypatch.setattr("shoal.agent.supervision.loop.watch_for_actor_load_failure", lambda *_: None)
     unused = list(zip(claim_ids, "ab", strict=True))
     occupy(cluster)
     with cluster.supervise(2, start=start) as supervisor:
@@ -151,7 +153,7 @@ def test_a_worker_that_returns_does_not_end_the_start_that_loads_on_its_node(clu
         nodes.append(node)
         note_claims([{"claim_id": f"new-{len(nodes)}", "node_id": "id-a", "name": "a"}], is_handover=True)
 
-    monkeypatch.setattr("shoal.agent.supervision.loop.watch_handed_over_claims", lambda *_: None)
+    monkeypatch.setattr("shoal.agent.supervision.loop.watch_for_actor_load_failure", lambda *_: None)
     nodes = []
     cluster.add_worker("a")
     with cluster.supervise(2, start=start, node="a"):
