@@ -23,8 +23,8 @@ from ..resources.fit import demand_fits
 from .view import View
 
 _ANY_GPU = Demand(gpu_milli=1)
-# A node without labels, used to recognise terms that merely exclude nodes, such as `node.name!=box`: it meets only
-# those.
+# A dummy node without labels. A requirement term that this node meets, such as `node.name!=box`, only excludes nodes
+# and selects none.
 _BLANK_NODE = NodeRecord(node_id="-", name="-", capabilities=NodeCapabilities())
 # Maximum number of GPU owners to list in one requirement, so that it stays within the requirement language's limits.
 _MAX_LISTED_OWNERS = 32
@@ -42,7 +42,7 @@ def node_names_in_requirement(requirement: PlacementRequirement | None) -> list[
 
 
 def _with_named_only_gpus_offered(node: NodeRecord) -> NodeRecord:
-    """Returns the record changed so that GPUs which a claim normally gets only by naming them are open to any claim."""
+    """Returns the node's record with its `named_only` GPUs, which are reserved unless named, open to any claim."""
     usage = node.usage
     return attrs.evolve(node, usage=usage._replace(named_only=())) if usage and usage.named_only else node
 

@@ -53,7 +53,7 @@ class NodeQueryCache:
     def _slot_versions(self, nodes: SlotArray[IndexedNode]) -> SlotArray[object]:
         """Returns a version object for each slot.
 
-        A slot gets a new version if its node differs from the latest query's.
+        A slot gets a new version object if its node has changed since the previous query.
         """
         if self._latest is None:
             versions = make_slot_array([object()] * nodes.size)

@@ -86,7 +86,7 @@ class SortedSlots:
     def _mask_of_first_blocks(self, blocks: int) -> int:
         """Returns the bitset of the slots in the first `blocks` blocks.
 
-        The first call computes this for every count.
+        The first call computes and caches the result for every number of blocks.
         """
         if self._prefixes is None:
             self._prefixes = (0, *accumulate(self._masks, int.__or__))

@@ -185,7 +185,7 @@ def _stock_without_usage(record: NodeRecord, free_mb: int | None) -> Stock:
 def _expand_gpu_groups(groups: tuple[DeviceGroup, ...]) -> Iterator[DeviceGroup]:
     """Yields each GPU's device group, once per GPU.
 
-    As in `gpu_count`, integrated GPUs count only without a discrete GPU.
+    As in the label `gpu_count`, integrated GPUs count only if the node has no discrete GPU.
     """
     gpus = [group for group in groups if group.kind == "gpu"]
     left = MAX_GPUS

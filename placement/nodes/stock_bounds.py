@@ -46,7 +46,7 @@ def optimistic_stock(record: NodeRecord, wanted_gpus: int) -> Stock:
 def may_have_free_memory(record: NodeRecord, wanted_mb: int) -> bool:
     """Returns True if the node may have `wanted_mb` of main memory free.
 
-    Skips GPUs, so is faster than `optimistic_stock`.
+    The answer agrees with `optimistic_stock`, but is much faster because the GPUs are not read.
     """
     pool = _cpu_and_memory_pools(record, used_by_claims_mb=record.reserved).get(MEMORY)
     return pool is None or pool.available >= wanted_mb
@@ -96,7 +96,7 @@ def _cpu_and_memory_pools(record: NodeRecord, used_by_claims_mb: int) -> dict[st
 def _gpu_pools(record: NodeRecord, unknown_count: int) -> tuple[GpuPool, ...]:
     """Returns a pool for each GPU of the node.
 
-    If only labels describe the GPUs and give no count, assumes `unknown_count`.
+    If the node describes its GPUs only by labels, and none gives their number, `unknown_count` GPUs are assumed.
     """
     capabilities = record.capabilities
     groups = reported_gpu_groups(capabilities)

@@ -79,8 +79,8 @@ def decide_graphics_avoidance(situation: Situation, nodes: Iterable[NodeFacts]) 
     The task stays off them if real GPUs could run it, on those of `nodes` that currently accept work.
     """
     task, load = situation.task, situation.load
-    # Published vLLM workers may use integrated graphics. Otherwise a second replica could wait for ever for the first
-    # replica's GPU.
+    # A vLLM worker of a service may use integrated graphics as a last resort. If it could not, a second replica would
+    # wait for ever for the first replica's GPU.
     is_vllm_job = task.is_plain_vllm and "publish" not in situation.options.features
     if load is None or (load.own.gpu_count and not is_vllm_job) or not accepts_any_hardware(task):
         return situation

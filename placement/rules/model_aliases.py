@@ -36,7 +36,7 @@ def require_node_serving_model(task: Task, is_only_served: Callable[[str], bool]
     with contextlib.suppress(ValueRefused):
         serves_model = ModelTerm(model.name).key
         if serves_model not in requirement.node_keys:
-            # Clear `is_given`, or the filter would exclude every node because the model's size is unknown.
+            # Mark the model as not explicitly given, because the filter can refuse an explicit model of unknown size.
             model = attrs.evolve(model, is_given=False)
             reading = reading and attrs.evolve(reading, model=model)
             restricted = add_implied_terms(task, IsTrue(serves_model))

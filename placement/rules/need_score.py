@@ -50,7 +50,10 @@ RUN_MODE_POINTS = {
     WayKind.OFFLOAD: 26,
     WayKind.CPU: 5,
 }
-"""The base points of each run mode. The bonus for a ready model and for spare memory adds at most 15 points."""
+"""The base points of each run mode.
+
+The bonus for a ready model and spare capacity is at most 15 points, so it never lifts a run mode above a better one.
+"""
 SMALL_APU_POINTS = 42
 """The base points on a small APU (integrated GPU). Its bonus is halved, so that it stays below unified memory."""
 # Maximum bonus points for spare memory or cores. One step of `ModelReadiness` is worth more than this whole bonus.
@@ -181,11 +184,9 @@ class NeedBasedScorer(FitScorer):
         """Returns the node's `free_core_points`, computing them only once per node."""
         resources = node.resources
         if (points := self._cores.get(node.key)) is None:
-            points = (
-                0
-                if resources is None
-                else free_core_points(node.record, resources, node.allocatable_at_best_mb, self._policy)
-            )
+            points = 0
+            if resources is not None:
+                points = free_core_points(node.record, resources, node.allocatable_at_best_mb, self._policy)
             self._cores[node.key] = points
         return points
 

@@ -102,7 +102,7 @@ def _word_means_value(word: str, key: str, value: str | int) -> bool:
 
 
 def _request_covers_number(phrase: str, situation: Situation, chosen: ChosenNodes) -> bool:
-    """Returns True if the request already states the number in these words.
+    """Returns True if the request already states the number in `phrase`, a part of the task's description.
 
     The number may be the request's node count, its amount of GPUs or CPUs, or a value in its requirement.
     """
@@ -131,7 +131,7 @@ def _request_covers_number(phrase: str, situation: Situation, chosen: ChosenNode
 def _requested_amount(phrase: str, situation: Situation, chosen: ChosenNodes) -> float | None:
     """Returns how many nodes, GPUs or CPUs the request asks for, depending on which of the three `phrase` mentions.
 
-    Returns None if the words mention none of the three, or if the request states no such amount.
+    Returns None if the phrase mentions none of the three, or if the request states no such amount.
     """
     demand = situation.task.demand
     # The number is not a count if it is the value of a flag, or the index of a device as in `gpu 0`.

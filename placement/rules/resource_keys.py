@@ -94,7 +94,8 @@ def pack_or_spread_key(situation: Situation) -> tuple[str, Callable[[NodeFacts],
             if not (demand.cpus_milli or allocation.gpus):
                 claimed_fraction /= idle_cpu_fraction(record)
             return gpu_penalty, is_loaded, claimed_fraction * DEFAULT_WEIGHT / max(1, node.weight)
-        # To pack, prefer the node where the task causes the least fragmentation, and then the fullest node.
+        # To pack, avoid nodes with a reduced weight, and then prefer the least fragmentation. For work without GPUs,
+        # the fullest node wins a tie.
         fullness = 0.0 if allocation.gpus else stock.claimed_fraction
         return (
             gpu_penalty,
@@ -146,7 +147,7 @@ def _gpu_penalty(gpu: GpuPool) -> int:
 
 
 def is_overloaded(situation: Situation, node: NodeFacts) -> bool:
-    """Returns True if the node's load average leaves fewer CPUs idle than the task requests.
+    """Returns True if the node's load average leaves fewer CPUs idle than the task requests, by over half a CPU.
 
     A task that requests no CPUs is treated as requesting a thousandth of a CPU.
     """
@@ -156,7 +157,7 @@ def is_overloaded(situation: Situation, node: NodeFacts) -> bool:
 
 
 def _lacks_idle_cpus(node: NodeFacts, stock: Stock, cpus_milli: int) -> bool:
-    """Returns True if the node's load average leaves fewer than `cpus_milli` thousandths of a CPU idle."""
+    """Returns True if the node's load plus `cpus_milli` thousandths of a CPU exceeds its CPUs by over half a CPU."""
     pool = stock.pools.get(CPUS)
     if pool is None or node.resources is None or not cpus_milli:
         return False
