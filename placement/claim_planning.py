@@ -196,7 +196,8 @@ def _top_up_capacity(
 ) -> list[CopiesOnNode]:
     """Raises the `limited` capacity of the nodes towards their full `capacity`, until the group of claims fits.
 
-    Returns the full capacity if the group goes on a single node, or if even the full capacity is too small.
+    Returns `limited` if the group already fits in it. Otherwise, returns the full capacity if the group goes on a
+    single node, or if even the full capacity is too small.
     """
     if shape.fits_in(limited):
         return limited
@@ -294,7 +295,7 @@ def choose_wait_candidates(
     # Choose the nodes to keep.
     kept_ids = set(reserved)
     if decision.situation.labels_needed:
-        # With rules on labels, the best nodes may not form a valid group. So consider all free nodes.
+        # With `same`, `spread` or anti-affinity, the best nodes may not form a valid group. So consider all free nodes.
         if shape.apart is None:  # with anti-affinity, a node takes only one claim, which is already known to fit
             free = [_with_copies_that_fit(decision, part, copies) for part in free]
         kept_ids.update(part.node.node_id for part in shape.lay_out(free, now))
@@ -316,8 +317,9 @@ def _wait_candidates_for_one_copy(
 ) -> list[WaitCandidate]:
     """Returns up to `MAX_WAIT_QUEUES` nodes at which a single claim should wait.
 
-    Free nodes get the first half of the places, full nodes come next, and further free nodes fill what is left. The
-    result is then sorted so that the spread domains with the fewest earlier placements come first.
+    Free nodes take up to half of the list, full nodes come next, and further free nodes fill what is left. With the
+    option `spread`, the list is then sorted so that the label values (such as racks) with the fewest earlier placements
+    come first.
     """
     free = sorted(free, key=lambda part: part.domains.placed)[:MAX_WAIT_QUEUES]
     free_nodes = [WaitCandidate(part, _with_copies_that_fit(decision, part, 1).copies) for part in free]

@@ -97,8 +97,9 @@ def change_task_and_fallbacks(task: Task, options: Options, change: Callable[[Ta
     """
     if options.fallbacks:
         changed = [change(each).requirement for each in fallback_tasks(task, options)]
-        # Clear the terms that the task's description implies, because the fallbacks now contain them. If they were
-        # added again later, the terms from `change` would be mistaken for terms that the caller wrote.
+        # Forget which terms shoal derived from the task's description or model, because the fallbacks now contain them.
+        # If those terms were merged into the fallbacks again later, the terms from `change` would be mistaken for terms
+        # that the caller wrote.
         task = attrs.evolve(task, implied_terms=())
         options = attrs.evolve(options, fallbacks=tuple(each for each in changed if each is not None))
     return change(task), options

@@ -205,8 +205,8 @@ class Failures:
     def narrowest(self, target: FailureScope, now: float) -> FailureRecord | None:
         """Returns the matching active record with the narrowest scope, even if a broader record is more severe.
 
-        Placement uses the faster method `deciding`. The test vectors need this one, because they also look up failures
-        by tool.
+        Placement uses the faster method `deciding`. The recorded cases in `tests/vectors` need `narrowest`, because
+        they also look up failures by tool.
         """
         active = (record for record in self._records if record.is_active(now) and record.scope.matches(target))
         return min(active, key=FailureRecord.order, default=None)

@@ -79,7 +79,7 @@ def _requirement_warnings(view: View, requirement: PlacementRequirement) -> tupl
     cached = index.warnings.get(requirement)
     if cached is not None and cached.requirement is requirement:
         return cached.texts
-    # Equal requirements can be typed differently, and the warnings depend on how each term was typed.
+    # Equal requirements can be spelled differently, and the warnings depend on how the user spelled each term.
     spelling = spelling_cache_key(requirement)
     if cached is not None and cached.spelling == spelling:
         return cached.texts

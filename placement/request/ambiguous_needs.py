@@ -111,8 +111,8 @@ def with_ambiguities_recorded(task: Task) -> Task:
     reading = task.reading
     if reading is None or reading.doubted or not reading.prose or not ambiguous_phrases(task):
         return task
-    # Compare without the GPUs that `with_gpu_names_resolved` may have added to the demand, because that function
-    # records its own ambiguities.
+    # Compare the task's needs with and without the ambiguous phrases. Leave out the GPUs that `with_gpu_names_resolved`
+    # may have added to the demand, because that function records its own ambiguities.
     text_reading = task_from_description(task.description).reading or reading
     full_reading = attrs.evolve(reading, demand=text_reading.demand)
     certain_reading, ambiguous = without_ambiguous_needs(task, full_reading, include_memory_limits=False)

@@ -193,8 +193,8 @@ def _split_description(description: str, command_words: tuple[str, ...]) -> _Spl
 def _build_reading(given_task: Task, guessed: Task, stated: ParsedNeeds, parts: _SplitDescription) -> Reading:
     """Combines the caller's task, the guesses from keywords and the stated needs into one parse result.
 
-    If the model is known, two guesses that only stand in for a model are dropped: minimum free memory, and ollama as a
-    required tool.
+    If the model is known, two guesses from keywords are dropped: the minimum of free memory, and ollama as a required
+    tool. Both are only substitutes for the needs of an unknown model.
     """
     # Drop the guesses if the task only builds an inference engine, as in `compile llama.cpp`, and runs no model.
     if stated.compiles and stated.model is None and guessed.workload_class in _MODEL_CLASSES:
@@ -281,7 +281,8 @@ def _apply_engine_command(reading: Reading, given_task: Task, command: EngineCom
     # If vLLM is limited to a fraction of one GPU, the task does not need that whole GPU.
     if model is not None and gpu_count <= 1 and 0 < model.gpu_fraction < VLLM_WHOLE_GPU_FRACTION:
         model = attrs.evolve(model, may_split=not gpu_count)
-        # A model of known size gets its GPU share from the memory estimate. Otherwise, demand vLLM's fraction.
+        # A model of known size gets its GPU share from the memory estimate. For a model of unknown size, demand the
+        # fraction of the GPU that vLLM will take.
         gpu_milli = 0 if model.has_size else math.ceil(round(MILLI_PER_UNIT * model.gpu_fraction, 3))
     demand = reading.demand
     if gpu_milli:

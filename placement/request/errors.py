@@ -15,7 +15,7 @@ class PlacementError(ValueError):
     """Base of all errors of this package. The text is written for operators."""
 
     def __reduce__(self) -> str | tuple[Any, ...]:
-        """Pickles the error without a call of its constructor, whose parameters differ from `args` in subclasses."""
+        """Makes unpickling skip the constructor, because in some subclasses its parameters differ from `args`."""
         if not type(self).__module__.startswith("shoal."):  # a program's subclass may need its constructor
             return super().__reduce__()
         return copyreg.__newobj__, (type(self), *self.args), vars(self)  # pyright: ignore[reportAttributeAccessIssue, reportUnknownMemberType, reportUnknownVariableType]

@@ -87,7 +87,7 @@ _NO_PROFILE = WorkloadProfile()
 class Inference:
     """The task that was derived from a description, and the other workload classes that matched, by priority.
 
-    The test vectors require both.
+    The recorded cases in `tests/vectors` check both fields.
     """
 
     task: Task

@@ -196,9 +196,7 @@ def parse_needs(text: str, *, runs_a_model: bool) -> ParsedNeeds:
     parsed_words = _parsed_flags_and_context(lower, context_phrase, has_model=model is not None)
     parsed_spans = _find_parsed_spans(lower, context_phrase)
     possible_terms = find_requirement_terms(text, is_command=_COMMAND_LINE.search(text) is not None)
-    without_context = numerals_to_digits(lower)
-    if context_phrase:
-        without_context = without_context.replace(context_phrase, " ")
+    without_context = numerals_to_digits(lower).replace(context_phrase or "\0", " ")  # "" would match everywhere
     _, unused_sizes = _parse_memory_amounts(without_context)
     unused = (
         *find_additional_models(text),

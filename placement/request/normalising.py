@@ -36,7 +36,7 @@ def to_history_name(text: str) -> str:
 
 
 def normalise_words(text: str) -> str:
-    """Returns the text in lower case, with each run of characters other than letters and digits replaced by one space.
+    """Returns the runs of letters and digits in the text, in lower case and joined by single spaces.
 
     Each character is converted separately, so that the result does not depend on its neighbours. (`str.lower` converts
     a Greek sigma differently at the end of a word.)

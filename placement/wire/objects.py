@@ -25,8 +25,9 @@ from .requests import options_from_map, task_from_map
 _DEFAULT_TASK = Task()
 _TASK_FIELDS = frozenset((*task_from_map.schema["properties"], "demand"))
 _DEMAND_CHECK = fields({name: check for name, (_, check) in DEMAND_FIELDS.items()})
-# Maps the memory band of a rank policy to the name of the preset to send. Both presets have every switch on that their
-# band allows, so any other policy with that band can be sent as the preset plus the switches to turn off.
+# Maps a rank policy's `band_mb` (the step in which memory is compared) to the name of the preset to send. Each preset
+# has all switches on that are possible with its step. So any other policy with that step can be sent as the preset plus
+# a list of switches to turn off.
 _RANK_NAME_BY_BAND = {RankPolicy.exact.band_mb: "exact", RankPolicy.need.band_mb: "need"}
 
 

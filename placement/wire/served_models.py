@@ -44,7 +44,7 @@ def server_map_for_decision(view: View, decision: Decision) -> dict[str, Any] | 
 def server_map_for_model(
     view: View, model: Model | None, chosen: NodeRecord | None, client: str
 ) -> dict[str, Any] | None:
-    """Describes the best server that has the model, with a URL for the node `client`; None if there is none."""
+    """Describes the best server that has the model, with the URL to use from the node id `client`; or None."""
     key = model_lookup_key(model)
     if not key:
         return None
