@@ -128,7 +128,8 @@ _PYTHON = re.compile(r"[pP]ython[0-9.]*")
 _VARIABLE = re.compile(r"([A-Za-z_]\w*)=(.*)", re.DOTALL)
 _WORD = re.compile(r""""([^"]*)"|'([^']*)'(?!\w)|(\S+)""")
 _FLAG = re.compile(r"--?[A-Za-z][\w.-]*(?:=.*)?", re.DOTALL)
-# The values that llama.cpp's `-fa` flag accepts. Older releases take no value, so any other word is not its value.
+# The values that llama.cpp's flash attention flag `-fa` accepts. In older releases the flag takes no value, so a
+# following word that is not listed here is a separate argument.
 _FLASH_VALUES = ("on", "off", "auto", "true", "false", "enabled", "disabled", "1", "0", "-1")
 
 

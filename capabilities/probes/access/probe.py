@@ -43,7 +43,7 @@ class ProbeRun(Findings):
     facades: Facades
 
     def run(self, function: ProbeFunction) -> Self:
-        """Runs a probe function, and returns its findings."""
+        """Calls the probe `function` with this object, and returns this object, now filled with the findings."""
         function(self)
         return self
 

@@ -104,7 +104,10 @@ def _collect_output(program: RunningProgram, deadline: float, max_bytes: int) ->
 
 
 def _read_ready_streams(selector: selectors.BaseSelector, seconds: float, max_bytes: int) -> None:
-    """Waits up to `seconds` for output, and appends it to the streams' buffers. Raises OSError above `limit` bytes."""
+    """Waits up to `seconds` for output, and appends it to the streams' buffers.
+
+    Raises OSError if a buffer grows beyond `max_bytes`.
+    """
     for key, _ in selector.select(seconds):
         part = os.read(key.fd, _READ_BYTES)
         key.data.extend(part)

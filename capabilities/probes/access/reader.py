@@ -84,7 +84,8 @@ class CachedReader:
 
     def _call_cached(self, method: str, path: str) -> Any:
         # Store and raise copies of errors, because an error's traceback would keep this cache in a reference cycle.
-        # Clear the stored copy's traceback explicitly: once Dask has installed tblib, copying keeps the traceback.
+        # Clear the stored copy's traceback explicitly, because the library tblib, which Dask activates, makes copies
+        # keep their tracebacks.
         if (method, path) not in self._results:
             try:
                 self._results[method, path] = getattr(self._reader, method)(path)

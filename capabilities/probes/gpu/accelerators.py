@@ -97,7 +97,8 @@ def detect(probe: ProbeRun) -> None:
     for vendor in _vendors_from_sysfs_classes(probe):
         if vendor and vendor.name not in vendors_on_bus:
             probe.devices.append(vendor.to_device_group())
-    # Report counts of zero only if the PCI bus or /sys/class/accel could be listed.
+    # Set the counts only if a device was found, or the PCI bus or /sys/class/accel could be listed. Without a listing,
+    # a count of 0 would be a guess.
     if probe.devices or bus_devices is not None or probe.list_dir(ACCEL) is not None:
         _set_count_labels(probe)
 
@@ -132,11 +133,10 @@ def _vendors_from_sysfs_classes(probe: ProbeRun) -> Iterator[Vendor | None]:
     for name in probe.list_dir(ACCEL) or ():
         base = f"{ACCEL}/{name}/device"
         vendor = read_hex(probe, f"{base}/vendor") if re.fullmatch(r"accel[0-9]+", name) else None
-        yield (
-            VENDORS.get(vendor)
-            if vendor is not None
-            else ON_CHIP_NPU_DRIVERS.get(probe.link_basename(f"{base}/driver") or "")
-        )
+        if vendor is not None:
+            yield VENDORS.get(vendor)
+        else:  # an on-chip NPU has no PCI vendor id, so recognise it by its driver
+            yield ON_CHIP_NPU_DRIVERS.get(probe.link_basename(f"{base}/driver") or "")
     for name in probe.list_dir(DRM) or ():
         if name.startswith("render"):
             yield ON_CHIP_NPU_DRIVERS.get(probe.link_basename(f"{DRM}/{name}/device/driver") or "")

@@ -55,8 +55,8 @@ JETSON_BOARDS = (
 )  # fmt: skip
 # This file exists on every Jetson board that runs NVIDIA's Linux distribution.
 TEGRA_RELEASE = "/etc/nv_tegra_release"
-# This directory exists if the nouveau driver is loaded, which cannot compute on Tegra chips. Without nouveau, the probe
-# assumes NVIDIA's nvgpu driver, which can compute.
+# This directory exists while the nouveau driver is loaded. A Tegra GPU cannot compute under nouveau. If the directory
+# is absent, the probe assumes NVIDIA's own nvgpu driver, under which the GPU can compute.
 NOUVEAU = "/sys/module/nouveau"
 
 
@@ -184,8 +184,8 @@ def _detect_with_nvml(probe: ProbeRun) -> None:
             nvml_count = detect_devices(probe)
             pci_gpus = _gpus_bound_to_driver(probe)
             _report_missing_gpus(probe, nvml_count, pci_gpus)
-            # If NVML lists fewer GPUs than the PCI bus, a job may see more GPUs than this process, so the CUDA indexes
-            # are uncertain.
+            # Forget the CUDA indexes if NVML lists fewer GPUs than the PCI bus. A job may see the GPUs that this
+            # process cannot, and would then number all GPUs differently.
             if (nvml_count or 0) < len(pci_gpus):
                 probe.gpus[:] = [attrs.evolve(gpu, cuda_number=None) for gpu in probe.gpus]
     except NvmlFault as fault:

@@ -86,8 +86,8 @@ class _WatchedNvmlThread(Generic[Result]):
 
     def _run(self) -> None:
         try:
-            # Initialise NVML again in this thread. NVML counts its initialisations, so the caller's shutdown then
-            # cannot free the handles that a hung call still uses.
+            # Initialise NVML again in this thread. NVML stays open until each `nvmlInit` has had its `nvmlShutdown`, so
+            # the calling thread's shutdown cannot free handles that a hung call still uses.
             with contextlib.suppress(NvmlFault):
                 nvml_call(self._nvml, "nvmlInit")
                 try:

@@ -37,8 +37,8 @@ DEFAULT_SHARES, DEFAULT_WEIGHT = 1024, 100
 MIN_SHARES, MAX_SHARES = 2, 262_144
 # The mount point of cgroup v2 on systems that also mount cgroup v1.
 HYBRID_V2_MOUNT = "/sys/fs/cgroup/unified"
-# Matches the cgroup paths that Docker and Podman create. The CPU weight of a container stands for a CPU request, unlike
-# that of a service or session.
+# Matches the cgroup paths that Docker and Podman create. In these cgroups, the CPU weight tells how many CPUs the
+# container requested. The weight of a service or session does not.
 _CONTAINER_CGROUP = re.compile(r"/docker(?:/|-[0-9a-f]{12})|/libpod[-_]")
 # Matches the cgroup paths of orchestrators that set a CPU weight for every container, at 1024 shares per CPU.
 _ORCHESTRATOR_CGROUP = re.compile(r"kubepods|^/ecs/|^/mesos/")
@@ -69,7 +69,7 @@ class Cgroups:
     is_orchestrated: bool
 
     def version_and_dirs(self, controller: str) -> tuple[int, tuple[str, ...]]:
-        """Returns the cgroup version of a controller, and its directories."""
+        """Returns the cgroup version of a controller such as "cpu", and this process's directories for it."""
         if controller in self.v1_dirs:
             return 1, self.v1_dirs[controller]
         return 2, self.v2_dirs

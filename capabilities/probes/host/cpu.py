@@ -16,8 +16,8 @@ from .system import kernel_major_minor, normalise_arch
 CPU = "/sys/devices/system/cpu"
 NODE = "/sys/devices/system/node"
 
-# The kernel's maximum number of CPUs (NR_CPUS). Higher CPU numbers are invalid and are ignored, because each CPU costs
-# several file reads.
+# The kernel's maximum number of CPUs (NR_CPUS). It caps the CPUs taken from sysconf and the affinity mask, because each
+# CPU costs several file reads.
 MAX_CPUS = 8192
 
 # Architectures that describe their hardware in a device tree, unless the machine has ACPI.
@@ -127,7 +127,8 @@ def _usable_milli_and_source(
     cpuset, cpuset_path = read_cpuset(probe, cgroups)
     if cpuset and (not usable or not usable <= cpuset):
         usable, source = _intersection_or_smaller(usable, cpuset), cpuset_path
-    # In a container, LXCFS renumbers the online CPUs, so they are not intersected. Only the counts are compared.
+    # Cap the usable CPUs at the number of online CPUs. Do not intersect the two sets, because in a container LXCFS
+    # renumbers the online CPUs but not the affinity mask.
     if online and (not usable or (not usable <= online and len(online) <= len(usable))):
         usable, source = online, ONLINE_CPUS
     milli = len(usable) * 1000

@@ -103,7 +103,7 @@ def _available_bytes(sizes: Mapping[str, int]) -> int | None:
 
 
 def set_ram_labels(probe: ProbeRun, total: int | None, limits: Sequence[MemoryLimit]) -> None:
-    """Sets the machine's memory (`total`, in bytes) and the effective memory limit, which may be less."""
+    """Sets the labels for the machine's RAM (`total`, in bytes), and for how much the cgroup `limits` allow."""
     if total:
         probe.set_label("ram_mb", total // MIB, MEMINFO)
     lowest = min(limits, key=lambda limit: limit.size, default=None)

@@ -11,7 +11,7 @@ from ..access.probe import ProbeRun
 NET = "/sys/class/net"
 RDMA = "/sys/class/infiniband"
 
-# Drivers report an unknown speed as -1, printed as an unsigned number of 16 or 32 bits.
+# The values that mean an unknown link speed: -1, printed as an unsigned number of 16 or 32 bits.
 UNKNOWN_SPEEDS = frozenset({65535, 4294967295})
 # Highest plausible speed in Mbit/s. A higher one is treated as unknown.
 FASTEST_MBPS = 10_000_000

@@ -216,7 +216,10 @@ def _set_container_labels(probe: ProbeRun) -> None:
 
 
 def container_kind(probe: ProbeRun) -> tuple[str | None, str]:
-    """Returns the kind of container and its source; None outside a container."""
+    """Returns the kind of container around this process, such as "docker", and the file or variable that shows it.
+
+    Returns (None, "") outside a container.
+    """
     return next(_container_evidence(probe), (None, ""))
 
 
@@ -288,7 +291,8 @@ def _container_kind_from_mount(mount: Mount) -> str | None:
 def _is_root_a_whole_disk(probe: ProbeRun) -> bool:
     """Returns True if `/` is a whole file system on a disk, and the usual bind mounts of a container are absent.
 
-    Such a machine is not a container, even if it has a file such as /.dockerenv because its image was built from one.
+    Marker files such as /.dockerenv prove nothing on such a machine. They remain when a disk image is built from a
+    container.
     """
     table = read_mounts(probe)
     root = root_mount(table)

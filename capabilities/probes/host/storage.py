@@ -303,7 +303,7 @@ def _disk_count_category(probe: ProbeRun, disk: str) -> str | None:
         return None
     if probe.read_sysfs(f"{base}/hidden") == "1":
         return None
-    # An empty card reader or unused network block device has size 0.
+    # Skip devices of size 0, such as an empty card reader or an unused network block device.
     if probe.read_sysfs(f"{base}/size") == "0":
         return None
     kind = probe.read_sysfs(f"{base}/device/type")

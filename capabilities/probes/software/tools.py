@@ -209,7 +209,10 @@ def _commands_in(probe: ProbeRun, directory: str) -> frozenset[str]:
 
 
 def _program_path(found: Mapping[str, frozenset[str]], name: str) -> str | None:
-    """Returns the path of the program `name`, or None if it is not installed."""
+    """Returns the path of the program `name`, or None if it is not installed.
+
+    `found` maps each searched directory to the commands in it.
+    """
     for command in COMMANDS.get(name, (name,)):
         for directory, commands in found.items():
             if command in commands:

@@ -122,8 +122,8 @@ class ContainerLoadEstimator:
             quota_file, cpu_s = self._quota_usage
             if quota_file == previous_quota_file:
                 busy_cpus = max(busy_cpus, (cpu_s - previous_cpu_s) / elapsed_s)
-        # Add one waiting task for a saturated container. Busy time excludes waiting tasks, so the container could
-        # otherwise never count as overloaded.
+        # If the container's CPUs are saturated, allow a load of one more than their number. CPU time does not count
+        # waiting tasks, so without the extra task the container could never appear overloaded.
         if busy_cpus >= SATURATED_FRACTION * usable_cpus:
             busy_cpus = usable_cpus + 1
         self.max_load_centi = round(100 * busy_cpus)
