@@ -23,11 +23,11 @@ from ..model.keeper_messages import (
     CopyEnded,
     CopyReady,
     CopySuspended,
-    EndCopy,
     ForwardSignal,
     StartBarrier,
-    StartCopy,
-    end_with_error,
+    StartCommandRequest,
+    StopCommandRequest,
+    exit_report_for_error,
 )
 from ..model.plain import JobMessage
 from ..model.spec import ClaimRow, CopyLaunch, JobSpec
@@ -47,8 +47,8 @@ CopyFactory = Callable[[JobSpec, CopyLaunch, ClaimRow, EventQueue, int], JobCopy
 
 # Maximum number of ssh logins in progress. By default, sshd starts to drop connections when 10 are unauthenticated.
 _MAX_CONCURRENT_LOGINS = 8
-# Seconds past a job's time limit at which `shoal exec` stops the job itself. Keepers enforce the limit earlier, except
-# those of release 0.2.
+# Seconds past a job's time limit at which `shoal exec` stops the job itself. This is a fallback for nodes with release
+# 0.2. Newer nodes stop the job on their own before then.
 _TIME_LIMIT_MARGIN_SECONDS = 1.0
 
 
@@ -58,7 +58,7 @@ def copy_factory(streams: JobStreams) -> CopyFactory:
     def make_copy(spec: JobSpec, launch: CopyLaunch, claim: ClaimRow, inbox: EventQueue, rank: int) -> JobCopy:
         copy_streams = streams.replace(input=None) if rank else streams
         is_only_copy = spec.request.get("copies", 1) == 1
-        if _is_local(claim):
+        if _is_claim_on_this_node(claim):
             hooks = LocalExecHooks(copy_streams, is_only_copy=is_only_copy)
             return LocalCopy(launch, spec.terms, spec.variables, inbox, hooks)
         from .remote_copy import RemoteCopy
@@ -68,7 +68,7 @@ def copy_factory(streams: JobStreams) -> CopyFactory:
     return make_copy
 
 
-def _is_local(claim: ClaimRow) -> bool:
+def _is_claim_on_this_node(claim: ClaimRow) -> bool:
     return claim["node_id"] == claim["holder"]
 
 
@@ -97,7 +97,7 @@ class JobRun:
         self.exit_code: int = 0
         self.has_started: bool = False
         self.hit_time_limit: bool = False
-        """True if `shoal exec` stopped the job at its time limit, because the keepers had not done so."""
+        """True if `shoal exec` stopped the job at its time limit, because the job's nodes had not done so."""
 
     def run(self, *, warn: Callable[[str], None], on_started: Callable[[], None]) -> None:
         """Starts all copies, and returns when every copy has exited.
@@ -107,8 +107,8 @@ class JobRun:
         deadline = math.inf
         try:
             with self._inbox.capture_signals(events.FORWARDED_SIGNALS):
-                if self._prepare_copies():
-                    self._start_copies(warn)
+                if self._create_job_copies_and_wait_until_ready():
+                    self._start_all_job_copies(warn)
                     # A node that reports `time_s` in its claim enforces the time limit itself, and may extend it.
                     if not all(claim.get("time_s") for claim in self.claims):
                         deadline = time.monotonic() + (self._spec.terms.time_s or math.inf) + _TIME_LIMIT_MARGIN_SECONDS
@@ -118,16 +118,17 @@ class JobRun:
                     if time.monotonic() >= deadline and self._running:
                         deadline = math.inf
                         self.hit_time_limit = not self._is_ending
-                        self._send_to_copies(EndCopy(cause=TIMEOUT))
+                        self._send_to_copies(StopCommandRequest(cause=TIMEOUT))
         finally:
-            self._close_copies()
+            self._close_job_copies_and_record_lost_output()
         if self.hit_time_limit and not any(end.cause for end in self.ends.values()):
             self.exit_code = TIMEOUT_EXIT_CODE
 
-    def _prepare_copies(self) -> bool:
+    def _create_job_copies_and_wait_until_ready(self) -> bool:
         """Creates all copies of the job, and waits until they are ready. Returns False after a failure or a signal."""
-        # Create the local copies first. A keeper that is forked while a thread starts ssh would inherit ssh's pipes.
-        ranks = sorted(range(len(self.claims)), key=lambda rank: not _is_local(self.claims[rank]))
+        # Create the job's local ranks before the remote ones. A local rank forks a process, which would inherit ssh's
+        # pipes if another thread were just starting ssh for a remote rank.
+        ranks = sorted(range(len(self.claims)), key=lambda rank: not _is_claim_on_this_node(self.claims[rank]))
         while not self._barrier.is_open and not self._is_ending:
             # Create further copies only as earlier ones become ready, which limits the number of concurrent logins.
             for rank in ranks[len(self._copies) : self._barrier.ready_count + _MAX_CONCURRENT_LOGINS]:
@@ -141,15 +142,15 @@ class JobRun:
             elif isinstance(message, CopyEnded):
                 self._handle_message(source, message)
             elif isinstance(message, ForwardSignal) and message.name in events.TERMINATING_SIGNALS:
-                self._end_copies(SIGNAL_EXIT_BASE + signal.Signals[message.name])
+                self._stop_all_job_copies(SIGNAL_EXIT_BASE + signal.Signals[message.name])
         return not self._is_ending
 
-    def _start_copies(self, warn: Callable[[str], None]) -> None:
+    def _start_all_job_copies(self, warn: Callable[[str], None]) -> None:
         """Shows the nodes' warnings, and tells all copies to start their commands."""
         for warning in self._barrier.warnings:
             warn(warning)
         port = self._barrier.master_port or next(JobPorts(self._launches[0]).candidate_ports(1))
-        self._send_to_copies(StartCopy(measure=bool(self._spec.name), master_port=port))
+        self._send_to_copies(StartCommandRequest(measure=bool(self._spec.name), master_port=port))
         self.has_started = True
 
     def _handle_message(self, source: object, message: JobMessage | None) -> None:
@@ -157,7 +158,7 @@ class JobRun:
         if isinstance(message, ForwardSignal):
             self._send_to_copies(message)
         elif isinstance(message, CopySuspended) and not self._is_ending:
-            # Ctrl-Z stops every copy, but must stop this process only once.
+            # Every rank of the job reports a Ctrl-Z. React only to the first rank, so this process suspends just once.
             if source is self._running[0]:
                 self._suspend_self(signal.Signals[message.name], whole_job=message.whole_job)
         elif isinstance(message, CopyEnded):
@@ -165,20 +166,20 @@ class JobRun:
             if not self._is_ending:
                 self.ends[self._ranks[source]] = message
             if message.code:
-                self._end_copies(message.code)
+                self._stop_all_job_copies(message.code)
 
     def _send_to_copies(self, message: JobMessage) -> None:
         for copy in self._running:
             copy.send(message)
 
-    def _end_copies(self, code: int) -> None:
+    def _stop_all_job_copies(self, exit_code: int) -> None:
         """Tells all running copies to stop, and makes `code` the job's exit code. Only the first call has an effect."""
         if not self._is_ending:
             self._is_ending = True
-            self.exit_code = code
-            self._send_to_copies(EndCopy())
+            self.exit_code = exit_code
+            self._send_to_copies(StopCommandRequest())
 
-    def _suspend_self(self, number: signal.Signals, *, whole_job: bool) -> None:
+    def _suspend_self(self, signal_number: signal.Signals, *, whole_job: bool) -> None:
         """Suspends this process because its command was suspended, so that the shell shows its prompt.
 
         Returns after `fg`.
@@ -186,15 +187,15 @@ class JobRun:
         from .link import CallerSuspended
 
         self._send_to_copies(CallerSuspended(is_suspended=True))
-        handler = signal.signal(number, signal.SIG_DFL)
-        os.kill(0 if whole_job else os.getpid(), number)
-        signal.signal(number, handler)
+        handler = signal.signal(signal_number, signal.SIG_DFL)
+        os.kill(0 if whole_job else os.getpid(), signal_number)
+        signal.signal(signal_number, handler)
         # If no shell could continue this process, the kernel ignores SIGTSTP, and no SIGCONT will ever arrive. So
         # always continue the command from here.
-        if number == signal.SIGTSTP:
+        if signal_number == signal.SIGTSTP:
             self._send_to_copies(ForwardSignal(name="SIGCONT"))
 
-    def _close_copies(self) -> None:
+    def _close_job_copies_and_record_lost_output(self) -> None:
         """Closes all copies, local ones last. If a copy's output was lost, that becomes the copy's error."""
         for copy in reversed(self._copies):
             rank = self._ranks[copy]
@@ -202,5 +203,5 @@ class JobRun:
                 copy.close()
             except ShoalError as error:
                 if rank in self.ends and self.ends[rank].problem is None:
-                    self.ends[rank] = end_with_error(error)
+                    self.ends[rank] = exit_report_for_error(error)
                     self.exit_code = self.exit_code or error.exit_code

@@ -11,9 +11,9 @@ from ...client.claim import NotReserved
 from ...client.models.engine_jobs import job_variables
 from ...errors import NoMatch, Refused, TryAgain, UnknownNode
 from ...protocol.claim_ids import new_id
-from ..claiming.agent_client import JobClient, reserve_arguments, wait_arguments
+from ..claiming.agent_client import JobClient, build_reserve_call_arguments, wait_arguments
 from ..claiming.node_backoff import NodeBackoff
-from ..model.keeper_messages import CopyEnded, end_with_error
+from ..model.keeper_messages import CopyEnded, exit_report_for_error
 from ..model.spec import JobSpec, encode_variables
 from .job_run import CopyFactory, JobRun
 
@@ -71,11 +71,11 @@ class JobStarter:
             Refused: each node that fits lacks the job's directory or virtual environment.
         """
         while True:
-            run = self._try_once(make_copy)
+            run = self._try_reserve_and_run_once(make_copy)
             if run is not None:
                 return run
 
-    def _try_once(self, make_copy: CopyFactory) -> JobRun | None:
+    def _try_reserve_and_run_once(self, make_copy: CopyFactory) -> JobRun | None:
         """Reserves claims and runs the job on them. Returns None if the job could not start, and must be retried."""
         # 1. Request claims, except on nodes that have failed. Stop waiting when such a node is due for a retry.
         now = time.monotonic()
@@ -83,13 +83,13 @@ class JobStarter:
         waited_s = 0.0 if self._is_first_try else now - self._began_at
         self._is_first_try = False
         wait_s = min(self._deadline, self._backoff.next_retry_at(now)) - now
-        request = reserve_arguments(self._spec, new_id(), [*faults]) | wait_arguments(wait_s, waited_s)
+        request = build_reserve_call_arguments(self._spec, new_id(), [*faults]) | wait_arguments(wait_s, waited_s)
         typing_s = _TYPING_SECONDS if self._observer.may_prompt else 0.0
         request["adopt_s"] = max(request.get("ttl_s", 60), typing_s)
         try:
             stream, answer = self._agent.wait_for_claims(request, self._observer.on_waiting)
         except NotReserved as refusal:
-            return self._handle_refusal(refusal, now)
+            return self._raise_or_wait_after_refusal(refusal, now)
         except UnknownNode:
             if not faults or not wait_s > 0:
                 raise
@@ -99,7 +99,7 @@ class JobStarter:
         # 2. Run the job, unless one of the granted nodes cannot run jobs at all.
         with contextlib.closing(stream):
             claims = answer["claims"]
-            node_faults = _faults_of_nodes_without_jobs(claims)
+            node_faults = _errors_for_nodes_unable_to_run_jobs(claims)
             if not node_faults:
                 self._observer.on_granted(answer)
                 spec = self._spec
@@ -126,7 +126,7 @@ class JobStarter:
         if is_new_fault and not becomes_final_error:
             self._observer.on_node_skipped(end.error_message)
 
-    def _handle_refusal(self, refusal: NotReserved, asked_at: float) -> None:
+    def _raise_or_wait_after_refusal(self, refusal: NotReserved, asked_at: float) -> None:
         """Handles a refused reservation: raises the job's final error, or returns when it is time for the next try."""
         faults = self._backoff.active_faults(asked_at)
         now = time.monotonic()
@@ -136,7 +136,9 @@ class JobStarter:
 
         # Waiting does not help if every suitable node lacks the job's files, or has the wrong CPU architecture.
         names_node = "node" in self._spec.request
-        file_faults = [*self._backoff.faults_if_all_lack_files([*faults], asked_at, names_node=names_node).values()]
+        file_faults = [
+            *self._backoff.faults_if_all_nodes_lack_job_files([*faults], asked_at, names_node=names_node).values()
+        ]
         if refusal.verdict == "infeasible" and file_faults:
             if self._saw_arch_mismatch:
                 # No node can run the program. Start it anyway, so that it fails as it would in a shell.
@@ -159,10 +161,10 @@ class JobStarter:
             time.sleep(min(remaining_s, 1.0))
 
 
-def _faults_of_nodes_without_jobs(claims: Sequence[Mapping[str, Any]]) -> dict[int, CopyEnded]:
+def _errors_for_nodes_unable_to_run_jobs(claims: Sequence[Mapping[str, Any]]) -> dict[int, CopyEnded]:
     """Returns an error, by rank, for each claim whose node cannot run jobs: its agent is too old, or has no socket."""
     reasons = {rank: _TOO_OLD.format(claim["name"]) for rank, claim in enumerate(claims) if "launch" not in claim}
     for rank, claim in enumerate(claims):
         if "launch" in claim and not claim["launch"]["socket"]:
             reasons[rank] = f"{claim['name']} is a program that runs no jobs"
-    return {rank: end_with_error(TryAgain(reason), skip=True) for rank, reason in reasons.items()}
+    return {rank: exit_report_for_error(TryAgain(reason), skip=True) for rank, reason in reasons.items()}

@@ -7,7 +7,7 @@ import sys
 
 from ...errors import TryAgain
 from ..keeper.process import KeeperHooks, KeeperProcess
-from ..model.keeper_messages import CopyEnded, end_with_error
+from ..model.keeper_messages import CopyEnded, exit_report_for_error
 from ..model.plain import JobMessage, PlainValue
 from ..model.spec import CopyLaunch, JobTerms, Variables
 from ..system import events, processes, terminal
@@ -68,7 +68,9 @@ class LocalCopy:
                 break
         else:  # The pipe was closed without an exit report, so the keeper was killed.
             self._was_killed = True
-            inbox.post(self, end_with_error(TryAgain(f"the process that held the claim on {self._node} was killed")))
+            inbox.post(
+                self, exit_report_for_error(TryAgain(f"the process that held the claim on {self._node} was killed"))
+            )
         events.close_descriptors(self._keeper.report_pipe)
 
     def send(self, message: JobMessage) -> None:
@@ -83,4 +85,4 @@ class LocalCopy:
         if self._was_killed:
             processes.kill_orphans()
             if sys.platform != "linux":  # Other systems have no subreapers, so process 1 has adopted the orphans.
-                processes.kill_under_claim(self._claim_id)
+                processes.kill_job_processes_for_claim(self._claim_id)

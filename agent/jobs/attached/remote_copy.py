@@ -13,7 +13,14 @@ from functools import partial
 
 from ...errors import ShoalError, Unreachable
 from .. import RELAY_FLAG
-from ..model.keeper_messages import CopyEnded, ForwardSignal, LinkPing, LinkPong, StartCopy, end_with_error
+from ..model.keeper_messages import (
+    CopyEnded,
+    ForwardSignal,
+    LinkPing,
+    LinkPong,
+    StartCommandRequest,
+    exit_report_for_error,
+)
 from ..model.plain import JobMessage
 from ..model.spec import ClaimRow, CopyLaunch, JobSpec, without_login_variables
 from ..system import events, ssh, terminal
@@ -87,7 +94,7 @@ class RemoteCopy:
         caller = ssh.SshEnvironment(variables=self._spec.variables, directory=self._spec.directory)
         hosts, python = ssh.candidate_hosts(self._claim), self._claim["launch"]["python"]
         for connection, first in self._login.connect_to_hosts(caller, hosts, RELAY_FLAG, python):
-            if self._serve_link(connection, first):
+            if self._send_job_and_receive_reports(connection, first):
                 return "the ssh connection has ended"
         return self._login.failure_reason
 
@@ -100,7 +107,7 @@ class RemoteCopy:
         if self._link is None:
             self._abort_connection(f"the login took more than {limit:.0f} s")
 
-    def _serve_link(self, connection: ssh.SshProcess, first: bytes) -> bool:
+    def _send_job_and_receive_reports(self, connection: ssh.SshProcess, first: bytes) -> bool:
         """Sends the job to the relay, and then receives the relay's messages until the connection ends.
 
         `first` has the bytes that were already read. Returns False if ssh has reached the wrong machine.
@@ -169,9 +176,9 @@ class RemoteCopy:
         self._login.stop()
         node = self._launch.node_name
         if self._has_started:
-            end = end_with_error(Unreachable(f"lost the connection to {node}, which ends the command: {reason}"))
+            end = exit_report_for_error(Unreachable(f"lost the connection to {node}, which ends the command: {reason}"))
         else:  # Nothing has run yet, so the job may skip this node and try another.
-            end = end_with_error(Unreachable(f"cannot start the command on {node} by ssh: {reason}"), skip=True)
+            end = exit_report_for_error(Unreachable(f"cannot start the command on {node} by ssh: {reason}"), skip=True)
         self._post_to_inbox(end)
         if self._link is not None:
             self._link.close()
@@ -202,10 +209,10 @@ class RemoteCopy:
                     raise
             while terminal.is_in_background():
                 time.sleep(_BACKGROUND_SECONDS)
-            self._take_terminal()
+            self._enter_raw_mode_and_send_window_size()
         return b""
 
-    def _take_terminal(self) -> None:
+    def _enter_raw_mode_and_send_window_size(self) -> None:
         """Switches the user's terminal to raw mode if the job is interactive, and sends its size to the relay."""
         if self._raw_mode is not None and not self._is_closed:
             self._raw_mode.enable()
@@ -218,18 +225,18 @@ class RemoteCopy:
         if link is None:
             self._abort_connection("it was not needed any more")
             return
-        if isinstance(message, StartCopy):
+        if isinstance(message, StartCommandRequest):
             # The command is about to start, so begin to forward its standard streams.
             self._output_threads = [
                 start_daemon_thread(partial(self._write_output, link, stream)) for stream in {*self._routes} - {0}
             ]
-            self._take_terminal()
+            self._enter_raw_mode_and_send_window_size()
             start_daemon_thread(lambda: link.send_stream(0, self._read_input))
             self._has_started = True
         elif isinstance(message, ForwardSignal) and message.name in ("SIGCONT", "SIGWINCH"):
             # This process has been resumed, or the terminal has been resized.
             link.send(CallerSuspended(is_suspended=False))
-            self._take_terminal()
+            self._enter_raw_mode_and_send_window_size()
             if message.name == "SIGWINCH" and self._raw_mode is not None:
                 return  # The remote pseudo-terminal sends SIGWINCH to the command by itself.
         elif isinstance(message, CallerSuspended):

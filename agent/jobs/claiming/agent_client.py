@@ -38,7 +38,9 @@ def new_secret() -> str:
     return os.urandom(16).hex()
 
 
-def reserve_arguments(spec: JobSpec, claim_id: str, avoid: list[str], *, is_submitted: bool = False) -> dict[str, Any]:
+def build_reserve_call_arguments(
+    spec: JobSpec, claim_id: str, avoid: list[str], *, is_submitted: bool = False
+) -> dict[str, Any]:
     """Returns the arguments of the agent call `reserve_held` for one attempt to start a job.
 
     The arguments about waiting are not included; `wait_arguments` returns those.
@@ -148,7 +150,7 @@ class JobClient(CheckedClient):
         Returns an open stream and the agent's response. The claims are held until the caller closes the stream.
         """
         try:
-            stream, answer = self._reserve_with_fallback(args, on_wait)
+            stream, answer = self._reserve_with_old_agent_fallback(args, on_wait)
         except NotReserved as refusal:
             self._check("reserve", args, refusal.answer)
             raise
@@ -158,7 +160,7 @@ class JobClient(CheckedClient):
             close_on_error.pop_all()
         return stream, answer
 
-    def _reserve_with_fallback(
+    def _reserve_with_old_agent_fallback(
         self, args: Mapping[str, Any], on_wait: Callable[[str, float], object] | None
     ) -> tuple[Answers, dict[str, Any]]:
         """Requests claims. If an older agent rejects an argument, retries once without the arguments that it lacks."""
@@ -205,12 +207,12 @@ class JobClient(CheckedClient):
             return False
         return True
 
-    def unusable_avoided_nodes(self, request: Mapping[str, Any]) -> frozenset[str]:
+    def avoided_nodes_unfit_for_request(self, request: Mapping[str, Any]) -> frozenset[str]:
         """Returns those nodes on the request's avoid list that the job could not use even if they were healthy.
 
-        The list holds the user's own entries, and one id for each faulty node, which `reserve_arguments` adds. The job
-        could not use a node if the node fails `node_requirement`, if the request names a different node, or if the user
-        listed the node. A node counts as listed by the user if it has any entry other than that one id.
+        The list holds the user's own entries, and one id for each faulty node, which `build_reserve_call_arguments`
+        adds. The job could not use a node if the node fails `node_requirement`, if the request names a different node,
+        or if the user listed the node. A node counts as listed by the user if it has any entry other than that one id.
         """
         avoid_list = avoided_nodes(request)
         if not avoid_list:
@@ -236,7 +238,7 @@ class JobClient(CheckedClient):
             return self._matching_node_ids(known, requirement)
         return {row["node_id"] for row in rows}
 
-    def node_absence(self, node_id: str, name: str) -> NodeAbsence | None:
+    def lookup_absent_node(self, node_id: str, name: str) -> NodeAbsence | None:
         """Returns what the agent knows about an absent node, or None if the node is alive or only suspected to be dead.
 
         A node counts as forgotten only if the agent lists it as forgotten, and not merely because it is unknown.

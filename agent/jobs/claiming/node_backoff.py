@@ -104,7 +104,7 @@ class NodeBackoff:
         """Forgets the faults of all nodes on which the job's files were missing."""
         self._faults = {node_id: fault for node_id, fault in self._faults.items() if fault.missing_since is None}
 
-    def faults_if_all_lack_files(
+    def faults_if_all_nodes_lack_job_files(
         self, avoided: Sequence[str], asked_at: float, *, names_node: bool
     ) -> dict[str, NodeFault]:
         """Returns the faults of the `avoided` nodes if all of them lack the job's files, and otherwise an empty dict.

@@ -11,7 +11,7 @@ import pwd
 import re
 
 from ..system import processes
-from .systemd_tools import OOM_CONTINUE, OOM_POLICY, command_output, new_scope_prefix
+from .systemd_tools import OOM_CONTINUE, OOM_POLICY, command_output, command_prefix_for_new_systemd_scope
 
 _ASK_LOGIND = (
     "busctl", "--timeout=2", "get-property", "org.freedesktop.login1", "/org/freedesktop/login1",
@@ -33,7 +33,7 @@ _TERMINAL = r"/user@.*\.scope"
 _ADVICE = "systemd ends your processes at logout; to keep them, run: loginctl enable-linger"
 
 
-def logout_survival_prefix() -> tuple[list[str], str]:
+def command_prefix_to_survive_logout() -> tuple[list[str], str]:
     """Returns the words to put before a command so that it survives the logout, and a warning if it will not."""
     cgroups = processes.read_proc_file("self", "cgroup").decode(errors="replace")
     is_killed_with_session = bool(re.search(_SESSION, cgroups)) and command_output(*_ASK_LOGIND) == b"b true\n"
@@ -43,9 +43,9 @@ def logout_survival_prefix() -> tuple[list[str], str]:
     if not is_linger_enabled():
         # No scope can survive the logout. But a separate scope at least survives an OOM kill in the terminal's scope.
         if re.search(_TERMINAL, cgroups):
-            return new_scope_prefix(), _ADVICE
+            return command_prefix_for_new_systemd_scope(), _ADVICE
         return [], _ADVICE
-    prefix = new_scope_prefix()
+    prefix = command_prefix_for_new_systemd_scope()
     if not prefix and is_killed_with_session:
         return [], "systemd ends your processes at logout, and systemd-run --user does not work"
     return prefix, ""
@@ -56,7 +56,7 @@ def is_in_login_scope() -> bool:
     return re.search(_HUNG_UP.encode(), processes.read_proc_file("self", "cgroup")) is not None
 
 
-class SessionScopeEscape:
+class LoginSessionDetacher:
     """Moves this process and its descendants out of the login session, once the user has enabled lingering.
 
     It acts only if `warning` is the advice to enable lingering.
@@ -79,11 +79,11 @@ class SessionScopeEscape:
             self._tries_left = 0
             return True
         self._tries_left -= 1
-        _move_to_new_scope(pids_to_move)
+        _move_to_new_systemd_scope(pids_to_move)
         return False
 
 
-def _move_to_new_scope(pids: list[int]) -> bool:
+def _move_to_new_systemd_scope(pids: list[int]) -> bool:
     name = f"shoal-{os.urandom(8).hex()}.scope"
     members = ("PIDs", "au", *map(str, (len(pids), *pids)))
     # Each list of properties begins with its length. An older systemd refuses OOMPolicy, so try again without it.

@@ -92,13 +92,13 @@ class EndKeeper(JobMessage, kind="end-copy"):
     key: str
 
 
-class FollowCopy(JobMessage, kind="follow"):
+class WatchCopyStatus(JobMessage, kind="follow"):
     """Asks a runner to report a copy's status, now and until it exits. An earlier runner may have started the copy."""
 
     key: str
 
 
-class FollowPreviousNode(JobMessage, kind="follow-earlier"):
+class WatchJobsOfOldNodeId(JobMessage, kind="follow-earlier"):
     """Asks a runner to report the jobs that ran under an earlier node id: those in `keys`, and any others it finds.
 
     A runner replies only if that node id belonged to its own machine.

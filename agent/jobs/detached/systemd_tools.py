@@ -13,7 +13,7 @@ OOM_POLICY = "OOMPolicy"
 OOM_CONTINUE = "continue"
 
 
-def new_scope_prefix(*wrapper: str) -> list[str]:
+def command_prefix_for_new_systemd_scope(*wrapper: str) -> list[str]:
     """Returns the command prefix that runs a program in a new systemd user scope, or [] if that does not work here.
 
     `wrapper` is put before systemd-run, for example `env` with a variable.

@@ -22,7 +22,7 @@ from ...protocol import claim_marks
 from ..lifecycle.containers import JobContainers
 from ..lifecycle.cpu_activity import CpuActivity
 from ..lifecycle.pipes import OutputPipeGuard
-from ..lifecycle.stop_signals import StopSignals
+from ..lifecycle.stop_signals import StopSignalSender
 from ..model.keeper_messages import SIGNAL_EXIT_BASE, CopySuspended
 from ..model.spec import CopyLaunch, JobTerms, Variables
 from ..system import processes, terminal
@@ -40,7 +40,7 @@ _RSS_UNITS_PER_MB = 1 << 20 if sys.platform == "darwin" else 1 << 10
 _ORPHAN_POLL_SECONDS = 0.2
 
 
-def fork_without_handlers() -> int:
+def fork_with_default_signal_handlers() -> int:
     """Forks like `os.fork`, but gives the child the default action for each signal that this process handles.
 
     Otherwise an inherited handler would swallow a SIGTERM that reaches the child before it executes the command, and
@@ -95,14 +95,14 @@ class RunningCommand:
         self._started_at = time.monotonic()
 
         switch = processes.DeadMansSwitch()
-        self._pid = fork_without_handlers()
+        self._pid = fork_with_default_signal_handlers()
         if self._pid == 0:
             self._exec_in_child(launch, terms, environment, switch)
         # The parent and the child both set the process group, because either of them may need it first.
         with contextlib.suppress(OSError):
             os.setpgid(self._pid, self._pid)
         self._group = processes.ProcessGroup(self._pid)
-        self.stop_signals: StopSignals = StopSignals(self._group, self.containers, self.pipes)
+        self.stop_signals: StopSignalSender = StopSignalSender(self._group, self.containers, self.pipes)
 
     def _exec_in_child(
         self, launch: CopyLaunch, terms: JobTerms, environment: Variables, switch: processes.DeadMansSwitch

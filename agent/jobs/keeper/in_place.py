@@ -29,7 +29,7 @@ def posix_shell_name(interpreter: Sequence[str]) -> str:
     return next((name for name in names if name in _SHELLS), "")
 
 
-def in_place_command(
+def command_to_run_script_at_original_path(
     arguments: Sequence[bytes], script_index: int, copy_text: bytes, copy_path: bytes
 ) -> list[bytes] | None:
     """Returns a command that runs a job's script under its original path, or None if the stored copy must be run.

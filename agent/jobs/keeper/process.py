@@ -10,15 +10,16 @@ none of them is left. It has its own process group, so Ctrl-Z and other signals 
     parent                  keeper
       | fork                  checks the machine, enters the directory, adopts the claim
       |<-- CopyReady          nothing has run yet, so the parent can wait for the other copies, or give up
-      |--- StartCopy -->      records the start with its `KeeperHooks`, and only then forks the command
+      |--- StartCommandRequest -->
+      |                       records the start with its `KeeperHooks`, and only then forks the command
       |<-- CopyStarted
-      |--- ForwardSignal, EndCopy -->
+      |--- ForwardSignal, StopCommandRequest -->
       |<-- CopyEnded          exactly once, after the last process has ended and the claim is released
 
 The keeper has one loop. Its threads only wait for the parent's messages, for signals and for the agent's renewals, and
 post them to the loop's inbox. Each iteration reports the new facts to `CommandDeadlines`, and performs the steps that
-are due. `CommandDeadlines` makes all decisions about time, and `StopSignals` decides which processes a step reaches.
-`MemoryMonitor` has its own schedule.
+are due. `CommandDeadlines` makes all decisions about time, and `StopSignalSender` decides which processes a step
+reaches. `MemoryMonitor` has its own schedule.
 
 A *copy* is one rank of a job, and each copy has its own keeper. The parent controls a keeper through `KeeperProcess`.
 """
@@ -58,12 +59,12 @@ from ..model.keeper_messages import (
     CopyEnded,
     CopyReady,
     CopyStarted,
-    EndCopy,
     ForwardSignal,
     LogSpan,
-    StartCopy,
-    end_with_error,
-    stray_gpu_warning,
+    StartCommandRequest,
+    StopCommandRequest,
+    exit_report_for_error,
+    unclaimed_gpu_use_warning,
 )
 from ..model.plain import JobMessage
 from ..model.spec import REQUEUE_MARKER_FILE, CopyLaunch, JobTerms, Variables
@@ -108,7 +109,7 @@ class KeeperHooks(ABC):
         Returns the process group that owns the terminal, and whether the command should take the terminal at once.
         """
 
-    def finalize_launch(self, launch: CopyLaunch) -> CopyLaunch:
+    def adjust_launch_before_start(self, launch: CopyLaunch) -> CopyLaunch:
         """Returns the launch description to execute. A subclass can change it here, just before the command starts."""
         return launch
 
@@ -162,9 +163,11 @@ def _run_keeper_and_exit(keeper: _KeeperLoop, request_fd: int, report_fd: int, n
         snapshot_source_later()
         keeper.run(request_fd)
     except ShoalError as error:
-        events.send_message(report_fd, end_with_error(error, skip=not isinstance(error, Refused)))
+        events.send_message(report_fd, exit_report_for_error(error, skip=not isinstance(error, Refused)))
     except Exception as error:  # noqa: BLE001 - reported to the user
-        events.send_message(report_fd, end_with_error(Internal(f"cannot run the command on {node_name}: {error}")))
+        events.send_message(
+            report_fd, exit_report_for_error(Internal(f"cannot run the command on {node_name}: {error}"))
+        )
     finally:
         os._exit(0)
 
@@ -191,7 +194,7 @@ def _should_delay_shutdown(terms: JobTerms, hooks: KeeperHooks) -> bool:
     return hooks.is_detached or re.search(_LOGIN_CGROUP_PATTERN, processes.read_proc_file("self", "cgroup")) is not None
 
 
-class _ParentGone(JobMessage):
+class _ParentProcessGone(JobMessage):
     """An internal event: the parent process has exited, or has closed its pipe to this process."""
 
 
@@ -263,11 +266,11 @@ class _KeeperLoop:
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
 
         # Set up everything that accesses the job's files, which may be on a hung network mount.
-        with self._exit_if_files_hang():
+        with self._exit_if_file_access_hangs():
             self._setup_warning = run_environment.enter_job_environment(self._launch, self._terms)
             self._arch_mismatch = executables.architecture_mismatch(self._launch, self._inherited_variables)
-            if self._should_reject_architecture():
-                rejection = end_with_error(Refused(self._arch_mismatch)).replace(is_foreign=True)
+            if self._should_skip_node_for_wrong_architecture():
+                rejection = exit_report_for_error(Refused(self._arch_mismatch)).replace(is_foreign=True)
                 events.send_message(self._report_fd, rejection)
                 return
             self._terminal_use = self._hooks.set_up_process()
@@ -278,9 +281,9 @@ class _KeeperLoop:
             start_daemon_thread(lambda: self._agent.keep_renewing(self._lease))
             while not self._run_iteration():
                 pass
-            self._release_and_report_end()
+            self._release_claim_and_report_exit()
 
-    def _should_reject_architecture(self) -> bool:
+    def _should_skip_node_for_wrong_architecture(self) -> bool:
         """Returns True if the program is built for another processor, and the job should try a different node."""
         if not (self._arch_mismatch and self._terms.skips_foreign):
             return False
@@ -290,7 +293,7 @@ class _KeeperLoop:
         return not executables.has_runnable_alternative_on_path(self._launch, self._inherited_variables)
 
     @contextlib.contextmanager
-    def _exit_if_files_hang(self) -> Generator[None]:
+    def _exit_if_file_access_hangs(self) -> Generator[None]:
         """Reports an error and exits this process if the `with` block takes too long.
 
         Without this timeout, a node with a hung network mount would keep accepting tasks that never start.
@@ -301,7 +304,7 @@ class _KeeperLoop:
                 message = (
                     f"the working directory, virtual environment or log does not answer on {self._launch.node_name}"
                 )
-                events.send_message(self._report_fd, end_with_error(TryAgain(message), skip=True))
+                events.send_message(self._report_fd, exit_report_for_error(TryAgain(message), skip=True))
                 os._exit(0)
 
         block_finished = threading.Event()
@@ -325,8 +328,10 @@ class _KeeperLoop:
                 self._ports = JobPorts(self._launch, status.get("job_ports", JOB_PORTS))
                 return None
         except ShoalError as error:
-            return end_with_error(TryAgain(f"cannot take over the claim on {node}: {error.message}"), skip=True)
-        return end_with_error(TryAgain(f"ssh to {node} leads to another machine"), skip=True).replace(is_elsewhere=True)
+            return exit_report_for_error(TryAgain(f"cannot take over the claim on {node}: {error.message}"), skip=True)
+        return exit_report_for_error(TryAgain(f"ssh to {node} leads to another machine"), skip=True).replace(
+            is_elsewhere=True
+        )
 
     def _handle_agent_replaced(self) -> None:
         """Marks the claim as lost after the agent has restarted without its state, so the command is killed at once.
@@ -343,7 +348,7 @@ class _KeeperLoop:
     def _read_parent_messages(self, request_fd: int) -> None:
         for message in events.read_messages(request_fd):
             self._inbox.post(self, message)
-        self._inbox.post(self, _ParentGone())
+        self._inbox.post(self, _ParentProcessGone())
 
     def _run_iteration(self) -> bool:
         """Waits for one event or deadline, and performs the steps that are due. Returns True once the job is over."""
@@ -369,7 +374,7 @@ class _KeeperLoop:
         steps = self._deadlines.take_due_steps(time.monotonic())
         if self._command is not None:
             for step in steps:
-                self._perform_step(step, self._command)
+                self._perform_stop_step(step, self._command)
         if time.monotonic() >= self._memory.poll_at:
             self._memory.poll(time.monotonic())
         return KeeperStep.FINISH in steps
@@ -385,7 +390,7 @@ class _KeeperLoop:
         deadlines.time_s = lease.time_s or deadlines.time_s
         if lease.stray_gpus and not self._has_warned_of_stray_gpus:
             self._has_warned_of_stray_gpus = True
-            _warn_in_background(stray_gpu_warning(lease.stray_gpus))
+            _warn_in_background(unclaimed_gpu_use_warning(lease.stray_gpus))
         if lease.is_cancelled:
             deadlines.begin_stop(now, CANCELLED)
         if lease.shutdown:
@@ -429,7 +434,7 @@ class _KeeperLoop:
         """
         deadlines = self._deadlines
         match message:
-            case StartCopy() if not deadlines.is_ending and self._command is None:
+            case StartCommandRequest() if not deadlines.is_ending and self._command is None:
                 self._start_command(message)
             case ForwardSignal(name="SIGCHLD"):
                 pass  # SIGCHLD only wakes the main loop, which reaps the children in every iteration
@@ -440,14 +445,14 @@ class _KeeperLoop:
             case ForwardSignal(name=name) if self._command is not None:
                 self._command.signal_group(signal.Signals[name])
                 deadlines.record_forwarded_signal(now, signal.Signals[name])
-            case EndCopy():
+            case StopCommandRequest():
                 deadlines.begin_stop(now, message.cause)
-            case _ParentGone() if self._command is None or not self._hooks.is_detached:
+            case _ParentProcessGone() if self._command is None or not self._hooks.is_detached:
                 deadlines.begin_stop(now)
             case _:
                 pass
 
-    def _start_command(self, request: StartCopy) -> None:
+    def _start_command(self, request: StartCommandRequest) -> None:
         """Starts the job's command, reports the start to the parent process, and begins to monitor the command.
 
         If the command cannot be started, it stops the job with the cause `LOST`, so that another node can be tried.
@@ -458,7 +463,7 @@ class _KeeperLoop:
         except ShoalError as error:
             self._deadlines.begin_stop(time.monotonic(), LOST, error.message)
             return
-        network_variables = run_environment.network_variables(
+        network_variables = run_environment.network_environment_variables(
             launch, self._inherited_variables, port, request.master_port
         )
         if self._terms.publish:
@@ -468,7 +473,7 @@ class _KeeperLoop:
             environment = self._prepare_environment(launch, network_variables)
             started = self._build_start_report(launch)
             self._hooks.record_status(started)
-            launch = self._hooks.finalize_launch(launch)
+            launch = self._hooks.adjust_launch_before_start(launch)
             self._command = RunningCommand(
                 launch,
                 self._terms,
@@ -505,11 +510,11 @@ class _KeeperLoop:
             at=time.time(), keeper=processes.process_fingerprint(os.getpid()), log=self._hooks.log_span()
         )
         if self._hooks.is_detached:
-            edited_script = run_environment.script_if_edited(self._terms, launch.directory)
+            edited_script = run_environment.script_name_if_edited_since_submit(self._terms, launch.directory)
             started = started.replace(edited_script=edited_script, tmpdir=self._tmpdir)
         return started
 
-    def _perform_step(self, step: KeeperStep, command: RunningCommand) -> None:
+    def _perform_stop_step(self, step: KeeperStep, command: RunningCommand) -> None:
         """Performs one step of stopping the command, which `CommandDeadlines` has found to be due.
 
         "Spared" processes are those whose SIGTERM is postponed, because a program needs them while it saves its work.
@@ -531,9 +536,13 @@ class _KeeperLoop:
                 self._terminate_command(command)
             case KeeperStep.TERMINATE_SPARED | KeeperStep.END_SPARING:
                 all_helpers = step is KeeperStep.END_SPARING
-                stop_signals.terminate_spared(command.find_processes(), time.monotonic(), all_helpers=all_helpers)
+                stop_signals.send_postponed_sigterms(
+                    command.find_processes(), time.monotonic(), even_if_still_needed=all_helpers
+                )
             case KeeperStep.TERMINATE_OTHERS:
-                stop_signals.terminate_unsignalled(command.find_processes(), self._deadlines.forwarded_signal)
+                stop_signals.terminate_processes_missed_by_signal(
+                    command.find_processes(), self._deadlines.forwarded_signal
+                )
                 command.resume_processes()
             case KeeperStep.KILL:
                 stop_signals.kill(command.find_processes(), time.monotonic())
@@ -545,12 +554,14 @@ class _KeeperLoop:
 
         # If some processes have not been sent SIGTERM yet, schedule the next check of them.
         may_spare_processes = step in (KeeperStep.TERMINATE, KeeperStep.TERMINATE_SPARED, KeeperStep.END_SPARING)
-        if may_spare_processes and stop_signals.spared_pids:
-            self._deadlines.record_spared_processes(time.monotonic())
+        if may_spare_processes and stop_signals.pids_with_postponed_sigterm:
+            self._deadlines.record_sigterm_postponed(time.monotonic())
 
     def _terminate_command(self, command: RunningCommand) -> None:
         """Sends the first SIGTERM, and warns the user if it goes to processes that the finished command left behind."""
-        if self._deadlines.left_processes and command.containers.is_only_engine_left(command.find_processes()):
+        if self._deadlines.left_processes and command.containers.only_container_engine_processes_remain(
+            command.find_processes()
+        ):
             self._deadlines.left_processes = False
         # Do not write this warning into a detached job's log, because the log may be the job's result.
         if self._deadlines.left_processes and not self._hooks.is_detached:
@@ -563,21 +574,21 @@ class _KeeperLoop:
         if self._worker is not None:
             self._worker.withdraw()
 
-    def _release_and_report_end(self) -> None:
+    def _release_claim_and_report_exit(self) -> None:
         """Releases the claim, stores the job's result, and then reports the result to the parent process.
 
         The release comes before the report, so that the user's next command finds the resources free.
         """
         self._withdraw_worker()
         self._ports.release()
-        end = self._build_end_report().replace(log=self._hooks.log_span())
+        end = self._build_exit_report().replace(log=self._hooks.log_span())
         # Store a first version of the result now, because the agent may be slow to respond to the release.
         with contextlib.suppress(OSError):
             self._hooks.record_status(end)
         release_response = self._release_claim()
         if release_response:
-            end = self._add_agent_details(end, release_response)
-        is_stored = self._try_store_end(end)
+            end = self._with_gpu_usage_and_cancel_reason(end, release_response)
+        is_stored = self._try_store_exit_report(end)
         if self._tmpdir:
             run_environment.remove_tmpdir(self._tmpdir)
         events.send_message(self._report_fd, end)
@@ -585,13 +596,13 @@ class _KeeperLoop:
         # If the agent did not respond, a detached job retries the release, except during a shutdown. Without the retry,
         # the agent would come back with the claim, and withhold the GPUs from a replacement until the lease expires.
         must_release = release_response is None and self._hooks.is_detached and not self._deadlines.is_shutting_down
-        self._retry_store_and_release(end, is_stored=is_stored, must_release=must_release)
+        self._retry_storing_result_and_releasing_claim(end, is_stored=is_stored, must_release=must_release)
 
-    def _add_agent_details(self, end: CopyEnded, release_response: Mapping[str, Any]) -> CopyEnded:
+    def _with_gpu_usage_and_cancel_reason(self, end: CopyEnded, release_response: Mapping[str, Any]) -> CopyEnded:
         """Returns the job's result with its measured GPU usage and, for a cancelled on-demand server, the reason."""
         end = end.replace(
             peak_gpu_mb=release_response.get("peak_gpu_memory_mb"),
-            strayed=stray_gpu_warning(release_response.get("stray_gpus") or ()),
+            strayed=unclaimed_gpu_use_warning(release_response.get("stray_gpus") or ()),
         )
         if end.cause == CANCELLED and self._terms.is_on_demand:
             end = end.replace(reason=self._fetch_cancel_reason())
@@ -600,7 +611,7 @@ class _KeeperLoop:
                 end = end.replace(cause=FAILED, reason=self._worker.misconfiguration_message)
         return end
 
-    def _retry_store_and_release(self, end: CopyEnded, *, is_stored: bool, must_release: bool) -> None:
+    def _retry_storing_result_and_releasing_claim(self, end: CopyEnded, *, is_stored: bool, must_release: bool) -> None:
         """Retries storing the result and releasing the claim, until both are done, SIGTERM arrives or time runs out.
 
         The parent process may have exited, and so missed the result. Its successor waits for the stored result as long
@@ -611,7 +622,7 @@ class _KeeperLoop:
             _, message = self._inbox.next_event(_RETRY_SECONDS)
             if message == ForwardSignal(name="SIGTERM"):
                 give_up_at = 0.0
-            is_stored = is_stored or self._try_store_end(end)
+            is_stored = is_stored or self._try_store_exit_report(end)
             must_release = must_release and not self._claim.lost.is_set() and self._release_claim() is None
 
     def _fetch_cancel_reason(self) -> str:
@@ -633,7 +644,7 @@ class _KeeperLoop:
         except ShoalError:  # do not retry after other errors; the claim expires when its lease runs out
             return {}
 
-    def _try_store_end(self, end: CopyEnded) -> bool:
+    def _try_store_exit_report(self, end: CopyEnded) -> bool:
         try:
             self._hooks.record_status(end)
             self._hooks.sync_to_disk()
@@ -641,7 +652,7 @@ class _KeeperLoop:
             return False
         return True
 
-    def _build_end_report(self) -> CopyEnded:
+    def _build_exit_report(self) -> CopyEnded:
         """Returns the job's result: its exit code, why shoal stopped it (if it did), and its run time and memory."""
         command = self._command
         node = self._launch.node_name
@@ -651,12 +662,12 @@ class _KeeperLoop:
 
         if command is None:  # the command was never started
             if cause == LOST:
-                return end_with_error(TryAgain(f"cannot start under the claim on {node}: {problem}"), skip=True)
+                return exit_report_for_error(TryAgain(f"cannot start under the claim on {node}: {problem}"), skip=True)
             return CopyEnded(code=sigterm_exit_code if cause else 0, cause=cause)
 
         # Choose the exit code. A command that shoal stopped for a cause, or that requeued its job, never reports 0.
         if cause == LOST:
-            end = end_with_error(TryAgain(f"the claim on {node} was lost, so the command was ended: {problem}"))
+            end = exit_report_for_error(TryAgain(f"the claim on {node} was lost, so the command was ended: {problem}"))
         elif cause == TIMEOUT:
             end = CopyEnded(code=TIMEOUT_EXIT_CODE)
         elif cause:

@@ -81,7 +81,7 @@ def with_script_checksum(terms: JobTerms, words: Iterable[bytes], directory: byt
     return terms.replace(script=b"", script_sum=None)
 
 
-def script_if_edited(terms: JobTerms, directory: bytes) -> bytes:
+def script_name_if_edited_since_submit(terms: JobTerms, directory: bytes) -> bytes:
     """Returns the name of the job's script if its content has changed since the job was submitted, or else b"".
 
     Only the content counts, so a new timestamp or an identical file on another node is not a change.
@@ -182,7 +182,9 @@ def remove_tmpdir(path: bytes) -> None:
     shutil.rmtree(path, ignore_errors=True)
 
 
-def network_variables(launch: CopyLaunch, inherited: Variables, port: int, master_port: int) -> dict[bytes, bytes]:
+def network_environment_variables(
+    launch: CopyLaunch, inherited: Variables, port: int, master_port: int
+) -> dict[bytes, bytes]:
     """Returns the environment variables for ports and network interfaces, which only the job's node can determine."""
     variables = {b"SHOAL_PORT": b"%d" % port}
     if launch.cluster_host:

@@ -78,16 +78,16 @@ class JobMemory(PlainValue):
     """The total including mapped files, but excluding swap."""
 
 
-class Allowance:
+class MemoryAllowance:
     """Tracks how much memory a job may use before it becomes the OOM killer's preferred victim."""
 
     def __init__(self, claimed_mb: int) -> None:
         self._claimed_mb = claimed_mb
         self._earned_mb = 0.0
         """The memory that the job may keep although it has claimed none. This value never decreases."""
-        self._plateau_mb = 0
-        """The memory use against which growth is detected. The job has not grown beyond it since `_plateau_since`."""
-        self._plateau_since = math.inf
+        self._baseline_mb = 0
+        """The job's memory use at `_baseline_set_at`. The job counts as growing once it uses clearly more than this."""
+        self._baseline_set_at = math.inf
         self._first_measured_at = math.inf
 
     def record_usage(self, job: JobMemory, node: NodeMemory, now: float) -> None:
@@ -97,18 +97,18 @@ class Allowance:
         # node's current shortage while memory was still plentiful.
         self._earned_mb = max(self._earned_mb, job.used_mb - node.shortage_mb)
 
-        has_grown = job.used_mb > self._plateau_mb + _NOISE_FRACTION * node.total_mb
+        has_grown = job.used_mb > self._baseline_mb + _NOISE_FRACTION * node.total_mb
         required_plateau_s = max(_PLATEAU_SECONDS, _PLATEAU_AGE_FRACTION * (now - self._first_measured_at))
         if has_grown:
-            self._start_plateau(job, now)
-        elif now >= self._plateau_since + required_plateau_s:
+            self._reset_growth_baseline(job, now)
+        elif now >= self._baseline_set_at + required_plateau_s:
             self._earned_mb = max(self._earned_mb, job.used_mb)
-            self._start_plateau(job, now)
+            self._reset_growth_baseline(job, now)
 
-    def _start_plateau(self, job: JobMemory, now: float) -> None:
-        """Starts a new period in which the job's memory use is watched for growth."""
-        self._plateau_mb = job.used_mb
-        self._plateau_since = now
+    def _reset_growth_baseline(self, job: JobMemory, now: float) -> None:
+        """Stores the current memory use as the baseline, with which later measurements are compared to find growth."""
+        self._baseline_mb = job.used_mb
+        self._baseline_set_at = now
 
     def oom_score(self, job: JobMemory, node: NodeMemory) -> int | None:
         """Returns the `oom_score_adj` for the job's processes, or None if the job uses no more memory than it may."""
@@ -121,7 +121,7 @@ class Allowance:
         return _MAX_OOM_SCORE - int(_MAX_OOM_SCORE * allowed_fraction)
 
 
-class MeasuringSchedule:
+class MemoryMeasurementSchedule:
     """Schedules two ways to monitor a job's memory: cheap polls, and expensive exact measurements.
 
     A poll reads the node's memory and `rss`, the sum of the resident pages of the job's known processes. That sum only

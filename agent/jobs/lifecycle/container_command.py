@@ -37,7 +37,7 @@ class ContainerCommand(PlainValue):
         return any(value.lower() in ("true", "t", "1") for value in self.option_values("-d", "--detach"))
 
     @property
-    def is_attached_docker(self) -> bool:
+    def is_foreground_docker_run(self) -> bool:
         """True for `docker run` without `--detach`. Its container is a child of Docker's daemon, and not of the job."""
         return self.engine == "docker" and self.verb == "run" and not self.is_detached
 

@@ -59,7 +59,7 @@ def locally_reachable_host(host: str, port: int) -> str:
     return next(filter(is_local_address, candidates), "")
 
 
-def loopback_only_address(host: str, port: int) -> str:
+def find_address_if_bound_to_loopback_only(host: str, port: int) -> str:
     """Detects a server that listens only on loopback, so that clients cannot reach it at `host`.
 
     Returns the loopback address on which the server listens, or "" if the server does not have this problem.

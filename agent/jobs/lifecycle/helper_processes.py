@@ -3,8 +3,9 @@
 A program that handles SIGTERM wants to finish its step and save. It needs its *helpers* for that: a helper may write
 the checkpoint, and PyTorch raises an error in the trainer as soon as a data loader process dies. So helpers are
 *spared*: they get SIGTERM later. But a forked child may itself be the trainer, with a parent that only waits for it.
-Such a trainer also handles SIGTERM, and its parent is idle. `SparedHelpers.take_due_for_sigterm` has the rules that
-tell the cases apart. In case they err, `CommandDeadlines` ends the sparing after two thirds of the grace period.
+Such a trainer also handles SIGTERM, and its parent is idle. `SubprocessSigtermScheduler.take_due_for_sigterm` has the
+rules that tell the cases apart. In case they err, `CommandDeadlines` ends the sparing after two thirds of the grace
+period.
 
 A helper is a child that continues its parent's program, and has no command of its own. A shell has no helpers: its
 forks are parts of the script, and a loop in one of them would start the next run. Nor does a launcher such as torchrun,
@@ -43,36 +44,44 @@ _DATA_LOADER_NAME = "pt_data_worker"
 _RECENTLY_BUSY_SECONDS = 2.0
 
 
-def find_helpers(job_processes: ProcessTable, launchers: Container[int]) -> dict[int, set[int]]:
+def find_subprocesses_needed_to_save_work(
+    job_processes: ProcessTable, launchers: Container[int]
+) -> dict[int, set[int]]:
     """Finds the helpers: processes, such as data loaders, that a program needs while it saves its work after SIGTERM.
 
     Returns the pids of the programs that each helper serves, by the helper's pid. `job_processes` must list parents
     first. `launchers` are the pids of programs like torchrun, whose children are not helpers.
     """
     saving_programs = {
-        pid for pid in job_processes if pid not in launchers and may_save_on_sigterm(pid) and not _is_shell(pid)
+        pid for pid in job_processes if pid not in launchers and may_save_work_on_sigterm(pid) and not _is_shell(pid)
     }
     programs_by_helper: dict[int, set[int]] = {}
     for pid, process in job_processes.items():
         parent = process.parent
         is_service = processes.process_name(pid) in _SERVICE_NAMES
         if parent in job_processes and parent not in launchers:
-            if is_service or _runs_parents_program(pid, process) or _is_pool_helper(pid, job_processes):
-                # A helper serves its parent if the parent saves, and also every program that the parent serves.
+            if (
+                is_service
+                or _is_fork_or_multiprocessing_child(pid, process)
+                or _is_pool_worker_without_sigterm_handler(pid, job_processes)
+            ):
+                # Record which programs need this subprocess: its parent, if the parent saves its work on SIGTERM, and
+                # every program that needs the parent.
                 programs_by_helper[pid] = programs_by_helper.get(parent, set()) | (saving_programs & {parent})
         elif is_service:
             # An orphaned service may serve any program. For example, a data loader of the first epoch starts PyTorch's
             # shared memory manager, which all later epochs use.
             programs_by_helper[pid] = saving_programs
 
-    # The server of a FUSE file system is a helper of every process that is not itself a FUSE server.
+    # Any process may write its files through a FUSE file system. So a FUSE server counts as needed by every process
+    # that is not itself a FUSE server.
     fuse_servers = {pid for pid in job_processes if "/dev/fuse" in processes.open_files(pid)}
     programs_by_helper = {pid: programs - fuse_servers for pid, programs in programs_by_helper.items()}
     programs_by_helper |= {pid: job_processes.keys() - fuse_servers for pid in fuse_servers}
     return {pid: programs for pid, programs in programs_by_helper.items() if programs}
 
 
-def may_save_on_sigterm(pid: int) -> bool:
+def may_save_work_on_sigterm(pid: int) -> bool:
     """Returns True if the process has a SIGTERM handler, and so might save its work before it exits.
 
     Returns False for data loaders and for known services, because their handlers only make them exit.
@@ -82,7 +91,7 @@ def may_save_on_sigterm(pid: int) -> bool:
     return processes.process_name(pid) not in (_DATA_LOADER_NAME, *_SERVICE_NAMES)
 
 
-class SparedHelpers:
+class SubprocessSigtermScheduler:
     """Decides when to send the postponed SIGTERM to helper processes, such as data loaders. It does no I/O."""
 
     def __init__(self, job_processes: Iterable[int], spared: Mapping[int, set[int]]) -> None:
@@ -130,7 +139,8 @@ class SparedHelpers:
         }
         self.spared = {helper: programs for helper, programs in needed_by.items() if programs}
         due = [helper for helper in needed_by if helper not in self.spared]
-        # Restart the idle time of each process that now gets SIGTERM, so that its own helpers wait for it to save.
+        # A process that now gets SIGTERM may begin to save its work. Reset its idle time, so that the subprocesses
+        # which it needs are not terminated right away.
         for helper in due:
             del self._activity[helper]
         return due
@@ -164,7 +174,7 @@ def find_srun_steps(job_processes: ProcessTable) -> list[int]:
     return [pid for pid in step_pids if job_processes[pid].parent not in step_pids]
 
 
-def _runs_parents_program(pid: int, process: ProcessEntry) -> bool:
+def _is_fork_or_multiprocessing_child(pid: int, process: ProcessEntry) -> bool:
     """Returns True if the process continues its parent's program, as a fork or a `multiprocessing` child does."""
     cmdline = processes.read_proc_file(pid, "cmdline")
     if process.is_fork or any(marker in cmdline for marker in _MULTIPROCESSING_MARKERS):
@@ -174,7 +184,7 @@ def _runs_parents_program(pid: int, process: ProcessEntry) -> bool:
     return has_custom_title and _executable_path(pid) == _executable_path(process.parent)
 
 
-def _is_pool_helper(pid: int, job_processes: ProcessTable) -> bool:
+def _is_pool_worker_without_sigterm_handler(pid: int, job_processes: ProcessTable) -> bool:
     """Returns True for a worker of a process pool, unless the worker or one of its descendants may save on SIGTERM.
 
     A pool whose workers save is running a sweep of several trainers, and those must get SIGTERM at once.
@@ -182,7 +192,7 @@ def _is_pool_helper(pid: int, job_processes: ProcessTable) -> bool:
     cmdline = processes.read_proc_file(pid, "cmdline")
     if not any(marker in cmdline for marker in _POOL_WORKER_MARKERS):
         return False
-    return not any(map(may_save_on_sigterm, processes.with_descendants([pid], job_processes)))
+    return not any(map(may_save_work_on_sigterm, processes.with_descendants([pid], job_processes)))
 
 
 def _is_shell(pid: int) -> bool:

@@ -38,8 +38,8 @@ class OutputPipeGuard:
 
     def hold_open(self, pids: Iterable[int], writers: Collection[int]) -> None:
         """Opens each pipe from a writer's stdout or stderr to a process in `pids`. Call it before sending SIGTERM."""
-        stderr_pipes = _pipes_at_descriptor(_STDERR, writers)
-        pipes = _pipes_at_descriptor(_STDOUT, writers) | stderr_pipes
+        stderr_pipes = _pipes_open_as_descriptor(_STDERR, writers)
+        pipes = _pipes_open_as_descriptor(_STDOUT, writers) | stderr_pipes
         if not pipes:
             return
         files_read_by_pid = {pid: _files_read_by(pid) for pid in pids}
@@ -80,7 +80,7 @@ def _write_to_stderr(data: bytes) -> None:
             data = data[os.write(_STDERR, data) :]
 
 
-def _pipes_at_descriptor(descriptor: int, pids: Iterable[int]) -> dict[str, str]:
+def _pipes_open_as_descriptor(descriptor: int, pids: Iterable[int]) -> dict[str, str]:
     """Returns the pipes that the processes have open as `descriptor`, as a map from "pipe:[INODE]" to a /proc path."""
     pipes: dict[str, str] = {}
     for pid in pids:

@@ -5,7 +5,12 @@ from __future__ import annotations
 from ...protocol.worker_labels import ADVICE, LOOPBACK, MISTAKE_SECONDS, REFUSED_PATH, SYMPTOM
 from ..system import processes
 from . import sockets
-from .health_check import accepts_connections, format_address, locally_reachable_host, loopback_only_address
+from .health_check import (
+    accepts_connections,
+    find_address_if_bound_to_loopback_only,
+    format_address,
+    locally_reachable_host,
+)
 
 # Seconds after which the health check's own error is shown to the user, if no specific mistake has been found.
 _REPORT_SYMPTOM_AFTER_SECONDS = 60.0
@@ -50,7 +55,7 @@ class StartupDiagnosis:
         `problem` is the check's error text, `status` its HTTP status, and `waited_s` the time since the server started.
         """
         previous_text = self.text
-        loopback = loopback_only_address(host, self._port)
+        loopback = find_address_if_bound_to_loopback_only(host, self._port)
         text = self._advice_text(host, loopback, problem, waited_s, status)
         self.label = ADVICE
         if not text and waited_s >= _REPORT_SYMPTOM_AFTER_SECONDS:
@@ -59,10 +64,10 @@ class StartupDiagnosis:
             if not self._knows_port:
                 text += "; it gets its port as {port} and as SHOAL_PORT"
         self.text = text.encode()[:_MAX_LABEL_BYTES].decode(errors="ignore")
-        self._confirm_lasting_mistake(loopback, status, waited_s)
+        self._confirm_persistent_misconfiguration(loopback, status, waited_s)
         return self.text not in ("", previous_text)
 
-    def _confirm_lasting_mistake(self, loopback: str, status: int | None, waited_s: float) -> None:
+    def _confirm_persistent_misconfiguration(self, loopback: str, status: int | None, waited_s: float) -> None:
         """Sets `self.mistake` once the same misconfiguration has been suspected continuously for long enough."""
         suspected = ""
         if loopback:
@@ -109,7 +114,7 @@ class StartupDiagnosis:
 
         A command that listens on no port is not suspicious, because it may read SHOAL_PORT after loading its model.
         """
-        ports = sockets.listening_ports(processes.pids_under_claim(self._claim_id))
+        ports = sockets.listening_ports(processes.job_pids_for_claim(self._claim_id))
         # Also try to connect, because a container's port is opened by the container daemon and not by the job.
         if self._port in ports or accepts_connections(locally_reachable_host(host, self._port), self._port):
             return None

@@ -20,7 +20,7 @@ processes are *spared*, which means that they get their signals later:
     Docker's container       from its client                          after the grace, by Docker   `containers`
 
 Ctrl-C is handled differently. Its SIGINT goes to the command's process group, as in a shell, and
-`terminate_unsignalled` later sends SIGTERM to the processes that SIGINT has missed.
+`terminate_processes_missed_by_signal` later sends SIGTERM to the processes that SIGINT has missed.
 """
 
 from __future__ import annotations
@@ -32,11 +32,11 @@ from ..system import processes
 from ..system.processes import ProcessGroup, ProcessTable
 from . import helper_processes
 from .containers import JobContainers
-from .launchers import LauncherKind, SparedLaunchers, find_launchers, unawaited_pixi_launchers
+from .launchers import LauncherKind, LauncherSigtermScheduler, find_launcher_processes, pixi_processes_to_kill_on_stop
 from .pipes import OutputPipeGuard
 
 
-class StopSignals:
+class StopSignalSender:
     """Sends the signals that stop one command, in an order that lets its programs save their work.
 
     In every method, `job_processes` must be the command's current processes, parents first.
@@ -44,11 +44,11 @@ class StopSignals:
 
     def __init__(self, group: ProcessGroup, containers: JobContainers, pipes: OutputPipeGuard) -> None:
         self._group, self._containers, self._pipes = group, containers, pipes
-        self._helpers = helper_processes.SparedHelpers((), {})
-        self._launchers = SparedLaunchers({}, {}, set())
+        self._helpers = helper_processes.SubprocessSigtermScheduler((), {})
+        self._launchers = LauncherSigtermScheduler({}, {}, set())
 
     @property
-    def spared_pids(self) -> set[int]:
+    def pids_with_postponed_sigterm(self) -> set[int]:
         """The processes whose SIGTERM is still postponed, because a program needs them while it saves its work."""
         return {*self._helpers.spared, *self._launchers.spared}
 
@@ -57,7 +57,7 @@ class StopSignals:
 
         With `shell_only` the signal goes to the job's first process, and otherwise to the commands started by `srun`.
         """
-        launchers = find_launchers(job_processes)
+        launchers = find_launcher_processes(job_processes)
         if shell_only:
             targets = job_processes.keys() & {self._group.leader}
         else:
@@ -67,20 +67,20 @@ class StopSignals:
             is_handled = any(processes.handles_or_awaits_signal(pid, signal_number) for pid in programs)
             # Do not warn a program that handles SIGTERM but not the warning signal, because the warning would kill it
             # before it saves. PyTorch Lightning is such a program, unless it runs under a real Slurm.
-            if is_handled or not any(map(helper_processes.may_save_on_sigterm, programs)):
+            if is_handled or not any(map(helper_processes.may_save_work_on_sigterm, programs)):
                 processes.send_signal(target, signal_number)
 
     def terminate(self, job_processes: ProcessTable) -> None:
         """Starts the grace period by sending SIGTERM to the job's processes.
 
         It skips ("spares") the processes that a program needs while it saves its work: its helpers, such as data
-        loaders, and its launchers, such as torchrun. `terminate_spared` signals those later.
+        loaders, and its launchers, such as torchrun. `send_postponed_sigterms` signals those later.
         """
-        launchers = find_launchers(job_processes)
-        helpers = helper_processes.find_helpers(job_processes, launchers)
-        may_save = set(filter(helper_processes.may_save_on_sigterm, job_processes))
-        self._helpers = helper_processes.SparedHelpers(job_processes, helpers)
-        self._launchers = SparedLaunchers(job_processes, launchers, savers=may_save - {*helpers, *launchers})
+        launchers = find_launcher_processes(job_processes)
+        helpers = helper_processes.find_subprocesses_needed_to_save_work(job_processes, launchers)
+        may_save = set(filter(helper_processes.may_save_work_on_sigterm, job_processes))
+        self._helpers = helper_processes.SubprocessSigtermScheduler(job_processes, helpers)
+        self._launchers = LauncherSigtermScheduler(job_processes, launchers, savers=may_save - {*helpers, *launchers})
 
         # Protect the processes that outlive SIGTERM from SIGPIPE, in case the readers of their output exit first.
         self._pipes.hold_open(job_processes, writers={*may_save, *self._launchers.spared})
@@ -88,32 +88,35 @@ class StopSignals:
         # SIGURG tells the subshells that run `srun` not to start any further step (see `slurm/shell`).
         _signal_each((pid for pid in launchers if launchers[pid] is LauncherKind.SRUN), signal.SIGURG)
 
-        # The package manager pixi would start its next task after the trainer exits, so it is killed. Signal from the
-        # outside in, so that no shell reacts to the exit of pixi, and pixi does not react to the exit of the trainer.
-        pixi_pids = unawaited_pixi_launchers(job_processes, self.spared_pids)
+        # Kill the package manager pixi, because it would start its next task once the user's program has exited.
+        # Signal in three steps: the processes outside pixi, then pixi, then its descendants. In this order, a parent is
+        # signalled before it can react to the exit of its child.
+        pixi_pids = pixi_processes_to_kill_on_stop(job_processes, self.pids_with_postponed_sigterm)
         pixi_trees = processes.with_descendants(pixi_pids, job_processes)
-        self._send_to_all(job_processes, signal.SIGTERM, excluded={*self.spared_pids, *pixi_trees})
+        self._send_to_all(job_processes, signal.SIGTERM, excluded={*self.pids_with_postponed_sigterm, *pixi_trees})
         _signal_each(pixi_pids, signal.SIGKILL)
-        _signal_each((pid for pid in pixi_trees if pid not in self.spared_pids), signal.SIGTERM)
+        _signal_each((pid for pid in pixi_trees if pid not in self.pids_with_postponed_sigterm), signal.SIGTERM)
 
-    def terminate_spared(self, job_processes: ProcessTable, now: float, *, all_helpers: bool) -> None:
+    def send_postponed_sigterms(self, job_processes: ProcessTable, now: float, *, even_if_still_needed: bool) -> None:
         """Sends the postponed SIGTERM to the processes that no program needs any longer for saving its work.
 
-        These are helpers, such as data loaders, and launchers, such as torchrun. With `all_helpers`, it also
+        These are helpers, such as data loaders, and launchers, such as torchrun. With `even_if_still_needed`, it also
         terminates the helpers that are still needed.
         """
         # Kill an orphaned pixi (a package manager), which would otherwise start its next task. Its parent can exit
         # despite having a SIGTERM handler, as bash does with a trap on EXIT.
         orphans = [
-            pid for pid in self.spared_pids & job_processes.keys() if job_processes[pid].parent not in job_processes
+            pid
+            for pid in self.pids_with_postponed_sigterm & job_processes.keys()
+            if job_processes[pid].parent not in job_processes
         ]
-        _signal_each(unawaited_pixi_launchers(job_processes, orphans), signal.SIGKILL)
+        _signal_each(pixi_processes_to_kill_on_stop(job_processes, orphans), signal.SIGKILL)
 
         waiting_for_child = set(filter(processes.is_waiting_for_child, job_processes))
-        saving_helpers = set(filter(helper_processes.may_save_on_sigterm, self._helpers.spared))
+        saving_helpers = set(filter(helper_processes.may_save_work_on_sigterm, self._helpers.spared))
         due_helpers = self._helpers.take_due_for_sigterm(now, job_processes, waiting_for_child, saving_helpers)
         _signal_each(due_helpers, signal.SIGTERM)
-        if all_helpers:
+        if even_if_still_needed:
             _signal_each(self._helpers.take_all_remaining(), signal.SIGTERM)
 
         restarted = self._launchers.restarted_programs(job_processes)
@@ -121,7 +124,7 @@ class StopSignals:
         # Kill a program that a launcher has just restarted. On SIGTERM it could overwrite the good checkpoint.
         _signal_each(processes.with_descendants(restarted, job_processes), signal.SIGKILL)
 
-    def terminate_unsignalled(self, job_processes: ProcessTable, forwarded_signal: int) -> None:
+    def terminate_processes_missed_by_signal(self, job_processes: ProcessTable, forwarded_signal: int) -> None:
         """Sends SIGTERM to the processes that ignore `forwarded_signal`, or are outside the group that it was sent to.
 
         The other processes get no second signal, because it could interrupt them while they write a checkpoint.
@@ -132,7 +135,8 @@ class StopSignals:
 
     def kill(self, job_processes: ProcessTable, now: float) -> None:
         """Ends the grace period: sends SIGKILL to all processes, except those that are still removing a container."""
-        # Cancel the postponed SIGTERMs of launchers, because such a signal would now interrupt Podman's cleanup.
+        # Drop the SIGTERMs that were postponed for launchers such as Podman. Podman may now be removing its container,
+        # and a SIGTERM would interrupt that.
         self._launchers.spared.clear()
         cleanup_pids = self._containers.kill(job_processes, now)
         self._send_to_all(job_processes, signal.SIGKILL, excluded=cleanup_pids)

@@ -1,7 +1,7 @@
 """The messages to and from a keeper, the process that holds a claim and runs one copy (rank) of a job's command.
 
-A keeper reports `CopyReady` when it holds its claim, `CopyStarted` after `StartCopy`, and exactly one `CopyEnded`.
-Release 0.2 has the same message kinds, with fewer fields.
+A keeper reports `CopyReady` when it holds its claim, `CopyStarted` after `StartCommandRequest`, and exactly one
+`CopyEnded`. Release 0.2 has the same message kinds, with fewer fields.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class LogSpan(PlainValue):
     mark: Sequence[int] | None = None
 
 
-class StartCopy(JobMessage, kind="start"):
+class StartCommandRequest(JobMessage, kind="start"):
     """Tells the keeper to start the command.
 
     In a distributed job, `master_port` is the port on which rank 0 listens. `measure` asks the keeper to sample the
@@ -51,7 +51,7 @@ class ForwardSignal(JobMessage, kind="signal"):
     name: str
 
 
-class EndCopy(JobMessage, kind="end"):
+class StopCommandRequest(JobMessage, kind="end"):
     """Tells the keeper to stop the command, with the usual grace period.
 
     An empty `cause` means that another copy of the job has failed, or that the process which started the job is gone.
@@ -93,13 +93,15 @@ class CopySuspended(JobMessage, kind="stopped"):
 
 
 class CopyEnded(JobMessage, kind="ended"):
-    """Reports that all processes of the command have exited, or that the command could not be started.
+    """Reports that a job's command has ended: all of its processes have exited, or it could not be started.
 
-    `problem` is an error of shoal itself, in wire format. `cause` says why shoal ended the command. For the cause
-    `FAILED`, `reason` says why the worker counts as failed; for `CANCELLED`, why an on-demand worker was stopped.
-
-    `skip` means that nothing has run, so another node may be tried. `is_elsewhere` means that ssh reached a different
-    machine than the claimed node. `wall_ms` is None if the command never started.
+    - `problem`: an error of shoal itself, encoded as a map.
+    - `cause`: why shoal stopped the command.
+    - `reason`: details of `cause`. For `FAILED`, it says why the server counts as failed. For `CANCELLED`, it says why
+      an on-demand server was stopped.
+    - `skip`: True if nothing has run, so the job may try another node.
+    - `is_elsewhere`: True if ssh reached a different machine than the reserved node.
+    - `wall_ms`: the run time, or None if the command never started.
     """
 
     code: int
@@ -141,7 +143,7 @@ class CopyEnded(JobMessage, kind="ended"):
         return f"the job took {self.peak_gpu_mb}MiB of a GPU, but had claimed {claimed_mb}MiB; raise --gpu-memory"
 
 
-def stray_gpu_warning(stray_gpus: Sequence[Mapping[str, int]]) -> str:
+def unclaimed_gpu_use_warning(stray_gpus: Sequence[Mapping[str, int]]) -> str:
     """Returns a warning that lists the GPUs which a job used without having claimed them, or "" if there are none."""
     taken = " and ".join(
         (f"{gpu['memory_mb']}MiB of " if gpu["memory_mb"] else "") + f"GPU {gpu['index']}" for gpu in stray_gpus
@@ -187,6 +189,6 @@ class StartBarrier:
         return list(dict.fromkeys(ready.warning for ready in self._ready.values() if ready.warning))
 
 
-def end_with_error(error: ShoalError, *, skip: bool = False) -> CopyEnded:
+def exit_report_for_error(error: ShoalError, *, skip: bool = False) -> CopyEnded:
     """Returns the final report for a copy that `error` has ended. `skip` means that another node may be tried."""
     return CopyEnded(code=error.exit_code, problem=error.to_wire(), skip=skip)

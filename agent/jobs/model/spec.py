@@ -31,8 +31,8 @@ DRAIN_SECONDS = 120.0
 SUPERVISED_TTL_SECONDS = 330
 # Matches `{port}` in a worker's arguments, which shoal replaces with the port. It does not match a shell's `${port}`.
 PORT_PLACEHOLDER = rb"(?<!\$)\{port\}"
-# This variable asks to run a script from its original path, and not from the queue's copy. It is not a field, because
-# an older queue passes variables on, but drops unknown fields.
+# The environment variable that makes a job run its script from the original path, not from the copy stored at
+# submission. A message field would not work: an older job queue drops unknown fields, but passes variables on.
 IN_PLACE_VARIABLE = b"SHOAL_IN_PLACE"
 # `scontrol requeue` in a Slurm script creates this file in SHOAL_TMPDIR, so that the job does not count as done.
 REQUEUE_MARKER_FILE = "requeued"
@@ -161,9 +161,9 @@ class JobSpec(PlainValue):
         assigned = set_by_claim(claim, without_claim(_decode_variables(self.variables)))
         assigned |= {"SHOAL_NODE": claim["name"], "SHOAL_CLAIM": claim["claim_id"]}
         if "copies" in self.request or self.is_distributed:
-            assigned |= _group_variables(claims, rank)
+            assigned |= _claim_group_env_variables(claims, rank)
         if self.is_distributed:
-            assigned |= _torch_variables(claims, rank)
+            assigned |= _torch_distributed_variables(claims, rank)
         claim_fields = {"claim_id": claim["claim_id"], "node": claim["node_id"], "fence": claim["fence"]}
         if "version" in claim["launch"]:  # a node without a version runs 0.2.0, which refuses this field
             claim_fields["memory_mb"] = claim.get("memory_mb", 0)
@@ -225,7 +225,7 @@ def _decode_variables(variables: Variables) -> dict[str, str]:
     return {os.fsdecode(name): os.fsdecode(value) for name, value in variables.items()}
 
 
-def _group_variables(claims: Sequence[ClaimRow], rank: int) -> dict[str, str]:
+def _claim_group_env_variables(claims: Sequence[ClaimRow], rank: int) -> dict[str, str]:
     return {
         "SHOAL_RANK": str(rank),
         "SHOAL_WORLD_SIZE": str(len(claims)),
@@ -234,7 +234,7 @@ def _group_variables(claims: Sequence[ClaimRow], rank: int) -> dict[str, str]:
     }
 
 
-def _torch_variables(claims: Sequence[ClaimRow], rank: int) -> dict[str, str]:
+def _torch_distributed_variables(claims: Sequence[ClaimRow], rank: int) -> dict[str, str]:
     """Returns the environment variables that torch.distributed and torchrun read, for the copy with this rank.
 
     PyTorch treats each copy as a node, because a copy sees only its own GPUs. torchrun reads `PET_FLAG` for `--flag`.

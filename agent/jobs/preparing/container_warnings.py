@@ -38,7 +38,7 @@ def container_warnings(arguments: Sequence[str], text: str, *, is_worker: bool) 
                 f"with {command.engine} run -p, a stop can cut running requests; "
                 "use --network host, and let the server listen on {port}"
             )
-        if command.is_attached_docker and not (direct or has_sudo or "--init" in text):
+        if command.is_foreground_docker_run and not (direct or has_sudo or "--init" in text):
             warnings.append("shoal cannot kill the container of a docker run inside another command; give it --init")
     return list(dict.fromkeys(warnings))
 

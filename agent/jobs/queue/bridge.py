@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 
 from ...errors import ShoalError
-from ..detached.runner import accept_link
+from ..detached.runner import accept_queue_connection
 from ..detached.runner_messages import RunnerOpened
 from ..system import events
 from .client_messages import KeyedQueueCall, QueueAnswer, QueueCall
@@ -17,7 +17,7 @@ from .multi_node.connections import LocalQueue
 
 def serve() -> int:
     """Forwards each request from stdin to a local job queue, and writes the answer to stdout. Returns the exit code."""
-    if (open_request := accept_link()) is None:
+    if (open_request := accept_queue_connection()) is None:
         return 0
     events.send_message(1, RunnerOpened())
     for call in events.read_messages(0):

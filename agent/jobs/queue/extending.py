@@ -11,7 +11,7 @@ from ....capabilities.record.release_features import upgrade_message
 from ...client.claim import NotReserved
 from ...errors import BadArgument, NoMatch, Refused, ShoalError, TryAgain
 from ...protocol.claim_ids import new_id
-from ..claiming.agent_client import IGNORE_PEAK_MEMORY, JobClient, reserve_arguments
+from ..claiming.agent_client import IGNORE_PEAK_MEMORY, JobClient, build_reserve_call_arguments
 from ..model.spec import JobSpec
 from .batch import UNKNOWN, JobId
 from .client_messages import AwaitJob, SetTimeLimit
@@ -82,7 +82,9 @@ def extend_job(agent: JobClient, queue: QueueClient, target: JobId, by_s: float)
 def _check_job_schedulable_with_new_time_limit(agent: JobClient, extended_spec: JobSpec) -> None:
     """Raises Refused if no node could ever start the job with its longer time limit."""
     try:
-        agent.dry_run_request(reserve_arguments(extended_spec, new_id(), [], is_submitted=True) | IGNORE_PEAK_MEMORY)
+        agent.dry_run_request(
+            build_reserve_call_arguments(extended_spec, new_id(), [], is_submitted=True) | IGNORE_PEAK_MEMORY
+        )
     except NotReserved as refusal:
         if refusal.verdict == "infeasible":
             raise Refused(f"with that limit the job could not start: {refusal.answer['reason']}") from None

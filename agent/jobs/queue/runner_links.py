@@ -16,7 +16,7 @@ from ...errors import ShoalError, TryAgain, UnknownNode, Unreachable
 from .. import RUNNER_FLAG
 from ..claiming.agent_client import JobClient, NodeAbsence
 from ..detached.runner_messages import CopyStatus, PrepareCopy, RunnerOpened, WarningCleared
-from ..model.keeper_messages import LinkPing, end_with_error
+from ..model.keeper_messages import LinkPing, exit_report_for_error
 from ..model.plain import JobMessage
 from ..model.spec import Variables
 from ..system.events import EventQueue, MessageWriter, start_daemon_thread
@@ -79,7 +79,7 @@ class RunnerSession:
                 try:
                     opened = self.runner.connect(agent, ssh_environment, RUNNER_FLAG, queue_id)
                 except (UnknownNode, Unreachable) as error:
-                    ended = LinkEnded(reason=error.message, absence=agent.node_absence(self.node_id, self._name))
+                    ended = LinkEnded(reason=error.message, absence=agent.lookup_absent_node(self.node_id, self._name))
                     if isinstance(error, UnknownNode):
                         ended = ended.replace(reason=f"{self._name} is not in the cluster", is_unknown=True)
                     return
@@ -193,7 +193,7 @@ class RunnerLinks:
             if not problem:
                 problem = self._error_if_runner_lacks_features(node_id, node, message)
             if problem:
-                skipped = end_with_error(TryAgain(problem), skip=True)
+                skipped = exit_report_for_error(TryAgain(problem), skip=True)
                 self._inbox.post(node.open, CopyStatus(key=message.key, ended=skipped))
                 return True
         node.open.writer.send(message)

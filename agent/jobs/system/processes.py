@@ -104,7 +104,7 @@ def command_processes(claim_id: str, previous_result: ProcessTable) -> dict[int,
     """
     if sys.platform == "linux":
         return own_descendants()
-    job_pids = set(pids_under_claim(claim_id))
+    job_pids = set(job_pids_for_claim(claim_id))
     table = all_processes()
     # Remove this process from the table, so that the command does not count as a descendant of the job queue process.
     table.pop(os.getpid(), None)
@@ -182,7 +182,7 @@ def kill_orphans(keepers: Container[int] = ()) -> None:
                 os.waitpid(pid, 0)
 
 
-def pids_under_claim(claim_id: str) -> Iterator[int]:
+def job_pids_for_claim(claim_id: str) -> Iterator[int]:
     """Yields the pids of the job that runs under this claim. It skips shoal's job queue and runner processes.
 
     A process belongs to the job if its `SHOAL_CLAIM` variable names the claim, or if it has inherited the resource
@@ -197,8 +197,8 @@ def pids_under_claim(claim_id: str) -> Iterator[int]:
             yield pid
 
 
-def kill_under_claim(claim_id: str) -> None:
-    for pid in pids_under_claim(claim_id):
+def kill_job_processes_for_claim(claim_id: str) -> None:
+    for pid in job_pids_for_claim(claim_id):
         send_signal(pid, signal.SIGKILL)
 
 

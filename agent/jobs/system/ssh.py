@@ -182,7 +182,7 @@ def candidate_hosts(claim: Mapping[str, Any]) -> list[str]:
     return [host for pattern, host in candidates if pattern.fullmatch(host)]
 
 
-def interpreter_stdin_lines(python: str) -> bytes:
+def stdin_lines_to_select_remote_python(python: str) -> bytes:
     """Returns the two input lines for the remote start script: a Python interpreter, and a path whose owner to verify.
 
     The second line is empty if `python` is this process's own interpreter, because the user has chosen that one.
@@ -315,7 +315,9 @@ class SshProcess:
         greeting, or None if ssh exited without a greeting.
         """
         with contextlib.suppress(OSError):
-            events.write_all(self.write_fd, interpreter_stdin_lines(python) if self._uses_find_script else b"")
+            events.write_all(
+                self.write_fd, stdin_lines_to_select_remote_python(python) if self._uses_find_script else b""
+            )
         output = b""
         while data := events.read_chunk(self.read_fd):
             output = output[-_MAX_FAILURE_OUTPUT_BYTES:] + data

@@ -18,7 +18,7 @@ from shoal.agent import NotReserved, submit
 from shoal.agent.cli import main
 from shoal.agent.client.placement_rules import rules_text
 from shoal.agent.jobs.model.spec import JobSpec
-from shoal.agent.jobs.submitting import reserve_arguments
+from shoal.agent.jobs.submitting import build_reserve_call_arguments
 from shoal.placement.wire.requests import options_from_map, policy_from_map
 
 from tests.deadlines import PATIENCE
@@ -297,7 +297,7 @@ def by_job(kind, cluster, given):
         pytest.raises(Composed) as composed,
     ):
         start_job(kind, cluster, given)
-    request = reserve_arguments(composed.value.args[0], new_id(), [], is_submitted=kind != "command exec")
+    request = build_reserve_call_arguments(composed.value.args[0], new_id(), [], is_submitted=kind != "command exec")
     return outcome_of(cluster, cluster.client.call("reserve", request | {"claim_id": new_id()}))
 
 

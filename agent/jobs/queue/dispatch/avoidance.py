@@ -97,7 +97,7 @@ class NodeFaultsOfJobKind:
         met may be specific to that job, such as its log path. So the nodes that only other jobs have tried are tried
         again.
         """
-        lacking = self.backoff.faults_if_all_lack_files(avoided, asked_at, names_node=names_node)
+        lacking = self.backoff.faults_if_all_nodes_lack_job_files(avoided, asked_at, names_node=names_node)
         untried = [node_id for node_id in lacking if self._last_failed_job[node_id] != job]
         # If this job fails, end the backoff of all the nodes, so that the next job tries each of them.
         for node_id in untried or lacking:

@@ -38,7 +38,7 @@ from typing import TYPE_CHECKING, Any
 
 from ....client.placement_rules import among_copies, rules_text
 from ....errors import BadFrame
-from ...claiming.agent_client import IGNORE_PEAK_MEMORY, new_secret, reserve_arguments, wait_arguments
+from ...claiming.agent_client import IGNORE_PEAK_MEMORY, build_reserve_call_arguments, new_secret, wait_arguments
 from ...claiming.node_backoff import NodeBackoff
 from ...model.keeper_messages import CANCELLED, CopyEnded
 from ...model.plain import PlainValue
@@ -403,7 +403,7 @@ class ClaimRequests:
 
         # The claim's id ends with the queue's id, because a job's number does not identify its queue.
         claim_id = new_secret()[:8] + self._store.queue_id
-        args = reserve_arguments(batch.spec, claim_id, [*wanted.avoid], is_submitted=True)
+        args = build_reserve_call_arguments(batch.spec, claim_id, [*wanted.avoid], is_submitted=True)
         shown_id = JobId(job=wanted.job, task=wanted.task if job["is_array"] else None)
         age_s = now - request.since if now > request.since + _MIN_AGE_SECONDS else 0.0
         args |= wait_arguments(math.inf, age_s)

@@ -11,7 +11,7 @@ import time
 from typing import TYPE_CHECKING, Any, cast
 
 from ....errors import ShoalError
-from ...detached.old_logs import remove_old_logs, runner_folders
+from ...detached.old_logs import remove_old_logs, runner_folders_by_queue_id
 from ...detached.runner_messages import RemoveOldLogs
 from ...model.plain import JobMessage
 from ..client_messages import AwaitJob, ListJobs, ListTasks
@@ -66,7 +66,7 @@ def remove_old_logs_in_home(directory: str, queue_id: str, order: RemoveOldLogs)
 
     Those other queues may never run again to remove their own logs.
     """
-    folders = runner_folders()
+    folders = runner_folders_by_queue_id()
     remove_old_logs(folders.pop(queue_id, []), order)
     for other in find_job_stores_in_home(os.path.dirname(directory)):
         if other.directory != directory:

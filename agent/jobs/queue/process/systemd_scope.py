@@ -12,7 +12,7 @@ import re
 
 from ....errors import UsageError
 from ...detached import logout, state_dirs
-from ...detached.systemd_tools import command_output, new_scope_prefix
+from ...detached.systemd_tools import command_output, command_prefix_for_new_systemd_scope
 from ...system import processes
 from ..files import connect_to_queue, peer_pid
 
@@ -71,10 +71,10 @@ def systemd_scope_command_prefix() -> list[str]:
     Raises UsageError.
     """
     validate_systemd_scope_env_var()
-    if words := logout.logout_survival_prefix()[0]:
+    if words := logout.command_prefix_to_survive_logout()[0]:
         return words
     if _is_user_scope_requested() and not _why_user_scope_is_unavailable():
-        return new_scope_prefix(*_command_prefix_for_user_systemd())
+        return command_prefix_for_new_systemd_scope(*_command_prefix_for_user_systemd())
     return []
 
 
@@ -87,7 +87,7 @@ def ineffective_systemd_scope_warnings(node_id: str) -> list[str]:
         return []
     if obstacle := _why_user_scope_is_unavailable():
         reason = obstacle
-    elif not new_scope_prefix(*_command_prefix_for_user_systemd()):
+    elif not command_prefix_for_new_systemd_scope(*_command_prefix_for_user_systemd()):
         reason = f"systemd-run --user does not work; see: systemctl status user@{os.getuid()}"
     elif unit.name:
         reason = f"your job queue already runs in {unit.name}, and stays there until it has no more work"

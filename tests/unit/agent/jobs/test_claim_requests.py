@@ -3,12 +3,12 @@
 import pytest
 from shoal.agent.errors import BadArgument, Refused, TryAgain
 from shoal.agent.jobs.detached.runner_messages import PrepareCopy
-from shoal.agent.jobs.model.keeper_messages import CopyEnded, CopyStarted, end_with_error
+from shoal.agent.jobs.model.keeper_messages import CopyEnded, CopyStarted, exit_report_for_error
 from shoal.agent.jobs.queue import server
 from shoal.agent.jobs.queue.batch import BatchJob, JobId, validated_log_pattern
 from shoal.agent.jobs.queue.reports import JobReports
 
-NO_DIRECTORY = end_with_error(Refused("no directory"))
+NO_DIRECTORY = exit_report_for_error(Refused("no directory"))
 
 
 def run(queue, node="a", code=0):
@@ -169,7 +169,7 @@ def test_a_job_whose_start_always_fails_lets_the_next_one_go_first(queue):
     queue.submit()
     for _ in range(5):
         assert list(queue.line()) == ["1"]
-        queue.hear(queue.prepare(), ended=end_with_error(TryAgain("the log does not answer"), skip=True))
+        queue.hear(queue.prepare(), ended=exit_report_for_error(TryAgain("the log does not answer"), skip=True))
         queue.wait(60)
     assert (run(queue), queue.states()) == ("2", ["waiting", "done"])
 

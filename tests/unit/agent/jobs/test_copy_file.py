@@ -7,7 +7,12 @@ import sys
 
 import pytest
 from shoal.agent.jobs.detached import logout
-from shoal.agent.jobs.detached.copy_file import CopyStatusFile, CopyWithoutFile, read_copy_status, remove_copy_files
+from shoal.agent.jobs.detached.copy_file import (
+    CopyStatusFile,
+    MissingStatusFileFallback,
+    read_copy_status,
+    remove_copy_files,
+)
 from shoal.agent.jobs.detached.runner_messages import PrepareCopy
 from shoal.agent.jobs.model.keeper_messages import LOST, CopyEnded, CopyStarted
 from shoal.agent.jobs.model.spec import CopyLaunch
@@ -57,13 +62,13 @@ def test_a_result_is_owed_while_the_folder_is_away_but_not_once_the_file_was_rem
 @pytest.mark.parametrize("rank", ["", ".0"], ids=["one copy", "one of several"])
 def test_a_copy_whose_file_is_out_of_reach_runs_while_a_process_under_its_claim_lives(rank):
     attempt = os.urandom(8).hex()
-    never_began = CopyWithoutFile(f"{attempt}.0").read_status()
+    never_began = MissingStatusFileFallback(f"{attempt}.0").read_status()
     assert (never_began.started, never_began.ended) == (None, CopyEnded(code=0))
     variables = {"SHOAL_CLAIM": attempt + rank}
     with subprocess.Popen(["/bin/cat"], env=variables, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as task:
         os.write(task.stdin.fileno(), b"x")
         task.stdout.read(1)
-        copy = CopyWithoutFile(f"{attempt}.0")
+        copy = MissingStatusFileFallback(f"{attempt}.0")
         assert (copy.read_status().started is not None, copy.read_status().ended) == (True, None)
         copy.kill()
         assert task.wait(30) == -9

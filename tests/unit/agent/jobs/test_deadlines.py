@@ -139,7 +139,7 @@ def test_a_warning_needs_a_limit_and_never_comes_at_the_start():
 def test_spared_workers_are_looked_after_only_while_there_are_any():
     deadlines = running(time_s=10, grace_s=30)
     assert next_steps(deadlines) == (10, [KeeperStep.TERMINATE])
-    deadlines.record_spared_processes(10)
+    deadlines.record_sigterm_postponed(10)
     assert [next_steps(deadlines) for _ in range(2)] == [(10.2, [KeeperStep.TERMINATE_SPARED]), (40, [KeeperStep.KILL])]
 
 
@@ -148,7 +148,7 @@ def test_sparing_leaves_a_third_of_the_time_until_sigkill(notice_s, ends_at):
     deadlines, now = running(grace_s=30), 10
     deadlines.record_claim_lost(now, "gone", notice_s)
     while deadlines.take_due_steps(now) != [KeeperStep.END_SPARING]:
-        deadlines.record_spared_processes(now)
+        deadlines.record_sigterm_postponed(now)
         now = deadlines.next_step_at()
     assert now == pytest.approx(ends_at, abs=0.21)
 

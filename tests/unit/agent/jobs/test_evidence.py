@@ -7,10 +7,10 @@ from shoal.agent.jobs.claiming.agent_client import NodeAbsence
 from shoal.agent.jobs.detached.runner_messages import (
     CopyStatus,
     EndKeeper,
-    FollowCopy,
-    FollowPreviousNode,
     ForgetCopy,
     StartKeeper,
+    WatchCopyStatus,
+    WatchJobsOfOldNodeId,
 )
 from shoal.agent.jobs.model.keeper_messages import LEFTOVER_PROCESSES_WARNING, LOST, CopyEnded, CopyReady, CopyStarted
 from shoal.agent.jobs.model.spec import JobTerms
@@ -66,7 +66,7 @@ def test_the_attempt_on_a_forgotten_node_is_ended_when_that_returns(queue, resta
     assert (queue.links.wanted, queue.dispatcher.attempts) == ({"a"}, {})
     queue.links.down.clear()
     queue.dispatcher.handle_link_opened("a")
-    assert queue.links.sent[-2:] == [FollowCopy(key=old), EndKeeper(key=old)]
+    assert queue.links.sent[-2:] == [WatchCopyStatus(key=old), EndKeeper(key=old)]
     queue.end(old, 143)
     assert (queue.links.sent[-1], queue.store.load_attempts()) == (ForgetCopy(key=old), [])
     assert queue.tasks("state", "node", "attempt") == [("done", "b", 2)]
@@ -97,7 +97,7 @@ def test_a_node_with_the_same_name_is_asked_and_only_its_answer_counts(queue):
     queue.submit()
     key = queue.start()
     miss(queue, SILENT.replace(successor_id="new"))
-    assert (queue.states(), queue.links.sent[-1]) == (["unknown"], FollowPreviousNode(keys=[key], node_id="a"))
+    assert (queue.states(), queue.links.sent[-1]) == (["unknown"], WatchJobsOfOldNodeId(keys=[key], node_id="a"))
     queue.hear(key, "new", started=CopyStarted(at=queue.now), ended=CopyEnded(code=0, wall_ms=5))
     assert (queue.states(), queue.links.sent[-1]) == (["done"], ForgetCopy(key=key))
 
@@ -117,7 +117,7 @@ def test_the_files_that_a_machine_has_left_under_its_earlier_id_are_asked_for(qu
     queue.submit()
     queue.prepare()
     miss(queue, SILENT.replace(successor_id="new"))
-    assert (queue.states(), queue.links.sent[-1]) == (["waiting"], FollowPreviousNode(keys=[], node_id="a"))
+    assert (queue.states(), queue.links.sent[-1]) == (["waiting"], WatchJobsOfOldNodeId(keys=[], node_id="a"))
 
 
 @pytest.mark.parametrize("key", ["unknown.0", "no-rank"])

@@ -8,10 +8,10 @@ import pytest
 from shoal.agent.errors import Refused
 from shoal.agent.jobs.detached.runner_messages import PrepareCopy
 from shoal.agent.jobs.keeper import executables
-from shoal.agent.jobs.model.keeper_messages import end_with_error
+from shoal.agent.jobs.model.keeper_messages import exit_report_for_error
 
 on_linux = pytest.mark.skipif(sys.platform != "linux", reason="needs ELF programs")
-FOREIGN = end_with_error(Refused("train is not built for board")).replace(is_foreign=True)
+FOREIGN = exit_report_for_error(Refused("train is not built for board")).replace(is_foreign=True)
 
 
 @on_linux
@@ -71,7 +71,7 @@ def test_only_the_job_with_the_foreign_program_avoids_the_node(queue):
     assert queue.tasks("state", "attempt", "reason")[0] == ("waiting", 0, f"waiting; {FOREIGN.error_message}")
 
 
-@pytest.mark.parametrize("other", [FOREIGN, end_with_error(Refused("no directory"))])
+@pytest.mark.parametrize("other", [FOREIGN, exit_report_for_error(Refused("no directory"))])
 def test_a_program_that_no_node_can_run_starts_for_its_exit_code(queue, other):
     queue.submit()
     refuse_on(queue, "board")

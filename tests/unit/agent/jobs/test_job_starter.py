@@ -6,10 +6,19 @@ import pytest
 from shoal.agent.client.claim import NotReserved
 from shoal.agent.errors import NoMatch, Refused, Unreachable
 from shoal.agent.jobs.attached import job_starter
-from shoal.agent.jobs.model.keeper_messages import CopyEnded, CopyReady, EndCopy, StartCopy, end_with_error
+from shoal.agent.jobs.model.keeper_messages import (
+    CopyEnded,
+    CopyReady,
+    StartCommandRequest,
+    StopCommandRequest,
+    exit_report_for_error,
+)
 
-NO_LOGIN, NO_DIRECTORY = end_with_error(Unreachable("no login"), skip=True), end_with_error(Refused("no directory"))
-FOREIGN = end_with_error(Refused("not built for it")).replace(is_foreign=True)
+NO_LOGIN, NO_DIRECTORY = (
+    exit_report_for_error(Unreachable("no login"), skip=True),
+    exit_report_for_error(Refused("no directory")),
+)
+FOREIGN = exit_report_for_error(Refused("not built for it")).replace(is_foreign=True)
 
 
 class Cluster(job_starter.StartObserver):
@@ -40,8 +49,8 @@ class Cluster(job_starter.StartObserver):
 
         class Copy:
             def send(self, message):
-                cluster.started += [claim["name"]] * isinstance(message, StartCopy)
-                if isinstance(message, StartCopy | EndCopy):
+                cluster.started += [claim["name"]] * isinstance(message, StartCommandRequest)
+                if isinstance(message, StartCommandRequest | StopCommandRequest):
                     inbox.post(self, CopyEnded(code=0))
 
             def close(self):

@@ -73,7 +73,7 @@ def program(path):
 def launched(python, path="/usr/bin:/bin"):
     done = subprocess.run(
         ["/bin/sh", "-c", ssh.remote_shell_command("--relay")],
-        input=ssh.interpreter_stdin_lines(python),
+        input=ssh.stdin_lines_to_select_remote_python(python),
         env={"PATH": path},
         capture_output=True,
         check=False,

@@ -6,7 +6,7 @@ import os
 import pytest
 from shoal.agent.jobs.detached import runner, state_dirs
 from shoal.agent.jobs.detached.copy_file import CopyStatusFile
-from shoal.agent.jobs.detached.logout import SessionScopeEscape
+from shoal.agent.jobs.detached.logout import LoginSessionDetacher
 from shoal.agent.jobs.detached.runner_messages import CopyStatus, OpenRunner, PrepareCopy
 from shoal.agent.jobs.model.keeper_messages import CopyEnded, CopyStarted
 
@@ -32,10 +32,10 @@ def test_a_new_queue_clears_what_a_node_had_before_its_state_was_wiped(queue, tm
     if owner == "another machine":
         monkeypatch.setattr(runner, "_machine_identity", lambda: b"another")
     loop = runner._RunnerLoop(
-        runner._lock_queue_folder(OpenRunner(queue_id="q", node_id="new")), SessionScopeEscape("")
+        runner._lock_queue_folder(OpenRunner(queue_id="q", node_id="new")), LoginSessionDetacher("")
     )
     for each in list(loop._followed):
-        loop._poll_followed_copy(each)
+        loop._poll_job_of_earlier_runner(each)
     for order in queue.links.sent:
         loop._handle_queue_message(order)
     for lock in locks:

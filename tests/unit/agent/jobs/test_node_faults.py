@@ -41,8 +41,8 @@ def test_a_scope_outlasts_a_kill_for_want_of_memory_where_systemd_has_that_polic
 
     for module in (logout, systemd_tools):
         monkeypatch.setattr(module, "command_output", systemd)
-    assert " ".join((*systemd_tools.new_scope_prefix(), "true")) == made[0]
-    assert logout._move_to_new_scope([1])
+    assert " ".join((*systemd_tools.command_prefix_for_new_systemd_scope(), "true")) == made[0]
+    assert logout._move_to_new_systemd_scope([1])
     assert ["OOMPolicy" in line for line in made] == [has_policy] * 2
 
 
@@ -60,10 +60,10 @@ def test_a_move_out_of_the_session_is_repeated_until_all_processes_have_arrived(
         cgroups[pids[0]] = b"0::/user@1000.service/app.slice/shoal-0123456789abcdef.scope"
 
     monkeypatch.setattr(logout, "is_linger_enabled", lambda: True)
-    monkeypatch.setattr(logout, "_move_to_new_scope", move_only_the_first)
+    monkeypatch.setattr(logout, "_move_to_new_systemd_scope", move_only_the_first)
     monkeypatch.setattr(logout.processes, "own_descendants", lambda: {1: SimpleNamespace(is_zombie=False)})
     monkeypatch.setattr(logout.processes, "read_proc_file", lambda pid, _name: cgroups[pid])
-    escape = logout.SessionScopeEscape(logout._ADVICE)
+    escape = logout.LoginSessionDetacher(logout._ADVICE)
     assert [escape.try_leave_session() for _ in range(4)] == [False, False, True, False]
     assert moves == [[os.getpid(), 1], [1]]
 
@@ -73,7 +73,7 @@ def test_a_queue_leaves_its_terminal_so_that_an_oom_kill_spares_the_other_jobs(m
     monkeypatch.setattr(logout.processes, "read_proc_file", lambda *_: f"0::/user@1000.service/{unit}".encode())
     monkeypatch.setattr(logout, "is_linger_enabled", lambda: False)
     monkeypatch.setattr(systemd_tools, "command_output", lambda *_: b"")
-    prefix, warning = logout.logout_survival_prefix()
+    prefix, warning = logout.command_prefix_to_survive_logout()
     assert ("--property=OOMPolicy=continue" in prefix) == has_own_scope
     assert "enable-linger" in warning
 

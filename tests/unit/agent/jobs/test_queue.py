@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 from shoal.agent.errors import Refused
-from shoal.agent.jobs.detached.runner_messages import EndKeeper, FollowCopy, ForgetCopy, StartKeeper
-from shoal.agent.jobs.model.keeper_messages import CopyEnded, CopyReady, CopyStarted, end_with_error
+from shoal.agent.jobs.detached.runner_messages import EndKeeper, ForgetCopy, StartKeeper, WatchCopyStatus
+from shoal.agent.jobs.model.keeper_messages import CopyEnded, CopyReady, CopyStarted, exit_report_for_error
 from shoal.agent.jobs.queue.batch import BatchJob, JobId
 from shoal.agent.jobs.queue.database import StoreUnwritable
 from shoal.agent.jobs.queue.waiters import ClaimsRefused
@@ -92,7 +92,7 @@ def test_after_a_crash_only_the_node_says_whether_an_attempt_began(queue, has_be
     )
     queue.links.down.clear()
     queue.dispatcher.handle_link_opened("a")
-    assert queue.links.sent == [FollowCopy(key=key)]
+    assert queue.links.sent == [WatchCopyStatus(key=key)]
     queue.end(key, 0) if has_begun else queue.hear(key, ended=CopyEnded(code=0))
     assert (queue.tasks("state", "attempt"), queue.links.sent[-1]) == ([expected], ForgetCopy(key=key))
 
@@ -118,7 +118,7 @@ def test_a_job_fails_when_no_node_is_left_that_might_have_its_directory(queue):
     assert queue.tasks("state", "reason") == [("waiting", "the nodes are away")] * 2
     queue.now += 5
     queue.dispatcher.reconcile_requests()
-    queue.hear(queue.prepare(), ended=end_with_error(Refused("no directory")))
+    queue.hear(queue.prepare(), ended=exit_report_for_error(Refused("no directory")))
     assert queue.waiters[-1].args["options"] == {"avoid": ["a"]}
     queue.dispatcher.handle_refusal(queue.waiters[-1], ClaimsRefused(verdict="infeasible", reason=""))
     assert queue.tasks("state", "reason", "attempt") == [("failed", "no directory", 0)] * 2

@@ -12,11 +12,11 @@ from tests.deadlines import PATIENCE
 
 PROGRAM = """
 import os, signal
-from shoal.agent.jobs.keeper.command import fork_without_handlers
+from shoal.agent.jobs.keeper.command import fork_with_default_signal_handlers
 
 signal.signal(signal.SIGTERM, lambda *_: print("handled"))
 os.register_at_fork(after_in_child=lambda: os.kill(os.getpid(), signal.SIGTERM))
-pid = fork_without_handlers()
+pid = fork_with_default_signal_handlers()
 if pid == 0:
     os._exit(0)
 print(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))

@@ -39,7 +39,7 @@ def run(tmp_path, monkeypatch):
         order = PrepareCopy(key="a", log=b"log", is_local=False, variables=spec.variables)
         order = order.replace(script=batch.script, script_at=batch.script_at)
         with contextlib.closing(CopyStatusFile(str(tmp_path / "ann's runner"), order)) as file:
-            arguments = file.finalize_launch(CopyLaunch(arguments=spec.arguments)).arguments
+            arguments = file.adjust_launch_before_start(CopyLaunch(arguments=spec.arguments)).arguments
         given = spec.variables | named | {b"SHOAL_NODE": b"alpha"}
         return subprocess.check_output(arguments, env=given, text=True, timeout=60, start_new_session=True).splitlines()
 

@@ -2,8 +2,8 @@
 
 import pytest
 from shoal.agent.jobs.lifecycle import memory
-from shoal.agent.jobs.lifecycle.allowance import MeasuringSchedule, NodeMemory
-from shoal.agent.jobs.lifecycle.memory import MemoryMonitor, OomScores, read_node_memory
+from shoal.agent.jobs.lifecycle.allowance import MemoryMeasurementSchedule, NodeMemory
+from shoal.agent.jobs.lifecycle.memory import MemoryMonitor, OomScoreAdjuster, read_node_memory
 from shoal.agent.jobs.system import processes
 
 USUAL = 100
@@ -163,7 +163,7 @@ def test_a_leak_in_each_epoch_is_not_forgiven(node):
 
 
 def test_each_process_gets_its_own_score_back(node):
-    scores = OomScores()
+    scores = OomScoreAdjuster()
     node.scores.update(browser=300, ray=1000)
     for score in (1000, 800):
         scores.apply(["main", "browser", "ray"], score)
@@ -199,7 +199,7 @@ def test_the_warning(node, claim, size, code, seconds_after_kill, warning):
 
 
 def measurements(available_at, cpu_s, seconds, size_at=lambda now: 1000 * now):
-    schedule, now, times = MeasuringSchedule(0), 0, []
+    schedule, now, times = MemoryMeasurementSchedule(0), 0, []
     while now < seconds:
         node = NodeMemory(total_mb=100_000, available_mb=available_at(now))
         if schedule.should_measure(node, size_at(now), now):

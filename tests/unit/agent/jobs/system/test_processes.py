@@ -5,7 +5,7 @@ import sys
 from types import SimpleNamespace
 
 import pytest
-from shoal.agent.jobs.lifecycle.launchers import find_launchers
+from shoal.agent.jobs.lifecycle.launchers import find_launcher_processes
 from shoal.agent.jobs.system import processes, psutil_fallback
 from shoal.agent.jobs.system.process_entry import ProcessEntry
 
@@ -23,7 +23,7 @@ def test_orphans_are_searched_for_only_where_the_keeper_does_not_adopt_them(monk
     }
     monkeypatch.setattr(processes, "sys", SimpleNamespace(platform=system))
     monkeypatch.setattr(processes, "all_processes", everyone.copy)
-    monkeypatch.setattr(processes, "pids_under_claim", lambda _: [-4])
+    monkeypatch.setattr(processes, "job_pids_for_claim", lambda _: [-4])
     monkeypatch.setattr(processes, "read_proc_file", lambda *_: b"")
     assert processes.command_processes("claim", {-5: orphan, -6: orphan}).keys() == family
 
@@ -60,4 +60,6 @@ def test_a_signal_is_expected_by_a_handler_or_by_sigwait(monkeypatch, files, is_
 def test_a_model_called_mamba_is_no_launcher(monkeypatch, line, launchers):
     files = {"comm": b"python", "cmdline": line.replace(b" ", b"\0")}
     monkeypatch.setattr(processes, "read_proc_file", lambda _, name: files.get(name, b""))
-    assert [*find_launchers({7: ProcessEntry(parent=1, group=7, born=0, cpu_s=0, is_zombie=False)})] == launchers
+    assert [
+        *find_launcher_processes({7: ProcessEntry(parent=1, group=7, born=0, cpu_s=0, is_zombie=False)})
+    ] == launchers
