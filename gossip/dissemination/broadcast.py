@@ -154,7 +154,7 @@ class Broadcaster:
             recent = table.living.filter_contained(core.recent_senders)
         preferred = rng.sample(recent, min(len(recent), (count + 1) // 2))
         # Random receivers would miss some nodes. So the first gossip after an idle time also goes to the next member on
-        # the ring of ids: every node is next after some other node.
+        # the ring of ids: every node is next after some other node. This is skipped if recent senders were chosen.
         if self._was_idle and not preferred:
             preferred = list(islice(table.living.iter_after(core.identity.node_id), 1))
         self._was_idle = False

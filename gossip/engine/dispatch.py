@@ -195,7 +195,11 @@ class InputDispatcher:
         self._parts.unknown_senders.ping_to_verify(source, free_bytes, now)
 
     def _on_ack(self, ack: Ack, source: Address, now: float) -> None:
-        """Handles an ack over UDP, which may answer an identity check, a ping sent as a relay, or an own probe."""
+        """Handles an ack over UDP, by passing it to the part that sent the ping.
+
+        The ping may have looked for a clone of this node, been relayed for another member, or been this node's own
+        probe or diagnostic ping. In the last two cases, a direct ack can also start a refutation or sync.
+        """
         parts = self._parts
         if parts.refuter.on_identity_check_ack(ack, now) or parts.responder.forward_ack(ack):
             return
@@ -276,9 +280,9 @@ class InputDispatcher:
             self._parts.joiner.mark_joined()
 
     def _build_stream_reply(self, message: Message, source: Address, size: int, now: float) -> bytes | None:
-        """Handles a TCP request of `size` bytes by its type.
+        """Handles a TCP request of `size` bytes by its type, and returns the reply.
 
-        Returns the reply, or None if there is none to send now.
+        Returns None for a refused push or an unexpected request, and for a call, which the agent answers later.
         """
         parts, core = self._parts, self._core
 

@@ -79,7 +79,9 @@ class PeriodicTasks:
 
         dead, seed_count = self._reconnect_candidates()
         lost_count = len(dead) + seed_count
-        # Ping with a probability of candidates per member, so that all members together ping each one about once.
+        # Every member runs this code. Ping only with the probability `lost_count / cluster_size`, so that the whole
+        # cluster sends each dead node or seed about one ping per retry interval, or fewer if they outnumber the
+        # members.
         if not lost_count or core.rng.random() >= lost_count / core.table.cluster_size:
             return
         chosen = core.rng.randrange(lost_count)

@@ -84,7 +84,8 @@ class PingHandler:
         if parts.stream_senders.is_verified_sender(ping, source):
             outdated_ids = self._merge_tcp_ping(ping, now)
         elif ping.target != ANY_NODE_ID:
-            # A ping to any id starts no verification, or two unknown nodes could verify each other endlessly.
+            # Verification pings have the wildcard target `ANY_NODE_ID`. They must not start a verification themselves,
+            # or two nodes that do not know each other would ping each other endlessly.
             parts.stream_senders.merge_when_verified(
                 ping, source, size, lambda later: self._merge_tcp_ping(ping, later), now
             )

@@ -70,8 +70,8 @@ def merge_tombstone_age(core: NodeCore, entry: MemberEntry, now: float, age: int
     reap_after = core.settings.reap_after
     tolerance = _AGE_TOLERANCE * reap_after
     stored_age = now - entry.ended_at
-    # An operator's `forget` command sets a member's age to `reap_after`. So if the reported age is suddenly that value,
-    # the command has run on another node.
+    # An operator's `forget` command sets a member's age to `reap_after`. So if the age of a left member jumps to
+    # that value although this node's entry is up to date, the command has run on another node.
     has_jumped = stored_age + tolerance < reap_after <= age <= reap_after + tolerance
     if has_jumped and entry.state is State.LEFT and not entry.is_unconfirmed:
         entry.is_forgotten = True

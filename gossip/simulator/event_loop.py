@@ -173,7 +173,10 @@ class SimulatedEventLoop:
         machine.buffered = 0
 
     def _fire_timer(self, machine: Machine, process_epoch: int, token: Token, due: float) -> None:
-        """Passes a timer to its node, or postpones it while the process is frozen or its clock is before `due`."""
+        """Passes a timer to its node, unless the process that set the timer has ended.
+
+        The timer is postponed while the process is frozen, and until the machine's own clock has reached `due`.
+        """
         if machine.process_epoch != process_epoch:
             return
         if machine.frozen_until > self.now:
@@ -209,7 +212,10 @@ class SimulatedEventLoop:
         self.call_later(machine.frozen_until - self.now, self._resume_process, machine, machine.process_epoch, self.now)
 
     def _resume_process(self, machine: Machine, process_epoch: int, since: float) -> None:
-        """Ends a freeze or suspend that began at the true time `since`, and tells the node how long it was paused."""
+        """Ends a freeze or suspend that began at the simulation time `since`.
+
+        Tells the node how long it was paused, except after a freeze of at most `_LAG_SECONDS`.
+        """
         if machine.process_epoch != process_epoch or machine.frozen_until > self.now:
             return
         seconds = self.now - since

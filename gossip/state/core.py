@@ -32,7 +32,7 @@ YOUNG_SECONDS = 10.0
 # The member table is "quiet" when it has not changed for this multiple of `dissemination_time`. By then, gossip has
 # delivered all updates.
 QUIET_MULTIPLIER = 2
-# Maximum number of members in `recent_senders`. Indirect probes choose their relays among the senders of the last 10 s,
+# Maximum number of members in `recent_senders`. Indirect probes prefer as relays the senders of the last 10 s,
 # and fewer members than this ping a node in that time.
 _MAX_RECENT_SENDERS = 32
 _NO_RECORD = (0, bytes(8))
@@ -119,9 +119,10 @@ class NodeCore:
         self.is_checking_identity = False
         """True while this node checks whether another process uses its node id. Gossip is suspended meanwhile."""
         self.is_stale = False
-        """True from a long pause of this process until a sync has refreshed the member table.
+        """True while the member table may be outdated, after a long pause of this process or a long silence.
 
-        Meanwhile this node sends no rows about other nodes, because they may be outdated.
+        Meanwhile this node sends no rows about other nodes. The state ends with a sync with a peer that is not stale,
+        or after a sync interval in contact with peers.
         """
         self.no_accusations_until = NEVER
         """Time before which this node suspects nobody.

@@ -167,7 +167,8 @@ class DatagramSync:
         if session.partner_hashes:
             session.is_complete = True
             if not session.is_partner_stale:
-                # The sync skipped the buckets that are equal on both nodes, so confirm their members by hash.
+                # After a long pause, this node drops the members that a sync does not confirm. The sync skipped the
+                # buckets that are equal on both nodes, so count the members in those buckets as confirmed.
                 self._pause_recovery.confirm_equal_buckets(session.partner_hashes)
             self._pause_recovery.on_sync_complete(now, stale=session.is_partner_stale)
         session.on_end(session, now)

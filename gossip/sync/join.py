@@ -269,7 +269,7 @@ class Joiner:
         else:
             self._core.is_loading_table = False  # A later sync will bring the missing rows and sections.
 
-    # Pausing
+    # Backoff
 
     def _back_off(self) -> None:
         """Counts a failed attempt, and sets the timer for the next attempt."""

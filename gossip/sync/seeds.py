@@ -85,7 +85,10 @@ class RememberedAddresses:
 
 
 class SeedSearch:
-    """Keeps pinging seeds and remembered addresses at which no member is known, to merge separate clusters.
+    """Keeps pinging lost addresses, so that clusters that formed separately find each other.
+
+    A seed is lost if no alive or suspect member has its address. An address remembered from an earlier run is lost if
+    no entry of the member table has it.
 
     Each step has two halves: `resolve_seeds` asks the caller to resolve the seeds, and `ping_lost_address` runs when
     the addresses arrive.
@@ -103,14 +106,15 @@ class SeedSearch:
         """True once `Node.join` was called, which shows that seeds are configured, even if none of them resolves."""
 
     def count_lost_addresses(self) -> int:
-        """Counts the seeds and remembered addresses at which no member is known; at least 1 if there are seeds.
+        """Counts the seeds without an alive or suspect member, and the remembered addresses without any member.
 
-        The minimum keeps the search going, because a seed's host name may resolve to another machine by now.
+        Returns at least 1 if there are seeds. That minimum keeps the search going, because a seed's host name may
+        resolve to another machine by now.
         """
         return max(len(self._lost_addresses()), int(self._has_seeds))
 
     def resolve_seeds(self) -> None:
-        """Has the seeds resolved again, in order to ping an address at which no member is known."""
+        """Has the seeds resolved again, so that `ping_lost_address` can then use their current addresses."""
         self.is_resolving = True
         self._core.emit(ResolveSeeds())
 
@@ -123,7 +127,7 @@ class SeedSearch:
         self.seeds = [address for address in dict.fromkeys(resolved) if address != self._core.address]
 
     def ping_lost_address(self, now: float) -> None:
-        """Pings one random seed or remembered address at which no member is known, if there is any."""
+        """Pings one random seed without an alive or suspect member, or remembered address without any member."""
         self.is_resolving = False
         if lost := self._lost_addresses():
             self._unknown_senders.ping_address(self._core.rng.choice(lost), now)

@@ -48,9 +48,9 @@ from .datagram_sync import DatagramSync, DatagramSyncSession
 from .pause_recovery import PauseRecovery
 from .sync_server import MAX_ITEMS_BYTES
 
-_GROWTH_SYNC_INTERVAL_SECONDS = (
-    1.0  # minimum seconds between the syncs that start because a member table has just grown
-)
+# While a member table is growing, any difference in hashes starts a sync, but only if no difference has triggered one
+# for this many seconds.
+_GROWTH_SYNC_INTERVAL_SECONDS = 1.0
 _REQUEST_TIMEOUT_SECONDS = 5.0
 # If a sync finds more missing sections than this, it queues all of them to be pulled. The sync's own pull request
 # brings only a few dozen, so a node that has thousands of rows without sections would need minutes of syncs.
@@ -93,7 +93,7 @@ class StreamSync:
     def sync_if_hashes_differ(self, message: Ping | Ack, now: float) -> None:
         """Schedules a sync with the sender of a ping or ack if its table hash differs, and gossip may not fix that.
 
-        A table or bucket is *quiet* if it has not changed for longer than gossip needs to spread an update.
+        A table or bucket is *quiet* if it has not changed for twice the time that gossip needs to spread an update.
         """
         core, table = self._core, self._core.table
         sender_id = message.sender.node_id
@@ -135,7 +135,10 @@ class StreamSync:
             self.schedule_sync(sender_id, core.rng.random() * core.settings.gossip_tick)
 
     def schedule_sync(self, partner: bytes, after: float) -> None:
-        """Schedules a sync with a member, unless a sync is pending or this node is still loading a seed's table."""
+        """Schedules a sync with an alive or suspect member in `after` seconds.
+
+        Does nothing while another sync is scheduled or running, or while this node is loading a seed's table.
+        """
         if self._partner is None and partner in self._core.table.living and not self._core.is_loading_table:
             self._partner = partner
             self._sync_number += 1
@@ -280,7 +283,8 @@ class StreamSync:
         sender_id = reply.sender.node_id
         core.record_observed_address(reply.items.observed_address)
         if not reply.flags & MessageFlag.STALE:
-            # The reply leaves out the buckets that are equal on both nodes, so confirm their members by hash.
+            # After a long pause, this node drops the members that a sync does not confirm. The reply leaves out the
+            # buckets that are equal on both nodes, so count the members in those buckets as confirmed.
             end_bucket = reply.items.cursor or items.BUCKETS
             self._pause_recovery.confirm_equal_buckets(reply.items.bucket_hashes, start=first_bucket, stop=end_bucket)
 

@@ -61,21 +61,22 @@ class SyncServer:
         return wire.pack_message(wire.SYNCED, core.sender_status, body, flags=flags)
 
     def _observed_address_item(self, message: SyncRequest, host: str) -> list[bytes]:
-        """Returns an item that tells the requester its source host, or no item if it advertises that same host.
+        """Returns an item that tells the requester its source host, if that differs from its advertised host.
 
-        The item has the advertised port, because a TCP connection does not show the requester's UDP port.
+        The list is empty if the hosts are equal, or if the advertised address is unknown. The item has the advertised
+        port, because a TCP connection does not show the requester's UDP port.
         """
         entry = self._core.table.get(message.sender.node_id)
         advertised = message.items.address if entry is None else entry.status.address
-        return (
-            [] if advertised is None or advertised[0] == host else [items.pack_observed_address((host, advertised[1]))]
-        )
+        if advertised is None or advertised[0] == host:
+            return []
+        return [items.pack_observed_address((host, advertised[1]))]
 
     def redirect_rows_if_busy(self, asker: bytes, *, joining: bool, now: float) -> list[bytes] | None:
         """Rate-limits sync requests. Returns None to accept one, or else the rows of other members to ask."""
         core = self._core
         # Refuse syncs while this node is still loading its own table. A joining node would get only a part of the
-        # table, and other members would have to push it the remainder.
+        # table, and any other requester would push this node all the rows that it has yet to load.
         if not core.is_loading_table and not self._count_and_check_busy(joining=joining, now=now):
             core.count("joins served" if joining else "syncs served")
             return None

@@ -29,7 +29,8 @@ class _VitalsField(NamedTuple):
     """A change is sent only if it is at least `step`, and at least this share of the old value."""
 
 
-# The fields that follow the counter, in wire order. Memory has a step of 256 MiB, as less rarely affects placement.
+# The fields that follow the counter, in wire order. Free memory has a step of 256 MiB, because a smaller change
+# rarely affects placement.
 _FIELDS = (
     _VitalsField("load1_centi", 24, step=25, share=0.05),
     _VitalsField("cpu_busy_permille", 16, step=50),

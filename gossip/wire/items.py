@@ -53,8 +53,8 @@ ROW, SECTION, VITALS, WANT, HASHES, ADDRESS, BOOT, CURSOR, POSITION, OBSERVED, P
 UPDATES, ADVERT, OFFER, BATCH, ARC, HELD, MISSED = range(14, 21)
 ITEM_HEADER_BYTES = 3
 _AGE_FLAG = 16
-# Row flag: two bytes follow, with a bit for each accuser whose TCP connection was refused. A parser that does not know
-# the flag skips them.
+# Row flag: the row ends in two bytes, with a bit for each accuser whose TCP connection was refused. A parser that does
+# not know the flag skips them.
 _REFUSED_FLAG = 32
 _AGE_LIMIT = (1 << 32) - 1
 _VITALS_AGE_LIMIT = 0xFFFF  # highest age of vitals that can be sent, in tenths of a second

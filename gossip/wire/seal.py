@@ -46,8 +46,8 @@ if TYPE_CHECKING:
 _SALT_BYTES, _COUNTER_BYTES = 8, 4
 _COUNTER_LIMIT = 1 << (8 * _COUNTER_BYTES)
 _NONCE_END = HEADER_BYTES + _SALT_BYTES + _COUNTER_BYTES
-# Maximum number of peers remembered as using an older key, to bound memory. A dropped peer is sent the primary key's
-# frames.
+# Maximum number of peers remembered as using an older key, to bound memory. Frames to a dropped peer are
+# encrypted with the primary key.
 _MAX_OLD_KEY_USERS = 1024
 _KEY_IDS = 255  # possible key ids in a frame; 0 means unencrypted
 # Number of packets by which one sender's packets may overtake each other. Older ones are refused.
