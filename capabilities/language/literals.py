@@ -54,7 +54,8 @@ def parse_bare_bound(key: str, label: LabelDefinition | None, raw: str, operator
     """Parses the unquoted value after `>=`, `<=`, `>` or `<`. Returns an Int, or a version as text."""
     if _VERSION.fullmatch(raw):
         return raw
-    # A rounded size such as `24.0G` stands for a range. Choose the end that treats the whole range as equal to it.
+    # A rounded size such as `24.0G` stands for all sizes that are printed that way. Choose the bound so that
+    # `>=24.0G` and `<=24.0G` include all those sizes, and `>24.0G` and `<24.0G` exclude them.
     if size_range := parse_rounded_size(key, label, raw):
         smallest, largest = size_range
         return smallest if operator in (">=", "<") else largest
@@ -69,9 +70,9 @@ def parse_bare_bound(key: str, label: LabelDefinition | None, raw: str, operator
 
 
 def parse_rounded_size(key: str, label: LabelDefinition | None, raw: str) -> tuple[int, int] | None:
-    """Returns the range of MiB that shoal's tables round to the text `raw`, such as `24.0G`.
+    """Returns the smallest and largest size in MiB that shoal's command output rounds to `raw`, such as `24.0G`.
 
-    Returns None if the key does not hold an amount of memory, or if tables never print a size in this format.
+    Returns None if the key does not hold an amount of memory, or if shoal never prints a size in this format.
     """
     return rounded_size_range(raw) if form_of(key, label) is Form.MEBIBYTES else None
 

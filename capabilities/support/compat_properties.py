@@ -35,6 +35,7 @@ else:
             self._name = name
 
         def __get__(self, instance: object, owner: type) -> object:
+            """Returns the property's value, unless a program's subclass has its own attribute of the same name."""
             if instance is None:
                 # If a dataclass subclass declares a field of this name, hide the property. The dataclass would take
                 # the property for the field's default value.

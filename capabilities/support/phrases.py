@@ -6,16 +6,18 @@ so this module imports nothing large.
 
 from collections.abc import Sequence
 
-# Number of hex digits of a node id that tables and logs show, as for container ids. Commands accept the shortened id.
+# Number of hex digits of a node id that tables and logs show, like Docker's short container ids. Commands accept the
+# shortened id.
 SHORT_ID = 12
 # Number of characters of a GPU's UUID that tables show: `GPU-` and eight digits. Claims accept the shortened UUID too.
 SHORT_UUID = 12
-# The beginning of the warning that shoal understood no word of a task's description. The CLI tests for this text.
+# The beginning of the warning that shoal understood no word of a task's description. The CLI recognises that warning
+# by this text.
 NOT_UNDERSTOOD = "nothing in the task was understood"
 # A part of the warning that all GPUs are too old for a program. The client recognises that warning by this text.
 NEEDS_COMPUTE = "needs compute capability"
-# The end of the reason that a node gives when it cordons itself because its disk is full. The CLI tests for this text,
-# because only freeing disk space lifts that cordon.
+# The end of the reason that a node gives when it cordons itself because its disk is full. The CLI recognises that
+# cordon by this text, because it needs different advice: only freeing disk space lifts it, and `uncordon` does not.
 FOR_DISK_RESERVE = "(reserve.disk)"
 # The units in which tables show amounts of memory, as (size in MiB, symbol), largest first.
 _UNITS = ((1 << 20, "T"), (1 << 10, "G"))

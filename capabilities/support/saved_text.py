@@ -44,9 +44,9 @@ class TextEncodingError(ValueError):
 
 
 def encoding_from_bom(data: bytes | bytearray) -> str:
-    """Returns the encoding that the data's byte order mark indicates, or UTF-8 if there is no mark.
+    """Returns the encoding that the data's byte order mark indicates.
 
-    It never guesses.
+    Data without a mark is taken as UTF-8. The encoding is never guessed from the content.
     """
     return next((encoding for marks, encoding in _BYTE_ORDER_MARKS if data.startswith(marks)), "utf-8")
 
@@ -70,7 +70,7 @@ def decode_text_file(data: bytes, *, lenient: bool = False) -> str:
 def normalise_newlines(text: str) -> str:
     """Converts all line endings to LF, and removes byte order marks from the beginning of each line.
 
-    Marks occur after the first line if files were joined with `cat`.
+    A byte order mark can occur after the first line if files were joined with `cat`.
 
     Raises:
         TextEncodingError: the text contains NUL.
@@ -123,7 +123,7 @@ def _toml_error_with_hint(message: str, text: str) -> TomlSyntaxError:
         return TomlSyntaxError(message)
     lines = text.rstrip("\n").split("\n")
     line_number = min(int(location[1] or len(lines)), len(lines))
-    # "Cannot overwrite a value" reports a duplicate key, so a hint about the line's syntax would mislead.
+    # Give no syntax hint for the message "Cannot overwrite a value", which reports a duplicate key and not bad syntax.
     if "overwrite" not in message:
         line_start = lines[line_number - 1][:200] + " "
         for pattern, hint in _TOML_HINTS:

@@ -55,8 +55,8 @@ def _is_any_thread_starting() -> bool:
 class _ExitWait:
     """An object whose destructor waits until all new threads have begun to run.
 
-    `atexit` releases the object only after all exit handlers have run, so threads that those handlers start are
-    covered.
+    `atexit` releases the object only after all exit handlers have run, so the destructor also waits for threads that
+    those handlers start.
     """
 
     def __del__(self) -> None:
@@ -67,7 +67,8 @@ class _ExitWait:
         # Return before reading the clock if no thread is starting, because the program may have mocked the clock.
         if not _is_any_thread_starting():
             return
-        # Sleep by waiting for a held lock, because gevent or eventlet may have patched `time.sleep` even if not locks.
+        # Sleep by waiting for a held lock instead of calling `time.sleep`. A program may have let gevent or eventlet
+        # patch only `time.sleep`, which would then run its greenlets.
         pause = _thread.allocate_lock()
         pause.acquire()
         deadline = time.monotonic() + _WAIT_SECONDS

@@ -12,7 +12,8 @@ from collections.abc import Iterable
 SHOWN_CHARACTERS = 80
 # Maximum number of conflicting terms that an error message lists, so that it stays short. Further terms are counted.
 SHOWN_TERMS = 6
-# A message gives only the bit length of an integer with more bits than this. Python refuses to print very long numbers.
+# Maximum size, in bits, of an integer that an error message prints. For a larger integer, the message gives only the
+# number of bits, because Python refuses to print very long numbers.
 _SHOWN_BITS = 256
 # `reprlib` is used because the built-in `repr` fails on deeply nested values.
 _REPR = reprlib.Repr()

@@ -68,7 +68,7 @@ def is_false_like_text(value: object) -> bool:
 def label_warning(key: str, value: object) -> str:
     """Returns a warning if a label is valid but probably a mistake, such as `scratch_mb=16`.
 
-    Returns "" if it looks fine.
+    That example means 16 MiB, where the user probably meant 16 GiB. Returns "" if the label looks fine.
     """
     if key.endswith("_mb") and type(value) is int and 1 < value < BARE_MB:
         return f"{key}={value} means {value} MiB; write {key}={value}GiB for GiB"

@@ -79,7 +79,7 @@ def native_key(name: str) -> str | None:
 def native_value(key: str, value: str) -> str:
     """Translates another system's value for `arch` or `os` to shoal's, as from `x86_64` to `amd64`.
 
-    Values of other keys are returned unchanged.
+    An unlisted value for these two keys is returned in lower case. Values of other keys are returned unchanged.
     """
     names = {"os": _OS_NAMES, "arch": ARCHITECTURES}.get(key)
     return value if names is None else names.get(value.lower(), value.lower())
