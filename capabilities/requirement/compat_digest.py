@@ -26,6 +26,7 @@ def digest_text(constraints: Iterable[Constraint]) -> str:
 
 
 def _digest_text_of_term(term: Constraint) -> str:
+    """Formats one term as release 0.15.0 did, without the `MiB` and `int(...)` that later releases print."""
     match term:
         case AnyOf():
             return f"({' | '.join(map(digest_text, term.alternatives))})"

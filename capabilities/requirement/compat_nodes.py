@@ -73,8 +73,8 @@ def _compares_only_ints(terms: Sequence[Constraint], labels: Facts) -> bool:
             return False
         if any(type(value) is not int for value in term.values):
             return False
-        # An older node rejects `price>2, price<3` as a contradiction. That cannot happen if all terms hold for the
-        # label.
+        # An older node rejects `price>2, price<3` as a contradiction, because no Int satisfies both terms. So several
+        # terms are safe to send only if the label's value satisfies them all.
         if len(terms) > 1 and term.fault(labels) is not None:
             return False
     return True

@@ -110,9 +110,9 @@ class _DeviceAssignmentSearch:
         return self._can_assign_same_terms(together, classes, masks, first=0)
 
     def _groups_by_same_value(self, demand: int, masks: list[int]) -> list[set[int]]:
-        """Partitions the groups that match a `same(field)` term by their value of that field.
+        """Partitions the device groups that match a `same(field)` term by their value of that field.
 
-        Returns sets of indexes.
+        `demand` is the index of the term. Returns one set of group indexes for each value.
         """
         field = self.demands[demand].same or ""
         by_value: dict[CapValue, set[int]] = {}

@@ -42,6 +42,7 @@ def _demands_by_model_size(
     need = load.need
     explicit = load.own
     # If the model's size is unknown, or the caller has set the GPU memory, the caller's demand is the only candidate.
+    # A demand without any GPU gets one whole GPU.
     if need is None or explicit.gpu_memory_mb:
         yield (explicit if explicit.gpu_count else attrs.evolve(explicit, gpu_milli=MILLI_PER_UNIT)), False
         return
@@ -82,7 +83,7 @@ def _demands_by_gpu_fraction(
     """
     fraction = load.gpu_part
     explicit = load.own
-    # Scale the estimate up to the GPU size whose fraction holds the model.
+    # The engine can use only its fraction of a GPU, so divide the estimate by the fraction to get the GPU size needed.
     need = Need(*(math.ceil(mb / fraction) for mb in load.need or (0,)))
     if explicit.gpu_count > 1:
         yield _demand_on_requested_gpus(load, need), False
@@ -146,7 +147,7 @@ def _multi_gpu_split(need: Need, free: Sequence[int], counts: Iterable[int]) -> 
         if free[count - 1] >= per_gpu_mb:
             return count, per_gpu_mb
         # Engines can also split a model unevenly. The node may grant any GPUs that have the required minimum free, so
-        # even the smallest of those GPUs must hold the model together.
+        # check the worst case: the `count` smallest of those GPUs must together hold the model.
         min_mb = round_down_to_step(free[count - 1])
         if min_mb > need.scratch_mb and sum([mb for mb in free if mb >= min_mb][-count:]) >= per_gpu_mb * count:
             return count, min_mb

@@ -15,8 +15,8 @@ from ...capabilities.values.devices import can_run_models
 from ..resources.fit import gpu_share_sort_key
 from ..resources.stock import GpuPool, Stock
 
-# The GPU memory that a demand requires is rounded down to a multiple of this many MiB. A demand for the exact free
-# memory would be refused after the slightest change in the measurement.
+# A GPU's free memory is rounded down to a multiple of this many MiB before a demand is sized by it. A demand for the
+# exact free memory would be refused after the slightest change in the measurement.
 _STEP_MB = 256
 # GPU memory in use without a claim is rounded up to a multiple of this many MiB, so that many nodes share a cached
 # state.

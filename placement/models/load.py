@@ -21,7 +21,7 @@ _CACHE_SIZE = 4096
 class Speed(enum.IntEnum):
     """The speed class of a run mode; higher is faster.
 
-    Work may wait for a node of a faster class, but waiting for a better node of the same class is not worthwhile.
+    It is worth waiting for a run mode of a faster class, but not for a better run mode of the same class.
     """
 
     CPU = 0

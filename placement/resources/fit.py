@@ -50,7 +50,8 @@ def try_allocate(stock: Stock, demand: Demand, binding: Binding | None = None) -
     """
     if stock.is_basic and not demand.is_basic:
         return Shortage((AGENT_TOO_OLD,), stock, demand, binding)
-    short, allocation = _insufficient_pools(stock, demand), _allocate_gpus(stock, demand, binding)
+    short = _insufficient_pools(stock, demand)
+    allocation = _allocate_gpus(stock, demand, binding)
     if allocation is None:
         return Shortage((*short, GPUS), stock, demand, binding)
     return Shortage(short, stock, demand, binding) if short else allocation
@@ -104,7 +105,8 @@ def _allocate_gpus(stock: Stock, demand: Demand, binding: Binding | None) -> All
     ]
     if len(usable) < count:
         return None
-    for candidates in _choices_with_fewest_minor_gpus(usable, count) if demand.is_unsized else (usable,):
+    choices = _choices_with_fewest_minor_gpus(usable, count) if demand.is_unsized else (usable,)
+    for candidates in choices:
         for gpus in _candidate_gpu_sets(candidates, count):
             if binding is None or binding.accepts_gpu_set(gpus, stock.gpus):
                 return _build_allocation(stock, demand, gpus, MILLI_PER_UNIT, gpus[0].memory_mb)
@@ -193,7 +195,7 @@ def _candidate_gpu_sets(gpus: Sequence[GpuPool], count: int) -> Iterator[Sequenc
     for groups in ([*same_numa_node, *same_model], _group_gpus_by(ordered, "vendor")):
         large_enough = [members for members in groups if len(members) >= count]
         yield from sorted((choose_best_gpus(members, count) for members in large_enough), key=_total_unclaimed_use_rank)
-        for members in large_enough:  # more sets, in case a requirement on total GPU memory rejects the best
+        for members in large_enough:  # fall back on other sets: the best may have too little memory in total
             yield from (members[first : first + count] for first in range(len(members) - count + 1))
 
 
@@ -226,7 +228,7 @@ def _allocate_gpu_share(stock: Stock, demand: Demand, binding: Binding | None) -
     # Order the candidates. The sorts are stable, so each step takes precedence over the steps before it.
     if len(candidates) > 1:
         if candidates[0].links and (unclaimed := [gpu for gpu in candidates if not gpu.claimed_milli]):
-            # Among the unclaimed GPUs, prefer the one that costs the other GPUs the fewest links.
+            # Among the unclaimed GPUs, prefer the one with the weakest links, so that well-linked sets stay free.
             preferred = choose_best_gpus(unclaimed, 1)[0]
             candidates.insert(0, candidates.pop(candidates.index(preferred)))
         candidates.sort(key=gpu_share_sort_key)

@@ -204,7 +204,7 @@ def _whole_gpu_shortage_text(shortage: Shortage, gpus: Sequence[GpuPool]) -> str
     stock, demand = shortage.stock, shortage.demand
     usable = [gpu for gpu in gpus if can_grant_whole_gpu(stock, demand, gpu)]
     free = [gpu for gpu in gpus if gpu.is_free]
-    # Enough GPUs could be granted one by one, so no combination of them is acceptable.
+    # If enough GPUs could each be granted alone, the cause must be that no combination of them is acceptable.
     if len(usable) >= demand.gpu_count:
         return (
             f"no {demand.gpu_count} of the free GPUs go together: they must be of one vendor, not be MIG slices, and"
@@ -212,7 +212,7 @@ def _whole_gpu_shortage_text(shortage: Shortage, gpus: Sequence[GpuPool]) -> str
             if demand.gpu_count > 1
             else "no free GPU satisfies the requirement by itself"
         )
-    # Enough GPUs are free, so they lack memory.
+    # If enough GPUs are free but cannot be granted, the cause must be too little GPU memory.
     if len(free) >= demand.gpu_count:
         best = sorted((free_gpu_memory_mb(stock, demand, gpu) for gpu in free), reverse=True)[demand.gpu_count - 1]
         return _gpu_memory_shortage_text(demand.gpu_memory_mb, best, demand.gpu_count)
