@@ -22,7 +22,7 @@ def has_wildcard(text: str) -> bool:
     return _WILDCARD.search(text) is not None
 
 
-def _checked_pattern(text: object) -> str:
+def _pattern(text: object) -> str:
     return normalise_nfc(check_str(text, "pattern"))
 
 
@@ -46,7 +46,7 @@ class Glob(LabelTerm):
     """The label is a Str that the pattern matches completely. `*`: any text; `?`: any character."""
 
     op = "glob"
-    pattern: str = attrs.field(converter=_checked_pattern)
+    pattern: str = attrs.field(converter=_pattern)
     prefix: str = attrs.field(init=False, eq=False, repr=False)
     """The text before the first wildcard, for look-ups in an index."""
     literal: str = attrs.field(init=False, eq=False, repr=False)

@@ -12,7 +12,7 @@ from shoal.capabilities.values.values import (
     check_value,
     kind_of,
     same_type_and_value,
-    with_type_tag,
+    typed,
 )
 
 
@@ -65,7 +65,7 @@ def test_true_and_one_and_its_text_are_three_values():
         [False, True, False],
         [False, False, True],
     ]
-    assert len({with_type_tag(value) for value in values}) == 3
+    assert len({typed(value) for value in values}) == 3
     assert [kind_of(value) for value in values] == [Kind.BOOL, Kind.INT, Kind.STR]
 
 
