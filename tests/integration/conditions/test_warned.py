@@ -93,7 +93,7 @@ def by_actor(cluster, given):
 def by_submitit(cluster, given):
     executor = pytest.importorskip("submitit").AutoExecutor(cluster.directory / new_id(), cluster="shoal")
     executor.update_parameters(shoal_require=given["require"])
-    with mock.patch("shoal.agent.jobs.hand_in", side_effect=Composed), pytest.raises(Composed):
+    with mock.patch("shoal.agent.jobs.submit_batch", side_effect=Composed), pytest.raises(Composed):
         executor.submit(abs, 1)
     return Outcome([])
 
@@ -102,7 +102,7 @@ def by_dask_cluster(_cluster, given):
     pytest.importorskip("distributed")
     from shoal.agent.integrations import dask_cluster
 
-    with mock.patch.object(dask_cluster, "check_request", side_effect=Composed), pytest.raises(Composed):
+    with mock.patch.object(dask_cluster, "validate_request", side_effect=Composed), pytest.raises(Composed):
         dask_cluster.ShoalCluster(security=False, **given)
     return Outcome([])
 
