@@ -99,8 +99,8 @@ def test_a_disconnected_node_is_dead_only_after_the_normal_suspicion(lan, networ
 
 ASK = """
 import sys, trio
-from shoal.agent.net.tcp import ask
-print(trio.run(ask, (sys.argv[1], int(sys.argv[2])), b"question", 5))
+from shoal.agent.net.tcp import send_tcp_request
+print(trio.run(send_tcp_request, (sys.argv[1], int(sys.argv[2])), b"question", 5))
 """
 
 
