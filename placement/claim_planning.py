@@ -20,7 +20,7 @@ from .explain.feasibility import nodes_that_may_fit_later
 from .groups.copies_on_node import ChosenFallback, CopiesOnNode, domains_of
 from .groups.shape import GroupShape
 from .groups.strategies import Strategy
-from .index.bitsets import mask_to_flags
+from .index.bits import mask_to_flags
 from .index.preselect import preselect_nodes
 from .index.view import View
 from .nodes.domains import group_by_domain

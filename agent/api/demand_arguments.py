@@ -36,7 +36,7 @@ def check_counters(demand: Demand, view: View) -> None:
         return
     known = {
         name
-        for names in view.index.group_cached(view.index.capability_index.nodes_with_record, "counters", _counters)
+        for names in view.index.group_cached(view.index.facets.nodes_with_record, "counters", _counters)
         for name in names
     }
     for name, _ in demand.counters:

@@ -20,7 +20,7 @@ def only_for_hint(decision: Decision, view: View) -> str:
     A free node is preferred to a busy node. Returns "" if there is no such node.
     """
     index, situation = view.index, decision.situation
-    mask = index.with_only_for & index.living & index.schedulable
+    mask = index.closed & index.present & index.schedulable
     if situation.task.requirement is not None:
         mask &= preselect_by_requirement(index, situation.task.requirement)[0]
     hints: list[tuple[int, str]] = []

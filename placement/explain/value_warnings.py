@@ -20,7 +20,7 @@ from ...capabilities.values.devices import DeviceGroup
 from ...capabilities.values.forms import Form
 from ...capabilities.values.labels import form_of_key, key_suggests_version
 from ...capabilities.values.values import CapValue
-from ..index.capability_index import CachedWarnings
+from ..index.facets import CachedWarnings
 from ..index.label_index import LabelIndex
 from ..index.view import View
 from ..request.options import NO_OPTIONS, Options
@@ -75,7 +75,7 @@ def value_warnings(view: View, requirement: PlacementRequirement | None, options
 
 def _requirement_warnings(view: View, requirement: PlacementRequirement) -> tuple[str, ...]:
     """Returns the warnings about the values in one requirement, from the index's cache if possible."""
-    index = view.index.capability_index
+    index = view.index.facets
     cached = index.warnings.get(requirement)
     if cached is not None and cached.requirement is requirement:
         return cached.texts
@@ -93,7 +93,7 @@ def _requirement_warnings(view: View, requirement: PlacementRequirement) -> tupl
 
 
 # This second cache is keyed by the values of the requirement's own labels. So it survives changes of other labels,
-# unlike the cache in `CapabilityIndex`.
+# unlike the cache in `Facets`.
 @functools.lru_cache(_MAX_CACHE_ENTRIES)
 def _review_requirement(
     requirement: PlacementRequirement,
@@ -156,4 +156,4 @@ def mixed_label_type_warnings(view: View, options: Options) -> Iterator[str]:
 
 
 def _label_index(view: View, label: str) -> LabelIndex:
-    return view.index.capability_index.index_for_label(label, LabelIndex.build)
+    return view.index.facets.index_for_label(label, LabelIndex.build)

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from ..nodes.node_record import NodeRecord
 from ..nodes.node_stock import free_capacity_of
 from ..resources.packing import EMPTY_CLUSTER_PACKER, ClusterTally, PackingScorer, node_tally_entries
-from .node_orders import IndexedNode
+from .orders import IndexedNode
 from .slots import SlotArray
 
 

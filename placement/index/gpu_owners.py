@@ -119,7 +119,7 @@ def _matches_with_unmatched_owner(view: View, task: Task, now: float) -> Iterato
     if requirement is None or requirement.is_empty() or not _gpu_demand_of(task).gpu_count:
         return
     index = view.index
-    with_gpu_owners = index.filter_cached(index.living, "gpu_owners", lambda record: bool(record.gpu_owners))
+    with_gpu_owners = index.filter_cached(index.present, "gpu_owners", lambda record: bool(record.gpu_owners))
     for indexed_node in index.indexed_nodes.items_in_mask(with_gpu_owners):
         node = indexed_node.record
         if not meets_requirement(node, requirement, now):

@@ -4,7 +4,7 @@ An index with few values has one bitset for each value, and lets the term check 
 sorts them, which is faster for ranges and equality. An index may only skip nodes that a full check of the requirement
 would refuse; that check decides the answer.
 
-`capability_index` keeps one `LabelIndex` for each queried label.
+`facets` keeps one `LabelIndex` for each queried label.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ from ...capabilities.values.forms import Form
 from ...capabilities.values.labels import form_of_key
 from ...capabilities.values.values import CapValue
 from ...capabilities.values.version_order import version_key
-from .bitsets import mask_from_slots, masks_by_key, move_slot_between_masks, union_of_masks, with_bit
-from .sorted_blocks import SortedSlots, SortEntry
+from .bits import mask_from_slots, masks_by_key, move_slot_between_masks, union_of_masks, with_bit
+from .sorted_blocks import Order, SortEntry
 
 TaggedValue: TypeAlias = tuple[int, CapValue]
 _Value = TypeVar("_Value", int, str)
@@ -35,7 +35,7 @@ _Value = TypeVar("_Value", int, str)
 # Maximum number of distinct values for which a label gets one bitset per value. With more, sorting is cheaper.
 _MAX_VALUE_MASKS = 64
 # Maximum number of cached term results per label, so that a client that varies its terms cannot fill the memory.
-# Unlike the cache in `CapabilityIndex`, this cache survives changes of other labels. That matters because matching a
+# Unlike the cache in `Facets`, this cache survives changes of other labels. That matters because matching a
 # pattern against 10 000 names takes over 1 ms.
 _MAX_CACHED_TERMS = 64
 
@@ -44,7 +44,7 @@ _BOOL, _INT, _STR = range(3)
 _TYPE_RANKS = {bool: _BOOL, int: _INT, str: _STR}
 _LAST_CHARACTER = "\U0010ffff"
 _LAST_VERSION: SortEntry = ((float("inf"),),)
-_NO_ORDER = SortedSlots()
+_NO_ORDER = Order()
 _FALSY: tuple[CapValue, ...] = (False, 0, "")
 
 
@@ -61,13 +61,13 @@ class LabelIndex:
     """The bitset of the nodes that have the label."""
     _values: Mapping[TaggedValue, int] | None
     """A bitset of nodes for each label value. None if the label has many values, which are then kept in `_order`."""
-    _order: SortedSlots = _NO_ORDER
-    _versions: SortedSlots | None = None
+    _order: Order = _NO_ORDER
+    _versions: Order | None = None
     """The string values that parse as versions, in version order.
 
     Built when a term first compares versions, and kept up to date from then on.
     """
-    _numbers: SortedSlots | None = None
+    _numbers: Order | None = None
     """The values that are numbers, in numeric order. Built when a term first needs them, then kept up to date."""
     _term_cache: dict[SingleKeyTerm, int] = attrs.field(factory=dict[SingleKeyTerm, int], init=False)
     _distinct: dict[type, frozenset[Any]] = attrs.field(factory=dict[type, frozenset[Any]], init=False)
@@ -82,7 +82,7 @@ class LabelIndex:
         nodes_with_label = mask_from_slots(slot for _, slot in entries)
         if len({value for value, _ in entries}) <= _MAX_VALUE_MASKS:
             return cls(key, nodes_with_label, masks_by_key(entries))
-        return cls(key, nodes_with_label, None, SortedSlots.from_entries((*value, slot) for value, slot in entries))
+        return cls(key, nodes_with_label, None, Order.of((*value, slot) for value, slot in entries))
 
     def with_value_changed(self, slot: int, old: CapValue | None, new: CapValue | None) -> LabelIndex:
         """Returns the index after the label's value changed on one node. None means that the node lacks the label."""
@@ -234,20 +234,16 @@ class LabelIndex:
         comparable = self._order.mask_between((_INT if is_decimal else _STR,), (_STR + 1,))
         return comparable & ~listed
 
-    def _sorted_versions(self) -> SortedSlots:
+    def _sorted_versions(self) -> Order:
         if self._versions is None:
             texts = self._order.entries_between((_STR,), (_STR + 1,))
-            self._versions = SortedSlots.from_entries(
-                filter(None, (_version_entry(text, slot) for _, text, slot in texts))
-            )
+            self._versions = Order.of(filter(None, (_version_entry(text, slot) for _, text, slot in texts)))
         return self._versions
 
-    def _sorted_numbers(self) -> SortedSlots:
+    def _sorted_numbers(self) -> Order:
         if self._numbers is None:
             values = self._order.entries_between((_INT,), (_STR + 1,))
-            self._numbers = SortedSlots.from_entries(
-                filter(None, (self._number_entry(value, slot) for _, value, slot in values))
-            )
+            self._numbers = Order.of(filter(None, (self._number_entry(value, slot) for _, value, slot in values)))
         return self._numbers
 
     def _number_entry(self, value: CapValue | None, slot: int) -> SortEntry | None:

@@ -17,11 +17,13 @@ def mentions_in_view(view: View, unparsed: str) -> tuple[str, ...]:
 
     def any_has_label(key: str, word: str) -> bool:
         # Return early if no node has the label `key`. That saves a scan of all nodes and an entry in the query cache.
-        key_sets = index.group_cached(index.living, "label_keys", _label_keys)
+        key_sets = index.group_cached(index.present, "label_keys", _label_keys)
         if not any(key in keys for keys in key_sets):
             return False
         return bool(
-            index.filter_cached(index.living, ("spelled", key, word), lambda node: label_value_matches(node, key, word))
+            index.filter_cached(
+                index.present, ("spelled", key, word), lambda node: label_value_matches(node, key, word)
+            )
         )
 
     words: tuple[str, ...] | None = view.derived.get((find_label_and_node_mentions, unparsed))

@@ -31,7 +31,7 @@ def best_model_server(
     chosen_node_suffices = any(offer.model.loaded and offer.url_for_client(node, client) for node, offer in servers)
     if not chosen_node_suffices:
         # The placement has just made the same query, so the index answers mostly from its cache.
-        loaded = mask_with_model(view.index, view.index.living, ModelReadiness.LOADED, key)
+        loaded = mask_with_model(view.index, view.index.present, ModelReadiness.LOADED, key)
         for node in islice(_records_in_mask(view.index, loaded), _MAX_NODES_CHECKED):
             servers += (
                 (node, offer) for offer in model_offers_of(node) if key in offer.name_keys and offer.model.loaded
@@ -59,5 +59,5 @@ def is_model_only_served(index: Index, key: str) -> bool:
     """
     if any(stored_in(index, key)):
         return False
-    holders = index.filter_cached(index.living, "has_engines", lambda node: node.engines is not None)
+    holders = index.filter_cached(index.present, "has_engines", lambda node: node.engines is not None)
     return bool(index.filter_cached(holders, (ModelOffer, key), partial(offers_model, key=key, loaded=False)))

@@ -12,8 +12,8 @@ from typing import Any
 import attrs
 
 from ..nodes.node_record import NodeRecord
-from .bitsets import masks_by_key, with_bit
-from .node_orders import IndexedNode
+from .bits import masks_by_key, with_bit
+from .orders import IndexedNode
 
 # Reads the fields of a node record that affect worker listings. Vitals and claims, which change often, are left out.
 _worker_fields_of = attrgetter(
@@ -34,7 +34,7 @@ class ServicePublishers:
     """A cache for values computed from these nodes' workers. Each caller uses its own keys."""
 
 
-def publishers_by_service(nodes: Iterable[IndexedNode]) -> Mapping[str, ServicePublishers]:
+def publishers_of(nodes: Iterable[IndexedNode]) -> Mapping[str, ServicePublishers]:
     masks = masks_by_key((name, node.slot) for node in nodes for name in _published_names(node.record))
     return {name: ServicePublishers(mask) for name, mask in masks.items()}
 

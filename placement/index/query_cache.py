@@ -18,9 +18,9 @@ from collections.abc import Callable, Hashable, Mapping
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from ..nodes.node_record import NodeRecord
-from .bitsets import is_sparse, mask_from_slots, masks_by_key
-from .node_orders import IndexedNode
-from .slots import SlotArray, make_slot_array
+from .bits import is_sparse, mask_from_slots, masks_by_key
+from .orders import IndexedNode
+from .slots import SlotArray, in_slots
 
 if TYPE_CHECKING:
     from ..resources.packing import PackingScorer
@@ -56,7 +56,7 @@ class NodeQueryCache:
         A slot gets a new version object if its node has changed since the previous query.
         """
         if self._latest is None:
-            versions = make_slot_array([object()] * nodes.size)
+            versions = in_slots([object()] * nodes.size)
         else:
             old_nodes, old_versions = self._latest
             if old_nodes is nodes:

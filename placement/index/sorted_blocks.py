@@ -14,7 +14,7 @@ from itertools import accumulate, chain
 from operator import itemgetter
 from typing import Any
 
-from .bitsets import mask_from_slots
+from .bits import mask_from_slots
 
 SortEntry = tuple[Any, ...]
 Block = tuple[SortEntry, ...]
@@ -24,7 +24,7 @@ Block = tuple[SortEntry, ...]
 _BLOCK_SIZE = 64
 
 
-class SortedSlots:
+class Order:
     """An immutable sorted sequence of tuples that each end with a slot. Returns the slots in a range as a bitset."""
 
     __slots__ = ("_last_cut", "_masks", "_prefixes", "blocks")
@@ -37,7 +37,7 @@ class SortedSlots:
         """The position and result of the last `mask_before`, cached because every query asks which nodes are stale."""
 
     @classmethod
-    def from_entries(cls, entries: Iterable[SortEntry]) -> SortedSlots:
+    def of(cls, entries: Iterable[SortEntry]) -> Order:
         """Sorts the entries and splits them into blocks."""
         # Sort by the first value first. That is fast, and leaves the full sort few tuples to compare.
         ordered = sorted(sorted(entries, key=itemgetter(0)))
@@ -47,7 +47,7 @@ class SortedSlots:
     def __iter__(self) -> Iterator[SortEntry]:
         return chain.from_iterable(self.blocks)
 
-    def with_entry_replaced(self, old: SortEntry | None, new: SortEntry | None) -> SortedSlots:
+    def with_entry_replaced(self, old: SortEntry | None, new: SortEntry | None) -> Order:
         """Returns the sequence with the entry `old` removed and the entry `new` inserted. None skips that step."""
         if old == new:
             return self
@@ -56,7 +56,7 @@ class SortedSlots:
             _remove_entry(blocks, masks, old)
         if new is not None:
             _insert_entry(blocks, masks, new)
-        return SortedSlots(tuple(blocks), tuple(masks))
+        return Order(tuple(blocks), tuple(masks))
 
     def mask_before(self, key: SortEntry) -> int:
         """Returns the bitset of the slots whose entries sort before `key`. The key may be a prefix of an entry."""

@@ -143,9 +143,9 @@ def _vitals_time_summary(view: View) -> tuple[float, float, int, int]:
     Returns the latest time, the earliest time, the bitset of nodes with vitals, and the number of nodes without.
     """
     index = view.index
-    with_vitals, blocks = index.living & index.with_vitals, index.by_age.blocks
+    with_vitals, blocks = index.present & index.timed, index.by_age.blocks
     latest = _first_time_in_mask((block[::-1] for block in reversed(blocks)), with_vitals)
-    times = latest, _first_time_in_mask(blocks, with_vitals), with_vitals, (index.living & ~with_vitals).bit_count()
+    times = latest, _first_time_in_mask(blocks, with_vitals), with_vitals, (index.present & ~with_vitals).bit_count()
     view.remember(Ages, times)
     return times
 

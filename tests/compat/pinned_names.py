@@ -47,8 +47,8 @@ _WITHOUT_PICKLED_ATTRIBUTES = re.compile(
     # They hold connections, threads, locks or ciphers, which cannot be pickled.
     r":(Client|Replica|AsyncReplica|EmbeddedAgent|ThreadedAgent|AgentThread|Proxy|Supervisor|AsyncSupervisor|Seal)$"
     r"|gossip\.engine\.node:Node$"
-    # They are pickled as a call with positional arguments.
-    r"|:(Index|FormTerm)$"
+    # It is pickled as a call with positional arguments.
+    r"|:FormTerm$"
 )
 
 

@@ -94,7 +94,7 @@ def dominant_share(view: View, user: str, demand: Demand) -> ClusterShare:
     pool = max(asked, key=lambda pool: asked[pool] / totals[pool])
     if (share := view.derived.get((ClusterShare, user, pool))) is None:
         holders = view.index.filter_cached(
-            view.index.living, ("held by", user), lambda node: bool(_amounts_held_on_node(node, user))
+            view.index.present, ("held by", user), lambda node: bool(_amounts_held_on_node(node, user))
         )
         nodes = (node.record for node in view.index.indexed_nodes.items_in_mask(holders))
         by_node = {node.node_id: _amounts_held_on_node(node, user).get(pool, 0) for node in nodes}
@@ -112,7 +112,7 @@ def _cluster_capacity(view: View, pool: str) -> int:
 
     This is called often, so it uses `view.index`, which caches its results and rereads only nodes that have changed.
     """
-    living = view.index.living
+    living = view.index.present
     by_size = view.index.group_cached(living, ("size of", pool), lambda node: _node_capacity(node, pool))
     return sum(size * (nodes & living).bit_count() for size, nodes in by_size.items())
 

@@ -42,7 +42,7 @@ def test_a_repeated_question_tests_only_the_nodes_that_differ_even_between_sibli
             tested.append(record.name)
             return record.vitals.load1_centi == 0
 
-        idle = view.index.filter_cached(view.index.living, "idle", is_idle)
+        idle = view.index.filter_cached(view.index.present, "idle", is_idle)
         return tested, [each.record.name for each in view.index.indexed_nodes.items_in_mask(idle)]
 
     parent = View.of([node("a", {}), node("b", {})])
@@ -67,5 +67,5 @@ def test_cached_answers_equal_a_scan_when_old_and_new_views_are_asked_in_any_ord
             return record.vitals.load1_centi == load
 
         scanned = sum(1 << index.slot_of[record.node_id] for record in filter(has_load, index.records()))
-        assert index.filter_cached(index.living, load, has_load) == scanned
-        assert index.group_cached(index.living, load, has_load).get(True, 0) & index.living == scanned
+        assert index.filter_cached(index.present, load, has_load) == scanned
+        assert index.group_cached(index.present, load, has_load).get(True, 0) & index.present == scanned

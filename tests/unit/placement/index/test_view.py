@@ -1,8 +1,8 @@
 import attrs
 import pytest
 from shoal.placement import NodeState, NodeVitals, Task, Tier, UnknownNode, View, place
-from shoal.placement.index.bitsets import mask_from_slots, mask_to_flags, slots_in_mask
-from shoal.placement.index.slots import make_slot_array
+from shoal.placement.index.bits import mask_from_slots, mask_to_flags, slots_in_mask
+from shoal.placement.index.slots import in_slots
 
 
 def test_a_view_is_replaced_never_changed(node):
@@ -75,11 +75,11 @@ def test_sets_of_slots(slots):
     assert mask == sum(1 << slot for slot in slots)
     assert slots_in_mask(mask) == slots
     assert [slot for slot, there in enumerate(mask_to_flags(mask)) if there] == slots
-    assert make_slot_array(range(10_000)).items_in_mask(mask) == slots
+    assert in_slots(range(10_000)).items_in_mask(mask) == slots
 
 
 def test_slots_grow_one_by_one_and_keep_old_versions():
-    versions = [make_slot_array([])]
+    versions = [in_slots([])]
     for slot in range(200):
         versions.append(versions[-1].with_item(slot, slot))
     assert [list(version) for version in versions[::50]] == [list(range(size)) for size in range(0, 201, 50)]

@@ -12,8 +12,8 @@ import attrs
 
 from ...capabilities.record.record import NodeCapabilities
 from ...capabilities.values.devices import DeviceGroup
-from .bitsets import masks_by_key, move_slot_between_masks, with_bit
-from .node_orders import IndexedNode
+from .bits import masks_by_key, move_slot_between_masks, with_bit
+from .orders import IndexedNode
 from .slots import SlotArray
 
 if TYPE_CHECKING:
@@ -50,7 +50,7 @@ class CachedWarnings(NamedTuple):
 
 
 @attrs.define(eq=False)
-class CapabilityIndex:
+class Facets:
     """The inverted indexes for labels and devices. Each is built at its first query, and then kept up to date."""
 
     _nodes: SlotArray[IndexedNode]
@@ -68,12 +68,10 @@ class CapabilityIndex:
 
     def with_record_changed(
         self, nodes: SlotArray[IndexedNode], slot: int, old: NodeCapabilities | None, new: NodeCapabilities | None
-    ) -> CapabilityIndex:
+    ) -> Facets:
         """Returns the index for `nodes`, after the capabilities in one slot changed from `old` to `new`."""
         if old is new:  # the capabilities are unchanged, so all label indexes and cached answers stay valid
-            return CapabilityIndex(
-                nodes, self.nodes_with_record, self._by_key, self._by_devices, self.answers, self.warnings
-            )
+            return Facets(nodes, self.nodes_with_record, self._by_key, self._by_devices, self.answers, self.warnings)
 
         # Update each label's index. Drop an index that has outgrown its form, so that the next query rebuilds it.
         by_key: dict[str, LabelIndex] = {}
@@ -89,7 +87,7 @@ class CapabilityIndex:
             old_devices = None if old is None else old.devices
             new_devices = None if new is None else new.devices
             by_devices = move_slot_between_masks(by_devices, slot, old_devices, new_devices)
-        return CapabilityIndex(nodes, with_bit(self.nodes_with_record, slot, on=new is not None), by_key, by_devices)
+        return Facets(nodes, with_bit(self.nodes_with_record, slot, on=new is not None), by_key, by_devices)
 
     def masks_by_devices(self) -> Mapping[tuple[DeviceGroup, ...], int]:
         if self._by_devices is None:
