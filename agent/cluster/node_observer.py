@@ -30,7 +30,7 @@ _MAX_CONFLICTS = 8
 
 
 class NodeObserver:
-    """The `driver.Observer` of an agent.
+    """The `driver.GossipObserver` of an agent.
 
     `identity`: this node's identity, which changes after an id conflict. `conflicts`: the latest conflicts, as text.
     """
