@@ -1,7 +1,7 @@
 """Warns of containers that would use other jobs' GPUs, or that shoal could not stop. It never changes the command.
 
-A script may keep options in variables. So a harmful option counts only in the container command itself, but an option
-that fixes the problem counts anywhere in the script.
+A script may keep options in variables, where they cannot be tied to a command. To avoid false alarms, a harmful option
+is looked for only in the container command. An option that fixes the problem is accepted anywhere in the script.
 """
 
 from __future__ import annotations

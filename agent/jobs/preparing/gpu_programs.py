@@ -73,9 +73,9 @@ def apply_program_gpu_constraints(agent: Client, options: JobOptions, spec: JobS
 
     may_get_gpu = are_needs_inferred or options.model or options.gpu_memory or _requested_gpus(options)
     if may_get_gpu:
-        from .gpu_requirement import gpus_too_old_message, require_compute_capability  # slow to import
+        from .gpu_requirement import gpus_too_old_message, options_restricted_to_compute_capability  # slow to import
 
-        restricted = require_compute_capability(agent, options, program.least_compute)
+        restricted = options_restricted_to_compute_capability(agent, options, program.least_compute)
         if restricted is None:
             warnings.append(gpus_too_old_message(program.name, program.least_compute))
         elif restricted.require:

@@ -20,7 +20,7 @@ from .closed_nodes import without_nodes_reserved_for_other_work
 gpus_too_old_message = gpu_constraints.gpus_too_old_message
 
 
-def require_compute_capability(agent: Client, options: JobOptions, minimum: int) -> JobOptions | None:
+def options_restricted_to_compute_capability(agent: Client, options: JobOptions, minimum: int) -> JobOptions | None:
     """Returns the options, restricted to NVIDIA GPUs of at least this compute capability and other vendors' GPUs.
 
     Returns None if all GPUs that the job could get are too old.
@@ -35,7 +35,7 @@ def require_compute_capability(agent: Client, options: JobOptions, minimum: int)
     return options.replace(require=str(restricted))
 
 
-def require_gpu_type(agent: Client, options: JobOptions, gpu_type: str) -> JobOptions | None:
+def options_restricted_to_gpu_type(agent: Client, options: JobOptions, gpu_type: str) -> JobOptions | None:
     """Returns the options, restricted to the GPU models that match a Slurm GPU type such as `a100`.
 
     Returns None if no node for the job has such a GPU. A requirement that already selects a model is left unchanged.

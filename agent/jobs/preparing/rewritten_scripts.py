@@ -31,9 +31,10 @@ def record_submitted_script(batch: BatchJob, wait: Callable[[float], object]) ->
 
 
 def warnings_if_script_changed_since_earlier_job(batch: BatchJob) -> list[str]:
-    """Returns a warning if the script has changed since an earlier job, which is still unfinished, was submitted.
+    """Returns a warning if an unfinished job was submitted with an older version of this job's script file.
 
-    The text names no job, so a loop of submissions gets the same warning each time.
+    That job may end up running the new version. The warning omits the job's id, so that Python does not print a
+    different warning for each submission in a loop.
     """
     path = _script_path(batch) if batch.script else b""
     for entry in reversed(_submitted_scripts.copy()):

@@ -44,10 +44,10 @@ class QueueCall(JobMessage, kind="call"):
 
 
 class KeyedQueueCall(JobMessage, kind="keyed-call"):
-    """Asks the bridge (shoal at the other end of ssh) to forward `request` to the queue in the directory `key`.
+    """A request for one particular job queue on another node. `key` is the name of that queue's directory.
 
-    This is a separate message type, because a bridge of release 0.3 would ignore a new field and ask its node's default
-    queue.
+    This is a separate message type, because release 0.3 on that node would ignore a new field, and pass the request to
+    the node's default queue.
     """
 
     request: Mapping[str, Any]
@@ -92,7 +92,10 @@ class SubmitBatchV05(SubmitBatchV04, kind="submit-0.5"):
 
 
 SUBMIT_REQUEST_BY_RELEASE: dict[str, type[SubmitBatchV04]] = {"0.4.0": SubmitBatchV04, "0.5.0": SubmitBatchV05}
-"""Maps the oldest release that can run a job to a type of submit request that all older queues refuse."""
+"""The message type with which to submit a job, by the oldest release that can run the job.
+
+Older queues do not know that type, so they refuse the job instead of running it wrongly.
+"""
 
 
 def is_submission(request: Mapping[str, Any]) -> bool:

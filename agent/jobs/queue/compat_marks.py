@@ -22,9 +22,9 @@ if TYPE_CHECKING:
 
 _KNOWN_RELEASES_SQL = ", ".join(sorted({f"'{release}'" for release, _ in FEATURES.values()}))
 IS_BINDING_SQL: str = f"must_succeed NOT IN ({_KNOWN_RELEASES_SQL})"
-"""SQL condition for the rows of the table `needs` that block a job.
+"""SQL condition that selects the rows of the dependency table `needs` which keep a job from starting.
 
-These are real dependencies, and rows which say that the job requires a later release than this one.
+That table also records which release a job requires. Such a row is selected only if the running release is too old.
 """
 
 _TRIGGERS = (

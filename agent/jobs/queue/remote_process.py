@@ -85,16 +85,16 @@ class RemoteProcess:
         reply = next(messages, None)
         if isinstance(reply, RunnerOpened) and not reply.problem:
             self.write_fd = connection.write_fd
-            self.messages = itertools.chain(messages, self._reap_ssh(connection))
+            self.messages = itertools.chain(messages, self._kill_ssh_when_iterated(connection))
             return reply
 
         events.close_descriptors(connection.write_fd)
-        list(self._reap_ssh(connection))
+        list(self._kill_ssh_when_iterated(connection))
         if isinstance(reply, RunnerOpened):
             return reply
         return RunnerOpened(problem=connection.failure_reason())
 
-    def _reap_ssh(self, connection: ssh.SshProcess) -> Iterator[JobMessage]:
+    def _kill_ssh_when_iterated(self, connection: ssh.SshProcess) -> Iterator[JobMessage]:
         """Kills the ssh process and waits for it.
 
         This is an empty generator, so that it can be chained after the messages from ssh.

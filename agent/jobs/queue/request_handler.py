@@ -142,7 +142,7 @@ class QueueRequestHandler:
                 self._dispatcher.clear_node_faults(job_kind_digest(request.batch))
                 return {"id": job}
             case OpenLinks():
-                return self._connect_to_requested_nodes(call, request)
+                return self._open_ssh_connections_and_report(call, request)
             case FetchLog():
                 return self._fetch_log(call, request)
             case _ if time.monotonic() < self._catch_up_until and self._dispatcher.is_awaiting_status_after_restart:
@@ -194,7 +194,7 @@ class QueueRequestHandler:
                 self._cancel_claims(attempt)
         return {"cancelled": dict(reversed(cancelled.items()))}
 
-    def _connect_to_requested_nodes(self, call: PendingRequest, request: OpenLinks) -> dict[str, Any] | None:
+    def _open_ssh_connections_and_report(self, call: PendingRequest, request: OpenLinks) -> dict[str, Any] | None:
         """Starts ssh logins at the requested nodes, and reports the outcome.
 
         Returns None while logins are in progress. The event loop then calls this method again.
@@ -210,8 +210,8 @@ class QueueRequestHandler:
 
         problems: list[str] = []
         for node_id in request.nodes:
-            # Do not report that a node was absent while a new login is in progress. The client has just found the node
-            # in the cluster, so the absence is probably over.
+            # Skip an outdated "not in the cluster" error while a new login is in progress. The client has just seen the
+            # node in the cluster, so the node is probably back.
             if links.was_node_absent(node_id) and links.is_logging_in(node_id):
                 continue
             if problem := links.link_error(node_id):

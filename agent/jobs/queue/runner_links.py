@@ -210,8 +210,8 @@ class RunnerLinks:
         """
         if node.warning or not is_older(node.release, request.agent_release):
             return ""
-        # Log in only once for each new release of the agent. An empty `relogin_release` needs its own test, because
-        # `is_older` is False for an unknown release.
+        # Log in at most once for each new release of the agent. `is_older` returns False for "", so the case of no
+        # earlier try is tested separately.
         if not node.relogin_release or is_older(node.relogin_release, request.agent_release):
             node.relogin_release = request.agent_release
             self._start_login(node_id, node)
@@ -289,9 +289,9 @@ class RunnerLinks:
             node.denied_logins = 0
             node.warning = message.warning
             node.release = message.release
-            # Do not log in again to upgrade the runner until the node's agent has a newer release than now. A runner
-            # can be older than its agent from the start, as in a program's own virtual environment. Another login would
-            # then find the same runner, and only delay the first job.
+            # Remember the agent's current release, so that only a later upgrade triggers a new login. The runner may be
+            # older than the agent for good, for example if it comes from a program's own virtual environment. Logging
+            # in again would then only delay the first job.
             node.relogin_release = session.runner.agent_release or node.relogin_release
         elif isinstance(message, WarningCleared):
             node.warning = ""

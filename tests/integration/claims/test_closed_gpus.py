@@ -6,7 +6,7 @@ import pytest
 from shoal.agent import AgentThread, Config
 from shoal.agent.jobs.model.options import parse_job_options
 from shoal.agent.jobs.preparing.build_spec import may_engine_run_without_estimated_resources
-from shoal.agent.jobs.preparing.gpu_requirement import require_gpu_type
+from shoal.agent.jobs.preparing.gpu_requirement import options_restricted_to_gpu_type
 
 CARD = {"gpu_nvidia": True, "gpu_count": 1, "gpu_vram_mb": 81920, "gpu_name": "NVIDIA A100"}
 
@@ -24,6 +24,6 @@ def agent():
     [({}, False), ({"requirement": "gpu_nvidia"}, False), ({"requirement": "render"}, True), ({"node": "desk"}, True)],
 )
 def test_the_gpus_count_only_for_a_job_that_asks(agent, wanted, asks):
-    assert (require_gpu_type(agent, parse_job_options(["true"], **wanted), "a100") is not None) == asks
+    assert (options_restricted_to_gpu_type(agent, parse_job_options(["true"], **wanted), "a100") is not None) == asks
     spec = SimpleNamespace(request={"task": {"command": ["vllm", "serve", "org/model"]}, **wanted})
     assert may_engine_run_without_estimated_resources(agent, spec, has_model=False) != asks

@@ -89,7 +89,7 @@ def parse_mebibytes(text: str) -> int:
     return math.ceil(float(found[1]) * _MEBIBYTES_BY_UNIT[(found[2] or "M").upper()])
 
 
-def _parse_signal(text: str) -> tuple[str, int, bool]:
+def _parse_signal_directive(text: str) -> tuple[str, int, bool]:
     """Parses `--signal`. Returns the signal's name, the seconds before the time limit, and whether `B:` is given.
 
     With `B:`, only the script's shell gets the signal.
@@ -145,13 +145,13 @@ def _parse_dependency(text: str) -> dict[str, list[str]]:
 def _parse_gpus(text: str) -> tuple[int, list[str], list[str]]:
     """Parses `[type:]count,...`.
 
-    Returns the total GPU count, the GPU types, and an empty list, to match `_parse_gres`.
+    Returns the total GPU count, the GPU types, and an empty list, to match `_parse_generic_resources`.
     """
     entries = [entry.rpartition(":") for entry in text.split(",")]
     return sum(_parse_count(number) for _, _, number in entries), [kind for kind, _, _ in entries if kind], []
 
 
-def _parse_gres(text: str) -> tuple[int, list[str], list[str]]:
+def _parse_generic_resources(text: str) -> tuple[int, list[str], list[str]]:
     """Parses `name[:type][:count],...`. Returns the GPU count, the GPU types, and the ignored non-GPU entries."""
     gpu_count = 0
     gpu_types: list[str] = []
@@ -181,10 +181,10 @@ _PARSER_BY_DIRECTIVE: dict[str, Callable[[str], object]] = {
     **dict.fromkeys(("gpus", "gpus-per-node", "gpus-per-task"), _parse_gpus),
     **dict.fromkeys(("job-name", "output", "error", "chdir"), str),
     "nodes": lambda text: _parse_positive_count(text.partition("-")[0]),
-    "gres": _parse_gres,
+    "gres": _parse_generic_resources,
     "time": _parse_time_limit,
     "array": split_array_ranges_and_limit,
-    "signal": _parse_signal,
+    "signal": _parse_signal_directive,
     "export": _parse_exports,
     **dict.fromkeys(("nodelist", "exclude"), _parse_hostlist),
     "dependency": _parse_dependency,
@@ -259,7 +259,7 @@ class SbatchDirectives:
                 raise
             self.warn_at_line(line_number, f"{error}; it is ignored")
             return
-        if _PARSER_BY_DIRECTIVE[name] in (_parse_gpus, _parse_gres):
+        if _PARSER_BY_DIRECTIVE[name] in (_parse_gpus, _parse_generic_resources):
             value, self.gpu_types[name], ignored_entries = value
             for part in ignored_entries:
                 self.warn_at_line(line_number, f"{part} is ignored; shoal submit has --require and --resource")

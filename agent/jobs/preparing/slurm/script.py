@@ -91,7 +91,7 @@ class JobScript:
         return options.replace(command=[*self._interpreter, *options.command])
 
     def warnings_if_ranks_may_share_node(self, options: JobOptions) -> list[str]:
-        """Returns a warning if the script asks for several nodes, and its copies may still share a node."""
+        """Returns a warning if the script asks for several nodes, but two of its ranks may land on one node."""
         nodes = self._directives.values.get("nodes", 1)
         if nodes <= 1 or (options.copies or 1) == 1 or _requires_separate_node_per_rank(options):
             return []
@@ -133,11 +133,11 @@ class JobScript:
         _, gpus, _ = self._amounts
         if not directive_by_type or not gpus:
             return options
-        from ..gpu_requirement import require_gpu_type  # slow to import
+        from ..gpu_requirement import options_restricted_to_gpu_type  # slow to import
 
         if len(directive_by_type) == 1:
             (gpu_type,) = directive_by_type
-            restricted = require_gpu_type(agent, options, gpu_type)
+            restricted = options_restricted_to_gpu_type(agent, options, gpu_type)
             if restricted is not None:
                 return restricted
             reason = "no node for the job has it"
@@ -237,13 +237,16 @@ def _python_paths_in(script_text: str) -> Iterator[bytes]:
 
 
 def _requires_separate_node_per_rank(options: JobOptions) -> bool:
-    """Returns True if a hard rule puts each copy on a different node. Both kinds of `spread` are only soft rules."""
+    """Returns True if the options guarantee that each rank of the job runs on a different node.
+
+    `spread` does not count, because it is only a preference.
+    """
     if options.strategy == "strict_spread":
         return True
     anti_affinity = options.rules.get("anti_affinity")
     if not anti_affinity or options.strategy == "strict_pack":
         return False
-    # With `apart_from`, the rule separates the copies from the listed nodes, and not from each other.
+    # With `apart_from`, the rule keeps the ranks away from the listed nodes, and not from each other.
     return not anti_affinity.get("apart_from")
 
 

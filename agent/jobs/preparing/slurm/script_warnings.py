@@ -86,7 +86,7 @@ def slurm_usage_warnings_for_shell_script(
     number of tasks that `srun` starts by default, and the number of copies (ranks) of the job.
     """
     default_tasks, copies = steps
-    exported = {*exported, *_names_exported_by_script(text)}
+    exported = {*exported, *_slurm_variables_exported_by_script(text)}
     defined = {*exported, *shell_only, *_VARIABLE_ASSIGNMENT.findall(text)}
     code = "\n".join(line for _, line in _code_lines(text))
     # A single `srun` in a script without loops runs only once.
@@ -118,7 +118,7 @@ def slurm_usage_warnings_for_shell_script(
     return first_line_by_warning
 
 
-def _names_exported_by_script(text: str) -> list[str]:
+def _slurm_variables_exported_by_script(text: str) -> list[str]:
     """Returns the Slurm variables that the script's `export` commands export, but not those that they only read."""
     exports = " ".join(_EXPORT_COMMAND.findall(text))
     return _SLURM_VARIABLE_NAME.findall(exports.replace("$SLURM", "").replace("{SLURM", ""))

@@ -35,13 +35,14 @@ from ..attempt import TaskAttempt, describe_exit_code
 from ..batch import DONE, FAILED
 from .failing_nodes import FailingNodes
 
-# Seconds without a grant after which the peak memory of earlier runs no longer excludes nodes for the waiting jobs.
-# Without this timeout, one task that filled a node's memory would keep the rest of its sweep off that node for a week.
+# Waiting jobs avoid nodes with less free memory than their earlier runs used, but only for this many seconds of
+# waiting. Without this limit, one task that filled a node's memory would keep all similar tasks off that node for a
+# week.
 _PEAK_MEMORY_SECONDS = 300.0
 
 
 class NodeFaultsOfJobKind:
-    """The reasons to avoid nodes that apply to all jobs of one kind, which are jobs with equal resource needs."""
+    """Tracks which nodes to avoid for one job kind: a group of jobs with equal resource needs."""
 
     def __init__(self) -> None:
         self.backoff: NodeBackoff = NodeBackoff()
@@ -51,7 +52,7 @@ class NodeFaultsOfJobKind:
         self._use_peak_memory_until = math.inf
         """Until this time, the jobs avoid nodes with less free memory than their earlier runs needed.
 
-        It is infinite while no timeout is running.
+        It is infinite until the jobs begin to wait for resources.
         """
 
     def should_filter_nodes_by_peak_memory(self, now: float) -> bool:
@@ -61,21 +62,21 @@ class NodeFaultsOfJobKind:
         self._use_peak_memory_until = -math.inf
 
     def start_peak_memory_filter_timeout(self, now: float) -> None:
-        """Starts the timeout for jobs that wait for resources, unless the timeout has already started.
+        """Limits how long the waiting jobs avoid nodes with less free memory than their earlier runs needed.
 
-        Once it expires, the jobs may also use nodes with less free memory than their earlier runs needed.
+        If that countdown is already running, it is not restarted.
         """
         self._use_peak_memory_until = min(self._use_peak_memory_until, now + _PEAK_MEMORY_SECONDS)
 
     def cancel_peak_memory_filter_timeout(self, now: float) -> None:
-        """Cancels the timeout on filtering nodes by earlier runs' peak memory, because a job has got resources.
+        """Stops the countdown after which jobs may use nodes with less free memory than their earlier runs needed.
 
-        A timeout that has already expired stays expired.
+        Call this when a job has got resources. A countdown that has already expired stays expired.
         """
         if self.should_filter_nodes_by_peak_memory(now):
             self._use_peak_memory_until = math.inf
 
-    def record_start_failure(
+    def avoid_node_after_failed_launch(
         self, attempt: TaskAttempt, rank: int, end: CopyEnded, now: float, files_timeout_s: float
     ) -> None:
         """Avoids the node on which `rank` of an attempt failed to start, for a backoff period.
@@ -86,20 +87,20 @@ class NodeFaultsOfJobKind:
         self.backoff.record_fault(node_id, attempt.nodes[rank], end, now, files_timeout_s)
         self._last_failed_job[node_id] = attempt.job
 
-    def handle_infeasible_request(
+    def failure_reason_or_retry_avoided_nodes(
         self, job: int, avoided: Sequence[str], asked_at: float, now: float, *, names_node: bool
     ) -> str | None:
-        """Handles a request that no node outside `avoided` can satisfy.
+        """Decides whether a job fails for missing files, given that no node outside `avoided` can run it.
 
         Returns why the job fails, or None to keep waiting.
 
-        A job fails only if that job itself has found its files missing on each avoided node. A fault that another job
-        met may be specific to that job, such as its log path. So the nodes that only other jobs have tried are tried
-        again.
+        The job fails only if it has itself found its files missing on each avoided node. A node on which only another
+        job failed is tried again, because that failure may have been specific to that job, such as a bad log path.
         """
         lacking = self.backoff.faults_if_all_nodes_lack_job_files(avoided, asked_at, names_node=names_node)
         untried = [node_id for node_id in lacking if self._last_failed_job[node_id] != job]
-        # If this job fails, end the backoff of all the nodes, so that the next job tries each of them.
+        # Stop avoiding the nodes that this job has not tried. If it has tried them all, it fails; then stop avoiding
+        # all of them, so that the next job can try each one.
         for node_id in untried or lacking:
             self.backoff.end_backoff(node_id, now)
         if lacking and not untried:
@@ -108,7 +109,7 @@ class NodeFaultsOfJobKind:
 
 
 class NodeFaultsOfJob:
-    """The reasons to avoid nodes that apply to a single job."""
+    """Tracks which nodes one job should avoid, and why."""
 
     def __init__(self) -> None:
         self.failing_nodes: FailingNodes = FailingNodes()
@@ -116,7 +117,10 @@ class NodeFaultsOfJob:
         self.wrong_arch_nodes: dict[str, str] = {}
         """The nodes whose processor cannot run the program, with the reasons."""
         self.skips_wrong_arch: bool = True
-        """False once no node's processor can run the program. The job's tasks then start anyway, and fail."""
+        """True while the job avoids nodes whose processor cannot run its program.
+
+        It turns False if no other node is left. The job's tasks then start anyway, and fail.
+        """
         self.started_on: set[str] = set()
         """The nodes on which a task of the job has started, and which can therefore run the program."""
         self.has_failed: bool = False
@@ -136,7 +140,9 @@ class NodeFaultsOfJob:
         self.wrong_arch_nodes = {}
         self.skips_wrong_arch = True
 
-    def handle_infeasible_request(self, kind: NodeFaultsOfJobKind, avoided: Sequence[str], asked_at: float) -> None:
+    def allow_wrong_arch_nodes_if_no_other_fits(
+        self, kind: NodeFaultsOfJobKind, avoided: Sequence[str], asked_at: float
+    ) -> None:
         """Stops avoiding the nodes of the wrong CPU architecture, if no other node can run the job's program either.
 
         The job then starts and fails, so that the user gets a log and an exit code.
@@ -153,7 +159,10 @@ class NodeFaultsOfJob:
             self.skips_wrong_arch = False
 
     def record_attempt_end(self, attempt: TaskAttempt, now: float) -> None:
-        """Records an attempt's success on all of its nodes, or its failure on only the node whose process failed."""
+        """Updates the nodes' failure counts after a run of a task.
+
+        A success counts for all nodes of the run. A failure counts only against the node whose process failed first.
+        """
         end = attempt.verdict
         if attempt.task_state == DONE:
             for node_id in attempt.node_ids:

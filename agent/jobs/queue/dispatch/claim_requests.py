@@ -1,20 +1,21 @@
-"""`ClaimRequests`: the requests for claims that a job queue has in the nodes' wait queue. It decides whose turn it is.
+"""`ClaimRequests`: asks the agent for resources for a queue's waiting tasks, and decides which task goes next.
 
 A job queue may hold 100 000 tasks, but a waiting request costs a thread and a connection. So all tasks that the same
 grant would serve share one request, which names the next of them. These are the tasks of one *job kind* (jobs with
 equal needs; `store.job_kind_digest`) that avoid the same nodes (see `avoidance`). A retry that avoids a node thus has
 its own request, and does not keep other tasks from that node.
 
-`reconcile` compares the requests with the tasks that may start, and makes, replaces or withdraws requests:
+Each sync (`sync_with_ready_tasks`) compares the requests with the tasks that may start. It then makes, replaces or
+withdraws requests:
 
-    state      it begins when                       the next `reconcile`
+    state      it begins when                       the next sync
     unsent     the request is new, or was granted   sends it
-    waiting    `reconcile` has sent it              replaces it if its task, its age or its avoided nodes have changed
+    waiting    a sync has sent it                   replaces it if its task, its age or its avoided nodes have changed
     paused     it was refused                       sends it after 2 s, or at once if one of those has changed
 
-A grant is pending until `mark_grant_used` (the task starts) or `release_unused_grant` (the job gets its turn and its
-age back; the request can also be paused for 10 s). Meanwhile the request already waits for the next task. An answer to
-a request that was withdrawn or replaced is ignored.
+Once resources are granted, the request at once waits for the next task. If the granted task starts, the dispatcher
+calls `record_task_start`. Otherwise it calls `release_unused_claims`, and the job gets its turn and its age back; the
+request can also be paused for 10 s. An answer to a request that was withdrawn or replaced is ignored.
 
 **Turns.** Jobs that have not started a task go first, oldest first. Then comes the array whose last turn is longest
 ago. Within one request, the queue simply names the task whose turn it is. Between two requests the nodes decide, by
@@ -62,29 +63,29 @@ MAX_KINDS = 64
 _MAX_REQUESTS = 128
 # Seconds before a refused request is sent again. Also the minimum interval between updates of a request's task count.
 _RESEND_SECONDS = 2.0
-# Seconds for which granted claims are held until the task's processes adopt them. This covers an ssh login and the
-# adoption itself.
+# Seconds for which granted resources stay reserved while the queue logs in at the node and the task's processes take
+# them over.
 _ADOPT_SECONDS = 60.0
 # Seconds for which a job's files may be unavailable, as during a remount of a share, before they count as missing.
 _MISSING_FILES_SECONDS = 120.0
-# A request's age below this many seconds is sent as 0, because it is only the time that the queue took to make the
-# request.
+# A request tells the agent how long it has already waited. A wait below this many seconds is reported as 0, because it
+# is only the time that the queue took to build the request.
 _MIN_AGE_SECONDS = 0.05
-# Consecutive failed starts after which a job goes behind the other jobs. The fault may be the job's own, such as a log
-# file that blocks.
+# After this many failures in a row to launch its tasks, a job goes behind the other jobs. The job itself may be at
+# fault, for example if opening its log file hangs.
 _MAX_FAILED_STARTS = 5
-# Seconds between two cleanups of the histories of finished jobs.
+# Seconds between two removals of the scheduling records of finished jobs.
 _PRUNE_SECONDS = 60.0
 
 
 class _ClaimRequestParameters(PlainValue):
-    """What a claim request asks for. When any field changes, the queue replaces the request."""
+    """The contents of a request for resources. When they change, the queue sends the agent a new request."""
 
     job: int
     task: int
     avoid: Sequence[str]
     tasks: int
-    """The number of tasks that share the request, including the task that it names."""
+    """The number of waiting tasks that this one request stands for, including `task`."""
     since: float
     """The time from which the request's age counts."""
     heeds_peaks: bool = False
@@ -94,9 +95,9 @@ class _ClaimRequestParameters(PlainValue):
 
 
 class _SharedClaimRequest:
-    """A claim request that tasks with equal needs share.
+    """One request to the agent for resources, on behalf of all waiting tasks that have the same needs.
 
-    The request is sent again after each grant, as long as any of those tasks waits.
+    It asks for one task at a time, and is sent again for the next task each time it is granted.
     """
 
     def __init__(self, key: RequestKey, since: float) -> None:
@@ -105,18 +106,21 @@ class _SharedClaimRequest:
         self.since: float = since
         """The time from which the request's age counts.
 
-        A grant resets it, and `_prioritize_unstarted_jobs` adjusts it.
+        It is reset when resources are granted, and `_prioritize_unstarted_jobs` adjusts it.
         """
         self.waiter: ClaimWaiter | None = None
         """The open call to the agent; None while the request is unsent or paused."""
         self.paused_until: float = -math.inf
-        """Before this time, the request is sent again only if it has changed."""
-        self.refusal: str = ""
-        """The reason of the last refusal since the last grant, to show to the user."""
-        self._last_unusable_nodes: frozenset[str] = frozenset()
-        """The value of `avoided_nodes_unsuitable_for_job` from the previous call to the agent.
+        """The end of the pause after a refusal or a failed database write.
 
-        It is used until `waiter` has a new value.
+        An unchanged request is not sent to the agent again before this time.
+        """
+        self.refusal: str = ""
+        """Why the agent last refused this request, to show to the user. It is cleared when the request is granted."""
+        self._last_unusable_nodes: frozenset[str] = frozenset()
+        """The last known value of `avoided_nodes_unsuitable_for_job`.
+
+        It fills the gap after the request is sent again, until the agent has supplied a new value.
         """
 
         # The next four attributes describe the request as it was last sent to the agent.
@@ -140,7 +144,7 @@ class _SharedClaimRequest:
         return self.waiter.unusable_avoided_nodes
 
     def waiting_reason(self, job: int) -> str:
-        """Returns what the agent says about the wait, worded for `job`, or "" if the request is not waiting."""
+        """Returns the agent's explanation of why `job` waits for resources; "" if the request is not waiting."""
         if self.waiter is None:
             return ""
         if not self.waiter.start_forecast:
@@ -157,8 +161,8 @@ class _SharedClaimRequest:
             self.waiter.close()
         self.waiter = None
 
-    def must_send(self, wanted: _ClaimRequestParameters, now: float) -> bool:
-        """Returns True if the request is due to be sent: `wanted` differs from what was sent, or a pause is over."""
+    def is_due_for_sending(self, wanted: _ClaimRequestParameters, now: float) -> bool:
+        """Returns True if the request must be sent now, because its contents have changed or its pause is over."""
         if wanted.replace(tasks=0) != self.asked.replace(tasks=0):
             return True
         if self.waiter is None:
@@ -168,13 +172,16 @@ class _SharedClaimRequest:
 
 
 class _JobSchedulingHistory:
-    """The turns and faults of one job. An array gets a history at its first grant; other jobs only after a fault."""
+    """The scheduling record of one job: when it last got resources, and where its tasks have failed.
+
+    It is created when an array first gets resources, or when any job first meets a fault.
+    """
 
     def __init__(self) -> None:
         self.turn = 0
-        """The sequence number of the job's latest turn; 0 before its first.
+        """The job's position in the round robin among jobs; 0 until it first gets resources.
 
-        Jobs with lower numbers are served first.
+        Jobs with lower numbers are served first. A job that has been served gets the highest number.
         """
         self.failed_starts = 0
         """The number of consecutive attempts that could not start. Failures due to missing files do not count."""
@@ -193,14 +200,14 @@ class _DesiredClaimRequest:
         self.is_new = is_new
         self.avoids_nodes_for_retry = avoids_nodes_for_retry
         self.tasks = 0
-        """The number of tasks that share the request. `_desired_requests` adds them up."""
+        """The number of tasks that share the request. `_compute_desired_requests` adds them up."""
 
 
 class ClaimsAwaitingTaskStart:
     """Resources that the agent has granted to a task which has not started yet. `waiter` holds them until the start.
 
-    `since` and `turn` save the request's age and the job's place in the queue. Both are restored if the task does not
-    start.
+    If the task does not start, the job must not lose its place in line. So `since` saves when its wait began, and
+    `turn` its position in the round robin among jobs.
     """
 
     def __init__(self, request: _SharedClaimRequest, waiter: ClaimWaiter, turn: int) -> None:
@@ -214,10 +221,7 @@ class ClaimsAwaitingTaskStart:
 
 
 class ClaimRequests:
-    """Manages the requests for claims (leases on resources) of one job queue.
-
-    `request_claims` sends a request to the agent. `attempts` holds the task attempts in progress, by claim id.
-    """
+    """Asks the agent for claims (leases on resources) for the waiting tasks of one job queue."""
 
     def __init__(  # noqa: PLR0913 - its surroundings
         self,
@@ -229,6 +233,11 @@ class ClaimRequests:
         wall_clock: Callable[[], float],
         monotonic_clock: Callable[[], float],
     ) -> None:
+        """Begins with no open requests, and with no record of any job or node.
+
+        `store` supplies the waiting tasks, and `links` tells which nodes are unreachable. `request_claims` sends a
+        request to the agent. `attempts` is a live view of the runs of tasks in progress, by claim id.
+        """
         self._store = store
         self._links = links
         self._request_claims = request_claims
@@ -237,17 +246,21 @@ class ClaimRequests:
         self._monotonic_clock = monotonic_clock
         self._requests: dict[RequestKey, _SharedClaimRequest] = {}
         self._grants: dict[str, ClaimsAwaitingTaskStart] = {}
-        """The grants whose task has not started yet, by claim id."""
+        """The resources that are reserved for tasks which have not started yet, by claim id."""
         self._kind_faults: dict[str, NodeFaultsOfJobKind] = {}
-        """The node faults by job kind, for each kind that has a request or a pending grant, or still avoids a node."""
-        self._histories: dict[int, _JobSchedulingHistory] = {}
-        """The histories by job id.
+        """The nodes to avoid for each job kind (group of jobs with equal needs).
 
-        `JobStore.ready_jobs` lists each of these jobs separately, not grouped with similar jobs.
+        A kind has an entry while it asks for resources, holds some for a task that has not started, or avoids a node.
+        """
+        self._histories: dict[int, _JobSchedulingHistory] = {}
+        """The scheduling records of individual jobs, by job id.
+
+        A job with a record may need different treatment, so it is not merged with similar jobs when the ready jobs are
+        listed.
         """
         self._turns = itertools.count(1)
         self._prune_at = monotonic_clock() + _PRUNE_SECONDS
-        """The time at which the histories of finished jobs are next dropped."""
+        """The time at which the scheduling records of finished jobs are next removed."""
         self.disk_problem: str = ""
         """The error of the store's last write, to show to the user. The dispatcher clears it after a write succeeds."""
         self.remote_dependency_reasons: Mapping[int, str] = {}
@@ -257,10 +270,10 @@ class ClaimRequests:
     def is_requesting_claims(self) -> bool:
         return bool(self._kind_faults)
 
-    def reconcile(self) -> None:
+    def sync_with_ready_tasks(self) -> None:
         """Creates, replaces and withdraws claim requests, so that they match the tasks that are ready to start."""
         now = self._monotonic_clock()
-        desired_requests = self._desired_requests(now)
+        desired_requests = self._compute_desired_requests(now)
         for key in self._requests.keys() - desired_requests.keys():
             self._requests.pop(key).withdraw()
         for key, desired in desired_requests.items():
@@ -276,10 +289,10 @@ class ClaimRequests:
         return now - max(0.0, self._wall_clock() - job["submitted_at"])
 
     def _get_or_create_job_history(self, job: int) -> _JobSchedulingHistory:
-        """Returns a job's history, and creates it if the job has none."""
+        """Returns a job's scheduling record, and creates it if the job has none."""
         return self._histories.setdefault(job, _JobSchedulingHistory())
 
-    def _desired_requests(self, now: float) -> dict[RequestKey, _DesiredClaimRequest]:
+    def _compute_desired_requests(self, now: float) -> dict[RequestKey, _DesiredClaimRequest]:
         """Returns the claim requests that should exist, in the order in which they should be served.
 
         Tasks share a request if their jobs are of one kind (have equal needs) and they avoid the same nodes. Each
@@ -292,7 +305,8 @@ class ClaimRequests:
         for job in sorted(admitted_jobs, key=self._round_robin_sort_key):
             has_failed = job["id"] in self._histories and self._histories[job["id"]].faults.has_failed
             job_avoids = frozenset(self._nodes_avoided_by_job(job["id"], now))
-            # Without a failure, all tasks of the job can join an earlier job's request, and need not be read from disk.
+            # Shortcut: if no task of this job has failed, all its tasks avoid the same nodes. So they can all be added
+            # to a matching request without being read from the database.
             earlier = requests.get((job["kind"], job_avoids))
             if earlier is not None and not has_failed:
                 earlier.tasks += job["tasks"]
@@ -306,8 +320,8 @@ class ClaimRequests:
                         job, task, is_new=not has_started, avoids_nodes_for_retry=not task_avoids <= job_avoids
                     )
                 if key in requests:
-                    # A retry that avoids nodes adds only itself to the request's task count. Any other task stands for
-                    # all remaining tasks of its job.
+                    # Count the tasks that wait behind this request. A retry that avoids particular nodes counts as one.
+                    # Any other task also represents the rest of its job.
                     requests[key].tasks += 1 if task_avoids else max(1, remaining_tasks)
                 remaining_tasks -= 1
         return requests
@@ -331,7 +345,7 @@ class ClaimRequests:
             if first["number"] in faults.unrestricted_retries:
                 task_avoids = frozenset[str]()
         yield first["number"], task_avoids
-        if task_avoids and (untried := self._store.first_untried_task(job)) is not None:
+        if task_avoids and (untried := self._store.first_waiting_task_not_a_retry(job)) is not None:
             yield untried["number"], frozenset()
 
     def _nodes_avoided_by_job(self, job: int, now: float) -> dict[str, str]:
@@ -359,7 +373,8 @@ class ClaimRequests:
             # instant.
             if submitted_at < request.since - 1:
                 request.since = submitted_at
-        # If a started job's request is older than some new job's, give its age to the first new job, and put it last.
+        # The oldest request is served first. So if a started job has waited longer than some new job, transfer its
+        # waiting time to the first new job, and restart its own wait from zero.
         youngest_new_since = max(request.since for request, _ in new)
         first_new, _ = new[0]
         for key, desired in desired_requests.items():
@@ -384,13 +399,16 @@ class ClaimRequests:
             heeds_peaks=bool(job["name"]) and kind.should_filter_nodes_by_peak_memory(now),
             spares_retry=desired.avoids_nodes_for_retry,
         )
-        if request.must_send(wanted, now):
+        if request.is_due_for_sending(wanted, now):
             self._send_request(request, wanted, job, now)
 
     def _send_request(
         self, request: _SharedClaimRequest, wanted: _ClaimRequestParameters, job: sqlite3.Row, now: float
     ) -> None:
-        """Withdraws the request from the agent, and sends it again with the `wanted` content and the same age."""
+        """Asks the agent for resources for the task in `wanted`, replacing any previous version of the request.
+
+        The request keeps its place in line, because it tells the agent how long it has already waited.
+        """
         request.withdraw()
         try:
             batch = self._store.load_job_definition(wanted.job)
@@ -401,7 +419,8 @@ class ClaimRequests:
         if self._cancel_job_if_supervisor_withdrew_it(request, wanted.job):
             return
 
-        # The claim's id ends with the queue's id, because a job's number does not identify its queue.
+        # Build the call's arguments. The claim id includes this queue's id, so that clients can tell which queue a
+        # claim belongs to.
         claim_id = new_secret()[:8] + self._store.queue_id
         args = build_reserve_call_arguments(batch.spec, claim_id, [*wanted.avoid], is_submitted=True)
         shown_id = JobId(job=wanted.job, task=wanted.task if job["is_array"] else None)
@@ -411,8 +430,8 @@ class ClaimRequests:
         if job["name"] and not wanted.heeds_peaks:
             args |= IGNORE_PEAK_MEMORY
 
-        # If a supervisor submitted the job and the job needs only one claim, write the claim's id into the supervisor's
-        # lock file before the claim can exist.
+        # Tell the job's supervisor, if it has one, which claim to expect. The id is written into the supervisor's lock
+        # file first, so that it is there before the claim exists. The file has room for only one claim.
         has_one_claim = not job["is_array"] and args.get("copies", 1) == 1
         if batch.tie and has_one_claim:
             write_claim_id_to_lock_file(batch.tie, args["claim_id"], batch.spec.terms.publish)
@@ -435,7 +454,7 @@ class ClaimRequests:
         return True
 
     def _prune_job_histories_and_faults(self, now: float) -> None:
-        """Drops the fault records of job kinds that are no longer in use, and the histories of finished jobs."""
+        """Frees the records of finished jobs, and of groups of similar jobs (kinds) that are no longer in use."""
         requested_kinds = {request.kind for request in self._requests.values()}
         granted_kinds = {grant.key[0] for grant in self._grants.values()}
         for kind in self._kind_faults.keys() - requested_kinds - granted_kinds:
@@ -460,16 +479,17 @@ class ClaimRequests:
         self._get_or_create_job_history(asked.job).faults.unrestricted_retries.add(asked.task)
 
     def clear_node_faults(self, kind: str, job: int | None = None) -> None:
-        """Forgets the missing-file faults of a job kind, and the node faults of a retried `job`.
+        """Lets jobs try avoided nodes again, because the user may have fixed the problems.
 
-        The user may have fixed the causes.
+        The jobs of `kind` stop avoiding nodes that lacked their files. `job`, if given, also stops avoiding the nodes
+        on which it kept failing or could not run.
         """
         if kind in self._kind_faults:
             self._kind_faults[kind].backoff.clear_missing_file_faults()
         if job in self._histories:
             self._histories[job].faults.clear_node_faults()
 
-    def _request_of_waiter(self, waiter: ClaimWaiter) -> _SharedClaimRequest | None:
+    def _find_request_by_waiter(self, waiter: ClaimWaiter) -> _SharedClaimRequest | None:
         return next((request for request in self._requests.values() if request.waiter is waiter), None)
 
     def handle_refusal(self, waiter: ClaimWaiter, refusal: ClaimsRefused) -> None:
@@ -477,7 +497,7 @@ class ClaimRequests:
 
         Only a cancellation or missing files end a job, because absent nodes and a stopped agent may come back.
         """
-        if (request := self._request_of_waiter(waiter)) is None:
+        if (request := self._find_request_by_waiter(waiter)) is None:
             return
         asked = request.asked
         kind = self._kind_faults[request.kind]
@@ -487,7 +507,8 @@ class ClaimRequests:
         if refusal.verdict == CANCELLED:
             self.end_waiting_tasks(JobId(job=asked.job), CANCELLED, "its request in line was cancelled")
         elif not refusal.verdict:
-            # The call failed without a placement decision. The agent may have forgotten a node on the avoid list.
+            # The call failed with an error. The cause may be that the request avoids a node which the agent no longer
+            # knows, so clear the lists of such nodes.
             kind.backoff = NodeBackoff()
             if asked.job in self._histories:
                 self._histories[asked.job].faults.wrong_arch_nodes.clear()
@@ -497,20 +518,22 @@ class ClaimRequests:
             self._handle_infeasible_request(request, kind)
 
     def _handle_infeasible_request(self, request: _SharedClaimRequest, kind: NodeFaultsOfJobKind) -> None:
-        """Relaxes one restriction of a request that no node can satisfy, or fails the job if no node has its files.
+        """Allows more nodes, or fails the job, after the agent has answered that no node can satisfy a request.
 
-        First, it allows nodes with less free memory than earlier runs used. At a later refusal, it may allow nodes
-        whose processor could not run the job's program.
+        Each call takes only the first of the steps below that applies.
         """
         asked = request.asked
         history = self._histories.get(asked.job)
         if asked.heeds_peaks:
+            # Also allow nodes with less free memory than earlier runs of the job used.
             kind.disable_peak_memory_filter()
         elif history is not None and history.faults.wrong_arch_nodes:
-            history.faults.handle_infeasible_request(kind, asked.avoid, request.asked_at)
+            # If no other node is left, also allow the nodes whose processor could not run the program.
+            history.faults.allow_wrong_arch_nodes_if_no_other_fits(kind, asked.avoid, request.asked_at)
         else:
+            # Fail the job if its files are missing on every node that fits.
             names_node = "node" in request.args
-            why = kind.handle_infeasible_request(
+            why = kind.failure_reason_or_retry_avoided_nodes(
                 asked.job, asked.avoid, request.asked_at, self._monotonic_clock(), names_node=names_node
             )
             if why is not None:
@@ -532,12 +555,13 @@ class ClaimRequests:
         except StoreUnwritable as error:
             self.disk_problem = error.message
 
-    def accept_grant(self, waiter: ClaimWaiter) -> ClaimsAwaitingTaskStart | None:
-        """Records that the agent has granted a request. Returns None if the request was withdrawn meanwhile.
+    def accept_granted_claims(self, waiter: ClaimWaiter) -> ClaimsAwaitingTaskStart | None:
+        """Takes charge of the resources that the agent has just granted, and readies the request for the next task.
 
-        The caller must finish a returned grant with `mark_grant_used` or `release_unused_grant`.
+        Returns None if the resources are no longer wanted. Otherwise the caller must later call `record_task_start`, or
+        `release_unused_claims` if the task does not start.
         """
-        request = self._request_of_waiter(waiter)
+        request = self._find_request_by_waiter(waiter)
         if request is None or self._cancel_job_if_supervisor_withdrew_it(request, request.asked.job):
             return None
         now = self._monotonic_clock()
@@ -555,15 +579,19 @@ class ClaimRequests:
 
         grant = ClaimsAwaitingTaskStart(request, waiter, previous_turn)
         self._grants[request.args["claim_id"]] = grant
-        # Reset the request for its next task. The waiter now belongs to the grant, and stays open to hold the claims.
+        # Reset the request for its next task. Do not close the call to the agent (`waiter`), because that would release
+        # the resources.
         request.waiter = None
         request.refusal = ""
         request.since = now
         self._kind_faults[request.kind].cancel_peak_memory_filter_timeout(now)
         return grant
 
-    def mark_grant_used(self, attempt: TaskAttempt) -> None:
-        """Completes the grant of an attempt that is starting, and whose processes now hold the claims themselves."""
+    def record_task_start(self, attempt: TaskAttempt) -> None:
+        """Records that a task is being started on its nodes, and clears those nodes' earlier launch failures.
+
+        The task's processes now hold the resources themselves, so the queue stops holding them.
+        """
         grant = self._grants.pop(attempt.claim_id)
         if attempt.job in self._histories:
             self._histories[attempt.job].failed_starts = 0
@@ -571,8 +599,11 @@ class ClaimRequests:
         self._kind_faults[grant.key[0]].backoff.clear_faults(attempt.node_ids)
         grant.waiter.close()
 
-    def release_unused_grant(self, claim_id: str, *, must_pause: bool = False) -> None:
-        """Releases the claims of a grant if it is still pending, and restores the job's turn and the request's age."""
+    def release_unused_claims(self, claim_id: str, *, must_pause: bool = False) -> None:
+        """Gives back the resources of a task that did not start, and restores its job's place in line.
+
+        Does nothing if the task has started. With `must_pause`, the next request is delayed.
+        """
         if (grant := self._grants.pop(claim_id, None)) is None:
             return
         grant.waiter.close()
@@ -599,7 +630,7 @@ class ClaimRequests:
         )
         files_timeout_s = _MISSING_FILES_SECONDS if files_may_return else 0.0
         kind = self._kind_faults.setdefault(job["kind"], NodeFaultsOfJobKind())
-        kind.record_start_failure(attempt, rank, end, self._monotonic_clock(), files_timeout_s)
+        kind.avoid_node_after_failed_launch(attempt, rank, end, self._monotonic_clock(), files_timeout_s)
 
     def record_attempt_end(self, attempt: TaskAttempt) -> None:
         """Updates a job's failure history when an attempt ends, whether or not the attempt had started."""
@@ -644,7 +675,7 @@ class ClaimRequests:
         return "; ".join(filter(None, (self.disk_problem, text, *faults)))
 
     def next_start_estimate(self, job: int) -> tuple[int, float | None] | None:
-        """Returns the job's task that is in the nodes' wait queue, and the seconds within which it starts, if known.
+        """Returns the number of the job's next task, and the agent's estimate of its wait in seconds (or None).
 
         Returns None if the agent has given no forecast for a task of the job.
         """
@@ -654,6 +685,6 @@ class ClaimRequests:
         return None
 
     def _request_for_job(self, job: sqlite3.Row, avoided: frozenset[str]) -> _SharedClaimRequest | None:
-        """Returns the request that names a job, or else the request that the job shares with an earlier job."""
+        """Returns the resource request that was sent for this job, or else a similar job's request that covers it."""
         own = (request for request in self._requests.values() if request.asked.job == job["id"])
         return next(own, self._requests.get((job["kind"], avoided)))

@@ -1,4 +1,4 @@
-"""Turns a grant into the messages that prepare the copies of an attempt: command, variables and logs. No I/O."""
+"""Builds the messages that tell a task's nodes what to run: its command, variables and log paths. No I/O."""
 
 from __future__ import annotations
 
@@ -27,11 +27,17 @@ def build_prepare_messages(  # noqa: PLR0913 - each argument supplies a part of 
     *,
     login_variables: Variables | None,
 ) -> list[PrepareCopy]:
-    """Returns a message for each rank of an attempt, which tells the rank's node what to run and where to log.
+    """Builds the messages that tell a task's nodes what to run and where to log, one message for each rank.
 
-    `answer` is the agent's answer to `reserve`. `login_variables`, if given, replace the submitter's login variables on
-    the queue's own node. Raises BadFrame if a message cannot be encoded, for example because it is too large.
+    `answer` is the agent's answer to `reserve`, with the granted claims. `handover` is the secret with which the task's
+    processes take those claims over.
+
+    `login_variables` is given if this queue has moved here from another machine. On this node, they replace the
+    submitter's login variables, which describe that other machine.
+
+    Raises BadFrame if a message cannot be encoded, for example because it is too large.
     """
+    # Work out the command and the variables that all ranks have in common.
     claims = answer["claims"]
     attempt_number = task["attempt"] + 1
     spec, task_variables = batch.task_spec_and_variables(attempt.job, attempt.task, task["line"], attempt_number)
@@ -42,6 +48,7 @@ def build_prepare_messages(  # noqa: PLR0913 - each argument supplies a part of 
 
     messages: list[PrepareCopy] = []
     for rank, claim in enumerate(claims):
+        # Add what is specific to this rank.
         launch = spec.build_launch(claims, rank, handover)
         assigned_variables = {**launch.assigned, **task_variables, **encode_variables(job_variables(answer))}
         is_local = claim["node_id"] == claim["holder"]
@@ -69,7 +76,8 @@ def build_prepare_messages(  # noqa: PLR0913 - each argument supplies a part of 
             features=spec.required_features,
             agent_release=claim["launch"].get("version", ""),
         )
-        # Check the encoding now. In the thread that sends to the node, an error would cut the node off for all jobs.
+        # Test that the message can be encoded. If that failed later, in the sending thread, it would break the
+        # connection that all jobs on the node share.
         encode(message.to_map(), REPLY_BYTES)
         messages.append(message)
     return messages
@@ -78,7 +86,7 @@ def build_prepare_messages(  # noqa: PLR0913 - each argument supplies a part of 
 def with_cpu_fallback_label(terms: JobTerms, need: Mapping[str, Any]) -> JobTerms:
     """Returns the job's options, with the `ON_CPU` label if a supervised worker runs on the CPU for lack of a GPU.
 
-    The label is added this late because only the grant's `need` tells how the worker runs.
+    This cannot be done at submission. Only the agent's answer (`need`) says whether the worker runs on the CPU.
     """
     labels = terms.labels or {}
     if DIGEST in labels and need.get("way") in SLOW_WAYS and need.get("may_use_gpus", True):

@@ -37,8 +37,8 @@ _DEFINITION_DEFAULTS: dict[str, Any] = dict.fromkeys(
     ("command", "directory", "demand", "time_s", "options", "gpus", "edited_script", "warnings")
 )
 
-# Timeout in seconds for connecting to a local queue. An exiting queue holds its lock for a moment, and a new queue
-# first checks its store.
+# Timeout in seconds for connecting to a local queue. It allows time for an old queue process to exit, and for a new one
+# to check its database.
 _CONNECT_TIMEOUT_SECONDS = 30.0
 _CONNECT_RETRY_SECONDS = 0.05
 # Timeout in seconds for a local queue's answer, in addition to any time that the request asks the queue to wait.
@@ -48,11 +48,13 @@ _LOCAL_TIMEOUT_SECONDS = 120.0
 _REMOTE_TIMEOUT_SECONDS = 60.0
 # Maximum number of times that one request is sent to queue processes that exit before they answer.
 _MAX_CRASHES = 5
-# Maximum number of new queue processes that may die at startup. A single death may be a kill, not a fault of the queue.
+# Maximum number of tries to launch a queue process that dies at startup. One death is not conclusive, because somebody
+# may have killed the process.
 _MAX_FAILED_LAUNCHES = 3
 # Maximum number of times that one `submit` may replace a queue process that has tighter resource limits than its own.
 _MAX_REPLACEMENTS = 2
-# Seconds for which other clients wait after a queue exits, so that a `submit` that replaces it starts the next queue.
+# Seconds for which a client waits before it restarts a queue that has exited. The queue may have exited so that a
+# `submit` with looser resource limits can restart it, and that `submit` must come first.
 _REPLACEMENT_WAIT_SECONDS = 0.5
 
 
@@ -89,7 +91,7 @@ class QueueClient(ABC):
             page = self.call(request)
             definitions = {job: _decode_job_definition(raw) for job, raw in page.get("definitions", {}).items()}
             for task in page["tasks"]:
-                yield _DEFINITION_DEFAULTS | definitions.get(str(task["job"]), {}) | self._decode_task(task)
+                yield _DEFINITION_DEFAULTS | definitions.get(str(task["job"]), {}) | self._decode_task_report(task)
             if page["next"] is None:
                 return
             request = request.replace(after=page["next"])
@@ -113,7 +115,7 @@ class QueueClient(ABC):
             yield part["data"]
             request = request.replace(offset=request.offset + len(part["data"]))
 
-    def _decode_task(self, task: Mapping[str, Any]) -> dict[str, Any]:
+    def _decode_task_report(self, task: Mapping[str, Any]) -> dict[str, Any]:
         texts = {name: task[name] and os.fsdecode(task[name]) for name in ("line", "log")}
         logs = [{**log, "path": os.fsdecode(log["path"])} for log in task["logs"]]
         return {**task, **texts, "logs": logs, "id": task["id"] + self.job_id_suffix}
@@ -184,8 +186,9 @@ class LocalQueue(QueueClient):
         ssh_environment = SshEnvironment(variables=dict(os.environb), directory=working_directory)
         call = QueueCall(request=request, caller=ssh_environment)
         for retries in range(_MAX_CRASHES):
-            # A submission carries our process limits. A queue with tighter limits then exits, so that we can start a
-            # new queue. Other requests wait before a retry, to let the submitter start that queue.
+            # A submission includes this process's resource limits. If the queue's limits are tighter, the queue exits,
+            # and the retry launches a new queue with ours. Other requests pause before a retry, so that they do not
+            # launch the new queue ahead of such a submission.
             if is_submission(request):
                 call = call.replace(inheritance=read_process_limits() if retries < _MAX_REPLACEMENTS else None)
             elif retries:
@@ -208,7 +211,11 @@ class LocalQueue(QueueClient):
         raise Unreachable("your queue ends before it answers", hint=f"see {self._directory}/{LOG_FILE}")
 
     def _connect_or_start(self) -> socket.socket:
-        """Connects to the queue's socket. If no queue listens and this node owns the queue, launches it first."""
+        """Returns a connection to the job queue, and launches the queue's process first if it is not running.
+
+        Raises Unreachable after a timeout, if the process keeps dying at startup, or if it does not run and this node
+        may not launch it.
+        """
         deadline = time.monotonic() + _CONNECT_TIMEOUT_SECONDS
         failed_launches = 0
         while True:
@@ -218,6 +225,8 @@ class LocalQueue(QueueClient):
                 if time.monotonic() > deadline:
                     message = f"cannot reach your queue in {self._directory}: {error}"
                     raise Unreachable(message, hint=f"see {self._directory}/{LOG_FILE}") from None
+            # No queue is listening. Check that this node may launch it: it must be the node's own queue, or one that
+            # the node has taken over.
             is_nodes_own_queue = not self._key
             if is_nodes_own_queue:
                 state_dirs.make_private_directory(self._directory)
@@ -264,7 +273,8 @@ class RemoteQueue(QueueClient):
         try:
             yield
         except TimeoutError as error:  # raised by a signal handler of the calling program
-            # Disconnect, so that the remote queue carries out no later request whose answer nobody would read.
+            # The caller has stopped waiting. Disconnect, or the remote queue would carry out later requests whose
+            # answers nobody reads.
             self._bridge.kill()
             raise InterruptedRead(f"a signal has ended the wait for {self._node}") from error
         finally:

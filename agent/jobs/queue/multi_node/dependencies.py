@@ -84,7 +84,8 @@ class RemoteDependencyPoller:
             try:
                 inbox.post(self, self.check_dependencies(dependencies))
             finally:
-                # Space the polls so that they stay within their shares of CPU time and wall time.
+                # Delay the next poll in proportion to the cost of this one, so that polling uses little CPU time and
+                # wall time.
                 cpu_s = time.thread_time()
                 elapsed_s = time.monotonic() - started_at
                 self._next_poll_at = started_at + max(_MIN_POLL_SECONDS, cpu_s / _CPU_SHARE, elapsed_s / _TIME_SHARE)
@@ -105,7 +106,8 @@ class RemoteDependencyPoller:
         met: list[int] = []
         failed: dict[int, str] = {}
         reasons: dict[int, str] = {}
-        # One dependency for each queue is enough to find that queue, so each queue is looked up only once.
+        # Several dependencies may be in the same queue. Pick one for each queue, so that each queue is looked up only
+        # once.
         by_queue = {dependency.queue_id: dependency for of_job in dependencies.values() for dependency in of_job}
         with contextlib.ExitStack() as stack:
             queues = {queue_id: self._find_queue(dependency, stack) for queue_id, dependency in by_queue.items()}
@@ -149,10 +151,10 @@ class RemoteDependencyPoller:
                 problem = error.message
                 continue
             if queue.snapshot.store.queue_id == need.queue_id:
-                return queue, self._ensure_queue_runs(queue)
+                return queue, self._ensure_remote_queue_is_running(queue)
         return None, problem
 
-    def _ensure_queue_runs(self, queue: SharedHomeQueue) -> str:
+    def _ensure_remote_queue_is_running(self, queue: SharedHomeQueue) -> str:
         """Sends another node's queue a request from time to time, which starts the queue if it is not running.
 
         A queue without unfinished jobs gets no request. Returns an explanation if the queue's node is down, or else "".
@@ -161,14 +163,14 @@ class RemoteDependencyPoller:
         with contextlib.suppress(ShoalError), JobClient(self._agent_socket, _AGENT_TIMEOUT_SECONDS) as agent:
             host = find_node_row(agent, store.host_id)
             if not is_alive_or_suspect(host):
-                self._next_wake_at.pop(store.key, None)
+                self._next_wake_at.pop(store.directory_name, None)
                 error = host_down_error(agent, store, queue.name, host)
                 return f"{error.message}; {error.hint}"
-            is_wake_due = time.monotonic() >= self._next_wake_at.get(store.key, -math.inf)
+            is_wake_due = time.monotonic() >= self._next_wake_at.get(store.directory_name, -math.inf)
             if is_wake_due and queue.has_unfinished_jobs():
                 own_id = agent.hello()["node_id"]
                 client = SharedHomeQueue(self._agent_socket, own_id, store, queue.name, self._get_ssh_environment())
-                self._next_wake_at[store.key] = time.monotonic() + _WAKE_SECONDS
+                self._next_wake_at[store.directory_name] = time.monotonic() + _WAKE_SECONDS
                 # Use a separate thread, so that a hanging ssh login does not delay the next poll.
                 start_daemon_thread(lambda: self._ping_queue_to_start_it(client))
         return ""
@@ -178,7 +180,7 @@ class RemoteDependencyPoller:
         with contextlib.suppress(ShoalError):
             queue.call(ListJobs(limit=0))
         if queue.problem is not None and not is_login_denied(queue.problem.message):
-            self._next_wake_at[queue.store.key] = time.monotonic() + _WAKE_RETRY_SECONDS
+            self._next_wake_at[queue.store.directory_name] = time.monotonic() + _WAKE_RETRY_SECONDS
 
 
 def _load_remote_dependencies(store: JobStore, job: int) -> list[RemoteDependency]:

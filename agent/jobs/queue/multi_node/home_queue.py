@@ -99,7 +99,7 @@ class SharedHomeQueue(QueueClient):
         return node == self.name or (len(node) >= ID_DIGITS and self.store.origin.node_id.startswith(node))
 
     def as_offline_client(self, problem: str) -> SharedHomeQueue:
-        """Returns a copy that answers listings from the store, without an ssh login."""
+        """Returns a copy of this client that reads job listings directly from the database, without an ssh login."""
         twin = copy.copy(self)
         _track_open_store_and_evict_oldest(twin)
         twin.problem = Unreachable(problem)
@@ -131,7 +131,8 @@ class SharedHomeQueue(QueueClient):
             self._connection = self._connection or self._connect_to_process()
             answer = self._connection.send_raw_request(request)
         except (InterruptedRead, KeyboardInterrupt):
-            # An interrupt is not the queue's fault. But drop the connection, which may be in the middle of an answer.
+            # The caller was interrupted, so do not record the queue as unreachable. But drop the connection, because
+            # half of an answer may still be in it.
             self._connection = None
             raise
         except ShoalError as error:
@@ -160,22 +161,24 @@ class SharedHomeQueue(QueueClient):
         """
         store = self.store
         if store.host_id == self._own_id:
-            return LocalQueue(self._agent_socket, self._own_id, store.key)
+            return LocalQueue(self._agent_socket, self._own_id, store.directory_name)
         with JobClient(self._agent_socket, _AGENT_TIMEOUT_SECONDS) as agent:
             host = find_node_row(agent, store.host_id)
             if is_alive_or_suspect(host):
-                key = store.key if store.is_taken_over else ""
+                key = store.directory_name if store.is_taken_over else ""
                 return RemoteQueue(agent, store.host_id, key, self._ssh_environment)
 
             # The queue's node id is gone, but its machine may have come back under a new id and still run the queue.
             if is_queue_hosted_on_this_machine(store.directory, self._agent_socket):
                 if is_queue_listening(store.directory):
-                    return LocalQueue(self._agent_socket, self._own_id, store.key)
+                    return LocalQueue(self._agent_socket, self._own_id, store.directory_name)
             elif not store.is_taken_over:
                 same_name_node = find_node_row(agent, self.name)
                 if same_name_node and is_alive_or_suspect(same_name_node):
                     try:
-                        queue = RemoteQueue(agent, same_name_node["node_id"], store.key, self._ssh_environment)
+                        queue = RemoteQueue(
+                            agent, same_name_node["node_id"], store.directory_name, self._ssh_environment
+                        )
                         queue.call(ListJobs(limit=0))  # fails unless the queue runs on that node
                     except InterruptedRead:
                         raise
@@ -211,7 +214,7 @@ def host_down_error(agent: JobClient, store: StoreLocation, name: str, host: Map
 def explain_host_absence(
     agent: JobClient, store: StoreLocation, name: str, host: Mapping[str, Any] | None
 ) -> tuple[str, bool]:
-    """Returns a text on why the node that ran a store's queue is absent, and whether its jobs may be taken over.
+    """Explains why a job queue's node is unavailable. Returns the text, and whether its jobs may be taken over.
 
     `host` is the agent's record of that node, or None if the agent has no record.
     """

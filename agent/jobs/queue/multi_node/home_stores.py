@@ -20,7 +20,7 @@ _ORIGIN = "origin"
 
 
 class StoreOrigin(PlainValue):
-    """The node on which the jobs of a store were submitted. `cluster` is "" if the node's cluster is unknown."""
+    """The node on which the jobs in a job database were submitted. `cluster` is "" if its cluster is unknown."""
 
     node_id: str
     name: str
@@ -28,9 +28,9 @@ class StoreOrigin(PlainValue):
 
 
 class StoreLocation(PlainValue):
-    """The directory and origin of a job store in the user's home.
+    """Where a job database is in the user's home directory, and on which node its jobs were submitted.
 
-    `shares_ids` is True if the store's queue takes its job ids from `JobIdAllocator`. Release 0.3 does not.
+    `shares_ids` is True if its job ids are unique among all queues in the home directory. Those of release 0.3 are not.
     """
 
     directory: str
@@ -38,17 +38,17 @@ class StoreLocation(PlainValue):
     shares_ids: bool
 
     @property
-    def key(self) -> str:
+    def directory_name(self) -> str:
         return os.path.basename(self.directory)
 
     @property
     def host_id(self) -> str:
-        """The id of the node that runs the store's queue."""
-        return self.key.partition(TAKEOVER_SEPARATOR)[0]
+        """The id of the node that is responsible for running this job queue."""
+        return self.directory_name.partition(TAKEOVER_SEPARATOR)[0]
 
     @property
     def is_taken_over(self) -> bool:
-        return TAKEOVER_SEPARATOR in self.key
+        return TAKEOVER_SEPARATOR in self.directory_name
 
 
 def find_job_stores_in_home(jobs_directory: str) -> list[StoreLocation]:
@@ -70,7 +70,10 @@ def read_store_location(directory: str) -> StoreLocation:
 
 
 def write_origin_node_file(directory: str, origin: StoreOrigin) -> None:
-    """Writes the store's `origin` file atomically. The caller must hold the queue's lock. Raises OSError."""
+    """Records in the file `origin` on which node a queue's jobs were submitted. Raises OSError.
+
+    The write is atomic. The caller must hold the queue's lock.
+    """
     path = os.path.join(directory, _ORIGIN)
     try:
         with open(f"{path}.new", "wb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:

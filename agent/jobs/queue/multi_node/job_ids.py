@@ -21,8 +21,8 @@ from .home_stores import find_job_stores_in_home
 # Seconds between scans of the shared folder that records the used job ids. Between scans, a queue searches for a free
 # id upwards from the last id that it allocated.
 _RELIST_SECONDS = 60.0
-# A job id's marker file is removed once it is this many seconds older than the file of the highest id. Every queue has
-# listed the folder again by then, so no queue can take the removed id a second time.
+# Each used job id is recorded as an empty file. That file is removed once it is this many seconds older than the file
+# of the highest id. Every queue knows a higher id by then, so none will reuse the removed id.
 _KEEP_FILE_SECONDS = 86400.0
 
 
@@ -79,9 +79,10 @@ class JobIdAllocator:
         return max(numbers, default=0)
 
     def _highest_id_in_legacy_stores(self) -> int:
-        """Returns the highest job id in the home's stores of release 0.3, which creates no files for its ids.
+        """Returns the highest job id among the queues of release 0.3 in this home directory.
 
-        A store that cannot be read is skipped, so that it does not block `submit`.
+        That release does not record its ids in the shared folder, so its databases must be read. An unreadable database
+        is skipped, so that it does not block `submit`.
         """
         highest = 0
         for store in find_job_stores_in_home(os.path.dirname(self._directory)):

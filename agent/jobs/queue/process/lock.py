@@ -54,9 +54,9 @@ class QueueLock:
 def is_store_gone(directory: str, descriptor: int) -> bool:
     """Returns True if the job store was moved or deleted. Raises OSError if the home directory is unavailable.
 
-    The store is also missing when the home is not mounted, but then the folder of job ids beside `directory` is missing
-    too. In that case `descriptor`, an open file in `directory`, decides: a link count of 0 means that everything was
-    deleted.
+    A missing database file may also mean that the home directory is not mounted. So the file counts as gone only with
+    further evidence: the folder of job ids beside `directory` is still visible, or the open file `descriptor` in
+    `directory` has been deleted.
     """
     try:
         os.stat(os.path.join(directory, STORE_FILE))

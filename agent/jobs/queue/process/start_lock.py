@@ -6,11 +6,11 @@ A worker may be submitted as a job. The job queue is a separate process that out
 locks a file that the queue can check. The kernel drops that lock when the supervisor ends, even by SIGKILL or a reboot.
 The file is locked with a POSIX lock and not with `flock`, because a forked child would inherit an `flock` lock.
 
-The queue also writes a note into that file, to tell the supervisor which claim (lease on resources) belongs to the job.
-The queue writes the note before it requests the claim, so the note exists before the worker can appear in any listing.
-The note is one line: the claim's id, a space, and the name that the job publishes, if any. Each new request for a claim
-overwrites the line. No note is written for a job array or a group, because those have several claims. Queues older than
-release 0.14 write no note either.
+The queue also writes into that file which claim (lease on resources) belongs to the job, for the supervisor to read. It
+does so before it requests the claim, and thus before the worker can appear in any listing. The file holds one line: the
+claim's id, a space, and the name that the job publishes, if any. Each new request for a claim overwrites the line.
+Nothing is written for a job array or a group, because those have several claims. Queues older than release 0.14 write
+nothing either.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from contextvars import ContextVar
 from ....errors import StateUnusable
 
 # Maximum number of bytes to read from a lock file. Its content, a claim id and a worker's name, is much shorter.
-_NOTE_BYTES = 1024
+_MAX_LOCK_FILE_BYTES = 1024
 
 
 class StartLock:
@@ -52,7 +52,7 @@ class StartLock:
         The files must be read through these descriptors, because closing any other descriptor of the same file would
         drop its POSIX lock.
         """
-        self._final_notes: dict[str, str] = {}
+        self._claims_at_release: dict[str, str] = {}
         """The contents of the lock files at the time of `release`: each job's claim id, and the name it publishes.
 
         A job that was granted its claim before `release` keeps running, so `job_claims` must still report that claim.
@@ -89,9 +89,9 @@ class StartLock:
                 os.unlink(path)
             with contextlib.suppress(OSError):
                 fcntl.lockf(descriptor, fcntl.LOCK_UN)
-            # Read the job's claim id, which the job queue writes into this file. Do so after unlocking: the queue then
-            # accepts no further claim for the job, so the id is final.
-            self._final_notes |= _read_claim_from_lock_file(descriptor)
+            # Save the claim id that the job queue has written into this file. It is read after unlocking, because the
+            # queue may write a new id for as long as the file is locked.
+            self._claims_at_release |= _read_claim_from_lock_file(descriptor)
             self._files.remove(descriptor)
             with contextlib.suppress(OSError):
                 os.close(descriptor)
@@ -112,10 +112,10 @@ class StartLock:
         The result maps each claim id to the name that the job publishes, or to "" if the job publishes no name.
         """
         with self._lock:
-            notes = dict(self._final_notes)
+            claims = dict(self._claims_at_release)
             for descriptor in self._files:
-                notes |= _read_claim_from_lock_file(descriptor)
-            return notes
+                claims |= _read_claim_from_lock_file(descriptor)
+            return claims
 
 
 CURRENT_START_LOCK: ContextVar[StartLock | None] = ContextVar("start_lock", default=None)
@@ -145,13 +145,13 @@ def write_claim_id_to_lock_file(path: bytes, claim_id: str, publishes: str) -> N
             file.write(f"{claim_id} {publishes}\n".encode())
     except OSError:
         with contextlib.suppress(OSError):
-            os.truncate(path, 0)  # erase the previous note, which names a claim that the job no longer asks for
+            os.truncate(path, 0)  # erase the previous claim id, which the job no longer asks for
 
 
 def _read_claim_from_lock_file(descriptor: int) -> dict[str, str]:
     """Returns {claim id: published name} from a lock file, or {} if the file has no complete line or is unreadable."""
     try:
-        text = os.pread(descriptor, _NOTE_BYTES, 0).decode(errors="replace")
+        text = os.pread(descriptor, _MAX_LOCK_FILE_BYTES, 0).decode(errors="replace")
     except OSError:
         return {}
     line, newline, _ = text.partition("\n")

@@ -19,7 +19,7 @@ from ..files import connect_to_queue, peer_pid
 _SCOPE_VARIABLE = "SHOAL_QUEUE_SCOPE"
 _USER_SCOPE = "user"
 _USER_SCOPE_SETTING = f"{_SCOPE_VARIABLE}={_USER_SCOPE}"
-# Outside a login, loginctl needs the user's name.
+# The command that lets a user's processes outlive logout. It names the user, as loginctl requires outside a login.
 _ENABLE_LINGER = "loginctl enable-linger $USER"
 # This directory exists on systems that run systemd (sd_booted(3)).
 _BOOTED = "/run/systemd/system"
@@ -107,9 +107,9 @@ def hints_if_queue_runs_in_systemd_service(node_id: str) -> list[str]:
         remedy = f"run: {_ENABLE_LINGER}"
     elif _has_private_mounts(pid):
         remedy = "submit your first job over ssh"
-    elif (
-        _is_user_scope_requested()
-    ):  # no remedy here, because `ineffective_systemd_scope_warnings` explains why the setting has no effect
+    elif _is_user_scope_requested():
+        # The user has already set SHOAL_QUEUE_SCOPE=user, so do not suggest it. A separate warning explains why the
+        # setting has not helped.
         return [danger]
     elif logout.is_linger_enabled():
         remedy = f"set {_USER_SCOPE_SETTING} in that service"
@@ -143,8 +143,8 @@ def _has_private_mounts(pid: int) -> bool:
     own = _root_mountinfo_fields(pid)
     if init_mount := _root_mountinfo_fields(1):
         return own[:1] != init_mount[:1]
-    # Init is hidden by the hidepid option of /proc. Look for a slave mount instead, because systemd makes a service's
-    # private mounts slaves of the machine's mounts.
+    # Process 1 cannot be inspected if /proc is mounted with hidepid. In that case, check whether the root is a slave
+    # mount (`master:`), which is how systemd sets up a service's private mounts.
     return any(field.startswith(b"master:") for field in own)
 
 

@@ -78,7 +78,7 @@ def test_the_name_of_a_node_means_its_present_queue_and_then_its_earlier_ones(tm
     queues.home_queues = [
         SharedHomeQueue("s", "here", read_store_location(str(tmp_path / key)), name) for key, name in names.items()
     ]
-    assert [queue.store.key for queue in queues.all_queues_of_node("alpha")] == ["new-id", "old-id"]
+    assert [queue.store.directory_name for queue in queues.all_queues_of_node("alpha")] == ["new-id", "old-id"]
 
 
 def test_a_job_that_has_lost_its_claim_never_means_another_job_by_its_own_id(queue, monkeypatch):
