@@ -48,6 +48,6 @@ class DiagnosticPings:
         if ack.request_id in self._sent:
             self._sent[ack.request_id] = True
 
-    def take_is_acked(self, number: int) -> bool:
+    def forget_ping_if_acked(self, number: int) -> bool:
         """Returns whether the ping with request id `number` was acked, and forgets the ping if so."""
         return self._sent.get(number, False) and self._sent.pop(number)

@@ -37,9 +37,9 @@ class ProbeOrder:
         self._last = core.rng.randbytes(NODE_ID_BYTES)
         """The last target of the round-robin over all members."""
         self._last_in_contact = self._last
-        """The last target of the round-robin over members that have sent this node a packet.
+        """The member probed last in the rotation over members that have sent this node a packet.
 
-        That round-robin runs while the member table may hold fake ids, which an attacker invented.
+        This rotation is used while the member table may hold fake members.
         """
 
     def next_target(self, now: float) -> bytes | None:

@@ -55,9 +55,9 @@ class ProbeRound:
     """True if the target answered over TCP with a newer generation. Its restart explains the unanswered UDP ping."""
     is_done: bool = False
     awaits_nack: bool = False
-    """True if this extra (roll-call) probe has failed, but no relay has confirmed that with a nack yet.
+    """True if this extra probe has failed, and a relay's late nack can still make the target suspect.
 
-    A late nack can then still make the target suspect. A late ack clears the flag.
+    A late ack clears the flag.
     """
     send_failed: bool = False
     """True if the operating system could not send the ping, for example because it has no route to the target."""

@@ -44,15 +44,15 @@ from .sweep import SilentMemberSweep, is_silent
 # Seconds for which a late ack still updates the round-trip estimate. If late acks were ignored, a slow peer would
 # always get a timeout that it cannot meet.
 _LATE_ACK_SECONDS = 10.0
-# Probe intervals after a ping during which a relay's late nack can still make the target suspect. This applies only to
-# roll calls, the extra probes that confirm suspicions.
+# Probe intervals after a ping during which another member's late report of failure (nack) still counts as evidence.
+# This applies only to the extra probes that confirm suspicions.
 _LATE_NACK_INTERVALS = 3
 # Share of a probe's remaining time that a relay may wait for the target, so that the relay's nack arrives in time.
 _RELAY_WAIT_SHARE = 0.8
 # Indirect probes prefer relays that sent a packet within the last second, then those within the last 10 seconds.
 _RECENT_CONTACT_SECONDS = (1.0, 10.0)
-# Maximum number of unresponsive relays remembered, to bound memory. A forgotten relay's next missing nack counts
-# against this node's local health again.
+# Maximum number of members remembered for ignoring a ping request, to bound memory. Being ignored lengthens this node's
+# timeouts, but a remembered member is not counted again until it has sent a packet.
 _MAX_UNRESPONSIVE_RELAYS = 1024
 _MAX_TARGET_ATTEMPTS = 8  # attempts per probe interval to find a target that is not being probed already
 
@@ -85,7 +85,7 @@ class Prober:
         self._sweep = SilentMemberSweep(core)
         self._route_outages = RouteOutageTracker(core)
         self._nack_missed_at: dict[bytes, float] = {}
-        """Time when each relay last answered a ping request with neither an ack nor a nack, by node id."""
+        """When each member last ignored this node's request to ping another member, by node id."""
 
     def start_next_probes(self, now: float) -> None:
         """Starts the probes of one protocol period: extra probes of long-silent members, and one regular probe."""
@@ -151,17 +151,17 @@ class Prober:
     def build_ping(self, entry: MemberEntry, request_id: int, now: float) -> bytes:
         """Returns a ping to a member, with queued updates and other members' vitals piggybacked on it."""
         ping = self._core.pack_ping(entry.status, request_id, now)
-        # A long-silent member that gets extra probes may be fake. Piggyback nothing on its ping: the updates would be
-        # lost, and would flood whoever owns its address.
-        if self._is_sweep_target(entry, now):
+        # The target may be a fake member with a victim's address. Piggybacked updates would then be lost, and would
+        # flood the victim, so send the bare ping.
+        if self._is_probed_as_possible_fake(entry, now):
             return ping
         free_bytes = PAYLOAD_BYTES - wire.PING_BYTES - VITALS_BYTES - len(self._core.own_address_item())
         updates = self._broadcaster.take_broadcasts(free_bytes)
-        updates += self._direct_updater.advert_items(free_bytes - sum(map(len, updates)), now)
+        updates += self._direct_updater.pack_recent_update_notices(free_bytes - sum(map(len, updates)), now)
         vitals = self._vitals.take_vitals_to_relay(entry.node_id, free_bytes - sum(map(len, updates)), now)
         return b"".join((ping, *updates, *vitals))
 
-    def _is_sweep_target(self, entry: MemberEntry, now: float) -> bool:
+    def _is_probed_as_possible_fake(self, entry: MemberEntry, now: float) -> bool:
         return is_silent(entry, now) and self._sweep.is_running
 
     def running_round(self, request_id: int) -> ProbeRound | None:
@@ -188,6 +188,7 @@ class Prober:
             core.send_datagram(
                 core.pack_ping(entry.status, core.new_request_id(), now, with_vitals=False), entry.status.address
             )
+        # Try the other members and TCP in parallel, with one deadline.
         multiplier = core.health.multiplier
         period_ends_at = probe.sent_at + settings.probe_interval * multiplier
         deadline = min(period_ends_at, now + settings.probe_timeout * multiplier)
@@ -206,7 +207,7 @@ class Prober:
         wait_ms = min(int(seconds_left * _RELAY_WAIT_SHARE * 1000), 0xFFFF)  # the field has 16 bits
         target_fields = (probe.target, target.status.generation, wait_ms)
         relays = self._choose_relays(probe.target, now)
-        if self._is_sweep_target(target, now):
+        if self._is_probed_as_possible_fake(target, now):
             relays = relays[:1]
         for relay in relays:
             probe.relays.add(relay.node_id)
@@ -277,8 +278,8 @@ class Prober:
         if probe is None or nack.sender.node_id not in probe.relays:
             return
         probe.nacks.add(nack.sender.node_id)
-        # A roll call (extra probes that confirm suspicions) probes each target only once, so a late nack must still
-        # count. Nacks are often late then, because all nodes run their roll calls at the same time.
+        # An extra probe that confirms a suspicion is not repeated, so even a late nack must count. Its nacks are often
+        # late, because all nodes send these extra probes at the same time.
         if probe.awaits_nack and now < probe.sent_at + _LATE_NACK_INTERVALS * self._core.settings.probe_interval:
             self._suspect_if_justified(probe, now)
         self._end_round_if_failed(probe, now)
@@ -311,9 +312,8 @@ class Prober:
             self.end_unacked_round(probe.request_id, now)
 
     def end_unacked_round(self, request_id: int, now: float) -> None:
-        """Ends a probe round that got no ack over UDP.
+        """Decides the result of a probe that got no ack over UDP: the target is alive if it answered over TCP.
 
-        If the target answered over TCP, it is alive, and UDP to it counts as broken unless it has just restarted.
         Otherwise the probe has failed, and the target may become suspect.
         """
         probe = self.running_round(request_id)
@@ -322,6 +322,7 @@ class Prober:
         self._close_round(probe)
         core = self._core
         entry = core.table.get(probe.target)
+        # The target answered over TCP only. Flag UDP to it as broken, unless a restart explains the missing ack.
         if isinstance(probe.tcp_outcome, bytes):
             core.count("probes acked by stream")
             self._route_outages.on_ack(probe.target)
@@ -330,6 +331,7 @@ class Prober:
                 core.table.get_for_update(probe.target).udp_broken = True
                 core.report_change(probe.target, ChangeKind.UDP_BROKEN)
             return
+        # Nobody reached the target.
         core.count("probes failed")
         self._update_local_health(probe, now)
         if probe.was_silent and probe.nacks:
@@ -342,10 +344,13 @@ class Prober:
         if entry is None or (probe.is_roll_call and entry.last_contact > probe.sent_at):
             return
         is_in_grace = False
+        # If the ping could not be sent, the route may be down only briefly. Allow a grace period for that.
         if probe.send_failed:
             if not probe.nacks:
-                return  # the ping was not sent and no relay nacked, so nothing shows that the target was tried
-            is_in_grace = self._route_outages.record_and_check_grace(entry, now)
+                # Nothing shows that anybody has tried the target: the ping was not sent, and no relay reported a
+                # failure.
+                return
+            is_in_grace = self._route_outages.record_outage_and_check_grace_period(entry, now)
         probe.awaits_nack = probe.is_roll_call and not probe.nacks
         if not is_in_grace and self._may_suspect(probe, entry, now):
             self._member_updater.suspect_member(entry, now, refused=probe.is_connection_refused(entry.last_contact))
@@ -355,19 +360,19 @@ class Prober:
             self._roll_call.schedule(now)
 
     def _update_local_health(self, probe: ProbeRound, now: float) -> None:
-        """Adjusts Lifeguard's local health multiplier, which lengthens this node's timeouts, after a failed probe.
+        """Judges after a failed probe whether this node itself is slow, and adjusts its timeouts (Lifeguard).
 
-        Each relay that sent no nack raises the multiplier, and each nack lowers it. An unresponsive relay counts only
-        once until it sends a packet again; otherwise dead relays would count in every probe after a mass failure. If no
-        packet at all arrived since the ping, this node may be isolated rather than slow, so the multiplier stays
-        unchanged.
+        Each relay's missing nack lengthens the timeouts, and each received nack shortens them.
         """
         core = self._core
+        # Count a silent relay only once until it sends a packet again. Otherwise dead relays would count in every probe
+        # after a mass failure.
         missing_nacks = 0
         for relay in core.table.entries(probe.relays - probe.nacks):
             if relay.state is State.ALIVE and not self._is_unresponsive_relay(relay):
                 missing_nacks += 1
                 put_bounded(self._nack_missed_at, relay.node_id, now, _MAX_UNRESPONSIVE_RELAYS)
+        # If nothing at all has arrived since the ping, this node may be cut off rather than slow, so change nothing.
         had_contact = (core.health.last_contact or NEVER) > probe.sent_at
         if probe.nacks or had_contact:
             core.health.raise_score(missing_nacks - len(probe.nacks))
@@ -381,8 +386,8 @@ class Prober:
             return False  # the target has restarted since the ping, so the failure concerns its previous process
         silence = core.health.seconds_since_contact(now)
         min_timeout = min_suspicion_timeout(core.settings, core.table.cluster_size)
-        # The probe may have failed because this node receives nothing, so require a relay's nack as proof that packets
-        # arrive. Waive that proof if no relay exists, or if this node has received no packet for a long time.
+        # The fault may be that this node receives nothing. So require a nack from a relay, which proves that packets
+        # arrive. No nack is required if there is no possible relay, or if nothing has arrived for a long time.
         if silence < 2 * min_timeout:
             if core.health.isolated:
                 return False
@@ -394,8 +399,9 @@ class Prober:
                 return False
         if entry.status.rank is not Rank.ALIVE:
             return True  # the limit below applies only to new suspicions, and this one exists already
-        # A node that receives nothing would suspect every member, so a node may open only a few suspicions that no peer
-        # has confirmed. While long-silent members are probed in bulk (the sweep), a nack lifts that limit.
+        # A node that receives nothing would suspect every member, so it may have only a few unconfirmed suspicions.
+        # Skip that limit while weeding out fake members (the sweep), if a nack shows that this node does receive
+        # packets.
         return (self._sweep.is_running and bool(probe.nacks)) or self._member_updater.may_open_suspicion()
 
     def _close_round(self, probe: ProbeRound) -> None:

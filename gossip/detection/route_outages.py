@@ -43,7 +43,7 @@ class RouteOutageTracker:
         self._core = core
         self._outages: dict[bytes, _RouteOutage] = {}
 
-    def record_and_check_grace(self, entry: MemberEntry, now: float) -> bool:
+    def record_outage_and_check_grace_period(self, entry: MemberEntry, now: float) -> bool:
         """Records that a ping to a member could not be sent, and that a relay did not reach the member either.
 
         Returns True during the grace period, in which the member must not be suspected.

@@ -32,8 +32,8 @@ FAILURES_TO_START = 8
 MAX_PROBES = 16
 # Maximum number of table entries scanned per probe interval, so that a large table does not delay other work.
 _MAX_SCANNED_ENTRIES = 512
-# Seconds without a packet after which a member counts as silent. Testing for "never sent a packet" would miss invented
-# members, because an attacker can send packets under their ids.
+# A member counts as silent after this many seconds without a packet. Silent members may be fake. Even one that has sent
+# a packet earlier may be fake, because an attacker can send under any id.
 SILENT_SECONDS = 30.0
 
 
@@ -48,7 +48,7 @@ class SilentMemberSweep:
         self._core = core
         self._failures = 0
         self._last = core.identity.node_id
-        """The node id at which the scan of the ring stopped."""
+        """The id of the last member checked for silence. The next scan continues after it, in order of ids."""
         self._skipped = 0
         """Number of members scanned since the last silent member was found."""
 
@@ -57,11 +57,11 @@ class SilentMemberSweep:
         return self._failures > FAILURES_TO_START
 
     def on_probe_failed(self) -> None:
-        """Records that neither this node nor a relay reached a silent member."""
+        """Counts a failed direct and indirect probe of a long-silent member. Many such failures start extra probes."""
         self._failures = min(self._failures + 1, FAILURES_TO_START + MAX_PROBES)
 
     def on_probe_acked(self) -> None:
-        """Records that a silent member answered its probe."""
+        """Halves the count of failed probes, because a long-silent member has answered and so is real."""
         self._failures //= 2
 
     def next_targets(self, now: float) -> list[bytes]:

@@ -27,22 +27,23 @@ from ..wire import items
 from ..wire.frames import PAYLOAD_BYTES
 from .transmit_queue import MIN_ROW_BYTES, TransmitLimitedQueue
 
-# Bytes of a packet that sections (the payloads that members publish) may use even while member rows are queued: 40 % of
-# a datagram, enough for a node's record with 60 labels.
+# Bytes of a gossip packet that members' published data may use even while status updates are waiting. This is 40 % of a
+# datagram, enough to describe a node with 60 labels.
 SECTION_SHARE_BYTES = 480
-# Size of the largest section that fits a packet and so is gossiped. Nodes pull larger sections over TCP.
+# Largest published payload that fits a packet and can be gossiped. Nodes download larger ones over TCP.
 MAX_GOSSIPED_SECTION_BYTES = PAYLOAD_BYTES - wire.PING_BYTES - VITALS_BYTES - items.SECTION_OVERHEAD
-_TYPICAL_ROW_BYTES = 56  # bytes of a row with an IPv4 address and one section
+# Typical size of a gossiped member status, with an IPv4 address and the version of one published payload.
+_TYPICAL_ROW_BYTES = 56
 _CANDIDATES_PER_RECEIVER = 3  # candidates drawn for each receiver, so that suspected members can be skipped
-# With a long queue, a gossip tick has one receiver per this many queued rows, instead of `fanout` receivers. That sends
-# each row sooner, but not more often. Only the failure or start of over a hundred nodes queues so many rows.
+# When many status updates are queued, each gossip tick sends to one member per this many updates, if that exceeds
+# `fanout`. Updates then go out sooner, but not more often. It takes over a hundred nodes that fail or start at once.
 ROWS_PER_RECEIVER = 32
 # Maximum receivers per gossip tick, as a multiple of the fanout. It bounds the traffic during a mass failure.
 MAX_FANOUT_MULTIPLIER = 4
 
 
 class Broadcaster:
-    """Queues rows and sections, and gossips them to random members at each tick."""
+    """Queues updates about members (statuses and published data), and gossips them to random members."""
 
     def __init__(self, core: NodeCore) -> None:
         self._core = core
@@ -65,7 +66,7 @@ class Broadcaster:
         return self._core.member_limits.origin is UpdateOrigin.JOIN
 
     def queue_row(self, node_id: bytes, now: float, *, first: bool = False, status_only: bool = False) -> None:
-        """Queues a member's row for gossip. `first` puts it at the front of the queue.
+        """Queues a member's status entry (row) for gossip. `first` puts it at the front of the queue.
 
         `status_only` says that the member's sections have not changed. The row is then sent without section versions,
         so that a packet holds two or three times as many suspicions or refutations. A receiver that lacks a section
@@ -75,8 +76,8 @@ class Broadcaster:
             return
         entry = self._core.table.get_for_update(node_id)
         is_full_row_queued = node_id in self.rows and not entry.gossips_status_only
-        # Never omit the section versions of a transient member (whose id lasts for one run). One of them marks it as
-        # transient, and receivers need the mark to know how long to keep its entry after it ends.
+        # Always send the full entry of a transient member, whose id lasts for one run. Only the full entry shows that
+        # it is transient, and receivers need that to decide how long to keep it after it ends.
         entry.gossips_status_only = status_only and not is_full_row_queued and not entry.is_transient
         self.rows.push(node_id, first=first)
         self._schedule_tick(now)
@@ -133,7 +134,7 @@ class Broadcaster:
             status = entry.status
             if status.address is None:
                 continue
-            # If this node lists the receiver as suspect or dead, start the packet with that row, so that it can refute.
+            # If the receiver is listed as suspect or dead, tell it so first, so that it can refute.
             first = b"" if status.rank is Rank.ALIVE else core.table.packed_row(entry)
             core.send_datagram(
                 core.pack_message(wire.GOSSIP, (first, *self.take_broadcasts(budget - len(first)))), status.address
@@ -153,8 +154,8 @@ class Broadcaster:
         if suspects or core.member_limits.has_refused_recently(now):
             recent = table.living.filter_contained(core.recent_senders)
         preferred = rng.sample(recent, min(len(recent), (count + 1) // 2))
-        # Random receivers would miss some nodes. So the first gossip after an idle time also goes to the next member on
-        # the ring of ids: every node is next after some other node. This is skipped if recent senders were chosen.
+        # Random choice would miss some nodes. So after an idle time, also send to the member with the next higher id
+        # (wrapping around). Every node follows some other node, so none is left out.
         if self._was_idle and not preferred:
             preferred = list(islice(table.living.iter_after(core.identity.node_id), 1))
         self._was_idle = False
@@ -165,12 +166,13 @@ class Broadcaster:
         return receivers[:count]
 
     def take_broadcasts(self, free_bytes: int) -> list[bytes]:
-        """Returns queued rows and sections to piggyback on a packet, within `free_bytes`, and counts them as sent."""
+        """Returns queued updates to piggyback on a packet, within `free_bytes`, and counts them as sent."""
         if not (self.rows or self.sections) or free_bytes < MIN_ROW_BYTES or self._core.is_checking_identity:
             return []
         limit = retransmit_limit(self._core.settings, self._core.table.cluster_size)
         if not self.sections:
             return self.rows.take_least_sent(self._packed_row, free_bytes, limit)
+        # Split the space: published data gets a guaranteed share, plus whatever the queued statuses do not need.
         queued_row_bytes = len(self.rows) * _TYPICAL_ROW_BYTES
         section_bytes = max(min(SECTION_SHARE_BYTES, free_bytes), free_bytes - queued_row_bytes)
         sections = self.sections.take_least_sent(self._packed_section, section_bytes, limit)

@@ -44,7 +44,7 @@ from .batches import BatchRelay
 from .broadcast import MAX_FANOUT_MULTIPLIER, MAX_GOSSIPED_SECTION_BYTES
 from .collector import DeltaCollector, DeltaOffers
 from .deltas import DeltaMerger, make_delta
-from .sections import TIMER_ROUNDING, SectionExchange
+from .sections import TIMER_ROUNDING, PublishedDataExchange
 
 # Largest cluster in which a node sends an update to every member itself (fan-out). Each receiver takes an entry in the
 # neighbour (ARP) table, which holds 1024 on Linux.
@@ -54,8 +54,8 @@ UPDATES_PER_SECOND = 40
 # The cluster counts as busy when its updates exceed `UPDATES_PER_SECOND` by this many seconds' worth. Nodes then send
 # their updates to one member (the collector) for batching, instead of to every member.
 _BUSY_SECONDS = 0.5
-# A node may use as much bandwidth for direct updates as for gossip, times the cluster size divided by this number. That
-# factor is kept between 1 and `MAX_FANOUT_MULTIPLIER`.
+# For every this many members, a node may spend the bandwidth of ordinary gossip once on sending updates directly. The
+# total stays between 1 and `MAX_FANOUT_MULTIPLIER` times that bandwidth.
 _MEMBERS_PER_BUDGET_STEP = 100
 # Burst allowance for direct updates, in seconds of bandwidth. A node often publishes a resource claim and then the
 # worker that uses it, and the first update must not delay the second.
@@ -65,15 +65,15 @@ _DATAGRAMS_PER_GROUP, _GROUP_INTERVAL_SECONDS = 32, 0.02
 # Number of recent section versions that each ping or ack mentions, so that a member notices a lost update. With two, at
 # 5 % packet loss, a member misses an update and both mentions of it once in 8000 times.
 _ADVERTS_PER_PACKET = 2
-# Bytes left for updates in a packet, after its header and an IPv6 address. A section of `MAX_GOSSIPED_SECTION_BYTES`
-# fits even if DEFLATE enlarges it.
+# Bytes left for updates in a packet, after its header and an IPv6 address. Any payload that is small enough for gossip
+# fits, even if compression enlarges it.
 _MAX_UPDATES_BYTES = PAYLOAD_BYTES - wire.HEADER_BYTES - len(items.pack_address(("::", 1)))
 
 
 class DirectUpdater:
     """Sends changes of this node's sections to all members without gossip, and merges such updates from others."""
 
-    def __init__(self, core: NodeCore, sections: SectionExchange) -> None:
+    def __init__(self, core: NodeCore, sections: PublishedDataExchange) -> None:
         self._core = core
         self._sections = sections
         self.uses_batches: bool = False
@@ -89,7 +89,7 @@ class DirectUpdater:
         self._cluster_load = LeakyBucket()
         """Measures how far the updates of other nodes exceed the rate `UPDATES_PER_SECOND`."""
         self._joint_send_at = self._delayed_until = NEVER
-        """The time of the next joint send, and the time until which this node delays its unsent sections.
+        """When other nodes are next expected to send, and until when this node holds back its own changes.
 
         Nodes send their changed resource claims at the same moment, so that receivers wake up less often.
         """
@@ -97,7 +97,7 @@ class DirectUpdater:
         self._receivers: list[Address] = []
         """Addresses of the members to which the current update, `_body`, has yet to be sent."""
         self._adverts: dict[tuple[bytes, int], tuple[float, bytes]] = {}
-        """The section versions to advertise in pings and acks: time stored and packed item, by node id and kind."""
+        """Recent updates to mention in pings and acks, as (time stored, packed item), by node id and kind of data."""
 
     def can_publish(self, payload: bytes) -> bool:
         """Returns True if `publish_section` can send this payload."""
@@ -129,7 +129,7 @@ class DirectUpdater:
             self._delayed_until = NEVER
         elif not self._timers:
             self._delayed_until = self._joint_send_at
-        self._send_updates_if_idle(now)
+        self._send_changes_unless_sending(now)
 
     def on_send_timer(self, now: float) -> None:
         """Continues sending this node's updates, after a wait for a rate limit or between two groups of datagrams."""
@@ -138,9 +138,9 @@ class DirectUpdater:
 
     def on_offer_timer(self, token: Token, now: float) -> None:
         self._offers.on_offer_timeout(token, now)
-        self._send_updates_if_idle(now)
+        self._send_changes_unless_sending(now)
 
-    def _send_updates_if_idle(self, now: float) -> None:
+    def _send_changes_unless_sending(self, now: float) -> None:
         if self._core.me.unsent_sections and not self._receivers:
             self._send_due_updates(now)
 
@@ -171,14 +171,14 @@ class DirectUpdater:
             self._core.set_timer(Purpose.UPDATE, seconds)
 
     def _sendable_sections(self) -> dict[int, Section]:
-        """Returns this node's unsent sections by kind, oldest first.
+        """Returns this node's changed data (sections) that is ready to send, by kind, oldest first.
 
         Leaves out a section whose previous version still waits to be batched, because the next change builds on that
         version.
         """
         return {kind: unsent for kind, unsent in self._core.me.unsent_sections.items() if kind not in self._offers}
 
-    def _needs_collector(self, now: float) -> bool:
+    def _must_delegate_broadcast(self, now: float) -> bool:
         """Returns True if an update must go to one member for batching, instead of directly to every member.
 
         That is the case if the cluster is too large or too busy, or if this node has used up its bandwidth.
@@ -197,14 +197,14 @@ class DirectUpdater:
             # one update. Without that cap, one busy member could silence all others.
             my_turn = min(self._cluster_load.empty_at, self._sent_at + self._seconds_for_all_to_update())
             return max(earliest, self._delayed_until, my_turn, self._budget.empty_at - _BURST_SECONDS)
-        if self._needs_collector(now):
+        if self._must_delegate_broadcast(now):
             return earliest
         return max(earliest, self._delayed_until)
 
     def _seconds_for_all_to_update(self) -> float:
         return self._core.table.cluster_size / UPDATES_PER_SECOND
 
-    def _fan_out_seconds(self) -> float:
+    def _seconds_to_send_to_all(self) -> float:
         return min(self._core.table.cluster_size, MAX_FAN_OUT_MEMBERS) // _DATAGRAMS_PER_GROUP * _GROUP_INTERVAL_SECONDS
 
     def _start_sending_sections(self, now: float) -> None:
@@ -217,17 +217,17 @@ class DirectUpdater:
         self._sent_at = now
         if not self.uses_batches:
             self._send_whole_sections(now)
-        elif self._needs_collector(now):
+        elif self._must_delegate_broadcast(now):
             for delta in self._take_deltas():
                 self._offers.offer_to_collector(delta, now)
         else:
             batch = DeltaBatch(self._core.rng.getrandbits(32), self._core.me.node_id, self._take_deltas())
             self._batches.store_if_new(batch)
-            self._batches.schedule_announcement(batch, now + self._fan_out_seconds())
+            self._batches.schedule_announcement(batch, now + self._seconds_to_send_to_all())
             for delta in batch.deltas:
-                self._sections.commit_offered_version(delta.kind, now)
-                self._store_advert(delta.advert, now)
-            self._start_fan_out(self._batches.append_held_batches(items.pack_batch(batch), now), now)
+                self._sections.commit_version_in_transit(delta.kind, now)
+                self._remember_update_to_announce(delta.advert, now)
+            self._start_fan_out(self._batches.append_recent_batch_numbers(items.pack_batch(batch), now), now)
 
     def _take_deltas(self) -> tuple[SectionDelta, ...]:
         """Returns the changes (deltas) of as many unsent sections as fit one batch, and marks them as being sent."""
@@ -239,33 +239,35 @@ class DirectUpdater:
         fitting_count = len(wire.prefix_that_fits(map(items.pack_delta, deltas), items.MAX_BATCH_BYTES))
         del deltas[fitting_count:]
         for delta in deltas:
-            self._sections.stage_offered_version(delta.kind, me.unsent_sections[delta.kind])
+            self._sections.mark_version_in_transit(delta.kind, me.unsent_sections[delta.kind])
         return tuple(deltas)
 
     def _send_whole_sections(self, now: float) -> None:
         """Sends as many unsent sections as fit one datagram to all members, in the format that older releases read."""
         core = self._core
-        adverts = self.advert_items(PAYLOAD_BYTES, now)
+        adverts = self.pack_recent_update_notices(PAYLOAD_BYTES, now)
         updates = [
             SectionUpdate(kind, unsent.version, unsent.payload) for kind, unsent in self._sendable_sections().items()
         ]
-        # Gossip the section if it cannot be sent whole. That happens if it was accepted as a delta, and a member of an
-        # older release has joined since.
+        # Fall back to gossip if the data is too large to send whole. It can be, if it was accepted for sending as a
+        # compressed change, and a member too old to read those has joined since.
         if not self.can_publish(updates[0].payload):
-            self._sections.publish_own(updates[0].kind, updates[0].payload, now)
+            self._sections.publish_own_section(updates[0].kind, updates[0].payload, now)
             return
         while (packed := _pack_if_fits(updates)) is None:
             updates.pop()
         for kind, _, payload in updates:
-            self._store_advert(_make_advert(core.me.node_id, kind, self._sections.store_own(kind, payload, now)), now)
+            self._remember_update_to_announce(
+                _make_advert(core.me.node_id, kind, self._sections.store_own_section(kind, payload, now)), now
+            )
         free_bytes = PAYLOAD_BYTES - len(core.pack_message(wire.GOSSIP, (packed,)))
         self._start_fan_out(packed + b"".join(wire.parts_that_fit(adverts, free_bytes)), now)
 
     def _start_fan_out(self, body: bytes, now: float) -> None:
         """Queues `body` for sending to every alive member, and charges the bytes to this node's budget."""
         core, table = self._core, self._core.table
-        # Start after this node on the ring of ids, so that updates that several nodes send at once reach a member one
-        # by one. Skip suspects: datagrams to a machine without power stay in the send buffer until ARP gives up.
+        # Each node starts with the id after its own, so that simultaneous senders do not all hit the same member at
+        # once. Skip suspects: datagrams to a machine without power clog the send buffer until ARP gives up.
         members = islice(table.entries(table.living.iter_after(core.me.node_id)), MAX_FAN_OUT_MEMBERS)
         addresses = (entry.status.address for entry in members if entry.state is State.ALIVE)
         self._body = body
@@ -280,16 +282,20 @@ class DirectUpdater:
         return groups * settings.fanout * DATAGRAM_BYTES / settings.gossip_tick
 
     def handle_message(self, message: Message, now: float) -> None:
-        """Handles a member's updates that bypass gossip: whole sections, deltas, and requests for lost batches."""
+        """Handles the parts of a message that spread members' published data directly, without gossip."""
         received, sender = message.items, message.sender
+        # Full new versions of the sender's own data.
         for update in received.updates:
             self._merge_whole_section(sender, update, now)
+        # A change that the sender asks this node to broadcast in a batch.
         if received.offer and received.offer.node_id == sender.node_id:
             self.collector.queue_delta(received.offer, now)
+        # A batch of changes: forward it if the sender asks for that, then apply it.
         if received.batch and self._batches.store_if_new(received.batch):
             if received.arc_end:
-                self._batches.relay_along_arc(received.batch, received.arc_end, now)
+                self._batches.forward_batch_down_tree(received.batch, received.arc_end, now)
             self._merge_batch(received.batch, sender.node_id, now)
+        # Repair losses: request the batches that this node has missed, and resend those that the sender has missed.
         if received.held_batches:
             self._batches.request_missed_batches(message, now)
         if received.missed_batches:
@@ -299,31 +305,31 @@ class DirectUpdater:
         section = Section(sender.generation, update.version, items.section_digest(update.payload), update.payload)
         if self._sections.merge_section(SectionItem(sender.node_id, update.kind, section), now, relay=False):
             self._record_cluster_load(1, now, limit=self._seconds_for_all_to_update())
-            self._store_advert(_make_advert(sender.node_id, update.kind, section), now)
+            self._remember_update_to_announce(_make_advert(sender.node_id, update.kind, section), now)
 
     def _merge_batch(self, batch: DeltaBatch, sender: bytes, now: float) -> None:
         """Applies the section changes (deltas) of a received batch, and advertises the new ones to other members."""
         me = self._core.me.node_id
         new = [delta for delta in batch.deltas if delta.node_id != me and self._deltas.merge_delta(delta, sender, now)]
-        # List the batch's number in later packets only if the batch brought something new. Members request the listed
-        # batches that they lack, so an old batch could otherwise circulate for ever.
+        # Mention this batch to other members only if it brought something new. Members request every mentioned batch
+        # that they lack, so an old batch could otherwise circulate for ever.
         if owners := {delta.node_id for delta in new}:
             sent_at = now
             if owners == {batch.origin}:
-                sent_at += self._fan_out_seconds()
+                sent_at += self._seconds_to_send_to_all()
             self._batches.schedule_announcement(batch, sent_at)
             self._record_cluster_load(len(owners), now, limit=2 * _BUSY_SECONDS)
         for delta in new[-_ADVERTS_PER_PACKET:]:
-            self._store_advert(delta.advert, now)
+            self._remember_update_to_announce(delta.advert, now)
         self._offers.on_batch(batch, now)
-        self._send_updates_if_idle(now)
+        self._send_changes_unless_sending(now)
 
     def _record_cluster_load(self, count: int, now: float, *, limit: float) -> None:
         self._cluster_load.add(count / UPDATES_PER_SECOND, now, limit)
         if now >= self._joint_send_at - _GROUP_INTERVAL_SECONDS:
             self._joint_send_at = now + self._core.settings.gossip_tick
 
-    def _store_advert(self, advert: SectionAdvert, now: float) -> None:
+    def _remember_update_to_announce(self, advert: SectionAdvert, now: float) -> None:
         put_bounded(
             self._adverts,
             (advert.node_id, advert.section_version.kind),
@@ -331,17 +337,17 @@ class DirectUpdater:
             _ADVERTS_PER_PACKET,
         )
 
-    def advert_items(self, free_bytes: int, now: float) -> list[bytes]:
+    def pack_recent_update_notices(self, free_bytes: int, now: float) -> list[bytes]:
         """Returns items that advertise recent batches and section versions, so that a receiver notices a lost update.
 
         An update is advertised only until a comparison of table hashes would reveal its loss.
         """
         if not self._adverts:
             return []
-        since = now - self._core.seconds_until_quiet()
+        since = now - self._core.gossip_settling_seconds()
         self._adverts = {key: advert for key, advert in self._adverts.items() if advert[0] > since}
         adverts = [packed for _, packed in self._adverts.values()]
-        return wire.parts_that_fit([self._batches.held_batches_item(free_bytes, now), *adverts], free_bytes)
+        return wire.parts_that_fit([self._batches.pack_recent_batch_numbers(free_bytes, now), *adverts], free_bytes)
 
 
 def _make_advert(node_id: bytes, kind: int, section: Section) -> SectionAdvert:

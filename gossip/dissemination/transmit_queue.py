@@ -10,7 +10,8 @@ from collections.abc import Callable
 from itertools import chain
 from typing import Generic, TypeVar
 
-MIN_ROW_BYTES = 33  # bytes of a row without address and sections: with less space than this, packing stops
+# Size of the smallest member status. Filling a packet stops when less space than this is left.
+MIN_ROW_BYTES = 33
 _MAX_SKIPPED = 3  # packing stops after this many items did not fit
 
 Key = TypeVar("Key")

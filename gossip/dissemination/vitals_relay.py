@@ -31,9 +31,9 @@ _MAX_QUEUED_VITALS = 64
 _MAX_SENDS = 6  # times that this node relays one measurement of another node
 # Maximum age in seconds of vitals to relay. Older ones are useless, because a newer measurement will arrive first.
 _MAX_RELAYED_AGE = 60.0
-# A cluster counts as small if every member probes every other within this many seconds. Vitals (load figures) are stale
-# after 120 s, and may need three such cycles to reach a member that cannot ping their node: the relay receives them,
-# the member sends the relay a ping request, and the relay sends the member its next packet.
+# A cluster counts as small if every member probes every other within this many seconds. The value is a third of the 120
+# s after which load figures (vitals) are stale. They can need three probe cycles to reach a member through a relay: one
+# to reach the relay, one for the member's ping request, and one for the relay's next packet.
 _SMALL_CLUSTER_CYCLE_SECONDS = 40.0
 
 
@@ -55,8 +55,8 @@ class VitalsRelay:
         if me.vitals is not None and me.began_at is not None:
             current = Vitals.unpack(me.vitals)
             age = now - me.vitals_at
-            # After a member joins or restarts, update often. That member estimates this node's clock from the vitals in
-            # a ping, and takes them to be freshly measured.
+            # Update often after a member joins or restarts. That member estimates this node's clock from the load
+            # figures in a ping, and assumes that they were just measured. Old figures would skew its estimate.
             is_due = (
                 age >= MAX_UPDATE_INTERVAL
                 or self._has_recent_join_or_restart(now)
@@ -64,7 +64,8 @@ class VitalsRelay:
             )
             if age < MIN_UPDATE_INTERVAL or not is_due:
                 return
-            # The counter follows the clock, but must always grow: overriding a forged counter can put it ahead.
+            # The counter normally counts clock ticks. It may be ahead of the clock after it was raised above a forged
+            # value, and must still grow then.
             counter = max(current.counter + 1, int((now - me.began_at) / COUNTER_TICK_SECONDS))
         else:
             me.began_at = now - COUNTER_TICK_SECONDS

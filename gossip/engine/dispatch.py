@@ -36,18 +36,18 @@ from .parts import NodeParts
 from .periodic_tasks import PeriodicTasks
 from .ping_handler import PingHandler
 
-# Minimum seconds between two corrections to one peer. A correction sends the rows that the peer has out of date.
+# Minimum seconds between two messages that correct one peer's outdated member statuses.
 _CORRECTION_INTERVAL_SECONDS = 1.0
 # Maximum number of peers for which the time of the last correction (sending newer rows) is stored, to bound memory. A
 # peer that is dropped may be corrected early.
 _MAX_CORRECTED_PEERS = 1024
-# Maximum number of pushes (rows sent over TCP after a sync) merged per second, from all senders together. One push can
-# have 1 MiB.
+# Maximum number of uploads of member data (pushes, after a sync) merged per second, from all senders together. One
+# upload can have 1 MiB.
 _MAX_PUSHES_PER_SECOND = 32
 
 
 class InputDispatcher:
-    """Routes each input to the parts that handle it. No part calls back into this class."""
+    """Routes each packet, timer and TCP result to the protocol component that handles it. None calls back."""
 
     def __init__(self, core: NodeCore, parts: NodeParts) -> None:
         self._core = core
@@ -107,17 +107,17 @@ class InputDispatcher:
             return None
         if message.sender.node_id != self._core.identity.node_id:
             self._record_contact(now)
-        reply = self._build_stream_reply(message, source, len(payload), now)
+        reply = self._build_tcp_reply(message, source, len(payload), now)
         if reply is None:
             return None
         return self._core.build_stream_frame(reply, source)
 
     def handle_timer(self, token: Token, now: float) -> None:
-        """Passes a timer to the part that set it."""
+        """Passes an expired timer to the protocol component that set it."""
         self._timer_handlers[token.purpose](token, now)
 
     def handle_tcp_outcome(self, token: Token, outcome: Outcome, now: float) -> None:
-        """Passes the outcome of a TCP request to the part that made it."""
+        """Passes the reply to a TCP request, or its failure, to the protocol component that made the request."""
         parts = self._parts
         if isinstance(outcome, bytes):
             self._record_contact(now)
@@ -132,9 +132,11 @@ class InputDispatcher:
                 parts.stream_senders.on_tcp_ping_outcome(token, outcome, now)
             case Purpose.FALLBACK:
                 if ack := parts.prober.on_tcp_ping_outcome(token.number, outcome, now):
-                    self._on_stream_ack(ack, now)
+                    self._on_tcp_ack(ack, now)
             case _:
-                pass  # A push needs no follow-up: the next comparison of table hashes shows whether it arrived.
+                # Ignore the result of uploading member data: the next comparison of table hashes shows whether it
+                # arrived.
+                pass
 
     def _record_contact(self, now: float) -> None:
         """Records that a valid packet arrived. Ends the isolation of this node."""
@@ -170,7 +172,8 @@ class InputDispatcher:
                 pass  # A gossip message has only updates, which are merged already.
             case Ping():
                 self._ping_handler.on_member_ping(message, outdated_ids, free_bytes, source, now)
-                return  # The ack carries the newer rows, so the sender needs no separate correction.
+                # The ack already corrects the sender's outdated statuses.
+                return
             case Ack():
                 self._on_ack(message, source, now)
             case PingRequest():
@@ -212,7 +215,7 @@ class InputDispatcher:
         if not relayed:
             parts.stream_sync.sync_if_hashes_differ(ack, now)
 
-    def _on_stream_ack(self, ack: Ack, now: float) -> None:
+    def _on_tcp_ack(self, ack: Ack, now: float) -> None:
         """Merges the ack of a probe's fallback ping over TCP, and schedules a sync if the tables differ."""
         parts = self._parts
         parts.merger.merge_message(ack, ack.items.address, now)
@@ -240,7 +243,7 @@ class InputDispatcher:
         if is_verified:
             rows = [core.table.packed_row(entry) for entry in entries]
         else:
-            # Leave out the section versions, so that no row is longer than the received row that it corrects.
+            # Send the bare statuses, so that a correction is never longer than the entry that it corrects.
             rows = [core.table.packed_status(entry) for entry in entries]
 
         reply_bytes = wire.max_reply_bytes(free_bytes, validated=is_verified)
@@ -279,7 +282,7 @@ class InputDispatcher:
         if self._core.table.living:
             self._parts.joiner.mark_joined()
 
-    def _build_stream_reply(self, message: Message, source: Address, size: int, now: float) -> bytes | None:
+    def _build_tcp_reply(self, message: Message, source: Address, size: int, now: float) -> bytes | None:
         """Handles a TCP request of `size` bytes by its type, and returns the reply.
 
         Returns None for a refused push or an unexpected request, and for a call, which the agent answers later.
@@ -288,7 +291,7 @@ class InputDispatcher:
 
         def merge() -> None:
             parts.stream_senders.merge_when_verified(
-                message, source, size, lambda later: self._merge_stream_request(message, later), now
+                message, source, size, lambda later: self._merge_tcp_request(message, later), now
             )
 
         match message:
@@ -311,7 +314,7 @@ class InputDispatcher:
                 core.count("unexpected requests")
                 return None
 
-    def _merge_stream_request(self, message: Message, now: float) -> None:
+    def _merge_tcp_request(self, message: Message, now: float) -> None:
         """Merges the rows of a sync request or a push, once the sender's address is verified."""
         self._parts.merger.merge_message(message, message.items.address, now)
         if isinstance(message, SyncRequest):

@@ -12,7 +12,7 @@ from ..detection.prober import Prober
 from ..detection.responder import PingResponder
 from ..dissemination.broadcast import Broadcaster
 from ..dissemination.direct_updates import DirectUpdater
-from ..dissemination.sections import SectionExchange
+from ..dissemination.sections import PublishedDataExchange
 from ..dissemination.vitals_relay import VitalsRelay
 from ..membership.leave import GracefulLeave
 from ..membership.member_updater import MemberUpdater
@@ -20,7 +20,7 @@ from ..membership.message_merger import MessageMerger
 from ..membership.reachability import ReachabilityMonitor
 from ..membership.refutation import Refuter
 from ..membership.roll_call import RollCall
-from ..membership.stream_senders import StreamSenderVerifier
+from ..membership.stream_senders import TcpSenderVerifier
 from ..membership.suspicion import SuspicionTimers
 from ..membership.unknown_senders import UnknownSenderVerifier
 from ..state.core import NodeCore
@@ -41,7 +41,7 @@ class NodeParts:
         self.diagnostic_pings: DiagnosticPings = DiagnosticPings(core)
         self.unknown_senders: UnknownSenderVerifier = UnknownSenderVerifier(core)
         self.broadcaster: Broadcaster = Broadcaster(core)
-        self.sections: SectionExchange = SectionExchange(core, self.broadcaster)
+        self.sections: PublishedDataExchange = PublishedDataExchange(core, self.broadcaster)
         self.direct_updater: DirectUpdater = DirectUpdater(core, self.sections)
         self.reachability: ReachabilityMonitor = ReachabilityMonitor(core, self.broadcaster, self.sections)
         self.refuter: Refuter = Refuter(core, self.broadcaster, self.sections, self.reachability)
@@ -54,7 +54,7 @@ class NodeParts:
         self.merger: MessageMerger = MessageMerger(
             core, self.member_updater, self.sections, self.direct_updater, self.vitals, self.refuter
         )
-        self.stream_senders: StreamSenderVerifier = StreamSenderVerifier(core, self.merger, self.unknown_senders)
+        self.stream_senders: TcpSenderVerifier = TcpSenderVerifier(core, self.merger, self.unknown_senders)
         self.prober: Prober = Prober(
             core,
             self.broadcaster,

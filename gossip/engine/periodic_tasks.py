@@ -59,7 +59,7 @@ class PeriodicTasks:
         if now >= self._next_reconnect_at:
             self._ping_dead_node_or_seed(now)
 
-        parts.member_updater.expire_restart_waits(now)
+        parts.member_updater.stop_awaiting_restarted_members(now)
         if now - self._reaped_at >= _REAP_INTERVAL_SECONDS:
             self._reaped_at = now
             parts.member_updater.reap_gone_members(now)

@@ -26,7 +26,10 @@ _MAX_NOT_ME_REPLIES_PER_SECOND = 50  # rate limit for answering pings that are m
 
 
 class PingHandler:
-    """Decides how much of a ping is merged, and how large its ack may be. `PingResponder` builds the ack."""
+    """Handles incoming pings, trusting each according to how well its sender is verified.
+
+    That decides whether the ping's updates are merged, and how large the ack may be. `PingResponder` builds the ack.
+    """
 
     def __init__(self, core: NodeCore, parts: NodeParts) -> None:
         self._core = core
@@ -46,6 +49,7 @@ class PingHandler:
             return
         if ping.target == core.identity.node_id:
             parts.reachability.on_ping(now)
+        # The ack may exceed the ping's size only for a verified source address. It also reports an unexpected source.
         entry = core.table.get(ping.sender.node_id)
         is_verified = entry is not None and entry.validated_address == source
         is_unadvertised_source = entry is not None and entry.status.address != source and ping.items.address is None

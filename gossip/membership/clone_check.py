@@ -24,9 +24,9 @@ class CloneCheck:
         self._core = core
 
     def lookup(self, member: Address) -> bytes:
-        """Returns a sync request whose reply shows whether the node at `member` already lists this node's id.
+        """Builds a TCP request that asks the node at `member` whether its table already has this node's id.
 
-        The request bears a random sender id, and asks for the rows from the hash bucket of this node's id on.
+        It is a sync request under a random sender id, and starts at the part of the table that would hold this node.
         """
         core = self._core
         nobody = SenderStatus(core.rng.randbytes(NODE_ID_BYTES), 1, 0)

@@ -26,7 +26,7 @@ from __future__ import annotations
 import enum
 
 from ..dissemination.broadcast import Broadcaster
-from ..dissemination.sections import SectionExchange
+from ..dissemination.sections import PublishedDataExchange
 from ..state.core import NodeCore
 from ..state.member_entry import NEVER, MemberEntry
 from ..state.rate_limits import TABLE_FULL, RateLimit
@@ -46,14 +46,14 @@ from .unknown_senders import UnknownSenderVerifier
 _SUSPECT_NOTICES_PER_SECOND = 50
 # Rate limit for pinging new nodes that a full table refused, so that forged rows cannot make this node flood a victim.
 _ADMISSION_PINGS_PER_SECOND = 10
-# Seconds after a member's restart until this node assumes that it has heard of all sections (published payloads) of the
-# new process. Until then, a section that the member's row omits may still exist.
+# Seconds that a restarted member gets to announce all its published data. Until then, data that it has not mentioned
+# again may still exist.
 _COMPLETE_ROW_SECONDS = 30.0
 _GONE_STATE_BY_RANK = {Rank.DEAD: State.DEAD, Rank.LEFT: State.LEFT}
 
 
 class RowOutcome(enum.Enum):
-    """Results of merging a row."""
+    """How a received member status compared with the stored one, or that it was ignored."""
 
     NEWER = "brought news"
     KNOWN = "known"
@@ -68,7 +68,7 @@ class MemberUpdater:
         self,
         core: NodeCore,
         broadcaster: Broadcaster,
-        sections: SectionExchange,
+        sections: PublishedDataExchange,
         suspicions: SuspicionTimers,
         unknown_senders: UnknownSenderVerifier,
     ) -> None:
@@ -105,10 +105,10 @@ class MemberUpdater:
             self._core.table.get_for_update(status.node_id).is_unconfirmed = False
         return outcome
 
-    def mark_versions_complete(self, node_id: bytes) -> None:
-        """Records that this node now knows which sections (published payloads) a restarted member has.
+    def mark_all_section_versions_known(self, node_id: bytes) -> None:
+        """Stops waiting to learn which kinds of data (sections) a restarted member publishes.
 
-        Reports a change for each section that the member had before the restart and no longer publishes.
+        Any kind that it published before the restart, and has not announced since, is reported as changed.
         """
         if self._restarted_at.pop(node_id, None) is None or self._core.table.get(node_id) is None:
             return
@@ -119,10 +119,10 @@ class MemberUpdater:
             if entry.section_version(kind) is None and not entry.is_tombstone:
                 self._core.report_change(node_id, ChangeKind.SECTION, kind, again=True)
 
-    def expire_restart_waits(self, now: float) -> None:
-        """Stops waiting for further section versions of a restarted member after `_COMPLETE_ROW_SECONDS`."""
+    def stop_awaiting_restarted_members(self, now: float) -> None:
+        """Assumes that members that restarted `_COMPLETE_ROW_SECONDS` ago have announced all their data by now."""
         for node_id in [member_id for member_id, at in self._restarted_at.items() if now >= at + _COMPLETE_ROW_SECONDS]:
-            self.mark_versions_complete(node_id)
+            self.mark_all_section_versions_known(node_id)
 
     def _refuse_if_over_limit(self, status: MemberStatus, sender_id: bytes, now: float) -> bool:
         """Returns True if the member table's size limit or rate limits refuse this new node id.
@@ -162,11 +162,12 @@ class MemberUpdater:
         entry.is_tombstone = is_gone
         entry.ended_at = now - age
         entry.is_reaped = is_gone and age >= core.settings.reap_after
-        # Ignore a tombstone that is due for removal, or nodes would keep re-adding the tombstones that their peers
-        # drop. A transient node (whose id lasts for one run) may be removed as soon as its entry is reaped.
+        # Ignore a dead or left node whose entry is due for removal. Otherwise nodes would keep re-adding the entries
+        # that their peers drop. A transient node (whose id lasts for one run) is due as soon as its data is dropped.
         is_expired = age > core.settings.forget_after or (entry.is_reaped and entry.is_transient)
         if is_expired or self._refuse_if_over_limit(row.status, sender_id, now):
             return RowOutcome.IGNORED
+        # Add the entry, and report the node as joined unless it is already gone.
         core.table.add(entry, now)
         if is_gone:
             core.table.gone.add(status.node_id)
@@ -175,7 +176,7 @@ class MemberUpdater:
             core.table.grown_at = now
             core.report_change(status.node_id, ChangeKind.JOINED)
             if status.rank is Rank.SUSPECT:
-                self._suspicions.start_or_shorten(entry, now)
+                self._suspicions.start_or_shorten_suspicion(entry, now)
                 state_changes.report_state_change(self._core, entry, State.ALIVE)
             self._sections.request_newer_sections(entry, sender_id, now)
         self._broadcaster.queue_row(status.node_id, now)
@@ -184,9 +185,9 @@ class MemberUpdater:
     def _merge_into_entry(
         self, entry: MemberEntry, row: MemberRow, sender_id: bytes, now: float, age: int | None
     ) -> RowOutcome:
-        """Merges a received row into a known member's entry, and queues the row for gossip if the entry changed.
+        """Updates a known member from a received status, and gossips any change.
 
-        If a peer has declared the member dead but it may still refute, only the member itself is notified.
+        A death that the member can still refute is not gossiped. It is sent only to that member.
         """
         core = self._core
         stored = entry.row
@@ -201,6 +202,7 @@ class MemberUpdater:
         if status is not stored.status:
             self._apply_status_change(entry, stored.status, now, age)
         core.table.mark_changed(entry, now)
+        # Download the member's published data if it may have changed.
         has_new_versions = (
             section_versions != stored.section_versions
             or status.generation != stored.status.generation
@@ -247,26 +249,26 @@ class MemberUpdater:
         elif status.rank is Rank.LEFT:
             state_changes.set_state(self._core, entry, State.LEFT, now)
         elif status.rank is Rank.SUSPECT or (entry.is_living and not entry.is_unconfirmed):
-            self._suspicions.start_or_shorten(entry, now)
+            self._suspicions.start_or_shorten_suspicion(entry, now)
         else:
-            # Declare the member dead at once: it was dead or had left already, or its entry dates from before a long
-            # pause of this process. In the second case its time to refute has passed, and other nodes may have dropped
-            # it.
+            # A peer reports the member dead, and there is no reason to wait for a refutation. Either the member is
+            # already listed as gone, or this node was paused for so long that the time to refute has passed. Other
+            # nodes may even have dropped the member by now.
             state_changes.set_state(self._core, entry, State.DEAD, now)
         state_changes.report_state_change(self._core, entry, previous_state, restarted=restarted)
         state_changes.merge_tombstone_age(self._core, entry, now, age)
 
     def _postpone_deaths_if_healing(self, refuter: MemberEntry, status: MemberStatus, now: float) -> None:
-        """Handles a member's refutation of `status`, which may show that a network partition has ended.
+        """Postpones declaring members dead if a member's refutation suggests that a network partition has ended.
 
-        It shows that if `status` was a death, or a suspicion with the maximum number of accusers. This node then
-        postpones declaring members dead, and notifies the other members that it has suspected. Gossip avoids suspects,
-        so they would otherwise learn of the suspicion only by chance.
+        It suggests that if the refuted `status` was a death, or a fully confirmed suspicion.
         """
         core = self._core
         if status.rank is not Rank.DEAD and len(status.accusers) < core.settings.max_accusers:
             return
         self._suspicions.postpone_deaths(now)
+        # Tell the other members that this node has suspected, so that they can refute too. Gossip avoids suspects, so
+        # they would otherwise hear of it only by chance.
         if now >= self._suspects_notified_at + core.settings.probe_interval:
             self._suspects_notified_at = now
             own_accuser_id = core.identity.node_id[:ACCUSER_BYTES]

@@ -25,7 +25,7 @@ MAX_WAITING_BYTES = 8 << 20
 
 
 class _LongMessage(NamedTuple):
-    """One long message: its remaining slices, and the arguments of `MergeBacklog.add`."""
+    """A long message that is being merged piece by piece: the remaining pieces, and the callbacks for them."""
 
     slices: deque[bytes]
     origin: UpdateOrigin

@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from ..dissemination.direct_updates import DirectUpdater
-from ..dissemination.sections import SectionExchange
+from ..dissemination.sections import PublishedDataExchange
 from ..dissemination.vitals_relay import VitalsRelay
 from ..state.core import NodeCore
 from ..state.rate_limits import UpdateOrigin
@@ -50,7 +50,7 @@ class MessageMerger:
         self,
         core: NodeCore,
         member_updater: MemberUpdater,
-        sections: SectionExchange,
+        sections: PublishedDataExchange,
         direct_updater: DirectUpdater,
         vitals: VitalsRelay,
         refuter: Refuter,
@@ -108,14 +108,17 @@ class MessageMerger:
     def merge_sender_status(
         self, sender: SenderStatus, address: Address | None, now: float, advertised: Address | None = None
     ) -> RowOutcome:
-        """Marks the sender of a packet as alive in the incarnation that it states, and records the time of contact.
+        """Treats a received packet as a sign that its sender is alive, and updates the member table.
 
-        `address` is where the sender can be reached, or None if unknown. `advertised` is the address that the sender
-        states in the packet, if any. Returns OUTDATED if the member table overrules the sender, which must then be sent
-        its row.
+        `address` is where the sender can be reached, or None if unknown. `advertised` is the address that the packet
+        states, if any.
+
+        Returns OUTDATED if the table overrules the sender, for example by listing it as suspect. The caller must then
+        tell the sender.
         """
         entry = self._core.table.get(sender.node_id)
         stored = None if entry is None else entry.row.status
+        # Compare the sender's generation (its run) and incarnation with the stored ones.
         if stored is not None and stored.generation == sender.generation and stored.incarnation == sender.incarnation:
             outcome = RowOutcome.KNOWN if stored.rank is Rank.ALIVE else RowOutcome.OUTDATED
             if advertised not in {None, stored.address}:
@@ -130,6 +133,7 @@ class MessageMerger:
         if self._core.table.get(sender.node_id) is None:
             return RowOutcome.IGNORED  # the sender is new, and the limits on new node ids kept it out of the table
         entry = self._core.table.get_for_update(sender.node_id)
+        # Record the contact.
         entry.last_contact = now
         entry.is_unconfirmed = False
         self._core.record_sender(sender.node_id)
@@ -151,7 +155,7 @@ class MessageMerger:
         return self._merge_row(MemberRow(MemberStatus(*sender, Rank.ALIVE, address)), sender.node_id, now)
 
     def _merge_row(self, row: MemberRow, sender_id: bytes, now: float, age: int | None = None) -> RowOutcome:
-        """Merges a row about another node, or refutes a wrong row about this node.
+        """Merges a received status of another node, or refutes a wrong status of this node.
 
         Returns OUTDATED if the member `sender_id` should be sent the current row.
         """
@@ -182,9 +186,10 @@ class MessageMerger:
                 self._core.count("rows of the dead ignored")
                 continue
             outcome = self._merge_row(row, sender, now, ages.get(node_id))
-            # A row sent by the member itself lists all its sections; a row relayed by another node may omit some.
+            # A member's own report lists all the data that it publishes. A report relayed by another node may omit
+            # some.
             if node_id == sender and row.section_versions and outcome in (RowOutcome.NEWER, RowOutcome.KNOWN):
-                self._member_updater.mark_versions_complete(sender)
+                self._member_updater.mark_all_section_versions_known(sender)
             has_updates = has_updates or outcome is RowOutcome.NEWER
             if outcome is RowOutcome.OUTDATED and (node_id == own_id or not self._core.is_stale):
                 outdated_ids.append(node_id)
@@ -224,8 +229,8 @@ class MessageMerger:
                 new_version = SectionVersion(SectionKind.RECORD, summary.record_version, summary.record_digest)
                 status = entry.status._replace(rank=Rank.ALIVE, accusers=(), refused_accusers=())
                 self._merge_row(MemberRow(status, (new_version,)), sender.node_id, now)
-        # The table hash covers section versions, so equal hashes show that no section of the sender is missing.
+        # Equal table hashes show that this node knows all the data versions that the restarted sender publishes.
         if entry.may_lack_versions and summary.table_hash == self._core.table.hash:
-            self._member_updater.mark_versions_complete(sender.node_id)
+            self._member_updater.mark_all_section_versions_known(sender.node_id)
         if message.vitals:
             self._vitals.merge_vitals(VitalsItem(sender.node_id, sender.generation, 0.0, message.vitals), now)

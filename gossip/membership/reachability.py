@@ -19,7 +19,7 @@ from __future__ import annotations
 from collections import deque
 
 from ..dissemination.broadcast import Broadcaster
-from ..dissemination.sections import SectionExchange
+from ..dissemination.sections import PublishedDataExchange
 from ..state.core import NodeCore
 from ..state.member_entry import NEVER
 from ..values import address as addresses
@@ -42,7 +42,7 @@ _REBROADCAST_INTERVALS = 5
 class ReachabilityMonitor:
     """Decides whether other nodes reach this node."""
 
-    def __init__(self, core: NodeCore, broadcaster: Broadcaster, sections: SectionExchange) -> None:
+    def __init__(self, core: NodeCore, broadcaster: Broadcaster, sections: PublishedDataExchange) -> None:
         self._core = core
         self._broadcaster = broadcaster
         self._sections = sections
@@ -101,5 +101,5 @@ class ReachabilityMonitor:
         if unreachable:
             seen = self._core.observed_address
             payload = b"\x01" + addresses.pack_with_family(seen)[1]
-        self._sections.publish_own(SectionKind.REACHABILITY, payload, now)
+        self._sections.publish_own_section(SectionKind.REACHABILITY, payload, now)
         self._core.emit(Reachability(unreachable=unreachable, seen=seen))

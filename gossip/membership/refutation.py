@@ -23,7 +23,7 @@ from collections.abc import Iterable
 import attrs
 
 from ..dissemination.broadcast import Broadcaster
-from ..dissemination.sections import SectionExchange
+from ..dissemination.sections import PublishedDataExchange
 from ..state.core import NodeCore
 from ..state.member_entry import NEVER
 from ..state.rate_limits import LOG_INTERVAL_SECONDS, RateLimit
@@ -49,8 +49,8 @@ from .reachability import ReachabilityMonitor
 # Rate limit for republishing this node's data above a forged version or counter. If a forgery is skipped, the next sync
 # finds it again.
 _OVERRIDES_A_SECOND = 4
-# Rate limit for handling statuses that may force this node into a new generation, which is written to disk. One message
-# can hold thousands. A skipped status arrives again in the acks to this node's pings.
+# Rate limit for received statuses that may force this node to raise its generation (run number), which needs a disk
+# write. One message can hold thousands. A skipped status is not lost: peers repeat it in their acks.
 _ROLLOVERS_A_SECOND = 4
 # Rate limit for gossiping refutations at once; further ones wait for the gossip timer. Without it, forged suspicions
 # would make this node flood others (amplification).
@@ -64,7 +64,11 @@ class Refuter:
     """Corrects false statements about this node: suspicions, forged versions, and another process using its id."""
 
     def __init__(
-        self, core: NodeCore, broadcaster: Broadcaster, sections: SectionExchange, reachability: ReachabilityMonitor
+        self,
+        core: NodeCore,
+        broadcaster: Broadcaster,
+        sections: PublishedDataExchange,
+        reachability: ReachabilityMonitor,
     ) -> None:
         self._core = core
         self._broadcaster = broadcaster
@@ -81,16 +85,17 @@ class Refuter:
     def refute_status(self, status: MemberStatus, now: float) -> bool:
         """Corrects a wrong status that a peer reports for this node. Returns True if this node acted on it.
 
-        A suspicion or death is refuted at once. A status that may come from another process with this node's id makes
-        this node ping that process first. An outdated status is ignored, and so is every status while this node is
-        leaving. Statuses that could force a new generation are rate limited.
+        A suspicion or death is refuted at once. If the status may describe a clone with this node's id, the clone is
+        pinged first.
         """
         core, mine = self._core, self._core.me.status
+        # Ignore outdated statuses, and all statuses while this node is leaving.
         if core.is_leaving or status.generation < mine.generation:
             return False
         needs_new_generation = status.generation > mine.generation or status.rank is Rank.LEFT
         if status.incarnation < mine.incarnation and not needs_new_generation:
             return False
+        # Rate-limit the statuses that can force a new generation (run number), because that is written to disk.
         is_last_incarnation = status.incarnation + 1 >= INCARNATION_ROLLOVER
         if (needs_new_generation or is_last_incarnation) and not self._rollover_limit.try_acquire(now):
             return False
@@ -98,9 +103,9 @@ class Refuter:
             return self._start_identity_check(status, now)
         if status.rank is not Rank.ALIVE:
             if not status.refused_accusers:
-                # Unanswered probes suggest that this node is slow, so it lengthens its own timeouts. A refused
-                # connection suggests a packet filter instead. This node then hears of suspicions only in the acks to
-                # its own pings, which a longer probe interval would delay.
+                # Unanswered probes suggest that this node is slow, so lengthen its timeouts. Refused connections
+                # suggest a firewall instead. Behind one, this node learns of suspicions only by sending pings, so it
+                # must not slow down.
                 core.health.raise_score()
             core.count("refuted")
             if is_last_incarnation:
@@ -181,7 +186,7 @@ class Refuter:
         if counter >= COUNTER_ROLLOVER:
             self.advance_generation(generation + 1, now)
         else:
-            self._set_vitals_counter(counter + 1, own_vitals, now)
+            self._overwrite_vitals_version_counter(counter + 1, own_vitals, now)
 
     def _log_forgery(self, event: str, now: float, **fields: int) -> None:
         """Logs a forgery; each kind at most once in `LOG_INTERVAL_SECONDS`."""
@@ -236,15 +241,15 @@ class Refuter:
             return True
         if is_duplicate:
             self._core.emit(Conflict(mine.node_id, None, status.address))
-        self._keep_node_id(status, now)
+        self._end_clone_check_keeping_id(status, now)
         return True
 
     def on_identity_check_unanswered(self, number: int, now: float) -> None:
         """Ends the check for a clone of this node, after no answer came in time or a different node answered."""
         if self._checked_status is not None and number == self._check_request:
-            self._keep_node_id(self._checked_status, now)
+            self._end_clone_check_keeping_id(self._checked_status, now)
 
-    def _keep_node_id(self, status: MemberStatus, now: float) -> None:
+    def _end_clone_check_keeping_id(self, status: MemberStatus, now: float) -> None:
         """Ends the check for a clone: this node keeps its id, and publishes a status that overrides `status`."""
         self._checked_status, self._core.is_checking_identity = None, False
         mine = self._core.me.status
@@ -317,15 +322,14 @@ class Refuter:
         )
         me.row = me.row._replace(section_versions=section_versions)
         if me.vitals is not None:
-            self._set_vitals_counter(1, me.vitals, now)
+            self._overwrite_vitals_version_counter(1, me.vitals, now)
         first = self._core.first_incarnation
         self._publish_status(me.status._replace(generation=generation, incarnation=first, rank=Rank.ALIVE), now)
 
-    def _set_vitals_counter(self, counter: int, packed_vitals: bytes, now: float) -> None:
-        """Sets the counter of this node's vitals.
+    def _overwrite_vitals_version_counter(self, counter: int, packed_vitals: bytes, now: float) -> None:
+        """Overwrites the version counter in this node's load figures (vitals).
 
-        `Node.clock` is derived from the counter, so it jumps. Timestamps taken from `Node.clock` must be published
-        again.
+        The counter also serves as `Node.clock`, so that clock jumps. Timestamps taken from it must be published again.
         """
         me = self._core.me
         me.vitals = counter.to_bytes(COUNTER_BYTES, "big") + packed_vitals[COUNTER_BYTES:]

@@ -82,14 +82,16 @@ class RollCall:
         targets: list[bytes] = []
         if may_suspect and table.suspects:
             successors = table.entries(islice(table.living.iter_after(core.identity.node_id), _MAX_SCANNED_ENTRIES))
-            targets = [entry.node_id for entry in islice(filter(self._can_add_accusation, successors), MAX_TARGETS)]
+            targets = [
+                entry.node_id for entry in islice(filter(self._can_start_or_confirm_suspicion, successors), MAX_TARGETS)
+            ]
         # Many refutations indicate packet loss, under which extra probes cause false suspicions. So keep only the first
         # few targets, and only if they are suspect already.
         if is_lossy:
             targets = [node_id for node_id in targets[: core.settings.max_accusers] if node_id in table.suspects]
         self.remaining_targets = iter(targets)
 
-    def _can_add_accusation(self, entry: MemberEntry) -> bool:
+    def _can_start_or_confirm_suspicion(self, entry: MemberEntry) -> bool:
         """Returns True if a failed probe by this node would start a suspicion of the member, or add a confirmation."""
         core, status = self._core, entry.status
         has_room = status.rank is not Rank.DEAD and len(status.accusers) < core.settings.max_accusers

@@ -60,18 +60,18 @@ def report_state_change(core: NodeCore, entry: MemberEntry, previous: State, *, 
 
 
 def merge_tombstone_age(core: NodeCore, entry: MemberEntry, now: float, age: int | None) -> None:
-    """Backdates a member's death or leave if a peer reports a greater `age`, in seconds since that event.
+    """Moves the time of a member's death or leave back, if a peer reports that it was `age` seconds ago.
 
-    Once the age reaches `reap_after`, the member's data is dropped. The greatest age must win: otherwise nodes would
-    keep resetting each other's ages, and the entry would never expire.
+    The earliest time must win. Otherwise nodes would keep resetting each other's times, and the entry would never
+    expire. The member's data is dropped once the age reaches `reap_after`.
     """
     if age is None or entry.is_living:
         return
     reap_after = core.settings.reap_after
     tolerance = _AGE_TOLERANCE * reap_after
     stored_age = now - entry.ended_at
-    # An operator's `forget` command sets a member's age to `reap_after`. So if the age of a left member jumps to
-    # that value although this node's entry is up to date, the command has run on another node.
+    # Detect that an operator ran `forget` on another node. That command reports the member as having left exactly
+    # `reap_after` seconds ago, although this node's up-to-date entry is much younger.
     has_jumped = stored_age + tolerance < reap_after <= age <= reap_after + tolerance
     if has_jumped and entry.state is State.LEFT and not entry.is_unconfirmed:
         entry.is_forgotten = True
@@ -81,7 +81,7 @@ def merge_tombstone_age(core: NodeCore, entry: MemberEntry, now: float, age: int
 
 
 def reap_entry(core: NodeCore, entry: MemberEntry, now: float) -> None:
-    """Turns a dead or left member into a tombstone without sections and vitals."""
+    """Drops a dead or left member's published data and load figures. Only a hidden entry (tombstone) remains."""
     entry.is_reaped = True
     entry.sections = NO_SECTIONS
     entry.vitals = None

@@ -56,7 +56,7 @@ class _PendingVerification:
     """Bytes of the waiting requests."""
 
 
-class StreamSenderVerifier:
+class TcpSenderVerifier:
     """Holds back TCP requests from unverified senders until the sender has acked a ping."""
 
     def __init__(self, core: NodeCore, merger: MessageMerger, unknown_senders: UnknownSenderVerifier) -> None:
@@ -65,7 +65,7 @@ class StreamSenderVerifier:
         self._unknown_senders = unknown_senders
         self._waiting: dict[bytes, _PendingVerification] = {}
         self._streams: dict[Token, str] = {}
-        """The host of each open ping over TCP."""
+        """The target host of each unfinished TCP ping, by its token."""
         self._rejoin_ping_limit = RateLimit(_REJOIN_PINGS_PER_SECOND)
 
     def is_known_sender(self, message: Message) -> bool:

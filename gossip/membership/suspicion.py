@@ -52,8 +52,8 @@ from .roll_call import RollCall
 _TIMER_ROUNDING_SECONDS = 0.001
 # With fewer members alive than this, one refused connection is enough to shorten a suspicion.
 _SMALL_CLUSTER = 4
-# Probe intervals for which deaths are postponed after a confirmed suspicion was refuted. While a partition heals, the
-# next refutation comes within this time.
+# When a member refutes a confirmed suspicion, a network partition may be ending. This node then postpones declaring
+# suspects dead by this many probe intervals, which is long enough for the next refutation to arrive.
 HOLD_INTERVALS = 2
 
 
@@ -66,14 +66,15 @@ class SuspicionTimers:
         self._roll_call = roll_call
         self._postponed_until = NEVER
 
-    def start_or_shorten(self, entry: MemberEntry, now: float) -> None:
+    def start_or_shorten_suspicion(self, entry: MemberEntry, now: float) -> None:
         """Marks a member as suspect, and sets the deadline for its refutation or moves that deadline earlier.
 
         Each confirmation shortens the timeout. If a peer has declared the member dead, the minimum timeout applies.
         """
         settings, size = self._core.settings, self._core.table.cluster_size
-        # A new suspicion starts extra probes (a roll call) to confirm it. A status without accusers does not: it is an
-        # old declaration of death. Those arrive in bulk when a partition heals, and extra probes would add to the load.
+        # Start extra probes to confirm a new suspicion. Skip them if no failed probe is behind the status (no
+        # accusers): it is then an old report of death. Those arrive in bulk when a partition heals, and probes would
+        # add load.
         if entry.row.status.accusers and entry.suspicion_deadline == math.inf:
             self._roll_call.schedule(now)
         state_changes.set_state(self._core, entry, State.SUSPECT, now)
@@ -133,12 +134,12 @@ class SuspicionTimers:
         self._core.table.mark_changed(entry, now)
         self._broadcaster.queue_row(node_id, now, status_only=True)
 
-    def restart_all(self, now: float) -> None:
+    def restart_suspicion_timeouts(self, now: float) -> None:
         """Restarts the timeouts of all open suspicions, after a pause of this node."""
         for node_id in list(self._core.table.suspects):
             entry = self._core.table.get_for_update(node_id)
             entry.reset_suspicion(now)
-            self.start_or_shorten(entry, now)
+            self.start_or_shorten_suspicion(entry, now)
 
 
 def has_enough_refusals(status: MemberStatus, alive_count: int) -> bool:

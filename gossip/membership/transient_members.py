@@ -31,7 +31,8 @@ def reap_transient_members(core: NodeCore, broadcaster: Broadcaster, now: float)
     expired = [entry for entry in table.entries(table.gone_transients) if entry.state_changed_at <= due]
     for node_id in [entry.node_id for entry in expired if not entry.is_reaped]:
         entry = table.get_for_update(node_id)
-        # Backdate the end by `reap_after`, so that nodes of older releases also drop the member's data on receiving it.
+        # Pretend that the member ended `reap_after` ago. Older releases do not know transient members, and drop a
+        # member's data only at that age.
         entry.ended_at = min(entry.ended_at, now - settings.reap_after)
         state_changes.reap_entry(core, entry, now)
         broadcaster.queue_row(node_id, now)

@@ -222,7 +222,7 @@ class SimulatedEventLoop:
         machine.buffered = 0
         if machine.asleep:
             machine.asleep = False
-            machine.clock.subtract_suspend(seconds, self.now)
+            machine.clock.exclude_time_suspended(seconds, self.now)
             self.execute(machine, machine.node.resumed(seconds, machine.clock.local_time(self.now)))
         elif seconds > _LAG_SECONDS:
             self.execute(machine, machine.node.lagged(seconds, machine.clock.local_time(self.now)))
@@ -273,6 +273,7 @@ class SimulatedEventLoop:
         self._deliver_datagram(machine, machine.process_epoch, data, source)
 
     def _deliver_datagram(self, target: Machine, process_epoch: int, data: bytes, source: Address) -> None:
+        """Hands an arriving datagram to its node. For a frozen process, buffers it if possible, until it resumes."""
         if target.process_epoch != process_epoch or not target.up:
             return
         if target.frozen_until > self.now:

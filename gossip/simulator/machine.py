@@ -35,7 +35,7 @@ class SimulatedClock:
         """Changes the rate from now on."""
         self.local, self._true, self.rate = self.local_time(true_time), true_time, rate
 
-    def subtract_suspend(self, seconds: float, true_time: float) -> None:
+    def exclude_time_suspended(self, seconds: float, true_time: float) -> None:
         """Sets the clock back by a suspend of `seconds`, which CLOCK_MONOTONIC does not count."""
         self.local, self._true = self.local_time(true_time) - seconds * self.rate, true_time
 

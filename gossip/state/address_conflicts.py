@@ -54,6 +54,7 @@ class AddressConflictDetector:
         process = status.node_id, status.generation
         senders = self._senders.get(status.address) or _AddressSenders(process)
         put_bounded(self._senders, status.address, senders, _MAX_ADDRESSES)
+        # Count how often in a row the sender has switched between the same two processes.
         other = senders.last
         if process == other:
             return None
@@ -62,6 +63,7 @@ class AddressConflictDetector:
         else:
             senders.alternations = 1
         senders.last, senders.before = process, other
+        # Report a conflict only after enough switches, and not too often.
         if senders.alternations < _MIN_ALTERNATIONS:
             return None
         was_reported_recently = now - senders.reported_at < LOG_INTERVAL_SECONDS

@@ -141,7 +141,7 @@ class NodeCore:
         self.observed_address: Address | None = None
         """The source address that a peer last saw on this node's packets, if it is not the advertised address."""
         self.first_incarnation: int = 0
-        """The incarnation at which each generation of this node begins."""
+        """The SWIM incarnation number that this node starts with, and returns to when its generation is raised."""
         self._address_conflicts = AddressConflictDetector()
         self._effects: list[Effect] = []
         self._summary_bucket = rng.randrange(items.BUCKETS)
@@ -266,7 +266,7 @@ class NodeCore:
         """Returns a random request id. A reply that repeats the id proves that its sender received the request."""
         return self.rng.getrandbits(_REQUEST_BITS)
 
-    def seconds_until_quiet(self) -> float:
+    def gossip_settling_seconds(self) -> float:
         """Returns how long the table must stay unchanged until gossip can be assumed to have delivered all updates."""
         return QUIET_MULTIPLIER * dissemination_time(self.settings, self.table.cluster_size)
 
@@ -274,7 +274,7 @@ class NodeCore:
         return now - self.table.grown_at < YOUNG_SECONDS
 
     def pack_message(self, kind: int, body: Iterable[bytes] = (), request_id: int = 0, flags: int = 0) -> bytes:
-        """Returns a message that consists of the common header and items."""
+        """Packs a message from this node: the common header, its address if peers need that, then `body`."""
         return wire.pack_message(kind, self.sender_status, (self.own_address_item(), *body), request_id, flags)
 
     def shareable_entries(self) -> Iterable[MemberEntry]:
@@ -293,7 +293,7 @@ class NodeCore:
         """
         table = self.table
         bucket = self._summary_bucket = (self._summary_bucket + 1) % len(table.bucket_hashes)
-        quiet = self.seconds_until_quiet()
+        quiet = self.gossip_settling_seconds()
         flags = 0
         # Flag each hash that has not changed for so long that all gossip has arrived. If the receiver's hash differs
         # even so, an update was lost.

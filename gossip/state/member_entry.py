@@ -58,7 +58,7 @@ class MemberEntry:
     """Time when the node died or left, according to the oldest report."""
     sections: Mapping[int, Section] = NO_SECTIONS
     unsent_sections: Mapping[int, Section] = NO_SECTIONS
-    """This node's own changed sections that wait to be sent. Local readers see them; rows and hashes do not yet."""
+    """Changes of this node's own data that wait to be sent. Local readers already see them; syncs do not."""
     offered_sections: Mapping[int, Section] = NO_SECTIONS
     """This node's own sections that were sent to a collector (the member that batches updates) and wait there.
 
@@ -84,7 +84,7 @@ class MemberEntry:
     That is so once a dead or left member's data was dropped, or if the node was already gone when first heard of.
     """
     is_reaped: bool = False
-    """True once the sections and vitals of a dead or left member were dropped. Table hashes omit a reaped entry."""
+    """True once the data of a dead or left member was dropped. Syncs then no longer compare the entry."""
     has_timed_out: bool = False
     """True if the member's data was dropped because `reap_after` expired on this node, not on a peer's report."""
     is_forgotten: bool = False
@@ -92,9 +92,9 @@ class MemberEntry:
     is_unconfirmed: bool = False
     """True from a long pause of this process until a peer confirms the entry. An unconfirmed entry is not sent."""
     may_lack_versions: bool = False
-    """True after the member restarted, until this node knows all the sections that the new process publishes."""
+    """True from the member's restart until this node knows which kinds of data the new process publishes."""
     gossips_status_only: bool = False
-    """True if only the member's status changed, so that gossip can omit its section versions."""
+    """True if only the member's status changed, so that gossip can omit the versions of its published data."""
     packed_row: bytes | None = None
     packed_status: bytes | None = None
     hash: int = 0

@@ -105,13 +105,16 @@ class MemberTable:
         The seconds since the member died or left are included only if its data has been dropped (reaped).
         """
         if entry.packed_row is None:
-            # If this node has dropped the member's data, send the age `reap_after`, so that receivers drop it too. Only
-            # a sync sends the true age.
+            # If this node has dropped the member's data, report the member as gone for `reap_after` seconds. Receivers
+            # then drop the data too. Only a sync sends the true time.
             entry.packed_row = pack_row(entry.outgoing_row(), self._reap_age if entry.is_reaped else None)
         return entry.packed_row
 
     def packed_status(self, entry: MemberEntry) -> bytes:
-        """Returns the entry's packed row without the versions of its sections, which is cached."""
+        """Returns the member's status in wire format, without the versions of its published data.
+
+        The result is cached.
+        """
         if entry.packed_status is None:
             entry.packed_status = pack_row(MemberRow(entry.outgoing_row().status))
         return entry.packed_status

@@ -43,7 +43,7 @@ _MAX_SESSIONS = 4
 # Maximum number of pages in one sync, in case a peer never sends the last page. A table of 10 000 nodes needs fewer.
 _MAX_PAGES = 20_000
 _ROWS, _SECTIONS, _END = range(3)  # the values of `SyncPosition.phase`, in the order of a sync
-# Size of the first page of a sync if it has no rows. The shortest valid page request has the same size.
+# Size of the first reply of a UDP sync if it has no member entries. The shortest valid request has the same size.
 EMPTY_PAGE_BYTES = wire.HEADER_BYTES + items.HASHES_BYTES + items.POSITION_BYTES
 START_POSITION, END_POSITION = SyncPosition(), SyncPosition(_END)
 
@@ -57,14 +57,14 @@ class DatagramSyncSession:
     on_end: Callable[[DatagramSyncSession, float], None]
     """Called once, with this session and the time, when the sync is complete, refused or given up."""
     own_hashes: tuple[int, ...]
-    """Bucket hashes of this node's table at the start."""
+    """The hash of each part (bucket) of this node's member table when the sync began."""
     partner_hashes: tuple[int, ...] = ()
-    """Bucket hashes of the other node's table at the start."""
+    """The hash of each part (bucket) of the other node's member table when the sync began."""
     differing_buckets: AbstractSet[int] = frozenset()
     pull_position: SyncPosition = START_POSITION
     push_position: SyncPosition = START_POSITION
     next_push_position: SyncPosition = START_POSITION
-    """The value that `push_position` takes once the page in flight is answered."""
+    """How far this node will have sent its own table, once the pending request is answered."""
     tries: int = 0
     pages: int = 0
     has_updates: bool = False
@@ -108,7 +108,7 @@ class DatagramSync:
                 session.push_position, session.differing_buckets, free_bytes, now
             )
         else:
-            # Send only this node's own row, until the partner's hashes show which buckets differ.
+            # Send only this node's own status, until the partner's hashes show which parts of the tables differ.
             page = [core.table.packed_row(core.me)]
         # Pad the request to a full datagram, because the reply may be only as long as the request.
         body += [*page, items.pack_padding(free_bytes - sum(map(len, page)))]
@@ -139,6 +139,7 @@ class DatagramSync:
             session.on_end(session, now)
             return
 
+        # Merge the page, and note which parts of the two tables differ.
         origin = UpdateOrigin.JOIN if session.joining else UpdateOrigin.SYNC
         with self._core.member_limits.merging_from(origin):
             session.has_updates |= self._merger.merge_message(reply, reply.items.address, now).has_updates
@@ -147,7 +148,7 @@ class DatagramSync:
             session.differing_buckets = differing_buckets(session.own_hashes, session.partner_hashes)
         session.is_partner_stale |= bool(reply.flags & MessageFlag.STALE)
 
-        # Advance in both directions: the reply also confirms the rows that were sent with the request.
+        # Advance both the download and the upload: the reply also confirms the entries that the request carried.
         session.pull_position = reply.items.position or END_POSITION
         session.push_position = session.next_push_position
         session.tries = 0
@@ -167,9 +168,9 @@ class DatagramSync:
         if session.partner_hashes:
             session.is_complete = True
             if not session.is_partner_stale:
-                # After a long pause, this node drops the members that a sync does not confirm. The sync skipped the
-                # buckets that are equal on both nodes, so count the members in those buckets as confirmed.
-                self._pause_recovery.confirm_equal_buckets(session.partner_hashes)
+                # A node that was paused for long drops every member that this sync does not confirm. The partner sent
+                # nothing for the parts of the table (buckets) on which both agree, so confirm those members here.
+                self._pause_recovery.confirm_members_with_matching_hashes(session.partner_hashes)
             self._pause_recovery.on_sync_complete(now, stale=session.is_partner_stale)
         session.on_end(session, now)
 
@@ -195,6 +196,8 @@ class DatagramSync:
             return wire.pack_message(
                 wire.PAGED, core.sender_status, body, request_id=message.request_id, flags=MessageFlag.BUSY
             )
+        # Continue where the requester stopped. The first reply also has this table's hashes, for the requester to
+        # compare.
         position = message.items.position or END_POSITION
         body: list[bytes] = []
         if position == START_POSITION:
@@ -249,14 +252,14 @@ class DatagramSync:
             for entry in entries[first_index:]:
                 # The previous page may have ended among the items of one member. Skip the items that it had.
                 last_sent_kind = after.kind if _bucket_sort_key(entry) == resume_key else -1
-                for kind, packed in self._items_of_entry(entry, phase, now):
+                for kind, packed in self._pack_member_for_phase(entry, phase, now):
                     if kind > last_sent_kind:
                         yield SyncPosition(phase, entry.node_id, kind), packed
 
-    def _items_of_entry(self, entry: MemberEntry, phase: int, now: float) -> Iterable[tuple[int, bytes]]:
-        """Yields the packed items of a member: its row and vitals in the first phase, its sections in the second.
+    def _pack_member_for_phase(self, entry: MemberEntry, phase: int, now: float) -> Iterable[tuple[int, bytes]]:
+        """Yields (order number, packed item) for one member in the given phase of a sync.
 
-        Each item comes with its `SyncPosition.kind`, which orders the items of one member.
+        The first phase sends the member's status and load figures. The second sends its published data.
         """
         if phase == _SECTIONS:
             for kind in sorted(entry.sections):

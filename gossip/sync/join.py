@@ -74,9 +74,9 @@ class _SeedRequest(NamedTuple):
 
     address: Address
     joining: bool
-    """True to request sections and vitals as well as rows. Set when this node knows no alive or suspect member."""
+    """True to request all data about the members, not only their statuses. Set if this node knows no live peer."""
     cursor: int = 0
-    """The position in the table (a bucket of ids) at which the page begins."""
+    """The part of the member table (hash bucket) at which the page begins."""
     is_loading: bool = False
     """True for the later pages of the first sync. `NodeCore.is_loading_table` must be cleared when they end."""
     retries: int = 0
@@ -199,7 +199,7 @@ class Joiner:
         if isinstance(reply, SyncReply):
             self._merge_page(reply, request, now)
         elif request.is_loading:
-            self._on_page_failed(request, outcome)
+            self._retry_page_or_abandon_seed(request, outcome)
         elif isinstance(reply, SyncRefusal):
             self._follow_redirect(reply.items.rows)
         elif not self.joined:
@@ -262,8 +262,8 @@ class Joiner:
             self._core.is_loading_table = False
             self._ask_next_addresses()
 
-    def _on_page_failed(self, request: _SeedRequest, outcome: Outcome) -> None:
-        """Retries a later page of the first sync, or gives up this seed. The pages so far stay in the table."""
+    def _retry_page_or_abandon_seed(self, request: _SeedRequest, outcome: Outcome) -> None:
+        """Requests a page of the seed's table again after a timeout, or gives up this seed. Earlier pages are kept."""
         if isinstance(outcome, TimedOut) and request.retries < _PAGE_RETRIES:
             self._send_sync_request(request._replace(retries=request.retries + 1))
         else:

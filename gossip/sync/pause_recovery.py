@@ -61,7 +61,7 @@ class PauseRecovery:
         return core.is_stale or now < core.no_accusations_until
 
     def _end_stale_state_if_due(self, now: float) -> None:
-        """Ends the stale state, keeping all rows, once this node has been in contact with peers for a sync interval.
+        """Trusts the outdated member table again as it is, after a whole sync interval in contact with peers.
 
         When all nodes are stale, as after a night with all machines off, the old rows are as good as any.
         """
@@ -73,10 +73,13 @@ class PauseRecovery:
         elif now - self._in_contact_since >= core.settings.sync_interval:
             self._end_stale_state(drop_unconfirmed=False, now=now)
 
-    def confirm_equal_buckets(self, hashes: Iterable[int], *, start: int = 0, stop: int = BUCKETS) -> None:
-        """Marks the members of a stale table as confirmed if their bucket has the same hash on a peer.
+    def confirm_members_with_matching_hashes(
+        self, hashes: Iterable[int], *, start: int = 0, stop: int = BUCKETS
+    ) -> None:
+        """After a long pause, marks the members on which a peer's table agrees as still valid, so that they are kept.
 
-        `hashes` must come from a peer that is not stale. Only the buckets from `start` to before `stop` are compared.
+        `hashes` has the peer's hash for each part (bucket) of the table. Only the buckets in `range(start, stop)` are
+        compared. The peer's own table must be current.
         """
         core = self._core
         if not core.is_stale:
@@ -87,7 +90,11 @@ class PauseRecovery:
                 core.table.get_for_update(entry.node_id).is_unconfirmed = False
 
     def on_sync_complete(self, now: float, *, stale: bool) -> None:
-        """Allows suspicions again after a sync, and ends this node's stale state unless the partner is `stale` too."""
+        """Ends the restrictions after a pause, now that a sync has brought the missed updates.
+
+        `stale` says that the partner's table is outdated too. This node may then suspect members again, but an outdated
+        table stays marked as such.
+        """
         self._core.no_accusations_until = NEVER
         if self._core.is_stale and not stale:
             self._end_stale_state(drop_unconfirmed=True, now=now)

@@ -41,7 +41,7 @@ class RememberedAddresses:
         self._first_pruned_at: float | None = None
         """The time of the first `prune` call. All remembered addresses are dropped `forget_after` seconds later."""
 
-    def without_member(self) -> list[Address]:
+    def addresses_not_in_table(self) -> list[Address]:
         """Returns the remembered addresses that belong to no known member. Dead members are looked for separately."""
         if not self.addresses:
             return []
@@ -61,7 +61,7 @@ class RememberedAddresses:
         if now - self._first_pruned_at >= self._core.settings.forget_after:
             self.addresses = []
         else:
-            self.addresses = self.without_member()
+            self.addresses = self.addresses_not_in_table()
 
     def addresses_to_store(self) -> tuple[Address, ...]:
         """Returns the peer addresses for the next run: alive and suspect members, then recently dead or missing ones.
@@ -74,7 +74,7 @@ class RememberedAddresses:
         lasting = (entry for entry in table.entries(table.gone) if not entry.is_transient)
         dead = [entry for entry in lasting if entry.state is State.DEAD and self._has_answered(entry)]
         dead.sort(key=lambda entry: -entry.ended_at)
-        lost = [*(entry.status.address for entry in dead), *self.without_member()]
+        lost = [*(entry.status.address for entry in dead), *self.addresses_not_in_table()]
         addresses = dict.fromkeys(living + lost[: max(_MIN_LOST_ADDRESS_SLOTS, len(living))])
         return tuple(address for address in addresses if address is not None)
 
@@ -85,7 +85,7 @@ class RememberedAddresses:
 
 
 class SeedSearch:
-    """Keeps pinging lost addresses, so that clusters that formed separately find each other.
+    """Keeps pinging seeds and earlier peers that are missing (lost), so that separate clusters find each other.
 
     A seed is lost if no alive or suspect member has its address. An address remembered from an earlier run is lost if
     no entry of the member table has it.
@@ -101,20 +101,20 @@ class SeedSearch:
         self.seeds: list[Address] = []
         """The addresses that the seeds had when they were last resolved, without the address of this node."""
         self.is_resolving: bool = False
-        """True if this search, and not a join attempt, has requested the next result of `ResolveSeeds`."""
+        """True if the pending lookup of the seeds' addresses is for this periodic search, and not for a join."""
         self._has_seeds = False
         """True once `Node.join` was called, which shows that seeds are configured, even if none of them resolves."""
 
     def count_lost_addresses(self) -> int:
-        """Counts the seeds without an alive or suspect member, and the remembered addresses without any member.
+        """Counts the seeds and saved peer addresses at which this node has not found a peer.
 
         Returns at least 1 if there are seeds. That minimum keeps the search going, because a seed's host name may
         resolve to another machine by now.
         """
-        return max(len(self._lost_addresses()), int(self._has_seeds))
+        return max(len(self._addresses_without_peer()), int(self._has_seeds))
 
     def resolve_seeds(self) -> None:
-        """Has the seeds resolved again, so that `ping_lost_address` can then use their current addresses."""
+        """Asks the caller to look up the seeds' host names again. `ping_lost_address` runs when the result arrives."""
         self.is_resolving = True
         self._core.emit(ResolveSeeds())
 
@@ -127,13 +127,17 @@ class SeedSearch:
         self.seeds = [address for address in dict.fromkeys(resolved) if address != self._core.address]
 
     def ping_lost_address(self, now: float) -> None:
-        """Pings one random seed without an alive or suspect member, or remembered address without any member."""
+        """Pings one random seed or saved peer address at which this node has not found a peer."""
         self.is_resolving = False
-        if lost := self._lost_addresses():
+        if lost := self._addresses_without_peer():
             self._unknown_senders.ping_address(self._core.rng.choice(lost), now)
 
-    def _lost_addresses(self) -> list[Address]:
-        """Returns the seeds without an alive or suspect member, and the remembered addresses without any member."""
+    def _addresses_without_peer(self) -> list[Address]:
+        """Returns the addresses at which this node expects a peer, but has none.
+
+        A seed's address counts unless an alive or suspect member has it. An address saved by an earlier run counts
+        unless any table entry has it.
+        """
         living = {entry.status.address for entry in self._core.table if entry.is_living}
         seeds = [address for address in self.seeds if address not in living]
-        return list(dict.fromkeys(seeds + self.remembered.without_member()))
+        return list(dict.fromkeys(seeds + self.remembered.addresses_not_in_table()))

@@ -32,7 +32,7 @@ import functools
 from collections.abc import Mapping
 from typing import Protocol
 
-from ..dissemination.sections import SectionExchange
+from ..dissemination.sections import PublishedDataExchange
 from ..membership.message_merger import MessageMerger
 from ..state.core import NodeCore
 from ..state.member_entry import NEVER, MemberEntry
@@ -48,12 +48,11 @@ from .datagram_sync import DatagramSync, DatagramSyncSession
 from .pause_recovery import PauseRecovery
 from .sync_server import MAX_ITEMS_BYTES
 
-# While a member table is growing, any difference in hashes starts a sync, but only if no difference has triggered one
-# for this many seconds.
+# Minimum seconds between syncs while members are joining, when any difference between two tables triggers one.
 _GROWTH_SYNC_INTERVAL_SECONDS = 1.0
 _REQUEST_TIMEOUT_SECONDS = 5.0
-# If a sync finds more missing sections than this, it queues all of them to be pulled. The sync's own pull request
-# brings only a few dozen, so a node that has thousands of rows without sections would need minutes of syncs.
+# If a sync finds more missing payloads than this, downloads of all of them are queued at once. A sync itself fetches
+# only a few dozen, so fetching thousands by repeated syncs would take minutes.
 _BULK_PULL_THRESHOLD = 256
 
 
@@ -70,7 +69,7 @@ class StreamSync:
         self,
         core: NodeCore,
         merger: MessageMerger,
-        sections: SectionExchange,
+        sections: PublishedDataExchange,
         datagram_sync: DatagramSync,
         pause_recovery: PauseRecovery,
     ) -> None:
@@ -111,7 +110,8 @@ class StreamSync:
         if self._partner is not None or now - self._no_updates_at.get(sender_id, NEVER) < interval:
             return
 
-        quiet_seconds = core.seconds_until_quiet()
+        # A difference that outlasts gossip means that an update was lost. While members join, do not wait for that.
+        quiet_seconds = core.gossip_settling_seconds()
         flags = message.flags
         bucket = summary.bucket
         are_tables_quiet = flags & MessageFlag.QUIET_TABLE and now - table.changed_at >= quiet_seconds
@@ -199,7 +199,7 @@ class StreamSync:
             self._partner = None
 
     def _on_reply_merged(self, partner: bytes, reply: SyncReply, now: float, *, has_updates: bool) -> None:
-        """Requests the next buckets after a reply was merged, or ends the sync."""
+        """Requests the next part of the partner's table after a reply was merged, or ends the sync."""
         if reply.sender.node_id == partner and (address := self._core.table.address_of(partner)):
             self._core.record_reached_address(partner, address)
         self._has_updates = has_updates or self._has_updates
@@ -218,7 +218,7 @@ class StreamSync:
         return self._datagram_sync.start_sync(entry.status.address, on_end, now, joining=False)
 
     def _on_datagram_sync_end(self, partner: bytes, ended: DatagramSyncSession, now: float) -> None:
-        """Handles the end of a sync by datagrams."""
+        """Allows the next sync once the UDP fallback for a failed TCP sync has ended, and records a success."""
         self._partner = None
         if ended.is_complete:
             self._complete_sync(partner, now, has_updates=ended.has_updates)
@@ -250,8 +250,8 @@ class StreamSync:
             has_updates = self._merger.merge_message(reply._replace(items=parsed), parsed.address, now).has_updates
         their_rows = {row.status.node_id: row for row in parsed.rows}
         if origin is UpdateOrigin.JOIN:
-            # Avoid pushing this node's own row: the seed got it in the request, and merges it after verifying the
-            # address.
+            # Do not send this node's own status again. The seed got it in the join request, and merges it once it has
+            # verified this node's address.
             their_rows.setdefault(self._core.me.node_id, self._core.me.row)
 
         def merge_slice(slice_items: MessageItems, merged_at: float) -> None:
@@ -283,11 +283,14 @@ class StreamSync:
         sender_id = reply.sender.node_id
         core.record_observed_address(reply.items.observed_address)
         if not reply.flags & MessageFlag.STALE:
-            # After a long pause, this node drops the members that a sync does not confirm. The reply leaves out the
-            # buckets that are equal on both nodes, so count the members in those buckets as confirmed.
+            # A node that was paused for long drops every member that this sync does not confirm. The reply omits the
+            # parts of the table (buckets) on which both nodes agree, so confirm those members here.
             end_bucket = reply.items.cursor or items.BUCKETS
-            self._pause_recovery.confirm_equal_buckets(reply.items.bucket_hashes, start=first_bucket, stop=end_bucket)
+            self._pause_recovery.confirm_members_with_matching_hashes(
+                reply.items.bucket_hashes, start=first_bucket, stop=end_bucket
+            )
 
+        # Send what the partner lacks, then request what this node lacks.
         newer_items = self._items_to_push(reply, their_rows, first_bucket, now)
         if newer_items and (address := core.table.address_of(sender_id)):
             push = wire.pack_message(wire.PUSH, core.sender_status, newer_items)
@@ -305,7 +308,10 @@ class StreamSync:
     def _items_to_push(
         self, reply: SyncReply, their_rows: Mapping[bytes, MemberRow], first_bucket: int, now: float
     ) -> list[bytes]:
-        """Returns the rows and sections that are newer here than in the reply, in the buckets that it covered."""
+        """Returns the member statuses and published data that the sync partner lacks, packed for sending.
+
+        Only the parts of the table (buckets) that the partner's reply covered are compared.
+        """
         core = self._core
         covered = range(first_bucket, reply.items.cursor or items.BUCKETS)
         differing = differing_buckets(core.table.bucket_hashes, reply.items.bucket_hashes)
@@ -323,7 +329,7 @@ class StreamSync:
         return wire.prefix_that_fits(rows + sections, MAX_ITEMS_BYTES)
 
     def _is_entry_newer(self, entry: MemberEntry, theirs: MemberRow) -> bool:
-        """Returns True if this node has a status or section version of the member that the partner's row lacks."""
+        """Returns True if this node knows a status or data version of the member that the sync partner lacks."""
         ours = entry.outgoing_row()
         if ours == theirs:
             return False
@@ -332,7 +338,7 @@ class StreamSync:
 
 
 def _pack_newer_sections(entry: MemberEntry, theirs: MemberRow | None) -> list[bytes]:
-    """Packs the member's sections that are newer than the versions in the partner's row; all if it has no row."""
+    """Packs the member's published data that is newer than the sync partner's; all of it if `theirs` is None."""
     their_versions: dict[int, tuple[int, int]] = {}
     if theirs is not None:
         their_versions = {

@@ -17,13 +17,13 @@ from ..wire import codec as wire
 from ..wire import items
 from ..wire.messages import MessageFlag, SyncRequest
 
-# A sync reply takes no further bucket after this many bytes of rows, so that merging it stays short. A reply that also
-# has sections is full before that.
+# A sync reply ends once its member statuses exceed this many bytes, so that the receiver can merge it quickly. The rest
+# follows in another page. A reply that also carries the members' published data fills up before this limit.
 _MAX_ROW_BYTES_PER_PAGE = wire.MAX_STREAM_BYTES // 2
 MAX_ITEMS_BYTES = wire.MAX_STREAM_BYTES - 4096
 """Maximum bytes of the items in a TCP message. It leaves 4 KiB for the header and the bucket hashes."""
-# The limits on served joins and syncs apply per window of this many seconds. They spread many joining nodes over the
-# members.
+# Length of the time window for the limits on served joins and syncs. Requests over a limit are redirected to other
+# members, which spreads the load when many nodes join at once.
 _RATE_WINDOW_SECONDS = 0.1
 _MAX_JOINS_PER_WINDOW = 16
 _MAX_SYNCS_PER_WINDOW = 4
@@ -119,8 +119,8 @@ class SyncServer:
             if page and is_page_full:
                 page.append(items.pack_sync_cursor(bucket))
                 break
-            # Truncate a bucket that is larger than a page. The requester later pulls the sections that were cut off.
-            # Rows are cut off only if forged ids fill the bucket, and the real nodes were added before those.
+            # Truncate a part of the table (bucket) that alone exceeds a page. The requester downloads missing published
+            # data later. Statuses are lost only if forged ids fill the bucket, and the real nodes come before those.
             page += wire.prefix_that_fits(packed, free_bytes)
             free_bytes -= bucket_bytes
             page_row_bytes += bucket_row_bytes
@@ -128,7 +128,7 @@ class SyncServer:
 
 
 def _pack_sections_and_vitals(entries: Iterable[MemberEntry], joiner: bytes, now: float) -> Iterable[bytes]:
-    """Yields the sections and vitals of these nodes, without those of the joining node."""
+    """Yields the packed data and load figures of these members, except those of the joining node itself."""
     for entry in entries:
         if entry.node_id == joiner:
             continue

@@ -65,12 +65,12 @@ class Settings:
     vitals_budget: int = 400
     """Bytes per second for relaying the vitals (load figures) of other nodes; 0 relays none."""
     reap_after: float = 24 * 3600.0
-    """Time after which a dead or left member is reduced to a tombstone.
+    """Time after which a dead or left member's data is dropped.
 
-    The member then loses its sections, and syncs no longer compare it.
+    Only a hidden entry (tombstone) remains, which syncs no longer compare.
     """
     forget_after: float = 7 * 24 * 3600.0
-    """A tombstone is dropped at this age."""
+    """Time after a member died or left at which even its hidden entry (tombstone) is removed."""
 
     max_members: int = 20_000
     """Maximum size of the member table, dead and left nodes included. Further ids are refused.

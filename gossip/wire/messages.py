@@ -39,7 +39,7 @@ class MessageFlag:
 
 
 class SectionVersion(NamedTuple):
-    """Version of one section, within the generation of its row."""
+    """The version of one kind of a node's published data. Versions start again when the node restarts."""
 
     kind: int
     version: int
@@ -81,7 +81,7 @@ class TableSummary(NamedTuple):
 
 
 class SectionItem(NamedTuple):
-    """A section with the id of its node."""
+    """A node's published payload (section) in a message, with the id of that node."""
 
     node_id: bytes
     kind: int
@@ -102,7 +102,7 @@ class VitalsItem(NamedTuple):
 
 
 class WantedSection(NamedTuple):
-    """A request for a section. Any version at least as new is accepted."""
+    """A request for one payload that a node has published. Any version at least as new is accepted."""
 
     node_id: bytes
     generation: int
@@ -111,7 +111,7 @@ class WantedSection(NamedTuple):
 
 
 class SectionUpdate(NamedTuple):
-    """A section of the message's sender, which the receiver does not relay."""
+    """A new version of the sender's own published data. The receiver does not relay it."""
 
     kind: int
     version: int
@@ -119,7 +119,7 @@ class SectionUpdate(NamedTuple):
 
 
 class SectionAdvert(NamedTuple):
-    """A section version that the message's sender has, and that the receiver may have missed."""
+    """A notice that the sender has this version of a node's published data, in case the receiver missed it."""
 
     node_id: bytes
     generation: int
@@ -127,7 +127,7 @@ class SectionAdvert(NamedTuple):
 
 
 class SectionDelta(NamedTuple):
-    """A version of a section, compressed against the version before it."""
+    """An incremental update of a node's published data: the new version, compressed against the previous one."""
 
     node_id: bytes
     generation: int
@@ -149,7 +149,7 @@ class DeltaBatch(NamedTuple):
     """The node that made the batch: a collector, which bundles other nodes' deltas, or the deltas' owner."""
     deltas: tuple[SectionDelta, ...]
     queued_seconds: float = 0.0
-    """Seconds that the oldest delta spent in the collector's queue."""
+    """Seconds that the oldest update waited before this batch was sent."""
 
 
 class SyncPosition(NamedTuple):
@@ -175,7 +175,7 @@ class ReceiverStatus(NamedTuple):
 
 
 class MessageItems(NamedTuple):
-    """The variable part of any message."""
+    """The optional contents of a message, which follow its header and fixed fields."""
 
     rows: tuple[MemberRow, ...] = ()
     ages: tuple[tuple[bytes, int], ...] = ()
@@ -281,19 +281,19 @@ class NotMeReply(PlainMessage):
 
 
 class GossipMessage(PlainMessage):
-    """Carries rows and sections, and expects no reply."""
+    """Spreads updates about members, such as statuses and published data. It gets no reply."""
 
     __slots__ = ()
 
 
 class SyncRequest(PlainMessage):
-    """Compares tables by bucket hashes. With the flag JOINING, asks for everything."""
+    """Starts a sync by sending hashes of the sender's member table. With the flag JOINING, asks for everything."""
 
     __slots__ = ()
 
 
 class SyncReply(PlainMessage):
-    """The reply to a sync: the rows of the buckets that differ; for a joining node also sections and vitals."""
+    """The reply to a sync: the statuses in the differing parts of the table, or all data for a joining node."""
 
     __slots__ = ()
 
@@ -308,49 +308,49 @@ class SyncPageRequest(PlainMessage):
 
 
 class SyncPageReply(PlainMessage):
-    """The reply to a page: the next rows and sections. The last reply of a sync has no position."""
+    """One datagram of member data in a sync over UDP. The last reply of a sync has no `position`."""
 
     __slots__ = ()
 
 
 class SyncRefusal(PlainMessage):
-    """Refuses a sync or pull. For a sync, it names members to ask instead."""
+    """A busy node's refusal of a sync or download. For a sync, it names members to ask instead."""
 
     __slots__ = ()
 
 
 class PushRequest(PlainMessage):
-    """Sends rows and sections that the receiver lacks, as a sync has shown."""
+    """Uploads the member statuses and published data that a sync has shown the receiver to lack."""
 
     __slots__ = ()
 
 
 class PushReply(PlainMessage):
-    """Confirms a push."""
+    """Acknowledges that a peer's upload of member data (a push) has arrived."""
 
     __slots__ = ()
 
 
 class PullRequest(PlainMessage):
-    """Asks for sections."""
+    """Asks a peer over TCP for members' published data (sections) that the sender lacks."""
 
     __slots__ = ()
 
 
 class PullReply(PlainMessage):
-    """The requested sections that the sender has."""
+    """The reply to a download request (a pull): the requested member data that the sender has."""
 
     __slots__ = ()
 
 
 class CallRequest(PlainMessage):
-    """A call of the sender's agent to the receiver's agent, in `items.body`."""
+    """A request from one agent to another over TCP. Its content is in `items.body`."""
 
     __slots__ = ()
 
 
 class CallReply(PlainMessage):
-    """The reply to a CallRequest, with the same request id."""
+    """One agent's reply to another agent's request (a call). It repeats the request id."""
 
     __slots__ = ()
 

@@ -146,7 +146,7 @@ def generations_ignored(patch):
 
 def reported_deaths_accepted(patch):
     """A death claim from another node is shown at once."""
-    suspect = SuspicionTimers.start_or_shorten
+    suspect = SuspicionTimers.start_or_shorten_suspicion
 
     def mutated(self, entry, now):
         if entry.row.status.rank is Rank.DEAD:
@@ -154,7 +154,7 @@ def reported_deaths_accepted(patch):
         else:
             suspect(self, entry, now)
 
-    patch(SuspicionTimers, "start_or_shorten", mutated)
+    patch(SuspicionTimers, "start_or_shorten_suspicion", mutated)
 
 
 def no_quiet_bits(patch):

@@ -22,11 +22,11 @@ def rig(kit):
 
 
 def test_after_30_seconds_a_section_that_no_row_names_is_reported_once_as_gone(kit, rig):
-    rig.parts.member_updater.expire_restart_waits(39.9)
+    rig.parts.member_updater.stop_awaiting_restarted_members(39.9)
     assert rig.entry(2).awaited_section_kinds() == (RECORD, ENGINES)
-    rig.parts.member_updater.expire_restart_waits(40.0)
+    rig.parts.member_updater.stop_awaiting_restarted_members(40.0)
     assert rig.entry(2).awaited_section_kinds() == (RECORD,)
-    rig.parts.member_updater.expire_restart_waits(41.0)
+    rig.parts.member_updater.stop_awaiting_restarted_members(41.0)
     assert rig.emitted(Changed) == [Changed(kit.id(2), ChangeKind.SECTION, ENGINES, again=True)]
 
 
@@ -57,7 +57,7 @@ def test_a_restarted_members_list_of_sections_is_complete_if_its_ack_has_the_sam
 
 def test_no_section_is_reported_as_gone_if_the_restarted_member_was_removed(kit, rig):
     rig.core.table.remove(kit.id(2), 11.0)
-    rig.parts.member_updater.expire_restart_waits(50.0)
+    rig.parts.member_updater.stop_awaiting_restarted_members(50.0)
     assert rig.changes() == []
 
 
@@ -71,5 +71,5 @@ def test_no_section_is_reported_as_gone_for_a_tombstone(kit, rig):
     rig.hear_of(7, Rank.LEFT)
     rig.parts.sections.merge_section(SectionItem(kit.id(7), ENGINES, kit.section(b"old")), 0.0, relay=False)
     rig.hear_of(7, Rank.LEFT, generation=1001)
-    rig.parts.member_updater.mark_versions_complete(kit.id(7))
+    rig.parts.member_updater.mark_all_section_versions_known(kit.id(7))
     assert rig.changes() == []
