@@ -47,16 +47,16 @@ MAX_WAIT_QUEUES = 64
 
 
 class WaitCandidate(NamedTuple):
-    """A node in whose queue a request could wait.
+    """A node on which a request for resources could queue until they are free.
 
-    `part.copies` is the number of claims that fit on the node when it is idle. `free_copies` is the number that fit
-    now, according to gossip.
+    A request may consist of several equal claims. `part.copies` is how many of them fit when the node is idle.
+    `free_copies` is how many fit now, according to gossip.
     """
 
     part: CopiesOnNode
     free_copies: int
     is_last_resort: bool = False
-    """True if the node offers integrated graphics, which a group takes only for the claims that find no real GPU."""
+    """True if the node's GPU is integrated graphics. The request uses it only if it cannot get enough real GPUs."""
 
 
 def with_nodes_avoided(options: Options, node_ids: Collection[str]) -> Options:
@@ -65,10 +65,10 @@ def with_nodes_avoided(options: Options, node_ids: Collection[str]) -> Options:
 
 
 def options_after_refusals(options: Options, refused: Collection[str]) -> Options:
-    """Returns the options for the next try, which avoid the nodes that have refused and have a new seed.
+    """Returns the placement options for a retry after some nodes have refused a claim.
 
-    Each refusal also halves the number of nodes that are compared, because the nodes that look best are those that
-    other callers have just filled.
+    The retry avoids those nodes and has a new random seed. Each refusal also halves the sample of nodes to compare. A
+    smaller sample is less likely to contain the best-looking nodes, which other callers have just filled.
     """
     if not refused:
         return options
@@ -133,10 +133,10 @@ def temporarily_full_nodes(
 
 
 def free_or_busy_nodes(decision: Decision, view: View, max_free_first: int) -> Iterator[NodeRecord]:
-    """Yields the nodes that fit now or look full at the moment, in a random order that the seed determines.
+    """Yields the nodes that have room for the task or are only temporarily full, in a seeded random order.
 
-    At most `max_free_first` nodes that fit come before the nodes that look full, because a stale view can be wrong
-    about both kinds.
+    The full nodes come after at most `max_free_first` nodes with room. They are not left until last, because gossip is
+    delayed: a node that looks full may be free, and the reverse.
     """
     records = (node.record for node in decision.ranking.candidates if node.record is not None)
     fitting = sorted(records, key=lambda node: mix_hash(decision.seed, node_hash(node.node_id)))
@@ -153,7 +153,10 @@ def capacity_now(decision: Decision, copies: int, limits: Mapping[str, int]) -> 
     `limits` gives a lower maximum for some nodes, by node id.
     """
     parts = (one_copy_on_node(decision, node) for node in decision.eligible)
-    return [_with_copies_that_fit(decision, part, min(copies, limits.get(part.node.node_id, copies))) for part in parts]
+    return [
+        _with_claim_count_that_fits(decision, part, min(copies, limits.get(part.node.node_id, copies)))
+        for part in parts
+    ]
 
 
 def count_claims_that_fit(decision: Decision, max_count: int, claim_size: Callable[[Demand], Demand]) -> int:
@@ -165,39 +168,42 @@ def count_claims_that_fit(decision: Decision, max_count: int, claim_size: Callab
     for node in decision.ranking.candidates:
         part = one_copy_on_node(decision, node)
         part = part._replace(demand=claim_size(part.demand))
-        total += _with_copies_that_fit(decision, part, max_count - total).copies
+        total += _with_claim_count_that_fits(decision, part, max_count - total).copies
         if total == max_count:
             break
     return total
 
 
 def limit_weak_gpus(decision: Decision, capacity: list[CopiesOnNode], shape: GroupShape) -> list[CopiesOnNode]:
-    """Reduces the result of `capacity_now`, so that the group uses only as many weak GPUs as it needs.
+    """Lowers each node's `capacity`, so that a group of claims uses weak GPUs only where better ones are lacking.
 
-    Integrated graphics are removed first, and then minor GPUs, which are far smaller than the others on their node.
+    Weak GPUs are of two kinds. Integrated graphics are removed first, and then GPUs that are far smaller than the
+    others on their node.
     """
     if uses_graphics_as_last_resort(decision.situation):
         capacity = limit_integrated_graphics(capacity, shape)
     without_minor_gpus = [
-        _with_copies_that_fit(decision, part.excluding_minor_gpus(), part.copies) if part.may_get_minor_gpu else part
+        _with_claim_count_that_fits(decision, part.excluding_minor_gpus(), part.copies)
+        if part.may_get_minor_gpu
+        else part
         for part in capacity
     ]
-    return _top_up_capacity(without_minor_gpus, capacity, shape)
+    return _restore_capacity_until_group_fits(without_minor_gpus, capacity, shape)
 
 
 def limit_integrated_graphics(capacity: list[CopiesOnNode], shape: GroupShape) -> list[CopiesOnNode]:
     """Returns `capacity` with only as many claims on integrated graphics as the group cannot place on real GPUs."""
     real = [part._replace(copies=0) if part.gets_integrated_graphics else part for part in capacity]
-    return _top_up_capacity(real, capacity, shape)
+    return _restore_capacity_until_group_fits(real, capacity, shape)
 
 
-def _top_up_capacity(
+def _restore_capacity_until_group_fits(
     limited: list[CopiesOnNode], capacity: list[CopiesOnNode], shape: GroupShape
 ) -> list[CopiesOnNode]:
-    """Raises the `limited` capacity of the nodes towards their full `capacity`, until the group of claims fits.
+    """Adds back just enough capacity on weak GPUs for a group of claims to fit.
 
-    Returns `limited` if the group already fits in it. Otherwise, returns the full capacity if the group goes on a
-    single node, or if even the full capacity is too small.
+    `limited` is the nodes' capacity without their weak GPUs, and `capacity` is their full capacity. The full capacity
+    is returned if `limited` is too small and the group needs a single node, or if the group does not fit at all.
     """
     if shape.fits_in(limited):
         return limited
@@ -212,16 +218,17 @@ def _top_up_capacity(
         limited_parts = [limited_by_id[part.node.node_id] for part in full_parts]
         domains.append((limited_parts, full_parts))
     limited_parts, full_parts = max(domains, key=lambda pair: shape.max_copies_that_fit(pair[0]))
-    limited_by_id |= {part.node.node_id: part for part in _top_up_domain(limited_parts, full_parts, shape)}
+    limited_by_id |= {part.node.node_id: part for part in _restore_capacity_in_domain(limited_parts, full_parts, shape)}
     return list(limited_by_id.values())
 
 
-def _top_up_domain(
+def _restore_capacity_in_domain(
     limited: list[CopiesOnNode], capacity: Sequence[CopiesOnNode], shape: GroupShape
 ) -> list[CopiesOnNode]:
-    """Raises the number of claims in `limited`, in place, until the group fits, and returns `limited`.
+    """Allows more claims on the nodes of one domain, such as a rack, until a group of claims fits.
 
-    `capacity` lists the same nodes in the same order, each with the most claims that it can take.
+    Changes `limited` in place and returns it. `capacity` lists the same nodes in the same order, each with the most
+    claims that it can take.
     """
     missing = shape.copies - shape.max_copies_that_fit(limited)
     used_anti_affinity_values = {part.domains.apart for part in limited if part.copies}
@@ -245,7 +252,10 @@ def _top_up_domain(
 def limit_weak_gpus_of_candidates(
     decision: Decision, candidates: list[WaitCandidate], shape: GroupShape, limits: Mapping[str, int]
 ) -> list[WaitCandidate]:
-    """Marks integrated graphics as a last resort, and excludes unneeded minor GPUs, on the nodes at which to wait.
+    """Restricts the use of weak GPUs on the nodes where a request will queue.
+
+    Integrated graphics are marked as a last resort. GPUs that are far smaller than the others on their node are
+    excluded unless the request needs them.
 
     `limits` gives, by node id, the number of claims that a node has said it can take.
     """
@@ -262,13 +272,15 @@ def limit_weak_gpus_of_candidates(
 def capacity_if_idle(decision: Decision, view: View, copies: int) -> list[CopiesOnNode]:
     """Returns the nodes that fit or are only busy, each with the number of claims that it can take when idle."""
     parts = (*(one_copy_on_node(decision, node) for node in decision.eligible), *temporarily_full_nodes(decision, view))
-    return [_with_copies_that_fit(decision, part, copies, is_idle=True) for part in parts]
+    return [_with_claim_count_that_fits(decision, part, copies, is_idle=True) for part in parts]
 
 
 def capacity_if_all_return(decision: Decision, copies: int) -> list[CopiesOnNode]:
-    """Returns what `capacity_if_idle` would return if the cordoned and absent nodes took work again."""
+    """Returns how many claims each node could take when idle, counting cordoned and absent nodes too."""
     nodes = (*decision.eligible, *nodes_that_may_fit_later(decision.filtered.excluded, decision.situation))
-    return [_with_copies_that_fit(decision, one_copy_on_node(decision, node), copies, is_idle=True) for node in nodes]
+    return [
+        _with_claim_count_that_fits(decision, one_copy_on_node(decision, node), copies, is_idle=True) for node in nodes
+    ]
 
 
 def choose_wait_candidates(
@@ -284,25 +296,28 @@ def choose_wait_candidates(
     free = [one_copy_on_node(decision, node) for node in decision.eligible]
     if copies == 1:
         busy = islice(temporarily_full_nodes(decision, view, reserved), MAX_WAIT_QUEUES)
-        return _wait_candidates_for_one_copy(decision, free, busy)
+        return _choose_nodes_to_queue_single_claim(decision, free, busy)
 
     # Find the domains (nodes with equal `same` labels) that could hold the whole group if their nodes were idle.
     parts = (*free, *temporarily_full_nodes(decision, view))
-    domains = shape.domains_that_fit([_with_copies_that_fit(decision, part, copies, is_idle=True) for part in parts])
+    domains = shape.domains_that_fit(
+        [_with_claim_count_that_fits(decision, part, copies, is_idle=True) for part in parts]
+    )
     if not domains:
         return []
 
-    # Choose the nodes to keep.
+    # Limit the number of queues: keep only the nodes that the group is most likely to use.
     kept_ids = set(reserved)
     if decision.situation.labels_needed:
-        # With `same`, `spread` or anti-affinity, the best nodes may not form a valid group. So consider all free nodes.
+        # The options constrain the labels of the group's nodes (such as one node per rack). The best nodes alone may
+        # not meet that constraint, so consider all free nodes.
         if shape.apart is None:  # with anti-affinity, a node takes only one claim, which is already known to fit
-            free = [_with_copies_that_fit(decision, part, copies) for part in free]
+            free = [_with_claim_count_that_fits(decision, part, copies) for part in free]
         kept_ids.update(part.node.node_id for part in shape.lay_out(free, now))
-        domains = _sort_domains_by_missing_copies(domains, free, shape)
-        by_priority = _interleave_domains(domains, shape)
+        domains = _sort_domains_by_claims_lacking_room(domains, free, shape)
+        by_priority = _order_nodes_for_diversity(domains, shape)
     else:
-        free = [_with_copies_that_fit(decision, part, copies) for part in free[: max(copies, MAX_WAIT_QUEUES)]]
+        free = [_with_claim_count_that_fits(decision, part, copies) for part in free[: max(copies, MAX_WAIT_QUEUES)]]
         by_priority = domains[0]
     kept_ids.update(part.node.node_id for part in shape.lay_out(domains[0], now))
     kept_ids.update(part.node.node_id for part in by_priority[:MAX_WAIT_QUEUES])
@@ -312,24 +327,24 @@ def choose_wait_candidates(
     return [WaitCandidate(part, free_copies.get(part.node.node_id, 0)) for part in kept]
 
 
-def _wait_candidates_for_one_copy(
+def _choose_nodes_to_queue_single_claim(
     decision: Decision, free: list[CopiesOnNode], full: Iterable[CopiesOnNode]
 ) -> list[WaitCandidate]:
-    """Returns up to `MAX_WAIT_QUEUES` nodes at which a single claim should wait.
+    """Chooses up to `MAX_WAIT_QUEUES` nodes on which a request for a single claim should queue.
 
-    Free nodes take up to half of the list, full nodes come next, and further free nodes fill what is left. With the
-    option `spread`, the list is then sorted so that the label values (such as racks) with the fewest earlier placements
-    come first.
+    Free nodes take up to half of the list. Full nodes come next, and further free nodes fill the rest.
+
+    If the work is spread over a label such as `rack`, the racks that have the least of it so far come first.
     """
     free = sorted(free, key=lambda part: part.domains.placed)[:MAX_WAIT_QUEUES]
-    free_nodes = [WaitCandidate(part, _with_copies_that_fit(decision, part, 1).copies) for part in free]
+    free_nodes = [WaitCandidate(part, _with_claim_count_that_fits(decision, part, 1).copies) for part in free]
     full_nodes = [WaitCandidate(part, 0) for part in sorted(full, key=lambda part: -part.preference)]
     half = MAX_WAIT_QUEUES // 2
     nodes = free_nodes[:half] + full_nodes + free_nodes[half:]
     return sorted(nodes[:MAX_WAIT_QUEUES], key=lambda node: node.part.domains.placed)
 
 
-def _sort_domains_by_missing_copies(
+def _sort_domains_by_claims_lacking_room(
     domains: list[Sequence[CopiesOnNode]], free: Sequence[CopiesOnNode], shape: GroupShape
 ) -> list[Sequence[CopiesOnNode]]:
     """Sorts the domains (nodes with equal `same` labels) by how many of the group's claims do not fit there now."""
@@ -342,11 +357,12 @@ def _sort_domains_by_missing_copies(
     return sorted(domains, key=lambda parts: max(0, shape.copies - free_copies.get(parts[0].domains.same, 0)))
 
 
-def _interleave_domains(domains: Sequence[Sequence[CopiesOnNode]], shape: GroupShape) -> list[CopiesOnNode]:
-    """Orders the nodes so that the first `MAX_WAIT_QUEUES` of them offer many ways to place the group.
+def _order_nodes_for_diversity(domains: Sequence[Sequence[CopiesOnNode]], shape: GroupShape) -> list[CopiesOnNode]:
+    """Orders the nodes for diversity, because a request queues only on about the first `MAX_WAIT_QUEUES` of them.
 
-    Each domain (nodes with equal `same` labels) gets an equal share of the first places, and at least enough for the
-    whole group. Within a domain, the values of the anti-affinity or spread label take turns.
+    A domain is a set of nodes, such as a rack, that could hold the whole group of claims. Each domain gets an equal
+    part of the front of the list, and at least enough for the group. Within a domain, the nodes alternate between the
+    values of the anti-affinity or spread label.
     """
     places_per_domain = max(shape.copies, MAX_WAIT_QUEUES // len(domains))
     front: list[CopiesOnNode] = []
@@ -360,7 +376,7 @@ def _interleave_domains(domains: Sequence[Sequence[CopiesOnNode]], shape: GroupS
     return front + back
 
 
-def _with_copies_that_fit(
+def _with_claim_count_that_fits(
     decision: Decision, part: CopiesOnNode, max_copies: int, *, is_idle: bool = False
 ) -> CopiesOnNode:
     """Returns `part` with the number of claims, up to `max_copies`, that fit on its node now or when it is idle."""

@@ -47,9 +47,10 @@ def place_each_requirement(
 def choose_decision_to_claim(
     decisions: Sequence[Decision], view: View, shape: GroupShape, limits: Mapping[str, int]
 ) -> Decision:
-    """Returns the first decision whose nodes can take the whole group now, or else the decision to wait for.
+    """Chooses between the placement decisions for a task's requirement and for its fallback requirements.
 
-    `limits` gives the maximum number of claims for some nodes, by node id.
+    Returns the first one whose nodes can take all requested claims now, or else the best one to wait for. `limits`
+    gives the maximum number of claims for some nodes, by node id.
     """
     if len(decisions) > 1:
         for decision in decisions:
@@ -82,7 +83,10 @@ def has_capacity_now(decision: Decision, shape: GroupShape, limits: Mapping[str,
 def first_layout_that_fits_now(
     decisions: Sequence[Decision], shape: GroupShape, limits: Mapping[str, int]
 ) -> list[CopiesOnNode]:
-    """Returns the number of claims for each node under the first decision that fits now; empty if none fits."""
+    """Distributes a group of claims over nodes, using the first of `decisions` whose nodes have room for it now.
+
+    Returns each node with its number of claims, or an empty list if no decision has room.
+    """
     for decision in decisions:
         capacity = limit_weak_gpus(decision, capacity_now(decision, shape.copies, limits), shape)
         if parts := shape.lay_out(capacity, decision.situation.now):
@@ -97,9 +101,9 @@ def change_task_and_fallbacks(task: Task, options: Options, change: Callable[[Ta
     """
     if options.fallbacks:
         changed = [change(each).requirement for each in fallback_tasks(task, options)]
-        # Forget which terms shoal derived from the task's description or model, because the fallbacks now contain them.
-        # If those terms were merged into the fallbacks again later, the terms from `change` would be mistaken for terms
-        # that the caller wrote.
+        # `implied_terms` are the terms that shoal derived from the task's description or model. The fallbacks now
+        # contain them, so clear the list. A second merge into the fallbacks would mistake the terms from `change` for
+        # terms that the caller wrote.
         task = attrs.evolve(task, implied_terms=())
         options = attrs.evolve(options, fallbacks=tuple(each for each in changed if each is not None))
     return change(task), options

@@ -20,8 +20,8 @@ from ..request.normalising import strip_and_lowercase
 _DAY = 24 * 3600.0
 _MAX_BACKOFF = 7 * _DAY
 
-# Tolerance in seconds for converted timestamps. Two nodes that have received a third node's vitals for a minute can
-# still differ by this much in their estimates of its clock.
+# Seconds by which two nodes may disagree on the time of a third node's failure record. Each node converts that time
+# with its own estimate of the third node's clock. The estimates can differ this much even after a minute of reports.
 CLOCK_TOLERANCE_SECONDS = 10.0
 
 # Maximum number of failure records (one per scope), to bound memory use. The record that expires first is dropped.
@@ -29,7 +29,7 @@ MAX_FAILURES = 1024
 
 
 class FailureClass(enum.StrEnum):
-    """Kinds of failure. The first four exclude the node for this scope; the others only reduce its fit score."""
+    """Kinds of failure. The first four bar a node from the work that failed; the others only lower its score."""
 
     EXEC_CRASH = "exec-crash"
     THERMAL = "thermal-failure"
@@ -86,7 +86,10 @@ class FailureScope:
         return FailureScope(node=node, workload_class=workload_class, tool=tool, backend=backend, surface=surface)
 
     def may_be_about(self, workload_class: str) -> bool:
-        """Returns True if the scope covers this lower-case workload class, and names no tool, backend or surface."""
+        """Returns True if a failure with this scope applies to all work of `workload_class` (given in lower case).
+
+        That is not so if the scope is limited to one tool, backend or surface.
+        """
         if self.tool or self.backend or self.surface:
             return False
         return not self.workload_class or self.workload_class.lower() == workload_class
@@ -99,7 +102,7 @@ class FailureScope:
 
 @attrs.frozen(kw_only=True)
 class FailureRecord:
-    """The failures of one scope: the most severe kind, their number, and the time when the record expires."""
+    """Sums up the failures of one kind of work on one node: the most severe kind, their number, and an expiry time."""
 
     scope: FailureScope
     failure_class: str = attrs.field(converter=str)
@@ -132,10 +135,10 @@ class FailureRecord:
         return backoff_seconds(self.count) + (CLOCK_TOLERANCE_SECONDS if self.overridden else 0.0)
 
     def lifted(self, uid: int | None = None) -> FailureRecord:
-        """Returns a copy that is marked as overridden by the user `uid`.
+        """Returns a copy of this failure record that no longer affects placement, because the user `uid` cancelled it.
 
-        The copy expires `CLOCK_TOLERANCE_SECONDS` later. Merging keeps the later expiry, so the override wins even
-        on a node that converts the timestamps slightly differently.
+        The copy expires slightly later than the original. When nodes merge their records, the later expiry wins, so the
+        cancellation prevails even if their clocks differ a little.
         """
         expires = self.expires_at + CLOCK_TOLERANCE_SECONDS
         return attrs.evolve(self, overridden=True, expires_at=expires, recorded_by="", uid=uid)
@@ -189,7 +192,10 @@ class Failures:
         return Failures(self._records_except(scope))
 
     def overridden(self, scope: FailureScope, now: float) -> Failures:
-        """Returns a copy in which the record of this scope is overridden. The record stays listed until `pruned`."""
+        """Returns a copy in which the failure record for `scope` is cancelled, so that it no longer affects placement.
+
+        The cancelled record stays in the collection until `pruned` removes it.
+        """
         earlier = self.get(scope)
         if earlier is None:
             return self
@@ -203,10 +209,10 @@ class Failures:
         return Failures(record for record in self._records if record.expires_at > now)
 
     def narrowest(self, target: FailureScope, now: float) -> FailureRecord | None:
-        """Returns the matching active record with the narrowest scope, even if a broader record is more severe.
+        """Returns the most specific active failure record for `target`, even if a broader one is more severe.
 
-        Placement uses the faster method `deciding`. The recorded cases in `tests/vectors` need `narrowest`, because
-        they also look up failures by tool.
+        Placement uses the faster method `deciding`. This method serves the test vectors (`tests/vectors`), which also
+        look up failures by tool.
         """
         active = (record for record in self._records if record.is_active(now) and record.scope.matches(target))
         return min(active, key=FailureRecord.order, default=None)
@@ -221,7 +227,7 @@ class Failures:
         for record in other:
             key = record.scope.normalised()
             earlier = by_scope.get(key)
-            if earlier is None or _merge_precedence(record) > _merge_precedence(earlier):
+            if earlier is None or _merge_priority_key(record) > _merge_priority_key(earlier):
                 by_scope[key] = record
         return Failures(by_scope.values())
 
@@ -237,7 +243,7 @@ class Failures:
         return tuple(record for record in self._records if record.scope.normalised() != key)
 
 
-def _merge_precedence(record: FailureRecord) -> tuple[float, bool, int, int, str]:
+def _merge_priority_key(record: FailureRecord) -> tuple[float, bool, int, int, str]:
     """Returns the key that decides between two records of the same scope in a merge. The higher key wins."""
     return (
         record.expires_at,
@@ -249,7 +255,10 @@ def _merge_precedence(record: FailureRecord) -> tuple[float, bool, int, int, str
 
 
 class DecidingFailures:
-    """A lookup of the active failure record that takes precedence on each node, for one class of work."""
+    """Finds, for each node, the one recent failure that counts when work of a given class is placed.
+
+    If several failure records apply to a node, the most specific one counts.
+    """
 
     __slots__ = ("anywhere", "by_node")
 

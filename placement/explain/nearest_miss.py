@@ -68,8 +68,8 @@ def _distance_from_fit(excluded: ExcludedNode, situation: Situation) -> _Distanc
         ReasonKind.AVOIDED in kinds,
         lacks_gpus,
         is_unknown,
-        _count_and_shortfall(node, permanent),
-        _count_and_shortfall(node, temporary),
+        _failed_condition_count_and_shortfall(node, permanent),
+        _failed_condition_count_and_shortfall(node, temporary),
         # In a tie, a node that only needs a newer agent ranks before a node that lacks the hardware.
         ReasonKind.AGENT_VERSION not in kinds,
         node.name,
@@ -77,7 +77,7 @@ def _distance_from_fit(excluded: ExcludedNode, situation: Situation) -> _Distanc
     return _DistanceFromFit(may_never_fit=bool(permanent) or is_unknown, details=details)
 
 
-def _count_and_shortfall(node: NodeFacts, reasons: Sequence[Reason]) -> tuple[int, float]:
+def _failed_condition_count_and_shortfall(node: NodeFacts, reasons: Sequence[Reason]) -> tuple[int, float]:
     """Returns how many conditions the node fails, and the sum of the fractions by which it misses them.
 
     Each failed term of the requirement counts as a separate condition.

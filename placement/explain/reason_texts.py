@@ -32,7 +32,7 @@ def _constant_formatter(text: str) -> Callable[[Reason], str]:
     return lambda _: text
 
 
-def _memory_formatter(what: str) -> Callable[[Reason], str]:
+def _memory_shortage_formatter(what: str) -> Callable[[Reason], str]:
     """Returns a formatter for a memory shortage, whose sentence begins with `what`."""
 
     def text(reason: Reason) -> str:
@@ -45,7 +45,7 @@ def _memory_formatter(what: str) -> Callable[[Reason], str]:
     return text
 
 
-def _stall_formatter(who: str) -> Callable[[Reason], str]:
+def _memory_pressure_formatter(who: str) -> Callable[[Reason], str]:
     """Returns a formatter for memory pressure, whose sentence says how long `who` waited for memory."""
     return lambda reason: f"{who} waited for memory {reason.actual} % of the time; the limit is {reason.wanted} %"
 
@@ -98,8 +98,12 @@ def duration_text(seconds: float) -> str:
     return f"{seconds:.0f} s" if seconds >= 1 else "less than 1 s"
 
 
-def _cordon_or_drain_formatter(what: str, aim: str) -> Callable[[Reason], str]:
-    """Returns the formatter for a cordon or drain: `draining for 5 min, to be empty in 9 min: disk`."""
+def _formatter_for_cordon_or_drain_reason(what: str, aim: str) -> Callable[[Reason], str]:
+    """Returns a function that describes why a node takes no new work, for how long, and until when.
+
+    An example is `draining for 5 min, to be empty in 9 min: disk`. There, `what` is "draining", `aim` is "to be empty",
+    and "disk" is the operator's reason.
+    """
 
     def text(reason: Reason) -> str:
         sentence = what if reason.for_seconds is None else f"{what} for {duration_text(reason.for_seconds)}"
@@ -156,9 +160,9 @@ _FORMATTER_BY_KIND: dict[ReasonKind, Callable[[Reason], str]] = {
     **{ReasonKind(kind): _constant_formatter(refusal.text) for kind, refusal in APPLE_EXCLUSION_TEXTS.items()},
     ReasonKind.STATUS: _status_reason_text,
     ReasonKind.UNREACHABLE: _constant_formatter("reports that other nodes cannot reach it at its address"),
-    ReasonKind.CORDONED: _cordon_or_drain_formatter("cordoned", "to be lifted"),
-    ReasonKind.DRAINING: _cordon_or_drain_formatter("draining", "to be empty"),
-    ReasonKind.WEIGHT_ZERO: _cordon_or_drain_formatter("has weight 0", ""),
+    ReasonKind.CORDONED: _formatter_for_cordon_or_drain_reason("cordoned", "to be lifted"),
+    ReasonKind.DRAINING: _formatter_for_cordon_or_drain_reason("draining", "to be empty"),
+    ReasonKind.WEIGHT_ZERO: _formatter_for_cordon_or_drain_reason("has weight 0", ""),
     ReasonKind.SUSPECT: _constant_formatter("suspected to be down, and the `strict` option is set"),
     ReasonKind.CONSTRAINT: _constraint_text,
     ReasonKind.ONLY_FOR: _only_for_text,
@@ -167,16 +171,16 @@ _FORMATTER_BY_KIND: dict[ReasonKind, Callable[[Reason], str]] = {
     ReasonKind.LABEL_NEEDED: lambda reason: (
         f"has no label {reason.wanted}, which {reason.actual or 'spread or anti-affinity'} needs"
     ),
-    ReasonKind.PRESSURE_PSI_FULL: _stall_formatter("all processes"),
-    ReasonKind.PRESSURE_LINUX_STALL: _stall_formatter("some processes"),
+    ReasonKind.PRESSURE_PSI_FULL: _memory_pressure_formatter("all processes"),
+    ReasonKind.PRESSURE_LINUX_STALL: _memory_pressure_formatter("some processes"),
     ReasonKind.PRESSURE_DARWIN_HIGH: lambda reason: f"memory pressure is {reason.actual}",
     ReasonKind.PRESSURE_OTHER: lambda reason: f"memory pressure is {reason.actual}",
     ReasonKind.BATTERY_LOW: lambda reason: f"battery at {reason.actual} %; the minimum is {reason.wanted} %",
     ReasonKind.THERMAL: lambda reason: f"thermal state is {reason.actual}",
     ReasonKind.FAILURE_MEMORY: _recent_failure_text,
-    ReasonKind.MEMORY_REQUEST: _memory_formatter("memory request"),
-    ReasonKind.MIN_FREE_RAM: _memory_formatter("free memory"),
-    ReasonKind.EMPIRICAL_PEAK_RAM: _memory_formatter("peak memory of earlier runs"),
+    ReasonKind.MEMORY_REQUEST: _memory_shortage_formatter("memory request"),
+    ReasonKind.MIN_FREE_RAM: _memory_shortage_formatter("free memory"),
+    ReasonKind.EMPIRICAL_PEAK_RAM: _memory_shortage_formatter("peak memory of earlier runs"),
     ReasonKind.MISSING_TOOLS: _missing_tools_text,
     ReasonKind.AGENT_VERSION: lambda reason: upgrade_message(str(reason.actual), str(reason.wanted)),
     ReasonKind.MAX_TIME: lambda reason: (

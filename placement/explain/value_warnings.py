@@ -57,9 +57,9 @@ class _LabelValues(NamedTuple):
 
 
 def value_warnings(view: View, requirement: PlacementRequirement | None, options: Options) -> tuple[str, ...]:
-    """Returns the warnings about suspicious values in a request, without duplicates. Every entry point reports these.
+    """Returns warnings about values in a request that probably do not mean what the user intends.
 
-    `likely_mistake_warnings` returns the same warnings, along with hints that even a correct request can get.
+    Every query and placement reports these. `likely_mistake_warnings` adds hints that even a correct request can get.
     """
     warnings = () if requirement is None else _requirement_warnings(view, requirement)
     if options is NO_OPTIONS:
@@ -92,8 +92,8 @@ def _requirement_warnings(view: View, requirement: PlacementRequirement) -> tupl
     return warnings
 
 
-# This second cache is keyed by the values of the requirement's own labels. So it survives changes of other labels,
-# unlike the cache in `Facets`.
+# The cache key holds only the labels that the requirement mentions, so entries stay valid when other labels change. The
+# first-level cache, in `CapabilityIndex`, is lost on such a change.
 @functools.lru_cache(_MAX_CACHE_ENTRIES)
 def _review_requirement(
     requirement: PlacementRequirement,

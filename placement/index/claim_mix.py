@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from ..nodes.node_record import NodeRecord
 from ..nodes.node_stock import free_capacity_of
-from ..resources.packing import EMPTY_CLUSTER_PACKER, ClusterTally, PackingScorer, node_tally_entries
+from ..resources.packing import EMPTY_CLUSTER_PACKER, ClusterTally, PackingScorer, node_contributions_to_cluster_totals
 from .orders import IndexedNode
 from .slots import SlotArray
 
@@ -57,5 +57,5 @@ def _add_to_tally(tally: ClusterTally, record: NodeRecord | None, sign: int) -> 
     if record is None:
         return
     claim_shapes = () if record.usage is None else record.usage.shapes
-    for key, amount in node_tally_entries(free_capacity_of(record), claim_shapes):
+    for key, amount in node_contributions_to_cluster_totals(free_capacity_of(record), claim_shapes):
         tally[key] += sign * amount

@@ -1,6 +1,7 @@
-"""Proposes the demands (amounts to claim) with which a model could run on a node's GPUs, best first.
+"""Proposes amounts of GPU resources to request for running a model on a node, best first.
 
-`ways.py` tries to allocate each demand, and turns those that fit into run modes.
+Examples are a share of one GPU, several whole GPUs, or a GPU plus main memory. Each proposal is a `Demand`. `ways.py`
+then checks which of them fit on the node.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ import attrs
 from ..resources.demand import MILLI_PER_UNIT, Demand
 from ..resources.stock import GpuPool, Stock
 from .engine_defaults import VLLM_WHOLE_GPU_FRACTION
-from .gpu_state import round_down_to_step
+from .gpu_state import round_down_gpu_memory
 from .load import Load
 from .need import Need
 
@@ -31,7 +32,9 @@ def candidate_gpu_demands(
 
     `whole`: propose whole GPUs instead of shares of a GPU.
     """
-    demands = _demands_by_gpu_fraction if load.gpu_part and not load.own.gpu_memory_mb else _demands_by_model_size
+    demands = (
+        _demands_for_fixed_fraction_engine if load.gpu_part and not load.own.gpu_memory_mb else _demands_by_model_size
+    )
     return demands(load, stock, gpus, whole=whole)
 
 
@@ -49,7 +52,7 @@ def _demands_by_model_size(
 
     # 1. The GPUs that the caller has asked for, or else one GPU that holds the whole model.
     if explicit.gpu_count:
-        yield _demand_on_requested_gpus(load, need), False
+        yield _requested_gpus_with_model_memory(load, need), False
     elif any(stock.gpu_free_mb(gpu) >= need.total_mb for gpu in gpus):
         yield demand_with_gpus(explicit, MILLI_PER_UNIT if whole else 0, need.total_mb), False
 
@@ -59,7 +62,7 @@ def _demands_by_model_size(
         of_vendor = [gpu for gpu in discrete if gpu.group.vendor == vendor]
         free = sorted((stock.gpu_free_mb(gpu) for gpu in of_vendor if gpu.is_free and not gpu.group.mig), reverse=True)
         counts = (count for count in range(2, len(free) + 1) if explicit.gpu_count in (0, count))
-        if split := _multi_gpu_split(need, free, counts):
+        if split := _gpu_count_and_mb_for_split(need, free, counts):
             gpu_count, per_gpu_mb = split
             yield demand_with_gpus(explicit, MILLI_PER_UNIT * gpu_count, per_gpu_mb), False
         elif load.may_use_cpu:
@@ -68,13 +71,16 @@ def _demands_by_model_size(
                 yield demand, True
 
 
-def _demand_on_requested_gpus(load: Load, need: Need) -> Demand:
-    """Returns the caller's demand, with the memory that each GPU needs when the replicas divide the GPUs evenly."""
+def _requested_gpus_with_model_memory(load: Load, need: Need) -> Demand:
+    """Returns the caller's request for GPUs, with the memory that the model needs on each GPU filled in.
+
+    If the model runs in several replicas, each replica gets an equal number of the GPUs.
+    """
     gpus_per_replica = max(1, load.own.gpu_count // load.replicas)
     return demand_with_gpus(load.own, load.own.gpu_milli, _need_per_gpu_mb(need, gpus_per_replica))
 
 
-def _demands_by_gpu_fraction(
+def _demands_for_fixed_fraction_engine(
     load: Load, stock: Stock, gpus: Sequence[GpuPool], *, whole: bool
 ) -> Iterator[tuple[Demand, bool]]:
     """Yields (demand, is_offload) pairs for an engine, such as vLLM, that takes a fixed fraction of each GPU.
@@ -86,7 +92,7 @@ def _demands_by_gpu_fraction(
     # The engine can use only its fraction of a GPU, so divide the estimate by the fraction to get the GPU size needed.
     need = Need(*(math.ceil(mb / fraction) for mb in load.need or (0,)))
     if explicit.gpu_count > 1:
-        yield _demand_on_requested_gpus(load, need), False
+        yield _requested_gpus_with_model_memory(load, need), False
         return
 
     # 1. One GPU of each size that is large enough: discrete GPUs before unified memory, and small before large.
@@ -108,8 +114,8 @@ def _demands_by_gpu_fraction(
     if explicit.gpu_count:
         return
 
-    # 2. One whole GPU, in case the node would put a share on a GPU of the wrong size. Skip this with unified memory,
-    # where it would claim less memory than vLLM takes.
+    # 2. One whole GPU. This is a fallback, because the node may put a share on a GPU of another size than intended.
+    # Skip it with unified memory, where it would reserve less memory than vLLM takes.
     if is_share and not any(gpu.group.unified for gpu in gpus):
         yield demand_with_gpus(explicit, MILLI_PER_UNIT, need.total_mb), False
     if not load.may_split:
@@ -137,10 +143,11 @@ def _need_per_gpu_mb(need: Need, count: int) -> int:
     return -(-(need.weights_mb + need.cache_mb) // count) + need.scratch_mb
 
 
-def _multi_gpu_split(need: Need, free: Sequence[int], counts: Iterable[int]) -> tuple[int, int] | None:
-    """Returns the first of `counts` for which that many GPUs hold the model, and the MiB to require of each GPU.
+def _gpu_count_and_mb_for_split(need: Need, free: Sequence[int], counts: Iterable[int]) -> tuple[int, int] | None:
+    """Finds how many GPUs a model must be split across, trying the numbers in `counts` in order.
 
-    `free` lists the free MiB of each GPU, largest first. Returns None if no count is enough.
+    Returns that number and the MiB to require of each GPU, or None if no number is enough. `free` lists the free MiB of
+    each GPU, largest first.
     """
     for count in counts:
         per_gpu_mb = _need_per_gpu_mb(need, count)
@@ -148,7 +155,7 @@ def _multi_gpu_split(need: Need, free: Sequence[int], counts: Iterable[int]) -> 
             return count, per_gpu_mb
         # Engines can also split a model unevenly. The node may grant any GPUs that have the required minimum free, so
         # check the worst case: the `count` smallest of those GPUs must together hold the model.
-        min_mb = round_down_to_step(free[count - 1])
+        min_mb = round_down_gpu_memory(free[count - 1])
         if min_mb > need.scratch_mb and sum([mb for mb in free if mb >= min_mb][-count:]) >= per_gpu_mb * count:
             return count, min_mb
     return None
@@ -160,8 +167,8 @@ def _offload_demands(need: Need, explicit: Demand, free: Sequence[int], largest_
     There are two options: all free GPUs, or a share of one GPU. The option that holds more of the model comes first.
     `free` lists the MiB of each free GPU, largest first.
     """
-    smallest_mb = round_down_to_step(free[-1]) if free else 0
-    share_mb = round_down_to_step(largest_share_mb)
+    smallest_mb = round_down_gpu_memory(free[-1]) if free else 0
+    share_mb = round_down_gpu_memory(largest_share_mb)
     # Each option is (GPU thousandths, MiB to require of each GPU, MiB of the model that the GPUs hold).
     all_free_gpus = (MILLI_PER_UNIT * len(free), smallest_mb, sum(max(0, mb - need.scratch_mb) for mb in free))
     one_share = (0, share_mb, share_mb - need.scratch_mb)

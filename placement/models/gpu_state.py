@@ -1,7 +1,7 @@
-"""`GpuState`: a node's GPUs and their use, reduced to what affects a model's run modes.
+"""`GpuState`: a summary of a node's GPUs and their use, which serves as a cache key for how a model can run there.
 
-Ten thousand busy nodes have about a thousand distinct states. Often only a few of a node's GPUs decide the run mode,
-and those subsets have far fewer states. So `ways.py` computes run modes for the subsets where it can.
+Many nodes share a state: ten thousand busy nodes have about a thousand distinct states. Often the model would get only
+a few of a node's GPUs, and such subsets have far fewer states. So `ways.py` works on subsets where it can.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from ...capabilities.values.devices import can_run_models
 from ..resources.fit import gpu_share_sort_key
 from ..resources.stock import GpuPool, Stock
 
-# A GPU's free memory is rounded down to a multiple of this many MiB before a demand is sized by it. A demand for the
-# exact free memory would be refused after the slightest change in the measurement.
+# A request for "all free memory of a GPU" is rounded down to a multiple of this many MiB. A request for the exact
+# amount would be refused after the slightest change in the measurement.
 _STEP_MB = 256
 # GPU memory in use without a claim is rounded up to a multiple of this many MiB, so that many nodes share a cached
 # state.
@@ -60,9 +60,9 @@ class GpuState:
 
     @functools.cached_property
     def single_gpu_states(self) -> tuple[tuple[int, GpuState], ...]:
-        """For each distinct usable GPU: its free MiB, and the state of a node that has only that GPU.
+        """Splits the node into imaginary nodes of one GPU each: a (free MiB, state) pair for each distinct usable GPU.
 
-        The order is the one in which `try_allocate` tries GPUs for a share.
+        The pairs are in the order in which `try_allocate` tries GPUs for a request for part of a GPU.
         """
         gpus = dict.fromkeys(gpu._replace(number=0) for gpu in sorted(self.usable, key=gpu_share_sort_key))
         return tuple((_free_mb(gpu), _interned_state((gpu,), self.is_basic)) for gpu in gpus)
@@ -73,8 +73,8 @@ class GpuState:
 
         It keeps the free GPUs, and the GPUs with the most free memory.
         """
-        least = round_down_to_step(self.most_free_mb)
-        return _renumbered_state(
+        least = round_down_gpu_memory(self.most_free_mb)
+        return _state_with_gpus_renumbered(
             (gpu for gpu in self.usable if gpu.is_free or _free_mb(gpu) >= least > 0), self.is_basic
         )
 
@@ -88,19 +88,20 @@ def gpu_state_of_stock(stock: Stock) -> GpuState:
 
     The GPUs are sorted and renumbered. Their use is rounded up, so the state never overstates the free memory.
     """
-    return _renumbered_state(
-        sorted(map(_with_rounded_use, stock.gpus), key=lambda gpu: (gpu.memory_mb, gpu[2:])), stock.is_basic
+    return _state_with_gpus_renumbered(
+        sorted(map(_gpu_with_memory_use_rounded, stock.gpus), key=lambda gpu: (gpu.memory_mb, gpu[2:])), stock.is_basic
     )
 
 
-def _renumbered_state(gpus: Iterable[GpuPool], is_basic: bool) -> GpuState:  # noqa: FBT001
+def _state_with_gpus_renumbered(gpus: Iterable[GpuPool], is_basic: bool) -> GpuState:  # noqa: FBT001
     return _interned_state(tuple(gpu._replace(number=at) for at, gpu in enumerate(gpus)), is_basic)
 
 
-def _with_rounded_use(gpu: GpuPool) -> GpuPool:
-    """Returns the GPU with its unclaimed memory use rounded up, unless rounding would change `is_busy`.
+def _gpu_with_memory_use_rounded(gpu: GpuPool) -> GpuPool:
+    """Returns the GPU with less detail about its use, so that similar GPUs give the same cache key.
 
-    Every GPU without a free share is reported as reserved, because the details of its use do not matter.
+    Memory in use without a claim is rounded up, unless that would change `is_busy`. A GPU with no capacity left is
+    simply marked as reserved.
     """
     if not gpu.free_milli:
         return GpuPool(0, gpu.group, is_reserved=True, name=gpu.name)
@@ -111,5 +112,5 @@ def _with_rounded_use(gpu: GpuPool) -> GpuPool:
     return rounded if rounded.is_busy == gpu.is_busy else gpu
 
 
-def round_down_to_step(mb: int) -> int:
+def round_down_gpu_memory(mb: int) -> int:
     return mb - mb % _STEP_MB

@@ -1,4 +1,4 @@
-"""`Load`: a workload, such as a model to serve, for which `ways.py` finds a run mode on each node."""
+"""`Load`: a workload, such as a model to serve, with its memory needs and the hardware that it may use."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ _CACHE_SIZE = 4096
 
 
 class Speed(enum.IntEnum):
-    """The speed class of a run mode; higher is faster.
+    """How fast a model runs: on CPUs, partly offloaded to main memory, or wholly on GPUs. Higher is faster.
 
-    It is worth waiting for a run mode of a faster class, but not for a better run mode of the same class.
+    It is worth waiting for a busy node that offers a higher class, but not for one that is better within a class.
     """
 
     CPU = 0

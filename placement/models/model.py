@@ -42,7 +42,10 @@ CACHE_BITS = {
 
 
 class Attention(NamedTuple):
-    """The attention dimensions of a model whose layers are all alike. `Model.shape` takes precedence if it is set."""
+    """The sizes of a transformer's attention layers, from which the memory of its KV cache is estimated.
+
+    All layers are assumed to be alike. If a model has the more detailed `Model.shape`, that is used instead.
+    """
 
     layers: int
     heads: int

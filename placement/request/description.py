@@ -73,7 +73,7 @@ def with_description_parsed(task: Task, *, infer: bool) -> Task:
     if task.command or (infer and task.description.strip()):
         spelling = spelling_cache_key(task.requirement) if isinstance(task.requirement, PlacementRequirement) else ()
         return _with_inferred_needs(task, task.description if infer else "", spelling)
-    return _with_history_name(task) if task.description or task.model is not None else task
+    return _with_name_for_run_history(task) if task.description or task.model is not None else task
 
 
 @functools.lru_cache(_MAX_CACHED)
@@ -116,10 +116,10 @@ def with_label_range_required(task: Task, is_label: Callable[[str], bool]) -> Ta
     return attrs.evolve(task, requirement=requirement, possible_requirement=None)
 
 
-def _with_history_name(task: Task) -> Task:
-    """Gives a task of unknown workload class a name in the run history, made from its description or model.
+def _with_name_for_run_history(task: Task) -> Task:
+    """Names a task of unknown workload class after its description or model, for the history of runs and failures.
 
-    Without separate names, one failure would exclude a node for all tasks of unknown class.
+    Otherwise all such tasks would share one history, and one failure would bar them all from a node.
     """
     if task.workload_class not in ("", tasks.UNKNOWN_CLASS):
         return task
@@ -164,14 +164,14 @@ def _with_inferred_needs(given_task: Task, description: str, _spelling: Hashable
         task = attrs.evolve(task, implied_terms=stated.requirement.constraints)
 
     # 3. Attach the parse result, refined by the command of an inference engine if there is one.
-    reading = _build_reading(given_task, task, stated, parts)
+    reading = _build_parse_result(given_task, task, stated, parts)
     if parts.command is not None:
         reading = _apply_engine_command(reading, given_task, parts.command)
     model = reading.model
     serves_with_vllm = model is not None and model.engine is Engine.VLLM and model.tuning is None
     if serves_with_vllm or (parts.command is not None and parts.command.engine == VLLM):
         reading = attrs.evolve(reading, least_compute=VLLM_MIN_COMPUTE)
-    return _with_history_name(attrs.evolve(task, reading=reading))
+    return _with_name_for_run_history(attrs.evolve(task, reading=reading))
 
 
 def _split_description(description: str, command_words: tuple[str, ...]) -> _SplitDescription:
@@ -190,7 +190,7 @@ def _split_description(description: str, command_words: tuple[str, ...]) -> _Spl
     return _SplitDescription(text, negated, parse_engine_command(command_words) or command)
 
 
-def _build_reading(given_task: Task, guessed: Task, stated: ParsedNeeds, parts: _SplitDescription) -> Reading:
+def _build_parse_result(given_task: Task, guessed: Task, stated: ParsedNeeds, parts: _SplitDescription) -> Reading:
     """Combines the caller's task, the guesses from keywords and the stated needs into one parse result.
 
     If the model is known, two guesses from keywords are dropped: the minimum of free memory, and ollama as a required
@@ -225,8 +225,8 @@ def _build_reading(given_task: Task, guessed: Task, stated: ParsedNeeds, parts: 
     has_other_needs = caller_set_fields or bool(guessed.preferred_backends or tools or context) or refuses_gpus
     unparsed_negations = tuple(clause for clause in parts.negated if clause not in _NO_GPU | _NO_FLASH)
     return Reading(
-        model=model and _model_with_usage(model, given_task, context, parts),
-        possible_model=possible_model and _model_with_usage(possible_model, given_task, context, parts),
+        model=model and _model_with_task_settings(model, given_task, context, parts),
+        possible_model=possible_model and _model_with_task_settings(possible_model, given_task, context, parts),
         wants_gpu=wants_gpu,
         required_tools=_ordered_union(tools, stated.tools),
         preferred_backends=_ordered_union(guessed.preferred_backends, stated.backends),
@@ -251,12 +251,12 @@ def _choose_model(stated: ParsedNeeds, parts: _SplitDescription) -> Model | None
     if parts.command is None or not parts.command.model:
         return stated.model
     model = model_from_name(parts.command.model, is_gguf=ENGINE_OF_PROGRAM[parts.command.engine] is not Engine.VLLM)
-    if model.has_size or parse_model(_text_without_command_model(parts)) is None:
-        return with_stated_quantisation(model, _text_without_command_model(parts))
+    if model.has_size or parse_model(_description_without_model_name(parts)) is None:
+        return with_stated_quantisation(model, _description_without_model_name(parts))
     return stated.model
 
 
-def _text_without_command_model(parts: _SplitDescription) -> str:
+def _description_without_model_name(parts: _SplitDescription) -> str:
     """Returns the description in lower case, without the model name that the engine command contains."""
     model = "" if parts.command is None else parts.command.model
     return " ".join(word for word in parts.text.split() if not model.endswith(word)).lower()
@@ -311,11 +311,11 @@ def _context_from_keywords(guessed: Task, stated: ParsedNeeds, text: str) -> int
     return infer_requirements(text.replace(stated.model.name, " ")).task.context_tokens
 
 
-def _model_with_usage(model: Model, given_task: Task, context: int, parts: _SplitDescription) -> Model:
+def _model_with_task_settings(model: Model, given_task: Task, context: int, parts: _SplitDescription) -> Model:
     """Returns the model with how the task uses it: quantisation, fine-tuning, engine, context and flash attention."""
     is_given = model is given_task.model
     if is_given:
-        model = with_stated_quantisation(model, _text_without_command_model(parts))
+        model = with_stated_quantisation(model, _description_without_model_name(parts))
         if parts.command is not None and not (model.quantisation or model.weights_mb):
             # Take the quantisation from the command's model (`Qwen/Qwen2.5-14B-AWQ`), because the caller's model name
             # (`qwen2.5:14b`) does not say which files are run.

@@ -152,7 +152,7 @@ class EngineSettings(NamedTuple):
             pins_layers=self._gpu_layers >= _layer_count(model) and _OFFLOADING_FLAGS.isdisjoint(self.ignored_flags),
             **fields,
         )
-        return _with_weights_converted(model, self.values.get("quantisation") or self.values.get("dtype"))
+        return _model_with_weight_type(model, self.values.get("quantisation") or self.values.get("dtype"))
 
     def ignored_flags_for(self, model: Model | None) -> tuple[str, ...]:
         """Returns the ignored flags, including an `-ngl` value that puts only part of the model on GPUs."""
@@ -167,7 +167,7 @@ class EngineSettings(NamedTuple):
         return self.values.get("gpu_layers") or 0
 
 
-def _with_weights_converted(model: Model, target_type: str | None) -> Model:
+def _model_with_weight_type(model: Model, target_type: str | None) -> Model:
     """Returns the model with the size that its weights have after vLLM converts them to `target_type` on loading.
 
     Weights that are already quantised are not converted.

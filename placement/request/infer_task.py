@@ -204,7 +204,7 @@ def _build_task(description: str, words: _KeywordMatcher, workload_class: str) -
 
     # For a language model, guess the memory from keywords such as its size. The default engine is ollama.
     if workload_class in (tasks.LOCAL_LLM, tasks.LONG_CONTEXT):
-        min_free_mb = max(min_free_mb, _first_matching_amount(words, _MIN_FREE_MB_BY_KEYWORD))
+        min_free_mb = max(min_free_mb, _amount_for_first_matching_keyword(words, _MIN_FREE_MB_BY_KEYWORD))
         needs_engine = words.contains_any("llm", "13b", "14b", "32b", "34b", "70b", "inference")
         if names_ollama or (needs_engine and not names_other_backend):
             tools.append(tasks.OLLAMA)
@@ -221,7 +221,7 @@ def _build_task(description: str, words: _KeywordMatcher, workload_class: str) -
         tools.append(tasks.OLLAMA)
 
     # A long context raises the minimum of free memory.
-    tokens = _first_matching_amount(words, _CONTEXTS)
+    tokens = _amount_for_first_matching_keyword(words, _CONTEXTS)
     if tokens > 0:
         context_mb = next((mb for min_tokens, mb in _MIN_FREE_MB_BY_CONTEXT if tokens >= min_tokens), 0)
         min_free_mb = max(min_free_mb, context_mb)
@@ -238,7 +238,7 @@ def _build_task(description: str, words: _KeywordMatcher, workload_class: str) -
     )
 
 
-def _first_matching_amount(words: _KeywordMatcher, table: Iterable[tuple[tuple[str, ...], int]]) -> int:
+def _amount_for_first_matching_keyword(words: _KeywordMatcher, table: Iterable[tuple[tuple[str, ...], int]]) -> int:
     return next((amount for phrases, amount in table if words.contains_any(*phrases)), 0)
 
 

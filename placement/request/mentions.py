@@ -47,7 +47,7 @@ def find_label_and_node_mentions(
 
     `unparsed`: the part of the description that the parser did not use (`Reading.rest`).
     """
-    labels, nodes = _possible_mentions(unparsed)
+    labels, nodes = _possible_label_and_node_phrases(unparsed)
     return (
         *(words for words, key, value in labels if is_label(key, value)),
         *(words for words, name in nodes if is_node(name)),
@@ -55,7 +55,7 @@ def find_label_and_node_mentions(
 
 
 @functools.lru_cache(_MAX_CACHED)
-def _possible_mentions(unparsed: str) -> tuple[list[tuple[str, str, str]], list[tuple[str, str]]]:
+def _possible_label_and_node_phrases(unparsed: str) -> tuple[list[tuple[str, str, str]], list[tuple[str, str]]]:
     """Returns two lists of phrases: possible labels as (phrase, key, value), and possible nodes as (phrase, name)."""
     return _PAIR.findall(unparsed), [(found[0], found[1]) for found in _ON_NAME.finditer(unparsed)]
 

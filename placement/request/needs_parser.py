@@ -193,7 +193,7 @@ def parse_needs(text: str, *, runs_a_model: bool) -> ParsedNeeds:
 
     # 3. For warnings, collect the phrases that look like needs but were not used.
     prose = text_before_command_line(text)
-    parsed_words = _parsed_flags_and_context(lower, context_phrase, has_model=model is not None)
+    parsed_words = _used_flags_and_context_phrase(lower, context_phrase, has_model=model is not None)
     parsed_spans = _find_parsed_spans(lower, context_phrase)
     possible_terms = find_requirement_terms(text, is_command=_COMMAND_LINE.search(text) is not None)
     without_context = numerals_to_digits(lower).replace(context_phrase or "\0", " ")  # "" would match everywhere
@@ -227,7 +227,7 @@ def parse_needs(text: str, *, runs_a_model: bool) -> ParsedNeeds:
     )
 
 
-def _parsed_flags_and_context(lower: str, context_phrase: str, *, has_model: bool) -> str:
+def _used_flags_and_context_phrase(lower: str, context_phrase: str, *, has_model: bool) -> str:
     """Returns the context length phrase and the flags that the parser used, so that no warning lists them."""
     flags = [match[0] for match in _NPROC_PER_NODE.finditer(lower)]
     if has_model:
@@ -238,8 +238,8 @@ def _parsed_flags_and_context(lower: str, context_phrase: str, *, has_model: boo
     return " ".join((context_phrase, *flags))
 
 
-class _ParsedSpans(NamedTuple):
-    """Records which parts of a task's description the parser used.
+class _DescriptionWithParsedParts(NamedTuple):
+    """A task's description, with the positions of the parts that the parser understood. Warnings quote the rest.
 
     `counts` holds the positions of GPU and CPU counts in `text`, and `amounts` holds the positions of memory sizes.
     `rest` is the text with the parsed parts blanked out.
@@ -264,13 +264,16 @@ class _ParsedSpans(NamedTuple):
         return bool(operator) and any(self.text.endswith(key + operator, 0, start) for start, _ in spans)
 
 
-def _find_parsed_spans(lower: str, context_phrase: str) -> _ParsedSpans:
+def _find_parsed_spans(lower: str, context_phrase: str) -> _DescriptionWithParsedParts:
     """Locates the parts of a lower-case description that `parse_needs` uses, so that warnings can quote the rest.
 
     `context_phrase` is the phrase that states a model's context length, or "".
     """
     text = UPPER_BOUND_PHRASE.sub("", numerals_to_digits(_ON_CPU.sub("", lower)))
-    counts = [*_spans_with_first_count(_find_gpu_counts(text)), *_spans_with_first_count(list(_CORES.finditer(text)))]
+    counts = [
+        *_spans_repeating_first_number(_find_gpu_counts(text)),
+        *_spans_repeating_first_number(list(_CORES.finditer(text))),
+    ]
     sizes = list(_AMOUNT.finditer(text))
     amounts = [size.span() for size in sizes if _classify_memory_amount(text[: size.start()], text[size.end() :])]
 
@@ -283,11 +286,14 @@ def _find_parsed_spans(lower: str, context_phrase: str) -> _ParsedSpans:
     command = _COMMAND_LINE.search(text)
     if command:
         text = blank_out_command_line(text, command.start())
-    return _ParsedSpans(text, counts, amounts, blank_out_spans(text, to_blank_out))
+    return _DescriptionWithParsedParts(text, counts, amounts, blank_out_spans(text, to_blank_out))
 
 
-def _spans_with_first_count(matches: list[re.Match[str]]) -> list[Span]:
-    """Returns the positions of all matches with the same number as the first match, the only one that is parsed."""
+def _spans_repeating_first_number(matches: list[re.Match[str]]) -> list[Span]:
+    """Returns the positions of the first match, and of the later matches that repeat its number.
+
+    The parser uses only the first count in a description, so a match with another number counts as unparsed.
+    """
     return [each.span() for each in matches if parse_count(each[1]) == parse_count(matches[0][1])]
 
 

@@ -15,16 +15,19 @@ import attrs
 
 @attrs.frozen(kw_only=True)
 class FilterPolicy:
-    """Guards that can exclude a node."""
+    """Switches for the optional checks that keep a task off a node."""
 
     pressure_guard: bool = True
-    """Excludes nodes from heavy tasks at PSI `full` above 70 %, PSI `some` from 15 %, or macOS pressure `high`."""
+    """Keeps memory-heavy tasks off nodes that are under memory pressure.
+
+    On Linux, that is a pressure stall (PSI) of `full` above 70 % or `some` from 15 %. On macOS, it is the level `high`.
+    """
     battery_guard: bool = True
     """Excludes nodes with a battery below 20 % from heavy tasks, unless they are on mains power."""
     thermal_guard: bool = True
     """Excludes nodes in a serious or critical thermal state from heavy tasks."""
     failure_memory: bool = True
-    """Excludes a node after a recent blocking failure of this class of work."""
+    """Excludes a node on which this class of work recently had a severe failure, such as a crash."""
     empirical_peak: bool = True
     """Excludes a node without enough memory for the peak that a recent run needed."""
 
@@ -33,7 +36,10 @@ class FilterPolicy:
 
 @attrs.frozen(kw_only=True)
 class ScorePolicy:
-    """Terms of the fit score. `weighted` has all of them; `documented` is the basic formula."""
+    """Switches for the parts of the score that says how well a node suits a task.
+
+    The preset `weighted` turns all of them on. The preset `documented` turns them off, which leaves the basic formula.
+    """
 
     weighted_gpu: bool = True
     """True: a GPU scores 5 to 25 points, by VRAM and backend. False: any GPU scores 25."""
@@ -43,7 +49,7 @@ class ScorePolicy:
     In both cases, only tasks that prefer TurboQuant get these points.
     """
     verified_unified_bonus: bool = True
-    """2 more points for verified TurboQuant on unified memory."""
+    """Adds 2 points for a node with unified memory and verified support for TurboQuant, a way to save memory."""
     psi: bool = True
     load: bool = True
     skew: bool = True
@@ -67,7 +73,7 @@ class RankPolicy:
     by_score: bool = False
     """Compares the fit score before memory, and orders equal nodes by a seeded hash."""
     band_mb: int = 1
-    """MiB per step in which memory and headroom are compared."""
+    """Nodes' amounts of memory are compared in steps of this many MiB, so that smaller differences count as ties."""
     warmth: bool = True
     """Prefers nodes whose loaded models have more of their keep-alive time left."""
     by_need: bool = False

@@ -14,7 +14,7 @@ from .gpu_links import choose_best_gpus
 from .stock import Allocation, GpuPool, Stock, busy_threshold_mb
 
 AGENT_TOO_OLD = "version"
-"""Appears in `Shortage.pools` instead of a pool's name when the node's agent (release 0.1) cannot grant the demand."""
+"""A placeholder for the missing resource in `Shortage.pools`, if the node's agent (release 0.1) is simply too old."""
 
 _GIB = 1024
 # A GPU still counts as empty with up to a tenth of its memory in use, for example by a desktop. On a discrete GPU, that
@@ -71,7 +71,8 @@ def _insufficient_pools(stock: Stock, demand: Demand) -> tuple[str, ...]:
     for name, amount in demand.sums:
         pool = stock.pools.get(name)
         if pool is None:
-            if name not in (CPUS, MEMORY):  # a missing counter is short, but unknown CPUs or memory set no limit
+            # A node that lacks a custom resource cannot supply it. An unknown amount of CPUs or memory sets no limit.
+            if name not in (CPUS, MEMORY):
                 short += (name,)
         elif pool.available < amount:
             short += (name,)
@@ -105,7 +106,7 @@ def _allocate_gpus(stock: Stock, demand: Demand, binding: Binding | None) -> All
     ]
     if len(usable) < count:
         return None
-    choices = _choices_with_fewest_minor_gpus(usable, count) if demand.is_unsized else (usable,)
+    choices = _gpu_lists_adding_small_gpus_last(usable, count) if demand.is_unsized else (usable,)
     for candidates in choices:
         for gpus in _candidate_gpu_sets(candidates, count):
             if binding is None or binding.accepts_gpu_set(gpus, stock.gpus):
@@ -113,10 +114,10 @@ def _allocate_gpus(stock: Stock, demand: Demand, binding: Binding | None) -> All
     return None
 
 
-def _choices_with_fewest_minor_gpus(gpus: Sequence[GpuPool], count: int) -> Sequence[Sequence[GpuPool]]:
-    """Returns growing lists of candidate GPUs, so that minor (much smaller) GPUs are used only when necessary.
+def _gpu_lists_adding_small_gpus_last(gpus: Sequence[GpuPool], count: int) -> Sequence[Sequence[GpuPool]]:
+    """Returns lists of GPUs to try in turn, so that a node's much smaller GPUs are used only when necessary.
 
-    The first list has just enough minor GPUs to reach `count`. Each later list adds one more.
+    The first list has just enough of those small GPUs to reach `count`. Each later list adds one more.
     """
     if not (minor := [gpu for gpu in gpus if gpu.is_minor]):
         return (gpus,)
@@ -154,7 +155,8 @@ def fits_by_nominal_size(demand: Demand, gpu: GpuPool, free_mb: int) -> bool:
     size_mb = gpu.group.vram_mb or gpu.memory_mb
     size_mb += -size_mb % _GIB
     tolerated = gpu.memory_mb // _EMPTY_USE_DIVISOR
-    if not gpu.group.unified:  # unified memory gets no such cap, because the operating system uses several GiB of it
+    # Cap the tolerance only on a discrete GPU. Of unified memory, the operating system itself uses several GiB.
+    if not gpu.group.unified:
         tolerated = min(tolerated, _EMPTY_MB)
     return demand.gpu_memory_mb <= size_mb and free_mb >= gpu.memory_mb - tolerated
 
@@ -194,7 +196,9 @@ def _candidate_gpu_sets(gpus: Sequence[GpuPool], count: int) -> Iterator[Sequenc
     same_numa_node = [] if gpus[0].links else _group_gpus_by(ordered, "vendor", "model", "memory_mb", "numa")
     for groups in ([*same_numa_node, *same_model], _group_gpus_by(ordered, "vendor")):
         large_enough = [members for members in groups if len(members) >= count]
-        yield from sorted((choose_best_gpus(members, count) for members in large_enough), key=_total_unclaimed_use_rank)
+        yield from sorted(
+            (choose_best_gpus(members, count) for members in large_enough), key=_rank_by_use_outside_claims
+        )
         for members in large_enough:  # fall back on other sets: the best may have too little memory in total
             yield from (members[first : first + count] for first in range(len(members) - count + 1))
 
@@ -206,7 +210,7 @@ def _group_gpus_by(gpus: Sequence[GpuPool], *fields: str) -> list[list[GpuPool]]
     return list(alike.values())
 
 
-def _total_unclaimed_use_rank(gpus: Sequence[GpuPool]) -> int:
+def _rank_by_use_outside_claims(gpus: Sequence[GpuPool]) -> int:
     return sum(gpu.unclaimed_use_rank[0] for gpu in gpus)
 
 
@@ -216,19 +220,21 @@ def _smallest_first_key(gpu: GpuPool) -> tuple[bool, int, int]:
 
 
 def _allocate_gpu_share(stock: Stock, demand: Demand, binding: Binding | None) -> Allocation | None:
-    """Allocates a share of the fullest GPU that can hold it; returns None if no GPU can.
+    """Allocates a part of one GPU to the demand. Returns None if no GPU has room.
 
-    Choosing the fullest GPU keeps empty GPUs free for claims that need them whole. GPUs that are busy with unclaimed
-    work come last. A GPU in exclusive compute mode cannot be shared, so it is allocated whole.
+    It takes the fullest GPU that has room, which keeps empty GPUs free for claims that need them whole. GPUs that are
+    busy with work outside shoal's claims come last. A GPU in exclusive compute mode cannot be shared, so it is
+    allocated whole.
     """
     max_claimed_milli = MILLI_PER_UNIT - (demand.gpu_milli or 1)
     allowed = allowed_gpus(stock, demand, binding)
     candidates = [gpu for gpu in allowed if gpu.claimed_milli <= max_claimed_milli and not gpu.is_reserved]
 
-    # Order the candidates. The sorts are stable, so each step takes precedence over the steps before it.
+    # 1. Sort the GPUs, best first. The sorts are stable, so the last one has the highest priority.
     if len(candidates) > 1:
         if candidates[0].links and (unclaimed := [gpu for gpu in candidates if not gpu.claimed_milli]):
-            # Among the unclaimed GPUs, prefer the one with the weakest links, so that well-linked sets stay free.
+            # Among the empty GPUs, prefer the one with the slowest links to the others. That keeps well-connected GPUs
+            # free for multi-GPU work.
             preferred = choose_best_gpus(unclaimed, 1)[0]
             candidates.insert(0, candidates.pop(candidates.index(preferred)))
         candidates.sort(key=gpu_share_sort_key)
@@ -238,8 +244,8 @@ def _allocate_gpu_share(stock: Stock, demand: Demand, binding: Binding | None) -
     for gpu in candidates:
         milli, memory_mb = gpu_share_amounts(demand, gpu)
         free_mb = free_gpu_memory_mb(stock, demand, gpu)
-        # Tolerate a little unclaimed use, such as a desktop's, so that two half shares still fit on one GPU. The last
-        # share then gets less memory.
+        # 2. Take the first GPU that has room. Overlook a little memory that other programs use, such as a desktop.
+        # Otherwise two requests for half a GPU would not fit on one GPU. The last request then gets less memory.
         tolerated_mb = 0
         if not (demand.gpu_memory_mb or gpu.is_busy):
             tolerated_mb = min(gpu.foreign_mb, busy_threshold_mb(gpu.memory_mb))
@@ -256,16 +262,21 @@ def _allocate_gpu_share(stock: Stock, demand: Demand, binding: Binding | None) -
 
 
 def gpu_share_sort_key(gpu: GpuPool) -> tuple[int, ...]:
-    """Sorts GPUs for a share: least unclaimed use first, then most claimed, then discrete, shareable and small."""
+    """Returns the sort key for choosing which GPU to share.
+
+    GPUs with the least use outside shoal's claims come first. Ties go to the most claimed GPU, and then to discrete,
+    shareable and small GPUs.
+    """
     group = gpu.group
     is_busy, (used, touched) = (gpu.is_busy, gpu.unclaimed_use_rank) if _may_be_busy(gpu) else (False, (0, 0))
     return is_busy, used, -gpu.claimed_milli, group.unified is True, gpu.is_exclusive, group.memory_mb or 0, touched
 
 
 def gpu_share_amounts(demand: Demand, gpu: GpuPool) -> tuple[int, int]:
-    """Returns the thousandths of this GPU and the MiB that a share takes.
+    """Returns how much of this GPU a request for part of a GPU takes: (thousandths of the GPU, MiB).
 
-    If the demand gives only one of the two, the other is proportional. On unified memory, a fraction implies no MiB.
+    If the request gives only one of the two, the other is proportional. On unified memory, however, a request for a
+    fraction reserves no memory.
     """
     if not demand.gpu_milli:
         milli = MILLI_PER_UNIT * demand.gpu_memory_mb // (gpu.memory_mb or 1)

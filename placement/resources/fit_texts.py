@@ -144,7 +144,7 @@ def _scalar_shortage_text(shortage: Shortage, name: str) -> str:
     parts |= {"in use without a claim": max(0, pool.foreign - beside), "reserved": pool.reserved}
     breakdown = ", ".join(f"{show(amount)} {what}" for what, amount in parts.items() if amount)
     title = {CPUS: "CPUs", MEMORY: "memory request"}.get(name, name)
-    needs, has = _format_distinctly(wanted, available) if name == MEMORY else (show(wanted), show(available))
+    needs, has = _format_two_sizes_distinctly(wanted, available) if name == MEMORY else (show(wanted), show(available))
     text = f"{title}: needs {needs}, has {has}, {show(wanted - available)} short"
     return f"{text} (of {show(pool.total)}: {breakdown})" if breakdown else text
 
@@ -248,11 +248,11 @@ def _gpu_share_shortage_text(shortage: Shortage, gpus: Sequence[GpuPool]) -> str
 
 def _gpu_memory_shortage_text(wanted: int, available: int, count: int) -> str:
     where = "on one GPU" if count == 1 else f"on each of {count} GPUs"
-    needs, has = _format_distinctly(wanted, available)
+    needs, has = _format_two_sizes_distinctly(wanted, available)
     return f"GPU memory: needs {needs} {where}, has {has}, {format_memory(wanted - available)} short"
 
 
-def _format_distinctly(wanted: int, available: int) -> tuple[str, str]:
+def _format_two_sizes_distinctly(wanted: int, available: int) -> tuple[str, str]:
     """Formats two amounts of memory, in exact MiB if rounding would make them look equal."""
     if format_memory(wanted) == format_memory(available):
         return f"{wanted}MiB", f"{available}MiB"

@@ -20,8 +20,8 @@ MAX_LINKED_GPUS = 32
 _ZERO, _HIGHEST = ord("0"), ord("~")
 # Maximum number of cached GPU choices. A cluster has few kinds of machines, and each kind has a few hundred states.
 _MAX_CACHED = 4096
-# Weights in the score of a GPU set. Each criterion outweighs all later ones: unclaimed use by a job, links within the
-# set, light use by a desktop, and (with weight 1) the links that the remaining GPUs lose.
+# Weights for scoring a choice of GPUs. Each criterion outweighs all later ones: no other job uses the GPUs, they have
+# fast links to each other, and no desktop uses them. Last, with weight 1, the GPUs that stay free keep their links.
 _JOB_USE_WEIGHT, _LINK_WEIGHT, _LIGHT_USE_WEIGHT = 1 << 42, 1 << 24, 1 << 17
 # Maximum steps of one search, which then returns the best set so far. This bounds the CPU time that forged link data
 # from another node can cost.
@@ -65,27 +65,28 @@ def _search_best_linked_set(links: str, gpus: tuple[tuple[int, tuple[int, int]],
     numbers = [min(number, MAX_LINKED_GPUS) for number, _ in gpus]
     rows = [[table[one][other] for other in numbers] for one in numbers]
     idle = [not used for _, (used, _) in gpus]
-    # The score of each GPU on its own: a penalty for unclaimed use, and for the links to idle GPUs that taking it
-    # breaks.
+    # Score each GPU on its own. It loses points if other programs use it, and for its links to idle GPUs, which later
+    # work could no longer use.
     base_scores = [
         -_JOB_USE_WEIGHT * used - _LIGHT_USE_WEIGHT * touched - sum(compress(row, idle))
         for row, (_, (used, touched)) in zip(rows, gpus, strict=True)
     ]
-    # For each GPU, an upper bound on its link scores with 0, 1, 2 ... further members of the set. The search counts
-    # half of a link at each end.
+    # For each GPU, the most that its links to 0, 1, 2 ... other GPUs can score. The search credits half of a link's
+    # score to each of its two GPUs.
     link_bounds = [[0, *accumulate(sorted(row, reverse=True)[: count - 1])] for row in rows]
     best: tuple[float, tuple[int, ...]] = -math.inf, ()
     steps_left = _MAX_STEPS
 
     def grow(members: tuple[int, ...], value: int, gains: list[int], rest: list[int]) -> None:
-        """Extends the partial set `members` with GPUs from `rest`, and records the best complete set.
+        """Tries the ways to complete a partial choice of GPUs, and stores the best complete choice in `best`.
 
-        `value` is the score of `members`. `gains` holds the score that each GPU would add.
+        `members` are the GPUs chosen so far, and `value` is their score. `rest` are the GPUs that may still be added.
+        `gains` holds, for each GPU, the score that adding it would bring.
         """
         nonlocal best, steps_left
         steps_left -= 1
         missing = count - len(members)
-        # Try the most promising GPUs first, and stop once the upper bound cannot beat the best set so far.
+        # Rank the remaining GPUs by the most that each could add. The values are negated to sort the highest first.
         ranked = sorted(
             [(-gains[index] - _LINK_WEIGHT // 2 * link_bounds[index][missing - 1], index) for index in rest]
         )

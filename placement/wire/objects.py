@@ -25,9 +25,8 @@ from .requests import options_from_map, task_from_map
 _DEFAULT_TASK = Task()
 _TASK_FIELDS = frozenset((*task_from_map.schema["properties"], "demand"))
 _DEMAND_CHECK = fields({name: check for name, (_, check) in DEMAND_FIELDS.items()})
-# Maps a rank policy's `band_mb` (the step in which memory is compared) to the name of the preset to send. Each preset
-# has all switches on that are possible with its step. So any other policy with that step can be sent as the preset plus
-# a list of switches to turn off.
+# A rank policy is sent as the name of a preset, plus the switches to turn off. This table chooses the preset by
+# `band_mb`, the step in which memory is compared. Each preset has all switches on that are possible with its step.
 _RANK_NAME_BY_BAND = {RankPolicy.exact.band_mb: "exact", RankPolicy.need.band_mb: "need"}
 
 
