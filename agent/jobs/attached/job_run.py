@@ -37,7 +37,7 @@ from .local_copy import JobStreams, LocalCopy, LocalExecHooks
 
 
 class JobCopy(Protocol):
-    """One rank of a job, local or remote. It posts the reports of its keeper process to the job's event queue."""
+    """One rank of a job, on this node or another. It posts events, such as its exit, to the job's event queue."""
 
     def send(self, message: JobMessage) -> None: ...
     def close(self) -> None: ...
@@ -47,13 +47,16 @@ CopyFactory = Callable[[JobSpec, CopyLaunch, ClaimRow, EventQueue, int], JobCopy
 
 # Maximum number of ssh logins in progress. By default, sshd starts to drop connections when 10 are unauthenticated.
 _MAX_CONCURRENT_LOGINS = 8
-# Seconds past a job's time limit at which `shoal exec` stops the job itself. This is a fallback for nodes with release
-# 0.2. Newer nodes stop the job on their own before then.
+# Seconds after a job's time limit at which `shoal exec` stops the job itself. Only nodes with release 0.2 need this,
+# because newer nodes enforce the limit themselves.
 _TIME_LIMIT_MARGIN_SECONDS = 1.0
 
 
 def copy_factory(streams: JobStreams) -> CopyFactory:
-    """Returns a function that creates a job's local or remote copies with these streams. Only rank 0 gets the input."""
+    """Returns a function that creates each rank of a job, on this node or another, connected to these streams.
+
+    Only rank 0 gets the standard input.
+    """
 
     def make_copy(spec: JobSpec, launch: CopyLaunch, claim: ClaimRow, inbox: EventQueue, rank: int) -> JobCopy:
         copy_streams = streams.replace(input=None) if rank else streams
@@ -91,7 +94,7 @@ class JobRun:
         self._copies: list[JobCopy] = []
         self._running: list[JobCopy] = []
         self._barrier = StartBarrier(len(claims))
-        self._is_ending = False
+        self._has_stop_begun = False
         self.claims: Sequence[ClaimRow] = claims
         self.ends: dict[int, CopyEnded] = {}
         self.exit_code: int = 0
@@ -100,9 +103,10 @@ class JobRun:
         """True if `shoal exec` stopped the job at its time limit, because the job's nodes had not done so."""
 
     def run(self, *, warn: Callable[[str], None], on_started: Callable[[], None]) -> None:
-        """Starts all copies, and returns when every copy has exited.
+        """Starts the job's command on all its nodes, and returns when it has exited on all of them.
 
-        `on_started` is called once the copies hold their claims themselves, and have been told to start.
+        `on_started` is called once every node has taken over its reserved resources, and has been told to start the
+        command. `warn` is called with each warning from a node.
         """
         deadline = math.inf
         try:
@@ -117,7 +121,7 @@ class JobRun:
                     self._handle_message(*self._inbox.next_event(deadline - time.monotonic()))
                     if time.monotonic() >= deadline and self._running:
                         deadline = math.inf
-                        self.hit_time_limit = not self._is_ending
+                        self.hit_time_limit = not self._has_stop_begun
                         self._send_to_copies(StopCommandRequest(cause=TIMEOUT))
         finally:
             self._close_job_copies_and_record_lost_output()
@@ -125,12 +129,15 @@ class JobRun:
             self.exit_code = TIMEOUT_EXIT_CODE
 
     def _create_job_copies_and_wait_until_ready(self) -> bool:
-        """Creates all copies of the job, and waits until they are ready. Returns False after a failure or a signal."""
+        """Sets up each rank of the job on its node, and waits until all are ready to start the command.
+
+        Returns False if a rank has failed, or a signal has aborted the start.
+        """
         # Create the job's local ranks before the remote ones. A local rank forks a process, which would inherit ssh's
         # pipes if another thread were just starting ssh for a remote rank.
         ranks = sorted(range(len(self.claims)), key=lambda rank: not _is_claim_on_this_node(self.claims[rank]))
-        while not self._barrier.is_open and not self._is_ending:
-            # Create further copies only as earlier ones become ready, which limits the number of concurrent logins.
+        while not self._barrier.is_open and not self._has_stop_begun:
+            # Set up further ranks only as earlier ones become ready, which limits the number of concurrent ssh logins.
             for rank in ranks[len(self._copies) : self._barrier.ready_count + _MAX_CONCURRENT_LOGINS]:
                 copy = self._make_copy(self._spec, self._launches[rank], self.claims[rank], self._inbox, rank)
                 self._ranks[copy] = rank
@@ -143,7 +150,7 @@ class JobRun:
                 self._handle_message(source, message)
             elif isinstance(message, ForwardSignal) and message.name in events.TERMINATING_SIGNALS:
                 self._stop_all_job_copies(SIGNAL_EXIT_BASE + signal.Signals[message.name])
-        return not self._is_ending
+        return not self._has_stop_begun
 
     def _start_all_job_copies(self, warn: Callable[[str], None]) -> None:
         """Shows the nodes' warnings, and tells all copies to start their commands."""
@@ -157,13 +164,13 @@ class JobRun:
         """Handles one event of a running job: a signal to forward, or a copy that was suspended or has exited."""
         if isinstance(message, ForwardSignal):
             self._send_to_copies(message)
-        elif isinstance(message, CopySuspended) and not self._is_ending:
+        elif isinstance(message, CopySuspended) and not self._has_stop_begun:
             # Every rank of the job reports a Ctrl-Z. React only to the first rank, so this process suspends just once.
             if source is self._running[0]:
                 self._suspend_self(signal.Signals[message.name], whole_job=message.whole_job)
         elif isinstance(message, CopyEnded):
             self._running = [copy for copy in self._running if copy is not source]
-            if not self._is_ending:
+            if not self._has_stop_begun:
                 self.ends[self._ranks[source]] = message
             if message.code:
                 self._stop_all_job_copies(message.code)
@@ -173,9 +180,9 @@ class JobRun:
             copy.send(message)
 
     def _stop_all_job_copies(self, exit_code: int) -> None:
-        """Tells all running copies to stop, and makes `code` the job's exit code. Only the first call has an effect."""
-        if not self._is_ending:
-            self._is_ending = True
+        """Tells all running ranks to stop, and sets the job's exit code. Only the first call has an effect."""
+        if not self._has_stop_begun:
+            self._has_stop_begun = True
             self.exit_code = exit_code
             self._send_to_copies(StopCommandRequest())
 
@@ -190,13 +197,13 @@ class JobRun:
         handler = signal.signal(signal_number, signal.SIG_DFL)
         os.kill(0 if whole_job else os.getpid(), signal_number)
         signal.signal(signal_number, handler)
-        # If no shell could continue this process, the kernel ignores SIGTSTP, and no SIGCONT will ever arrive. So
-        # always continue the command from here.
+        # Resume the command here, and do not wait for a SIGCONT to forward. If this process has no shell that could
+        # resume it, the kernel ignores the SIGTSTP above, and no SIGCONT ever arrives.
         if signal_number == signal.SIGTSTP:
             self._send_to_copies(ForwardSignal(name="SIGCONT"))
 
     def _close_job_copies_and_record_lost_output(self) -> None:
-        """Closes all copies, local ones last. If a copy's output was lost, that becomes the copy's error."""
+        """Closes all ranks of the job, local ones last. A rank that lost some of its output is recorded as failed."""
         for copy in reversed(self._copies):
             rank = self._ranks[copy]
             try:

@@ -18,10 +18,10 @@ from ..model.spec import JobSpec, encode_variables
 from .job_run import CopyFactory, JobRun
 
 _TOO_OLD = "the agent of {} cannot run jobs until it is upgraded"
-# If the user may have to type an ssh password, the job gets at least this many seconds to take over its claims. The
-# time is limited, so that a `shoal exec` that is suspended when its claims are granted does not block other users.
+# Minimum seconds that a job gets to log in to its reserved nodes if the user may have to type an ssh password. The
+# reservation expires after that, so that a suspended `shoal exec` does not block other users.
 _TYPING_SECONDS = 120.0
-# Seconds that a retried job may wait until the claims of its previous try have been released.
+# Seconds that a job which is tried again may wait for the resources of its previous try to be released.
 _RELEASE_SECONDS = 5.0
 
 
@@ -89,11 +89,12 @@ class JobStarter:
         try:
             stream, answer = self._agent.wait_for_claims(request, self._observer.on_waiting)
         except NotReserved as refusal:
-            return self._raise_or_wait_after_refusal(refusal, now)
+            return self._raise_or_wait_after_refused_reservation(refusal, now)
         except UnknownNode:
             if not faults or not wait_s > 0:
                 raise
-            self._backoff = NodeBackoff()  # The cluster has forgotten one of the nodes to avoid, so start afresh.
+            # One of the nodes to avoid is no longer known to the cluster. Clear the list of failed nodes, and retry.
+            self._backoff = NodeBackoff()
             return None
 
         # 2. Run the job, unless one of the granted nodes cannot run jobs at all.
@@ -121,13 +122,18 @@ class JobStarter:
         """Avoids a node on which the job could not start, and tells the user about it."""
         is_new_fault = self._backoff.record_fault(claim["node_id"], claim["name"], end, time.monotonic())
         self._saw_arch_mismatch |= end.is_foreign
-        # If the only allowed node lacks the job's files, the final error says so, and a notice would repeat it.
+        # If the user chose this node and it lacks the job's files, the job is about to fail with that error. Do not
+        # print the same message twice.
         becomes_final_error = end.lacks_files and "node" in self._spec.request
         if is_new_fault and not becomes_final_error:
             self._observer.on_node_skipped(end.error_message)
 
-    def _raise_or_wait_after_refusal(self, refusal: NotReserved, asked_at: float) -> None:
-        """Handles a refused reservation: raises the job's final error, or returns when it is time for the next try."""
+    def _raise_or_wait_after_refused_reservation(self, refusal: NotReserved, asked_at: float) -> None:
+        """Decides what to do after the agent has refused to reserve resources for the job.
+
+        If nodes on which the job failed earlier may still work, it waits until they can be tried again, and returns.
+        Otherwise it raises the error that ends the job.
+        """
         faults = self._backoff.active_faults(asked_at)
         now = time.monotonic()
         # The refusal is final if no node was skipped, the request was cancelled, or the wait for busy nodes timed out.

@@ -84,5 +84,6 @@ class LocalCopy:
         self._keeper.close()
         if self._was_killed:
             processes.kill_orphans()
-            if sys.platform != "linux":  # Other systems have no subreapers, so process 1 has adopted the orphans.
+            # Outside Linux, the orphans become children of process 1, so find them by their claim instead.
+            if sys.platform != "linux":
                 processes.kill_job_processes_for_claim(self._claim_id)

@@ -30,7 +30,7 @@ from .local_copy import STANDARD_STREAMS, JobStreams
 
 # Timeout for an ssh login during which the user may have to type a password.
 _TYPING_SECONDS = 120.0
-# Time that ssh gets to exit by itself, and that its last output gets to arrive.
+# Seconds to wait for ssh to exit by itself, or for the last data to pass through its connection.
 _EXIT_SECONDS = 1.0
 # While `shoal exec` runs as a background job of the shell, it checks this often whether it is in the foreground again.
 _BACKGROUND_SECONDS = 0.2
@@ -53,7 +53,7 @@ class RemoteCopy:
         streams: JobStreams,
         is_only_copy: bool,
     ) -> None:
-        """Starts the ssh login in the background."""
+        """Decides how the remote command uses the local terminal and streams, and starts the ssh login in a thread."""
         self._spec = spec
         self._launch = launch
         self._claim = claim
@@ -68,6 +68,7 @@ class RemoteCopy:
         stderr_stream = 1 if os.path.sameopenfile(streams.output, streams.errors) else 2
         self._routes = [0, 1, stderr_stream]
 
+        # The state of the connection, which several threads share.
         self._lock = threading.Lock()
         self._login = ssh.NodeLogin(may_prompt=self._may_prompt, on_stderr=self._print_ssh_error)
         self._link: SshLink | None = None
@@ -143,7 +144,7 @@ class RemoteCopy:
         return self._link is link
 
     def _send_heartbeats(self, link: SshLink) -> None:
-        """Pings the relay regularly, and aborts the connection after a whole lease without a reply.
+        """Pings the remote node regularly, and aborts the connection if no reply comes within the claim's time to live.
 
         It counts unanswered pings instead of reading a clock, because this process may have been suspended meanwhile.
         """
@@ -165,7 +166,7 @@ class RemoteCopy:
             self._abort_connection("the ssh connection has ended")
 
     def _post_to_inbox(self, message: JobMessage) -> None:
-        """Posts a report to the job's event queue, unless the copy's exit has already been reported."""
+        """Passes a message from the remote node to the job's main loop, unless the command has already ended."""
         with self._lock:
             if not self._has_ended:
                 self._has_ended = isinstance(message, CopyEnded)
@@ -220,7 +221,10 @@ class RemoteCopy:
             self._link.send(WindowSize(size=terminal.window_size()))
 
     def send(self, message: JobMessage) -> None:
-        """Sends a control message to the remote keeper, and adjusts the local streams and terminal to match it."""
+        """Sends a control message, such as a start request or a signal, to the remote node.
+
+        Some messages also need a local step: starting to forward the standard streams, or changing the terminal's mode.
+        """
         link = self._link
         if link is None:
             self._abort_connection("it was not needed any more")

@@ -62,7 +62,9 @@ def build_reserve_call_arguments(
 
 
 def feature_filter_arguments(version: str, features: Sequence[str], time_s: float | None = None) -> dict[str, Any]:
-    """Returns the arguments that make the agent's `explain` exclude nodes that lack a feature or allow too little time.
+    """Returns the arguments that make the agent's `explain` call leave out the nodes that cannot run this job.
+
+    Those are the nodes that lack one of the `features`, or do not allow a run time of `time_s`.
 
     `version` is the agent's release. An agent before 0.5 has no such filter, so the result is empty, and an unsuitable
     node is refused only when the job starts.
@@ -135,7 +137,7 @@ class JobClient(CheckedClient):
     """The agent's latest progress report on a waiting request, with all its fields. Any other response clears it."""
 
     def _log_value_warnings(self, answer: Mapping[str, Any]) -> None:
-        """Logs nothing. This client's queries are internal, and whoever starts the job reports its warnings once."""
+        """Overrides the base class to log no warnings. The code that starts a job shows them to the user itself."""
 
     def _next(self, answers: Answers, timeout: float | None) -> dict[str, Any]:
         answer = super()._next(answers, timeout)
@@ -170,20 +172,20 @@ class JobClient(CheckedClient):
             rejected_name = str(error.details.get("path")).partition("[")[0]
             if "handover" not in args or all(term.name != rejected_name for term in TERMS):
                 raise
-            supported_args = self._supported_arguments(args)
+            supported_args = self._arguments_supported_by_agent(args)
             if supported_args == args:
                 raise
         return self._granted(supported_args, on_wait)
 
-    def _supported_arguments(self, args: Mapping[str, Any]) -> dict[str, Any]:
+    def _arguments_supported_by_agent(self, args: Mapping[str, Any]) -> dict[str, Any]:
         """Returns the arguments without those that the agent is too old for. Raises Refused if the job needs them.
 
         The time limit can be dropped, because the process that runs the job's command also enforces it.
         """
         version = self.version()
         for name in args.get("features", ()):
-            # Do not refuse features that release 0.3 already had. Its jobs also ran through older agents, which merely
-            # could not exclude older nodes.
+            # Refuse only features that are newer than release 0.3. That release ran jobs with its features through
+            # older agents too, which merely could not filter out the nodes that lacked them.
             if lacks_feature("0.3.0", name) and lacks_feature(version, name):
                 raise Refused(upgrade_message(version, name, "the agent of this node"))
         return known_to(version, args)
@@ -195,7 +197,7 @@ class JobClient(CheckedClient):
             stream, _ = self.wait_for_claims(args)
             stream.close()
             return
-        response = self.call("reserve", {**self._supported_arguments(args), "check": True})
+        response = self.call("reserve", {**self._arguments_supported_by_agent(args), "check": True})
         if response["verdict"] != "fits":
             raise NotReserved.of(response)
 
@@ -208,11 +210,10 @@ class JobClient(CheckedClient):
         return True
 
     def avoided_nodes_unfit_for_request(self, request: Mapping[str, Any]) -> frozenset[str]:
-        """Returns those nodes on the request's avoid list that the job could not use even if they were healthy.
+        """Returns the nodes on the request's avoid list that would be of no use to the job even if they were healthy.
 
-        The list holds the user's own entries, and one id for each faulty node, which `build_reserve_call_arguments`
-        adds. The job could not use a node if the node fails `node_requirement`, if the request names a different node,
-        or if the user listed the node. A node counts as listed by the user if it has any entry other than that one id.
+        A node is of no use if it fails the job's requirement, if the job asks for a different node, or if the user
+        asked to avoid it.
         """
         avoid_list = avoided_nodes(request)
         if not avoid_list:
@@ -220,6 +221,7 @@ class JobClient(CheckedClient):
         usable = self._matching_node_ids(avoid_list, node_requirement(request))
         if "node" in request:
             usable &= self._matching_node_ids([request["node"]])
+        # shoal adds each faulty node to the list once, by its id. So any further entry comes from the user.
         user_entries = Counter(avoid_list) - Counter(usable)
         usable -= self._matching_node_ids(list(user_entries))
         return frozenset(avoid_list) - usable

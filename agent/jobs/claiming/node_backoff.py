@@ -65,7 +65,8 @@ class NodeBackoff:
         is_missing_for_good = False
         if end.lacks_files:
             missing_since = now
-            # Continue the previous outage only if the node was tried recently. After a long gap, this may be a new one.
+            # Keep the time at which the files were first missing only if the node was tried recently. After a long gap,
+            # the files may have been back in between.
             if previous is not None and previous.missing_since is not None and now <= previous.until + files_timeout_s:
                 missing_since = previous.missing_since
             is_missing_for_good = now >= missing_since + files_timeout_s
@@ -82,7 +83,8 @@ class NodeBackoff:
             seconds=backoff_s,
         )
         if is_missing_for_good:
-            # Avoid all nodes that lack the files until the same time, so the next request shows if any other node fits.
+            # Avoid all nodes that lack the files for equally long. The next request then excludes all of them at once,
+            # and the agent's response shows whether any other node could run the job.
             self._faults |= {
                 other_id: fault.replace(until=until) for other_id, fault in self._faults.items() if fault.lacks_files
             }
@@ -93,10 +95,10 @@ class NodeBackoff:
             self._faults.pop(node_id, None)
 
     def end_backoff(self, node_id: str, now: float) -> None:
-        """Makes a node eligible again at once.
+        """Lets the job try this node again at once.
 
-        The node counts as lacking the job's files only after it fails again. But the timeout for missing files is not
-        restarted.
+        If the job's files were missing there, it takes another failure before they count as permanently missing. The
+        time since they were first missing keeps counting.
         """
         self._faults[node_id] = self._faults[node_id].replace(until=now, lacks_files=False)
 
@@ -107,11 +109,13 @@ class NodeBackoff:
     def faults_if_all_nodes_lack_job_files(
         self, avoided: Sequence[str], asked_at: float, *, names_node: bool
     ) -> dict[str, NodeFault]:
-        """Returns the faults of the `avoided` nodes if all of them lack the job's files, and otherwise an empty dict.
+        """Returns the faults of the `avoided` nodes if the job's files are missing on all of them, and otherwise {}.
 
-        Call it when the agent has responded that no node outside `avoided` could ever fit the job. A node that was
-        avoided for another fault might have the files, so the job should keep waiting. But if the job asks for one
-        particular node (`names_node`), other faults do not matter, and the missing-file faults are always returned.
+        Call it when the agent has responded that no other node could ever fit the job. A result that is not empty then
+        means that waiting is pointless.
+
+        If the job asks for one particular node (`names_node`), the faults about missing files are returned even if
+        other nodes have other faults.
         """
         faults = self.active_faults(asked_at)
         lacking = {each: faults[each] for each in avoided if each in faults and faults[each].lacks_files}

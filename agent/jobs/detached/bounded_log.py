@@ -15,7 +15,8 @@ from ..system import events
 
 # Maximum size of a worker's log file. When the file reaches this size, its older half is removed.
 MAX_LOG_BYTES = 32 << 20
-# The largest capacity of a Linux pipe, unless root has raised fs.pipe-max-size. So one read empties the pipe.
+# The number of bytes to read from the pipe at once. One read empties the pipe, because a Linux pipe cannot hold more
+# unless root has raised fs.pipe-max-size.
 _PIPE_BYTES = 1 << 20
 
 
@@ -31,9 +32,9 @@ class BoundedLog:
         self._read_fd, write_fd = os.pipe()
         self.write_fd: int = write_fd
         os.set_blocking(self._read_fd, False)
-        events.start_daemon_thread(self._copy_loop)
+        events.start_daemon_thread(self._copy_pipe_to_file_until_closed)
 
-    def _copy_loop(self) -> None:
+    def _copy_pipe_to_file_until_closed(self) -> None:
         poll = select.poll()
         poll.register(self._read_fd, select.POLLIN)
         while poll.poll()[0][1] & select.POLLIN:

@@ -41,7 +41,8 @@ def command_prefix_to_survive_logout() -> tuple[list[str], str]:
     if not is_killed_with_session and not is_in_user_systemd:
         return [], ""
     if not is_linger_enabled():
-        # No scope can survive the logout. But a separate scope at least survives an OOM kill in the terminal's scope.
+        # Without lingering, the process cannot survive the logout. Still move it out of a terminal's systemd scope,
+        # because systemd stops that whole scope if the OOM killer kills any process in it.
         if re.search(_TERMINAL, cgroups):
             return command_prefix_for_new_systemd_scope(), _ADVICE
         return [], _ADVICE
@@ -52,14 +53,15 @@ def command_prefix_to_survive_logout() -> tuple[list[str], str]:
 
 
 def is_in_login_scope() -> bool:
-    """Returns True if systemd sends this process SIGHUP right after SIGTERM at a shutdown."""
+    """Returns True in a login session or a tmux pane. There, a shutdown sends SIGHUP right after SIGTERM."""
     return re.search(_HUNG_UP.encode(), processes.read_proc_file("self", "cgroup")) is not None
 
 
 class LoginSessionDetacher:
-    """Moves this process and its descendants out of the login session, once the user has enabled lingering.
+    """Moves this process and its descendants out of the login session, so that they survive the logout.
 
-    It acts only if `warning` is the advice to enable lingering.
+    That becomes possible once the user runs `loginctl enable-linger`. The class acts only if `warning` is the advice to
+    run that command.
     """
 
     def __init__(self, warning: str) -> None:

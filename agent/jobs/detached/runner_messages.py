@@ -17,7 +17,10 @@ _LOG_PART_BYTES = 1 << 20
 
 
 class OpenRunner(JobMessage, kind="open"):
-    """The job queue's first message to a runner, which then checks that `socket` belongs to the agent of `node_id`."""
+    """The job queue's first message to its runner process on a node.
+
+    The runner checks that it is on the right machine: the agent at `socket` must have the id `node_id`.
+    """
 
     queue_id: str
     node_id: str
@@ -80,7 +83,7 @@ class PrepareCopy(JobMessage, kind="prepare"):
 
 
 class StartKeeper(JobMessage, kind="start-copy"):
-    """Tells the keeper process of a prepared copy to start its command."""
+    """Tells a job's supervising process (keeper), which `PrepareCopy` has created, to start the job's command."""
 
     key: str
     master_port: int = 0
@@ -93,7 +96,10 @@ class EndKeeper(JobMessage, kind="end-copy"):
 
 
 class WatchCopyStatus(JobMessage, kind="follow"):
-    """Asks a runner to report a copy's status, now and until it exits. An earlier runner may have started the copy."""
+    """Asks a runner to report the status of one rank of a job, now and until it exits.
+
+    The job may have been started by an earlier runner.
+    """
 
     key: str
 
@@ -115,10 +121,10 @@ class ForgetCopy(JobMessage, kind="forget"):
 
 
 class RemoveOldLogs(JobMessage, kind="remove-old-logs"):
-    """Asks a runner to remove the old logs of all jobs below `first_kept_job`, except those of `kept_tasks`.
+    """Asks a runner to remove the old logs of all jobs whose number is below `first_kept_job`.
 
-    `served_nodes` has the ids of the other nodes that have a runner, and so clean their own folders. Runners understand
-    this message since 0.10.
+    The logs of `kept_tasks` are kept. The folders of the nodes in `served_nodes` are skipped, because those nodes have
+    their own runners. Runners understand this message since 0.10.
     """
 
     first_kept_job: int

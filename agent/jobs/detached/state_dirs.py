@@ -11,7 +11,8 @@ from ...errors import StateUnusable
 
 # Seconds for which finished jobs and their default logs are kept.
 RETENTION_SECONDS = 30 * 86400
-# An empty file with this suffix protects a log from the cleanup, if the user's `--log` lies among the default logs.
+# The cleanup of old logs skips a log if an empty file exists with the log's name plus this suffix. That protects a file
+# that the user has named with `--log` inside shoal's own log folders.
 KEEP_MARKER_SUFFIX = ".keep"
 
 

@@ -33,7 +33,8 @@ class TruncationWatch:
     def was_truncated(self) -> bool:
         found = bytearray(_MARKER)
         if self._page is not None:
-            with contextlib.suppress(OSError):  # This fails if the file is empty now, which its size shows too.
+            # The read fails if the file is empty now. The caller detects that case by the file's size.
+            with contextlib.suppress(OSError):
                 _copy_through_pipe(self._page, found)
         return bytes(found) != _MARKER
 

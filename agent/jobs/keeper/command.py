@@ -61,9 +61,12 @@ def fork_with_default_signal_handlers() -> int:
 class RunningCommand:
     """Starts a job's command, and tracks it with all its descendants.
 
-    `terminal_use` is a pair: the process group that owns the terminal when the command does not, and whether the
-    command takes the terminal at once. `expects_hangup` means that a shutdown may send SIGHUP, which the command should
-    ignore. `arch_mismatch` is the error text if the program is built for another processor, and otherwise "".
+    `terminal_use` is a pair. Its first item is the process group that owns the terminal when the command does not. Its
+    second says whether the command takes the terminal at once.
+
+    With `expects_hangup`, the command ignores the SIGHUP that a shutdown may send.
+
+    `arch_mismatch` is the error text if the program is built for another processor, and otherwise "".
     """
 
     def __init__(  # noqa: PLR0913 - two of the arguments are keyword-only
@@ -76,6 +79,7 @@ class RunningCommand:
         expects_hangup: bool,
         arch_mismatch: str,
     ) -> None:
+        """Forks a child process, which executes the command in a process group of its own."""
         self.exit_code: int | None = None
         """The exit code of the command's first process, or None until that process has exited."""
         self.peak_mb: int = 0
@@ -94,6 +98,7 @@ class RunningCommand:
         self._arch_mismatch = arch_mismatch
         self._started_at = time.monotonic()
 
+        # Start the command. The switch makes the kernel kill it if this process dies.
         switch = processes.DeadMansSwitch()
         self._pid = fork_with_default_signal_handlers()
         if self._pid == 0:
@@ -111,7 +116,7 @@ class RunningCommand:
         exit_code = _EXIT_NOT_EXECUTABLE
         try:
             os.setpgid(0, 0)
-            switch.arm_for_own_group()
+            switch.target_own_process_group()
             if self._wants_terminal:
                 terminal.transfer_foreground(self._caller_group, os.getpid())
             # Python ignores these two signals, and the command would inherit that setting.
@@ -204,9 +209,10 @@ class RunningCommand:
         self.containers.handle_command_exit(self.exit_code)
 
     def _handle_suspension(self, stop_signal: signal.Signals) -> Iterator[CopySuspended]:
-        """Does a shell's job control for the suspended command. Yields a message if the caller must suspend too.
+        """Reacts to a signal that has suspended the command, as a shell would.
 
-        A command that only tried to use the terminal gets the terminal and continues, if the job is in the foreground.
+        If the command only tried to use the terminal, and the job is in the foreground, the command gets the terminal
+        and continues. Otherwise this normally yields a message that tells `shoal exec` to suspend itself too.
         """
         if stop_signal in _TERMINAL_ACCESS_SIGNALS:
             self._wants_terminal = True
@@ -214,8 +220,8 @@ class RunningCommand:
                 self.signal_group(signal.SIGCONT)
                 return
         had_terminal = terminal.transfer_foreground(self._pid, self._caller_group)
-        # Do not report a SIGSTOP to a background command. Its sender will resume only the command, so a suspended
-        # caller would stay suspended.
+        # If someone sent SIGSTOP to a command that did not have the terminal, do not suspend `shoal exec`. The sender
+        # will later resume only the command, so `shoal exec` would stay suspended.
         if had_terminal or stop_signal != signal.SIGSTOP:
             name = "SIGTSTP" if had_terminal else stop_signal.name
             yield CopySuspended(name=name, whole_job=had_terminal or stop_signal in _TERMINAL_ACCESS_SIGNALS)
@@ -234,7 +240,8 @@ def _exec_command(arguments: Sequence[bytes], environment: Variables, arch_misma
     `arch_mismatch` is the error text if the program is built for another processor, and otherwise "".
     """
     wrong_architecture = OSError(errno.ENOEXEC, f"{os.strerror(errno.ENOEXEC)}: {arch_mismatch}")
-    # Fail early only for an explicit path. For a bare name, a later directory of PATH may have a program that runs.
+    # If the command gives a path, that file is known not to run here. If it gives only a name, try anyway, because a
+    # later directory of PATH may have a compatible program.
     if arch_mismatch and b"/" in arguments[0]:
         raise wrong_architecture
     try:

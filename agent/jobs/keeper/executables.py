@@ -32,7 +32,7 @@ def architecture_mismatch(launch: CopyLaunch, variables: Variables) -> str:
     """Returns an error text if the program or its `#!` interpreter is built for another processor, or else ""."""
     # Ignore other errors here, because they are reported when the command is started.
     with contextlib.suppress(OSError, ValueError):
-        path = _resolve_binary(launch, variables)
+        path = _find_binary_or_interpreter(launch, variables)
         differs_from_node = _elf_architecture(path) not in (b"", _elf_architecture(b"/bin/sh"))
         if differs_from_node and _kernel_refuses_format(path):
             return (
@@ -53,10 +53,11 @@ def has_runnable_alternative_on_path(launch: CopyLaunch, variables: Variables) -
     return any(not architecture_mismatch(alternative, variables) for alternative in alternatives)
 
 
-def _resolve_binary(launch: CopyLaunch, variables: Variables) -> bytes:
-    """Returns the path of the binary that the command would run. It follows a `#!` line, and then `env PROGRAM`.
+def _find_binary_or_interpreter(launch: CopyLaunch, variables: Variables) -> bytes:
+    """Returns the path of the binary that would run the command. For a script, that is its interpreter.
 
-    It does not look past options or assignments of `env`, except `-S`, because they might change PATH.
+    `env PROGRAM` is resolved to PROGRAM. That is not done if `env` has assignments or options other than `-S`, because
+    they might change PATH.
     """
     words = launch.arguments
     header = _read_file_header(find_executable(words[0], launch.directory, variables))

@@ -15,11 +15,12 @@ from collections.abc import Sequence
 # keeps those definitions out of the trace of `bash -x`. Errors still reach the log through descriptor 9.
 SLURM_PROLOGUE = '{ eval "$SHOAL_SLURM"; } 9>&2 2>/dev/null; '
 _SHELLS = frozenset({"sh", "bash", "dash", "zsh", "ksh", "ash"})
-# Shells that source the stored copy of a script, and not the original file. They read a script while they run it, so an
-# edit of the original could corrupt the run, and they show a script its path only in `$0`, which shoal can set.
-# Other shells source the original: they read it whole at once, and a script may get its path from BASH_SOURCE.
+# With these shells, a job runs the copy of its script that was stored at submission. They read a script bit by bit, so
+# an edit of the original could corrupt the run. The script does not notice, because shoal sets `$0` to the original
+# path. Other shells run the original file: they read it whole at once, and BASH_SOURCE would reveal a copy's path.
 _SHELLS_THAT_SOURCE_COPY = frozenset({"sh", "dash", "ash"})
-# The start of the usual test by which a script detects that it is sourced. A script with this test would skip its work.
+# Scripts commonly use `(return ...)` to detect that they are sourced, and then skip their work. So shoal must not
+# source a script that contains this text.
 _IS_SOURCED_TEST = b"(return"
 
 
@@ -45,8 +46,8 @@ def command_to_run_script_at_original_path(
     if not shell:
         return [*arguments]
 
-    # The original file lacks the prologue that defines Slurm's variables. So build `SHELL -c COMMAND`, where the
-    # command runs the prologue and sources the script.
+    # A shell script needs the code that defines Slurm's variables, which only the stored copy contains. So build `SHELL
+    # -c COMMAND`, where COMMAND runs that code and sources the script.
     interpreter_line = b" ".join(interpreter)
     # Give up on a `#!` line with quotes, variables or escapes, because only `env -S` itself can split it into words.
     if _IS_SOURCED_TEST in copy_text or re.search(rb"""["'$\\]""", interpreter_line):
@@ -65,7 +66,10 @@ def command_to_run_script_at_original_path(
 
 
 def is_executable_with_content(path: bytes, copy_text: bytes) -> bool:
-    """Returns True if the file is executable and equals the job's stored copy, apart from the copy's Slurm prologue."""
+    """Returns True if the file is executable, and still has the text of the script that was submitted.
+
+    The Slurm setup code that shoal has inserted into `copy_text` is ignored.
+    """
     content = copy_text.replace(SLURM_PROLOGUE.encode(), b"", 1)
     if os.path.isfile(path) and os.access(path, os.X_OK):
         with contextlib.suppress(OSError), open(path, "rb") as file:

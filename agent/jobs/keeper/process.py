@@ -73,7 +73,8 @@ from ..system.events import EventQueue, start_daemon_thread
 from . import executables, run_environment
 from .command import RunningCommand
 
-# The signal that cancels a detached job. It goes straight to the job's keeper process, whose parent may have exited.
+# The signal that cancels a queued job. It is sent directly to the process that supervises the job's command (the
+# keeper), because that process's parent may have exited.
 CANCEL_SIGNAL = signal.SIGUSR1
 # Timeout in seconds for one response of the agent.
 _AGENT_TIMEOUT_SECONDS = 5.0
@@ -110,20 +111,23 @@ class KeeperHooks(ABC):
         """
 
     def adjust_launch_before_start(self, launch: CopyLaunch) -> CopyLaunch:
-        """Returns the launch description to execute. A subclass can change it here, just before the command starts."""
+        """Returns the command line and settings to start. A subclass can change them here, just before the start."""
         return launch
 
     def record_status(self, status: CopyStarted | CopyEnded) -> None:  # noqa: B027 - optional
         """Stores that the command is about to start, or that it has ended.
 
-        If this raises OSError for a start, the command is not started. If it does for an end, the call is retried.
+        If storing the start raises OSError, the command is not started. If storing the end does, the call is retried.
         """
 
     def log_span(self) -> LogSpan | None:  # noqa: B027 - optional
         """Returns the byte range of the log written since this method's first call, or None if the job has no log."""
 
     def watch_log(self, on_moved: Callable[[LogSpan], object]) -> None:  # noqa: B027 - optional
-        """Watches the command's log. Calls `on_moved` in another thread if the output's start offset changes."""
+        """Watches the command's log file for truncation or replacement.
+
+        If the command's output then begins at another offset, `on_moved` is called in another thread.
+        """
 
     def sync_to_disk(self) -> None:  # noqa: B027 - optional
         """Flushes the command's stored result to disk, so that it survives a crash of the machine."""
@@ -186,8 +190,8 @@ def _warn_in_background(text: str) -> threading.Thread:
 def _should_delay_shutdown(terms: JobTerms, hooks: KeeperHooks) -> bool:
     """Returns True if a shutdown of the node should wait for this job to stop.
 
-    That holds for detached jobs, and for jobs in a login session. It does not hold for a server, which should serve
-    until the last moment, or for an attached job inside a systemd service, which has its own stop procedure.
+    It should wait for queued jobs, and for jobs in a login session. It should not wait for a server, which serves until
+    the last moment. Nor should it wait for a foreground job inside a systemd service, which has its own stop procedure.
     """
     if terms.publish:
         return False
@@ -199,9 +203,10 @@ class _ParentProcessGone(JobMessage):
 
 
 class _KeeperAgentClient(JobClient):
-    """An agent client that verifies, before it opens each stream, that the agent still has the claim's node id.
+    """An agent client that detects when the agent has restarted without its state, and so has a new node id.
 
-    If the id has changed, the client calls `on_agent_replaced` and raises Unreachable.
+    It checks the id before it opens each stream. If the id has changed, it calls `on_agent_replaced` and raises
+    Unreachable.
     """
 
     def __init__(self, launch: CopyLaunch, on_agent_replaced: Callable[[], None], *, delays_shutdown: bool) -> None:
@@ -228,17 +233,21 @@ class _KeeperLoop:
     def __init__(
         self, launch: CopyLaunch, terms: JobTerms, inherited: Variables, hooks: KeeperHooks, report_fd: int
     ) -> None:
+        """Sets up the state for supervising one command. Nothing is started until `run`."""
+        # What to run, and where to report on it.
         self._launch = launch
         self._terms = terms
         self._inherited_variables = inherited
         self._hooks = hooks
         self._report_fd = report_fd
         self._inbox = EventQueue()
+        # The job's claim on resources, and the lease that keeps it alive at the agent.
         self._agent = _KeeperAgentClient(
             launch, self._handle_agent_replaced, delays_shutdown=_should_delay_shutdown(terms, hooks)
         )
         self._claim = Claim(launch.claim, node_id=launch.claim["node"], expires_s=_SETUP_TIMEOUT_SECONDS)
         self._lease = Lease([self._claim], threading.Event(), handover=launch.handover, changed=self._wake_loop)
+        # The command, and the objects that monitor it.
         self._command: RunningCommand | None = None
         self._worker: PublishedWorker | None = None
         """Runs health checks and publishes the address, if the command is a server. None for other commands."""
@@ -279,7 +288,7 @@ class _KeeperLoop:
         with self._inbox.capture_signals((*events.TERMINATING_SIGNALS, "SIGCHLD")):
             start_daemon_thread(lambda: self._read_parent_messages(request_fd))
             start_daemon_thread(lambda: self._agent.keep_renewing(self._lease))
-            while not self._run_iteration():
+            while not self._handle_next_event_or_deadline():
                 pass
             self._release_claim_and_report_exit()
 
@@ -334,9 +343,10 @@ class _KeeperLoop:
         )
 
     def _handle_agent_replaced(self) -> None:
-        """Marks the claim as lost after the agent has restarted without its state, so the command is killed at once.
+        """Has the command killed at once, because the agent has restarted without its state.
 
-        The new agent does not know the claim, and postpones granting resources only until the command is dead.
+        The new agent does not know that this job holds resources. It waits with giving them to other jobs only until
+        the command is dead.
         """
         self._is_agent_replaced = True
         self._lease.notice_seconds = 0.0
@@ -350,24 +360,25 @@ class _KeeperLoop:
             self._inbox.post(self, message)
         self._inbox.post(self, _ParentProcessGone())
 
-    def _run_iteration(self) -> bool:
+    def _handle_next_event_or_deadline(self) -> bool:
         """Waits for one event or deadline, and performs the steps that are due. Returns True once the job is over."""
         timeout_s = min(self._deadlines.next_step_at(), self._memory.poll_at) - time.monotonic()
         if self._command is not None:
             timeout_s = min(timeout_s, self._command.poll_seconds)
         source, message = self._inbox.next_event(timeout_s)
 
-        # Record the server's health before any cancellation, because only a server that may have clients is drained.
+        # Record the server's health before handling a cancellation. The stop waits for running requests only if the
+        # server was healthy when the stop began.
         if self._worker is not None:
             self._deadlines.record_health(may_serve=self._worker.may_serve)
             if self._worker.is_unused:
                 self._deadlines.record_worker_unused(time.monotonic(), self._worker.round_trip_s)
-        self._poll_lease(time.monotonic())
+        self._apply_lease_updates(time.monotonic())
         self._handle_message(message, time.monotonic(), is_from_parent=source is self)
         if self._command is not None:
-            self._poll_command(self._command)
-            # Act on a server's failure, such as a refused publication, only after the command has started. The job
-            # queue would retry for ever a job that fails before its start.
+            self._check_for_command_exit_or_suspension(self._command)
+            # Stop a server that has failed, for example because the agent refused to register it. Do that only once the
+            # command has started, because the job queue retries without limit a job that fails before its start.
             if self._worker is not None and self._worker.failure:
                 self._deadlines.begin_stop(time.monotonic(), FAILED, self._worker.failure)
 
@@ -379,10 +390,11 @@ class _KeeperLoop:
             self._memory.poll(time.monotonic())
         return KeeperStep.FINISH in steps
 
-    def _poll_lease(self, now: float) -> None:
-        """Applies what the agent last reported of the claim: its time limit, a cancellation, a shutdown or its loss.
+    def _apply_lease_updates(self, now: float) -> None:
+        """Acts on the agent's latest news about the job's claim: a new time limit, a cancel, a shutdown or its loss.
 
-        After the claim's first renewal, it tells the parent process that the command is ready to start.
+        The first renewal shows that this process holds the claim. The parent process is then told that the command can
+        start.
         """
         lease = self._lease
         deadlines = self._deadlines
@@ -400,7 +412,7 @@ class _KeeperLoop:
                 deadlines.record_claim_lost(now, reason, notice_s=0.0)
         if self._claim.lost.is_set():
             deadlines.record_claim_lost(now, f"{self._claim.lost_reason}", lease.notice_seconds)
-        elif lease.is_renewed and not (self._has_reported_ready or deadlines.is_ending):
+        elif lease.is_renewed and not (self._has_reported_ready or deadlines.has_stop_begun):
             self._report_ready()
 
     def _report_ready(self) -> None:
@@ -418,7 +430,7 @@ class _KeeperLoop:
             )
         return self._worker
 
-    def _poll_command(self, command: RunningCommand) -> None:
+    def _check_for_command_exit_or_suspension(self, command: RunningCommand) -> None:
         for suspension in command.reap_children():
             events.send_message(self._report_fd, suspension)
         if command.exit_code is not None:
@@ -434,7 +446,7 @@ class _KeeperLoop:
         """
         deadlines = self._deadlines
         match message:
-            case StartCommandRequest() if not deadlines.is_ending and self._command is None:
+            case StartCommandRequest() if not deadlines.has_stop_begun and self._command is None:
                 self._start_command(message)
             case ForwardSignal(name="SIGCHLD"):
                 pass  # SIGCHLD only wakes the main loop, which reaps the children in every iteration
@@ -457,6 +469,7 @@ class _KeeperLoop:
 
         If the command cannot be started, it stops the job with the cause `LOST`, so that another node can be tried.
         """
+        # 1. Choose the command's port.
         launch = self._launch
         try:
             port = self._ports.hold_port(self._terms.port) if self._terms.publish else self._ports.find_free_port(0)
@@ -469,6 +482,7 @@ class _KeeperLoop:
         if self._terms.publish:
             launch = launch.with_port(network_variables[b"SHOAL_PORT"])
 
+        # 2. Record the start, and fork the command.
         try:
             environment = self._prepare_environment(launch, network_variables)
             started = self._build_start_report(launch)
@@ -486,6 +500,7 @@ class _KeeperLoop:
             self._deadlines.begin_stop(time.monotonic(), LOST, f"{error.strerror}")
             return
 
+        # 3. Report the start, and monitor the command's log, time limit, memory and health.
         events.send_message(self._report_fd, started)
         self._hooks.watch_log(lambda span: events.send_message(self._report_fd, started.replace(log=span)))
         self._deadlines.record_start(time.monotonic())
@@ -515,9 +530,9 @@ class _KeeperLoop:
         return started
 
     def _perform_stop_step(self, step: KeeperStep, command: RunningCommand) -> None:
-        """Performs one step of stopping the command, which `CommandDeadlines` has found to be due.
+        """Performs one action that is due for the command, such as sending SIGTERM or SIGKILL.
 
-        "Spared" processes are those whose SIGTERM is postponed, because a program needs them while it saves its work.
+        The "spared" processes are those that get SIGTERM late, so that a program can save its work first.
         """
         stop_signals = command.stop_signals
         match step:
@@ -558,7 +573,7 @@ class _KeeperLoop:
             self._deadlines.record_sigterm_postponed(time.monotonic())
 
     def _terminate_command(self, command: RunningCommand) -> None:
-        """Sends the first SIGTERM, and warns the user if it goes to processes that the finished command left behind."""
+        """Sends SIGTERM to the job's processes. Warns the user if the command has exited and left them behind."""
         if self._deadlines.left_processes and command.containers.only_container_engine_processes_remain(
             command.find_processes()
         ):
@@ -593,8 +608,8 @@ class _KeeperLoop:
             run_environment.remove_tmpdir(self._tmpdir)
         events.send_message(self._report_fd, end)
 
-        # If the agent did not respond, a detached job retries the release, except during a shutdown. Without the retry,
-        # the agent would come back with the claim, and withhold the GPUs from a replacement until the lease expires.
+        # If the agent did not respond, a queued job retries the release, unless the machine is shutting down. Otherwise
+        # a restarted agent would keep the job's GPUs reserved until the lease expires.
         must_release = release_response is None and self._hooks.is_detached and not self._deadlines.is_shutting_down
         self._retry_storing_result_and_releasing_claim(end, is_stored=is_stored, must_release=must_release)
 
@@ -606,16 +621,19 @@ class _KeeperLoop:
         )
         if end.cause == CANCELLED and self._terms.is_on_demand:
             end = end.replace(reason=self._fetch_cancel_reason())
-            # If the node stopped a misconfigured server that never became ready, report a failure to load.
+            # If the server was cancelled while a configuration mistake kept it from becoming ready, report that mistake
+            # as a failure instead.
             if end.reason and self._worker is not None and self._worker.misconfiguration_message:
                 end = end.replace(cause=FAILED, reason=self._worker.misconfiguration_message)
         return end
 
     def _retry_storing_result_and_releasing_claim(self, end: CopyEnded, *, is_stored: bool, must_release: bool) -> None:
-        """Retries storing the result and releasing the claim, until both are done, SIGTERM arrives or time runs out.
+        """Keeps trying to store the job's result and to release its claim, until both have succeeded.
 
-        The parent process may have exited, and so missed the result. Its successor waits for the stored result as long
-        as this process is alive.
+        It gives up on SIGTERM, or after `_GIVE_UP_SECONDS`.
+
+        Storing matters because the parent process may have exited without receiving the result. The process that
+        replaces the parent waits for the stored result as long as this process is alive.
         """
         give_up_at = time.monotonic() + _GIVE_UP_SECONDS
         while (must_release or not is_stored) and time.monotonic() < give_up_at:
@@ -665,7 +683,8 @@ class _KeeperLoop:
                 return exit_report_for_error(TryAgain(f"cannot start under the claim on {node}: {problem}"), skip=True)
             return CopyEnded(code=sigterm_exit_code if cause else 0, cause=cause)
 
-        # Choose the exit code. A command that shoal stopped for a cause, or that requeued its job, never reports 0.
+        # Choose the exit code. It is never 0 if shoal had a `cause` to stop the command, such as a timeout, or if
+        # the script ran `scontrol requeue`.
         if cause == LOST:
             end = exit_report_for_error(TryAgain(f"the claim on {node} was lost, so the command was ended: {problem}"))
         elif cause == TIMEOUT:
@@ -677,7 +696,8 @@ class _KeeperLoop:
         else:
             end = CopyEnded(code=command.exit_code or 0)
 
-        # A lack of memory can explain the exit code only if the command exited by itself or failed as a server.
+        # Blame a lack of memory only if the command exited by itself, or was a server that failed. In other cases, the
+        # exit code comes from shoal stopping the command.
         failure_code = end.code if cause in ("", FAILED) else 0
         return end.replace(
             cause=cause,
@@ -686,5 +706,5 @@ class _KeeperLoop:
             left_processes=self._deadlines.left_processes,
             wall_ms=command.wall_ms,
             peak_mb=max(command.peak_mb, self._memory.peak_resident_mb),
-            memory_warning=self._memory.overrun_warning(failure_code, node, time.monotonic()),
+            memory_warning=self._memory.memory_overuse_warning(failure_code, node, time.monotonic()),
         )

@@ -52,7 +52,7 @@ def working_directory() -> bytes:
 
 
 def capture_caller_terms(program: bytes, directory: bytes, variables: Variables) -> JobTerms:
-    """Returns run options with this process's umask and soft resource limits, and the program's virtual environment."""
+    """Returns the settings that a job inherits from this process: umask, resource limits and virtual environment."""
     soft_limits = {name: resource.getrlimit(getattr(resource, name))[0] for name in _RLIMIT_NAMES}
     limits = {name: _UNLIMITED if limit == resource.RLIM_INFINITY else limit for name, limit in soft_limits.items()}
     if sys.platform == "darwin":
@@ -189,8 +189,9 @@ def network_environment_variables(
     variables = {b"SHOAL_PORT": b"%d" % port}
     if launch.cluster_host:
         variables |= dict.fromkeys((b"MASTER_PORT", b"PET_MASTER_PORT"), b"%d" % master_port)
-        # Name the interface, or gloo would use the host name's address, which is 127.0.1.1 on Debian. For NCCL, a
-        # leading `=` requests an exact match of the name.
+        # Tell PyTorch's communication libraries, gloo and NCCL, which network interface to use. By default gloo uses
+        # the address of the host name, which is 127.0.1.1 on Debian. For NCCL, a leading `=` requests an exact match of
+        # the name.
         if interface := _interface_with_address(launch.cluster_host):
             chosen = {b"GLOO_SOCKET_IFNAME": interface, b"NCCL_SOCKET_IFNAME": b"=" + interface}
             variables |= {name: value for name, value in chosen.items() if name not in inherited}

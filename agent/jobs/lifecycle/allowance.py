@@ -19,32 +19,36 @@ from ..model.plain import PlainValue
 
 # Memory counts as plentiful while at least this fraction of the node's memory is available.
 _PLENTIFUL_FRACTION = 0.25
-# The fraction of the node's memory by which a job that has claimed no memory may always grow without penalty.
+# A job that has reserved no memory may exceed its accepted memory use by this fraction of the node's memory. Beyond
+# that, shoal raises the job's OOM score.
 _MARGIN_FRACTION = 0.02
 # Changes in memory use below this fraction of the node's memory are ignored as noise.
 _NOISE_FRACTION = 0.002
-# Seconds without growth after which a job's memory use is accepted as normal. Some nodes never have plenty of free
-# memory, and their long-running jobs must be able to earn an allowance too.
+# If a job's memory use has not grown for this many seconds, it is accepted as normal, and no longer raises the job's
+# OOM score. On a node that never has plenty of free memory, this is the only way for a large job to be accepted.
 _PLATEAU_SECONDS = 600.0
-# The minimum fraction of its age that a job must go without growth before its memory use is accepted as normal.
-# Without this rule, a job that leaks once in each epoch would have every increase accepted.
+# A job's memory use is accepted as normal only if it has not grown for this fraction of the job's run time. Without
+# this rule, a job that leaks once in each training epoch would have every increase accepted.
 _PLATEAU_AGE_FRACTION = 0.25
 _MAX_OOM_SCORE = 1000
-# Minimum number of seconds between two regular measurements of a job's memory. The measurements are needed because the
-# peak that the kernel reports covers only the largest single process.
+# Minimum number of seconds between two regular measurements of a job's memory. shoal measures the job itself, because
+# the kernel reports only the peak of the largest single process.
 MEASURE_SECONDS = 2.0
-# The fraction of a core to spend on measuring a job whose size changes. A large job has long page tables to read.
+# The fraction of a CPU core that may be spent on measuring a job whose memory use is changing. A limit is needed
+# because measuring a large job is slow: the kernel has to read all its page tables.
 _CPU_BUDGET = 0.01
-# The fraction of a core to spend on measuring a job whose size is steady.
+# The fraction of a CPU core that may be spent on measuring a job whose memory use is not changing.
 _STEADY_CPU_BUDGET = 0.0005
 # A job counts as steady while its memory use changes by less than this fraction.
 _STEADY_TOLERANCE = 0.01
-# The CPU budget for steady jobs may stretch the interval between two measurements to at most this many seconds.
+# A job whose memory use is not changing is measured less often, to save CPU time. That slowdown stops at this many
+# seconds between two measurements.
 _MAX_STEADY_INTERVAL_SECONDS = 120.0
-# A job is measured ahead of schedule when the node's available memory has dropped by this fraction.
+# If the node's available memory falls by this fraction, the job's memory is measured at once, without waiting for the
+# next regular measurement.
 _DROP_FRACTION = 1 / 3
-# Number of consecutive unscheduled measurements that may exceed the CPU budget. It is enough to follow a node from
-# empty to full, with one measurement each time that the available memory drops by a third.
+# Number of extra measurements of a job's memory that may be made in a row, regardless of their CPU cost. One is made
+# each time that the node's available memory drops by a third, so this is enough until the node is full.
 _EARLY_MEASUREMENT_BURST = 15
 # The fastest rate of memory allocation that polling is designed to keep up with.
 _MAX_ALLOCATION_MB_PER_SECOND = 2500
@@ -84,17 +88,21 @@ class MemoryAllowance:
     def __init__(self, claimed_mb: int) -> None:
         self._claimed_mb = claimed_mb
         self._earned_mb = 0.0
-        """The memory that the job may keep although it has claimed none. This value never decreases."""
+        """The memory that the job may use without a higher OOM score, if it has reserved none. It never decreases."""
         self._baseline_mb = 0
-        """The job's memory use at `_baseline_set_at`. The job counts as growing once it uses clearly more than this."""
+        """The earlier memory use with which a new measurement is compared, to tell whether the job has grown."""
         self._baseline_set_at = math.inf
         self._first_measured_at = math.inf
 
     def record_usage(self, job: JobMemory, node: NodeMemory, now: float) -> None:
-        """Raises the job's allowance to cover memory that it took while memory was plentiful, or has held for long."""
+        """Records a measurement, and may raise the amount of memory that the job can use without a higher OOM score.
+
+        Memory is accepted if the job allocated it while the node had plenty, or if the job has not grown for a long
+        time.
+        """
         self._first_measured_at = min(self._first_measured_at, now)
-        # Memory may have become scarce between two measurements. Assume that the job allocated everything except the
-        # node's current shortage while memory was still plentiful.
+        # Accept the memory that the job allocated while the node had plenty. The time of each allocation is unknown, so
+        # assume that this is all of the job's memory except what the node now lacks.
         self._earned_mb = max(self._earned_mb, job.used_mb - node.shortage_mb)
 
         has_grown = job.used_mb > self._baseline_mb + _NOISE_FRACTION * node.total_mb
@@ -116,7 +124,8 @@ class MemoryAllowance:
         excess_mb = job.used_mb - allowance_mb
         if excess_mb <= 0:
             return None
-        # The kernel adds a process's whole size to this score. Subtract the allowed part, so only the excess counts.
+        # The kernel ranks a process by this score plus the process's size. Subtract the part of the size that is
+        # allowed, so that jobs are ranked by their excess alone.
         allowed_fraction = max(0, job.largest_mb - excess_mb) / (node.total_mb + node.swap_mb)
         return _MAX_OOM_SCORE - int(_MAX_OOM_SCORE * allowed_fraction)
 
@@ -141,10 +150,14 @@ class MemoryMeasurementSchedule:
         self._used_mb = 0
         self._rss = 0
         self._bucket_full_at = now
-        """The time at which the token bucket that limits unscheduled measurements is full again."""
+        """Rate-limits extra measurements: the time by which the CPU budget will have made up for those so far."""
 
     def should_measure(self, node: NodeMemory, rss: int, now: float) -> bool:
-        """Returns True if a regular measurement is due, or if available memory fell sharply and CPU budget remains."""
+        """Returns True if the job's memory should be measured now.
+
+        That is so when a regular measurement is due. It is also so when the node's available memory has fallen sharply,
+        unless extra measurements have already used too much CPU time.
+        """
         self._is_steady &= math.isclose(rss, self._rss, rel_tol=_STEADY_TOLERANCE)
         self._most_available_mb = max(self._most_available_mb, node.available_mb)
         drop_mb = self._most_available_mb - node.available_mb

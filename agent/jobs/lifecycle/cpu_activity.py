@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-# Processes count as busy if they use this many CPU seconds within one window. Timers and polling loops use far less.
+# Processes count as busy if they use this much CPU time within `_WINDOW_SECONDS`. Idle processes that only run timers
+# or polling loops use far less.
 _BUSY_CPU_SECONDS = 0.045
 _WINDOW_SECONDS = 1.0
 

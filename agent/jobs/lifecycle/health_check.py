@@ -28,7 +28,10 @@ def _address_family(host: str) -> socket.AddressFamily:
 
 
 def _socket_address(host: str, port: int) -> tuple[object, ...]:
-    """Returns the address for `connect` or `bind`. The host is passed as bytes, as a `str` would import a codec."""
+    """Returns the socket address to pass to `connect` or `bind`.
+
+    The host is encoded first, because `getaddrinfo` would import a codec for a `str`.
+    """
     return socket.getaddrinfo(host.encode(), port, _address_family(host), socket.SOCK_STREAM)[0][4]
 
 
@@ -74,8 +77,9 @@ def find_address_if_bound_to_loopback_only(host: str, port: int) -> str:
     loopback = next((address for address in _LOOPBACK_BY_WILDCARD.values() if accepts_connections(address, port)), "")
     if not loopback:
         return ""
-    # A listener on all addresses is not misconfigured. With `docker run -p`, Docker's proxy accepts the connections to
-    # loopback, while all others go directly to the container, which refuses them until its server has loaded.
+    # A server that listens on all addresses is configured correctly, even if only loopback accepts connections so far.
+    # That happens with `docker run -p` while the server is loading: Docker's proxy accepts connections to loopback, but
+    # the container refuses all others.
     if any(
         address in _LOOPBACK_BY_WILDCARD and _address_family(address) == _address_family(host)
         for address in sockets.listening_hosts(port)

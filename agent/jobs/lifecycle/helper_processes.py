@@ -3,7 +3,7 @@
 A program that handles SIGTERM wants to finish its step and save. It needs its *helpers* for that: a helper may write
 the checkpoint, and PyTorch raises an error in the trainer as soon as a data loader process dies. So helpers are
 *spared*: they get SIGTERM later. But a forked child may itself be the trainer, with a parent that only waits for it.
-Such a trainer also handles SIGTERM, and its parent is idle. `SubprocessSigtermScheduler.take_due_for_sigterm` has the
+Such a trainer also handles SIGTERM, and its parent is idle. `SubprocessSigtermScheduler` has the
 rules that tell the cases apart. In case they err, `CommandDeadlines` ends the sparing after two thirds of the grace
 period.
 
@@ -47,10 +47,12 @@ _RECENTLY_BUSY_SECONDS = 2.0
 def find_subprocesses_needed_to_save_work(
     job_processes: ProcessTable, launchers: Container[int]
 ) -> dict[int, set[int]]:
-    """Finds the helpers: processes, such as data loaders, that a program needs while it saves its work after SIGTERM.
+    """Finds the subprocesses, such as data loaders, that a program needs while it saves its work after SIGTERM.
 
-    Returns the pids of the programs that each helper serves, by the helper's pid. `job_processes` must list parents
-    first. `launchers` are the pids of programs like torchrun, whose children are not helpers.
+    Returns a map from each such subprocess's pid to the pids of the programs that need it.
+
+    `job_processes` must list parents first. `launchers` has the pids of programs like torchrun. Their children are the
+    main programs, and so are not returned as their subprocesses.
     """
     saving_programs = {
         pid for pid in job_processes if pid not in launchers and may_save_work_on_sigterm(pid) and not _is_shell(pid)
@@ -69,8 +71,8 @@ def find_subprocesses_needed_to_save_work(
                 # every program that needs the parent.
                 programs_by_helper[pid] = programs_by_helper.get(parent, set()) | (saving_programs & {parent})
         elif is_service:
-            # An orphaned service may serve any program. For example, a data loader of the first epoch starts PyTorch's
-            # shared memory manager, which all later epochs use.
+            # A background service whose parent has exited may be needed by any program. PyTorch's shared memory manager
+            # is an example: a short-lived data loader starts it, and later data loaders use it.
             programs_by_helper[pid] = saving_programs
 
     # Any process may write its files through a FUSE file system. So a FUSE server counts as needed by every process
@@ -100,35 +102,44 @@ class SubprocessSigtermScheduler:
         self._initial_pids = frozenset(job_processes)
         self._activity: dict[int, CpuActivity] = {}
 
-    def take_due_for_sigterm(
+    def pop_pids_due_for_sigterm(
         self,
         now: float,
         job_processes: ProcessTable,
         waiting_for_child: Container[int],
         saving_helpers: Container[int],
     ) -> list[int]:
-        """Returns the helper processes that no program needs any longer for saving its work, and stops tracking them.
+        """Returns the subprocesses that can get SIGTERM now, because no program needs them to save its work any more.
 
-        `waiting_for_child` has the pids that are blocked in wait(2). `saving_helpers` has the helpers that might save
-        work of their own on SIGTERM. Such a helper may really be the trainer, with a parent that only waits for it.
+        They are no longer tracked afterwards.
+
+        `waiting_for_child` has the pids that are blocked in wait(2). `saving_helpers` has the subprocesses that handle
+        SIGTERM, and so might save work of their own.
         """
         alive = {pid: process for pid, process in job_processes.items() if not process.is_zombie}
         idle_s = self._update_idle_times(now, alive)
 
         def is_needed(helper: int, program: int) -> bool:
-            """Returns True if the program may still need the helper process to save its work."""
+            """Returns True if `program` may still be saving its work, so that its subprocess `helper` must live on."""
             if program not in alive:
                 return False
-            if program in self.spared:  # the program has not been sent SIGTERM yet, so its save is still to come
+            # A program that has not been sent SIGTERM yet has not even begun to save.
+            if program in self.spared:
                 return True
-            if helper not in saving_helpers:  # SIGTERM would only kill the helper, perhaps in the middle of a save
+            # A subprocess that saves nothing itself gains nothing from SIGTERM, and its death could ruin the save.
+            if helper not in saving_helpers:
                 return True
+            # Either process may be the one with work to save. If it is the subprocess, the program just sits idle. So
+            # keep the subprocess from SIGTERM only until the program has been idle for a while.
             is_helper_busy = idle_s[helper] < _RECENTLY_BUSY_SECONDS
-            if program in waiting_for_child:  # the program only waits, so the helper is the real trainer
+            # The program only waits for a child, so the subprocess most likely does the real work.
+            if program in waiting_for_child:
                 max_idle_s = 1.0
-            elif is_helper_busy:  # a busy helper is the real trainer, or is loading the last batch
+            # The subprocess either does the real work, or is loading the program's last batch of data.
+            elif is_helper_busy:
                 max_idle_s = 10.0
-            else:  # the program may be idle because it waits for its checkpoint to be stored
+            # Both are idle. The program may be waiting for its checkpoint to be stored.
+            else:
                 max_idle_s = 30.0
             return idle_s[program] < max_idle_s
 
@@ -158,7 +169,7 @@ class SubprocessSigtermScheduler:
             idle_s[pid] = activity.update_idle_time(now, process.cpu_s, is_working=is_working)
         return idle_s
 
-    def take_all_remaining(self) -> list[int]:
+    def pop_all_pids_awaiting_sigterm(self) -> list[int]:
         """Returns all helper processes that still await SIGTERM, even those still needed, and stops tracking them."""
         due = list(self.spared)
         self.spared = {}
@@ -185,9 +196,10 @@ def _is_fork_or_multiprocessing_child(pid: int, process: ProcessEntry) -> bool:
 
 
 def _is_pool_worker_without_sigterm_handler(pid: int, job_processes: ProcessTable) -> bool:
-    """Returns True for a worker of a process pool, unless the worker or one of its descendants may save on SIGTERM.
+    """Returns True for a worker of a process pool, such as joblib's, that has no work to save on SIGTERM.
 
-    A pool whose workers save is running a sweep of several trainers, and those must get SIGTERM at once.
+    If the worker or one of its descendants handles SIGTERM, the pool probably runs several training programs. Those
+    must get SIGTERM at once, so that they can save their work.
     """
     cmdline = processes.read_proc_file(pid, "cmdline")
     if not any(marker in cmdline for marker in _POOL_WORKER_MARKERS):

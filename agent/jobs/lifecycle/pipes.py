@@ -36,10 +36,14 @@ class OutputPipeGuard:
     def __init__(self) -> None:
         self._threads: list[threading.Thread] = []
 
-    def hold_open(self, pids: Iterable[int], writers: Collection[int]) -> None:
-        """Opens each pipe from a writer's stdout or stderr to a process in `pids`. Call it before sending SIGTERM."""
-        stderr_pipes = _pipes_open_as_descriptor(_STDERR, writers)
-        pipes = _pipes_open_as_descriptor(_STDOUT, writers) | stderr_pipes
+    def keep_output_pipes_open(self, pids: Iterable[int], writers: Collection[int]) -> None:
+        """Keeps the `writers` from dying of SIGPIPE when the processes that read their output exit.
+
+        It opens each pipe that leads from a writer's stdout or stderr to a process in `pids`. Call it before sending
+        SIGTERM.
+        """
+        stderr_pipes = _find_pipes_at_file_descriptor(_STDERR, writers)
+        pipes = _find_pipes_at_file_descriptor(_STDOUT, writers) | stderr_pipes
         if not pipes:
             return
         files_read_by_pid = {pid: _files_read_by(pid) for pid in pids}
@@ -80,7 +84,7 @@ def _write_to_stderr(data: bytes) -> None:
             data = data[os.write(_STDERR, data) :]
 
 
-def _pipes_open_as_descriptor(descriptor: int, pids: Iterable[int]) -> dict[str, str]:
+def _find_pipes_at_file_descriptor(descriptor: int, pids: Iterable[int]) -> dict[str, str]:
     """Returns the pipes that the processes have open as `descriptor`, as a map from "pipe:[INODE]" to a /proc path."""
     pipes: dict[str, str] = {}
     for pid in pids:

@@ -37,9 +37,9 @@ class StartupDiagnosis:
         self.text: str = ""
         """The current advice, or "". It is worded to follow "the worker NAME", as in "is not ready yet"."""
         self.label: str = ADVICE
-        """The label under which to publish the advice: `SYMPTOM` if the server may just be loading, else `ADVICE`."""
+        """The key of the label that publishes the advice: `SYMPTOM` if the server may just be loading, or `ADVICE`."""
         self.mistake: str = ""
-        """The kind of misconfiguration that has persisted long enough to be published as the label `MISTAKE`, or ""."""
+        """The kind of configuration mistake that the server has shown for long enough to be reported, or ""."""
         self._suspected_mistake = ""
         self._suspected_at = 0.0
         self._port = port
@@ -72,7 +72,8 @@ class StartupDiagnosis:
         suspected = ""
         if loopback:
             suspected = LOOPBACK
-        # A correct server may also refuse the path or listen on another port while it loads, so this is not proof.
+        # A bad HTTP status or a wrong port is only a suspicion, because a correctly configured server may show both
+        # while it is loading.
         elif status in _WRONG_PATH_STATUSES or self._other_port:
             suspected = REFUSED_PATH
         if suspected != self._suspected_mistake:
@@ -83,10 +84,12 @@ class StartupDiagnosis:
             self.mistake = suspected
 
     def _advice_text(self, host: str, loopback: str, problem: str, waited_s: float, status: int | None) -> str:
-        """Returns advice for a server that listens only on loopback, uses the wrong port or refuses the health path.
+        """Returns advice on the configuration mistake that keeps the server from becoming ready, or "".
 
-        `loopback` is the server's address if it listens only on loopback, and otherwise "". If none of these mistakes
-        is found, the result is "", except that a server which shoal did not start gets the check's error (`problem`).
+        It looks for three mistakes: listening only on loopback, listening on the wrong port, and a wrong health check
+        path. If it finds none and shoal did not start the server, it reports the health check's error, `problem`.
+
+        `loopback` is the server's address if it listens only on loopback, and otherwise "".
         """
         if loopback:
             wildcard = "::" if ":" in host else "0.0.0.0"  # noqa: S104 - only advice

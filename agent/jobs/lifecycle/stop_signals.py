@@ -71,10 +71,10 @@ class StopSignalSender:
                 processes.send_signal(target, signal_number)
 
     def terminate(self, job_processes: ProcessTable) -> None:
-        """Starts the grace period by sending SIGTERM to the job's processes.
+        """Begins to stop the job: sends SIGTERM to its processes, so that its programs save their work and exit.
 
-        It skips ("spares") the processes that a program needs while it saves its work: its helpers, such as data
-        loaders, and its launchers, such as torchrun. `send_postponed_sigterms` signals those later.
+        Some processes get SIGTERM later, from `send_postponed_sigterms`, because their exit would disturb the saving.
+        These are subprocesses such as data loaders, and launchers such as torchrun.
         """
         launchers = find_launcher_processes(job_processes)
         helpers = helper_processes.find_subprocesses_needed_to_save_work(job_processes, launchers)
@@ -83,14 +83,15 @@ class StopSignalSender:
         self._launchers = LauncherSigtermScheduler(job_processes, launchers, savers=may_save - {*helpers, *launchers})
 
         # Protect the processes that outlive SIGTERM from SIGPIPE, in case the readers of their output exit first.
-        self._pipes.hold_open(job_processes, writers={*may_save, *self._launchers.spared})
+        self._pipes.keep_output_pipes_open(job_processes, writers={*may_save, *self._launchers.spared})
         self._containers.terminate()
-        # SIGURG tells the subshells that run `srun` not to start any further step (see `slurm/shell`).
+        # Tell the subshells that run `srun` commands not to start any more of them. Their shell code, in `slurm/shell`,
+        # traps SIGURG for that.
         _signal_each((pid for pid in launchers if launchers[pid] is LauncherKind.SRUN), signal.SIGURG)
 
-        # Kill the package manager pixi, because it would start its next task once the user's program has exited.
-        # Signal in three steps: the processes outside pixi, then pixi, then its descendants. In this order, a parent is
-        # signalled before it can react to the exit of its child.
+        # Send SIGTERM. The package manager pixi gets SIGKILL instead, because it would start its next task once the
+        # user's program has exited. Its descendants are signalled last, so that no parent can react to the exit of a
+        # child before it has been signalled itself.
         pixi_pids = pixi_processes_to_kill_on_stop(job_processes, self.pids_with_postponed_sigterm)
         pixi_trees = processes.with_descendants(pixi_pids, job_processes)
         self._send_to_all(job_processes, signal.SIGTERM, excluded={*self.pids_with_postponed_sigterm, *pixi_trees})
@@ -103,8 +104,9 @@ class StopSignalSender:
         These are helpers, such as data loaders, and launchers, such as torchrun. With `even_if_still_needed`, it also
         terminates the helpers that are still needed.
         """
-        # Kill an orphaned pixi (a package manager), which would otherwise start its next task. Its parent can exit
-        # despite having a SIGTERM handler, as bash does with a trap on EXIT.
+        # Kill any process of the package manager pixi whose parent has exited, or it would start its next task. It was
+        # left alive because its parent handles SIGTERM. But such a parent may still exit, as bash does with a trap on
+        # EXIT.
         orphans = [
             pid
             for pid in self.pids_with_postponed_sigterm & job_processes.keys()
@@ -114,14 +116,15 @@ class StopSignalSender:
 
         waiting_for_child = set(filter(processes.is_waiting_for_child, job_processes))
         saving_helpers = set(filter(helper_processes.may_save_work_on_sigterm, self._helpers.spared))
-        due_helpers = self._helpers.take_due_for_sigterm(now, job_processes, waiting_for_child, saving_helpers)
+        due_helpers = self._helpers.pop_pids_due_for_sigterm(now, job_processes, waiting_for_child, saving_helpers)
         _signal_each(due_helpers, signal.SIGTERM)
         if even_if_still_needed:
-            _signal_each(self._helpers.take_all_remaining(), signal.SIGTERM)
+            _signal_each(self._helpers.pop_all_pids_awaiting_sigterm(), signal.SIGTERM)
 
         restarted = self._launchers.restarted_programs(job_processes)
-        _signal_each(self._launchers.take_due_for_sigterm(now, job_processes), signal.SIGTERM)
-        # Kill a program that a launcher has just restarted. On SIGTERM it could overwrite the good checkpoint.
+        _signal_each(self._launchers.pop_pids_due_for_sigterm(now, job_processes), signal.SIGTERM)
+        # If a launcher such as torchrun has restarted a program during the stop, kill that program. With SIGTERM it
+        # would save its fresh state, and could overwrite the good checkpoint.
         _signal_each(processes.with_descendants(restarted, job_processes), signal.SIGKILL)
 
     def terminate_processes_missed_by_signal(self, job_processes: ProcessTable, forwarded_signal: int) -> None:

@@ -24,8 +24,10 @@ LEFTOVER_PROCESSES_WARNING = (
 class LogSpan(PlainValue):
     """The range of bytes in a log file that was written while one command ran. `end` is None while it runs.
 
-    `is_mixed` is True if something other than the command's output also wrote into the range. `mark` holds two offsets
-    around `start`, and the CRC-32 of the bytes between them. If those bytes change, the file has been truncated.
+    `is_mixed` is True if something other than the command's output also wrote into the range.
+
+    `mark` detects a truncation of the file. It is [first offset, end offset, CRC-32] of some bytes around `start`,
+    which then no longer match.
     """
 
     start: int = 0
@@ -61,7 +63,10 @@ class StopCommandRequest(JobMessage, kind="end"):
 
 
 class CopyReady(JobMessage, kind="ready"):
-    """Reports that the keeper holds the claim. In a distributed job, `master_port` is a free port on its node."""
+    """Reports that a node has taken over the job's reserved resources, and is ready to start the command.
+
+    In a distributed job, `master_port` is a free port on that node.
+    """
 
     master_port: int = 0
     warning: str = ""
@@ -190,5 +195,5 @@ class StartBarrier:
 
 
 def exit_report_for_error(error: ShoalError, *, skip: bool = False) -> CopyEnded:
-    """Returns the final report for a copy that `error` has ended. `skip` means that another node may be tried."""
+    """Returns the report that one rank of a job has ended with `error`. With `skip`, the job may try another node."""
     return CopyEnded(code=error.exit_code, problem=error.to_wire(), skip=skip)

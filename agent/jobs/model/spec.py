@@ -24,10 +24,12 @@ ClaimRow = Mapping[str, Any]
 GRACE_SECONDS = 30.0
 # Minimum seconds between unpublishing a worker and sending it SIGTERM, so that gossip can inform its clients.
 WITHDRAW_SECONDS = 2.0
-# Default timeout in seconds for a worker's running requests before SIGTERM. A model's long response takes a minute.
+# Default number of seconds that a stopping server gets to finish its running requests before SIGTERM. It is this long
+# because a language model can take a minute for one response.
 DRAIN_SECONDS = 120.0
-# Default lease time in seconds for a supervised command. It lets the command survive five minutes without its agent.
-# The other 30 s cover the time since the last renewal, and the time to stop the command.
+# Default time to live, in seconds, of the claim of a supervised command. The command keeps running if its agent is down
+# for up to five minutes. The extra 30 s cover the time since the claim's last renewal, and the time to stop the
+# command.
 SUPERVISED_TTL_SECONDS = 330
 # Matches `{port}` in a worker's arguments, which shoal replaces with the port. It does not match a shell's `${port}`.
 PORT_PLACEHOLDER = rb"(?<!\$)\{port\}"
@@ -67,7 +69,7 @@ class JobTerms(PlainValue):
     # The name of a signal, such as SIGUSR1, to send `warning_s` seconds before the time limit.
     warning_signal: str = ""
     warning_s: float = 0.0
-    # If True, `warning_signal` goes only to the command's first process. If False, it goes to what `srun` started.
+    # If True, `warning_signal` goes only to the command's first process, and otherwise to the commands run by `srun`.
     warns_shell: bool = False
     # If True, the command gets a private directory as SHOAL_TMPDIR, which is removed when the command has ended.
     has_tmpdir: bool = False
@@ -114,10 +116,11 @@ class JobTerms(PlainValue):
         return max(wanted, WITHDRAW_SECONDS) if self.publish else 0.0
 
     @property
-    def needs_serving_feature(self) -> bool:
-        """True if the job uses worker options that release 0.4 would ignore.
+    def uses_server_options_added_in_0_5(self) -> bool:
+        """True if the job needs a node with release 0.5 or later, because it sets server options that 0.4 ignores.
 
-        shoal's own labels count only once the revision is above 0. Before an update, a worker can do without them.
+        These are a fixed port, a health or drain timeout, and the user's labels. The labels that shoal adds itself are
+        needed only after the service has been updated, which makes its revision number greater than 0.
         """
         labels = self.labels or {}
         has_labels = labels.get(REVISION) or any(not key.startswith("shoal.") for key in labels)
@@ -140,7 +143,10 @@ class JobSpec(PlainValue):
 
     @property
     def required_features(self) -> list[str]:
-        """The keys of `FEATURES` that each node must support, because an older release ignores unknown options."""
+        """The names of the features that a node must support to run this job.
+
+        They are keys of `FEATURES`. A node of an older release would silently ignore the options that it does not know.
+        """
         names: list[str] = []
         if self.is_distributed:
             names.append("distributed")
@@ -148,7 +154,7 @@ class JobSpec(PlainValue):
             names.append("signal")
         if self.terms.publish:
             names.append("publish")
-        if self.terms.needs_serving_feature:
+        if self.terms.uses_server_options_added_in_0_5:
             names.append("serving")
         return names
 
@@ -161,11 +167,12 @@ class JobSpec(PlainValue):
         assigned = set_by_claim(claim, without_claim(_decode_variables(self.variables)))
         assigned |= {"SHOAL_NODE": claim["name"], "SHOAL_CLAIM": claim["claim_id"]}
         if "copies" in self.request or self.is_distributed:
-            assigned |= _claim_group_env_variables(claims, rank)
+            assigned |= _rank_and_host_env_variables(claims, rank)
         if self.is_distributed:
             assigned |= _torch_distributed_variables(claims, rank)
         claim_fields = {"claim_id": claim["claim_id"], "node": claim["node_id"], "fence": claim["fence"]}
-        if "version" in claim["launch"]:  # a node without a version runs 0.2.0, which refuses this field
+        # Nodes of release 0.2.0 report no version, and would reject the field `memory_mb`.
+        if "version" in claim["launch"]:
             claim_fields["memory_mb"] = claim.get("memory_mb", 0)
         return CopyLaunch(
             arguments=self.arguments,
@@ -225,7 +232,7 @@ def _decode_variables(variables: Variables) -> dict[str, str]:
     return {os.fsdecode(name): os.fsdecode(value) for name, value in variables.items()}
 
 
-def _claim_group_env_variables(claims: Sequence[ClaimRow], rank: int) -> dict[str, str]:
+def _rank_and_host_env_variables(claims: Sequence[ClaimRow], rank: int) -> dict[str, str]:
     return {
         "SHOAL_RANK": str(rank),
         "SHOAL_WORLD_SIZE": str(len(claims)),
@@ -235,9 +242,10 @@ def _claim_group_env_variables(claims: Sequence[ClaimRow], rank: int) -> dict[st
 
 
 def _torch_distributed_variables(claims: Sequence[ClaimRow], rank: int) -> dict[str, str]:
-    """Returns the environment variables that torch.distributed and torchrun read, for the copy with this rank.
+    """Returns the environment variables that torch.distributed and torchrun read, for one rank of a job.
 
-    PyTorch treats each copy as a node, because a copy sees only its own GPUs. torchrun reads `PET_FLAG` for `--flag`.
+    Each rank is presented to PyTorch as a separate node, because it sees only its own GPUs. The variables that start
+    with `PET_` set the command-line options of torchrun.
     """
     master_host = host_of_address(claims[0]["addr"])
     gpu_count = len(claims[rank]["gpus"])

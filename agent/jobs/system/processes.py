@@ -106,7 +106,8 @@ def command_processes(claim_id: str, previous_result: ProcessTable) -> dict[int,
         return own_descendants()
     job_pids = set(job_pids_for_claim(claim_id))
     table = all_processes()
-    # Remove this process from the table, so that the command does not count as a descendant of the job queue process.
+    # Remove this process from the table. If it descends from the job queue's process, the command would otherwise count
+    # as the queue's descendant too, and be left out below.
     table.pop(os.getpid(), None)
     job_pids |= {pid for pid, entry in table.items() if entry.parent == os.getpid()}
     # Compare start times, because a pid from the previous call may have been reused.
@@ -116,7 +117,8 @@ def command_processes(claim_id: str, previous_result: ProcessTable) -> dict[int,
     roots = [pid for pid in table if pid in job_pids and table[pid].parent not in job_pids]
     job_processes = with_descendants(roots, table)
 
-    # Leave out job queues and their descendants, because a queue's ssh process runs with a job's environment.
+    # Leave out job queues and their descendants. A queue runs ssh with a job's environment variables, so that ssh would
+    # look like a process of the job.
     queue_processes = with_descendants([*filter(_is_queue_process, table)], table)
     return {pid: entry for pid, entry in job_processes.items() if pid not in queue_processes and not entry.is_zombie}
 
@@ -171,10 +173,9 @@ def _is_in_signal_mask(pid: int, label: bytes, signal_number: int) -> bool:
 
 
 def kill_orphans(keepers: Container[int] = ()) -> None:
-    """Kills and reaps the processes that a killed keeper has left to this process.
+    """Kills and reaps the processes that this process has adopted because a job's supervising process was killed.
 
-    A keeper is the child process that runs one job's command. `keepers` has the pids of those that are still alive,
-    which are left alone together with their descendants.
+    `keepers` has the pids of the supervising processes that are still alive. They and their descendants are left alone.
     """
     while orphans := [pid for pid in own_descendants(keepers) if send_signal(pid, signal.SIGKILL)]:
         for pid in orphans:
@@ -185,8 +186,8 @@ def kill_orphans(keepers: Container[int] = ()) -> None:
 def job_pids_for_claim(claim_id: str) -> Iterator[int]:
     """Yields the pids of the job that runs under this claim. It skips shoal's job queue and runner processes.
 
-    A process belongs to the job if its `SHOAL_CLAIM` variable names the claim, or if it has inherited the resource
-    limit with which `claim_marks` tags the claim's processes.
+    A process belongs to the job if its `SHOAL_CLAIM` variable names the claim. It also does if it has inherited the
+    claim's tag, a special resource limit that `claim_marks` sets.
     """
     claim_variable = f"SHOAL_CLAIM={claim_id}".encode()
     queue_flags = {QUEUE_FLAG.encode(), RUNNER_FLAG.encode()}
@@ -271,7 +272,7 @@ class DeadMansSwitch:
     def __init__(self) -> None:
         self._pipe_ends = os.pipe()
 
-    def arm_for_own_group(self) -> None:
+    def target_own_process_group(self) -> None:
         """Selects this process's group as the one to kill. The forked child calls it before it runs the command."""
         if sys.platform == "linux":
             for end in self._pipe_ends:

@@ -43,18 +43,19 @@ _SAFE_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*")
 _SAFE_ADDRESS = re.compile(r"[0-9A-Fa-f:][0-9A-Za-z:.%_-]*")
 # OpenSSH's error message for a host name that is neither in the user's configuration nor in DNS.
 _UNRESOLVED_MESSAGE = b"Could not resolve hostname"
-# The start of the error message for a failed login. It distinguishes that failure from a node that is down.
+# The first words of the error message for a failed ssh login. `submit` looks for them, so that it gives advice about
+# logins only if a login has failed, and not if a node is down.
 LOGIN_FAILED_PREFIX = "cannot start shoal on"
-# Matches OpenSSH's errors for a failed login that the server may count towards banning this machine. That includes a
-# connection closed without explanation after the key exchange, as for an expired account or a denial by PAM.
+# Matches OpenSSH's errors for a rejected login. A server may ban this machine after several of those. "Connection
+# closed by" is included, because that is all that ssh prints for an expired account or a denial by PAM.
 _LOGIN_DENIED = re.compile(
     r"Permission denied|Too many authentication failures|Authentication failed|Host key verification failed"
     r"|Unable to negotiate|account has expired|Password change required|Connection closed by (?!UNKNOWN)\S+ port"
 )
-# The SSH_ASKPASS script for a non-interactive login. It is needed because BatchMode does not apply to the second ssh
-# that ProxyJump or ProxyCommand starts, and that ssh would send an empty password if SSH_ASKPASS merely failed.
-# So the script kills the ssh that prompts. Where a missing answer is harmless, as for a passphrase or a host key, the
-# script just exits with 1: ssh then tries its next key, or refuses the host.
+# The SSH_ASKPASS script that keeps a non-interactive login from trying passwords. BatchMode is not enough, because it
+# does not apply to the second ssh that ProxyJump or ProxyCommand starts. For a password prompt the script kills that
+# ssh, which would otherwise send an empty password. For a passphrase or a host key it just exits with 1, so that ssh
+# tries its next key, or refuses the host.
 _ASKPASS_SCRIPT = b"""#!/bin/sh
 case $SSH_ASKPASS_PROMPT$1 in none* | confirm* | "Enter passphrase"* | "Enter PIN"* | *"(yes/no"*) exit 1 ;; esac
 echo "Permission denied: a jump host has refused the key, and asks for a password" >&2
@@ -123,7 +124,7 @@ def is_login_denied(failure: str) -> bool:
     return _LOGIN_DENIED.search(failure) is not None
 
 
-def _disable_prompts(variables: Variables) -> Variables:
+def _environment_without_ssh_prompts(variables: Variables) -> Variables:
     """Returns the environment with SSH_ASKPASS set to a script that rejects all of ssh's prompts.
 
     DISPLAY is set too, because before OpenSSH 8.4 ssh uses SSH_ASKPASS only if DISPLAY is set.
@@ -143,7 +144,7 @@ def _askpass_script_path(pid: int) -> bytes:
     with contextlib.suppress(AttributeError, OSError):
         descriptor = os.memfd_create("askpass")
         os.write(descriptor, _ASKPASS_SCRIPT)
-        path = _proc_fd_path(pid, f"/proc/self/fd/{descriptor}")
+        path = _open_and_return_proc_fd_path(pid, f"/proc/self/fd/{descriptor}")
         os.close(descriptor)
         if os.access(path, os.X_OK):
             return path
@@ -160,12 +161,12 @@ def _askpass_script_path(pid: int) -> bytes:
         atexit.register(os.unlink, temp_path)
         return os.fsencode(temp_path)
     # On Linux the file can be deleted at once, because it stays reachable through /proc.
-    path = _proc_fd_path(pid, temp_path)
+    path = _open_and_return_proc_fd_path(pid, temp_path)
     os.unlink(temp_path)
     return path
 
 
-def _proc_fd_path(pid: int, file_path: str) -> bytes:
+def _open_and_return_proc_fd_path(pid: int, file_path: str) -> bytes:
     """Opens a file, and returns a path to it in /proc/PID/fd that stays valid as long as this process lives.
 
     The file is opened read-only, because a file that is open for writing cannot be executed.
@@ -234,7 +235,7 @@ class SshProcess:
             if not variables.get(b"DISPLAY"):
                 options.append("-oForwardX11=no")
             command = [*client_command(variables), *options, host, remote_shell_command(flag)]
-            variables = _disable_prompts(variables)
+            variables = _environment_without_ssh_prompts(variables)
         elif os.path.exists(sys.executable) and os.path.exists(__file__):
             command = shoal_command_line("exec", flag)
             self._uses_find_script = False

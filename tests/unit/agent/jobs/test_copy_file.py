@@ -11,7 +11,7 @@ from shoal.agent.jobs.detached.copy_file import (
     CopyStatusFile,
     MissingStatusFileFallback,
     read_copy_status,
-    remove_copy_files,
+    remove_status_file_and_script,
 )
 from shoal.agent.jobs.detached.runner_messages import PrepareCopy
 from shoal.agent.jobs.model.keeper_messages import LOST, CopyEnded, CopyStarted
@@ -51,7 +51,7 @@ def test_a_result_is_owed_while_the_folder_is_away_but_not_once_the_file_was_rem
     with pytest.raises(FileNotFoundError):
         file.record_status(CopyEnded(code=7))
     shutil.move(tmp_path / "away", folder)
-    remove_copy_files(str(folder), "a")
+    remove_status_file_and_script(str(folder), "a")
     file.record_status(CopyEnded(code=7))
     file.sync_to_disk()
     file.close()

@@ -34,8 +34,8 @@ def test_a_new_queue_clears_what_a_node_had_before_its_state_was_wiped(queue, tm
     loop = runner._RunnerLoop(
         runner._lock_queue_folder(OpenRunner(queue_id="q", node_id="new")), LoginSessionDetacher("")
     )
-    for each in list(loop._followed):
-        loop._poll_job_of_earlier_runner(each)
+    for each in list(loop._polled_jobs):
+        loop._poll_job_status_file(each)
     for order in queue.links.sent:
         loop._handle_queue_message(order)
     for lock in locks:

@@ -195,7 +195,7 @@ def test_the_warning(node, claim, size, code, seconds_after_kill, warning):
     node.start("job", size, claim=claim)
     node.kills += 1
     node.wait(seconds_after_kill)
-    assert node.watches["job"].overrun_warning(code, "a", node.now) == warning
+    assert node.watches["job"].memory_overuse_warning(code, "a", node.now) == warning
 
 
 def measurements(available_at, cpu_s, seconds, size_at=lambda now: 1000 * now):
