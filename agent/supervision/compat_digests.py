@@ -29,7 +29,7 @@ def with_stable_requirement_texts(job: JobOptions, require: object, options: obj
 
 
 def with_preferences_as_list(options: Any) -> Any:
-    """Returns a map of options whose `prefer` can be read twice, even if the program has passed a generator."""
+    """Returns the options with `prefer` turned into a list if it is an iterator, so that it can be read twice."""
     if hasattr(options, "keys") and isinstance(prefer := dict(options).get("prefer"), Iterator):
         return {**options, "prefer": list(cast("Iterator[object]", prefer))}
     return options
@@ -48,7 +48,11 @@ def _preferences_in(options: object) -> Iterable[object]:
 
 
 def _stable_requirement_text(converted: Any, original: Any) -> Any:
-    """Returns the stable text if `original` is a converted `PlacementRequirement`; else `converted`."""
+    """Returns a text for a requirement that is the same in every release, for hashing.
+
+    `original` is what the program has passed, and `converted` is its usual text. Unless `original` is a
+    `PlacementRequirement` object, `converted` is returned unchanged.
+    """
     if not (isinstance(converted, str) and hasattr(original, "satisfied_by") and hasattr(original, "constraints")):
         return converted
     return lazy_import("shoal.capabilities.requirement.compat_digest").digest_text(original.constraints)

@@ -1,4 +1,4 @@
-"""`GpuClassifier`: tells fast GPUs from small ones, for a request that leaves the choice of its GPUs to shoal."""
+"""Tells fast GPUs from slow ones, such as integrated graphics, for services that let shoal choose the GPU."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class GpuClassifier:
         self._gpu_by_worker: dict[tuple[str, str], NodeGpu | None] = {}
         self.fast_gpu_requirement: str = ""
 
-        # The presence of a task does not prove that the worker runs a model, because `--name` alone creates a task.
+        # Check for a model or a command inside the request's `task`. A request that has only `--name` has a `task` too.
         runs_model = not {"model", "command"}.isdisjoint(request.get("task", ()))
         if request.get("gpus") or request.get("gpu_memory") or runs_model:
             # These modules are slow to import, so only a service that may use a GPU loads them.
@@ -43,7 +43,7 @@ class GpuClassifier:
                     self.fast_gpu_requirement = str(gpu_constraints.with_fast_gpu(requirement))
 
     def classify_worker_gpus(self, workers: Sequence[Worker]) -> Mapping[tuple[str, str], NodeGpu | None]:
-        """Returns the class of each worker's GPU, by node id and instance; nothing if the service prefers no fast GPU.
+        """Returns the kind of each worker's GPU, by node id and instance id; empty unless fast GPUs are preferred.
 
         A worker's first known class is kept, because the worker stays on its GPU even if its node gains a better one.
         """

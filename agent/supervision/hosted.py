@@ -22,8 +22,8 @@ from .observer import WatchingClient
 from .supervisor import Supervisor, supervise_with_client
 
 _THREAD_NAME = "shoal-supervisor"
-# An async `wait` without a timeout blocks a thread for this long at a time, so that the thread ends soon after the wait
-# is cancelled.
+# Seconds for which an async `wait` without a timeout blocks its thread before it retries. A thread cannot be cancelled,
+# so this limits how long it outlives a cancelled `wait`.
 _WAIT_SLICE_SECONDS = 5.0
 
 
@@ -96,12 +96,13 @@ class SupervisorContextManager:
         """
         loop = current_loop()
         stack = contextlib.ExitStack()
-        abandoned = Future[None]()  # Completing this future disconnects the supervisor from the agent.
+        # If `stop_supervisor` gives up waiting for the startup, it completes this future, which closes the client.
+        abandoned = Future[None]()
         startup = in_thread(_THREAD_NAME, lambda: stack.enter_context(self._run_supervisor(loop, abandoned)))
 
         def stop_supervisor() -> None:
-            # The startup may still be running if the caller was cancelled early. If an external agent is frozen, that
-            # takes up to a minute. So wait only briefly, then disconnect, and clean up whenever the startup ends.
+            # After an early cancellation, the supervisor may still be starting. With a frozen agent, that takes up to a
+            # minute. So wait only briefly, then disconnect, and clean up once the startup has ended.
             if self._embedded is None and wait([startup], ENDING_SECONDS).not_done:
                 abandoned.set_result(None)
                 startup.add_done_callback(lambda _: stack.close())

@@ -49,7 +49,11 @@ class LingeringClaimTracker:
         is_running: Callable[[], bool],
         report: Callable[[SupervisorEvent], object],
     ) -> None:
-        """Prepares to track the resource claims of the service `name`, for workers that may be shutting down."""
+        """Prepares to track workers that have left the cluster's list of workers, but may still hold resources.
+
+        `name` is the service. `grace` is the seconds that a worker gets to shut down. `start_thread` runs the polling
+        threads, which end once `is_running` returns False. `report` receives warnings.
+        """
         self._client = client
         self._name = name
         self._start_thread = start_thread
@@ -61,20 +65,21 @@ class LingeringClaimTracker:
         self._listed_claims: set[WorkerClaim] = set()
         """The claims of the workers that were listed and reachable in the latest view."""
         self._awaited_claims: dict[WorkerClaim, MachineLiveness] = {}
-        """The claims whose end a thread is waiting for, each with what is known about its machine being up."""
+        """The claims of stopping workers that a thread is polling, each with a record of whether its machine is up."""
         self._survival_seconds: dict[WorkerClaim, float] = {}
         """For each claim, the seconds for which its worker can keep running after the node's agent has gone."""
         self._agent_addresses: dict[str, str] = {}
         """The address of the agent of each tracked claim, by node id."""
         self.needs_full_scan: bool = True
-        """True if all nodes must be asked for their claims: a worker may have begun to stop while there was no view."""
+        """True if all nodes must be asked for stopping workers, because this supervisor may have missed a stop."""
 
     def update_from_view(self, view: ServiceView, user: str) -> list[WorkerClaim]:
         """Returns the resource claims of workers that are unlisted or unreachable, but may still be running.
 
         With `--stop-first`, a replacement worker must wait until these claims have ended. Raises ShoalError.
         """
-        # Begin with the claims of the previous view. After a time without a view, also ask all nodes for theirs.
+        # Collect the claims of the workers that were listed last time. At startup, or after the agent was unreachable,
+        # also ask all nodes for stopping workers.
         known = set(self._listed_claims)
         if self.needs_full_scan:
             known.update(self._fetch_stopping_claims(user))
@@ -88,11 +93,14 @@ class LingeringClaimTracker:
         known.update(self._listed_claims, already_awaited)
 
         self._update_survival_times(known)
-        self._watch_unlisted_claims(known, already_awaited)
+        self._start_polling_claims_of_vanished_workers(known, already_awaited)
         return sorted(self._awaited_claims.copy())
 
     def _update_survival_times(self, claims: set[WorkerClaim]) -> None:
-        """Finds out how long each new claim's worker could outlive its agent, and forgets claims that are not given."""
+        """Looks up, for each new claim, how long its worker could keep running if the node's agent died.
+
+        It also drops the stored data of all claims that are not in `claims`.
+        """
         # Ask now, while the claim's agent can still answer. Assume the default lease until it does.
         for claim in claims - set(self._survival_seconds):
             self._survival_seconds[claim] = SUPERVISED_TTL_SECONDS + self._grace
@@ -102,11 +110,14 @@ class LingeringClaimTracker:
         for node_id in set(self._agent_addresses) - {claim.node_id for claim in claims}:
             del self._agent_addresses[node_id]
 
-    def _watch_unlisted_claims(
+    def _start_polling_claims_of_vanished_workers(
         self, claims: set[WorkerClaim], already_awaited: dict[WorkerClaim, MachineLiveness]
     ) -> None:
-        """Starts a thread that waits for the end of each claim whose worker has just left the list of workers."""
-        # Claims on the same node share one record of whether its machine is up, so that it is not probed for each.
+        """Starts a polling thread for each claim whose worker has just left the list of workers.
+
+        The thread waits for the claim to end. If a worker is listed again, the wait for its claim is cancelled.
+        """
+        # All claims on one node share a `MachineLiveness`, so that the machine is probed once, and not per claim.
         liveness_by_node = {claim.node_id: liveness for claim, liveness in already_awaited.items()}
         for claim in claims:
             if claim in self._listed_claims:
@@ -170,7 +181,7 @@ class LingeringClaimTracker:
         if survival_s and liveness.begin_probe_if_due(time.monotonic()):
             is_up = is_machine_up(address)
             if is_up and not liveness.is_up:
-                self._report(_successor_wait_warning(claim.node, survival_s))
+                self._report(_replacement_delayed_warning(claim.node, survival_s))
             liveness.record_probe_result(time.monotonic(), is_up=is_up)
         return liveness.may_worker_still_run(survival_s, time.monotonic())
 
@@ -189,7 +200,7 @@ class LingeringClaimTracker:
         try:
             node = self._client.show(node_id)
         except NoMatch:
-            # An unknown node need not be a forgotten one: after a restart, the local agent knows no absent nodes.
+            # The node may still exist: after a restart, the local agent does not know the nodes that are down.
             address = self._agent_addresses.get(node_id)
             if address is None or node_id in self._client.status().get("forgotten", ()):
                 raise
@@ -197,7 +208,7 @@ class LingeringClaimTracker:
         return node.addr if node.state in ("dead", "left") or self._is_cut_off(node_id) else None
 
 
-def _successor_wait_warning(node: str, seconds: float) -> SupervisorEvent:
+def _replacement_delayed_warning(node: str, seconds: float) -> SupervisorEvent:
     text = f"the successor waits up to {seconds:.0f} s: {node} is up without its agent, so its worker may still run"
     remedy = f"start that agent, or once the worker has stopped: shoal forget {node}"
     return failure_event(f"{text}; {remedy} (restarting the supervisor now can give two writers)", is_warning=True)

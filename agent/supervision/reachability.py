@@ -9,12 +9,13 @@ from ..jobs.model.spec import host_of_address
 
 # Timeout for connecting to a worker's port. It leaves time to retransmit two lost packets.
 _WORKER_CONNECT_TIMEOUT_SECONDS = 4.0
-# Timeout for connecting to an agent's port. After a power loss, it delays a replacement worker under `--stop-first`.
+# Timeout for the TCP probe that tests whether a machine is up. With `--stop-first`, a longer timeout would delay
+# replacing a worker whose machine has lost power.
 _AGENT_CONNECT_TIMEOUT_SECONDS = 2.5
 
 
 def is_machine_up(node_address: str) -> bool:
-    """Returns True if the machine refuses a connection to its agent's port, or accepts it (as with a hung agent)."""
+    """Returns True if the machine answers on its agent's TCP port. A refused connection counts as an answer."""
     port = int(node_address.rpartition(":")[2])
     try:
         socket.create_connection((host_of_address(node_address), port), _AGENT_CONNECT_TIMEOUT_SECONDS).close()

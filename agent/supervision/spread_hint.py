@@ -1,4 +1,4 @@
-"""Computes the hint of `shoal workers` that a service's workers could be spread better. No worker is moved."""
+"""Detects that a service's workers are unevenly spread, so that `shoal workers` can say so. It moves no worker."""
 
 from __future__ import annotations
 
@@ -33,16 +33,21 @@ class SpreadHint:
         self.labels: Mapping[str, str] = {}
         self.valid_until: float = math.inf
 
-    def update_labels(self, worker_node_ids: Sequence[str], excluded_nodes: Sequence[str], now: float) -> None:
-        """Clears the labels if the workers are evenly spread. Otherwise computes them again, once they have expired.
+    def refresh_uneven_spread_labels(
+        self, worker_node_ids: Sequence[str], excluded_nodes: Sequence[str], now: float
+    ) -> None:
+        """Updates `self.labels`, which tell the user if the service's workers are unevenly spread over nodes or racks.
 
-        `worker_node_ids` has the node of each worker, and is empty while the workers are changing. `excluded_nodes`
-        are the nodes on which the supervisor would start no worker.
+        While the spread stays uneven, the labels are recomputed only after `valid_until`.
+
+        `worker_node_ids` has the node of each worker; it is empty while workers are changing. `excluded_nodes` are
+        never suggested as a better place.
         """
         rules = self._capacity.topology_reader
         distribution = WorkerDistribution(worker_node_ids, rules.cached_topology)
         workers_per_node = Counter(worker_node_ids)
-        # With placement rules, only their failure domains count: a cancelled worker might return to the same node.
+        # With placement rules, compare only failure domains, such as racks. Advice to cancel a worker on a crowded node
+        # would not help, because the rules might put its replacement on the same node.
         if rules.has_rules:
             is_even = (
                 _max_count(distribution.by_spread_domain) <= rules.max_skew
@@ -72,13 +77,14 @@ class SpreadHint:
     ) -> dict[str, str]:
         """Returns a label that tells the user which failure domain has too many workers; no label if none has."""
         rules = self._capacity.topology_reader
-        # Anti-affinity can be violated by workers that this supervisor has taken over from another command.
+        # Check anti-affinity first. Workers that were started by an earlier command may violate it.
         workers_per_domain = distribution.by_anti_affinity_domain
         if _max_count(workers_per_domain) > 1:
             fullest = _describe_fullest_domain(workers_per_domain, rules.anti_affinity_label, worker_count)
             return {LOST_SPREAD: f"{fullest} despite --anti-affinity; {_RESTART_ADVICE}"}
 
-        # For a spread, look for a free node in a domain that is more than the allowed skew below the fullest.
+        # Check the `--spread` rule: look for a free node in a much emptier domain, such as a rack. That domain must
+        # trail the fullest one by more than `max_skew` workers.
         workers_per_domain = distribution.by_spread_domain
         fullest = _describe_fullest_domain(workers_per_domain, rules.spread_label, worker_count)
         crowded_from = _max_count(workers_per_domain) - rules.max_skew
@@ -105,7 +111,9 @@ def _describe_fullest_domain(workers_per_domain: Counter[str], label: str, total
 def _crowded_node_labels(
     workers_per_node: Counter[str], spare_nodes: Mapping[str, str], cpu_count_of: Callable[[str], int]
 ) -> dict[str, str]:
-    """Returns labels that name a crowded node, and a spare node with at least two workers fewer; or no labels.
+    """Suggests moving a worker from a crowded node to a node with at least two workers fewer.
+
+    Returns labels that name both nodes, or no labels if there is no such pair.
 
     `spare_nodes` maps the id of each node that could take a worker to its name.
     """

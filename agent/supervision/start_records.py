@@ -14,8 +14,8 @@ from ..jobs.submitting import Job
 from .core.start_origins import ClaimKey, StartOrigins
 from .core.values import WorkerClaim
 
-# Number of failed or withdrawn starts to remember, in addition to one for each replica. A worker can still appear for
-# such a start, but only for a recent one.
+# Number of finished worker launches to remember, in addition to one per wanted worker. A cancelled launch can still
+# produce a worker, but only if it is recent.
 _EXTRA_CLOSED_RECORDS = 32
 
 
@@ -31,7 +31,7 @@ class StartRecord:
 
     @property
     def is_claiming_for_worker(self) -> bool:
-        """True if the start function is waiting for its first claim, or has handed a claim over to an actor."""
+        """True if the launch is waiting for its first reservation of resources, or has passed one to an actor."""
         return self.claims.is_waiting or bool(self.claims.handed_over)
 
 
@@ -44,9 +44,10 @@ class StartRecords:
     def __init__(self, name: str, count: int) -> None:
         self._name = name
         self._pending: dict[int, StartRecord] = {}
-        """The starts that have neither failed nor been withdrawn, by their number."""
+        """The worker launches that are still in progress, by number."""
         self._closed: deque[StartRecord] = deque(maxlen=count + _EXTRA_CLOSED_RECORDS)
-        """The latest failed or withdrawn starts. If such a start already had its claim, its worker can still appear."""
+        """The latest launches that have succeeded, failed or been cancelled. A cancelled one may still yield a worker.
+        """
 
     def add_pending(self, start_number: int) -> StartRecord:
         record = StartRecord(start_number)
@@ -54,7 +55,7 @@ class StartRecords:
         return record
 
     def withdraw(self, start_number: int) -> None:
-        """Marks a start as closed. Its request for resources is cancelled, unless the claim was already granted."""
+        """Marks a worker launch as finished, and cancels its request for resources if that is still waiting."""
         if (record := self._pending.pop(start_number, None)) is not None:
             self._closed.append(record)
             record.claims.is_withdrawn = True
@@ -64,7 +65,7 @@ class StartRecords:
         for number in list(self._pending):
             self.withdraw(number)
 
-    def build_origins(self) -> StartOrigins:
+    def map_claims_to_launches(self) -> StartOrigins:
         """Returns which worker launch (start) made each resource claim.
 
         The reconciler uses this to tell which launch a newly listed worker came from. Call this method after reading
@@ -81,7 +82,8 @@ class StartRecords:
                 # The launch has submitted a job that publishes this service, so that job's claim is the worker's.
                 with_recognisable_worker.add(record.number)
             elif record.is_claiming_for_worker:
-                # The launch reserves resources itself. They are probably for the worker, but may be for a cache.
+                # The launch reserves resources directly. They are probably for the worker, but could be for another
+                # process, such as a cache.
                 with_recognisable_worker.add(record.number)
                 with_uncertain_claim.add(record.number)
 
@@ -98,24 +100,24 @@ class StartRecords:
             presumed_starts=with_uncertain_claim,
         )
 
-    def handed_over_claims(self) -> dict[int, WorkerClaim]:
-        """Returns, by start number, the last claim that each pending start has made for an actor to take over."""
+    def claims_of_loading_actors(self) -> dict[int, WorkerClaim]:
+        """Returns the latest resource claim that each pending launch has passed to an actor, by launch number."""
         return {
             number: WorkerClaim(claim["claim_id"], claim["node_id"], claim["name"])
             for number, record in self._pending.copy().items()
             for claim in record.claims.handed_over
         }
 
-    def job_of_start_or_latest(self, start_number: int | None) -> Job | None:
-        """Returns the job of this start. If there is none, returns that of the latest start with a job."""
+    def job_of_launch_or_newest_job(self, start_number: int | None) -> Job | None:
+        """Returns the job that the given worker launch has submitted, or else the job of the newest launch with one."""
         jobs = {record.number: record.job for record in self._all_records() if record.job is not None}
         if start_number not in jobs:
             start_number = max(jobs, default=0)
         return jobs.get(start_number)
 
     def _all_records(self) -> list[StartRecord]:
-        """Returns the closed starts, then the pending ones.
+        """Returns the records of all worker launches: first the finished ones, then the pending ones.
 
-        With this order, a reused claim id maps to the pending start.
+        The order matters if two launches use the same claim id: the pending launch must win.
         """
         return [*self._closed.copy(), *self._pending.copy().values()]

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 # Maximum time that a worker's job waits for the node that was chosen for it. Another job may have taken the node first.
 _GRANT_TIMEOUT_SECONDS = 3.0
-# Time after which a worker that became ready has surely been gossiped to the supervisor.
+# Seconds within which gossip is sure to tell the supervisor about a worker that has become ready.
 _GOSSIP_SECONDS = 5.0
 # While waiting for a worker's job to exit, check this often whether the supervisor is still running.
 _JOB_POLL_SECONDS = 30.0
@@ -42,11 +42,14 @@ _ERROR_LINE = re.compile(r"(?<!\S)[\w.]*(?:Error|Exception)(?:: .*|$)")
 def run_start_function(
     start: Callable[[], object], start_lock: StartLock, *, has_node: bool, is_running: Callable[[], bool]
 ) -> StartFailure | None:
-    """Calls `start`, the function that starts a worker, with `CURRENT_START_LOCK` set to `start_lock`.
+    """Launches one worker by calling `start`, and returns a `StartFailure` if the launch is seen to fail.
 
-    Returns a `StartFailure` if the start is known to have failed, and None otherwise. None does not prove success: the
-    supervisor must still check that the worker appears in the cluster's list of workers.
+    None does not prove success: the supervisor must still see the worker appear in the cluster.
+
+    `start_lock` lets the supervisor cancel the launch. `has_node` is True if a node was chosen for the worker.
+    `is_running` returns False once the supervisor has exited.
     """
+    # The client calls inside `start` find the lock through this context variable.
     CURRENT_START_LOCK.set(start_lock)
     try:
         started = start()
@@ -54,6 +57,7 @@ def run_start_function(
         return _failure_from_exception(error)
     if isinstance(started, Job):
         return _watch_job_for_failure(started, start_lock, has_node=has_node, is_running=is_running)
+    # `start` has published a worker itself. If the supervisor sees that worker, it releases the lock.
     if start_lock.has_published:
         time.sleep(_GOSSIP_SECONDS)
         return None if start_lock.is_released else StartFailure("its worker exited at once")

@@ -49,7 +49,7 @@ class _WaitKind(enum.Enum):
 
 
 @dataclass(eq=False)
-class _StopWait:
+class _WaitForWorkerStop:
     kind: _WaitKind
     worker: Worker
     thread: threading.Thread | None = None
@@ -73,8 +73,8 @@ class StoppingWorkers:
         self._start_thread = start_thread
         self._is_running = is_running
         self._lock = threading.Lock()
-        self._waits: list[_StopWait] = []
-        """The waits in progress, guarded by `_lock`. When a wait ends, its own thread removes it."""
+        self._waits: list[_WaitForWorkerStop] = []
+        """One entry for each thread that waits for a worker to stop. `_lock` guards it; each thread removes its own."""
 
     @property
     def vacating_nodes(self) -> set[str]:
@@ -98,12 +98,13 @@ class StoppingWorkers:
             if cancel(worker):
                 wait_for_claim_end(self._client, worker, self._is_running)
 
-        self._start_wait_thread(_StopWait(_WaitKind.CANCELLED, worker), cancel_and_wait)
+        self._start_wait_thread(_WaitForWorkerStop(_WaitKind.CANCELLED, worker), cancel_and_wait)
 
     def track_until_port_free(self, worker: Worker) -> None:
-        """Tracks an unlisted on-demand worker until its claim ends: it keeps its fixed port while it drains."""
+        """Tracks a stopping on-demand worker until it releases its resources, because its port is in use until then."""
         self._start_wait_thread(
-            _StopWait(_WaitKind.HAS_PORT, worker), lambda: wait_for_claim_end(self._client, worker, self._is_running)
+            _WaitForWorkerStop(_WaitKind.HAS_PORT, worker),
+            lambda: wait_for_claim_end(self._client, worker, self._is_running),
         )
 
     def track_grace_period(self, worker: Worker, *, on_end: Callable[[], None]) -> None:
@@ -112,13 +113,13 @@ class StoppingWorkers:
         The callback is needed because the agent sends no event at the end of a grace period.
         """
         self._start_wait_thread(
-            _StopWait(_WaitKind.IN_GRACE, worker),
+            _WaitForWorkerStop(_WaitKind.IN_GRACE, worker),
             lambda: wait_for_grace_period_end(self._client, worker, self._is_running),
             on_end,
         )
 
     def _start_wait_thread(
-        self, wait: _StopWait, block: Callable[[], None], on_end: Callable[[], None] = lambda: None
+        self, wait: _WaitForWorkerStop, block: Callable[[], None], on_end: Callable[[], None] = lambda: None
     ) -> None:
         def run() -> None:
             block()
@@ -130,6 +131,6 @@ class StoppingWorkers:
             self._waits.append(wait)
         wait.thread = self._start_thread(run)
 
-    def _waits_of_kind(self, *kinds: _WaitKind) -> list[_StopWait]:
+    def _waits_of_kind(self, *kinds: _WaitKind) -> list[_WaitForWorkerStop]:
         with self._lock:
             return [wait for wait in self._waits if wait.kind in kinds]

@@ -23,7 +23,8 @@ if TYPE_CHECKING:
 MAX_DOMAINS = 200
 # Maximum number of node ids to pass to the call `members`. For more nodes, all members are fetched and filtered here.
 _NODES_PER_CALL = 1000
-# Node properties that a rule can use like labels, mapped to their field in the answer of `members`.
+# A placement rule may use a node's name or id as if it were a label. This maps those two pseudo-labels to their keys in
+# the agent's list of members.
 _ROW_FIELD_BY_LABEL = {"node.name": "name", "node.id": "node_id"}
 
 
@@ -112,10 +113,10 @@ class TopologyReader:
         return [row for row in self._client.call("members", asked)["nodes"] if row["node_id"] in node_ids]
 
     def requirement_terms(self, search: CapacitySearch) -> list[str]:
-        """Returns requirement terms that exclude the search's taken and crowded domains, and nodes without a domain.
+        """Returns requirement terms that keep a worker out of the racks or other domains that `search` excludes.
 
-        Terms are used instead of placement options, because every `start` function and every older node understands
-        them.
+        They also exclude nodes that belong to no domain. Placement options could do the same, but not every `start`
+        function or older node understands those.
         """
         terms = [f"has({label})" for label in self.domain_labels if label not in _ROW_FIELD_BY_LABEL]
         for label, domains in (

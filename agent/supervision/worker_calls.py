@@ -175,7 +175,8 @@ def has_claim_ended(client: AnyClient, claim_id: str, node_id: str) -> bool:
         answer = query_claim(client, claim_id, node_id)
         if any(row["claim_id"] == claim_id for row in answer["claims"]):
             return False
-        # Agents that did not answer matter only if they share the worker's machine: no other can hold the claim.
+        # No agent has listed the claim. It may still exist on an agent that did not answer, but only if that agent runs
+        # on the worker's machine.
         return not any(
             _is_alive_on_same_machine(client, row["node_id"], node_id) for row in answer.get("unanswered", ())
         )
@@ -189,9 +190,12 @@ def _is_alive_on_same_machine(client: AnyClient, node_id: str, other_id: str) ->
 
 
 def query_claim(client: AnyClient, claim_id: str | None, node_id: str) -> dict[str, Any]:
-    """Returns the answer of the call `claims` for one claim. It may list other claims too."""
+    """Asks a node about one resource claim, and returns the agent's reply.
+
+    The caller must pick the claim out of the reply's list `claims`, which may include others.
+    """
     answer = client.call("claims", {"claim_id": claim_id, "node": node_id})
-    # The claim is alive, but not on this node. An embedded agent gets its GPUs from another agent, so ask all nodes.
+    # The claim exists, but another agent holds it, as when an embedded agent borrows GPUs. So ask all nodes.
     if not answer["claims"] and answer.get("has_ended") is False:
         return client.call("claims", {"all": True})
     return answer
@@ -230,9 +234,9 @@ def _fetch_user_name(client: AnyClient) -> str:
 def _read_view_after_conflicts_clear(
     client: AnyClient, name: str, user: str, is_conflicting: Callable[[Worker], bool]
 ) -> ServiceView:
-    """Returns the service's view.
+    """Returns the service's workers and supervisors, once no supervisor matches `is_conflicting`, or after 2 s.
 
-    If a conflicting supervisor is listed, it first waits up to 2 s, because that supervisor may have just exited.
+    It waits because a supervisor that has just exited stays listed for a moment.
     """
     deadline = time.monotonic() + GOSSIP_SETTLE_SECONDS
     while True:

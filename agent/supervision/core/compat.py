@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 class CommonFeatures(NamedTuple):
-    """The rules for choosing a surplus worker that all supervisors of a service support, whatever their releases.
+    """Says which newer rules for choosing a worker to stop are supported by all supervisors of a service.
 
     The default values apply until the supervisor has read its first view of the cluster.
     """
@@ -31,7 +31,7 @@ class CommonFeatures(NamedTuple):
     moves_off_small_gpus: bool = False
     """True if all supervisors stop a worker on a slow, integrated GPU in favour of a worker on a fast GPU."""
     stops_superseded_actors_first: bool = False
-    """True if all supervisors, after a partition, stop an actor that was replaced rather than its replacement.
+    """True if all supervisors agree on which of two duplicate actors to stop after a partition: the replaced one.
 
     If the supervisors disagreed on this, both actors could be stopped.
     """

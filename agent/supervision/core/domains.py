@@ -30,8 +30,8 @@ from .node_order import WorkerDistribution
 from .values import GOSSIP_SETTLE_SECONDS, CapacitySearch, FreeNodes, StopCause
 from .worker_sets import ObservedWorker, WorkerSets
 
-# Seconds for which a replacement waits for capacity in the old worker's failure domain, while that domain is busy. The
-# capacity may be held by the service's own queued start, which looks like other work until its worker is listed.
+# Seconds for which a new worker waits for the old worker's rack (or other failure domain) while that rack is busy. The
+# wait is worthwhile because the service's own queued launch may be what occupies the rack.
 _BUSY_DOMAIN_WAIT_SECONDS = 10.0
 
 
@@ -49,7 +49,7 @@ class DomainFilter:
         self._unsuitable_domains: set[str] = set()
         """The failure domains in which a new worker would not fit, even if the outdated worker there stopped first."""
         self._awaited_domains: set[str] = set()
-        """The failure domains that the next worker is waiting for. The latest search has excluded fuller domains."""
+        """The failure domains, such as racks, in which the next worker is waiting for a free node."""
 
     def update_from_workers(self, sets: WorkerSets, count: int, unavailable_nodes: Container[str]) -> None:
         """Records which failure domains have lost a worker, so that its replacement can wait for the same domain."""
@@ -83,15 +83,17 @@ class DomainFilter:
     ) -> CapacitySearch:
         """Returns the search without the failure domains that would break anti-affinity, or spoil the spread.
 
-        `staying` counts the up-to-date workers and the pending starts. `vacancies` is the number of missing workers for
-        which no node has been chosen yet.
+        `staying` counts the up-to-date and launching workers. `vacancies` is the number of missing workers that have no
+        node yet.
         """
-        # 1. Find the domains that are worth waiting for. If several workers are missing, they start without waiting.
+        # 1. Prefer the domains that have just lost a worker. If several workers are missing, prefer none, so that they
+        #    start without waiting.
         preferred_domains: set[str] = set()
         if vacancies <= 1:
             preferred_domains |= self._vacated_domains
         if vacancies <= 0:
-            # No worker is missing, so this is an update's extra worker. It can wait until an old worker is stopped.
+            # No worker is missing, so a rolling update wants this one. Also prefer the domains of the outdated workers,
+            # because stopping those will free capacity there.
             domains_of_outdated = {observed.topology.spread_domain for observed in sets.outdated} - {""}
             preferred_domains |= domains_of_outdated - self._unsuitable_domains
 
@@ -139,11 +141,11 @@ class DomainFilter:
         return True
 
 
-def workers_with_node_for_successor(workers: Sequence[ObservedWorker], free: FreeNodes) -> Sequence[ObservedWorker]:
-    """Returns the workers whose replacement could use a free node without breaking anti-affinity.
+def workers_replaceable_on_free_nodes(workers: Sequence[ObservedWorker], free: FreeNodes) -> Sequence[ObservedWorker]:
+    """Narrows down which of the workers to stop, so that a replacement can use a free node despite anti-affinity.
 
-    If some of the workers share an anti-affinity domain with a free node, only those are returned, because the node is
-    usable only once they have stopped. If none does, all the workers are returned.
+    Anti-affinity allows one worker per domain, such as a rack. A free node in a worker's rack is thus usable only after
+    that worker stops. Returns the workers with a free node in their rack, or all workers if there are none.
     """
     free_topologies = [topology for node, topology in free.topology.items() if node in free.names_by_id]
     free_domains = {topology.anti_affinity_domain for topology in free_topologies} - {""}

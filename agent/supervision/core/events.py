@@ -27,7 +27,7 @@ class SupervisorEvent:
 
 
 class RevisionPromoted(SupervisorEvent):
-    """Reports that a revision's first worker is healthy. From then on, an installed service keeps the new command."""
+    """The log event that an update's first new worker is healthy. An installed service then keeps the new command."""
 
 
 def warning_event(text: str) -> SupervisorEvent:

@@ -116,15 +116,15 @@ class FastGpuAffinity:
         self._peak_by_node = Counter[str]()
         """The number of workers on fast GPUs per node, at the moment of this update when their total was highest."""
         self._deficit_by_node = Counter[str]()
-        """The number of new workers that each node's fast GPUs still need, to have as many as before the update."""
+        """For each node, how many fewer workers will be on its fast GPUs than before the update."""
         self._peak_topology: dict[str, NodeTopology] = {}
-        """The failure domains of the nodes in `_peak_by_node`. The view omits a node once its last worker is gone."""
+        """The racks or other failure domains of the nodes in `_peak_by_node`, saved because their workers may stop."""
         self._current_workers: Sequence[ObservedWorker] = ()
         """The up-to-date workers, on fast or slow hardware."""
         self._is_predecessor_gone = False
         """True if an old worker on a fast GPU has stopped, and no new worker has taken a fast GPU in its place."""
         self._last_unlisted_claim_at = -math.inf
-        """The last time at which a stopping or loading worker held resources. Its GPU cannot have been free earlier."""
+        """The last time at which a worker held resources without being listed, because it was stopping or loading."""
 
     @property
     def is_required(self) -> bool:
@@ -133,15 +133,15 @@ class FastGpuAffinity:
     def update_fast_gpu_deficit(
         self, sets: WorkerSets, count: int, now: float, *, has_failed: bool, has_unlisted_claims: bool
     ) -> None:
-        """Records which nodes would lose a worker on a fast GPU through this rolling update.
+        """Counts, per node, the workers on fast GPUs that a rolling update has yet to replace with equally fast ones.
 
-        An update should end with as many workers on fast GPUs as the service had before. The shortfall is the deficit.
+        An update should end with as many workers on fast GPUs as the service had before.
 
         `count` is the wanted number of workers. `has_failed` is True if the update's first new worker has failed.
         `has_unlisted_claims` is True if a stopping or loading worker holds resources without being listed.
         """
-        # 1. Find how many workers should be on fast GPUs: the peak during this update, but at most `count`. A new
-        #    worker adds to the peak only once it is stable.
+        # 1. Find how many workers should be on fast GPUs: the most that were during this update, but at most `count`.
+        #    New workers count only once they are stable.
         stable_new_workers = [observed for observed in sets.current if observed.is_stable]
         established_by_node = _fast_gpu_workers_by_node(sets.outdated + stable_new_workers)
         if established_by_node.total() > self._peak_by_node.total():
@@ -149,8 +149,8 @@ class FastGpuAffinity:
             self._peak_topology = topology_by_node(sets.replicas)
         target = min(count, self._peak_by_node.total())
 
-        # 2. Count the workers that will stay on fast GPUs. Old workers count as staying if the next worker is an
-        #    addition and replaces none of them, as after `count` was raised.
+        # 2. Count the workers that will stay on fast GPUs. Include the old workers if the next worker replaces none of
+        #    them, as after `count` was raised.
         fills_vacancy = len(sets.replicas) < count and not has_failed
         if fills_vacancy:
             staying_by_node = _fast_gpu_workers_by_node(sets.replicas)
@@ -174,8 +174,8 @@ class FastGpuAffinity:
     ) -> None:
         """Decides whether the next worker of a rolling update must wait for a fast GPU, or may take any GPU.
 
-        `free` is the result of the latest search for nodes. `no_capacity_for_s` is the time for which the searches have
-        found no free node.
+        `free` is the result of `search`, the latest search for nodes. `no_capacity_for_s` is the number of seconds for
+        which no node has been free.
         """
         if self._state is _AffinityState.WAIVED:
             # The wait for a fast GPU has already been given up for this worker.
@@ -189,8 +189,8 @@ class FastGpuAffinity:
             if self._risks_slower_gpu(free):
                 self._state = _AffinityState.REQUIRED
         else:
-            # A fast GPU is required. Waive that if the wait is hopeless or has taken too long. The wait counts only
-            # from the time when the old worker released its resources.
+            # Stop requiring a fast GPU if waiting is hopeless or has taken too long. Count the wait only from when the
+            # old worker released its resources.
             waited_s = min(no_capacity_for_s, now - self._last_unlisted_claim_at)
             if self._should_stop_waiting(search, free, waited_s):
                 self._state = _AffinityState.WAIVED
@@ -211,7 +211,7 @@ class FastGpuAffinity:
     def _risks_slower_gpu(self, free: FreeNodes) -> bool:
         """Returns True if the next worker could land on a slow GPU, although an old worker's node is better."""
         if not free.small_gpus:
-            # No slow GPU is free now, but a start in the wait queue might get one later.
+            # No slow GPU is free now, but a worker that waits in the cluster's queue might be given one later.
             return free.may_get_small_gpu
         distribution = distribution_of(self._current_workers, {**self._peak_topology, **free.topology})
         least_fast_node_crowding = min(distribution.crowding_key(node) for node in self._deficit_by_node)
@@ -272,7 +272,8 @@ class CpuFallbackGuard:
 
         It returns the result unchanged if the old workers had no GPU, or the new model is not known to fit a GPU.
         """
-        # Only a worker with a model reports that it uses a CPU. So a node in `_old_gpu_nodes` may have no GPU at all.
+        # Check whether the old workers' nodes have GPUs at all. `_old_gpu_nodes` can include CPU-only nodes, because a
+        # worker without a model never reports that it runs on the CPU.
         old_workers_had_no_gpu = self._old_gpu_nodes.issubset(free.cpu_only_nodes)
         if old_workers_had_no_gpu or not self._model_fits_gpu:
             return free

@@ -75,7 +75,7 @@ class GpuMoveController:
     """Watches for free GPUs while a worker runs on slow hardware, and decides when to move that worker."""
 
     def __init__(self, role: SupervisorRole, outbox: ActionOutbox) -> None:
-        """Begins with no slow worker known, and no move to a faster GPU in progress."""
+        """Sets up the state for moving workers from slow hardware, such as a CPU, to a faster GPU once one is free."""
         self._role = role
         self._outbox = outbox
         self.slow_workers: list[ObservedWorker] = []
@@ -109,15 +109,18 @@ class GpuMoveController:
         return math.inf
 
     def update_from_workers(self, sets: WorkerSets, *, has_starts: bool, may_stop: bool, is_on_demand: bool) -> None:
-        """Finds the workers on slow hardware, and decides whether to search for a faster GPU for them.
+        """Decides whether to search for a faster GPU, for workers that run on a CPU or a slow GPU.
 
-        A worker *moves* by being replaced with a new worker on the faster GPU. `has_starts` is True while a worker is
-        being launched. `may_stop` is True if no worker's state is in doubt.
+        Such a worker is *moved*: a new worker on the faster GPU replaces it. This method sets `slow_workers`, and
+        whether the next move may begin.
+
+        `has_starts` is True while a worker is being launched. `may_stop` is True if it is safe to stop a worker now.
         """
         role = self._role
         self.slow_workers = _slowest_workers(sets.current)
 
-        # 1. Once no new worker is starting up, record the result of the previous move, and allow the next move.
+        # 1. Allow one move at a time. The previous move is over once nothing is launching, and the workers on faster
+        #    hardware are stable.
         faster_workers = [observed for observed in sets.current if observed not in self.slow_workers]
         is_settled = not has_starts and all(observed.is_stable for observed in faster_workers)
         if is_settled:
@@ -125,14 +128,14 @@ class GpuMoveController:
         has_exact_count = len(sets.current) == role.count and not sets.stopping
         self._may_begin_move = is_settled and has_exact_count and may_stop
 
-        # 2. Move an on-demand worker only if it is used repeatedly, and the move causes no downtime. Such a worker
-        #    tries for a faster GPU anyway the next time it starts.
+        # 2. An on-demand worker gets a new chance of a fast GPU each time it starts. So move it only if it is used
+        #    repeatedly, and not with `--stop-first`, which would cause downtime.
         if is_on_demand:
             self.slow_workers = [
                 observed for observed in self.slow_workers if observed.has_repeat_use and not role.stops_first
             ]
 
-        # 3. Search for a faster GPU if there is a worker to move.
+        # 3. Search if there is a worker to move. Do not move one off a CPU if an older supervisor would undo that.
         old_release_node = role.common_features.node_lacking_moves
         if not self.slow_workers or not self._may_move_workers(sets):
             self._is_searching = False
@@ -142,7 +145,7 @@ class GpuMoveController:
             reason = f"the supervisor on {old_release_node} has an earlier release, and would undo a move"
             self._report_move_status(reason)
         else:
-            # Search even if an older supervisor prevents a move off a slow GPU, so that the user learns of a free GPU.
+            # Search even if an older supervisor rules out leaving a slow GPU, so that the user is told of a faster one.
             self._is_searching = True
 
     def _may_move_workers(self, sets: WorkerSets) -> bool:
@@ -178,8 +181,8 @@ class GpuMoveController:
         # 1. Find the faster nodes, and track for how long each has been free.
         candidates = faster_free_nodes(self.slow_workers, sets, free, failed_nodes)
         if self.needs_fast_gpu and free.sleeping_service:
-            # Restart the timers while a sleeping on-demand service may need the GPU. That service is unlisted for a
-            # moment whenever its supervisor restarts, and a move must not begin in that moment.
+            # An idle on-demand service may need the GPU, so count no node as free yet. Otherwise a move could begin in
+            # the moment when that service is unlisted because its supervisor restarts.
             self._free_since = {}
         self._record_free_nodes(candidates, now)
 
@@ -195,7 +198,9 @@ class GpuMoveController:
             return None
 
         # 2. Pick the best node, preferably among those that have been free for long enough.
-        due_nodes = [node for node in candidates if now >= self._free_since[node] + self._required_free_seconds(node)]
+        due_nodes = [
+            node for node in candidates if now >= self._free_since[node] + self._seconds_node_must_stay_free(node)
+        ]
         target = self._best_target(due_nodes or candidates, free, sets)
 
         # 3. Begin the move, unless there is a reason to wait.
@@ -214,7 +219,7 @@ class GpuMoveController:
 
         def rank_by_rules(node: str) -> tuple[float, ...]:
             workers_in_domain, negated_preference, _ = distribution.crowding_key(node)
-            return self._required_free_seconds(node), workers_in_domain, negated_preference
+            return self._seconds_node_must_stay_free(node), workers_in_domain, negated_preference
 
         return min(best_nodes_preferring_permanent(nodes, rank_by_rules, free), key=distribution.crowding_key)
 
@@ -232,7 +237,7 @@ class GpuMoveController:
         if is_due and self._may_begin_move:
             return ""
 
-        condition = f"when a GPU there has been free for {format_duration(self._required_free_seconds(target))}"
+        condition = f"when a GPU there has been free for {format_duration(self._seconds_node_must_stay_free(target))}"
         if self._failed_moves_by_node[target]:
             return f"a move to {name} has failed; the next comes {condition}"
         return f"it moves to {name} {condition}"
@@ -246,7 +251,7 @@ class GpuMoveController:
         self._free_since = {node: self._free_since.get(node, now) for node in nodes}
         self._next_search_at = now + _SEARCH_INTERVAL_SECONDS
 
-    def _required_free_seconds(self, node: str) -> int:
+    def _seconds_node_must_stay_free(self, node: str) -> int:
         """Returns how long a node must be free before a worker moves there. Each failed move doubles that time."""
         seconds = _MIN_FREE_SECONDS * 2 ** self._failed_moves_by_node[node]
         if self._role.stops_first:

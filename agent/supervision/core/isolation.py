@@ -68,7 +68,7 @@ class IsolationTracker:
         return self._state is _ContactState.NO_VIEW or view.isolated_node_id != self._isolated_on
 
     def update_from_view(self, view: ServiceView, now: float) -> None:
-        """Sets the state from whether the local node is isolated, and for how long that has been so."""
+        """Updates the connection state, from whether and for how long this node has been cut off from the cluster."""
         if self.has_connectivity_changed(view):
             self._isolated_on = view.isolated_node_id
             self._changed_at = now

@@ -60,15 +60,15 @@ from typing import NamedTuple
 from .node_failures import NodeFailureTracker
 from .values import CPU_SPEED, GPU_SPEED, CapacitySearch, FreeNodes
 
-# Maximum number of failed loads between two backoffs that may evict another service's model. Without this limit, a
-# broken command would evict a model on every node.
+# Limit on failed attempts to load a model that evict another service's model. It is reset by a backoff or a success.
+# Without it, a broken command would evict a model on every node.
 _MAX_EVICTIONS_PER_ROUND = 2
-# Number of consecutive model loads with the same outcome after which that outcome is no longer put down to chance.
+# Number of times in a row that loading a model must end the same way before the supervisor expects it to again.
 _CONCLUSIVE_LOAD_COUNT = 2
 
 
 class LoadAttempt(NamedTuple):
-    """The constraints for one attempt to load a model: it may use `only_node`, or else any but the `excluded_nodes`."""
+    """Describes where to try loading a model: on `only_node` if that is set, and never on the `excluded_nodes`."""
 
     excluded_nodes: frozenset[str] = frozenset()
     only_node: str | None = None
@@ -112,7 +112,7 @@ class _SearchResults:
 
 
 class _LatestSearch(NamedTuple):
-    """Facts from the latest search for nodes, which describe the conditions under which the latest load was started."""
+    """What the latest search for nodes has found. If the model then fails to load, this helps to plan the retry."""
 
     was_exclusive: bool = False
     was_estimated_for_gpu: bool = False
@@ -120,18 +120,18 @@ class _LatestSearch(NamedTuple):
     nodes_with_neighbours: frozenset[str] = frozenset()
 
 
-class LoadAttemptSelector:
+class ModelLoadNodeSelector:
     """Chooses the nodes for the next attempt to load one service's model, based on where earlier loads have failed."""
 
     def __init__(self, failures: NodeFailureTracker) -> None:
-        """Begins with no history of where the model has loaded or failed. `failures` keeps the long-term counts."""
+        """Begins with no record of where the model has loaded or failed. `failures` counts the failures per node."""
         self._failures = failures
         self._last_loaded_node: str | None = None
         """The node on which the model last loaded; None if it never has, or if that node no longer fits."""
         self._exclusive_instances: set[str] = set()
-        """The ids of the latest consecutive workers that had a GPU to themselves. After two, all loads ask for that."""
+        """The ids of the latest workers in a row that had a GPU to themselves. After two, all launches ask for that."""
         self._tried_nodes: set[str] = set()
-        """The nodes on which a load has failed since the model last loaded anywhere, or since `reset_tried_nodes`."""
+        """The nodes on which the model has failed to load. A successful load on any node clears this set."""
         self._nodes_to_try_exclusively: list[str] = []
         """The nodes on which the model has failed on a shared GPU, and may be retried with the whole GPU, in order."""
         self._eviction_count = 0
@@ -143,16 +143,17 @@ class LoadAttemptSelector:
 
     @property
     def best_attempt(self) -> LoadAttempt | None:
-        """The attempt on whose nodes the model would run fastest; None if all attempts are ruled out.
+        """The choice of nodes on which the model would run fastest; None if every choice is ruled out.
 
-        An attempt is assumed to be fast until a search shows otherwise. A tie goes to the most preferred attempt.
+        A choice counts as fast until a search shows otherwise. In a tie, the most promising choice wins.
         """
         results = self._search_results
         protected_nodes = set(results.protected_nodes)
         if self._eviction_count >= _MAX_EVICTIONS_PER_ROUND:
             protected_nodes |= self._latest_search.nodes_with_neighbours
 
-        # Exclude the nodes on which no model may be evicted. That changes an attempt, so it will be searched again.
+        # Add the nodes on which no model may be evicted to each attempt's exclusions. A changed attempt has no stored
+        # search result, so it is searched again.
         attempts = [
             attempt._replace(excluded_nodes=attempt.excluded_nodes | protected_nodes)
             for attempt in self._attempts_by_preference()
@@ -176,16 +177,16 @@ class LoadAttemptSelector:
         # 1. After a failed load, go back to the node on which the model last loaded successfully.
         if may_return_to_good_node:
             yield LoadAttempt(only_node=self._last_loaded_node, needs_exclusive_gpu=exclusive)
-        # 2. Avoid the nodes on which a loaded worker has recently crashed, but only if another node is free. The
-        #    apparent crash may just have been a user's cancel, so avoiding the node is not worth a wait.
+        # 2. Avoid the nodes on which a worker has recently crashed, but only if another node is free now. The "crash"
+        #    may have been a cancel by a user, so avoiding the node is not worth a wait.
         if crashed:
             yield LoadAttempt(excluded_nodes=crashed | all_failed, needs_exclusive_gpu=exclusive, needs_free_node=True)
             yield LoadAttempt(excluded_nodes=crashed | just_failed, needs_exclusive_gpu=exclusive, needs_free_node=True)
         # 3. Avoid all nodes on which a failed load is remembered, even one from before the last successful load.
         if all_failed != just_failed:
             yield LoadAttempt(excluded_nodes=all_failed, needs_exclusive_gpu=exclusive)
-        # 4. Avoid only the nodes that have failed since the last successful load. If some have, do not wait for a batch
-        #    job to finish, because the long wait would hide the failure from the user.
+        # 4. Avoid only the nodes that have failed since the model last loaded. After a failure, do not queue behind
+        #    batch jobs, because a long wait would hide the failure from the user.
         yield LoadAttempt(excluded_nodes=just_failed, needs_exclusive_gpu=exclusive, waits_behind_jobs=not just_failed)
         # 5. Where the model failed on a shared GPU, retry with the whole GPU, but only once between two backoffs.
         if not self._has_exclusive_attempt_failed:
@@ -196,22 +197,25 @@ class LoadAttemptSelector:
             yield LoadAttempt(only_node=self._last_loaded_node, needs_exclusive_gpu=exclusive, waits_behind_jobs=True)
 
     def handle_search_result(self, attempt: LoadAttempt, free: FreeNodes, *, is_blocked: bool) -> None:
-        """Rules out one choice of nodes for loading the model (`attempt`), if a search shows that it gets no node.
+        """Records a search for nodes to load the model on, and rules out that set of nodes if it is unusable.
 
-        It also records how fast the model would run on those nodes. `is_blocked` is True if the load has been waiting
-        too long for a node, for example behind a batch job.
+        `attempt` says which nodes were searched, and `free` is the result. `is_blocked` is True if the launch has
+        waited too long for a node, for example behind a batch job.
         """
         self._record_search_result(attempt, free)
+        # If the model loads fine on some node, it must not evict other models on the nodes where it keeps failing.
         if self._has_known_good_node:
-            self._protect_neighbours_on_failing_nodes(attempt, free)
+            self._forbid_evictions_on_failing_nodes(attempt, free)
 
+        # The searched nodes are usable if one is free, or if waiting for a busy one is still acceptable.
         can_wait_for_busy_node = free.has_busy_node and not attempt.needs_free_node
         has_node = bool(free.names_by_id) or can_wait_for_busy_node
         has_waited_too_long = is_blocked and not attempt.waits_behind_jobs
         if has_node and not has_waited_too_long:
             return
 
-        # Rule the attempt out. The exception is the first attempt on all nodes, for which the request keeps waiting.
+        # The searched nodes are unusable, so rule them out. The exception is the first attempt that allows all nodes:
+        # there is no alternative to it, so the request keeps waiting.
         is_first_attempt_on_all_nodes = attempt.waits_behind_jobs and not self._tried_nodes
         if not is_first_attempt_on_all_nodes:
             self._search_results.skipped.add(attempt)
@@ -231,12 +235,11 @@ class LoadAttemptSelector:
         for node_id, claim_ids in free.neighbours.items():
             self._search_results.neighbours.setdefault(node_id, set()).update(claim_ids)
 
-    def _protect_neighbours_on_failing_nodes(self, attempt: LoadAttempt, free: FreeNodes) -> None:
+    def _forbid_evictions_on_failing_nodes(self, attempt: LoadAttempt, free: FreeNodes) -> None:
         """Excludes each node on which the model keeps failing, unless a load there would evict no other model."""
         nodes_without_eviction = set(free.names_by_id)
         if attempt.needs_exclusive_gpu:
-            # Treat a node that runs another on-demand model as an eviction, even if it has free memory. This attempt
-            # needs the GPU to itself.
+            # This attempt needs a whole GPU, so it would evict any other on-demand model, even if memory is free.
             nodes_without_eviction.difference_update(free.neighbours)
         for node_id in self._failures.nodes_with_failed_loads(at_least=_CONCLUSIVE_LOAD_COUNT):
             may_evict = attempt.allows_node(node_id) and node_id not in nodes_without_eviction
@@ -252,7 +255,8 @@ class LoadAttemptSelector:
 
         `neighbours` has the claim ids of the other services' on-demand workers that still run on the node.
         """
-        # Nodes do not report evictions, so assume that this load evicted each worker that has left since the search.
+        # Find out whether the failed load has evicted other models. Nodes do not report that, so assume it if another
+        # service's worker has vanished from the node since the search.
         evicted = self._search_results.neighbours.get(node_id, set()) - neighbours
         if evicted:
             self._eviction_count += 1
@@ -279,7 +283,7 @@ class LoadAttemptSelector:
             self._exclusive_instances.clear()
         elif len(self._exclusive_instances) < _CONCLUSIVE_LOAD_COUNT:
             self._exclusive_instances.add(instance)
-        self.reset_tried_nodes()
+        self.allow_failed_nodes_again()
         self.reset_retry_limits()
 
     def reset_retry_limits(self) -> None:
@@ -291,7 +295,7 @@ class LoadAttemptSelector:
         self._has_exclusive_attempt_failed = False
         self.clear_search_results()
 
-    def reset_tried_nodes(self) -> None:
+    def allow_failed_nodes_again(self) -> None:
         """Forgets which nodes have just failed to load the model, so that each of them may be tried again."""
         self._tried_nodes.clear()
         self._nodes_to_try_exclusively.clear()

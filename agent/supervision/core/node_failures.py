@@ -23,13 +23,13 @@ class _NodeFailureRecord(NamedTuple):
     """The recent failures of one service's workers on one node."""
 
     consecutive_failures: int = 0
-    """The number of failed or refused starts since a worker last became stable on this node."""
+    """The number of worker launches that have failed or been refused on this node since a worker was stable there."""
     backoff_until: float = -math.inf
     """The time until which the node gets no new worker. The record expires `FAILURE_EXPIRY_SECONDS` after this time."""
     penalty: float = 0
     """A score that makes the node less preferred for new workers. A later successful worker does not reset it."""
     failed_loads: int = 0
-    """The number of workers that have failed to start up on this node since one last succeeded.
+    """The number of workers that have failed here before becoming stable, since the last success on this node.
 
     This counter causes no backoff, because on-demand services have a backoff of their own.
     """
@@ -45,14 +45,14 @@ def _backoff_seconds(failures: int) -> int:
 class NodeFailureTracker:
     """Keeps the backoff and the penalty of each node on which the service's workers have failed.
 
-    The node id None stands for all starts that name no node, and wait in the cluster's wait queue.
+    The node id None stands for launches that have no chosen node, and go through the cluster's wait queue.
     """
 
     def __init__(self, worker_count: int) -> None:
         self._worker_count = max(1, worker_count)
         self._records: dict[str | None, _NodeFailureRecord] = {}
         self._cluster_record = _NodeFailureRecord()
-        """Counts the nodes that have failed since a worker last became stable. Its backoff applies to all nodes."""
+        """Counts the nodes with failures since a worker was last stable. If there are many, it delays all launches."""
 
     def __len__(self) -> int:
         return len(self._records)
@@ -106,7 +106,8 @@ class NodeFailureTracker:
         previous = self._record_of(node_id)
         failures = previous.consecutive_failures + 1
         if has_served:
-            # The worker had been ready, so back off one step less. After a first failure, that means no backoff.
+            # The worker did become ready, so use the previous, shorter backoff. After a first failure, that is no
+            # backoff.
             backoff_s = _backoff_seconds(failures - 1)
         else:
             backoff_s = _backoff_seconds(failures)
@@ -120,7 +121,7 @@ class NodeFailureTracker:
             self._extend_cluster_backoff(now)
 
     def _extend_cluster_backoff(self, now: float) -> None:
-        """Counts one more failing node. If more nodes have failed than the service wants workers, delays all starts.
+        """Counts one more failing node, and delays all launches if such nodes outnumber the wanted workers.
 
         Without this delay, a broken command would be tried on every node of the cluster in quick succession.
         """

@@ -15,37 +15,37 @@ Rounds
 
 A *round* is the series of load attempts between two backoffs. `load_attempts` chooses the nodes for each attempt.
 
-    _FirstAttempt --a load exits--> _Retrying --no attempt is left, or nobody waits any more--> _BackedOff
+    _NoFailedLoad --a load exits--> _LoadRetry --no attempt is left, or nobody waits any more--> _LoadBackoff
        ^  ^                             |                                                           |
        |  +-----a worker is ready-------+                                                           |
        +----------a worker has been ready for 10 s, or was ready until its node stopped it----------+
 
 Only a load that exits is retried at once, while the request stays held. Any other failure leads straight to
-`_BackedOff`: a load that hangs, a crash soon after the load, a mistake in the command, or a start that fails before it
-has a node. Repeating those on each node would take too long, or would not help. A start that is merely refused or
+`_LoadBackoff`: a load that hangs, a crash soon after the load, a mistake in the command, or a start that fails before
+it has a node. Repeating those on each node would take too long, or would not help. A start that is merely refused or
 cancelled is not a failed load. A failed move to a faster GPU does not end a round, because the old worker still serves.
 
-In `_BackedOff`, requests fail at once until the backoff is over. Each later round has a single attempt, and each
+In `_LoadBackoff`, requests fail at once until the backoff is over. Each later round has a single attempt, and each
 failure doubles the backoff, from 10 s to 10 minutes. This backoff covers all nodes together. It is much longer than
 that of permanent workers, because each attempt may evict a model that works. Each failed round is also reported to the
 rolling update, if there is one, which is aborted after two failed rounds.
 
 Two timers run beside the round. `_VanishedWorker` delays the next start until it is known why the last worker vanished.
-`_StartProgress` distinguishes a start that makes progress from one that is blocked.
+`_NodeWaitTimer` distinguishes a start that makes progress from one that is blocked.
 
 Each round takes a node that has not been tried since the model last loaded. Once all have been, that list starts over.
 
 Example: the model's file is missing on both `a` and `b`, until it is copied to `b`.
 
     time  event                                     round          phase    result
-      0   a proxy holds a request                   _FirstAttempt  waking   a start for any node
-      3   the load on a exits                       _Retrying      waking   a start for any node but a
-      6   the load on b exits; no attempt is left   _BackedOff     failed   requests fail for 10 s
-     16   the backoff is over; a request is held    _BackedOff     waking   a start for any node
-     19   the load on a exits                       _BackedOff     failed   requests fail for 20 s; b is not tried
-     39   the backoff is over; a request is held    _BackedOff     waking   a start for any node but a
-     42   the worker on b is ready                  _BackedOff     awake    a crash now would mean a backoff of 40 s
-     52   the worker has been ready for 10 s        _FirstAttempt  awake    the label `LOAD_FAILED` is removed
+      0   a proxy holds a request                   _NoFailedLoad  waking   a start for any node
+      3   the load on a exits                       _LoadRetry     waking   a start for any node but a
+      6   the load on b exits; no attempt is left   _LoadBackoff   failed   requests fail for 10 s
+     16   the backoff is over; a request is held    _LoadBackoff   waking   a start for any node
+     19   the load on a exits                       _LoadBackoff   failed   requests fail for 20 s; b is not tried
+     39   the backoff is over; a request is held    _LoadBackoff   waking   a start for any node but a
+     42   the worker on b is ready                  _LoadBackoff   awake    a crash now would mean a backoff of 40 s
+     52   the worker has been ready for 10 s        _NoFailedLoad  awake    the label `LOAD_FAILED` is removed
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ from typing import TYPE_CHECKING
 from ....capabilities.support.phrases import format_duration
 from ...protocol.on_demand import ALONE, LOAD_FAILED, DemandState, Phase, demand_state
 from ...protocol.worker_labels import COUNT, IDLE, MISTAKE
-from .load_attempts import LoadAttempt, LoadAttemptSelector
+from .load_attempts import LoadAttempt, ModelLoadNodeSelector
 from .node_failures import NodeFailureTracker
 from .roles import SupervisorRole
 from .values import CapacitySearch, FreeNodes, Revision, ServiceView, StartFailure
@@ -72,25 +72,28 @@ _INITIAL_BACKOFF_SECONDS = 10
 _MAX_BACKOFF_SECONDS = 600
 # Seconds for which the next start is delayed after a new worker has vanished, to learn from its job whether it crashed.
 _JOB_RESULT_WAIT_SECONDS = 2.0
-# Seconds after which a waiting start is reported as blocked, unless it waits only for an eviction. Shorter waits are
-# normal, for example during a login on the node, or between the grant of resources and the worker's appearance.
+# Seconds of waiting for a node after which the service is reported as blocked. Waiting for an eviction does not count.
+# Shorter waits are normal, for example during the ssh login on the node.
 _BLOCKED_AFTER_SECONDS = 10.0
 
 
-class _FirstAttempt:
+class _NoFailedLoad:
     """The state in which no attempt to load the model has failed since it last loaded successfully."""
 
 
 @dataclass(frozen=True)
-class _Retrying:
+class _LoadRetry:
     """The state in which a worker has exited while loading the model, and the load is retried without a backoff."""
 
     revision: Revision
 
 
 @dataclass(frozen=True)
-class _BackedOff:
-    """The state from the first backoff after failed loads until a worker succeeds. It outlasts the backoff itself."""
+class _LoadBackoff:
+    """The service's state once its model has failed to load and a backoff has begun.
+
+    The state lasts beyond the backoff, until a worker succeeds, so that each further backoff can be longer.
+    """
 
     seconds: int
     """The length of the latest backoff."""
@@ -99,15 +102,15 @@ class _BackedOff:
 
 
 class _VanishedWorker:
-    """Remembers a worker that has vanished for an unknown reason before it became stable, and delays the next start.
+    """Delays the next launch after a new worker has vanished, until it is known whether the worker crashed.
 
-    The worker has either crashed or been cancelled, and only the result of its job tells which. A crashed job reports
-    at once, but a cancelled one much later. So the next start waits a moment. No result by then means no failure.
+    Only the worker's job can tell a crash from a cancel. A crashed job reports at once, but a cancelled one much later.
+    So if there is no report after a short wait, the worker does not count as failed.
     """
 
     def __init__(self) -> None:
         self.observed: ObservedWorker | None = None
-        """The vanished worker. It is kept while a late result of its job could still count as a failed load."""
+        """The vanished worker. It is kept in case its job reports a crash late."""
         self._delay_until = -math.inf
 
     def delays_start(self, now: float) -> bool:
@@ -124,14 +127,14 @@ class _VanishedWorker:
         self._delay_until = -math.inf
 
 
-class _StartProgress:
-    """Tracks an on-demand worker's wait for a node. The start counts as blocked after 10 s without progress."""
+class _NodeWaitTimer:
+    """Times an on-demand worker's wait for a node. After 10 s without progress, the service counts as blocked."""
 
     def __init__(self) -> None:
         self._progress_at = -math.inf
         """The time at which the wait for a node began, or last made progress."""
         self.reason = ""
-        """A text for the user that says what the start is waiting for; "" if that is not known."""
+        """A text for the user that says what the worker's launch is waiting for; "" if that is not known."""
 
     def is_blocked(self, now: float) -> bool:
         return now >= self._progress_at + _BLOCKED_AFTER_SECONDS
@@ -150,7 +153,7 @@ class _StartProgress:
         elif free.blocking_jobs:
             self.reason = f"the nodes that fit are busy; it waits for {free.blocking_jobs}"
         elif not self.is_blocked(now):
-            # Update this text only until the start counts as blocked, because each change is gossiped to all nodes.
+            # Stop updating the reason once the service counts as blocked, because each change is gossiped to all nodes.
             self.reason = free.no_capacity_reason
 
 
@@ -158,9 +161,9 @@ class OnDemandController:
     """Decides when an on-demand service needs its worker, and retries or backs off when the model fails to load.
 
     Call `update_demand` with each view. While `wants_worker` is True, pass each search for free nodes through
-    `restrict_search`, and its result to `accept_search_result`. Report what becomes of each worker through the
-    `record_` and `handle_` methods. Whenever a backoff begins, `on_round_failed` is called with the revision that
-    failed to load.
+    `restrict_search`, and its result to `record_search_and_decide_whether_to_load`. Report what becomes of each worker
+    through the `record_` and `handle_` methods. Whenever a backoff begins, `on_round_failed` is called with the
+    revision that failed to load.
     """
 
     def __init__(
@@ -177,22 +180,23 @@ class OnDemandController:
         self.is_on_demand: bool = False
         """True if this supervisor or the active one was started with `--idle`. It is False until the first view."""
         self.wants_worker: bool = False
-        """True if the service needs its worker now, and no backoff or other delay prevents a start."""
-        self._round: _FirstAttempt | _Retrying | _BackedOff = _FirstAttempt()
-        self._attempts = LoadAttemptSelector(failures)
+        """True if a worker should be launched in case the service lacks one: there is demand, and no delay applies."""
+        self._round: _NoFailedLoad | _LoadRetry | _LoadBackoff = _NoFailedLoad()
+        self._attempts = ModelLoadNodeSelector(failures)
         self._searched_attempt = LoadAttempt()
-        """The load attempt whose nodes the latest search for free capacity has covered."""
-        self._start_progress = _StartProgress()
+        """The set of nodes that the latest search covered, as candidates for loading the model."""
+        self._start_progress = _NodeWaitTimer()
         self._vanished = _VanishedWorker()
         self._has_stable_worker = False
-        """True if a stable, up-to-date worker is serving. Any further worker is then a move to a faster node."""
+        """True if a stable, up-to-date worker is serving. A further worker is then launched only to get a faster node.
+        """
         self._asleep_reason = ""
         """A text for the user that says why the last worker was stopped by its node; "" once there is a new worker."""
 
     def update_demand(
         self, view: ServiceView, role: SupervisorRole, sets: WorkerSets, now: float, *, is_updating: bool
     ) -> None:
-        """Sets `wants_worker`, which says whether an on-demand service should start or keep its worker now.
+        """Decides whether an on-demand service should launch a worker if it lacks one, and sets `wants_worker`.
 
         An on-demand service runs its one worker only while it is needed. `is_updating` is True during a rolling update.
         """
@@ -211,8 +215,9 @@ class OnDemandController:
             is_active_asleep = state_of_active is not None and state_of_active.phase is Phase.ASLEEP
             has_demand = view.has_held_requests and is_active_asleep
 
-        # 2. If the client has given up while a failed load was being retried, back off, so that the failure is visible.
-        if isinstance(self._round, _Retrying) and not has_demand and not sets.loading:
+        # 2. If no client waits any more while a failed load is being retried, stop retrying and back off. That reports
+        #    the failure to the user.
+        if isinstance(self._round, _LoadRetry) and not has_demand and not sets.loading:
             self._begin_backoff(self._round.revision, now)
 
         # 3. Ask for a worker if there is demand, unless a recent failed or vanished worker delays the next launch.
@@ -233,9 +238,9 @@ class OnDemandController:
         """Returns True during a backoff, or during the short wait to learn why the last worker has vanished."""
         return self._active_backoff(now) is not None or self._vanished.delays_start(now)
 
-    def _active_backoff(self, now: float) -> _BackedOff | None:
+    def _active_backoff(self, now: float) -> _LoadBackoff | None:
         """Returns the current backoff, or None if there is none or it has expired."""
-        if isinstance(self._round, _BackedOff) and now < self._round.until:
+        if isinstance(self._round, _LoadBackoff) and now < self._round.until:
             return self._round
         return None
 
@@ -244,7 +249,7 @@ class OnDemandController:
         self._searched_attempt = self._attempts.best_attempt or LoadAttempt()
         return self._searched_attempt.restrict_search(search)
 
-    def accept_search_result(self, free: FreeNodes, now: float) -> bool:
+    def record_search_and_decide_whether_to_load(self, free: FreeNodes, now: float) -> bool:
         """Records the result of a search for nodes. Returns True if the model should be loaded on the searched nodes.
 
         It returns False if a different set of nodes is now more promising, or if no nodes are left to try.
@@ -258,12 +263,12 @@ class OnDemandController:
 
         self._start_progress.restart(now)
         if best_attempt is None:
-            if isinstance(self._round, _Retrying):
+            if isinstance(self._round, _LoadRetry):
                 # The retries after a failed load have run out of nodes, so back off.
                 self._begin_backoff(self._round.revision, now)
             else:
                 # No untried node is left, but the current request has had no attempt yet. So allow all nodes again.
-                self._attempts.reset_tried_nodes()
+                self._attempts.allow_failed_nodes_again()
         return False
 
     def handle_vanished_worker(self, observed: ObservedWorker, now: float) -> None:
@@ -273,10 +278,10 @@ class OnDemandController:
     def count_job_failure_as_failed_load(
         self, start_number: int, failure: StartFailure, listed: Iterable[ObservedWorker], now: float
     ) -> bool:
-        """Records a failed load of the model if the failed job ran a worker that was still new. Returns True if so.
+        """Counts a failed job as a failure to load the model, if its worker was still new. Returns True if it did.
 
-        The worker must be among the `listed` workers, or have just vanished. A worker that was stable, or was told to
-        stop, does not count.
+        The worker must be among the `listed` workers, or have just vanished. It is not new if it was stable, or was
+        told to stop.
         """
         for observed in (*listed, self._vanished.observed):
             if observed is None or not _is_failed_load(observed, start_number, failure):
@@ -285,7 +290,7 @@ class OnDemandController:
             observed.stop_sent_at = now
             is_misconfigured = MISTAKE in observed.worker.labels
             if observed.has_served or is_misconfigured:
-                # Pass no `exit_result`, so that the load is not retried on another node before a backoff.
+                # Back off instead of retrying on another node at once. Omitting `exit_result` has that effect.
                 self.record_failed_load(observed.worker.node_id, observed.revision, now)
             else:
                 self.record_failed_load(observed.worker.node_id, observed.revision, now, exit_result=failure)
@@ -295,10 +300,10 @@ class OnDemandController:
     def record_failed_load(
         self, node_id: str | None, revision: Revision, now: float, exit_result: StartFailure | None = None
     ) -> None:
-        """Records that the model has failed to load, and begins a retry or a backoff unless a stable worker serves.
+        """Records that the model has failed to load, and then either retries at once or backs off.
 
-        Pass the job's failure as `exit_result` if the worker exited while loading. Only such a load is retried at once,
-        and only if there has been no backoff since the last success.
+        `exit_result` is the job's failure if the worker exited while loading. Only that kind of failure is retried at
+        once, and only before the first backoff. If a stable worker still serves, neither happens.
         """
         self._failures.record_failed_load(node_id, now)
         if self._has_stable_worker:
@@ -309,10 +314,10 @@ class OnDemandController:
             self._attempts.record_failed_load(node_id, other_workers_on_node)
 
         may_work_elsewhere = node_id is not None and exit_result is not None
-        has_backed_off_before = isinstance(self._round, _BackedOff)
+        has_backed_off_before = isinstance(self._round, _LoadBackoff)
         if may_work_elsewhere and not has_backed_off_before:
-            self._round = _Retrying(revision)
-            # Retry at once. The next launch was delayed only to learn whether the worker had crashed, and it has.
+            self._round = _LoadRetry(revision)
+            # Retry at once: end the delay that served to find out whether the worker had crashed.
             self._vanished.forget_worker()
             self._vanished.end_start_delay()
             self._start_progress.record_progress(now)
@@ -322,9 +327,9 @@ class OnDemandController:
     def _begin_backoff(self, revision: Revision, now: float) -> None:
         """Stops trying to load the model for a while. Each consecutive backoff is twice as long, up to a limit."""
         seconds = _INITIAL_BACKOFF_SECONDS
-        if isinstance(self._round, _BackedOff):
+        if isinstance(self._round, _LoadBackoff):
             seconds = min(2 * self._round.seconds, _MAX_BACKOFF_SECONDS)
-        self._round = _BackedOff(seconds, until=now + seconds)
+        self._round = _LoadBackoff(seconds, until=now + seconds)
         self.wants_worker = False
         self._vanished.forget_worker()
         self._attempts.reset_retry_limits()
@@ -335,15 +340,15 @@ class OnDemandController:
         has_exclusive_gpu = ALONE in worker.labels
         self._attempts.record_successful_load(worker.node_id, worker.instance, has_exclusive_gpu=has_exclusive_gpu)
         self._vanished.forget_worker()
-        if isinstance(self._round, _Retrying):
-            self._round = _FirstAttempt()
+        if isinstance(self._round, _LoadRetry):
+            self._round = _NoFailedLoad()
 
     def reset_backoff(self) -> None:
         """Clears the backoff after a worker has become stable, or was ready until its node stopped it on purpose."""
-        if isinstance(self._round, _BackedOff):
-            self._round = _FirstAttempt()
+        if isinstance(self._round, _LoadBackoff):
+            self._round = _NoFailedLoad()
 
-    def record_stop_by_node(self, observed: ObservedWorker, reason: str) -> None:
+    def record_why_node_stopped_worker(self, observed: ObservedWorker, reason: str) -> None:
         """Remembers why a node has stopped the worker, for example to evict it. Such a stop is not a failure."""
         self._asleep_reason = f"its worker on {observed.worker.node} {reason}"
 
@@ -354,11 +359,12 @@ class OnDemandController:
         has_worker = any(sets)
         labels: dict[str, Label] = {
             IDLE: self._idle_seconds,
-            # A standby of an earlier release starts workers up to the published count. So it is 0 without a worker.
+            # Publish a count of 0 while there is no worker. Otherwise a standby supervisor of an older release would
+            # launch one.
             COUNT: 1 if has_worker else 0,
             **self._demand_state(sets, now).labels,
         }
-        if isinstance(self._round, _BackedOff):
+        if isinstance(self._round, _LoadBackoff):
             labels[LOAD_FAILED] = True
         return labels
 
@@ -386,8 +392,8 @@ class OnDemandController:
 
 
 def _is_failed_load(observed: ObservedWorker, start_number: int, failure: StartFailure) -> bool:
-    """Returns True if this worker came from the failed start, and is neither stable nor already counted as stopped."""
+    """Returns True if the failure belongs to this worker, and the worker was neither stable nor already stopped."""
     if observed.is_stable or observed.stop_sent_at is not None:
         return False
-    # Compare the node too, because the worker's `start_number` may be only a guess.
+    # Compare the node too, because the worker may have been matched to the wrong launch number.
     return observed.start_number == start_number and failure.node_id in (None, observed.worker.node_id)

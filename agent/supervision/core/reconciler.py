@@ -67,7 +67,7 @@ from typing import TYPE_CHECKING
 
 from ....capabilities.values.speeds import SpeedClass
 from ...protocol.worker_labels import AWAITS_DOMAIN, AWAITS_FAST_GPU, OUTDATED
-from .domains import DomainFilter, workers_with_node_for_successor
+from .domains import DomainFilter, workers_replaceable_on_free_nodes
 from .events import ActionOutbox, SupervisorAction, warning_event
 from .gpu_moves import GpuMoveController
 from .isolation import IsolationTracker
@@ -78,7 +78,7 @@ from .roles import SupervisorRole
 from .rollout import RollingUpdate
 from .start_origins import NO_ORIGINS, StartOrigins
 from .starter import WorkerStarter
-from .stop_first import StopFirstGate
+from .stop_first import StopBeforeStartGate
 from .stopper import WorkerStopper
 from .values import (
     CapacitySearch,
@@ -125,20 +125,20 @@ class Reconciler:
         self._service = service
         self._outbox = ActionOutbox()
 
-        # Whether this supervisor may act: is it the active one, and can it reach the cluster?
+        # Create the components that decide whether this supervisor may act: its role, and its contact with the cluster.
         self.role: SupervisorRole = SupervisorRole(own_instance, service, revision, self._outbox)
         self._isolation = IsolationTracker(self._outbox)
 
-        # When and where new workers start.
+        # Create the components that decide when and where new workers are launched.
         self._failures = NodeFailureTracker(service.count)
         self._starter = WorkerStarter(self._failures, self._outbox)
         self._rollout = RollingUpdate(self.role, self._outbox)
         self._domain_filter = DomainFilter()
         self._gpu_moves = GpuMoveController(self.role, self._outbox)
         self._on_demand = OnDemandController(service.idle_seconds, self._failures, self._rollout.record_worker_failure)
-        self._stop_first = StopFirstGate(self.role, self._outbox)
+        self._stop_first = StopBeforeStartGate(self.role, self._outbox)
 
-        # What has become of the existing workers, and when they are stopped.
+        # Create the components that track the existing workers, and decide when to stop them.
         self._tracker = WorkerTracker(
             self.role,
             self._outbox,
@@ -150,7 +150,7 @@ class Reconciler:
         )
         self._stopper = WorkerStopper(self.role, self._outbox, self._tracker, service.start_timeout_s)
 
-        # The planners turn the result of a search for free nodes into actions, by using the components above.
+        # Bundle the components for the planners, which turn a search for free nodes into launches and stops.
         self._planner_components = PlannerComponents(
             service=service,
             role=self.role,
@@ -205,7 +205,7 @@ class Reconciler:
         sets = self._tracker.worker_sets(now)
         self._domain_filter.update_from_workers(sets, self.role.count, view.unavailable_nodes)
         self._update_gpu_moves(missing, sets, may_stop=all_workers_alive and not view.lingering_claims)
-        self._plan_search(missing, sets, view, now)
+        self._plan_node_search(missing, sets, view, now)
 
         # 5. If nothing is in progress, let the caller sleep until the next search is due.
         actions = self._outbox.take_actions()
@@ -214,11 +214,12 @@ class Reconciler:
         return actions
 
     def _postpone_reconcile_if_idle(self, missing: int, sets: WorkerSets, view: ServiceView, now: float) -> None:
-        """Postpones the next reconciliation until a search is due, unless a timer needs attention before then.
+        """Lets the caller sleep until the next search for nodes is due, if nothing else needs attention before then.
 
-        `missing` is the number of missing workers that this supervisor is trying to start.
+        `missing` is the number of workers that this supervisor is trying to launch.
         """
-        # A standby supervisor leaves missing workers to the active one, but must notice when it has waited too long.
+        # A standby supervisor launches no missing workers at first. It must keep polling, to step in if the active
+        # supervisor does not launch them either.
         has_unhandled_vacancies = missing != self._missing_worker_count(sets)
         if has_unhandled_vacancies or self._has_running_timers(sets, view, now):
             return
@@ -249,7 +250,7 @@ class Reconciler:
         return self._outbox.take_actions()
 
     def handle_view_unavailable(self, reason: str) -> list[SupervisorAction]:
-        """Pauses the supervisor, but not its pending starts. Call it instead of `reconcile` while the agent is down."""
+        """Pauses the supervisor while the agent is down. Call it instead of `reconcile`. Pending launches continue."""
         self._isolation.handle_view_unavailable(reason)
         self.pending_search = None
         self._next_reconcile = _NextReconcile.SOON
@@ -314,8 +315,8 @@ class Reconciler:
         listed = {(worker.node_id, worker.instance) for worker in listed_workers}
         return [observed.worker for key, observed in self._tracker.observed_workers.items() if key not in listed]
 
-    def nodes_with_start_or_lost_worker(self, workers: Sequence[Worker]) -> set[str]:
-        """Returns the ids of the nodes that have a pending start, or had a worker that is missing from `workers`."""
+    def nodes_with_launching_or_lost_worker(self, workers: Sequence[Worker]) -> set[str]:
+        """Returns the ids of the nodes on which a worker is being launched, or has just vanished from `workers`."""
         nodes_with_lost_worker = [worker.node_id for worker in self.vanished_workers(workers)]
         nodes_with_start = [start.node_id for start in self._starter.placed_starts]
         return {node_id for node_id in (*nodes_with_lost_worker, *nodes_with_start) if node_id}
@@ -368,7 +369,7 @@ class Reconciler:
         self._starter.update_from_view(view.handovers, view.topology, now)
         self._tracker.update_workers(view, origins, now)
         self._tracker.withdraw_stale_starts(view, now)
-        self._stopper.revoke_lost_stops(now)
+        self._stopper.keep_needed_workers_whose_stop_was_lost(now)
 
         # 3. Advance the rolling update, and decide whether an on-demand service needs its worker.
         sets = self._tracker.worker_sets(now)
@@ -390,7 +391,10 @@ class Reconciler:
         return any(starter.seconds_pending(start, now) < self._service.start_timeout_s for start in granted_starts)
 
     def _clean_up_aborted_update(self, now: float) -> None:
-        """Withdraws a failed update's starts and stops its unstable workers, to free capacity for the old command."""
+        """Cleans up after a failed update, to free capacity for the old command.
+
+        It cancels all pending launches, and stops the update's workers that are not yet stable.
+        """
         sets = self._tracker.worker_sets(now)
         self._starter.withdraw_starts(*self._starter.placed_starts, *self._starter.queued_starts)
         for observed in sets.timed_out + sets.retiring + sets.current:
@@ -402,7 +406,7 @@ class Reconciler:
     ) -> dict[ObservedWorker, StopCause]:
         """Returns the surplus and failed workers that should be stopped now, each with the cause."""
         surplus: dict[ObservedWorker, StopCause] = {}
-        # A worker is surplus only if all the other workers are known to be alive.
+        # Look for surplus workers only if all workers are known to be alive. Otherwise too few might be left.
         if all_workers_alive:
             surplus = sets.surplus_workers(self.role)
             if self._on_demand.is_on_demand and not view.has_requests:
@@ -442,7 +446,7 @@ class Reconciler:
         )
 
     def _missing_worker_count(self, sets: WorkerSets) -> int:
-        """Returns how many more workers the service wants. A worker whose start is pending counts as missing."""
+        """Returns how many more workers the service wants. Workers that are still being launched count as missing."""
         if self._rollout.has_canary_failed_twice:
             return 0
         if self._on_demand.is_on_demand and not self._on_demand.wants_worker:
@@ -465,18 +469,18 @@ class Reconciler:
         return DefaultPlanner(self._planner_components)
 
     def _update_gpu_moves(self, missing: int, sets: WorkerSets, *, may_stop: bool) -> None:
-        # With `--stop-first`, a move stops the old worker before it starts the new one. Treat the time in between like
-        # a pending start, so that the move is not judged to have failed.
+        # With `--stop-first`, moving to a faster GPU stops the old worker first. Count the gap until the new worker's
+        # launch as part of that launch, or the move would look failed.
         has_starts = bool(self._starter.placed_starts) or (self.role.stops_first and missing > 0)
         self._gpu_moves.update_from_workers(
             sets, has_starts=has_starts, may_stop=may_stop, is_on_demand=self._on_demand.is_on_demand
         )
 
-    def _plan_search(self, missing: int, sets: WorkerSets, view: ServiceView, now: float) -> None:
+    def _plan_node_search(self, missing: int, sets: WorkerSets, view: ServiceView, now: float) -> None:
         """Decides whether the caller must search for free nodes, and if so sets `pending_search`.
 
-        It first cancels the pending worker launches (starts) that are no longer useful. `missing` is the number of
-        workers that this supervisor wants to add.
+        It first cancels the pending worker launches that are no longer useful. `missing` is the number of workers that
+        this supervisor wants to add.
         """
         starter = self._starter
 
@@ -485,13 +489,13 @@ class Reconciler:
         if self.role.stops_first:
             nodes_needed = self._limit_starts_for_stop_first(missing, sets)
         if not nodes_needed and self._gpu_moves.is_moving:
-            # Keep one start although no worker is missing, because that start moves a worker to a faster GPU.
+            # No worker is missing, but keep one launch: the one that moves a worker to a faster GPU.
             starter.withdraw_surplus_starts(1, starter.placed_starts)
         else:
             starter.withdraw_surplus_starts(nodes_needed, starter.placed_starts)
 
-        # 2. Cancel each launch in the wait queue that could get an unsuitable node: one where the service's port is in
-        #    use, or one in a rack that anti-affinity forbids.
+        # 2. Cancel each queued launch whose exclusions are out of date: it allows a node on which the service's port is
+        #    in use, or it excludes the wrong racks for anti-affinity.
         port_in_use_on = self._nodes_with_port_in_use(view)
         for start in starter.queued_starts:
             if not port_in_use_on.issubset(start.search.excluded_nodes):
@@ -507,12 +511,13 @@ class Reconciler:
             self._request_search_for_new_workers(sets, view, port_in_use_on, now)
 
     def _limit_starts_for_stop_first(self, missing: int, sets: WorkerSets) -> int:
-        """Withdraws the starts that `--stop-first` does not allow yet. Returns the number of nodes to search for."""
+        """Cancels the launches that must wait for an old worker to stop. Returns the number of nodes to search for."""
         starter = self._starter
         startable = self._stop_first.startable_worker_count(missing, sets)
         starter.withdraw_surplus_starts(startable, starter.placed_starts + starter.queued_starts)
         if not startable and self._stop_first.may_stop_next_worker(sets):
-            # Search although no worker may start yet. An old worker is stopped only if its replacement has a node.
+            # No worker may launch yet, but search anyway: an old worker is stopped only once a node is free for its
+            # replacement.
             return missing
         return startable
 
@@ -583,7 +588,7 @@ class Reconciler:
             in_place_candidates = {observed.worker.node_id for observed in sets.outdated}
 
         return CapacitySearch(
-            # Ask for enough nodes that the result includes some without a worker, a pending start or a recent failure.
+            # Ask for enough nodes that some have no worker, no launch in progress and no recent failure.
             limit=2 * self.role.count + len(self._failures),
             excluded_nodes=tuple(sorted({*self._failures.nodes_in_backoff(now), *port_in_use_on})),
             only_node=view.isolated_node_id,
@@ -602,7 +607,7 @@ class Reconciler:
         free = planner.filter_free_nodes(free, sets)
         unchanged_s = self._starter.record_search_result(free, now)
 
-        # 2. Search again if the result makes the update insist on a fast GPU, or stop insisting on one.
+        # 2. The result may change whether a rolling update requires a fast GPU. If it does, search again.
         affinity = self._rollout.gpu_affinity
         affinity.handle_search_result(search, free, unchanged_s, now)
         if affinity.is_required != search.needs_fast_gpu:
@@ -641,7 +646,7 @@ class Reconciler:
         if self.role.stops_first:
             # Only stop the slow worker now. A later reconciliation will find a worker missing, and start a new one.
             only_target = free._replace(names_by_id={node_id: node_name})
-            movable = workers_with_node_for_successor(self._gpu_moves.slow_workers, only_target)
+            movable = workers_replaceable_on_free_nodes(self._gpu_moves.slow_workers, only_target)
             for observed in self._stop_first.choose_next_to_stop(movable):
                 self._stopper.stop_worker(observed, StopCause.BEFORE_MOVE, now)
             return

@@ -45,11 +45,11 @@ from .worker_sets import ObservedWorker, WorkerSets, choose_workers_to_stop
 
 # Number of failed new workers after which an update is aborted. A single failure may be the fault of its node.
 _FAILURES_TO_ABORT = 2
-# Seconds within which an update's first new worker must start, after an old worker was stopped to free capacity for it.
-# After that the update is aborted, because the new command may be too large to ever fit.
+# Seconds within which an update must launch its first new worker, after stopping an old one to make space. The update
+# is then aborted, because the new command may be too large to ever fit.
 _VACANCY_TIMEOUT_SECONDS = 60.0
-# Seconds for which an update waits for a free node before it stops a serving worker, if workers are already missing.
-# Another supervisor may just have stopped a worker, whose capacity becomes free only after its drain and grace period.
+# Seconds for which an update waits before it stops a serving worker, if the service already has too few. Another
+# supervisor may just have stopped one, and that worker's resources become free only after it has shut down.
 _BELOW_COUNT_WAIT_SECONDS = 180.0
 
 
@@ -60,7 +60,7 @@ class _UpdatePhase(enum.Enum):
 
 
 class _VacancyTimer:
-    """Measures for how long an update has failed to start a new worker, typically after stopping an old one for it."""
+    """A timeout for launching an update's next worker. It typically starts when an old worker is stopped for it."""
 
     def __init__(self) -> None:
         self._unused_since: float | None = None
@@ -85,7 +85,11 @@ class RollingUpdate:
     """Tracks one supervisor's rolling update: when the next worker may be replaced, and whether it has failed."""
 
     def __init__(self, role: SupervisorRole, outbox: ActionOutbox) -> None:
-        """Begins with no rolling update in progress. `role` says which revision this supervisor wants to roll out."""
+        """Sets up the state of a rolling update, which replaces a service's old workers one at a time.
+
+        No update is in progress yet. `role` says which version of the command to roll out. `outbox` collects the log
+        entries and actions.
+        """
         self._role = role
         self._outbox = outbox
         self._phase = _UpdatePhase.IDLE
@@ -98,7 +102,10 @@ class RollingUpdate:
         self._stopped_in_place_count = 0
         """The number of outdated workers that were stopped before their replacements had started."""
         self._last_claim_at = 0.0
-        """The last time at which the update's workers held resources, or another worker could still be started."""
+        """The time from which an abort is delayed: when the update's failed workers last held resources.
+
+        Until two workers have failed, it follows the current time.
+        """
         self._old_worker_nodes: dict[str, str] = {}
         """The names of the nodes on which outdated workers have served requests, by node id."""
         self.gpu_affinity: FastGpuAffinity = FastGpuAffinity()
@@ -141,7 +148,7 @@ class RollingUpdate:
         are_new_workers_stable = all(observed.is_stable for observed in sets.current)
         may_replace_next = self._role.is_active and may_stop and are_new_workers_stable
 
-        # 1. Abort the update if its first new worker has failed twice, or could not start in time.
+        # 1. Abort the update if no new worker is stable yet, and either two have failed or none could launch in time.
         self._update_abort_timers(sets, now, has_unlisted_claims=has_unlisted_claims, may_replace_next=may_replace_next)
         failure_reason = self._canary_failure_reason(now)
         if failure_reason:
@@ -169,12 +176,13 @@ class RollingUpdate:
     def _update_abort_timers(
         self, sets: WorkerSets, now: float, *, has_unlisted_claims: bool, may_replace_next: bool
     ) -> None:
-        """Restarts the two timers that lead to aborting the update, for as long as they should not run."""
-        # The timeout for starting a new worker runs only while capacity is free and the worker is allowed to start.
+        """Holds two timers at zero while they should not run: the launch timeout, and the delay before an abort."""
+        # Restart the timeout for launching the next worker while that launch is impossible: another worker still holds
+        # resources, or no worker may be replaced now.
         if self._vacancy_timer.is_running and (has_unlisted_claims or not may_replace_next):
             self._vacancy_timer.restart(now)
-        # After two failed workers, the abort may be delayed until gossip shows their GPU as free. That delay begins
-        # once those workers have released their resources.
+        # Restart the delay before an abort, until two new workers have failed and have released their resources. The
+        # delay gives gossip time to show their GPU as free.
         if has_unlisted_claims or sets.stopping or not self.has_canary_failed_twice:
             self._last_claim_at = now
 
@@ -231,10 +239,11 @@ class RollingUpdate:
         self._outbox.add(AbortUpdate(number, self._stopped_in_place_count))
 
     def exclude_cpu_fallback(self, free: FreeNodes, failed_nodes: Collection[str], now: float) -> FreeNodes:
-        """Returns the search result without CPU-only nodes, if the update's first worker has already failed on a node.
+        """Keeps a failing update off CPUs, by removing the nodes without a GPU from the search result `free`.
 
-        A command that is broken on GPUs might work on a CPU, and the update would then wrongly count as healthy.
-        `CpuFallbackGuard` decides whether this risk applies to the service.
+        A command that is broken on GPUs might work on a CPU, and the update would then wrongly count as healthy. So
+        this applies once a worker has failed on one of the `failed_nodes`, and while no new worker is stable. It also
+        requires that the old workers had GPUs, and that the new model fits one.
         """
         self._cpu_guard.handle_search_result(free)
         has_canary_failed = self._role.revision.is_canary and bool(failed_nodes)
@@ -244,8 +253,8 @@ class RollingUpdate:
         if nodes_with_gpu is not None:
             return nodes_with_gpu
 
-        # Only CPUs are left, so report no capacity. The second failure that would abort the update may then never
-        # happen, so start the timer that aborts the update instead.
+        # The model could only get a CPU, so report that no node is free. No further worker can then fail and abort the
+        # update, so start the timeout that aborts it.
         self._has_refused_cpu = True
         if not self._vacancy_timer.is_running:
             self._vacancy_timer.restart(now)
@@ -259,7 +268,8 @@ class RollingUpdate:
         New workers would probably fail on the next node too, so stopping another old worker would only lose capacity.
         """
         node_names = " and ".join(name for node_id, name in self._old_worker_nodes.items() if node_id in failing_nodes)
-        # An update without any stable worker is not paused. It continues until a second failure aborts it.
+        # Pause only an update that has had a stable new worker. Any other continues, so that a second failure aborts
+        # it.
         if not node_names or self._role.revision.is_canary:
             return False
         advice = "fix the cause, or exclude the node with --avoid"

@@ -12,8 +12,9 @@ A start is *identified* if its worker will have a known claim. A worker with any
     submits to a queue before release 0.14         nowhere                    no
     runs a process that claims for itself          nowhere                    no
 
-`WorkerStarter._guess_start_number` matches workers with unknown claims to the starts that are not identified. If there
-is no such start, a new worker completes a presumably identified start on its own node, but never a queued start.
+`WorkerStarter._guess_which_launch_created` matches workers with unknown claims to the starts that are not identified.
+If there is no such start, a new worker completes a presumably identified start on its own node, but never a queued
+start.
 """
 
 from __future__ import annotations
@@ -32,13 +33,13 @@ The claim id of a job is unique in the cluster, so its node id is None.
 
 
 class StartOrigins(NamedTuple):
-    """Maps resource claims to the worker starts that made them. It covers a supervisor's pending and recent starts."""
+    """Records which of a supervisor's pending and recent worker launches has made which resource claim."""
 
     start_number_by_claim: Mapping[ClaimKey, int] = {}
     identified_starts: Collection[int] = ()
     """The numbers of the worker launches whose worker can be recognised, because it will run under a known claim."""
     granted_starts: Collection[int] = ()
-    """The numbers of the starts in which the user's `start` function has reserved resources directly, not via a job."""
+    """The numbers of the launches in which the user's `start` function has reserved resources itself, without a job."""
     presumed_starts: Collection[int] = ()
     """The numbers of the worker launches whose known claim is only probably the worker's.
 
@@ -46,14 +47,14 @@ class StartOrigins(NamedTuple):
     """
 
     def start_number_of(self, worker: Worker) -> int | None:
-        """Returns the number of the start that made the worker's claim, or None if the claim is unknown."""
+        """Returns the number of the launch that made the worker's resource claim; None if the claim is unknown."""
         claim_id = worker.claim_id or ""
         key_of_direct_claim = worker.node_id, claim_id
         key_of_job_claim = None, claim_id
         return self.start_number_by_claim.get(key_of_direct_claim) or self.start_number_by_claim.get(key_of_job_claim)
 
     def starts_with_claim_id(self, claim_id: str | None) -> list[int]:
-        """Returns the numbers of the starts that have a claim with this id on any node, oldest first."""
+        """Returns the numbers of the worker launches that made a claim with this id on any node, oldest first."""
         return sorted(number for (_, known_id), number in self.start_number_by_claim.items() if known_id == claim_id)
 
 

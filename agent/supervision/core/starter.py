@@ -34,18 +34,18 @@ _SEARCH_INTERVAL_SECONDS = 1.0
 
 
 class WorkerStarter:
-    """Issues the actions that start workers, tracks the pending starts, and paces the searches for free nodes."""
+    """Launches workers, tracks each launch until its worker appears, and paces the searches for free nodes."""
 
     def __init__(self, failures: NodeFailureTracker, outbox: ActionOutbox) -> None:
         self._failures = failures
         self._outbox = outbox
         self._pending_since: dict[StartWorker, float] = {}
-        """The starts whose worker has not appeared yet, oldest first, each with the time at which it began."""
+        """The launches whose worker has not appeared yet, oldest first, each with the time at which it began."""
         self._last_start_number = 0
         self._handovers: Mapping[int, WorkerClaim] = {}
-        """The resource claims that pending starts have handed to actors that are still loading, by start number."""
+        """The resource claim of each actor that is still loading, by the number of its launch."""
         self._topology: Mapping[str, NodeTopology] = {}
-        """The failure domains of the nodes that have a worker or a start, by node id, as of the latest view."""
+        """The failure domains, such as racks, of the nodes with a running or launching worker, by node id."""
         self._result_streak: tuple[bool, float] | None = None
         """Whether the latest search found a free node, and the time since which all searches have had that outcome.
 
@@ -55,12 +55,12 @@ class WorkerStarter:
 
     @property
     def placed_starts(self) -> list[StartWorker]:
-        """The pending starts for which a node has been chosen."""
+        """The pending worker launches for which a node has been chosen."""
         return [start for start in self._pending_since if start.node_id is not None]
 
     @property
     def queued_starts(self) -> list[StartWorker]:
-        """The pending starts that have no node yet, and wait for one in the cluster's wait queue."""
+        """The pending worker launches that have no node yet, and wait for one in the cluster's wait queue."""
         return [start for start in self._pending_since if start.node_id is None]
 
     def seconds_pending(self, start: StartWorker, now: float) -> float:
@@ -94,7 +94,7 @@ class WorkerStarter:
         return now - unchanged_since
 
     def planned_distribution(self, sets: WorkerSets, free: FreeNodes | None = None) -> WorkerDistribution:
-        """Counts the up-to-date workers and the pending starts, per node and per failure domain.
+        """Counts the up-to-date and the launching workers, per node and per failure domain, such as a rack.
 
         If `free` is given, the result also knows the failure domains of the free nodes, and so can rank those nodes.
         """
@@ -104,7 +104,7 @@ class WorkerStarter:
         return WorkerDistribution(self._planned_worker_nodes(sets), topology)
 
     def _planned_worker_nodes(self, sets: WorkerSets) -> list[str]:
-        """Returns one node id for each up-to-date worker, and one for each pending start that has a node."""
+        """Returns the node id of each up-to-date worker, and of each pending launch that has a node."""
         nodes_of_workers = [observed.worker.node_id or "" for observed in sets.current]
         nodes_of_starts = [start.node_id or "" for start in self.placed_starts]
         return nodes_of_workers + nodes_of_starts
@@ -127,14 +127,15 @@ class WorkerStarter:
             best = best_node_for_worker(free, planned, outdated, self._failures, recently_chosen)
             if best is None:
                 break
-            # Wait if the best node has just got a start, because its free capacity may be gone. Taking the second-best
-            # node instead would spoil the spread.
+            # Stop if a launch has just begun on the best node, because the node may be full now. Taking the second-best
+            # node instead would make the spread uneven.
             if best in recently_chosen:
                 break
             # Wait a moment before using integrated graphics. A real GPU that was just freed may not be visible yet.
             if is_result_new and best in free.integrated_gpu_nodes:
                 break
-            # Search again before using a fuller rack than the previous one. This result may omit other empty racks.
+            # Stop before using a fuller rack than the last one. The next search may find an empty rack that this one
+            # omitted.
             domain_size = planned.count_in_spread_domain(best)
             if domain_size > previous_domain_size:
                 break
@@ -147,10 +148,10 @@ class WorkerStarter:
         return node_names
 
     def enqueue_start(self, search: CapacitySearch, now: float) -> bool:
-        """Puts a start into the cluster's wait queue, and returns True if it did so.
+        """Queues a worker launch in the cluster's wait queue, and returns True if it did.
 
-        It does nothing during a backoff, or while another start is pending. One queued start at a time is enough,
-        because the next is queued as soon as the previous one has its worker.
+        It does nothing during a backoff, or while another launch is pending. One at a time is enough, because the next
+        is queued as soon as the previous worker appears.
         """
         if self._pending_since or self._failures.is_in_backoff(None, now):
             return False
@@ -175,9 +176,9 @@ class WorkerStarter:
                 self._pending_since[placed_start] = now
 
     def withdraw_surplus_starts(self, needed: int, starts: Sequence[StartWorker]) -> None:
-        """Withdraws the newest of the `starts`, so that only `needed` remain.
+        """Cancels the newest of the given worker launches, so that only `needed` remain.
 
-        A start whose actor is already loading is never withdrawn, because that actor will appear as a worker anyway.
+        A launch whose actor is already loading is never cancelled, because that actor will become a worker anyway.
         """
         revocable = [start for start in starts if start.number not in self._handovers]
         loading_count = len(starts) - len(revocable)
@@ -191,8 +192,8 @@ class WorkerStarter:
         out of date if another domain has gained a worker, or an excluded domain has none left.
         """
         for start in self.queued_starts:
-            # Ignore workers on nodes with recent failures. Otherwise each retry on such a node would make the queued
-            # start lose its place in the wait queue.
+            # A queued launch need not avoid the racks of workers on recently failing nodes. Otherwise each retry on
+            # such a node would cost the launch its place in the queue.
             planned_nodes = self._planned_worker_nodes(sets)
             reliable_nodes = [node for node in planned_nodes if not self._failures.consecutive_failures(node)]
             must_avoid = set(WorkerDistribution(reliable_nodes, self._topology).by_anti_affinity_domain)
@@ -209,17 +210,17 @@ class WorkerStarter:
         The matching request may have been cancelled already. `origins` says which request made which resource claim.
         `has_returned` is True if the worker was listed before, for example until a network partition.
         """
-        # Prefer the start that made the worker's resource claim. If there is none, guess the start.
+        # Prefer the launch that made the worker's resource claim. If that is unknown, guess.
         start_by_claim = origins.start_number_of(worker)
         is_new_with_unknown_claim = start_by_claim is None and not has_returned
         if is_new_with_unknown_claim:
             start_by_claim = self._match_start_by_claim_id(worker, origins)
-        guessed_start = self._guess_start_number(worker, origins, may_have_own_claim=is_new_with_unknown_claim)
+        guessed_start = self._guess_which_launch_created(worker, origins, may_have_own_claim=is_new_with_unknown_claim)
         if start_by_claim is None:
             return guessed_start
 
-        # A user's `start` function may reuse the claim of an earlier start, for example from a pool or to restart an
-        # actor. So if the claim's start is already over, a pending start is the more likely origin.
+        # A user's `start` function may reuse an earlier launch's claim, for example to restart an actor. So if the
+        # launch that made the claim is over, prefer a pending launch.
         may_be_reused_claim = (
             start_by_claim in origins.granted_starts and not self._is_pending(start_by_claim) and not has_returned
         )
@@ -228,10 +229,10 @@ class WorkerStarter:
         return start_by_claim
 
     def _match_start_by_claim_id(self, worker: Worker, origins: StartOrigins) -> int | None:
-        """Finds a worker's start by the id of its resource claim alone, whichever node has granted the claim.
+        """Finds the launch that created a worker by comparing only claim ids, and not nodes.
 
-        A worker on an embedded agent needs this, because another agent on the same machine owns the GPUs and grants the
-        claim. If several starts have used the same claim id, a pending start wins, preferably one on the worker's node.
+        A worker on an embedded agent needs this, because its claim is granted by another agent on the same machine. If
+        several launches match, a pending one wins, preferably one on the worker's node.
         """
         starts_on_node = [start.number for start in self.placed_starts if start.node_id == worker.node_id]
         candidates = origins.starts_with_claim_id(worker.claim_id)
@@ -240,7 +241,9 @@ class WorkerStarter:
     def _is_pending(self, start_number: int | None) -> bool:
         return any(start.number == start_number for start in self._pending_since)
 
-    def _guess_start_number(self, worker: Worker, origins: StartOrigins, *, may_have_own_claim: bool) -> int | None:
+    def _guess_which_launch_created(
+        self, worker: Worker, origins: StartOrigins, *, may_have_own_claim: bool
+    ) -> int | None:
         """Guesses which launch request (start) has created a worker whose resource claim does not reveal that.
 
         `may_have_own_claim` is True if the worker is new, and its claim belongs to no known request.
@@ -270,7 +273,7 @@ class WorkerStarter:
         return None
 
     def complete_start(self, start_number: int, now: float) -> bool:
-        """Marks a start as done, because its worker has appeared. Returns False if the start was no longer pending."""
+        """Marks a launch as done, because its worker has appeared. Returns False if it was no longer pending."""
         if self.pop_start(start_number) is None:
             return False
         self._failures.record_success(None, now)
@@ -279,7 +282,7 @@ class WorkerStarter:
         return True
 
     def pop_start(self, start_number: int) -> StartWorker | None:
-        """Removes the pending start with this number, and returns it. Returns None if there is no such start."""
+        """Removes and returns the pending worker launch with this number; None if there is none."""
         start = next((pending for pending in self._pending_since if pending.number == start_number), None)
         if start is not None:
             del self._pending_since[start]
@@ -288,7 +291,7 @@ class WorkerStarter:
     def withdraw_starts(
         self, *starts: StartWorker, unavailability: NodeUnavailability | None = None, has_timed_out: bool = False
     ) -> None:
-        """Cancels pending starts, and logs the reason. A timeout is also published as the service's last failure."""
+        """Cancels pending worker launches, and logs why. A timeout is also published as the service's last failure."""
         if has_timed_out:
             reason = "no worker appeared within the start time"
         elif unavailability is not None:
@@ -306,7 +309,7 @@ class WorkerStarter:
             self._outbox.add(WithdrawStart(start.number))
 
     def begin_start(self, node_id: str | None, node: str | None, search: CapacitySearch, now: float) -> None:
-        """Emits the action that starts a worker on the node. Without a node, the start joins the wait queue."""
+        """Launches a worker on the node. If the node is None, the launch waits for one in the cluster's wait queue."""
         self._last_start_number += 1
         start = StartWorker(self._last_start_number, node_id, node, search)
         self._pending_since[start] = now

@@ -19,8 +19,8 @@ from .roles import SupervisorRole
 from .values import ServiceView, WorkerClaim
 from .worker_sets import ObservedWorker, WorkerSets, choose_workers_to_stop
 
-# Seconds between two TCP probes of an unresponsive agent's port. Each probe stays in the listen backlog of a hung
-# agent, and a full backlog would make the machine look as if it were down.
+# Seconds between TCP probes of an unresponsive agent. A hung agent accepts no connections, so frequent probes would
+# fill its listen backlog, and its machine would then look down.
 _PROBE_INTERVAL_SECONDS = 4.0
 # Seconds without a reply after which a machine that had replied counts as down. A few lost packets must not be enough.
 _DOWN_AFTER_SECONDS = 10.0
@@ -59,7 +59,7 @@ class MachineLiveness:
         return not is_machine_down and now < self._agent_seen_at + survival_seconds
 
 
-class StopFirstGate:
+class StopBeforeStartGate:
     """Holds back new workers until the old ones have stopped. It has no effect without `--stop-first`."""
 
     def __init__(self, role: SupervisorRole, outbox: ActionOutbox) -> None:
@@ -71,7 +71,7 @@ class StopFirstGate:
         """True if it is safe to stop a worker, because no worker is suspected dead or unreachable."""
 
     def record_unreleased_claims(self, view: ServiceView, *, may_stop: bool) -> None:
-        """Stores the claims of unlisted workers that may still run, and logs each new one as a reason to wait."""
+        """Remembers the stopping workers that may still hold resources, and logs that replacements wait for them."""
         for claim in view.lingering_claims:
             if claim not in self._lingering_claims:
                 self._outbox.log(f"waits for the claim {claim.claim_id} on {claim.node} to end before any successor")

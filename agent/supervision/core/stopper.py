@@ -54,9 +54,9 @@ class WorkerStopper:
         self._tracker = tracker
         self._start_timeout_s = start_timeout_s
         self._next_overdue_stop_at = -math.inf
-        """While no worker of the service serves, the earliest time at which another unhealthy worker may be stopped."""
+        """When the next unhealthy worker may be stopped. This limit applies only while no worker is serving."""
 
-    def revoke_lost_stops(self, now: float) -> None:
+    def keep_needed_workers_whose_stop_was_lost(self, now: float) -> None:
         """Keeps a worker after all if its stop request was lost, it still serves, and too few other workers serve."""
         for observed in self._tracker.observed_workers.values():
             still_serves = observed.is_serving and observed.worker.state != "suspect"
@@ -87,7 +87,8 @@ class WorkerStopper:
     ) -> dict[ObservedWorker, StopCause]:
         """Returns the workers that must be stopped even if the service then has too few, each with the cause.
 
-        A worker must be stopped if its stop request was lost, it never became ready, or it was unhealthy for too long.
+        Those are the workers whose stop request was lost, that never became ready, or that were unhealthy for too long.
+        While no worker serves, the unhealthy ones are stopped only one at a time.
         """
         unhealthy = [observed for observed in sets.retiring if observed.health_problem == OVERDUE]
         if sets.serving:
@@ -108,7 +109,7 @@ class WorkerStopper:
         }
 
     def stop_worker(self, observed: ObservedWorker, cause: StopCause, now: float) -> None:
-        """Emits the action that stops a worker, and logs why. A failure before it is stable counts against its node."""
+        """Stops a worker, and logs why. If it has failed without ever being stable, that counts against its node."""
         has_failed = cause in _FAILURE_CAUSES
         if has_failed and not observed.is_stable:
             self._tracker.record_failure(observed.worker.node_id, observed.revision, now)
@@ -130,7 +131,6 @@ def _has_stop_request_timed_out(observed: ObservedWorker, now: float) -> bool:
 
 
 def _stop_reason_text(observed: ObservedWorker, cause: StopCause) -> str:
-    """Returns the text for the log that explains why the worker is stopped."""
     if cause is StopCause.OUTDATED and observed.worker.state == "starting":
         return "it is outdated and not ready"
     diagnosis = text_label(observed.worker.labels, ADVICE) or text_label(observed.worker.labels, SYMPTOM)

@@ -72,9 +72,9 @@ class ObservedWorker:
     stop_sent_at: float | None = None
     """The time at which this supervisor last told the worker to stop, or learned that the worker's job had failed."""
     is_handed_over: bool = False
-    """True if this supervisor reserved the worker's resources, and handed them to another process, such as an actor.
+    """True if the worker runs in another process, such as an actor, on resources that this supervisor has reserved.
 
-    If such a worker fails, neither an exception nor a failed job reports that.
+    Such a worker has no job, and raises no exception here, so nothing reports its failure.
     """
     start_number: int | None = None
     """The number of the `StartWorker` action that launched the worker.
@@ -97,17 +97,17 @@ class ObservedWorker:
 
     @property
     def speed(self) -> SpeedClass:
-        """The class of the worker's hardware. It is `GPU` for any worker that would not prefer faster hardware.
+        """How fast the worker's hardware is. A worker that would not prefer faster hardware counts as `GPU`.
 
-        A worker that runs entirely on the CPU counts as `OFFLOAD`, because partial GPU offload is not worth a move.
+        A worker on the CPU counts as `OFFLOAD` (partly on a GPU), so that only a whole GPU counts as an improvement.
         """
         run_mode = "offload" if ON_CPU in self.worker.labels else None
         return SpeedClass.from_run_mode(run_mode, self.gpu)
 
     def is_unresponsive_within_health_time(self, role: SupervisorRole) -> bool:
-        """Returns True for an up-to-date actor that does not respond, but is still within its own `health_time`.
+        """Returns True for an up-to-date actor that does not respond, but whose health timeout has not yet passed.
 
-        It always returns False while some supervisor's release lacks this rule, so that all rank the workers alike.
+        It returns False if any supervisor's release lacks this rule, because all must choose the same worker to stop.
         """
         is_within_health_time = self.health_problem == SILENT and PATIENT in self.worker.labels
         return (
@@ -279,14 +279,14 @@ class WorkerSets(NamedTuple):
         return {observed: cause for observed, cause in causes.items() if not role.is_newer_than_own(observed.revision)}
 
     def _replicas_without_unstable_replacements(self, role: SupervisorRole) -> list[ObservedWorker]:
-        """Returns the outdated and current workers, except a new worker that is meant to replace one but is not stable.
+        """Returns the workers that count towards the wanted number, without replacements that are not yet stable.
 
-        Omitting the new worker keeps both it and the old worker from being stopped as surplus too early.
+        If such a replacement counted, either it or the worker that it replaces would be stopped as surplus too early.
         """
         replicas = self.replicas
 
         # Omit the extra worker that a rolling update has started.
-        surge_worker = self._surge_worker(role)
+        surge_worker = self._unstable_extra_worker_of_update(role)
         if surge_worker is not None:
             replicas.remove(surge_worker)
         if self.outdated:
@@ -330,25 +330,24 @@ class WorkerSets(NamedTuple):
             return StopCause.ON_SMALL_GPU if observed.speed is SpeedClass.SMALL_GPU else StopCause.ON_CPU
         return StopCause.SURPLUS
 
-    def _surge_worker(self, role: SupervisorRole) -> ObservedWorker | None:
-        """Returns the extra worker that a rolling update has started above the count, until it is stable.
+    def _unstable_extra_worker_of_update(self, role: SupervisorRole) -> ObservedWorker | None:
+        """Finds the extra worker that a rolling update has launched to replace an old one, if it is not yet stable.
 
-        Such a worker must not be stopped as surplus. If several workers qualify, the one that would be stopped last is
-        returned. If none does, the result is None.
+        The caller must not stop that worker as surplus. If there are several, it returns the most valuable one.
         """
-        # The extra worker may belong to this supervisor's update, or to the update of a newer supervisor.
+        # Consider the new workers of this supervisor's update. Without such an update, consider a newer supervisor's.
         if self.outdated:
             new_workers = self.current
         else:
             new_workers = [observed for observed in self.current if role.is_newer_than_own(observed.revision)]
 
-        # The extra worker may also be left over from an unfinished update that this supervisor's update has overtaken.
-        outdated_ranks = [role.effective_rank(observed.revision) for observed in self.outdated]
+        # Also consider the new workers of an earlier, unfinished update. They are outdated now, but not the oldest.
+        outdated_ranks = [role.rank_with_aborted_lowest(observed.revision) for observed in self.outdated]
         oldest_rank = min(outdated_ranks, default=role.revision.rank)
         overtaken_workers = [
             observed
             for observed in self.outdated
-            if observed.is_serving and role.effective_rank(observed.revision) > oldest_rank
+            if observed.is_serving and role.rank_with_aborted_lowest(observed.revision) > oldest_rank
         ]
 
         candidates = [observed for observed in new_workers + overtaken_workers if not observed.is_stable]
@@ -378,7 +377,7 @@ def choose_workers_to_stop(
 ) -> list[ObservedWorker]:
     """Returns the `count` least valuable workers, the least valuable first. `_stop_priority` defines the order.
 
-    `other_workers` are never chosen, but under placement rules they add to how crowded a node or rack is.
+    `other_workers` are never chosen. With placement rules, they count when comparing how full nodes and racks are.
     """
     if role.all_share_placement_rules:
         distribution = distribution_of([*workers, *other_workers], {})
@@ -410,12 +409,13 @@ def _stop_priority(
     worker = observed.worker
     is_useful = observed.is_serving or observed.is_unresponsive_within_health_time(role)
 
-    # Give all revisions of this supervisor's own command the same number, so that the older ones are not stopped first.
-    # They may differ only in the worker count, and stopping them first could leave the workers unevenly spread.
+    # Treat all revisions of this supervisor's own command as equally new. They may differ only in the worker count, and
+    # stopping the older ones first could leave the workers unevenly spread.
     is_own_command = role.matches_own_revision(observed.revision) and not role.is_newer_than_own(observed.revision)
-    revision_number, _ = role.effective_rank(role.revision if is_own_command else observed.revision)
+    revision_number, _ = role.rank_with_aborted_lowest(role.revision if is_own_command else observed.revision)
 
-    # A worker on a small APU is slow, but an even spread matters more. So its slowness is compared after the spread.
+    # A small APU (a processor with a built-in GPU) is slow, but an even spread matters more. So compare its slowness
+    # only after the spread.
     slowness = observed.slowness_rank(role)
     is_on_small_apu = observed.gpu is NodeGpu.SMALL_APU and observed.speed is SpeedClass.SMALL_GPU
     slowness_before_spread = 0 if is_on_small_apu else slowness
@@ -447,7 +447,7 @@ def _rank_superseded_actors(workers: Sequence[ObservedWorker]) -> dict[ObservedW
 
     Actors that are not in the result have no sign of stale state.
     """
-    replaced_until = _latest_replaced_start_by_node(workers)
+    replaced_until = _start_time_of_newest_replaced_actor_by_node(workers)
     ranks: dict[ObservedWorker, float] = {}
     for observed in workers:
         started = observed.worker.started or 0
@@ -457,13 +457,14 @@ def _rank_superseded_actors(workers: Sequence[ObservedWorker]) -> dict[ObservedW
         if has_serving_replacement:
             ranks[observed] = math.inf
         elif began_in_minority_partition:
-            # Stop the youngest such actor first. An older one may have served all clients since an earlier partition.
+            # Among actors that began on the minority side of a partition, stop the youngest first. An older one may
+            # date from an earlier partition, and have served all clients since.
             ranks[observed] = started
     return ranks
 
 
-def _latest_replaced_start_by_node(workers: Sequence[ObservedWorker]) -> dict[str, int]:
-    """Finds the actors that serving workers have replaced. Returns the latest start time among them, per node.
+def _start_time_of_newest_replaced_actor_by_node(workers: Sequence[ObservedWorker]) -> dict[str, int]:
+    """Returns, for each node, the start time of the newest actor there that a serving worker has replaced.
 
     Each worker lists the actors that it has replaced in its label `FOLLOWS`, as "NODE:STARTED NODE:STARTED ...". NODE
     is a prefix of a node id, and so is each key of the result.

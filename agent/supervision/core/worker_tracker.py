@@ -44,7 +44,7 @@ class WorkerTracker:
     )
     """The workers in the latest view, by node id and instance id."""
     _vanished_incarnations: deque[object] = field(default_factory=lambda: deque(maxlen=_MAX_VANISHED_WORKERS))
-    """Identifies the workers that have disappeared, so that one that returns after a partition is not taken for new."""
+    """Keys of the workers that have vanished, to recognise a worker that returns after a network partition."""
 
     def worker_sets(self, now: float) -> WorkerSets:
         return WorkerSets.classify(self.observed_workers.values(), self._role, self._start_timeout_s, now)
@@ -89,8 +89,12 @@ class WorkerTracker:
                 self._rollout.handle_stable_worker()
 
     def _track_new_worker(self, worker: Worker, view: ServiceView, origins: StartOrigins, now: float) -> ObservedWorker:
-        """Returns a record for a newly listed worker, and marks the request that launched the worker as complete."""
+        """Creates the record for a worker that has just appeared in the cluster.
+
+        If this supervisor has launched the worker, that launch is marked as complete.
+        """
         observed = ObservedWorker(worker, Revision.from_labels(worker), state_since=now)
+        # Find the launch that created the worker. There is none if, for example, another supervisor launched it.
         has_returned = _incarnation_key(worker) in self._vanished_incarnations
         start_number = self._starter.match_worker_to_start(worker, origins, has_returned=has_returned)
         if start_number is None:
@@ -101,6 +105,8 @@ class WorkerTracker:
             # A user's `start` function may fail to pass the revision label on to the worker. Assume the supervisor's
             # own revision, or each new worker would look outdated and be replaced endlessly.
             observed.revision = self._role.revision
+        # Note whether the worker is an actor on resources that the launch reserved. Keep the launch's number only if
+        # the worker runs this supervisor's command.
         observed.is_handed_over = start_number in view.handovers
         if self._role.matches_own_revision(observed.revision):
             observed.start_number = start_number
@@ -128,7 +134,7 @@ class WorkerTracker:
         if was_told_to_stop:
             return
         if unavailability or observed.is_stable:
-            # The worker was lost with its node, or had worked well. Failed starts must not delay its replacement.
+            # This worker was lost with its node, or had worked well. So end the backoff that delays all launches.
             self._failures.reset_cluster_backoff()
 
         worker = observed.worker
@@ -139,7 +145,7 @@ class WorkerTracker:
             self.record_failure(worker.node_id, observed.revision, now)
         elif stop_reason:
             self._outbox.log(f"{describe_worker(worker)} {stop_reason}")
-            self._on_demand.record_stop_by_node(observed, stop_reason)
+            self._on_demand.record_why_node_stopped_worker(observed, stop_reason)
             self._record_success(observed, now)
         else:
             self._handle_exited_worker(observed, now)
@@ -156,8 +162,8 @@ class WorkerTracker:
     def _is_misconfigured_on_demand_worker(self, observed: ObservedWorker, stop_reason: str) -> bool:
         """Returns True if a vanished, up-to-date on-demand worker was misconfigured, for example with a wrong port."""
         labels = observed.worker.labels
-        # A node evicts a loading worker only if the worker is misconfigured. The eviction may be known here before
-        # gossip has delivered the label `MISTAKE`.
+        # An eviction also shows a misconfiguration, because a node evicts a loading worker for no other reason. The
+        # eviction may be known before gossip delivers the worker's label `MISTAKE`.
         was_evicted_while_loading = ADVICE in labels and stop_reason.startswith(EVICTED)
         is_misconfigured = MISTAKE in labels or was_evicted_while_loading
         return self._on_demand.is_on_demand and is_misconfigured and not self._role.should_replace(observed.revision)
@@ -202,7 +208,7 @@ class WorkerTracker:
             self._rollout.record_worker_failure(revision)
 
     def withdraw_stale_starts(self, view: ServiceView, now: float) -> None:
-        """Withdraws each start whose node has become unavailable, or whose worker has not appeared in time."""
+        """Cancels each worker launch whose node has become unavailable, or whose worker has not appeared in time."""
         for start in self._starter.placed_starts:
             unavailability = view.unavailable_nodes.get(start.node_id or "")
             if unavailability:
@@ -212,10 +218,10 @@ class WorkerTracker:
                 self.record_failure(start.node_id, self._role.revision, now)
 
     def handle_start_failure(self, start_number: int, failure: StartFailure, now: float) -> None:
-        """Records and logs that a worker's start has failed, so that the next start backs off or avoids the node."""
+        """Records and logs a failed worker launch, so that the next launch backs off or avoids the node."""
         start = self._starter.pop_start(start_number)
         if start is None:
-            self._handle_failure_of_closed_start(start_number, failure, now)
+            self._handle_failure_of_non_pending_launch(start_number, failure, now)
             return
 
         if failure.is_refusal:
@@ -226,12 +232,12 @@ class WorkerTracker:
         else:
             self.record_failure(start.node_id, self._role.revision, now)
             if start.node_id is None:
-                # The start named no node, so also record the failure for the node that the wait queue gave it.
+                # The launch went through the wait queue, so also record the failure for the node on which it ended up.
                 self._failures.record_failed_load(failure.node_id, now)
         text = f"{start.description} has failed: {failure.text}"
         self._outbox.add(_start_failure_event(text, start_number, failure, is_warning=True))
 
-    def _handle_failure_of_closed_start(self, start_number: int, failure: StartFailure, now: float) -> None:
+    def _handle_failure_of_non_pending_launch(self, start_number: int, failure: StartFailure, now: float) -> None:
         """Handles a failed worker launch that is no longer pending, because it was cancelled or its worker appeared.
 
         For a permanent service, the failure is only logged, because it is counted when the worker vanishes. For an
@@ -246,7 +252,7 @@ class WorkerTracker:
             start_number, failure, self.observed_workers.values(), now
         )
         if is_failed_load:
-            # Withdraw any queued start, because its candidate nodes were chosen before this failure was known.
+            # Cancel any queued launch, because it may still allow the node on which the model has just failed.
             self._starter.withdraw_starts(*self._starter.queued_starts)
 
 
@@ -259,6 +265,6 @@ def _start_failure_event(
     text: str, start_number: int, failure: StartFailure, *, is_warning: bool = False
 ) -> SupervisorEvent:
     if failure.is_refusal:
-        # Omit `failed_start`, because a start that was refused its resources has run no worker.
+        # Leave out the launch's number, because a launch that got no resources has no failed worker to point to.
         return SupervisorEvent(text, is_warning, failure.reason, failure.job)
     return SupervisorEvent(text, is_warning, failure.reason, failure.job, failed_start=start_number)

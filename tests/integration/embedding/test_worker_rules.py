@@ -145,5 +145,5 @@ def test_a_lost_spread_gets_a_remark(agent, options, racks, workers, remark):
     nodes = [id_of(at) for at in range(workers)]
     finder.topology_reader.refresh_cache(nodes)
     hint = SpreadHint(finder)
-    hint.update_labels(nodes, (), 0.0)
+    hint.refresh_uneven_spread_labels(nodes, (), 0.0)
     assert [text.startswith(remark) and "--restart" in text for text in hint.labels.values()] == [True] * bool(remark)

@@ -111,7 +111,7 @@ def test_a_start_without_a_worker_is_given_up_after_the_start_time():
 def test_a_start_on_a_node_that_dies_is_made_again_at_once():
     scene = Scene(1)
     scene.run()
-    assert scene.core.nodes_with_start_or_lost_worker([]) == {"a"}
+    assert scene.core.nodes_with_launching_or_lost_worker([]) == {"a"}
     scene.closed, scene.free = {"a": NodeUnavailability.DEAD}, "b"
     assert scene.run() == ["withdraw 1", "start b"]
 
@@ -495,7 +495,7 @@ def test_only_ready_workers_that_stay_are_ready():
     rows = worker("a1"), worker("b1", "starting"), worker("c1", "suspect"), worker("d1", trouble="gpu")
     scene = Scene(4, *rows, free="")
     scene.run()
-    assert (scene.core.ready_workers(scene.now), scene.core.nodes_with_start_or_lost_worker(rows[2:])) == (
+    assert (scene.core.ready_workers(scene.now), scene.core.nodes_with_launching_or_lost_worker(rows[2:])) == (
         rows[:1],
         {"a", "b"},
     )
