@@ -17,7 +17,7 @@ from typing import NamedTuple
 import attrs
 
 from .explain.feasibility import nodes_that_may_fit_later
-from .groups.copies_on_node import ChosenFallback, CopiesOnNode, domains_of
+from .groups.copies_on_node import ChosenFallback, CopiesOnNode, grouping_label_values_of
 from .groups.shape import GroupShape
 from .groups.strategies import Strategy
 from .index.bits import mask_to_flags
@@ -33,9 +33,9 @@ from .resources.demand import Demand
 from .resources.fit import allocate_copies
 from .rules.filter import is_temporary_shortage, reasons_against
 from .rules.hashing import mix_hash, node_hash
-from .rules.integrated_graphics import uses_graphics_as_last_resort
-from .rules.resource_keys import gets_minor_gpu
-from .rules.running import explicit_demand_on
+from .rules.integrated_graphics import is_integrated_gpu_last_resort
+from .rules.resource_keys import gets_undersized_gpu
+from .rules.running import requested_resources_on_node
 from .rules.select import Decision
 from .rules.transient_nodes import should_avoid_transient_node
 
@@ -81,9 +81,9 @@ def one_copy_on_node(decision: Decision, node: NodeFacts) -> CopiesOnNode:
     assert node.record is not None  # noqa: S101 - the facts of a view are made of its records
     situation = decision.situation
     run_mode = situation.way_to_claim(node)
-    demand = explicit_demand_on(node, situation.task) if run_mode is None else run_mode.demand
+    demand = requested_resources_on_node(node, situation.task) if run_mode is None else run_mode.demand
     preference = preference_points(node, situation.options.prefer, situation.now) if situation.options.prefer else 0
-    domains = domains_of(node.record, situation)
+    domains = grouping_label_values_of(node.record, situation)
     return CopiesOnNode(
         node.record,
         demand or Demand(),
@@ -107,7 +107,7 @@ def nodes_to_ask(decision: Decision, view: View) -> Iterator[CopiesOnNode]:
     if decision.node is None:
         return temporarily_full_nodes(decision, view)
     part = one_copy_on_node(decision, decision.node)
-    return iter((part if gets_minor_gpu(decision.situation, decision.node) else part.excluding_minor_gpus(),))
+    return iter((part if gets_undersized_gpu(decision.situation, decision.node) else part.excluding_undersized_gpus(),))
 
 
 def temporarily_full_nodes(
@@ -180,10 +180,10 @@ def limit_weak_gpus(decision: Decision, capacity: list[CopiesOnNode], shape: Gro
     Weak GPUs are of two kinds. Integrated graphics are removed first, and then GPUs that are far smaller than the
     others on their node.
     """
-    if uses_graphics_as_last_resort(decision.situation):
+    if is_integrated_gpu_last_resort(decision.situation):
         capacity = limit_integrated_graphics(capacity, shape)
     without_minor_gpus = [
-        _with_claim_count_that_fits(decision, part.excluding_minor_gpus(), part.copies)
+        _with_claim_count_that_fits(decision, part.excluding_undersized_gpus(), part.copies)
         if part.may_get_minor_gpu
         else part
         for part in capacity
@@ -259,12 +259,12 @@ def limit_weak_gpus_of_candidates(
 
     `limits` gives, by node id, the number of claims that a node has said it can take.
     """
-    if uses_graphics_as_last_resort(decision.situation):
+    if is_integrated_gpu_last_resort(decision.situation):
         candidates = [node._replace(is_last_resort=node.part.gets_integrated_graphics) for node in candidates]
     capacity = [part._replace(copies=min(free, limits.get(part.node.node_id, free))) for part, free, _ in candidates]
     limited = limit_weak_gpus(decision, capacity, shape)
     return [
-        WaitCandidate(candidate.part.excluding_minor_gpus(), part.copies) if part.spares_minor else candidate
+        WaitCandidate(candidate.part.excluding_undersized_gpus(), part.copies) if part.spares_minor else candidate
         for candidate, part in zip(candidates, limited, strict=True)
     ]
 

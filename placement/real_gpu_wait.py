@@ -16,7 +16,7 @@ from ..capabilities.requirement.requirement import PlacementRequirement
 from .claim_planning import capacity_if_idle, one_copy_on_node, temporarily_full_nodes
 from .groups.copies_on_node import CopiesOnNode
 from .groups.shape import GroupShape
-from .index.preselect import mask_with_only_graphics
+from .index.preselect import mask_with_only_integrated_graphics
 from .index.view import View
 from .nodes.node_record import NodeRecord
 from .nodes.node_stock import resource_stock_of
@@ -32,7 +32,7 @@ def may_get_integrated_graphics(view: View, task: Task, fallbacks: Sequence[Plac
         return False
     if task.requirement is not None and all(map(has_gpu_requirement, (task.requirement, *fallbacks))):
         return False
-    return bool(mask_with_only_graphics(view.index))
+    return bool(mask_with_only_integrated_graphics(view.index))
 
 
 def require_real_gpus(task: Task) -> Task:

@@ -13,29 +13,30 @@ from ..models.ways import Way
 from ..nodes.domains import IDENTITY_LABELS, TypedValue, typed_label_value
 from ..nodes.inventory import inventory_of
 from ..nodes.node_record import NodeRecord
-from ..nodes.node_stock import could_get_minor_gpu
+from ..nodes.node_stock import could_get_undersized_gpu
 from ..resources.binding import TOTAL_VRAM_LABEL, Binding, gpu_constraints_of
 from ..resources.demand import Demand
 from ..rules.situation import Situation
 
 
-class NodeDomains(NamedTuple):
-    """The values that one node has for the labels in the placement options `same`, `anti_affinity` and `spread`.
+class GroupingLabelValues(NamedTuple):
+    """A node's values, such as its rack, for the labels by which a request groups or separates its nodes.
 
-    `apart` is the value for `anti_affinity`. A field is empty or None if its option is not set.
+    The fields `same`, `apart` and `spread` belong to the options `same`, `anti_affinity` and `spread`. A field is empty
+    or None if its option is not set.
     """
 
     same: tuple[tuple[str, TypedValue], ...] = ()
     apart: TypedValue | None = None
     spread: TypedValue | None = None
     placed: int = 0
-    """How many earlier placements (`Spread.placed`) share this node's value of the spread label, such as its rack."""
+    """How many copies of the work were placed earlier on nodes with this node's `spread` value, such as its rack."""
 
 
-_NO_DOMAINS = NodeDomains()
+_NO_DOMAINS = GroupingLabelValues()
 
 
-def domains_of(node: NodeRecord, situation: Situation) -> NodeDomains:
+def grouping_label_values_of(node: NodeRecord, situation: Situation) -> GroupingLabelValues:
     """Returns the node's values for the labels that the options `same`, `anti_affinity` and `spread` name."""
     if not situation.labels_needed:
         return _NO_DOMAINS
@@ -43,7 +44,7 @@ def domains_of(node: NodeRecord, situation: Situation) -> NodeDomains:
     same = tuple([(label, typed_label_value(node, label)) for label in options.same])
     apart = options.anti_affinity and typed_label_value(node, options.anti_affinity.label)
     spread = options.spread and typed_label_value(node, options.spread.label)
-    return NodeDomains(same, apart, spread, situation.placed_values.count(spread))
+    return GroupingLabelValues(same, apart, spread, situation.placed_values.count(spread))
 
 
 class ChosenFallback(NamedTuple):
@@ -70,19 +71,19 @@ class CopiesOnNode(NamedTuple):
     way: Way | None = None
     spares_minor: bool = False
     preference: int = 0
-    domains: NodeDomains = _NO_DOMAINS
+    domains: GroupingLabelValues = _NO_DOMAINS
     fallback: ChosenFallback | None = None
     is_avoidable_transient: bool = False
 
     @property
     def may_get_minor_gpu(self) -> bool:
-        return not self.spares_minor and could_get_minor_gpu(self.node, self.demand)
+        return not self.spares_minor and could_get_undersized_gpu(self.node, self.demand)
 
     @property
     def gets_integrated_graphics(self) -> bool:
         return bool(self.demand.gpu_count) and self.node.has_only_graphics
 
-    def excluding_minor_gpus(self) -> CopiesOnNode:
+    def excluding_undersized_gpus(self) -> CopiesOnNode:
         return self._replace(spares_minor=True) if self.may_get_minor_gpu else self
 
     def gpu_constraints(self, requirement: PlacementRequirement | None) -> Binding | None:
@@ -90,19 +91,18 @@ class CopiesOnNode(NamedTuple):
         capabilities = self.node.capabilities
         if capabilities is not None and len(capabilities.devices) > 1:
             return gpu_constraints_of(self.requirement_to_send(requirement), capabilities)
-        # With only one kind of device, the extra terms from `requirement_to_send` cannot exclude any GPU. Skip that
-        # call, because it takes longer than checking whether the request fits.
+        # With only one kind of GPU on the node, the terms that `requirement_to_send` adds would change nothing. Skip
+        # that call, because it is slow.
         return gpu_constraints_of(requirement if self.fallback is None else self.fallback.requirement, capabilities)
 
     def requirement_to_send(self, requirement: PlacementRequirement | None) -> PlacementRequirement | None:
         """Returns the requirement to send to the node, with extra terms that restrict which GPUs the node may grant.
 
-        The terms enforce the option `same` (all claims of a group get equal label values) and `spares_minor` (the node
-        must not grant a GPU that is much smaller than its others). They are ordinary requirement terms, so that agents
-        of older releases enforce them too.
+        The restrictions are written as ordinary requirement terms, so that agents of older releases enforce them too.
         """
         if self.fallback is not None:
             requirement = self.fallback.requirement
+        # With the option `same`, all of the group's claims must get equal label values, such as one GPU model.
         for label, (_, value) in self.domains.same:
             # Add no term for two kinds of labels. A term on a label that identifies the node would count as asking for
             # the node by name. A term on the total GPU memory would count as asking for all the node's GPUs.
@@ -111,9 +111,9 @@ class CopiesOnNode(NamedTuple):
         capabilities = self.node.capabilities
         if not self.spares_minor or not (minor := inventory_of(capabilities).minor_cards):
             return requirement
-        # Exclude the node's much smaller GPUs (`minor`) by requiring more memory than any of them has. The node as a
-        # whole still satisfies this term, because its label gives the memory of its largest GPU. When GPUs are chosen,
-        # however, each is tested separately. Requiring a GPU name instead would allow only one GPU model.
+        # Exclude the node's much smaller GPUs by requiring more memory than any of them has. Requiring a GPU name
+        # instead would allow only one GPU model. The node itself still matches, because its label gives the memory of
+        # its largest GPU. It then applies the term to each GPU when it chooses one.
         larger = PlacementRequirement([Not(MaxInt("gpu_vram_max_mb", max(card.vram_mb or 0 for card in minor)))])
         # The node fails the new term if an operator has overridden its label `gpu_vram_max_mb`. Leave the term out in
         # that case, because it would exclude the whole node.

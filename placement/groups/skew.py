@@ -10,12 +10,12 @@ from .copies_on_node import CopiesOnNode
 
 
 def may_exceed_skew(layout: Sequence[CopiesOnNode], spread: Spread) -> bool:
-    """Returns False if the claims in `layout` certainly respect `max_skew`, and True if a full check is needed.
+    """Checks cheaply whether the claims may be spread too unevenly over a label, such as the rack.
 
-    The skew is the largest difference in the number of claims between two values of the spread label, such as two
-    racks. It cannot exceed `max_skew` if no value has more than `max_skew` claims.
+    `max_skew` is the largest allowed difference between the numbers of claims in two racks. It cannot be exceeded if no
+    rack has more claims than that. A result of True means only that a full check is needed.
     """
-    return max(_copies_per_domain(layout, ()).values(), default=0) > spread.max_skew
+    return max(_copies_per_label_value(layout, ()).values(), default=0) > spread.max_skew
 
 
 def skew_warning(layout: Sequence[CopiesOnNode], capable: Sequence[CopiesOnNode], spread: Spread) -> str:
@@ -24,7 +24,7 @@ def skew_warning(layout: Sequence[CopiesOnNode], capable: Sequence[CopiesOnNode]
     `capable` says how many claims would fit on each node if the node were idle and in service.
     """
     within_reach = [part for part in capable if part.copies and part.domains.same == layout[0].domains.same]
-    counts = _copies_per_domain(layout, within_reach)
+    counts = _copies_per_label_value(layout, within_reach)
     fullest = max((part.domains.spread for part in layout), key=counts.__getitem__)
     emptiest = min(counts, key=counts.__getitem__)
     if counts[fullest] - counts[emptiest] <= spread.max_skew:
@@ -33,7 +33,9 @@ def skew_warning(layout: Sequence[CopiesOnNode], capable: Sequence[CopiesOnNode]
     return f"the spread of the copies exceeds the skew of {spread.max_skew}: {most}, and {fewest}"
 
 
-def _copies_per_domain(layout: Sequence[CopiesOnNode], others: Sequence[CopiesOnNode]) -> dict[TypedValue | None, int]:
+def _copies_per_label_value(
+    layout: Sequence[CopiesOnNode], others: Sequence[CopiesOnNode]
+) -> dict[TypedValue | None, int]:
     """Counts the claims for each value of the spread label (such as each rack), including claims placed earlier."""
     counts = {part.domains.spread: part.domains.placed for part in (*layout, *others)}
     for part in layout:

@@ -15,15 +15,13 @@ def prefer_single_gpu_vendor(
 ) -> list[CopiesOnNode]:
     """Moves a group's claims to GPUs of one vendor, if the chosen nodes (`parts`) mix vendors needlessly.
 
-    Claims for whole GPUs may belong to one distributed training run, which cannot mix vendors. But the claims may also
-    be independent, so the new choice must be no worse: it must keep all nodes with discrete GPUs, meet the caller's
-    `prefer` rules as well, and use the same number of nodes. If there is no such choice, `parts` is returned.
-
-    This is tried only if some node has a small APU (integrated GPU). Such a node ranks low, which can cause another
-    vendor's GPU to be chosen in its place.
+    The claims may belong to one distributed training run, which cannot mix vendors. Returns `parts` if no equally good
+    choice has a single vendor.
 
     `lay_out` distributes the claims over a subset of the `available` nodes, and returns [] if they do not fit there.
     """
+    # Act only if some node has a small integrated GPU (APU). Such a node ranks low, which can cause another vendor's
+    # GPU to be chosen in its place.
     vendors = set(map(_gpu_vendor, parts))
     if (
         len(vendors) == 1
@@ -31,6 +29,8 @@ def prefer_single_gpu_vendor(
         or not any(part.node.has_small_apu and _gpu_vendor(part) for part in available)
     ):
         return parts
+    # The claims may also be independent of each other, so accept only a choice that is no worse. It must keep all nodes
+    # with discrete GPUs, use as many nodes, and meet the caller's preferences as well.
     discrete_gpu_nodes = {part.node.node_id for part in parts if not resource_stock_of(part.node).gpus[0].group.unified}
     for vendor in dict.fromkeys(filter(None, map(_gpu_vendor, available))):
         single_vendor = lay_out([part for part in available if _gpu_vendor(part) == vendor])

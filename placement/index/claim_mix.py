@@ -12,7 +12,7 @@ from .orders import IndexedNode
 from .slots import SlotArray
 
 
-class ClusterClaimMix(NamedTuple):
+class ClusterClaimTally(NamedTuple):
     """A tally of the claims and the free capacity on the living nodes, and the bin-packing scorer for that tally."""
 
     nodes: SlotArray[IndexedNode]
@@ -20,34 +20,34 @@ class ClusterClaimMix(NamedTuple):
     packer: PackingScorer
 
     @classmethod
-    def empty(cls) -> ClusterClaimMix:
+    def empty(cls) -> ClusterClaimTally:
         return cls(SlotArray(), Counter(), EMPTY_CLUSTER_PACKER)
 
-    def updated_to(self, nodes: SlotArray[IndexedNode]) -> ClusterClaimMix:
+    def updated_to(self, nodes: SlotArray[IndexedNode]) -> ClusterClaimTally:
         """Returns the claim mix for another version of the nodes. Only the nodes that differ are counted again."""
         if nodes is self.nodes:
             return self
         change: ClusterTally = Counter()
         for slot in nodes.slots_changed_since(self.nodes):
             old, new = _record_if_living(self.nodes.get(slot)), _record_if_living(nodes.get(slot))
-            if old is None or new is None or _tally_inputs(old) != _tally_inputs(new):
+            if old is None or new is None or _claims_fingerprint(old) != _claims_fingerprint(new):
                 _add_to_tally(change, old, -1)
                 _add_to_tally(change, new, 1)
         if not any(change.values()):
-            return ClusterClaimMix(nodes, self.tally, self.packer)
+            return ClusterClaimTally(nodes, self.tally, self.packer)
         tally = self.tally.copy()
         tally += change
-        return ClusterClaimMix(nodes, tally, PackingScorer(tally))
+        return ClusterClaimTally(nodes, tally, PackingScorer(tally))
 
 
 def _record_if_living(node: IndexedNode | None) -> NodeRecord | None:
     return node.record if node is not None and node.record.state.is_living else None
 
 
-def _tally_inputs(record: NodeRecord) -> tuple[int, int, tuple[int, ...]]:
-    """Returns values that change when the node must be counted again.
+def _claims_fingerprint(record: NodeRecord) -> tuple[int, int, tuple[int, ...]]:
+    """Returns the parts of a node's record that decide whether its claims and free capacity must be counted again.
 
-    New vitals, the most frequent change, are ignored.
+    Load measurements are left out, although they change most often.
     """
     return id(record.usage), id(record.capabilities), record.gpus_taken
 

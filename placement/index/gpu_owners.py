@@ -31,7 +31,7 @@ _MAX_LISTED_OWNERS = 32
 
 
 def gpu_owners_of(view: View, node: NodeRecord) -> list[NodeRecord]:
-    """Returns the other agents on the node's machine that own its GPUs, except transient agents that are gone."""
+    """Returns the other agents on the node's machine that hand out its GPUs. Agents that ended for good are omitted."""
     return [owner for owner in map(view.get, node.gpu_owners) if owner is not None and not owner.has_ended]
 
 
@@ -41,23 +41,24 @@ def node_names_in_requirement(requirement: PlacementRequirement | None) -> list[
     return [str(term.value) for term in terms if isinstance(term, Equals) and term.key in ("node.id", "node.name")]
 
 
-def _with_named_only_gpus_offered(node: NodeRecord) -> NodeRecord:
-    """Returns the node's record with its `named_only` GPUs, which are reserved unless named, open to any claim."""
+def _with_held_back_gpus_available(node: NodeRecord) -> NodeRecord:
+    """Returns the node's record with the GPUs that are held back for claims that name them shown as available."""
     usage = node.usage
     return attrs.evolve(node, usage=usage._replace(named_only=())) if usage and usage.named_only else node
 
 
 def offer_gpus_of_named_nodes(view: View, task: Task, *, names_gpus: bool = False) -> View:
-    """Returns a view in which the nodes that the task names also offer the GPUs that their system service reserves.
+    """Returns a cluster view in which the nodes that the task names also offer their held-back GPUs.
 
-    With `names_gpus`, the claim names specific GPUs, so every node offers those reserved GPUs.
+    A system service can hold back GPUs for claims that name the node or those GPUs. `names_gpus` says that the claim
+    names specific GPUs. All nodes then offer their held-back GPUs.
     """
     if names_gpus:
         nodes = view.records
     else:
         nodes = [node for name in node_names_in_requirement(task.requirement) for node in view.meant(name)]
     for node in nodes:
-        offering = _with_named_only_gpus_offered(node)
+        offering = _with_held_back_gpus_available(node)
         if offering is not node:
             view = view.replace(offering)
     return view
@@ -74,7 +75,7 @@ def node_to_ask_for_demand(view: View, named: NodeRecord, demand: Demand) -> Nod
     demand_for_any_gpus = attrs.evolve(demand, named_gpus=())
 
     def suitability(node: NodeRecord) -> tuple[bool, ...]:
-        stock = resource_stock_of(_with_named_only_gpus_offered(node))
+        stock = resource_stock_of(_with_held_back_gpus_available(node))
         has_wanted_gpus = wanted_gpu_numbers <= {gpu.number for gpu in stock.gpus}
         fits_now = demand_fits(stock, demand_for_any_gpus, None)
         fits_when_idle = demand_fits(stock.when_idle(), demand_for_any_gpus, None)
@@ -99,7 +100,10 @@ def _gpu_demand_of(task: Task) -> Demand:
 def requirement_for_gpu_owner(
     requirement: PlacementRequirement, named: NodeRecord, owner: NodeRecord, now: float
 ) -> PlacementRequirement:
-    """Returns the requirement without the terms that the `named` node meets but the `owner` of its GPUs does not."""
+    """Returns the requirement to use when a claim for the `named` node goes to the agent that owns its GPUs.
+
+    Terms that only the named node meets, such as its name, are removed, because the `owner` would refuse them.
+    """
     if owner is named:
         return requirement
     kept_terms: list[Constraint] = []
@@ -110,10 +114,11 @@ def requirement_for_gpu_owner(
     return PlacementRequirement(kept_terms)
 
 
-def _matches_with_unmatched_owner(view: View, task: Task, now: float) -> Iterator[tuple[NodeRecord, NodeRecord]]:
-    """Yields (node, owner) for each node that meets a GPU task's requirement while the owner of its GPUs does not.
+def _nodes_with_ineligible_gpu_owner(view: View, task: Task, now: float) -> Iterator[tuple[NodeRecord, NodeRecord]]:
+    """Yields (node, owner) where a node meets a GPU task's requirement, but the agent that owns its GPUs does not.
 
-    This happens when the task selects the node by a label or runtime that the other agent on its machine lacks.
+    Several agents can share a machine, and only one of them hands out each GPU. The task may have selected the node by
+    a label or runtime that this other agent lacks.
     """
     requirement = task.requirement
     if requirement is None or requirement.is_empty() or not _gpu_demand_of(task).gpu_count:
@@ -125,38 +130,38 @@ def _matches_with_unmatched_owner(view: View, task: Task, now: float) -> Iterato
         if not meets_requirement(node, requirement, now):
             continue
         owner = node_to_ask_for_task(view, node, task)
-        # Opting in to a node with `only_for` also opts in to its machine's GPUs. If the node has no `only_for`, the
-        # task must pass that of the owner.
+        # An agent with the setting `only_for` takes only work that explicitly asks for it. If the node has that
+        # setting, asking for the node is enough. Otherwise the owner's setting applies.
         if not passes_only_for(node if node.only_for else owner, requirement, now):
             continue
         single_terms = (PlacementRequirement((term,)) for term in requirement.constraints)
         unmet_terms = [term for term in single_terms if not meets_requirement(owner, term, now)]
         if not (unmet_terms and owner.takes_work and owner.state.is_living):
             continue
-        # A term that even a blank node meets, such as `node.name!=box`, excludes the owner instead of selecting the
-        # node.
+        # Respect a negative term that rules the owner out, such as `node.name!=box`. Such a term is recognised by
+        # holding even for a node without any labels.
         excludes_owner = any(meets_requirement(_BLANK_NODE, term, now) for term in unmet_terms)
         if not excludes_owner:
             yield node, owner
 
 
 def view_with_owners_gpus(view: View, task: Task, now: float) -> View:
-    """Returns a view for placing the task, in which nodes show the GPUs that a claim naming them would get.
+    """Returns a cluster view in which the nodes that the task selects show the GPUs that they can get for it.
 
-    A node that the task selects, but whose GPU owner the task does not select, shows that owner's resource usage.
+    A node's GPUs may be handed out by another agent on its machine. If the task does not select that agent too, the
+    node is shown with that agent's resource usage.
     """
-    for node, owner in list(_matches_with_unmatched_owner(view, task, now)):
+    for node, owner in list(_nodes_with_ineligible_gpu_owner(view, task, now)):
         view = view.replace(attrs.evolve(node, usage=owner.usage, gpus_taken=owner.gpus_taken))
     return offer_gpus_of_named_nodes(view, task)
 
 
 def extend_task_to_gpu_owners(view: View, task: Task, now: float) -> Task:
-    """Returns the task with its requirement widened to admit the agents that own the GPUs of the nodes it selects.
+    """Returns the task with its requirement widened to the agents that own the GPUs of the nodes it selects.
 
-    This is for a claim that names no node. The new requirement is: the terms that all those owners meet, and either the
-    remaining terms or being one of the owners.
+    Several agents can share a machine, and only one of them hands out each GPU. This is for a claim that names no node.
     """
-    owners = {owner.node_id: owner for _, owner in _matches_with_unmatched_owner(view, task, now)}
+    owners = {owner.node_id: owner for _, owner in _nodes_with_ineligible_gpu_owner(view, task, now)}
     if not owners or task.requirement is None:
         return task
 
@@ -167,6 +172,7 @@ def extend_task_to_gpu_owners(view: View, task: Task, now: float) -> Task:
     owner_ids = sorted(free_first[:_MAX_LISTED_OWNERS])
     listed_owners = [owners[node_id] for node_id in owner_ids]
 
+    # Keep the terms that all owners meet. The other terms may be replaced by being one of the owners.
     terms = task.requirement.constraints
     met_by_owners = [
         term
@@ -175,14 +181,18 @@ def extend_task_to_gpu_owners(view: View, task: Task, now: float) -> Task:
     ]
     remaining_terms = PlacementRequirement(term for term in terms if term not in met_by_owners)
     is_an_owner = PlacementRequirement().one_of("node.id", owner_ids)
-    # A term on the id does not opt in to a node with `only_for`, but a term on the name does.
+    # An owner with the setting `only_for` takes only work that explicitly asks for it. Its id does not count as asking,
+    # so list the names too.
     if any(owner.only_for for owner in listed_owners):
         is_an_owner = is_an_owner.one_of("node.name", [owner.name for owner in listed_owners])
     return attrs.evolve(task, requirement=PlacementRequirement(met_by_owners).any_of(remaining_terms, is_an_owner))
 
 
 def is_gpu_handover_pending(view: View, task: Task, now: float) -> bool:
-    """Returns True if GPUs that the task may get are passing between two agents, so that neither offers them."""
+    """Returns True if the task may want GPUs that one agent is handing over to another on the same machine.
+
+    Neither agent offers the GPUs during that time.
+    """
     if not _gpu_demand_of(task).gpu_count:
         return False
     requirement = task.requirement

@@ -34,9 +34,9 @@ _Value = TypeVar("_Value", int, str)
 
 # Maximum number of distinct values for which a label gets one bitset per value. With more, sorting is cheaper.
 _MAX_VALUE_MASKS = 64
-# Maximum number of cached term results per label, so that a client that varies its terms cannot fill the memory.
-# Unlike the cache in `Facets`, this cache survives changes of other labels. That matters because matching a
-# pattern against 10 000 names takes over 1 ms.
+# Maximum number of requirement terms whose matching nodes are cached per label, so that a client cannot fill the
+# memory. The cache is worthwhile because matching a pattern against 10 000 names takes over 1 ms. It stays valid when
+# other labels change, unlike the cache in `Facets`.
 _MAX_CACHED_TERMS = 64
 
 # Label values of different types sort in this order: booleans, integers, strings.
@@ -92,7 +92,8 @@ class LabelIndex:
         old_tagged = None if old is None else _tag_with_type(old)
         new_tagged = None if new is None else _tag_with_type(new)
         if self._values is not None:
-            # Keep one bitset per value up to twice `_MAX_VALUE_MASKS` values, so that the form does not flap.
+            # The index has one bitset per value. It stays that way up to twice `_MAX_VALUE_MASKS` values, so that a
+            # label near the limit does not cause repeated rebuilds.
             values = move_slot_between_masks(self._values, slot, old_tagged, new_tagged)
             return LabelIndex(self.key, nodes_with_label, values)
 
@@ -121,7 +122,11 @@ class LabelIndex:
         return self._distinct[kind]
 
     def mask_satisfying(self, term: SingleKeyTerm, nodes_with_record: int) -> int:
-        """Returns the bitset of nodes that satisfy the term. `nodes_with_record`: the nodes with known capabilities."""
+        """Returns the bitset of the nodes that satisfy a requirement term on this label.
+
+        `nodes_with_record` is the bitset of all nodes with known capabilities. It is needed for terms that hold where
+        the label is missing.
+        """
         matching = self._term_cache.get(term)
         if matching is None:
             if self._values is None:
@@ -181,7 +186,7 @@ class LabelIndex:
             case NumberTerm():
                 return self._match_number_term(term)
             case FormTerm():
-                return self._match_form_term(term)
+                return self._match_decimal_or_version_term(term)
 
     def _match_value(self, value: CapValue) -> int:
         entry = _tag_with_type(value)
@@ -217,7 +222,7 @@ class LabelIndex:
         ranges = {-1: ((-math.inf,), at_edge), 0: (at_edge, above_edge), 1: (above_edge, (math.inf,))}
         return union_of_masks(self._sorted_numbers().mask_between(*ranges[side]) for side in term.sides)
 
-    def _match_form_term(self, term: FormTerm) -> int:
+    def _match_decimal_or_version_term(self, term: FormTerm) -> int:
         """Returns the bitset of the nodes that satisfy a term on a label whose values are decimals or versions."""
         # The sorted list of numbers has no units. So if the unit matters, test each node's value.
         if term.only_unit or term.billings:
@@ -230,7 +235,7 @@ class LabelIndex:
             return listed
         if term.sign == "not in":
             return self.nodes_with_label & ~listed
-        # Unlike `not in`, other negations hold only for values of a type that the term can compare.
+        # A negated comparison, such as `!=`, holds only for values of a type that can be compared at all.
         comparable = self._order.mask_between((_INT if is_decimal else _STR,), (_STR + 1,))
         return comparable & ~listed
 

@@ -8,7 +8,7 @@ from ..request.mentions import find_label_and_node_mentions
 from .view import View
 
 
-def mentions_in_view(view: View, unparsed: str) -> tuple[str, ...]:
+def find_mentioned_labels_and_nodes(view: View, unparsed: str) -> tuple[str, ...]:
     """Returns the phrases in `unparsed` that name a label value (`rack a`) or a node (`on box`) of the view.
 
     `unparsed` is the part of a task's description that the parser did not use. The lookups are cached.

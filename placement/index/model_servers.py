@@ -20,17 +20,21 @@ _MAX_NODES_CHECKED = 16
 def best_model_server(
     view: View, key: str, chosen: NodeRecord | None, client: str
 ) -> tuple[NodeRecord, ModelOffer] | None:
-    """Returns the best server for the model whose `model_lookup_key` is `key`, as its node and its offer.
+    """Returns the best inference server for a model, as (node, offered model); None if there is none.
 
-    A server that has the model loaded is preferred, then one that a program on the node `client` can reach, then one on
-    the node that placement has `chosen`. Other nodes count only if they have the model loaded.
+    `key` is the model's normalised name. `chosen` is the node selected for the task, and `client` is the id of the node
+    from which the server will be called.
+
+    A server with the model loaded is best, then one that the client can reach, then one on the chosen node. Servers on
+    other nodes count only if they have the model loaded.
     """
     servers: list[tuple[NodeRecord, ModelOffer]] = []
     if chosen is not None:
         servers = [(chosen, offer) for offer in model_offers_of(chosen) if key in offer.name_keys]
     chosen_node_suffices = any(offer.model.loaded and offer.url_for_client(node, client) for node, offer in servers)
     if not chosen_node_suffices:
-        # The placement has just made the same query, so the index answers mostly from its cache.
+        # Look for other nodes that have the model loaded. This is cheap, because placing the task has just cached the
+        # same lookup.
         loaded = mask_with_model(view.index, view.index.present, ModelReadiness.LOADED, key)
         for node in islice(_records_in_mask(view.index, loaded), _MAX_NODES_CHECKED):
             servers += (

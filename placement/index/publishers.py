@@ -23,10 +23,10 @@ _worker_fields_of = attrgetter(
 
 @attrs.frozen(eq=False)
 class ServicePublishers:
-    """The bitset of the nodes that publish one service, including dead nodes and nodes that have left.
+    """The bitset of the nodes that run one service, including dead nodes and nodes that have left.
 
-    Views share this object until the workers of one of these nodes change, so the cache in `derived` survives unrelated
-    updates.
+    The object is replaced only when the workers of one of these nodes change. Results cached on it thus survive
+    unrelated updates of the cluster.
     """
 
     mask: int

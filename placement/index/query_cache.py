@@ -24,14 +24,14 @@ from .slots import SlotArray, in_slots
 
 if TYPE_CHECKING:
     from ..resources.packing import PackingScorer
-    from .claim_mix import ClusterClaimMix
+    from .claim_mix import ClusterClaimTally
 
 Key = TypeVar("Key")
 
 # Maximum number of cached queries, because clients can send any number of different demands.
 _MAX_CACHED_QUERIES = 512
-# Maximum number of slot versions (queries times nodes) in the filter cache, and again in the group cache. They take
-# about 4 MiB, because nodes that change together share one version object.
+# Limits each result cache to this many (query, node) pairs, so that a large cluster caches fewer queries. Each pair
+# costs about one pointer, so the limit is about 4 MiB per cache.
 _MAX_SLOT_VERSIONS = 1 << 19
 
 
@@ -39,21 +39,21 @@ class NodeQueryCache:
     """Cached per-node query results, shared by a view and all views derived from it."""
 
     _latest: tuple[SlotArray[IndexedNode], SlotArray[object]] | None = None
-    """The nodes that the latest query ran on, and the version of each of their slots."""
+    """The nodes that the latest query ran on, and for each node a marker object that is replaced when it changes."""
     _last_step: tuple[object, object, int] = (None, None, 0)
-    """The slot versions before and after the latest change of the nodes, and the bitset of the changed slots."""
+    """The latest update of the nodes: their version markers before and after it, and the bitset of changed nodes."""
 
     def __init__(self) -> None:
         self._answers: dict[Hashable, tuple[SlotArray[object], int, int]] = {}
-        """For each cache key: the slot versions, the bitset of tested nodes, and the bitset of nodes that passed."""
+        """For each cached test: the nodes' versions, and bitsets of the nodes tested and of those that passed."""
         self._groups: dict[Hashable, tuple[SlotArray[object], int, Mapping[Any, int]]] = {}
         """For each cache key: the slot versions, the bitset of the nodes grouped so far, and each group's bitset."""
-        self._claim_mix: ClusterClaimMix | None = None
+        self._claim_mix: ClusterClaimTally | None = None
 
     def _slot_versions(self, nodes: SlotArray[IndexedNode]) -> SlotArray[object]:
-        """Returns a version object for each slot.
+        """Returns a marker object for each node's position in the array, by which cached results detect changes.
 
-        A slot gets a new version object if its node has changed since the previous query.
+        A position gets a new marker if its node has changed since the previous query.
         """
         if self._latest is None:
             versions = in_slots([object()] * nodes.size)
@@ -73,7 +73,7 @@ class NodeQueryCache:
     def _changed_slots_mask(self, before: SlotArray[object], after: SlotArray[object]) -> int:
         """Returns the bitset of the slots whose version differs between the two arrays."""
         old_versions, new_versions, changed = self._last_step
-        # A frequent query is only one update behind, and the slots of the latest update are already known.
+        # Shortcut for a cached result that is exactly one update old: the changes of that update are already known.
         if before is old_versions and after is new_versions:
             return changed
         return mask_from_slots(after.slots_changed_since(before))
@@ -135,9 +135,9 @@ class NodeQueryCache:
         """Returns the bin-packing scorer for the claims on these nodes."""
         claim_mix = self._claim_mix
         if claim_mix is None:
-            from .claim_mix import ClusterClaimMix  # imported late: only placements need it
+            from .claim_mix import ClusterClaimTally  # imported late: only placements need it
 
-            claim_mix = ClusterClaimMix.empty()
+            claim_mix = ClusterClaimTally.empty()
         claim_mix = self._claim_mix = claim_mix.updated_to(nodes)
         return claim_mix.packer
 

@@ -23,10 +23,10 @@ from .index import Index
 def masks_by_run_mode_grade(
     index: Index, candidates: CandidateIndex, load: Load, among: int
 ) -> Mapping[RunModeGrade, int]:
-    """Groups the nodes of the bitset `among` by the grade of their best run mode (`Way`) for the workload `load`.
+    """Groups the nodes of the bitset `among` by how well they could run the workload, such as on one GPU or on CPUs.
 
-    A node's best run mode is the first that its GPUs allow and for which it has enough main memory. The groups are
-    cached, so they may also contain nodes outside `among`.
+    Each node is graded by the best run mode that its GPUs allow and that its main memory suffices for. Returns a bitset
+    for each grade. The bitsets are cached, so they may also contain nodes outside `among`.
     """
     modes_by_gpu_state = run_mode_cache_for(load)
 
@@ -38,7 +38,7 @@ def masks_by_run_mode_grade(
         return grade_run_mode(load, best_mode, has_gpus=bool(gpu_state.usable))
 
     def grade_many_nodes(mask: int) -> Mapping[RunModeGrade, int]:
-        # 1. Merge the GPU states that share one list of run modes, so that each list is graded once.
+        # 1. Group the nodes whose GPUs allow the same list of run modes, so that each list is graded only once.
         groups: dict[tuple[int, bool], tuple[tuple[Way, ...], int]] = {}
         for gpu_state, nodes_in_state in index.group_cached(mask, "gpu_state", gpu_state_of_node).items():
             nodes = nodes_in_state & mask

@@ -34,12 +34,13 @@ class Order:
         self._masks = masks
         self._prefixes: tuple[int, ...] | None = None
         self._last_cut = ((0, 0), 0)
-        """The position and result of the last `mask_before`, cached because every query asks which nodes are stale."""
+        """The position and result of the last `mask_before` call. Queries often repeat it to find stale nodes."""
 
     @classmethod
     def of(cls, entries: Iterable[SortEntry]) -> Order:
         """Sorts the entries and splits them into blocks."""
-        # Sort by the first value first. That is fast, and leaves the full sort few tuples to compare.
+        # Sort twice for speed. Sorting by the first field alone is cheap, and the full sort is fast on nearly sorted
+        # input.
         ordered = sorted(sorted(entries, key=itemgetter(0)))
         blocks = tuple(tuple(ordered[at : at + _BLOCK_SIZE]) for at in range(0, len(ordered), _BLOCK_SIZE))
         return cls(blocks, tuple(_block_mask(block) for block in blocks))

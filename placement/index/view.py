@@ -79,10 +79,10 @@ class View:
         return NodeNames(self.index.records, self.index.get, self.index.names).matching(wanted)
 
     def meant(self, wanted: str) -> Sequence[NodeRecord]:
-        """Returns the nodes that match an id, a name or an id prefix, narrowed to one node where a name is shared.
+        """Returns the nodes that a user most likely means by an id, a name or an id prefix.
 
-        The agents of a machine share a name by default. The name then means the system service or, without a service,
-        the only embedded agent that has a socket. If no single node stands out, all matches are returned.
+        Several agents on one machine share a name by default. That name then means the machine's system service. If
+        there is none, it means the agent that has a socket. If this leaves no single node, all matches are returned.
         """
         nodes = self.matching(wanted)
         same_name = [node for node in nodes if node.name == wanted]

@@ -7,22 +7,23 @@ from .node_record import NodeRecord, NodeVitals
 def cpu_load_centi(vitals: NodeVitals | None, inventory: Inventory) -> int | None:
     """Returns the CPU load by which nodes are ranked, in hundredths of a CPU; None if the load is unknown.
 
-    The result is the greater of the load average and the measured CPU utilisation. Utilisation shows new work within 10
-    s, where the load average needs a minute. But it omits tasks that wait for a CPU or a disk. It also describes the
-    whole machine, so it is ignored for an agent that may use only part of the machine.
+    This is the greater of the load average and the measured CPU utilisation. Utilisation shows new work within 10
+    seconds, where the load average needs a minute. But only the load average counts tasks that wait for a CPU or a
+    disk.
     """
     if vitals is None or vitals.load1_centi is None:
         return None
+    # Utilisation describes the whole machine, so ignore it if the agent may use only a part.
     if vitals.cpu_busy_permille is None or not inventory.has_all_cpus:
         return vitals.load1_centi
     return max(vitals.load1_centi, inventory.usable_milli * vitals.cpu_busy_permille // 10_000)
 
 
 def idle_cpu_fraction(record: NodeRecord) -> float:
-    """Returns the fraction of a node's CPUs that counts as idle when work is spread; 1 if the load is unknown.
+    """Returns the fraction of a node's CPUs that is idle, for spreading work; 1 if the load is unknown.
 
-    The fraction is rounded up to eighths, so that noise does not change a seeded choice. It is at least one eighth, or
-    a burst of work on a busy cluster would all go to the last idle CPU.
+    It is rounded up to eighths, so that small changes in load do not change which node is chosen. It is never below one
+    eighth. Otherwise a burst of work on a busy cluster would all go to the last node with an idle CPU.
     """
     inventory = inventory_of(record.capabilities)
     load = cpu_load_centi(record.vitals, inventory)

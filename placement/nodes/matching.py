@@ -25,10 +25,12 @@ _NO_LABELS = NodeCapabilities()
 def capabilities_to_check(
     node: NodeRecord | NodeFacts, requirement: PlacementRequirement, now: float
 ) -> NodeCapabilities | None:
-    """Returns the node's capabilities, extended by node facts such as `node.name` if the requirement refers to any.
+    """Returns the labels against which the requirement is checked for this node.
 
-    Returns None if the capabilities are unknown; None satisfies only an empty requirement. But a requirement on node
-    facts alone gets those facts even then. `now` uses the clock of `vitals_at`.
+    These are the node's capabilities, plus facts such as `node.name` if the requirement uses any. If the capabilities
+    are unknown, the result is None, unless the requirement uses only such facts.
+
+    `now` must come from the same clock as the node's `vitals_at`.
     """
     record = node.capabilities
     if not requirement.node_keys:

@@ -1,7 +1,7 @@
-"""Computes a node's resource stock (`Stock`: its pools of CPUs, memory and GPUs, with their use) from its record.
+"""Computes a node's CPUs, memory and GPUs, and how much of each is in use, from the node's record.
 
-A node grants claims by the same computation, so its decision differs from a view's prediction only if it has newer
-data.
+The node itself grants claims by the same computation. So other nodes predict its answer correctly, unless their data is
+out of date.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ def resource_stock_of(record: NodeRecord) -> Stock:
         free_mb = None if record.vitals is None else record.vitals.ram_available_mb
         usage = record.usage
         stock = record.derived[Stock] = (
-            _stock_without_usage(record, free_mb)
+            _resources_without_usage_report(record, free_mb)
             if usage is None
             else build_resource_stock(record.capabilities, free_mb, usage)
         )
@@ -74,22 +74,25 @@ def demand_fits_node(demand: Demand, requirement: PlacementRequirement | None, r
     )
 
 
-def would_get_minor_gpu(record: NodeRecord, demand: Demand, requirement: PlacementRequirement | None) -> bool:
+def would_get_undersized_gpu(record: NodeRecord, demand: Demand, requirement: PlacementRequirement | None) -> bool:
     """Returns True if the demand states no GPU size, and would now get a GPU far smaller than the node's other GPUs."""
-    if not could_get_minor_gpu(record, demand):
+    if not could_get_undersized_gpu(record, demand):
         return False
     allocation = try_allocate_on_node(record, demand, requirement)
     numbers = allocation.gpus if isinstance(allocation, Allocation) else ()
     return any(gpu.is_minor and gpu.number in numbers for gpu in resource_stock_of(record).gpus)
 
 
-def could_get_minor_gpu(record: NodeRecord, demand: Demand) -> bool:
+def could_get_undersized_gpu(record: NodeRecord, demand: Demand) -> bool:
     """Returns True if the demand states no GPU size, and the node has a GPU that is far smaller than its others."""
     return demand.is_unsized and bool(inventory_of(record.capabilities).minor_cards)
 
 
 def has_matching_gpus_free(record: NodeRecord, requirement: PlacementRequirement) -> bool:
-    """Returns False if claims or other work leave fewer matching GPUs free than the requirement implies it will use."""
+    """Returns True if enough of the node's GPUs that match the requirement are free.
+
+    Enough means the number that the requirement implies, or all matching GPUs if the node has fewer.
+    """
     wanted = implied_gpu_count(requirement)
     if not wanted or not record.has_gpus_in_use:
         return True
@@ -120,7 +123,8 @@ def build_resource_stock(capabilities: NodeCapabilities | None, free_mb: int | N
         other_agents_mb = other_agents.get(MEMORY, 0)
         used_mb = used_memory_mb(capabilities, free_mb)
         unclaimed_mb = unclaimed_use_mb(used_mb, claimed_mb + other_agents_mb, usage.foreign_mb)
-        # The system reserve is meant to cover memory in use without a claim, so subtract only the use beyond it.
+        # The memory set aside for the system already allows for some use outside claims. Count only the excess, so that
+        # it is not subtracted twice.
         outside_use_mb = max(0, unclaimed_mb - system_mb) + other_agents_mb
         pools[MEMORY] = Pool(inventory.total_mb, system_mb + reserved.get(MEMORY, 0), claimed_mb, outside_use_mb)
     elif free_mb is not None:
@@ -131,8 +135,9 @@ def build_resource_stock(capabilities: NodeCapabilities | None, free_mb: int | N
     if usage.gpus is None:  # all GPUs are free
         gpus = [GpuPool(*numbered_group) for numbered_group in enumerate(_expand_gpu_groups(groups))]
     else:
-        # Capabilities and usage arrive separately, so for a moment the usage may name a GPU that the capabilities lack.
-        # Skip that GPU, unless it has a fault: a lost GPU has left the capabilities for good, and is still shown.
+        # The list of GPUs and the report of their use arrive separately, so the report may briefly name an unknown GPU.
+        # Skip such a GPU, unless it is reported as faulty. A failed GPU drops out of the list for good, but should
+        # still be shown.
         gpus = [
             GpuPool(
                 gpu.number,
@@ -144,7 +149,7 @@ def build_resource_stock(capabilities: NodeCapabilities | None, free_mb: int | N
             if gpu.group < len(groups) or gpu.fault
         ]
 
-    # 3. Mark the weak GPUs, and the GPUs that a claim gets only by naming them or this node.
+    # 3. Mark the weak GPUs, and those that are held back for claims that name them or this node.
     if inventory.minor_cards:
         gpus = [gpu._replace(is_minor=gpu.group in inventory.minor_cards) for gpu in gpus]
     if gpu_classes(capabilities) == {GpuClass.GRAPHICS}:
@@ -161,18 +166,20 @@ def used_memory_mb(capabilities: NodeCapabilities | None, free_mb: int | None) -
     return 0 if free_mb is None else max(0, inventory_of(capabilities).total_mb - free_mb)
 
 
-def _stock_without_usage(record: NodeRecord, free_mb: int | None) -> Stock:
+def _resources_without_usage_report(record: NodeRecord, free_mb: int | None) -> Stock:
     """Returns the resource pools of a node that publishes no `Usage`, the accounting of its claims.
 
     Either the node has nothing to report, or its agent is of release 0.1 and reports only `reserved` and `gpus_taken`.
     """
     usage = NO_USAGE
-    # An agent of release 0.1 subtracts its claims from the measured free memory, so count all used memory as unclaimed.
+    # Release 0.1 subtracts its claims from the measured free memory, even if they are already in use. To get the same
+    # result, count all used memory as being outside the claims.
     if record.reserved > 0:
         usage = Usage(claimed=((MEMORY, record.reserved),), foreign_mb=used_memory_mb(record.capabilities, free_mb))
     stock = build_resource_stock(record.capabilities, free_mb, usage)
 
-    # The agent's GPU numbers can have gaps. If they do not match the pools, only the count of claimed GPUs is known.
+    # The GPUs here are numbered from 0, but the agent's own numbers can have gaps. If they do not match, only the count
+    # of claimed GPUs is known, so mark that many.
     numbers = {gpu.number for gpu in stock.gpus}
     claimed_numbers = record.gpus_taken if numbers.issuperset(record.gpus_taken) else range(len(record.gpus_taken))
     gpus = [

@@ -1,7 +1,8 @@
 """Upper and lower bounds on a node's free resources, for records with missing information.
 
 A hand-written record may say `gpu_nvidia` and nothing else, and a client's copy of a node lacks its claims.
-`optimistic_stock` fills each gap in the node's favour, and `pessimistic_stock` against the node.
+`upper_bound_on_free_resources` fills each gap in the node's favour, and `lower_bound_on_free_resources` against the
+node.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ _GPU_MEMORY_LABELS = ("gpu_vram_max_mb", "gpu_vram_mb", "gpu_memory_mb", "gpu_sh
 _UNUSABLE_GPU_LABELS = frozenset(("gpu_error", "gpu_failed_count", "gpu_missing_count", "gpu_pci_count"))
 
 
-def optimistic_stock(record: NodeRecord, wanted_gpus: int) -> Stock:
+def upper_bound_on_free_resources(record: NodeRecord, wanted_gpus: int) -> Stock:
     """Returns an upper bound on the node's free resources. A pool of unknown size is left out, and so sets no limit."""
     unknown_count = max(wanted_gpus, _OPTIMISTIC_GPU_COUNT) + len(record.gpus_taken)
     gpus = (
@@ -46,13 +47,13 @@ def optimistic_stock(record: NodeRecord, wanted_gpus: int) -> Stock:
 def may_have_free_memory(record: NodeRecord, wanted_mb: int) -> bool:
     """Returns True if the node may have `wanted_mb` of main memory free.
 
-    The answer agrees with `optimistic_stock`, but is much faster because the GPUs are not read.
+    The answer agrees with `upper_bound_on_free_resources`, but is much faster because the GPUs are not read.
     """
     pool = _cpu_and_memory_pools(record, used_by_claims_mb=record.reserved).get(MEMORY)
     return pool is None or pool.available >= wanted_mb
 
 
-def pessimistic_stock(record: NodeRecord) -> Stock:
+def lower_bound_on_free_resources(record: NodeRecord) -> Stock:
     """Returns a lower bound on the node's free resources. CPUs or memory of unknown size count as zero."""
     pools = {CPUS: Pool(0), MEMORY: Pool(0)} | _cpu_and_memory_pools(record, used_by_claims_mb=0)
     return Stock(pools, _gpu_pools(record, unknown_count=1))
@@ -72,11 +73,10 @@ def reported_gpu_groups(capabilities: NodeCapabilities | None) -> tuple[DeviceGr
 
 
 def _cpu_and_memory_pools(record: NodeRecord, used_by_claims_mb: int) -> dict[str, Pool]:
-    """Returns the node's CPU and memory pools, omitting a pool of unknown size.
+    """Returns the size and use of the node's CPUs and memory, omitting either if its size is unknown.
 
-    All CPUs count as free, even if claimed.
-
-    `used_by_claims_mb` is how much of the memory in use is assumed to belong to claims, and so is not subtracted twice.
+    All CPUs count as free, even if claimed. `used_by_claims_mb` is the memory that is assumed to be both claimed and in
+    use. It is subtracted only once.
     """
     inventory = inventory_of(record.capabilities)
     pools: dict[str, Pool] = {}
@@ -127,7 +127,8 @@ def _gpu_groups_from_labels(labels: Mapping[str, CapValue]) -> tuple[DeviceGroup
     elif not size_mb and count:
         size_mb = (_first_int_label(labels, ("gpu_vram_total_mb",)) or 0) // count
 
-    # If the label lists several GPU models, the slug keeps the words of each, so any of their names matches the node.
+    # The label may list several GPU models. The normalised name keeps the words of all, so a request for any of them
+    # matches.
     name = labels.get("gpu_models") or labels.get("gpu_name") or ""
     model = model_slug(str(name)) or None
     return (DeviceGroup(kind="gpu", model=model, memory_mb=size_mb or None, unified=is_unified or None),)

@@ -20,9 +20,10 @@ from ..request.task import APPLE_TOOL, LLAMA_CPP, LLAMA_SERVER, MLX, Task
 
 # TurboQuant is assumed to divide the memory that a long context needs by this factor.
 _COMPRESSION_FACTOR = 6
-# TurboQuant never lowers a task's minimum of free memory below this many MiB.
+# With TurboQuant cache compression, a task's required free memory is reduced, but not below this many MiB.
 _FLOOR_MB = 1024
-# Each row: minimum context tokens, points for verified TurboQuant, points for unverified TurboQuant.
+# Score points for a node with TurboQuant cache compression, by the task's context length. Each row holds the minimum
+# length in tokens, the points if the node's support is verified, and the points if it is not.
 TURBOQUANT_POINTS = ((1_000_000, 25, 10), (256_000, 20, 8), (0, 15, 5))
 # Extra fit-score points for a node that has both unified memory and verified TurboQuant.
 UNIFIED_POINTS = 2
@@ -61,7 +62,10 @@ def apple_model_exclusion(node: NodeFacts, task: Task) -> str:
 
 
 def _apple_backend_rating(node: NodeFacts) -> int:
-    """Returns 4, which beats any other backend's rating, if the node is local and Apple's model is ready; else 0."""
+    """Rates the node for running Apple's on-device model: 4 if the node is local and the model is ready, else 0.
+
+    No other backend is rated as high as 4.
+    """
     return 4 if node.is_local and node.apple_ready else 0
 
 
@@ -95,7 +99,7 @@ def turboquant_points(hardware_kind: HardwareKind, task: Task, policy: ScorePoli
     )
 
 
-def unified_memory_bonus(hardware_kind: HardwareKind, policy: ScorePolicy) -> int:
+def turboquant_unified_memory_bonus(hardware_kind: HardwareKind, policy: ScorePolicy) -> int:
     support = hardware_kind.turboquant
     verified = support is not None and support.supported and support.verified
     return UNIFIED_POINTS if policy.verified_unified_bonus and verified else 0
@@ -107,7 +111,10 @@ def turboquant_rating(node: NodeFacts) -> int:
 
 
 def _lists_turboquant_backend(node: NodeFacts, backend: str) -> bool:
-    """Returns True if the node's TurboQuant list names the backend, even where TurboQuant is not supported."""
+    """Returns True if the node names this inference backend among those that can use TurboQuant compression.
+
+    It does not check that the node supports TurboQuant.
+    """
     return node.turboquant is not None and any(name.lower() == backend for name in node.turboquant.backends)
 
 

@@ -29,10 +29,12 @@ _SPECIAL_METHODS = ("__bool__", "__len__", "__iter__", "__contains__", "__getite
 
 @functools.cache  # Warn only once per process, because an actor runtime may repeat `if result:` for each actor.
 def warn_of_truth_test() -> None:
-    """Logs a warning that a program has used a placement result without nodes as a condition (`if result:`).
+    """Warns a program that wrote `if result:` for a placement result in which no node fits.
 
-    The result is always true, because programs for release 0.15 and earlier rely on that. But the results of shoal's
-    client are false if no node fits, and a program may wrongly expect the same here. Placement logs nothing else.
+    Such a result is still true, because programs for release 0.15 and earlier rely on that. That may surprise the
+    programmer, because the results of shoal's client are false if no node fits.
+
+    This is the only message that placement logs.
     """
     import logging
 
@@ -44,9 +46,10 @@ def warn_of_truth_test() -> None:
 
 
 def lets_mixins_override(result_class: _Class) -> _Class:
-    """Makes subclasses inherit `__len__`, `__bool__` and similar methods from their mixins, not from `result_class`.
+    """Class decorator: lets a subclass's mixins override `__len__`, `__bool__` and similar methods of the class.
 
-    Up to release 0.15, the result classes lacked these methods, so a program's mixin supplied them.
+    Python would normally prefer the method of the decorated class if that class is listed first. Up to release 0.15,
+    the decorated classes lacked these methods, so older programs expect their mixin's method to be used.
     """
 
     def init_subclass(subclass: type, **keywords: object) -> None:
@@ -63,8 +66,8 @@ def lets_mixins_override(result_class: _Class) -> _Class:
 def subclass_overrides(result: object, base: type, method: str) -> bool:
     """Returns True if the class of `result` overrides the named method of `base`.
 
-    Subclasses written for release 0.15 and earlier expect Python to derive truth, iteration and `in` from their own
-    methods.
+    Up to release 0.15, the result classes had no `__bool__`, `__iter__` or `__contains__`. Python therefore fell back
+    on a subclass's own methods, such as `__len__`. Callers use this check to keep that behaviour.
     """
     return getattr(type(result), method) is not getattr(base, method)
 
@@ -80,16 +83,18 @@ def iterate_by_index(result: Any) -> Iterator[Any]:
 
 
 def as_facts(node: NodeFacts | NodeRecord) -> NodeFacts:
-    """Converts a `NodeRecord` to `NodeFacts`, treating the node as remote. Returns a `NodeFacts` unchanged.
+    """Returns the node as `NodeFacts`. A `NodeRecord` is converted, and treated as a remote node.
 
-    Functions pickled by release 0.13 and earlier skip the public wrappers that normally convert the argument.
+    Public functions normally convert their arguments before they call internal ones. But a public function that release
+    0.13 or earlier pickled is unpickled as the internal function, which then gets the unconverted argument.
     """
     return node if isinstance(node, NodeFacts) else facts_of(node, "")
 
 
 def as_situation(task: Situation | Task) -> Situation:
-    """Converts a `Task` to a `Situation` with the defaults of `place`. Returns a `Situation` unchanged.
+    """Returns a `Situation` unchanged, and wraps a bare `Task` in a `Situation` with default settings.
 
-    Functions pickled by release 0.13 and earlier skip the public wrappers that normally convert the argument.
+    Public functions normally convert their arguments before they call internal ones. But a public function that release
+    0.13 or earlier pickled is unpickled as the internal function, which then gets the bare `Task`.
     """
     return task if isinstance(task, Situation) else Situation(task, policy=Policy.banded, now=0.0)

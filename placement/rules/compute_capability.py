@@ -23,10 +23,10 @@ def require_min_compute_capability(
 ) -> Situation:
     """Narrows the task's requirement to GPUs that are new enough for its inference engine.
 
-    If all GPUs that the task could get are too old, sets `has_only_old_cards` instead, which leads to a warning.
+    If all GPUs that the task could get are too old, the requirement stays, and the task is marked for a warning.
 
-    `devices` returns the devices of the living nodes. `nodes` is called only if one of those devices is too old. The
-    GPUs of dead nodes count too, because it is better to wait for a GPU that works.
+    `devices` returns the devices of the living nodes. `nodes` returns all nodes, and is called only if one of those
+    devices is too old.
     """
     task = situation.task
     reading = task.reading
@@ -37,7 +37,8 @@ def require_min_compute_capability(
     has_old_gpu = any(0 < (group.compute or 0) < reading.least_compute for group in devices())
     if not has_old_gpu:
         return situation
-    # Collect the GPUs of all nodes on which the task may run.
+    # Collect the GPUs of all nodes on which the task may run. Include dead nodes, because waiting for one to return is
+    # better than using a GPU that is too old.
     requirement = task.requirement or PlacementRequirement()
     records = (
         node.capabilities

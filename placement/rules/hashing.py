@@ -33,7 +33,7 @@ def mix_hash(seed: int, number: int) -> int:
 
 
 def request_seed(here: str, counter: int) -> int:
-    """Returns the random seed for request number `counter` of the node `here`. Seeds differ by node and by request."""
+    """Returns a random seed for one request, from the local node's id (`here`) and the request's sequence number."""
     return text_hash(f"{here}:{counter}")
 
 
@@ -47,9 +47,9 @@ def rendezvous_score(key: int, node_id: str, weight: float) -> float:
 
 
 def rendezvous_scores(key: int, nodes: Iterable[tuple[int, int]]) -> list[float]:
-    """Returns `rendezvous_score` for each pair of a `node_hash` and a positive weight.
+    """Returns the rendezvous-hash score of each node for the key. Each node is given as (hash of its id, weight).
 
-    The code of `mix_hash` is inlined for speed, because each `find` with the option `spread` scores all matching nodes.
+    Weights must be positive. This repeats the code of `mix_hash` for speed, because a query may score every node.
     """
     start, scores = key * 0x9E3779B97F4A7C15 & _MASK, list[float]()
     for id_hash, weight in nodes:

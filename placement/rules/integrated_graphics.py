@@ -52,41 +52,45 @@ def gets_small_apu(situation: Situation, node: NodeFacts) -> bool:
 
 
 def gets_gpu(situation: Situation, node: NodeFacts) -> bool:
-    """Returns True if the task asks for a GPU, or if its best run mode on the node has the speed of a GPU."""
+    """Returns True if the task would use a GPU on the node: it requests one, or its workload would run at GPU speed."""
     if situation.task.demand and situation.task.demand.gpu_count:
         return True
     way = situation.way_on(node)
     return way is not None and way.kind.speed is Speed.GPU
 
 
-def uses_graphics_as_last_resort(situation: Situation) -> bool:
-    """Returns True if integrated graphics may be chosen only when the task does not fit on real GPUs.
+def is_integrated_gpu_last_resort(situation: Situation) -> bool:
+    """Returns True if the task may get integrated graphics only when no node with a proper GPU can take it.
 
-    This overrides spreading and random picks. It does not apply if the caller selects hardware or orders the nodes with
-    `prefer` or `key`.
+    This rule takes precedence over spreading and random choice. It is off if the caller asks for specific nodes or
+    GPUs, or orders the nodes with the option `prefer` or `key`.
     """
     return accepts_any_hardware(situation.task) and not (situation.options.prefer or situation.options.key)
 
 
 def has_display_only_gpu(node: NodeRecord | NodeFacts) -> bool:
-    """Returns True if the node's label marks a display-only GPU, the only integrated graphics that can run a model."""
+    """Returns True if the node is labelled as having a GPU that is meant only for driving a display.
+
+    Other kinds of integrated graphics cannot run a model at all.
+    """
     return node.capabilities is not None and bool(node.capabilities.get(DISPLAY_ONLY))
 
 
-def decide_graphics_avoidance(situation: Situation, nodes: Iterable[NodeFacts]) -> Situation:
-    """Decides whether the task must stay off integrated graphics, and records that in `Task.avoids_graphics`.
+def avoid_integrated_gpus_if_possible(situation: Situation, nodes: Iterable[NodeFacts]) -> Situation:
+    """Returns the situation with its task marked to avoid integrated graphics, if a proper GPU could run it.
 
-    The task stays off them if real GPUs could run it, on those of `nodes` that currently accept work.
+    Only those of `nodes` that currently accept work are considered. The mark is `Task.avoids_graphics`.
     """
     task, load = situation.task, situation.load
-    # A vLLM worker of a service may use integrated graphics as a last resort. If it could not, a second replica would
-    # wait for ever for the first replica's GPU.
+    # Ban integrated graphics for vLLM jobs, but not for vLLM servers that are replicas of a service (feature
+    # `publish`). With the ban, a second replica could wait for ever for the GPU that the first one never releases.
     is_vllm_job = task.is_plain_vllm and "publish" not in situation.options.features
     if load is None or (load.own.gpu_count and not is_vllm_job) or not accepts_any_hardware(task):
         return situation
     if task.avoids_graphics is None:
         task = attrs.evolve(task, avoids_graphics=_could_run_on_real_gpus(situation, load, nodes))
-    # A model of unknown size needs no run mode to be eligible, so only a requirement keeps it off integrated graphics.
+    # Nodes are not checked for whether a model of unknown size fits, so `avoids_graphics` would have no effect on it.
+    # Require a proper GPU explicitly instead.
     if task.avoids_graphics and load.need is None:
         task = attrs.evolve(task, requirement=with_real_gpu(task.requirement or PlacementRequirement()))
     return situation if task is situation.task else attrs.evolve(situation, task=task)

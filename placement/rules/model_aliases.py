@@ -1,4 +1,7 @@
-"""Sends a task to the nodes that serve its model, if the name is known only from servers, as an alias is."""
+"""Sends a task to the nodes that already serve its model, if no node has a model of that name on disk.
+
+This happens when a server offers a model under an alias.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +39,8 @@ def require_node_serving_model(task: Task, is_only_served: Callable[[str], bool]
     with contextlib.suppress(ValueRefused):
         serves_model = ModelTerm(model.name).key
         if serves_model not in requirement.node_keys:
-            # Mark the model as not explicitly given, because the filter can refuse an explicit model of unknown size.
+            # Clear `is_given`. Otherwise the filter could reject every node, because the user named a model whose size
+            # is unknown.
             model = attrs.evolve(model, is_given=False)
             reading = reading and attrs.evolve(reading, model=model)
             restricted = add_implied_terms(task, IsTrue(serves_model))
@@ -44,7 +48,7 @@ def require_node_serving_model(task: Task, is_only_served: Callable[[str], bool]
     return task
 
 
-def is_model_only_served_among(nodes: Sequence[NodeFacts], key: str) -> bool:
+def is_model_served_but_on_no_disk(nodes: Sequence[NodeFacts], key: str) -> bool:
     """Returns True if a living node serves the model with this lookup key, but no living node has it on disk.
 
     `index.model_servers.is_model_only_served` gives the same answer from an index.

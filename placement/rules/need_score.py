@@ -31,7 +31,7 @@ from .running import (
     preferred_gpu_vendors,
     run_mode_if_idle,
 )
-from .score import SOFT_FAILURE_PENALTY, FitScorer, clamp_score, psi_penalty, scale_by_weight
+from .score import SOFT_FAILURE_PENALTY, FitScorer, clamp_score, memory_pressure_penalty, scale_by_weight
 from .situation import Situation
 
 # A node gains this many points for being twice as fast. With 30 points for one free core, 128 free cores give 100.
@@ -39,8 +39,9 @@ POINTS_PER_DOUBLING = 10
 _ONE_CORE_POINTS = 30
 # A free core earns points only if the node has this many free MiB for it, about what one compiler or encoder takes.
 _MB_PER_CORE = 256
-# Points that CPU-only work loses on a GPU node, indexed by the number of discrete GPUs (0 means unified memory). A node
-# with four or more GPUs thus needs over four times as many free cores as a node without GPUs to get CPU-only work.
+# Score points that CPU-only work loses on a node with GPUs, so that such nodes stay free for GPU work. The index is the
+# node's number of discrete GPUs; 0 stands for a GPU with unified memory. The largest penalty costs as much as having
+# only a quarter of the free cores.
 GPU_NODE_PENALTIES = (3, 6, 12, 12, 20)
 
 RUN_MODE_POINTS = {
@@ -50,13 +51,17 @@ RUN_MODE_POINTS = {
     WayKind.OFFLOAD: 26,
     WayKind.CPU: 5,
 }
-"""The base points of each run mode.
+"""The base score for each way of running a workload, such as on one GPU or on the CPU alone.
 
-The bonus for a ready model and spare capacity is at most 15 points, so it never lifts a run mode above a better one.
+Bonuses add at most 15 points, so they never lift a slower way above a faster one.
 """
 SMALL_APU_POINTS = 42
-"""The base points on a small APU (integrated GPU). Its bonus is halved, so that it stays below unified memory."""
-# Maximum bonus points for spare memory or cores. One step of `ModelReadiness` is worth more than this whole bonus.
+"""The base score for running on a small integrated GPU (APU).
+
+Bonuses are halved there, so that such a node always scores below a larger GPU with unified memory.
+"""
+# Maximum bonus points for spare memory or cores. It is less than the bonus for each step towards having the model
+# ready: engine installed, model on disk, model loaded.
 _MAX_SPARE_CAPACITY_POINTS = 3
 POINTS_PER_READINESS = _MAX_SPARE_CAPACITY_POINTS + 1
 # Free GPU memory beyond this multiple of the task's need earns no more points. Among GPUs with that much free, the
@@ -65,8 +70,8 @@ AMPLE_MEMORY_RATIO = 2
 # GPU memory, in MiB, that work of unknown size is assumed to need. With this value, a 40 GiB GPU gets full points.
 _TYPICAL_GPU_MB = 20 * 1024
 
-# Bonus points for the node with the fastest recorded run, on top of the best estimate for any node that ran the task.
-# An untried node then wins only if it seems over eight times as fast. The bonus is finite so that work does not stay
+# Extra points for the node that ran this task fastest before. They equal the gain from being just over eight times as
+# fast, so a node that never ran the task wins only if it seems that much faster. An unlimited bonus would keep the work
 # for ever on the node where it first ran.
 FASTEST_RECORD_LEAD = 3 * POINTS_PER_DOUBLING + 1
 
@@ -93,7 +98,7 @@ def free_core_points(record: NodeRecord | None, resources: Resources, free_mb: i
         free_cores = min(free_cores, max(0.5, free_mb / _MB_PER_CORE))
     points = _ONE_CORE_POINTS + round(POINTS_PER_DOUBLING * math.log2(free_cores)) - _gpu_node_penalty(record)
     if policy.psi:
-        points -= psi_penalty(resources)
+        points -= memory_pressure_penalty(resources)
     if policy.storage and resources.storage_class == "hdd":
         points -= 1
     return points
@@ -146,7 +151,10 @@ def _gpu_memory_key(load: Load | None, way: Way | None) -> GpuMemoryKey:
 
 
 class NeedBasedScorer(FitScorer):
-    """Scores nodes by what the task needs. `recorded` returns the eligible nodes on which the task ran before."""
+    """Scores nodes by how well their free resources suit one task.
+
+    The argument `recorded` is a function that returns the eligible nodes on which the task ran before.
+    """
 
     def __init__(self, situation: Situation, recorded: Callable[[], Sequence[NodeFacts]]) -> None:
         super().__init__(situation, situation.policy.score)
@@ -168,10 +176,10 @@ class NeedBasedScorer(FitScorer):
         situation = self._situation
         points = self._estimate_points(node, situation.way_on(node), self.core_points(node))
         if wall_ms := self.mean_run_time_ms(node):
-            best_guess, fastest_ms = self._best_estimate_and_time
+            best_guess, fastest_ms = self._best_idle_score_and_fastest_run_ms
             slower = round(POINTS_PER_DOUBLING * math.log2(wall_ms / min(wall_ms, fastest_ms)))
-            # Replace the estimate for the idle node by points from the measured run time. The points that the node
-            # loses for being busy now remain lost.
+            # This node has a measured run time, so swap its estimated speed for the measured one. Subtracting only the
+            # estimate for the idle node keeps the penalty for the node's current load.
             points += best_guess + FASTEST_RECORD_LEAD - slower - self._estimate_points_if_idle(node)
         run, failure = situation.observation(node), situation.failure(node)
         if run is not None and not run.success:
@@ -250,8 +258,11 @@ class NeedBasedScorer(FitScorer):
         return self._estimate_points(node, way, cores)
 
     @cached_property
-    def _best_estimate_and_time(self) -> tuple[int, int]:
-        """The highest estimated points when idle, and the shortest run time in ms, among nodes with a recorded time."""
+    def _best_idle_score_and_fastest_run_ms(self) -> tuple[int, int]:
+        """The pair (highest estimated score when idle, shortest run time in ms) over the nodes that ran the task.
+
+        Only nodes with a measured run time count.
+        """
         timed = [node for node in self._recorded() if self.mean_run_time_ms(node)]
         best_estimate = max(map(self._estimate_points_if_idle, timed), default=0)
         fastest_ms = min(map(self.mean_run_time_ms, timed), default=1 << 62)
@@ -262,8 +273,8 @@ class NeedBasedScorer(FitScorer):
 def _full_context_need_mb(model: Model, *, is_chosen: bool) -> int:
     """Estimates the model's memory in MiB, for rating how much spare memory a GPU has.
 
-    `is_chosen` means that the context length was adapted to the free memory. With llama.cpp, an adapted context always
-    just fits, so the estimate uses the model's maximum context instead.
+    `is_chosen` is True if placement, not the user, chose the context length. For llama.cpp that length is chosen to
+    fill the free memory, so no GPU would seem to have any to spare. The model's maximum length is used instead.
     """
     is_lowered = is_chosen and model.engine is Engine.LLAMA_CPP
     return estimate_model_memory(
@@ -272,7 +283,10 @@ def _full_context_need_mb(model: Model, *, is_chosen: bool) -> int:
 
 
 def _free_to_needed_ratio(load: Load, way: Way) -> float:
-    """Returns the run mode's free GPU memory divided by the workload's need, capped at `AMPLE_MEMORY_RATIO`."""
+    """Returns the free GPU memory divided by the memory that the workload needs, at most `AMPLE_MEMORY_RATIO`.
+
+    `way` says which GPUs the workload would run on.
+    """
     if load.own.gpu_memory_mb:  # The caller has stated the GPU memory, so more than that amount is of no use.
         return AMPLE_MEMORY_RATIO
     need_mb = _TYPICAL_GPU_MB * load.own.gpu_count if load.need is None else load.need.total_mb
@@ -282,7 +296,7 @@ def _free_to_needed_ratio(load: Load, way: Way) -> float:
     # A model's memory estimate already includes its context, so 10 GiB of spare memory is ample for any model.
     if load.need is not None and way.free_mb - need_mb >= half_typical_gpu_mb:
         return AMPLE_MEMORY_RATIO
-    # Double the need of a small model, up to 10 GiB. Otherwise the model would go to the oldest, smallest GPU, although
-    # GPUs of typical size are not scarce.
+    # Pretend that a small model needs twice its memory, up to 10 GiB. Among GPUs with ample memory the smallest wins,
+    # so the model would otherwise go to the oldest, smallest GPU, although typical GPUs are not scarce.
     padded_need_mb = max(need_mb, min(2 * need_mb, half_typical_gpu_mb))
     return min(AMPLE_MEMORY_RATIO, way.free_mb / padded_need_mb)

@@ -27,7 +27,7 @@ from . import apple_turboquant
 from .hashing import mix_hash, node_hash, rendezvous_score, text_hash
 from .headroom import headroom
 from .need_score import NeedBasedScorer
-from .resource_keys import compares_node_sample, lacks_free_matching_gpus, pack_or_spread_key, prefers_free_gpus
+from .resource_keys import is_placed_by_sampling_nodes, lacks_free_matching_gpus, pack_or_spread_key, prefers_free_gpus
 from .score import FitScorer
 from .situation import Situation
 
@@ -35,7 +35,8 @@ _PRESSURE = {level: rank for rank, level in enumerate(PRESSURES)}
 _UNKNOWN_PRESSURE = len(PRESSURES)
 # Stands in for an unknown memory peak or run time, so that unknown values rank after all known values.
 _UNKNOWN_PEAK = 1 << 62
-# A loaded model counts as hot or as warm while more than this fraction of its keep-alive time is left.
+# An inference engine unloads an unused model after a keep-alive time. A model is "hot" while over 90 % of that time is
+# left, and "warm" while over 50 % is left.
 _HOT, _WARM = 0.9, 0.5
 
 
@@ -54,22 +55,23 @@ def rank_keys(situation: Situation, scorer: FitScorer, reserved_total_mb: Callab
     """
     options, now, by_score = situation.options, situation.now, situation.policy.rank.by_score
     if options.key:
-        # With an affinity key, rendezvous hashing decides, so that the same key keeps going to the same node.
+        # The caller gave a routing key. Order the nodes by rendezvous hashing, so that the same key keeps going to the
+        # same node.
         key_hash = text_hash(options.key)
         yield RankKey("key", lambda node: -rendezvous_score(key_hash, node.key, node.weight))
     else:
         yield RankKey("tier", lambda node: freshness_tier(node.state, node.vitals_at, now))
         if options.prefer:
             yield RankKey("prefer", lambda node: -preference_points(node, options.prefer, now))
-        if compares_node_sample(situation):
+        if is_placed_by_sampling_nodes(situation):
             yield from _run_history_keys(situation, scorer)
             yield RankKey(*pack_or_spread_key(situation))
         elif prefers_free_gpus(situation):
             yield RankKey("gpus_free", partial(lacks_free_matching_gpus, situation))
         if isinstance(scorer, NeedBasedScorer):
-            yield from _need_based_keys(situation, scorer)
+            yield from _need_based_rank_keys(situation, scorer)
         else:
-            yield from _banded_and_exact_keys(situation, scorer, reserved_total_mb)
+            yield from _memory_based_rank_keys(situation, scorer, reserved_total_mb)
         # Break ties by a hash of the request's seed, or by name if the policy uses no score.
         if by_score:
             yield RankKey("hash", lambda node: mix_hash(options.seed, node_hash(node.key)))
@@ -78,10 +80,10 @@ def rank_keys(situation: Situation, scorer: FitScorer, reserved_total_mb: Callab
     yield RankKey("node_id", lambda node: node.node_id)
 
 
-def _need_based_keys(situation: Situation, scorer: NeedBasedScorer) -> Iterator[RankKey]:
-    """Yields the rank keys of the policy `need`, most important first.
+def _need_based_rank_keys(situation: Situation, scorer: NeedBasedScorer) -> Iterator[RankKey]:
+    """Yields the criteria by which the ranking policy `need` sorts nodes, most important first.
 
-    Network distance comes last, so that the node that asks influences the result only in a tie.
+    Network distance comes last, so that it rarely matters from which node the request is made.
     """
     task, band = situation.task, situation.policy.rank.band_mb
     yield RankKey("fit_score", lambda node: -scorer.unclamped_points(node))
@@ -107,9 +109,9 @@ def _network_distance(node: NodeFacts) -> int:
 
 
 def _run_history_keys(situation: Situation, scorer: FitScorer) -> Iterator[RankKey]:
-    """Yields the rank keys that compare earlier runs of the task. They take precedence over packing and spreading.
+    """Yields the sorting criteria that compare nodes by earlier runs of the task.
 
-    With the policy `need`, run times are rounded to steps of about 7 %.
+    With the ranking policy `need`, run times are rounded to steps of about 7 %.
     """
     if not isinstance(scorer, NeedBasedScorer):
         yield from observation_keys(situation)
@@ -117,10 +119,11 @@ def _run_history_keys(situation: Situation, scorer: FitScorer) -> Iterator[RankK
         yield RankKey("run_time", scorer.run_history_key)
 
 
-def _banded_and_exact_keys(situation: Situation, scorer: FitScorer, total_mb: Callable[[], int]) -> Iterator[RankKey]:
-    """Yields the rank keys of the policies `banded` and `exact`, most important first.
+def _memory_based_rank_keys(situation: Situation, scorer: FitScorer, total_mb: Callable[[], int]) -> Iterator[RankKey]:
+    """Yields the criteria by which the ranking policies `banded` and `exact` sort nodes, most important first.
 
-    `total_mb` returns the MiB reserved on all candidates. Memory is compared in steps of the policy's `band_mb`.
+    `total_mb` returns the MiB reserved on all candidates. Amounts of memory are rounded down to a multiple of the
+    policy's `band_mb`, so that later criteria decide between nodes with similar amounts.
     """
     task, policy = situation.task, situation.policy.rank
     runtime, band = task.wanted_runtime, policy.band_mb

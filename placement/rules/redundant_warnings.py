@@ -29,8 +29,8 @@ _NUMBER = re.compile(r"(?<![\w.])x?([0-9]+(?:\.[0-9]+)*)")
 _MACHINES = frozenset(("node", "nodes", "machine", "machines", "servers", "hosts", "boxes", "computers"))
 _GPUS = frozenset(("gpu", "gpus", "cards"))
 _CPUS = frozenset(("cpu", "cpus", "vcpu", "vcpus", "core", "cores", "threads"))
-# Each key is a pattern for the subject of a number in a description, such as `cuda` in `cuda 12`. Its value is a
-# pattern for the start of a requirement term about the same subject.
+# Links words in a task's description to requirement terms on the same subject, such as `cuda 12` to `cuda>=12`. Each
+# key is a regular expression for the words, and its value is one for the start of the term.
 _SUBJECTS = {
     "cuda": r"cuda",
     "rocm": r"\w*rocm",
@@ -42,14 +42,17 @@ _SUBJECTS = {
 
 
 def request_covers_phrase(phrase: str, situation: Situation, chosen: ChosenNodes) -> bool:
-    """Returns True if the placement request already asks for what these ignored words of its description say.
+    """Returns True if the request already asks for what `phrase` says, so ignoring the phrase needs no warning.
 
-    `chosen` holds the nodes that were selected. It is empty if the request was refused.
+    `phrase` is a part of the task's free-text description that the parser did not use. `chosen` holds the selected
+    nodes, and is empty if the request was refused.
     """
     required = situation.task.requirement or PlacementRequirement()
     if looks_like_requirement_term(phrase) and _requirement_covers_term(phrase, required, chosen):
         return True
-    return _requirement_covers_mention(phrase, required, chosen) or _request_covers_number(phrase, situation, chosen)
+    return _requirement_selects_what_phrase_names(phrase, required, chosen) or _request_states_same_number(
+        phrase, situation, chosen
+    )
 
 
 def _requirement_covers_term(term: str, requirement: PlacementRequirement, chosen: ChosenNodes) -> bool:
@@ -73,7 +76,7 @@ def _selects_nodes_by_name(requirement: PlacementRequirement) -> bool:
     return not _NAMING_KEYS.isdisjoint(requirement.node_keys | requirement.label_keys)
 
 
-def _requirement_covers_mention(phrase: str, requirement: PlacementRequirement, chosen: ChosenNodes) -> bool:
+def _requirement_selects_what_phrase_names(phrase: str, requirement: PlacementRequirement, chosen: ChosenNodes) -> bool:
     """Returns True if `phrase` names a node, a label value or an architecture that `requirement` already selects.
 
     Examples of such phrases are `on box1`, `rack a` and `arm64`.
@@ -101,7 +104,7 @@ def _word_means_value(word: str, key: str, value: str | int) -> bool:
     return word_matches_value(value, word) or native_value(key, word) == value
 
 
-def _request_covers_number(phrase: str, situation: Situation, chosen: ChosenNodes) -> bool:
+def _request_states_same_number(phrase: str, situation: Situation, chosen: ChosenNodes) -> bool:
     """Returns True if the request already states the number in `phrase`, a part of the task's description.
 
     The number may be the request's node count, its amount of GPUs or CPUs, or a value in its requirement.

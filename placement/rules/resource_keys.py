@@ -13,7 +13,7 @@ from ..nodes.node_stock import (
     has_matching_gpus_free,
     resource_stock_of,
     try_allocate_on_node,
-    would_get_minor_gpu,
+    would_get_undersized_gpu,
 )
 from ..request.options import Pick
 from ..resources.binding import implied_gpu_count
@@ -26,17 +26,17 @@ _Key = tuple[float, ...]
 _WORST: _Key = (float("inf"),)
 
 
-def compares_node_sample(situation: Situation) -> bool:
-    """Returns True if the task requests resources, has no model, and is to be packed or spread.
+def is_placed_by_sampling_nodes(situation: Situation) -> bool:
+    """Returns True if the task is placed by comparing only a sample of the nodes.
 
-    For these tasks, placement compares only a sample of the nodes.
+    That applies to a task that requests resources, runs no model, and is to be packed or spread over the nodes.
     """
     is_plain = bool(situation.task.demand) and situation.task.model is None
     return is_plain and situation.options.pick in (Pick.PACK, Pick.SPREAD)
 
 
 def prefers_free_gpus(situation: Situation) -> bool:
-    """Returns True if nodes with free GPUs should rank first, because the task requires GPUs but claims none."""
+    """Returns True if nodes with free GPUs should rank first for a task that needs GPUs but does not reserve any."""
     task = situation.task
     speaks_of_gpus = task.requirement is not None and implied_gpu_count(task.requirement) > 0
     return speaks_of_gpus and not task.demand and situation.sized_load is None and situation.policy.rank.by_score
@@ -47,12 +47,12 @@ def lacks_free_matching_gpus(situation: Situation, node: NodeFacts) -> bool:
     return node.record is not None and requirement is not None and not has_matching_gpus_free(node.record, requirement)
 
 
-def gets_minor_gpu(situation: Situation, node: NodeFacts) -> bool:
+def gets_undersized_gpu(situation: Situation, node: NodeFacts) -> bool:
     """Returns True if the task's resource request would get a GPU that is much smaller than the node's others."""
     demand, record = situation.task.demand, node.record
     if not demand or record is None or situation.sized_load is not None:
         return False
-    return would_get_minor_gpu(record, demand, situation.task.requirement)
+    return would_get_undersized_gpu(record, demand, situation.task.requirement)
 
 
 def gets_busy_gpu(situation: Situation, node: NodeFacts) -> bool:
@@ -69,9 +69,9 @@ def _first_allocated_gpu(record: NodeRecord, allocation: Allocation) -> GpuPool:
 
 
 def pack_or_spread_key(situation: Situation) -> tuple[str, Callable[[NodeFacts], _Key]]:
-    """Returns the name and the function of the rank key that packs tasks onto few nodes, or spreads them evenly.
+    """Returns a sorting criterion that packs tasks onto few nodes, or spreads them evenly, as the request asks.
 
-    Both keys first avoid unsuitable GPUs and overloaded CPUs. Smaller values are better.
+    The result is the criterion's name and a function from a node to its sort key. Smaller keys are better.
     """
     is_packed = situation.options.pick is Pick.PACK
     packer = situation.packer() if is_packed else None
@@ -83,11 +83,12 @@ def pack_or_spread_key(situation: Situation) -> tuple[str, Callable[[NodeFacts],
         stock, allocation = resource_stock_of(record), try_allocate_on_node(record, demand, situation.task.requirement)
         if not isinstance(allocation, Allocation):
             return _WORST
+        # Both packing and spreading first avoid unsuitable GPUs, and then overloaded CPUs.
         gpu_penalty = _gpu_penalty(_first_allocated_gpu(record, allocation)) if allocation.gpus else record.has_gpus
         is_loaded = _lacks_idle_cpus(node, stock, demand.cpus_milli)
         if packer is None:
             # To spread, prefer the node that would be least full with the task, relative to the node's weight.
-            claimed_fraction = _claimed_fraction_with(
+            claimed_fraction = _claimed_fraction_with_pending(
                 stock.with_allocation(allocation), situation.in_flight.get(node.node_id, {})
             )
             # Work that claims neither CPUs nor GPUs still uses CPUs, so count a node with busy CPUs as fuller.
@@ -101,15 +102,15 @@ def pack_or_spread_key(situation: Situation) -> tuple[str, Callable[[NodeFacts],
             gpu_penalty,
             is_loaded,
             -min(node.weight, DEFAULT_WEIGHT),
-            _packing_loss(packer, record, allocation),
+            _fragmentation_loss(packer, record, allocation),
             -fullness,
         )
 
     return "packing" if is_packed else "spreading", key
 
 
-def _packing_loss(packer: PackingScorer, record: NodeRecord, allocation: Allocation) -> float:
-    """Returns `PackingScorer.fragmentation_loss` for a node, rounded to one decimal.
+def _fragmentation_loss(packer: PackingScorer, record: NodeRecord, allocation: Allocation) -> float:
+    """Returns how much the allocation would fragment the node's free resources, rounded to one decimal.
 
     The result is cached in the node's record, because most nodes do not change between two placements.
     """
@@ -126,11 +127,12 @@ def amounts_by_pool(demand: Demand, copies: int) -> Counter[str]:
     return Counter({pool: copies * amount for pool, amount in (*demand.sums, (GPUS, demand.gpu_milli))})
 
 
-def _claimed_fraction_with(stock: Stock, in_flight: Mapping[str, int]) -> float:
-    """Returns how full the node would be if the pending claims in `in_flight` (amounts by resource) were granted.
+def _claimed_fraction_with_pending(stock: Stock, in_flight: Mapping[str, int]) -> float:
+    """Returns the fraction of the node's resources that would be claimed once its pending claims are granted.
 
-    All pending GPU amounts are charged to the first GPU, which is correct because the result sums over the GPUs.
+    `in_flight` holds the pending amounts by resource name.
     """
+    # Charge all pending GPU amounts to the first GPU. Which GPU does not matter, because the result sums over them.
     first_gpu = tuple(gpu.number for gpu in stock.gpus[:1])
     if in_flight:
         stock = stock.with_allocation(Allocation(tuple(in_flight.items()), first_gpu, in_flight.get(GPUS, 0)))

@@ -21,7 +21,7 @@ from ..models.ways import best_run_mode, usable_gpu_and_host_mb
 from ..nodes.derive import facts_of
 from ..nodes.facts import NodeFacts
 from ..nodes.node_record import NodeRecord
-from ..nodes.stock_bounds import may_have_free_memory, optimistic_stock, pessimistic_stock
+from ..nodes.stock_bounds import lower_bound_on_free_resources, may_have_free_memory, upper_bound_on_free_resources
 from ..request.ambiguous_needs import without_ambiguous_needs
 from ..request.gpu_names import NamedGpus, find_named_gpus
 from ..request.model_parser import only_moves_files
@@ -54,7 +54,8 @@ _MISSING_INFORMATION_BY_POOL = {
 class StatedNeeds:
     """The resources, model and GPU names that a task's description or command asks for.
 
-    Equal descriptions give the same cached object, so other caches compare these objects by identity.
+    Instances are compared by identity. That works as a cache key, because the function that builds them is cached, and
+    returns the same instance for the same description.
     """
 
     task: Task
@@ -92,7 +93,7 @@ class StatedNeeds:
             return last[2]
         lack = None
         if not self._fits_main_memory(record):
-            stock = optimistic_stock(record, self.task.demand.gpu_count if self.task.demand else 0)
+            stock = upper_bound_on_free_resources(record, self.task.demand.gpu_count if self.task.demand else 0)
             lack = self._find_shortage(record, stock, gpu_constraints_of(requirement, record.capabilities))
             if self._model_may_be_loaded(record, lack):
                 lack = None
@@ -100,9 +101,9 @@ class StatedNeeds:
         return lack
 
     def _model_may_be_loaded(self, record: NodeRecord, shortage: Shortage | NoRoom | None) -> bool:
-        """Returns True if the node may lack memory only because it has already loaded the wanted model.
+        """Returns True if the node's memory shortage may be caused by the wanted model itself being loaded there.
 
-        This is possible only on a node that does not report its loaded models.
+        The task could then use that copy. This doubt arises only for a node that does not report its loaded models.
         """
         if not isinstance(shortage, NoRoom) or shortage.is_lasting or self._needs_own_model_copy:
             return False
@@ -125,14 +126,15 @@ class StatedNeeds:
         return load is None or (load.may_use_cpu and may_have_free_memory(record, load.total_mb))
 
     def missing_information_text(self, node: NodeFacts) -> str:
-        """Names the information that the node does not report, but that is needed to confirm that it meets the needs.
+        """Returns a phrase that says what the node would have to report to prove that it meets these needs.
 
-        The text is part of a warning. Returns "" if the node certainly meets the needs.
+        An example is "its number of CPUs". The phrase is used in a warning. Returns "" if the node certainly meets
+        them.
         """
         record = node.record
         if record is None or record.capabilities is None:
             return "a record with labels"
-        stock = pessimistic_stock(record)
+        stock = lower_bound_on_free_resources(record)
         if self.gpus is not None:
             stock = stock._replace(gpus=tuple(gpu for gpu in stock.gpus if gpu.group.model))
         lack = self._find_shortage(record, stock, None)
@@ -177,12 +179,13 @@ class StatedNeeds:
         return self.gpus is not None and model is not None and not self.gpus.matches_model(model)
 
     def _workload_on_node(self, record: NodeRecord) -> Load | None:
-        """Returns the model's workload, with its memory estimate for this node.
+        """Returns the memory and GPU needs of loading the model on this node.
 
-        Returns None if the model's size is unknown, or if the task can use a copy that the node has already loaded.
+        Returns None if there is no model of known size, or if the task can use a copy that the node has already loaded.
         """
         task = self.task
         load = self.load
+        # Prefer what the node's inference engines report: the model may be loaded, or on disk with a known size.
         if task.model is not None and record.engines is not None:
             if (
                 loaded_model_on(record, engine_model_lookup_key(task.model)) is not None
@@ -192,6 +195,7 @@ class StatedNeeds:
             load = _workload_if_size_known(
                 with_stored_model_metadata(task, None, lambda key: filter(None, [stored_model_on(record, key)]))
             )
+        # TurboQuant compresses the model's KV cache, on nodes that support it.
         if load is not None and task.prefers_turboquant:
             return apple_turboquant.with_compressed_cache(facts_of(record, ""), task, load)
         return load
@@ -215,10 +219,10 @@ def stated_needs_of(task: Task, devices: Callable[[], Iterable[DeviceGroup]]) ->
 def _build_stated_needs(
     reading: Reading, gpus: NamedGpus | None, sentence: str, given: tuple[Demand | None, Model | None, bool]
 ) -> StatedNeeds | None:
-    """Builds the needs from a parsed description (`reading`). Returns None if it adds nothing to the explicit fields.
+    """Builds the needs that a task's parsed description (`reading`) states. Returns None if it states nothing new.
 
-    `given` holds the task's explicit demand, its explicit model and `prefers_turboquant`. The main filter already
-    checks the first two.
+    `gpus` are the GPU models that the description names, and `sentence` is its text. `given` holds what the caller set
+    explicitly: the resources, the model and `prefers_turboquant`.
     """
     own_demand, own_model, prefers_turboquant = given
     if gpus is not None:
@@ -227,9 +231,11 @@ def _build_stated_needs(
         if not demand.gpu_count:
             demand = attrs.evolve(demand, gpu_milli=(reading.demand or demand).gpu_milli or MILLI_PER_UNIT)
         reading = attrs.evolve(reading, demand=demand, wants_gpu=True)
+    # Ignore a model that is only mentioned in copying files, or that gives way to the caller's explicit model.
     if only_moves_files(sentence) or (own_model is not None and not reading.starts_server):
         reading = attrs.evolve(reading, model=None)
     task = Task(demand=own_demand, prefers_turboquant=prefers_turboquant, reading=reading).as_read()
+    # Explicit resources and an explicit model are checked elsewhere, so they alone give no needs here.
     if gpus is None and task.model is None and (not task.demand or task.demand == own_demand):
         return None
     if task.demand:
@@ -244,9 +250,10 @@ def _workload_if_size_known(task: Task) -> Load | None:
 
 
 def _with_measured_gpu_use(stock: Stock, record: NodeRecord) -> Stock:
-    """Caps each discrete GPU's free memory at the node's measured free GPU memory, unless usage per GPU is known.
+    """Returns the node's resources, with each discrete GPU's free memory capped at the measured free GPU memory.
 
-    Do not use the result to check whether a model fits, because that same model may be what fills the GPU.
+    Nothing changes if the node reports the use of each GPU. Do not use the result to check whether a model fits,
+    because that same model may be what fills the GPU.
     """
     free_mb = None if record.vitals is None else record.vitals.gpu_vram_free_mb
     if free_mb is None or record.usage is not None:

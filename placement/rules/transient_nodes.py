@@ -1,8 +1,8 @@
-"""Keeps jobs and workers off transient nodes, where they would end with the program that embeds the agent.
+"""Keeps jobs and workers off *transient* nodes: agents that run inside a program, and stop with it.
 
-A node that is not transient is called *lasting*. Work leaves a transient node only for a *substitute*: a lasting node
-that the user's rules rank at least as high, and that runs the work at least as fast. Work that names its nodes or has a
-`key` is left alone. So is a program's own claim, which ends with that program anyway.
+Work avoids a transient node only if a permanent node ranks at least as high by the user's rules, and is at least as
+fast. Work that names its nodes or has a routing `key` is left alone. So is a program's own claim, which ends with that
+program anyway.
 """
 
 from __future__ import annotations
@@ -18,15 +18,15 @@ from ..nodes.facts import NodeFacts
 from ..nodes.matching import preference_points
 from .integrated_graphics import gets_gpu
 from .need_score import POINTS_PER_DOUBLING
-from .resource_keys import gets_busy_gpu, gets_minor_gpu, is_overloaded
+from .resource_keys import gets_busy_gpu, gets_undersized_gpu, is_overloaded
 from .situation import Situation
 
 
 def should_avoid_transient_node(situation: Situation, node: NodeFacts) -> bool:
-    """Returns True if the work should prefer other nodes, because this node stops with the program that embeds it.
+    """Returns True if the work should prefer other nodes, because this node is short-lived.
 
-    This applies only to jobs and workers. It does not apply if the caller selects nodes by name or by `key`, or if this
-    is the local node and `prefer_local` is set.
+    A short-lived (transient) node is an agent that runs inside a program, and stops with it. Only jobs and service
+    workers avoid such a node, and only if the caller did not ask for it by name, by `key` or with `prefer_local`.
     """
     if not _is_transient(node):
         return False
@@ -38,12 +38,12 @@ def should_avoid_transient_node(situation: Situation, node: NodeFacts) -> bool:
 
 
 def replaceable_transient_nodes(situation: Situation, eligible: Sequence[NodeFacts]) -> list[NodeFacts]:
-    """Returns the transient nodes that the work should avoid because an eligible permanent node is at least as good."""
+    """Returns the short-lived nodes that the work should avoid, because a permanent node is at least as good."""
     transient = [node for node in eligible if should_avoid_transient_node(situation, node)]
     if not transient:
         return []
-    # Give an unknown run time the best value on permanent nodes and the worst on transient nodes, so that an unknown
-    # time never prevents a replacement.
+    # A missing run time must not keep work on a short-lived node. So it counts as the best time on a permanent node,
+    # and as the worst time on a short-lived one.
     lasting = {_comparison_costs(situation, node, unknown_time=0) for node in eligible if not _is_transient(node)}
 
     def has_substitute(node: NodeFacts) -> bool:
@@ -54,10 +54,9 @@ def replaceable_transient_nodes(situation: Situation, eligible: Sequence[NodeFac
 
 
 def transient_rank_key(situation: Situation, replaceable: Sequence[NodeFacts]) -> Callable[[NodeFacts], bool]:
-    """Returns a rank key that demotes the transient nodes in `replaceable`.
+    """Returns a sort key that puts the short-lived nodes in `replaceable` after other nodes.
 
-    Nodes slower than the fastest of them are demoted too, so that avoiding a transient node does not favour slower
-    hardware.
+    Nodes with slower hardware than the fastest of them are put back too, so that they do not gain from this.
     """
     node_ids = {node.node_id for node in replaceable}
     fastest = max(_speed_class(situation, node) for node in replaceable)
@@ -91,7 +90,7 @@ def _comparison_costs(situation: Situation, node: NodeFacts, unknown_time: float
         -preference_points(node, situation.options.prefer, situation.now),
         -node.weight,
         -_speed_class(situation, node),
-        gets_minor_gpu(situation, node),
+        gets_undersized_gpu(situation, node),
         gets_busy_gpu(situation, node),
         is_overloaded(situation, node),
         has_failed,

@@ -8,7 +8,7 @@ from shoal.agent.reserving.wait_group import AcquireClaims, RenewTicket, WaitGro
 from shoal.agent.reserving.waiters import Waiter
 from shoal.placement import Demand, NodeRecord, Spread
 from shoal.placement.claim_planning import WaitCandidate
-from shoal.placement.groups.copies_on_node import CopiesOnNode, NodeDomains
+from shoal.placement.groups.copies_on_node import CopiesOnNode, GroupingLabelValues
 from shoal.placement.groups.shape import GroupShape
 from shoal.placement.groups.strategies import Strategy
 from shoal.placement.resources.usage import Usage
@@ -17,7 +17,7 @@ from shoal.placement.resources.usage import Usage
 def full_rack(name, preference=0):
     node = NodeRecord(node_id=name, name=name, version="0.15.0", usage=Usage())
     part = CopiesOnNode(
-        node, Demand(cpus_milli=1000), 2, domains=NodeDomains(spread=(str, name)), preference=preference
+        node, Demand(cpus_milli=1000), 2, domains=GroupingLabelValues(spread=(str, name)), preference=preference
     )
     return WaitCandidate(part, free_copies=0)
 
