@@ -65,7 +65,7 @@ class LingeringClaimTracker:
         self._listed_claims: set[WorkerClaim] = set()
         """The claims of the workers that were listed and reachable in the latest view."""
         self._awaited_claims: dict[WorkerClaim, MachineLiveness] = {}
-        """The claims of stopping workers that a thread is polling, each with a record of whether its machine is up."""
+        """The polled claims of unlisted or unreachable workers, each with a record of whether its machine is up."""
         self._survival_seconds: dict[WorkerClaim, float] = {}
         """For each claim, the seconds for which its worker can keep running after the node's agent has gone."""
         self._agent_addresses: dict[str, str] = {}
@@ -113,7 +113,7 @@ class LingeringClaimTracker:
     def _start_polling_claims_of_vanished_workers(
         self, claims: set[WorkerClaim], already_awaited: dict[WorkerClaim, MachineLiveness]
     ) -> None:
-        """Starts a polling thread for each claim whose worker has just left the list of workers.
+        """Starts a polling thread for each claim whose worker has just become unlisted or unreachable.
 
         The thread waits for the claim to end. If a worker is listed again, the wait for its claim is cancelled.
         """

@@ -57,7 +57,7 @@ def run_start_function(
         return _failure_from_exception(error)
     if isinstance(started, Job):
         return _watch_job_for_failure(started, start_lock, has_node=has_node, is_running=is_running)
-    # `start` has published a worker itself. If the supervisor sees that worker, it releases the lock.
+    # If `start` has published a worker itself, wait for the supervisor to see that worker and release the lock.
     if start_lock.has_published:
         time.sleep(_GOSSIP_SECONDS)
         return None if start_lock.is_released else StartFailure("its worker exited at once")

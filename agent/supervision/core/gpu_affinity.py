@@ -182,7 +182,7 @@ class FastGpuAffinity:
             return
         needs_more_fast_gpus = bool(self._deficit_by_node)
         if not needs_more_fast_gpus:
-            # Enough workers are on fast GPUs, so any GPU will do.
+            # Enough workers will stay on fast GPUs, so any GPU will do.
             self._state = _AffinityState.PREFERRED
         elif self._state is _AffinityState.PREFERRED:
             # Begin to require a fast GPU if the worker could otherwise land on a slow one.

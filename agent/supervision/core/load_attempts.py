@@ -131,7 +131,7 @@ class ModelLoadNodeSelector:
         self._exclusive_instances: set[str] = set()
         """The ids of the latest workers in a row that had a GPU to themselves. After two, all launches ask for that."""
         self._tried_nodes: set[str] = set()
-        """The nodes on which the model has failed to load. A successful load on any node clears this set."""
+        """The nodes on which the model failed to load. A successful load or `allow_failed_nodes_again` clears it."""
         self._nodes_to_try_exclusively: list[str] = []
         """The nodes on which the model has failed on a shared GPU, and may be retried with the whole GPU, in order."""
         self._eviction_count = 0

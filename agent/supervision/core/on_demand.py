@@ -303,7 +303,8 @@ class OnDemandController:
         """Records that the model has failed to load, and then either retries at once or backs off.
 
         `exit_result` is the job's failure if the worker exited while loading. Only that kind of failure is retried at
-        once, and only before the first backoff. If a stable worker still serves, neither happens.
+        once, and only if there has been no backoff since the last success. If a stable worker still serves, there is
+        neither a retry nor a backoff.
         """
         self._failures.record_failed_load(node_id, now)
         if self._has_stable_worker:

@@ -341,6 +341,7 @@ class Reconciler:
 
     def _handle_connectivity_change(self, isolated_node: str | None) -> None:
         """Resets the timers and cancels unsuitable queued launches, after this node has lost or regained contact."""
+        # The timers have measured time under a view of the cluster that no longer applies.
         self.role.reset_assist_timer()
         self._stopper.reset_surplus_timers()
         self._starter.reset_search_timers()

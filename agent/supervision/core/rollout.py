@@ -45,8 +45,8 @@ from .worker_sets import ObservedWorker, WorkerSets, choose_workers_to_stop
 
 # Number of failed new workers after which an update is aborted. A single failure may be the fault of its node.
 _FAILURES_TO_ABORT = 2
-# Seconds within which an update must launch its first new worker, after stopping an old one to make space. The update
-# is then aborted, because the new command may be too large to ever fit.
+# Seconds within which an update must launch its first new worker, after stopping an old one to make space. Otherwise
+# the update is aborted, because the new command may be too large to ever fit.
 _VACANCY_TIMEOUT_SECONDS = 60.0
 # Seconds for which an update waits before it stops a serving worker, if the service already has too few. Another
 # supervisor may just have stopped one, and that worker's resources become free only after it has shut down.
@@ -253,8 +253,8 @@ class RollingUpdate:
         if nodes_with_gpu is not None:
             return nodes_with_gpu
 
-        # The model could only get a CPU, so report that no node is free. No further worker can then fail and abort the
-        # update, so start the timeout that aborts it.
+        # The model could only get a CPU, so report that no node is free. The second failure that would abort the update
+        # may then never happen, so start the timeout that aborts it.
         self._has_refused_cpu = True
         if not self._vacancy_timer.is_running:
             self._vacancy_timer.restart(now)

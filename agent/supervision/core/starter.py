@@ -255,7 +255,7 @@ class WorkerStarter:
         queued_starts = [start.number for start in self.queued_starts]
 
         # 1. Take the oldest pending request for the worker's node, or else the one in the wait queue. Skip a request
-        #    whose claim is known, because its worker would have been recognised by that claim.
+        #    whose worker would have been recognised by its claim.
         for number in starts_on_node + queued_starts:
             if number not in origins.identified_starts:
                 return number

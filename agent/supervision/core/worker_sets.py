@@ -99,7 +99,7 @@ class ObservedWorker:
     def speed(self) -> SpeedClass:
         """How fast the worker's hardware is. A worker that would not prefer faster hardware counts as `GPU`.
 
-        A worker on the CPU counts as `OFFLOAD` (partly on a GPU), so that only a whole GPU counts as an improvement.
+        A worker on the CPU counts as `OFFLOAD` (partly on a GPU), because a partial offload is not worth a move.
         """
         run_mode = "offload" if ON_CPU in self.worker.labels else None
         return SpeedClass.from_run_mode(run_mode, self.gpu)
