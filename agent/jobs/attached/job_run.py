@@ -1,4 +1,4 @@
-"""Runs the copies (ranks) of a command under their claims, and forwards this process's signals to them.
+"""Runs the copies of a command under their claims, and forwards this process's signals to them.
 
 A run has two phases. Until the `StartBarrier` opens, the copies log in and adopt their claims, and any fault or signal
 aborts the run before a command has started. After that, the first copy that fails stops the others, and its exit code
@@ -37,7 +37,7 @@ from .local_copy import JobStreams, LocalCopy, LocalExecHooks
 
 
 class JobCopy(Protocol):
-    """One rank of a job, on this node or another. It posts events, such as its exit, to the job's event queue."""
+    """One copy of a job, on this node or another. It posts events, such as its exit, to the job's event queue."""
 
     def send(self, message: JobMessage) -> None: ...
     def close(self) -> None: ...
@@ -53,7 +53,7 @@ _TIME_LIMIT_MARGIN_SECONDS = 1.0
 
 
 def copy_factory(streams: JobStreams) -> CopyFactory:
-    """Returns a function that creates each rank of a job, on this node or another, connected to these streams.
+    """Returns a function that creates each copy of a job, on this node or another, connected to these streams.
 
     Only rank 0 gets the standard input.
     """
@@ -129,15 +129,15 @@ class JobRun:
             self.exit_code = TIMEOUT_EXIT_CODE
 
     def _create_job_copies_and_wait_until_ready(self) -> bool:
-        """Sets up each rank of the job on its node, and waits until all are ready to start the command.
+        """Sets up each copy of the job on its node, and waits until all are ready to start the command.
 
-        Returns False if a rank has failed, or a signal has aborted the start.
+        Returns False if a copy has failed, or a signal has aborted the start.
         """
-        # Create the job's local ranks before the remote ones. A local rank forks a process, which would inherit ssh's
-        # pipes if another thread were just starting ssh for a remote rank.
+        # Create the job's local copies before the remote ones. A local copy forks a process, which would inherit ssh's
+        # pipes if another thread were just starting ssh for a remote copy.
         ranks = sorted(range(len(self.claims)), key=lambda rank: not _is_claim_on_this_node(self.claims[rank]))
         while not self._barrier.is_open and not self._has_stop_begun:
-            # Set up further ranks only as earlier ones become ready, which limits the number of concurrent ssh logins.
+            # Set up further copies only as earlier ones become ready, which limits the number of concurrent ssh logins.
             for rank in ranks[len(self._copies) : self._barrier.ready_count + _MAX_CONCURRENT_LOGINS]:
                 copy = self._make_copy(self._spec, self._launches[rank], self.claims[rank], self._inbox, rank)
                 self._ranks[copy] = rank
@@ -165,7 +165,7 @@ class JobRun:
         if isinstance(message, ForwardSignal):
             self._send_to_copies(message)
         elif isinstance(message, CopySuspended) and not self._has_stop_begun:
-            # Every rank of the job reports a Ctrl-Z. React only to the first rank, so this process suspends just once.
+            # Every copy of the job reports a Ctrl-Z. React only to the first copy, so this process suspends just once.
             if source is self._running[0]:
                 self._suspend_self(signal.Signals[message.name], whole_job=message.whole_job)
         elif isinstance(message, CopyEnded):
@@ -180,7 +180,7 @@ class JobRun:
             copy.send(message)
 
     def _stop_all_job_copies(self, exit_code: int) -> None:
-        """Tells all running ranks to stop, and sets the job's exit code. Only the first call has an effect."""
+        """Tells all running copies to stop, and sets the job's exit code. Only the first call has an effect."""
         if not self._has_stop_begun:
             self._has_stop_begun = True
             self.exit_code = exit_code
@@ -203,7 +203,7 @@ class JobRun:
             self._send_to_copies(ForwardSignal(name="SIGCONT"))
 
     def _close_job_copies_and_record_lost_output(self) -> None:
-        """Closes all ranks of the job, local ones last. A rank that lost some of its output is recorded as failed."""
+        """Closes all copies of the job, local ones last. A copy that lost some of its output is recorded as failed."""
         for copy in reversed(self._copies):
             rank = self._ranks[copy]
             try:

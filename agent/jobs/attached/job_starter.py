@@ -18,8 +18,8 @@ from ..model.spec import JobSpec, encode_variables
 from .job_run import CopyFactory, JobRun
 
 _TOO_OLD = "the agent of {} cannot run jobs until it is upgraded"
-# Minimum seconds that a job gets to log in to its reserved nodes if the user may have to type an ssh password. The
-# reservation expires after that, so that a suspended `shoal exec` does not block other users.
+# Minimum seconds that a job gets to log in to its reserved nodes if the user may have to type an ssh password. The time
+# is limited, so that a suspended `shoal exec` does not block other users.
 _TYPING_SECONDS = 120.0
 # Seconds that a job which is tried again may wait for the resources of its previous try to be released.
 _RELEASE_SECONDS = 5.0

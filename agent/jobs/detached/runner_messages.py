@@ -90,15 +90,15 @@ class StartKeeper(JobMessage, kind="start-copy"):
 
 
 class EndKeeper(JobMessage, kind="end-copy"):
-    """Asks a runner to cancel one copy (rank) of a job."""
+    """Asks a runner to cancel one copy of a job."""
 
     key: str
 
 
 class WatchCopyStatus(JobMessage, kind="follow"):
-    """Asks a runner to report the status of one rank of a job, now and until it exits.
+    """Asks a runner to report the status of one copy of a job, now and until it exits.
 
-    The job may have been started by an earlier runner.
+    The copy may have been started by an earlier runner.
     """
 
     key: str
@@ -133,7 +133,7 @@ class RemoveOldLogs(JobMessage, kind="remove-old-logs"):
 
 
 class CopyStatus(JobMessage, kind="news"):
-    """The status of one copy (rank) of a job, as a runner reports it and as its status file stores it.
+    """The status of one copy of a job, as a runner reports it and as its status file stores it.
 
     `pid` is the process id of the copy's keeper.
     """

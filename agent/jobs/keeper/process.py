@@ -21,7 +21,8 @@ post them to the loop's inbox. Each iteration reports the new facts to `CommandD
 are due. `CommandDeadlines` makes all decisions about time, and `StopSignalSender` decides which processes a step
 reaches. `MemoryMonitor` has its own schedule.
 
-A *copy* is one rank of a job, and each copy has its own keeper. The parent controls a keeper through `KeeperProcess`.
+A job runs its command as one or more *copies*, and each has its own keeper. The parent controls a keeper through
+`KeeperProcess`.
 """
 
 from __future__ import annotations
@@ -368,7 +369,7 @@ class _KeeperLoop:
         source, message = self._inbox.next_event(timeout_s)
 
         # Record the server's health before handling a cancellation. The stop waits for running requests only if the
-        # server was healthy when the stop began.
+        # server may have had clients when the stop began.
         if self._worker is not None:
             self._deadlines.record_health(may_serve=self._worker.may_serve)
             if self._worker.is_unused:
@@ -608,8 +609,8 @@ class _KeeperLoop:
             run_environment.remove_tmpdir(self._tmpdir)
         events.send_message(self._report_fd, end)
 
-        # If the agent did not respond, a queued job retries the release, unless the machine is shutting down. Otherwise
-        # a restarted agent would keep the job's GPUs reserved until the lease expires.
+        # If the agent did not respond, a queued job retries the release, unless the machine is shutting down. Without
+        # the retry, a restarted agent would keep the job's GPUs reserved until the lease expires.
         must_release = release_response is None and self._hooks.is_detached and not self._deadlines.is_shutting_down
         self._retry_storing_result_and_releasing_claim(end, is_stored=is_stored, must_release=must_release)
 
@@ -621,8 +622,8 @@ class _KeeperLoop:
         )
         if end.cause == CANCELLED and self._terms.is_on_demand:
             end = end.replace(reason=self._fetch_cancel_reason())
-            # If the server was cancelled while a configuration mistake kept it from becoming ready, report that mistake
-            # as a failure instead.
+            # If the node stopped the server while a configuration mistake kept it from becoming ready, report that
+            # mistake as a failure instead.
             if end.reason and self._worker is not None and self._worker.misconfiguration_message:
                 end = end.replace(cause=FAILED, reason=self._worker.misconfiguration_message)
         return end

@@ -52,7 +52,7 @@ def working_directory() -> bytes:
 
 
 def capture_caller_terms(program: bytes, directory: bytes, variables: Variables) -> JobTerms:
-    """Returns the settings that a job inherits from this process: umask, resource limits and virtual environment."""
+    """Returns what a job inherits: this process's umask and soft limits, and the program's virtual environment."""
     soft_limits = {name: resource.getrlimit(getattr(resource, name))[0] for name in _RLIMIT_NAMES}
     limits = {name: _UNLIMITED if limit == resource.RLIM_INFINITY else limit for name, limit in soft_limits.items()}
     if sys.platform == "darwin":

@@ -24,7 +24,7 @@ _PLENTIFUL_FRACTION = 0.25
 _MARGIN_FRACTION = 0.02
 # Changes in memory use below this fraction of the node's memory are ignored as noise.
 _NOISE_FRACTION = 0.002
-# If a job's memory use has not grown for this many seconds, it is accepted as normal, and no longer raises the job's
+# Minimum seconds without growth before a job's memory use is accepted as normal, and no longer raises the job's
 # OOM score. On a node that never has plenty of free memory, this is the only way for a large job to be accepted.
 _PLATEAU_SECONDS = 600.0
 # A job's memory use is accepted as normal only if it has not grown for this fraction of the job's run time. Without
@@ -45,7 +45,7 @@ _STEADY_TOLERANCE = 0.01
 # seconds between two measurements.
 _MAX_STEADY_INTERVAL_SECONDS = 120.0
 # If the node's available memory falls by this fraction, the job's memory is measured at once, without waiting for the
-# next regular measurement.
+# next regular measurement, as far as the CPU budget allows.
 _DROP_FRACTION = 1 / 3
 # Number of extra measurements of a job's memory that may be made in a row, regardless of their CPU cost. One is made
 # each time that the node's available memory drops by a third, so this is enough until the node is full.

@@ -89,7 +89,7 @@ class StopSignalSender:
         # traps SIGURG for that.
         _signal_each((pid for pid in launchers if launchers[pid] is LauncherKind.SRUN), signal.SIGURG)
 
-        # Send SIGTERM. The package manager pixi gets SIGKILL instead, because it would start its next task once the
+        # Send SIGTERM. The package manager pixi may get SIGKILL instead, because it would start its next task once the
         # user's program has exited. Its descendants are signalled last, so that no parent can react to the exit of a
         # child before it has been signalled itself.
         pixi_pids = pixi_processes_to_kill_on_stop(job_processes, self.pids_with_postponed_sigterm)

@@ -1,4 +1,4 @@
-"""The messages to and from a keeper, the process that holds a claim and runs one copy (rank) of a job's command.
+"""The messages to and from a keeper, the process that holds a claim and runs one copy of a job's command.
 
 A keeper reports `CopyReady` when it holds its claim, `CopyStarted` after `StartCommandRequest`, and exactly one
 `CopyEnded`. Release 0.2 has the same message kinds, with fewer fields.
@@ -165,7 +165,7 @@ class LinkPong(JobMessage, kind="alive"):
 
 
 class StartBarrier:
-    """A barrier that opens when all copies (ranks) of a job are ready to start.
+    """A barrier that opens when all copies of a job are ready to start.
 
     No copy starts earlier. So if a node fails before then, nothing has run, and the job only has to request new claims.
     """
@@ -195,5 +195,5 @@ class StartBarrier:
 
 
 def exit_report_for_error(error: ShoalError, *, skip: bool = False) -> CopyEnded:
-    """Returns the report that one rank of a job has ended with `error`. With `skip`, the job may try another node."""
+    """Returns the report that one copy of a job has ended with `error`. With `skip`, the job may try another node."""
     return CopyEnded(code=error.exit_code, problem=error.to_wire(), skip=skip)

@@ -1,7 +1,7 @@
 """Describes a job (`JobSpec`), the launch of one of its copies (`CopyLaunch`), and that copy's environment. No I/O.
 
-A copy is one rank of a job, and runs under one claim. The caller is the process that submitted or started the job.
-Arguments, paths and variables are bytes, so that they arrive unchanged on a node with another locale.
+A job has one or more copies, numbered by rank. Each runs under one claim. The caller is the process that submitted or
+started the job. Arguments, paths and variables are bytes, so that they arrive unchanged on a node with another locale.
 """
 
 from __future__ import annotations
@@ -185,7 +185,7 @@ class JobSpec(PlainValue):
 
 
 class CopyLaunch(PlainValue):
-    """What a node needs to start one copy (rank) of a job.
+    """What a node needs to start one copy of a job.
 
     `assigned` holds the environment variables that shoal sets. `socket` is the API socket of the agent that granted the
     claim. Add new fields to `JobTerms` instead, because release 0.2 fails on an unknown field here.
@@ -242,9 +242,9 @@ def _rank_and_host_env_variables(claims: Sequence[ClaimRow], rank: int) -> dict[
 
 
 def _torch_distributed_variables(claims: Sequence[ClaimRow], rank: int) -> dict[str, str]:
-    """Returns the environment variables that torch.distributed and torchrun read, for one rank of a job.
+    """Returns the environment variables that torch.distributed and torchrun read, for one copy of a job.
 
-    Each rank is presented to PyTorch as a separate node, because it sees only its own GPUs. The variables that start
+    Each copy is presented to PyTorch as a separate node, because it sees only its own GPUs. The variables that start
     with `PET_` set the command-line options of torchrun.
     """
     master_host = host_of_address(claims[0]["addr"])

@@ -56,8 +56,8 @@ def build_submission(
 
     `lines_from` is only for error messages: it names the source of the input lines in `options.each_line`.
 
-    The job includes a copy of its script. If `in_place` is True, nodes that have the original file run that file
-    instead.
+    The job includes a copy of its script. If `in_place` is True, nodes that have the original file, unchanged, normally
+    run that file instead.
     """
     # Complete the options from the array's `%N` suffix and from the script's directives.
     if isinstance(options.array, str):

@@ -159,7 +159,7 @@ def write_all(descriptor: int, data: bytes) -> None:
 
 
 def send_message(descriptor: int, message: JobMessage) -> None:
-    """Writes a message to the descriptor. Errors are ignored: a dead receiver is noticed when its replies end."""
+    """Writes a message to the descriptor. A dead receiver is ignored here, and noticed when its replies end."""
     try:
         write_all(descriptor, encode(message.to_map(), REPLY_BYTES))
     except OSError as error:

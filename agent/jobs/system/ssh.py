@@ -47,7 +47,8 @@ _UNRESOLVED_MESSAGE = b"Could not resolve hostname"
 # logins only if a login has failed, and not if a node is down.
 LOGIN_FAILED_PREFIX = "cannot start shoal on"
 # Matches OpenSSH's errors for a rejected login. A server may ban this machine after several of those. "Connection
-# closed by" is included, because that is all that ssh prints for an expired account or a denial by PAM.
+# closed by" is included if it comes after the key exchange, because that is all that ssh prints for an expired account
+# or a denial by PAM.
 _LOGIN_DENIED = re.compile(
     r"Permission denied|Too many authentication failures|Authentication failed|Host key verification failed"
     r"|Unable to negotiate|account has expired|Password change required|Connection closed by (?!UNKNOWN)\S+ port"

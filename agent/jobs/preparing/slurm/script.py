@@ -91,7 +91,7 @@ class JobScript:
         return options.replace(command=[*self._interpreter, *options.command])
 
     def warnings_if_ranks_may_share_node(self, options: JobOptions) -> list[str]:
-        """Returns a warning if the script asks for several nodes, but two of its ranks may land on one node."""
+        """Returns a warning if the script asks for several nodes, but two of its copies may land on one node."""
         nodes = self._directives.values.get("nodes", 1)
         if nodes <= 1 or (options.copies or 1) == 1 or _requires_separate_node_per_rank(options):
             return []
@@ -237,7 +237,7 @@ def _python_paths_in(script_text: str) -> Iterator[bytes]:
 
 
 def _requires_separate_node_per_rank(options: JobOptions) -> bool:
-    """Returns True if the options guarantee that each rank of the job runs on a different node.
+    """Returns True if the options guarantee that each copy of the job runs on a different node.
 
     `spread` does not count, because it is only a preference.
     """
@@ -246,7 +246,7 @@ def _requires_separate_node_per_rank(options: JobOptions) -> bool:
     anti_affinity = options.rules.get("anti_affinity")
     if not anti_affinity or options.strategy == "strict_pack":
         return False
-    # With `apart_from`, the rule keeps the ranks away from the listed nodes, and not from each other.
+    # With `apart_from`, the rule keeps the copies away from the listed nodes, and not from each other.
     return not anti_affinity.get("apart_from")
 
 

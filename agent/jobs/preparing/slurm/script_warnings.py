@@ -83,7 +83,7 @@ def slurm_usage_warnings_for_shell_script(
 
     shoal exports the Slurm variables in `exported`, and sets those in `shell_only` without exporting them. Other
     scripts that the script refers to are read from `directory` and checked too, unless that is None. `steps` holds the
-    number of tasks that `srun` starts by default, and the number of copies (ranks) of the job.
+    number of tasks that `srun` starts by default, and the number of copies of the job.
     """
     default_tasks, copies = steps
     exported = {*exported, *_slurm_variables_exported_by_script(text)}
@@ -149,7 +149,7 @@ def _referenced_scripts(line: str) -> list[tuple[str, str]]:
 def _srun_warnings(line: str, default_tasks: int, copies: int, *, is_only_step: bool) -> list[str]:
     """Returns a warning if a line calls `srun` in a way that shoal's shell function cannot emulate.
 
-    `copies` is the job's number of copies (ranks). `is_only_step` is True if the script runs `srun` only once.
+    `copies` is the job's number of copies. `is_only_step` is True if the script runs `srun` only once.
     """
     if wrapped := _WRAPPED_SRUN.search(line):
         wrapper = "a path" if wrapped[1] == "/" else wrapped[1].strip()

@@ -35,9 +35,9 @@ from ..attempt import TaskAttempt, describe_exit_code
 from ..batch import DONE, FAILED
 from .failing_nodes import FailingNodes
 
-# Waiting jobs avoid nodes with less free memory than their earlier runs used, but only for this many seconds of
-# waiting. Without this limit, one task that filled a node's memory would keep all similar tasks off that node for a
-# week.
+# Waiting jobs avoid nodes with less free memory than their earlier runs used, but only until none of them has got
+# resources for this many seconds. Without this limit, one task that filled a node's memory would keep all similar tasks
+# off that node for a week.
 _PEAK_MEMORY_SECONDS = 300.0
 
 
@@ -52,7 +52,8 @@ class NodeFaultsOfJobKind:
         self._use_peak_memory_until = math.inf
         """Until this time, the jobs avoid nodes with less free memory than their earlier runs needed.
 
-        It is infinite until the jobs begin to wait for resources.
+        It is infinite while no countdown runs: before the jobs begin to wait, and again when one gets resources in
+        time.
         """
 
     def should_filter_nodes_by_peak_memory(self, now: float) -> bool:
@@ -79,7 +80,7 @@ class NodeFaultsOfJobKind:
     def avoid_node_after_failed_launch(
         self, attempt: TaskAttempt, rank: int, end: CopyEnded, now: float, files_timeout_s: float
     ) -> None:
-        """Avoids the node on which `rank` of an attempt failed to start, for a backoff period.
+        """Avoids the node on which the copy `rank` of an attempt failed to start, for a backoff period.
 
         `files_timeout_s` is the number of seconds within which missing files may still reappear.
         """
@@ -159,9 +160,9 @@ class NodeFaultsOfJob:
             self.skips_wrong_arch = False
 
     def record_attempt_end(self, attempt: TaskAttempt, now: float) -> None:
-        """Updates the nodes' failure counts after a run of a task.
+        """Updates the nodes' failure counts after an attempt (one run of a task).
 
-        A success counts for all nodes of the run. A failure counts only against the node whose process failed first.
+        A success counts for all nodes of the attempt. A failure counts only against the node whose copy failed first.
         """
         end = attempt.verdict
         if attempt.task_state == DONE:

@@ -236,7 +236,7 @@ class ClaimRequests:
         """Begins with no open requests, and with no record of any job or node.
 
         `store` supplies the waiting tasks, and `links` tells which nodes are unreachable. `request_claims` sends a
-        request to the agent. `attempts` is a live view of the runs of tasks in progress, by claim id.
+        request to the agent. `attempts` is a live view of the attempts (runs of tasks) in progress, by claim id.
         """
         self._store = store
         self._links = links
@@ -531,7 +531,8 @@ class ClaimRequests:
             # If no other node is left, also allow the nodes whose processor could not run the program.
             history.faults.allow_wrong_arch_nodes_if_no_other_fits(kind, asked.avoid, request.asked_at)
         else:
-            # Fail the job if its files are missing on every node that fits.
+            # Fail the job if its files are missing on every node that fits. But first retry the nodes on which only
+            # other jobs missed their files.
             names_node = "node" in request.args
             why = kind.failure_reason_or_retry_avoided_nodes(
                 asked.job, asked.avoid, request.asked_at, self._monotonic_clock(), names_node=names_node
@@ -602,7 +603,7 @@ class ClaimRequests:
     def release_unused_claims(self, claim_id: str, *, must_pause: bool = False) -> None:
         """Gives back the resources of a task that did not start, and restores its job's place in line.
 
-        Does nothing if the task has started. With `must_pause`, the next request is delayed.
+        Does nothing if the task has started. With `must_pause`, the request pauses before it is sent again unchanged.
         """
         if (grant := self._grants.pop(claim_id, None)) is None:
             return
@@ -615,7 +616,7 @@ class ClaimRequests:
                 request.paused_until = self._monotonic_clock() + 5 * _RESEND_SECONDS
 
     def record_start_failure(self, attempt: TaskAttempt, rank: int, end: CopyEnded) -> None:
-        """Makes later requests avoid the node on which `rank` of an attempt could not start."""
+        """Makes later requests avoid the node on which the copy `rank` of an attempt could not start."""
         job = self._store.job_row(JobId(job=attempt.job))
         # A wrong CPU architecture affects only this job, because jobs with the same needs may run other programs.
         if end.is_foreign:

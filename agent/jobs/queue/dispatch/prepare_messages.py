@@ -27,7 +27,7 @@ def build_prepare_messages(  # noqa: PLR0913 - each argument supplies a part of 
     *,
     login_variables: Variables | None,
 ) -> list[PrepareCopy]:
-    """Builds the messages that tell a task's nodes what to run and where to log, one message for each rank.
+    """Builds the messages that tell a task's nodes what to run and where to log, one message for each copy.
 
     `answer` is the agent's answer to `reserve`, with the granted claims. `handover` is the secret with which the task's
     processes take those claims over.
@@ -37,7 +37,7 @@ def build_prepare_messages(  # noqa: PLR0913 - each argument supplies a part of 
 
     Raises BadFrame if a message cannot be encoded, for example because it is too large.
     """
-    # Work out the command and the variables that all ranks have in common.
+    # Work out the command and the variables that all copies have in common.
     claims = answer["claims"]
     attempt_number = task["attempt"] + 1
     spec, task_variables = batch.task_spec_and_variables(attempt.job, attempt.task, task["line"], attempt_number)
@@ -48,7 +48,7 @@ def build_prepare_messages(  # noqa: PLR0913 - each argument supplies a part of 
 
     messages: list[PrepareCopy] = []
     for rank, claim in enumerate(claims):
-        # Add what is specific to this rank.
+        # Add what is specific to this copy.
         launch = spec.build_launch(claims, rank, handover)
         assigned_variables = {**launch.assigned, **task_variables, **encode_variables(job_variables(answer))}
         is_local = claim["node_id"] == claim["holder"]

@@ -30,7 +30,8 @@ class StoreOrigin(PlainValue):
 class StoreLocation(PlainValue):
     """Where a job database is in the user's home directory, and on which node its jobs were submitted.
 
-    `shares_ids` is True if its job ids are unique among all queues in the home directory. Those of release 0.3 are not.
+    `shares_ids` is True if its queue takes job ids from the sequence that the queues in the home directory share.
+    Release 0.3 does not.
     """
 
     directory: str
