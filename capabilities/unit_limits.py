@@ -51,7 +51,7 @@ def _memory_max_limit(probe: ProbeRun, cgroups: cgroup.Cgroups, labels: Mapping[
     if not isinstance(machine_mb, int) or limit_mb >= machine_mb:
         return None
     effect = f"{format_mb(limit_mb)} of the machine's {format_mb(machine_mb)} of memory"
-    return _limit_if_systemd_unit(lowest.path, f"MemoryMax={limit_mb}M limits this node to {effect}")
+    return _systemd_unit_limit_or_none(lowest.path, f"MemoryMax={limit_mb}M limits this node to {effect}")
 
 
 def _cpu_quota_limit(probe: ProbeRun, cgroups: cgroup.Cgroups, labels: Mapping[str, CapValue]) -> UnitLimit | None:
@@ -62,12 +62,12 @@ def _cpu_quota_limit(probe: ProbeRun, cgroups: cgroup.Cgroups, labels: Mapping[s
     cpus = labels.get("cpu_count")
     if not isinstance(cpus, int) or milli >= cpus * 1000:
         return None
-    return _limit_if_systemd_unit(
+    return _systemd_unit_limit_or_none(
         path, f"CPUQuota={milli / 10:g}% limits this node to {milli / 1000:g} of the machine's {cpus} CPUs"
     )
 
 
-def _limit_if_systemd_unit(path: str, text: str) -> UnitLimit | None:
+def _systemd_unit_limit_or_none(path: str, text: str) -> UnitLimit | None:
     """Returns a `UnitLimit` if the cgroup file at `path` belongs to a systemd service or slice, or else None.
 
     The limit of a container is not reported, because users expect it.

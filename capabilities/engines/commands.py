@@ -17,7 +17,7 @@ OLLAMA, LLAMA_SERVER, VLLM = "ollama", "llama-server", "vllm"
 VLLM_MIN_COMPUTE = 705
 
 
-class _FlagTable(NamedTuple):
+class _EngineFlagTable(NamedTuple):
     """The flags of an engine. Each string is a space-separated list of names.
 
     `settings`: maps each setting to the flags and environment variables that set it.
@@ -33,7 +33,7 @@ class _FlagTable(NamedTuple):
 
 
 FLAG_TABLES = {
-    OLLAMA: _FlagTable(
+    OLLAMA: _EngineFlagTable(
         {
             "context": "OLLAMA_CONTEXT_LENGTH",
             "cache_type": "OLLAMA_KV_CACHE_TYPE",
@@ -43,7 +43,7 @@ FLAG_TABLES = {
         ignored="--format --keepalive --dimensions --width --height --steps --seed --negative",
         switches="--verbose --think --hidethinking --nowordwrap --insecure --truncate --experimental",
     ),
-    LLAMA_SERVER: _FlagTable(
+    LLAMA_SERVER: _EngineFlagTable(
         {
             "model": "-m --model LLAMA_ARG_MODEL",
             "repository": "-hf -hfr --hf-repo LLAMA_ARG_HF_REPO",
@@ -72,7 +72,7 @@ FLAG_TABLES = {
         " --webui --no-webui --ui --no-ui --embedding --embeddings --rerank --reranking -cb --cont-batching -kvu"
         " --kv-unified --context-shift --no-context-shift --no-warmup --no-mmproj --offline --log-disable",
     ),
-    VLLM: _FlagTable(
+    VLLM: _EngineFlagTable(
         {
             "model": "--model",
             "context": "--max-model-len",
@@ -194,7 +194,9 @@ def parse_engine_command(
 
 
 def find_engine_command(description: str) -> EngineCommand | None:
-    """Finds and parses an engine's command inside free text. Returns None unless it has a setting or an unknown flag.
+    """Finds and parses an engine's command inside free text.
+
+    Returns None if there is no such command, or if the command has neither a setting nor an unknown flag.
 
     A quoted prompt after the command is dropped.
     """

@@ -70,11 +70,13 @@ def restore_layer_lists(header: Mapping[str, object], tensors: Mapping[str, obje
         ]
 
     architecture = header.get("general.architecture")
-    omitted = {f"{architecture}.{key}": values for key, values in restored.items() if _is_list_omitted(metadata, key)}
+    omitted = {
+        f"{architecture}.{key}": values for key, values in restored.items() if _is_present_but_empty(metadata, key)
+    }
     return {**header, **omitted}
 
 
-def _is_list_omitted(metadata: ModelMetadata, key: str) -> bool:
+def _is_present_but_empty(metadata: ModelMetadata, key: str) -> bool:
     return key in metadata.values and metadata.values[key] in (None, [])
 
 
@@ -87,10 +89,10 @@ def shape_from_gguf(header: Mapping[str, object], vocabulary: int = 0) -> ModelS
     count, width = metadata.number("block_count"), metadata.number("embedding_length")
     if metadata.values.get("attention.causal") is False:
         return ModelShape()
-    if _is_list_omitted(metadata, "attention.head_count_kv") or not 0 < count <= MAX_LAYERS:
+    if _is_present_but_empty(metadata, "attention.head_count_kv") or not 0 < count <= MAX_LAYERS:
         return None
     return shape_from_layers(
-        _cache_layers(metadata, architecture, count),
+        _layer_cache_sizes(metadata, architecture, count),
         heads=max(metadata.numbers_by_layer("attention.head_count", count)),
         window=metadata.number("attention.sliding_window", default=_DEFAULT_WINDOWS.get(architecture, 0)),
         width=width,
@@ -98,7 +100,7 @@ def shape_from_gguf(header: Mapping[str, object], vocabulary: int = 0) -> ModelS
     )
 
 
-def _cache_layers(metadata: ModelMetadata, architecture: str, layer_count: int) -> Iterator[Layer]:
+def _layer_cache_sizes(metadata: ModelMetadata, architecture: str, layer_count: int) -> Iterator[Layer]:
     """Yields the size of each cache that a GGUF model keeps: KV caches for attention, and recurrent states."""
     heads = max(metadata.numbers_by_layer("attention.head_count", layer_count))
     kv_heads = metadata.numbers_by_layer("attention.head_count_kv", layer_count, heads)
@@ -118,7 +120,7 @@ def _cache_layers(metadata: ModelMetadata, architecture: str, layer_count: int) 
     sliding_key_length = metadata.number("attention.key_length_swa") or key_length
     sliding_value_length = metadata.number("attention.value_length_swa") or value_length
     state_size = _recurrent_state_size(metadata, heads)
-    slides = _sliding_window_flags(metadata, architecture, layer_count)
+    slides = _which_layers_use_sliding_window(metadata, architecture, layer_count)
     attention_interval = metadata.number("full_attention_interval") or _ATTENTION_INTERVALS.get(architecture, 1)
     # In Nemotron H, a layer with a feed-forward block has no recurrent state.
     is_stateless = [0] * layer_count
@@ -140,7 +142,7 @@ def _cache_layers(metadata: ModelMetadata, architecture: str, layer_count: int) 
             yield Layer(state=state_size)
 
 
-def _sliding_window_flags(metadata: ModelMetadata, architecture: str, count: int) -> list[bool]:
+def _which_layers_use_sliding_window(metadata: ModelMetadata, architecture: str, count: int) -> list[bool]:
     pattern = "attention.sliding_window_pattern"
     if metadata.number_list(pattern):
         return [bool(slides) for slides in metadata.numbers_by_layer(pattern, count)]

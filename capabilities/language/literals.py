@@ -7,14 +7,14 @@ The parameter `label` is the definition of the key's label or device field, or N
 import re
 
 from ..requirement.faults import BOUND_SIGNS
-from ..requirement.form_terms import Unquoted, span_selected_by
-from ..requirement.format import FALSE, TRUE, form_of
-from ..values.amounts import AMOUNT, AmountError, parse_int_in_form, rounded_size_range
+from ..requirement.form_terms import Unquoted, value_range_for_comparison
+from ..requirement.format import FALSE, TRUE, value_format_of
+from ..values.amounts import AMOUNT, AmountError, parse_label_text_to_int, rounded_size_range
 from ..values.decimals import fixed_point_or_none
 from ..values.forms import Form
 from ..values.label_text import BOOL_WORDS
 from ..values.labels import LabelDefinition, closest_key, lookup_label
-from ..values.synonyms import native_key
+from ..values.synonyms import translate_foreign_label_key
 from ..values.units import has_unconvertible_unit
 from ..values.values import INT, CapValue, Kind
 
@@ -23,22 +23,22 @@ _VERSION = re.compile(r"v[0-9].*", re.DOTALL)
 _MEMORY_UNIT = re.compile(r"[KMGTP]i?|[KMGTPkmgtp]i?[Bb]")
 
 
-def parse_quantity_or_series(key: str, sign: str, raw: str) -> Unquoted | None:
-    """Parses an unquoted quantity (`price<0.5`) or version series (`kernel=6.1`).
+def parse_quantity_or_version_prefix(key: str, sign: str, raw: str) -> Unquoted | None:
+    """Parses an unquoted quantity (`price<0.5`) or version prefix (`kernel=6.1`, which matches all of 6.1.x).
 
     Returns None for any other value, which is then compared as an ordinary Int or Str. It also returns None in two
     cases where the value's unit matters. The first is a unit of memory, as in `disk_gb>=2TB`, which only keys that end
     in `_mb` take. The second is a unit that cannot be converted, in a test for equality: `bandwidth=10gbps` must not
     match `10mbps`.
     """
-    if span_selected_by(key, sign, raw) is None or _looks_like_memory(raw):
+    if value_range_for_comparison(key, sign, raw) is None or _looks_like_memory(raw):
         return None
     if sign not in BOUND_SIGNS and has_unconvertible_unit(key, raw):
         return None
     return Unquoted(raw)
 
 
-def parse_bare_value(key: str, label: LabelDefinition | None, raw: str) -> CapValue:
+def parse_unquoted_value(key: str, label: LabelDefinition | None, raw: str) -> CapValue:
     """Parses an unquoted value after `=`, `!=` or in a list."""
     if raw in (TRUE, FALSE):
         return raw == TRUE
@@ -46,21 +46,21 @@ def parse_bare_value(key: str, label: LabelDefinition | None, raw: str) -> CapVa
         return raw
     if label is not None and label.kind is Kind.BOOL and raw.isalpha():
         return BOOL_WORDS.get(raw.lower(), raw)
-    number = parse_int_in_form(key, raw, form_of(key, label))
+    number = parse_label_text_to_int(key, raw, value_format_of(key, label))
     return raw if number is None else number
 
 
-def parse_bare_bound(key: str, label: LabelDefinition | None, raw: str, operator: str) -> int | str:
+def parse_unquoted_bound(key: str, label: LabelDefinition | None, raw: str, operator: str) -> int | str:
     """Parses the unquoted value after `>=`, `<=`, `>` or `<`. Returns an Int, or a version as text."""
     if _VERSION.fullmatch(raw):
         return raw
     # A rounded size such as `24.0G` stands for all sizes that are printed that way. Choose the bound so that
     # `>=24.0G` and `<=24.0G` include all those sizes, and `>24.0G` and `<24.0G` exclude them.
-    if size_range := parse_rounded_size(key, label, raw):
+    if size_range := parse_rounded_size_as_mb_range(key, label, raw):
         smallest, largest = size_range
         return smallest if operator in (">=", "<") else largest
     is_text_label = label is not None and label.kind is Kind.STR
-    number = None if is_text_label else parse_int_in_form(key, raw, form_of(key, label))
+    number = None if is_text_label else parse_label_text_to_int(key, raw, value_format_of(key, label))
     if number is not None:
         return number
     may_hold_version = is_text_label or label is None
@@ -69,12 +69,12 @@ def parse_bare_bound(key: str, label: LabelDefinition | None, raw: str, operator
     raise _invalid_bound_error(key, label, raw, operator)
 
 
-def parse_rounded_size(key: str, label: LabelDefinition | None, raw: str) -> tuple[int, int] | None:
+def parse_rounded_size_as_mb_range(key: str, label: LabelDefinition | None, raw: str) -> tuple[int, int] | None:
     """Returns the smallest and largest size in MiB that shoal's command output rounds to `raw`, such as `24.0G`.
 
     Returns None if the key does not hold an amount of memory, or if shoal never prints a size in this format.
     """
-    return rounded_size_range(raw) if form_of(key, label) is Form.MEBIBYTES else None
+    return rounded_size_range(raw) if value_format_of(key, label) is Form.MEBIBYTES else None
 
 
 def parse_quoted_bound(key: str, label: LabelDefinition | None, text: str, operator: str) -> int | str:
@@ -82,8 +82,8 @@ def parse_quoted_bound(key: str, label: LabelDefinition | None, text: str, opera
 
     Users have to quote a version that contains spaces or brackets.
     """
-    if form_of(key, label) is Form.MEBIBYTES and _looks_like_memory(text):
-        return parse_bare_bound(key, label, text, operator)
+    if value_format_of(key, label) is Form.MEBIBYTES and _looks_like_memory(text):
+        return parse_unquoted_bound(key, label, text, operator)
     is_text = label.kind is Kind.STR if label is not None else not INT.fullmatch(text)
     if _VERSION.fullmatch(text) or (is_text and re.match("[0-9]", text)):
         return text
@@ -111,14 +111,14 @@ def _invalid_bound_error(key: str, label: LabelDefinition | None, raw: str, oper
         return AmountError(problem=f"{raw} is not an Int or a version", hint=f"write {key}{operator}number({raw})")
     # The value has a unit, so the user may have meant a similar key that holds memory, such as `ram_mb` for `ram`.
     if AMOUNT.fullmatch(raw):
-        candidates = (key.lower() + "_mb", key.lower(), native_key(key), closest_key(key))
+        candidates = (key.lower() + "_mb", key.lower(), translate_foreign_label_key(key), closest_key(key))
         meant_key = next((name for name in candidates if name and lookup_label(name)), "")
         holds_memory = meant_key.endswith("_mb")
         hint = f"did you mean {meant_key}?" if holds_memory else "only keys that end in _mb take a unit of memory"
         return AmountError(problem=f"{key} is not an amount of memory", hint=hint)
     may_be_text = raw[:1].isalpha() and (label is None or label.kind is Kind.STR)
     hint = f"write {key}={raw} for equality" if may_be_text else f"example: {key}{operator}5"
-    wanted = form_of(key, label).value
+    wanted = value_format_of(key, label).value
     return AmountError(
         problem=f"{key}{operator} must be followed by {wanted}, or by a version such as v5.15", hint=hint
     )

@@ -22,20 +22,22 @@ _QUOTED_OR_INT = re.compile(r'("(?:\\.|[^"\\])*")|int\((-?[0-9]+)\)')
 
 def digest_text(constraints: Iterable[Constraint]) -> str:
     """Formats the terms exactly as release 0.15.0 did, so that the hash of a supervisor's command stays the same."""
-    return ", ".join(map(_digest_text_of_term, constraints))
+    return ", ".join(map(_format_term_for_legacy_digest, constraints))
 
 
-def _digest_text_of_term(term: Constraint) -> str:
+def _format_term_for_legacy_digest(term: Constraint) -> str:
     """Formats one term as release 0.15.0 did, without the `MiB` and `int(...)` that later releases print."""
     match term:
         case AnyOf():
             return f"({' | '.join(map(digest_text, term.alternatives))})"
         case Not():
-            return "not " + _digest_text_of_term(term.term)
+            return "not " + _format_term_for_legacy_digest(term.term)
         case FormTerm():
             text = format_term(to_legacy_term(term))
         case _:
-            text = format_term(copy.deepcopy(term))  # the copy drops `has_unit`, so a size is printed without `MiB`
+            # Copying the term clears its `has_unit` flag, so that a size is printed without `MiB`, as release 0.15.0
+            # did.
+            text = format_term(copy.deepcopy(term))
     if form_of_key(term.key) is Form.DECIMAL:
         return _QUOTED_OR_INT.sub(lambda found: found[1] or found[2], text)
     return text

@@ -1,7 +1,8 @@
-"""Gives a `FormTerm` the fields of the terms that releases before 0.16 parse from the same text.
+"""Keeps the attributes `value`, `bound` and `version` working on parsed conditions such as `price<0.5`.
 
-Those releases return an `Equals`, `MaxInt`, `MinVersion` or similar term where the parser now returns a `FormTerm`.
-Programs written for them read `value`, `bound` and `version`. The field `values` of a list is `FormTerm.values`.
+Releases before 0.16 return an `Equals`, `MaxInt`, `MinVersion` or similar term where the parser now returns a
+`FormTerm`. Programs written for them read `value`, `bound` and `version`. The field `values` of a list is
+`FormTerm.values`.
 """
 
 from typing import Protocol
@@ -10,8 +11,8 @@ from ..values.values import CapValue
 from .faults import BOUND_SIGNS
 
 
-class _SignAndValues(Protocol):
-    """The part of `FormTerm` that the fields are computed from. Importing that class would make an import cycle."""
+class _HasOperatorAndValues(Protocol):
+    """The attributes of `FormTerm` that `LegacyTermFields` reads. Importing `FormTerm` would be an import cycle."""
 
     @property
     def sign(self) -> str: ...
@@ -29,13 +30,13 @@ class LegacyTermFields:
     __slots__ = ()
 
     @property
-    def value(self: _SignAndValues) -> CapValue:
+    def value(self: _HasOperatorAndValues) -> CapValue:
         if self.sign not in ("=", "!="):
             raise AttributeError(f"a term with {self.sign} has no single value")
         return self.values[0]
 
     @property
-    def bound(self: _SignAndValues) -> int:
+    def bound(self: _HasOperatorAndValues) -> int:
         """Returns the inclusive bound of a comparison with a whole number, such as 7 for `<8`."""
         number = self.values[0]
         if self.sign not in BOUND_SIGNS or isinstance(number, str):
@@ -43,7 +44,7 @@ class LegacyTermFields:
         return number + {">": 1, "<": -1}.get(self.sign, 0)
 
     @property
-    def version(self: _SignAndValues) -> str:
+    def version(self: _HasOperatorAndValues) -> str:
         text = self.values[0]
         if self.sign not in BOUND_SIGNS or not isinstance(text, str):
             raise AttributeError("only a comparison with a decimal has a version")

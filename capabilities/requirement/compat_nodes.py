@@ -17,7 +17,7 @@ from .form_terms import FormTerm
 from .format import format_terms
 from .numbers import NumberTerm
 from .requirement import PlacementRequirement, all_terms
-from .terms import AnyOf, Constraint, Devices, Equals, LacksLabel, without_not
+from .terms import AnyOf, Constraint, Devices, Equals, LacksLabel, unwrap_negation
 
 
 def pin_to_label_values(
@@ -29,11 +29,11 @@ def pin_to_label_values(
     never holds where the original fails. Set `knows_numbers` for a node of release 0.15, which has `number(...)` but
     reads no units.
     """
-    # Find the keys of the terms that the node could get wrong.
+    # Find the label keys whose conditions the older node might evaluate wrongly.
     terms = list(all_terms(requirement.constraints))
     if knows_numbers:
-        terms = [term for term in terms if not _compares_plain_number(term, labels)]
-    keys_of_new_terms = {term.key for term in terms if isinstance(without_not(term), (NumberTerm, FormTerm))}
+        terms = [term for term in terms if not _is_number_term_unaffected_by_units(term, labels)]
+    keys_of_new_terms = {term.key for term in terms if isinstance(unwrap_negation(term), (NumberTerm, FormTerm))}
     keys_to_pin: set[str] = set()
     for key in keys_of_new_terms:
         terms_on_key = [term for term in terms if term.key == key]
@@ -42,19 +42,20 @@ def pin_to_label_values(
     if not keys_to_pin:
         return requirement
 
-    # Replace all terms on those keys. If one fails for `labels`, send only a term that makes the node refuse.
+    # Replace each condition on those keys with a test for the label's known value. If the known labels already fail a
+    # condition, return a requirement that the node is sure to reject.
     rewritten: list[Constraint] = []
     for term in requirement.constraints:
-        pinned = _pin_terms([term], keys_to_pin, labels)
+        pinned = _replace_with_exact_value_tests([term], keys_to_pin, labels)
         if pinned is None:
             return PlacementRequirement([_always_failing_term(term, keys_to_pin)])
         rewritten += pinned
     return PlacementRequirement(rewritten)
 
 
-def _compares_plain_number(term: Constraint, labels: Facts) -> bool:
+def _is_number_term_unaffected_by_units(term: Constraint, labels: Facts) -> bool:
     """Returns True for a `number(...)` term that release 0.15 evaluates correctly, although it ignores units."""
-    if not isinstance(without_not(term), NumberTerm):
+    if not isinstance(unwrap_negation(term), NumberTerm):
         return False
     value = labels.get(term.key)
     return form_of_key(term.key).to_fixed_point(term.key, value) == fixed_point_or_none(value)
@@ -80,7 +81,9 @@ def _compares_only_ints(terms: Sequence[Constraint], labels: Facts) -> bool:
     return True
 
 
-def _pin_terms(terms: Iterable[Constraint], keys: Container[str], labels: Facts) -> list[Constraint] | None:
+def _replace_with_exact_value_tests(
+    terms: Iterable[Constraint], keys: Container[str], labels: Facts
+) -> list[Constraint] | None:
     """Replaces each term on `keys` with a test for the label's known value. Returns None if the terms cannot hold.
 
     Even the terms that the node could evaluate are replaced. If such a term contradicted the test for the known value,
@@ -89,7 +92,9 @@ def _pin_terms(terms: Iterable[Constraint], keys: Container[str], labels: Facts)
     result: list[Constraint] = []
     for term in terms:
         if isinstance(term, AnyOf):
-            alternatives = list(filter(None, (_pin_terms(each, keys, labels) for each in term.alternatives)))
+            alternatives = list(
+                filter(None, (_replace_with_exact_value_tests(each, keys, labels) for each in term.alternatives))
+            )
             if not alternatives:
                 return None
             result.append(AnyOf(alternatives))

@@ -1,8 +1,10 @@
-"""Lets releases before 0.16, which lack the class `FormTerm`, load a pickled requirement.
+"""Keeps pickled requirements loadable by releases before 0.16.
 
-In the pickle, each `FormTerm` is replaced with the term that an older release would parse from the same text. The data
-of the `FormTerm`s is stored under an extra key. Older releases ignore that key; this release restores the terms from
-it. A `FormTerm` outside a requirement, as in an explanation, is pickled as a requirement with that one term.
+Those releases lack the class `FormTerm`, which represents conditions such as `price<0.5`. So the pickle holds a
+substitute: the object that they would parse from the same text. The original is stored under an extra key, which they
+ignore and this release reads.
+
+A single `FormTerm` is pickled by wrapping it in a requirement, so that the same substitution applies.
 """
 
 import copyreg
@@ -16,14 +18,14 @@ from .form_terms import FormTerm, Unquoted
 from .terms import AnyOf, Constraint, Not
 
 _Class = TypeVar("_Class", bound=type)
-# The key under which the pickled state stores the `FormTerm`s. Its value is a dict that maps a term's position, in the
-# order in which `_map_terms` visits the terms, to the term's operator and items.
+# The key under which the pickled state stores the `FormTerm`s. Its value is a dict from a term's index to the term's
+# operator and values. Terms are numbered in the order in which `_map_terms` visits them.
 _FORM_TERMS = "form terms"
 _SavedTerms = dict[int, tuple[str, list[object]]]
 
 
 class _TermsPickledAsRequirement(list[Constraint]):
-    """A list of a requirement's terms that is pickled as the whole requirement, and unpickled as its `constraints`."""
+    """A pickling helper: it stores a whole requirement, and unpickles as that requirement's `constraints`."""
 
     def __init__(self, requirement: Any) -> None:
         super().__init__(requirement.constraints)
@@ -42,19 +44,22 @@ def loadable_by_old_releases(requirement_class: _Class) -> _Class:
     default_setstate = vars(requirement_class)["__setstate__"]
 
     def portable_state(requirement: Any) -> Any:
-        legacy_terms, saved = _replace_form_terms(requirement.constraints)
+        legacy_terms, saved = _downgrade_terms_for_old_releases(requirement.constraints)
         if not saved:
             return default_getstate(requirement)
         return {**default_getstate(requirement_class(legacy_terms)), _FORM_TERMS: saved}
 
     def restore_form_terms(requirement: Any, state: Any) -> None:
         if _FORM_TERMS in state:
-            terms = _put_back_form_terms(state["constraints"], state[_FORM_TERMS])
+            terms = _restore_downgraded_terms(state["constraints"], state[_FORM_TERMS])
             state = default_getstate(requirement_class(terms))
         default_setstate(requirement, state)
 
     def reduce_lone_term(term: FormTerm) -> tuple[Any, ...]:
-        """Pickles a `FormTerm` outside a requirement as the first term of a requirement, if it has an older form."""
+        """Pickles a single term as `requirement.constraints[0]`, so that old releases can load it like a requirement.
+
+        A term that old releases cannot express is pickled in the normal way.
+        """
         if to_legacy_term(term) is term:
             return term.__reduce__()
         return operator.getitem, (_TermsPickledAsRequirement(requirement_class([term])), 0)
@@ -65,7 +70,7 @@ def loadable_by_old_releases(requirement_class: _Class) -> _Class:
     return requirement_class
 
 
-def _replace_form_terms(constraints: Iterable[Constraint]) -> tuple[list[Constraint], _SavedTerms]:
+def _downgrade_terms_for_old_releases(constraints: Iterable[Constraint]) -> tuple[list[Constraint], _SavedTerms]:
     """Replaces each `FormTerm` with its equivalent in releases before 0.16. Also returns the data to undo that."""
     saved: _SavedTerms = {}
     positions = itertools.count()
@@ -81,8 +86,8 @@ def _replace_form_terms(constraints: Iterable[Constraint]) -> tuple[list[Constra
     return _map_terms(constraints, replace), saved
 
 
-def _put_back_form_terms(constraints: Iterable[Constraint], saved: _SavedTerms) -> list[Constraint]:
-    """Rebuilds the `FormTerm`s that `_replace_form_terms` took out of the constraints."""
+def _restore_downgraded_terms(constraints: Iterable[Constraint], saved: _SavedTerms) -> list[Constraint]:
+    """Rebuilds the `FormTerm`s that `_downgrade_terms_for_old_releases` took out of the constraints."""
     positions = itertools.count()
 
     def put_back(term: Any) -> Any:
@@ -90,12 +95,12 @@ def _put_back_form_terms(constraints: Iterable[Constraint], saved: _SavedTerms) 
         if sign_and_items is None:
             return term
         sign, items = sign_and_items
-        return FormTerm(term.key, sign, map(_restore_item, items))
+        return FormTerm(term.key, sign, map(_restore_pickled_term_value, items))
 
     return _map_terms(constraints, put_back)
 
 
-def _restore_item(saved: Any) -> Any:
+def _restore_pickled_term_value(saved: Any) -> Any:
     return saved if isinstance(saved, (str, int)) else Unquoted(*saved)
 
 

@@ -26,6 +26,8 @@ def to_legacy_term(term: FormTerm) -> SingleKeyTerm:
         return _LISTS[term.sign](term.key, values)
     if not isinstance(first, str):
         return int_bound_term(term.key, term.sign, first)
-    with contextlib.suppress(ValueRefused):  # older releases refuse a bound such as `-0.5` or `.5`
+    # Older releases read any other bound as a version. `-0.5` and `.5` are not valid versions, so they have no old
+    # equivalent, and the term is returned unchanged.
+    with contextlib.suppress(ValueRefused):
         return VERSION_BOUNDS[term.sign](term.key, first)
     return term

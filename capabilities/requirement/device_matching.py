@@ -38,8 +38,8 @@ def record_fits_device_terms(terms: Sequence[Constraint], record: "NodeCapabilit
     if not choices:
         return groups_satisfy_terms(device_terms, record.devices)
 
-    # Resolve the first `AnyOf`, and leave the others to the recursion. Each alternative whose label terms hold is an
-    # option, which consists of the device terms of that alternative.
+    # Try each alternative of the first `AnyOf`, and leave further `AnyOf`s to the recursive call. Skip an alternative
+    # if the node's labels fail it. Of the others, only the device terms remain to be checked.
     other_terms = [*device_terms, *choices[1:]]
     options = [
         [term for term in alternative if count_device_terms(term)]
@@ -64,7 +64,7 @@ def groups_satisfy_terms(demands: Sequence[Devices], groups: Sequence[DeviceGrou
     """Returns True if the device groups can satisfy all demands, with no device serving two demands."""
     if len(demands) == 1 and demands[0].same is None:
         return sum(group.count for group in groups if group_matches_term(demands[0], group)) >= demands[0].count
-    # Equal demands are adjacent, so that the search can skip their permutations.
+    # Sort so that equal demands are adjacent. The search can then skip assignments that only swap equal demands.
     ordered = sorted(demands, key=lambda term: (term.same is None, repr(term)))
     return _DeviceAssignmentSearch(ordered, groups).has_solution()
 
@@ -106,10 +106,10 @@ class _DeviceAssignmentSearch:
             for group in self.groups
         ]
         together = [i for i, term in enumerate(self.demands) if term.same is not None]
-        classes = {i: self._groups_by_same_value(i, masks) for i in together}
-        return self._can_assign_same_terms(together, classes, masks, first=0)
+        classes = {i: self._partition_groups_by_field_value(i, masks) for i in together}
+        return self._can_satisfy_same_value_constraints(together, classes, masks, first=0)
 
-    def _groups_by_same_value(self, demand: int, masks: list[int]) -> list[set[int]]:
+    def _partition_groups_by_field_value(self, demand: int, masks: list[int]) -> list[set[int]]:
         """Partitions the device groups that match a `same(field)` term by their value of that field.
 
         `demand` is the index of the term. Returns one set of group indexes for each value.
@@ -121,7 +121,7 @@ class _DeviceAssignmentSearch:
                 by_value.setdefault(group.facts[field], set()).add(position)
         return list(by_value.values())
 
-    def _can_assign_same_terms(
+    def _can_satisfy_same_value_constraints(
         self, pending: list[int], classes: dict[int, list[set[int]]], masks: list[int], first: int
     ) -> bool:
         """Returns True if each pending `same(field)` term can be given one value of its field so that all terms fit.
@@ -130,7 +130,7 @@ class _DeviceAssignmentSearch:
         value. Bit i of `masks[g]` says that group g may satisfy term i. The search starts at the set with index
         `first`.
         """
-        if not self._meets_halls_condition(masks):
+        if not self._has_enough_devices_for_every_subset(masks):
             return False
         if not pending:
             return True
@@ -142,11 +142,11 @@ class _DeviceAssignmentSearch:
             narrowed = [mask if group in allowed else mask & ~(1 << term_index) for group, mask in enumerate(masks)]
             # Equal terms are interchangeable, so an equal next term need not try the earlier sets again.
             next_first = class_index if is_next_term_equal else 0
-            if self._can_assign_same_terms(still_pending, classes, narrowed, first=next_first):
+            if self._can_satisfy_same_value_constraints(still_pending, classes, narrowed, first=next_first):
                 return True
         return False
 
-    def _meets_halls_condition(self, masks: list[int]) -> bool:
+    def _has_enough_devices_for_every_subset(self, masks: list[int]) -> bool:
         """Returns True if every subset of the terms has enough matching devices (Hall's condition).
 
         `masks` holds, for each device group, the bit set of the terms that it may satisfy. After `MAX_TESTS` calls the

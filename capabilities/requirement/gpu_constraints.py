@@ -94,16 +94,16 @@ def _is_about_gpus(term: Constraint) -> bool:
 
 
 def selects_gpu_model(requirement: PlacementRequirement) -> bool:
-    return not _GPU_MODEL_KEYS.isdisjoint(_keys_and_device_fields(requirement.constraints))
+    return not _GPU_MODEL_KEYS.isdisjoint(_referenced_keys_and_device_fields(requirement.constraints))
 
 
 def with_gpu_condition(requirement: PlacementRequirement, condition: Term) -> PlacementRequirement:
     return PlacementRequirement(_add_to_gpu_terms(requirement.constraints, condition))
 
 
-def _keys_and_device_fields(terms: Iterable[Constraint]) -> Iterator[str]:
+def _referenced_keys_and_device_fields(terms: Iterable[Constraint]) -> Iterator[str]:
     for term in all_terms(terms):
-        yield from _keys_and_device_fields(term.where) if isinstance(term, Devices) else [term.key]
+        yield from _referenced_keys_and_device_fields(term.where) if isinstance(term, Devices) else [term.key]
 
 
 def _add_to_gpu_terms(terms: Iterable[Constraint], condition: Term) -> list[Constraint]:

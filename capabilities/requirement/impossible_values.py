@@ -1,6 +1,7 @@
 """Finds values that a key never has, such as `arch=aarch64`, and their right spelling. `review` makes the warnings.
 
-Each check covers `=`, `!=`, `in` and `not in`. A wrong value in an exclusion matters most, because the query succeeds.
+Each check covers `=`, `!=`, `in` and `not in`. A wrong value after `!=` or `not in` matters most: it excludes nothing,
+so the mistake goes unnoticed.
 """
 
 import ipaddress
@@ -37,7 +38,7 @@ class ValueWarning(NamedTuple):
         return self.text + (f"; did you mean {self.meant}?" if self.meant else "")
 
 
-def check_label_values(term: Constraint, known: Container[CapValue | None]) -> Iterator[ValueWarning]:
+def warn_of_impossible_label_values(term: Constraint, known: Container[CapValue | None]) -> Iterator[ValueWarning]:
     """Yields a warning for each value in another system's spelling (`aarch64`), or with a `*` inside quotes.
 
     `known` holds the values that the nodes have for the label. Those values never get a warning.
@@ -55,7 +56,7 @@ def check_label_values(term: Constraint, known: Container[CapValue | None]) -> I
             yield _quoted_pattern_warning(term, value)
 
 
-def check_node_fact_values(term: Constraint) -> Iterator[ValueWarning]:
+def warn_of_impossible_node_values(term: Constraint) -> Iterator[ValueWarning]:
     """Yields a warning for each value that the term's `node.*` key can never have, such as a shortened node id."""
     for value in map(str, listed_values(term)):
         if "*" in value:
@@ -70,7 +71,7 @@ def check_node_fact_values(term: Constraint) -> Iterator[ValueWarning]:
             yield _portless_address_warning(term, value)
 
 
-def list_item_warning(term: Constraint, label: str) -> ValueWarning:
+def comma_separated_label_warning(term: Constraint, label: str) -> ValueWarning:
     """Returns the warning for a term such as `roles=web` when a node's `label` is a list such as `web,db`.
 
     The warning suggests patterns that match the item at any position of the list.
@@ -81,7 +82,8 @@ def list_item_warning(term: Constraint, label: str) -> ValueWarning:
         first, last, between = f"{item},*", f"*{comma}{item}", f"*{comma}{item},*"
         spellings += [format_value(term.key, item), *(f"glob({quote(text)})" for text in (first, last, between))]
     return ValueWarning(
-        f"{term.key} is compared as a whole, also where it is {label!r}", _format_with_values(term, spellings)
+        f"{term.key} is compared as a whole, also where it is {label!r}",
+        _format_term_with_other_values(term, spellings),
     )
 
 
@@ -96,13 +98,15 @@ def _lacks_port(address: str) -> bool:
 
 def _portless_address_warning(term: Constraint, value: str) -> ValueWarning:
     text = f"node.address is never {value!r}, because it is compared as text, and has a port"
-    spellings = [_address_patterns(str(each)) for each in listed_values(term)]
+    spellings = [_ip_or_cidr_to_wildcard_patterns(str(each)) for each in listed_values(term)]
     if all(spellings):
-        return ValueWarning(text, _format_with_values(term, [each for of_value in spellings for each in of_value]))
+        return ValueWarning(
+            text, _format_term_with_other_values(term, [each for of_value in spellings for each in of_value])
+        )
     return ValueWarning(f'{text}; write a pattern such as 10.0.0.7:*, 10.0.* or glob("[fd00:*"), or use node.name')
 
 
-def _address_patterns(value: str) -> list[str]:
+def _ip_or_cidr_to_wildcard_patterns(value: str) -> list[str]:
     """Returns wildcard patterns for `node.address` that match exactly this IP address or CIDR network.
 
     Returns an empty list if the value is neither, or if `_MAX_PATTERNS` patterns cannot express the network.
@@ -114,7 +118,7 @@ def _address_patterns(value: str) -> list[str]:
     except ValueError:
         return []
     if isinstance(network, ipaddress.IPv6Network):
-        # The short form of an address omits zeros, so the addresses of a network have no common text.
+        # The text of an IPv6 address omits zeros, so no wildcard pattern can match a whole IPv6 network.
         if network.num_addresses > 1:
             return []
         return [f"glob({quote(f'[{network.network_address}]:*')})"]
@@ -131,10 +135,10 @@ def _address_patterns(value: str) -> list[str]:
 def _format_with_replaced_value(term: Constraint, wrong: str, right: str) -> str:
     """Formats the term with the value `wrong` replaced by the text `right`."""
     others = [format_value(term.key, value) for value in listed_values(term) if str(value) != wrong]
-    return _format_with_values(term, [right, *others])
+    return _format_term_with_other_values(term, [right, *others])
 
 
-def _format_with_values(term: Constraint, values: Sequence[str]) -> str:
+def _format_term_with_other_values(term: Constraint, values: Sequence[str]) -> str:
     """Formats the term with `values` in place of its own. A `!=` or `not in` term still excludes them."""
     if isinstance(term, NotEquals) and len(values) == 1:
         return f"{term.key}!={values[0]}"

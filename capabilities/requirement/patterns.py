@@ -26,19 +26,19 @@ def _pattern(text: object) -> str:
     return normalise_nfc(check_str(text, "pattern"))
 
 
-def _matches_at(piece: str, text: str, at: int) -> bool:
+def _pattern_piece_matches_at(piece: str, text: str, at: int) -> bool:
     """Returns True if `piece`, a part of a pattern without `*`, matches at index `at`. `text` must be long enough."""
     if "?" not in piece:
         return text.startswith(piece, at)
     return all(mark in ("?", character) for mark, character in zip(piece, text[at:], strict=False))
 
 
-def _find_piece(piece: str, text: str, start: int, end: int) -> int:
+def _find_pattern_piece(piece: str, text: str, start: int, end: int) -> int:
     """Returns the first index at which `piece` matches within `text[start:end]`, or -1. `?` matches any character."""
     if "?" not in piece:
         return text.find(piece, start, end)
     positions = range(start, end - len(piece) + 1)
-    return next((at for at in positions if _matches_at(piece, text, at)), -1)
+    return next((at for at in positions if _pattern_piece_matches_at(piece, text, at)), -1)
 
 
 @attrs.frozen
@@ -74,13 +74,13 @@ class Glob(LabelTerm):
         """Returns True if the pattern matches the whole text. It never backtracks."""
         first, *middle = self._pieces
         if not middle:
-            return len(text) == len(first) and _matches_at(first, text, 0)
+            return len(text) == len(first) and _pattern_piece_matches_at(first, text, 0)
         last = middle.pop()
         at, end = len(first), len(text) - len(last)
-        if at > end or not _matches_at(first, text, 0) or not _matches_at(last, text, end):
+        if at > end or not _pattern_piece_matches_at(first, text, 0) or not _pattern_piece_matches_at(last, text, end):
             return False
         for piece in middle:
-            position = _find_piece(piece, text, at, end)
+            position = _find_pattern_piece(piece, text, at, end)
             if position < 0:
                 return False
             at = position + len(piece)

@@ -5,10 +5,10 @@ Examples are `app>=1.9` and `app>=v1.9`, `ram_mb>=128` and `ram_mb>=128MiB`, and
 
 from collections.abc import Hashable, Iterable
 
-from .faults import bare_majors
-from .misreadings import may_be_decimal
+from .faults import major_only_versions
+from .misreadings import label_may_hold_decimals
 from .requirement import PlacementRequirement, all_terms
-from .terms import AnyOf, Constraint, Devices, MinInt, Not, without_not
+from .terms import AnyOf, Constraint, Devices, MinInt, Not, unwrap_negation
 from .versions import VersionBound
 
 
@@ -18,7 +18,7 @@ def spelling_cache_key(requirement: PlacementRequirement) -> tuple[Hashable, ...
     Equal requirements can differ in these details and get different warnings, so a cache of warnings must include the
     details in its key.
     """
-    return _term_spellings(requirement.constraints)
+    return _notation_details_of_terms(requirement.constraints)
 
 
 def has_ambiguous_version(requirement: PlacementRequirement) -> bool:
@@ -26,27 +26,29 @@ def has_ambiguous_version(requirement: PlacementRequirement) -> bool:
 
     `review` may warn about such a spelling, but `str(requirement)` does not preserve it.
     """
-    for term in map(without_not, all_terms(requirement.constraints)):
-        if bare_majors(term) or (isinstance(term, VersionBound) and term.is_bare and may_be_decimal(term.key)):
+    for term in map(unwrap_negation, all_terms(requirement.constraints)):
+        if major_only_versions(term) or (
+            isinstance(term, VersionBound) and term.is_bare and label_may_hold_decimals(term.key)
+        ):
             return True
     return False
 
 
-def _term_spellings(constraints: Iterable[Constraint]) -> tuple[Hashable, ...]:
+def _notation_details_of_terms(constraints: Iterable[Constraint]) -> tuple[Hashable, ...]:
     """Returns how each term was typed: with a unit, without a `v`, or with a major version but no minor one."""
     spellings: list[Hashable] = []
     for term in constraints:
         match term:
             case MinInt():
-                spellings.append((term.has_unit, bare_majors(term)))
+                spellings.append((term.has_unit, major_only_versions(term)))
             case VersionBound():
                 spellings.append(term.is_bare)
             case Not():
-                spellings += _term_spellings([term.term])
+                spellings += _notation_details_of_terms([term.term])
             case Devices():
-                spellings += _term_spellings(term.where)
+                spellings += _notation_details_of_terms(term.where)
             case AnyOf():
-                spellings += map(_term_spellings, term.alternatives)
+                spellings += map(_notation_details_of_terms, term.alternatives)
             case _:
-                spellings.append(bare_majors(term))
+                spellings.append(major_only_versions(term))
     return tuple(spellings)

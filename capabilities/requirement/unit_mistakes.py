@@ -8,15 +8,20 @@ from collections.abc import Iterable, Iterator, Sequence
 from ..values.decimals import fixed_point_ignoring_unit, unit_suffix
 from ..values.forms import Form
 from ..values.labels import form_of_key
-from ..values.units import billing_of, has_unconvertible_unit, unconverted_unit, unit_contradicts_key
+from ..values.units import (
+    has_unconvertible_unit,
+    parse_currency_and_period,
+    unit_contradicts_key,
+    unit_if_unconvertible,
+)
 from ..values.values import BARE_DEMAND_MB, BARE_MB, CapValue
-from .faults import bare_majors
+from .faults import major_only_versions
 from .form_terms import FormTerm
-from .format import definition_of, form_of, format_term
+from .format import format_term, lookup_label_or_device_field, value_format_of
 from .impossible_values import ValueWarning
-from .misreadings import find_misread_term
+from .misreadings import find_term_differing_from_intent
 from .numbers import NumberTerm
-from .terms import Constraint, MaxInt, MinInt, SingleKeyTerm, listed_values, without_not
+from .terms import Constraint, MaxInt, MinInt, SingleKeyTerm, listed_values, unwrap_negation
 from .versions import MaxVersion
 
 # A compute capability of 30 or more does not exist, so the user probably left out the point: `sm_30` is version 3.0.
@@ -28,13 +33,13 @@ _MIN_CUDA_HEADER_VALUE = 10_000
 _HUNDRED = 100
 
 
-def warn_of_misencoded_ints(term: Constraint, *, in_device: bool) -> Iterator[ValueWarning]:
+def warn_of_ints_in_wrong_unit(term: Constraint, *, in_device: bool) -> Iterator[ValueWarning]:
     """Yields a warning for each Int of the term that was probably meant in another unit or encoding."""
-    form = form_of(term.key, definition_of(term.key, in_device=in_device))
+    form = value_format_of(term.key, lookup_label_or_device_field(term.key, in_device=in_device))
     if form is Form.MEBIBYTES:
         yield from _warn_of_size_without_unit(term, in_device=in_device)
     elif form is Form.HUNDREDS:
-        yield from _warn_of_misencoded_versions(without_not(term))
+        yield from _warn_of_implausible_version_ints(unwrap_negation(term))
 
 
 def _warn_of_size_without_unit(term: Constraint, *, in_device: bool) -> Iterator[ValueWarning]:
@@ -43,14 +48,14 @@ def _warn_of_size_without_unit(term: Constraint, *, in_device: bool) -> Iterator
         return
     # Swap and user-defined sizes can really be small, so they get a lower warning threshold. Other sizes cannot: no
     # machine or GPU has only 128 MiB.
-    may_be_small = term.key == "swap_mb" or definition_of(term.key, in_device=in_device) is None
+    may_be_small = term.key == "swap_mb" or lookup_label_or_device_field(term.key, in_device=in_device) is None
     if 1 < term.bound < (BARE_MB if may_be_small else BARE_DEMAND_MB):
         written = format_term(term, in_device=in_device)
         # Suggest GB and not GiB, because a card that is sold as 24 GB has a little less than 24 GiB.
         yield ValueWarning(f"{written} means {term.bound} MiB; write {term.key}>={term.bound}GB for GB")
 
 
-def _warn_of_misencoded_versions(term: Constraint) -> Iterator[ValueWarning]:
+def _warn_of_implausible_version_ints(term: Constraint) -> Iterator[ValueWarning]:
     """Yields a warning for each Int that is too small or too large for a version stored as `100 * major + minor`."""
     key, numbers, sign = term.key, listed_values(term), " "
     # For a bound, the warning includes the operator. The parser turns `<130` into `<=129`, and the number 129 alone
@@ -76,10 +81,10 @@ def _warn_of_misencoded_versions(term: Constraint) -> Iterator[ValueWarning]:
             yield ValueWarning(f"there is no compute capability {major}", str(major / 10))
 
 
-def warn_of_bare_major_version(term: Constraint, known: Sequence[CapValue]) -> Iterator[ValueWarning]:
+def warn_of_major_only_version(term: Constraint, known: Sequence[CapValue]) -> Iterator[ValueWarning]:
     """Yields a warning about `cuda!=12`, where 12 means exactly 12.0, if a node has a later version such as 12.2."""
     key = term.key
-    for major in bare_majors(without_not(term)):
+    for major in major_only_versions(unwrap_negation(term)):
         series = range(_HUNDRED * major + 1, _HUNDRED * (major + 1))
         if later := [value for value in known if isinstance(value, int) and value in series]:
             yield ValueWarning(
@@ -97,7 +102,7 @@ def warn_of_unconvertible_term_unit(term: FormTerm, known: Sequence[CapValue]) -
     for text in (text for text in term.texts if has_unconvertible_unit(key, text)):
         unit = unit_suffix(text)
         numbers = (value for value in known if fixed_point_ignoring_unit(value) is not None)
-        if others := [str(value) for value in numbers if unconverted_unit(key, value) != unit.lower()]:
+        if others := [str(value) for value in numbers if unit_if_unconvertible(key, value) != unit.lower()]:
             effect = "does not match" if term.only_unit else "ignores its unit for"
             yield ValueWarning(
                 f"{format_term(term)} {effect} the label {key}={min(others)}, because {unit} cannot be converted;"
@@ -115,7 +120,7 @@ def warn_of_unconvertible_label_unit(term: FormTerm | NumberTerm, known: Sequenc
         if term.only_unit:  # the term matches only labels with its own unit; see `warn_of_unconvertible_term_unit`
             return
         # Skip labels in another currency or period than the term's. Their numbers are never compared.
-        labels = [label for label in labels if term.spans_for(billing_of(label))]
+        labels = [label for label in labels if term.value_ranges_for_billing(parse_currency_and_period(label))]
     if labels:
         label = min(labels)
         yield ValueWarning(
@@ -124,13 +129,13 @@ def warn_of_unconvertible_label_unit(term: FormTerm | NumberTerm, known: Sequenc
         )
 
 
-def warn_of_bound_inside_series(
+def warn_if_bound_excludes_patch_versions(
     constraints: Sequence[Constraint], bound: MaxVersion, known: Iterable[CapValue | None]
 ) -> Iterator[ValueWarning]:
     """Yields a warning if a bound such as `<=550.54` excludes a node's longer version, such as 550.54.15."""
     key = bound.key
     form = form_of_key(key)
-    series = form.series_span("=", bound.version) if form is Form.VERSION else None
+    series = form.version_range_for_prefix("=", bound.version) if form is Form.VERSION else None
     if series is None:
         return
     series_start, series_end = series
@@ -143,7 +148,7 @@ def warn_of_bound_inside_series(
         return term is bound or term.fault({key: value}) is None
 
     for version in sorted(value for value in known if isinstance(value, str) and is_in_series(value)):
-        if find_misread_term(constraints, key, version, holds_if_bound_includes_series):
+        if find_term_differing_from_intent(constraints, key, version, holds_if_bound_includes_series):
             next_series = ".".join(map(str, series_end[0]))
             yield ValueWarning(f"{key}<={bound.version} leaves out {version}; write {key}<{next_series} to include it")
             return

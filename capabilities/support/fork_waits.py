@@ -19,7 +19,7 @@ from types import CodeType, FrameType
 from typing import Any
 
 
-class _ForkTracer(functools.partial[Any]):
+class _ForkCallerTraceFunction(functools.partial[Any]):
     """A trace function for the frame that calls `os.fork`. Its `__del__` restores the previous trace functions.
 
     The previous functions may belong to a debugger. This trace function cannot restore them while it runs, because it
@@ -32,14 +32,14 @@ class _ForkTracer(functools.partial[Any]):
         self._before = sys.gettrace(), forking.f_trace, forking.f_trace_opcodes
         forking.f_trace = self
         forking.f_trace_opcodes = True
-        sys.settrace(_trace_no_calls)
+        sys.settrace(_noop_trace_function)
 
     def __del__(self) -> None:
         of_thread, self._forking.f_trace, self._forking.f_trace_opcodes = self._before
         sys.settrace(of_thread)
 
 
-def _trace_no_calls(_frame: FrameType, _event: str, _argument: object) -> None:
+def _noop_trace_function(_frame: FrameType, _event: str, _argument: object) -> None:
     """Does nothing. Python calls a frame's trace function only if the thread has a trace function too."""
 
 
@@ -49,11 +49,13 @@ def _raise_after_fork(error: BaseException, fork_offset: int, frame: FrameType, 
     In `with lock: return os.fork()`, the instruction after the fork already belongs to the cleanup of the `with` block.
     Raising there would skip that cleanup, so in this case `error` is raised only when the forking function returns.
     """
-    if event == "return" or _handler_at(frame.f_code, frame.f_lasti) == _handler_at(frame.f_code, fork_offset):
+    if event == "return" or _exception_handler_offset(frame.f_code, frame.f_lasti) == _exception_handler_offset(
+        frame.f_code, fork_offset
+    ):
         raise error
 
 
-def _handler_at(code: CodeType, offset: int) -> int | None:
+def _exception_handler_offset(code: CodeType, offset: int) -> int | None:
     """Returns the bytecode offset of the exception handler that covers the instruction at `offset`, or None."""
     import dis  # slow to import, and rarely needed
 
@@ -64,32 +66,37 @@ def _handler_at(code: CodeType, offset: int) -> int | None:
 def delay_forks(
     wait: Callable[[], object], *, after_in_parent: Callable[[], object], after_in_child: Callable[[], object]
 ) -> None:
-    """Registers fork hooks, so that each `os.fork` first calls `wait`, which may block.
+    """Makes every later `os.fork` in this process call `wait` first, so that `wait` can hold the fork back.
 
-    If a signal handler raises an exception during `wait`, the code that forks gets the exception, and the child exits.
-    `after_in_parent` runs even if the wait was interrupted or skipped.
+    After the fork, `after_in_parent` runs in the parent, even if `wait` was interrupted or skipped. `after_in_child`
+    runs in the child.
+
+    A signal handler may interrupt `wait` with an exception, such as KeyboardInterrupt. Python ignores exceptions in
+    fork hooks, and forks anyway. So the exception is raised again in the caller of `os.fork`, and the child exits at
+    once.
     """
 
     def before() -> None:
         try:
-            if not _is_interrupted():
+            if not _was_fork_wait_interrupted():
                 wait()
         except BaseException as error:
             forking = sys._getframe().f_back  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
             if forking is None:  # C code called fork, so there is no Python frame in which to raise the exception
                 raise
-            _ForkTracer(_raise_after_fork, error, forking.f_lasti).install(forking)
+            # Install a trace function that raises the exception in the calling frame once `os.fork` has returned.
+            _ForkCallerTraceFunction(_raise_after_fork, error, forking.f_lasti).install(forking)
 
     def in_child() -> None:
         # If an exception interrupted the wait, exit the child at once. The parent gets that exception instead of the
         # child's pid, and the child may have inherited a lock that is still held.
-        if _is_interrupted():
+        if _was_fork_wait_interrupted():
             os._exit(1)
         after_in_child()
 
     os.register_at_fork(before=before, after_in_parent=after_in_parent, after_in_child=in_child)
 
 
-def _is_interrupted() -> bool:
+def _was_fork_wait_interrupted() -> bool:
     """Returns True if an exception has interrupted a hook's wait for the current fork, and has yet to be re-raised."""
-    return sys.gettrace() is _trace_no_calls
+    return sys.gettrace() is _noop_trace_function

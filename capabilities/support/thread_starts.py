@@ -52,7 +52,7 @@ def _is_any_thread_starting() -> bool:
     return bool(_starting)
 
 
-class _ExitWait:
+class _WaitForStartingThreadsAtExit:
     """An object whose destructor waits until all new threads have begun to run.
 
     `atexit` releases the object only after all exit handlers have run, so the destructor also waits for threads that
@@ -77,6 +77,6 @@ class _ExitWait:
 
 
 if EXIT_CAN_CRASH:
-    atexit.register(id, _ExitWait())  # `id` has no effect; it only makes `atexit` hold the object
+    atexit.register(id, _WaitForStartingThreadsAtExit())  # `id` has no effect; it only makes `atexit` hold the object
     if sys.platform != "win32":
         os.register_at_fork(after_in_child=_starting.clear)

@@ -65,7 +65,7 @@ _OS_NAMES = {"macos": "darwin", "osx": "darwin", "win32": "windows"}
 _SCOPE_PREFIXES = ("attr.", "node.", "meta.", "target.", "my.")
 
 
-def native_key(name: str) -> str | None:
+def translate_foreign_label_key(name: str) -> str | None:
     """Returns shoal's key for a name that another system uses (`ncpus` gives `cpu_count`); None if not listed."""
     if name in KUBERNETES:
         return KUBERNETES[name]

@@ -32,9 +32,9 @@ class ForkDelay:
         self._running: dict[threading.Event, int] = {}
         """For each running critical section: the event that is set when the section ends, and the id of its thread."""
         self._hung: threading.Event | None = None
-        """The end event of the last critical section that made a fork time out.
+        """The event of a critical section that seems to hang, because a fork timed out waiting for it.
 
-        Later forks skip the wait while that section still runs.
+        Until that section ends, later forks do not wait.
         """
 
     @contextlib.contextmanager

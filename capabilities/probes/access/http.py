@@ -56,8 +56,8 @@ def _send_request(url: str, request_body: bytes | None, timeout_s: float) -> Htt
     with socket.socket(family, socket.SOCK_STREAM) as connection:
         connection.settimeout(timeout_s)
         connection.connect(address)
-        # Use h11 only after the connection has succeeded. The agent imports h11 on first use, so a machine on which no
-        # server listens never pays for that import here.
+        # The first use of h11 (the HTTP library) imports it. Connect first, so that the import is skipped if no server
+        # listens.
         protocol = h11.Connection(h11.CLIENT)
         local = _is_peer_local(connection)
         connection.sendall(_encode_request(protocol, url, request_body))

@@ -29,7 +29,7 @@ def kill_pipe_writers(descriptor: int) -> int:
     status = os.fstat(descriptor)
     if not stat.S_ISFIFO(status.st_mode):
         return 0
-    return sum(_kill_if_writer(pid, f"pipe:[{status.st_ino}]") for pid in _other_pids())
+    return sum(_kill_if_writer(pid, f"pipe:[{status.st_ino}]") for pid in _pids_of_other_processes())
 
 
 def kill_process_group(group: int, session: int) -> None:
@@ -38,14 +38,14 @@ def kill_process_group(group: int, session: int) -> None:
     The group's leader may have been reaped, so the group id could have been reused. The session check rules that out,
     because an unrelated process cannot join an existing session.
     """
-    for pid in _other_pids():
+    for pid in _pids_of_other_processes():
         with contextlib.suppress(OSError):
             if os.getsid(pid) == session and os.getpgid(pid) == group:
                 os.killpg(group, signal.SIGKILL)
                 return
 
 
-def _other_pids() -> Iterator[int]:
+def _pids_of_other_processes() -> Iterator[int]:
     with contextlib.suppress(OSError):
         for entry in os.scandir(_PROC):
             if entry.name.isdecimal() and int(entry.name) != os.getpid():

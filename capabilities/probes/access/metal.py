@@ -9,7 +9,7 @@ import ctypes
 _FRAMEWORKS = "/System/Library/Frameworks"
 
 
-def working_set_bytes() -> int:
+def recommended_gpu_memory_bytes() -> int:
     """Returns Metal's `recommendedMaxWorkingSetSize` for the default GPU, or 0 if there is no GPU."""
     # Load Core Graphics first. Without that framework, Metal gives no default device to a program that has no window.
     ctypes.CDLL(f"{_FRAMEWORKS}/CoreGraphics.framework/CoreGraphics")
@@ -24,4 +24,4 @@ def working_set_bytes() -> int:
 
 
 if __name__ == "__main__":
-    print(working_set_bytes())  # noqa: T201 - the parent process reads the result from stdout
+    print(recommended_gpu_memory_bytes())  # noqa: T201 - the parent process reads the result from stdout

@@ -99,11 +99,11 @@ def metal_memory_mb() -> int | None:
 
     A limit that an administrator has set with sysctl overrides Metal's default.
     """
-    return sysctl_number("iogpu.wired_limit_mb") or _metal_default_mb()
+    return sysctl_number("iogpu.wired_limit_mb") or _default_metal_memory_limit_mb()
 
 
 @functools.cache
-def _metal_default_mb() -> int | None:
+def _default_metal_memory_limit_mb() -> int | None:
     """Runs `metal.py` in a subprocess to get Metal's default GPU memory limit. Returns None if that is not possible."""
     if executable_is_frozen_program():
         return None

@@ -63,7 +63,7 @@ def run(
     """
     deadline = time.monotonic() + seconds
     try:
-        if not _needs_shell():
+        if not _needs_shell_to_get_exit_status():
             try:
                 return _collect_output(RunningProgram(argv, unprivileged=unprivileged), deadline, limit)
             except ChildProcessError:
@@ -73,7 +73,7 @@ def run(
         raise TimeoutError(f"{timeout} (the limit is {seconds:g} s)") from None
 
 
-def _needs_shell() -> bool:
+def _needs_shell_to_get_exit_status() -> bool:
     """Returns True if programs must run in a shell that reports their exit status.
 
     That is needed if the application that embeds the agent may reap our child processes, which would lose their status.

@@ -3,7 +3,7 @@
 A device file or a vendor id alone proves nothing: NVIDIA's driver creates /dev/accel nodes too, and Google also makes
 network cards.
 
-`survey` runs `detect` as a probe.
+`survey` runs `detect_accelerators` as a probe.
 """
 
 import re
@@ -77,7 +77,7 @@ ON_CHIP_NPU_DRIVERS = {
 }  # fmt: skip
 
 
-def detect(probe: ProbeRun) -> None:
+def detect_accelerators(probe: ProbeRun) -> None:
     """Detects TPUs, NPUs and other accelerators, and adds them to the probe's devices.
 
     Sets the labels `tpu_count`, `npu_count`, `accelerator_<vendor>` and `gpu_pci_count`.
@@ -100,10 +100,10 @@ def detect(probe: ProbeRun) -> None:
     # Set the counts only if a device was found, or the PCI bus or /sys/class/accel could be listed. Without a listing,
     # a count of 0 would be a guess.
     if probe.devices or bus_devices is not None or probe.list_dir(ACCEL) is not None:
-        _set_count_labels(probe)
+        _set_accelerator_count_labels(probe)
 
 
-def _set_count_labels(probe: ProbeRun) -> None:
+def _set_accelerator_count_labels(probe: ProbeRun) -> None:
     for kind in ("tpu", "npu"):
         probe.set_label(f"{kind}_count", sum(device.kind == kind for device in probe.devices), ACCEL)
     for vendor, count in Counter(device.vendor for device in probe.devices).items():

@@ -1,6 +1,6 @@
 """Detects integrated and discrete Intel GPUs, with their memory if the driver reports it.
 
-`survey` and `gpu_check` run `detect` as a probe.
+`survey` and `gpu_check` run `detect_intel_gpus` as a probe.
 """
 
 import re
@@ -12,7 +12,7 @@ from ..access.probe import ProbeRun
 from ..access.reader import MIB
 from ..host.memory import machine_memory_mb
 from .pci import DRM, INTEL, PCI, PciDevice, pci_gpus, product_name
-from .visible_devices import in_affinity_mask
+from .visible_devices import is_gpu_in_affinity_mask
 
 DRIVERS = frozenset({"i915", "xe"})
 
@@ -20,7 +20,7 @@ DRIVERS = frozenset({"i915", "xe"})
 PROCESSOR_GRAPHICS = re.compile(r"[0-9a-f]{4}:00:02\.[0-7]")
 
 
-def detect(probe: ProbeRun) -> None:
+def detect_intel_gpus(probe: ProbeRun) -> None:
     """Detects Intel GPUs, and sets `gpu_intel_count`."""
     if not probe.on_linux:
         return
@@ -33,7 +33,7 @@ def detect(probe: ProbeRun) -> None:
     mask = probe.facades.environment("ZE_AFFINITY_MASK")
     # Number the GPUs as Intel's Level Zero runtime does: discrete GPUs by PCI address, then the integrated GPU.
     for number, gpu in enumerate(sorted(gpus, key=lambda gpu: (gpu.integrated, gpu.card))):
-        probe.gpus.append(attrs.evolve(gpu, number=number, is_allowed=in_affinity_mask(mask, number)))
+        probe.gpus.append(attrs.evolve(gpu, number=number, is_allowed=is_gpu_in_affinity_mask(mask, number)))
     if devices is not None:
         probe.set_label("gpu_intel_count", len(probe.gpus), PCI)
 

@@ -2,7 +2,7 @@
 
 Older Jetson boards have no NVML. Their integrated GPU is detected from the device tree.
 
-`survey` and `gpu_check` run `detect` as a probe.
+`survey` and `gpu_check` run `detect_nvidia_gpus` as a probe.
 """
 
 import contextlib
@@ -20,7 +20,7 @@ from ..host.memory import machine_memory_mb
 from ..host.platform import container_kind
 from .nvml_forks import forks_delayed
 from .pci import NVIDIA, PCI, PciDevice, pci_devices
-from .visible_devices import visible_indexes
+from .visible_devices import visible_gpu_indexes
 
 # Timeout in seconds of an NVML session. A machine with more than 8 GPUs gets twice as long. Without persistence mode,
 # opening NVML initialises each idle GPU, which takes 1 to 3 s. A hung driver delays the agent's start by this timeout.
@@ -60,7 +60,7 @@ TEGRA_RELEASE = "/etc/nv_tegra_release"
 NOUVEAU = "/sys/module/nouveau"
 
 
-def detect(probe: ProbeRun) -> None:
+def detect_nvidia_gpus(probe: ProbeRun) -> None:
     """Detects NVIDIA GPUs, and sets the labels specific to NVIDIA.
 
     Queries NVML in a thread, since the driver can hang.
@@ -130,18 +130,18 @@ def _report_missing_gpus(probe: ProbeRun, nvml_count: int | None, pci_gpus: Sequ
 
 def _detect_without_nvml(probe: ProbeRun) -> None:
     """Handles a machine where NVML found no GPU: detects a Jetson's GPU, or warns if the PCI bus has an NVIDIA GPU."""
-    chip, source = _tegra_chip(probe)
+    chip, source = _tegra_chip_id_and_source(probe)
     if source is not None and not probe.exists(NOUVEAU):
         name, compute = TEGRA_CHIPS.get(chip or "", (None, None))
         gpu = DetectedGpu(vendor="nvidia", name=name and f"NVIDIA {name}", compute=compute, source=source)
-        is_allowed = bool(visible_indexes(probe.facades.environment("CUDA_VISIBLE_DEVICES"), [None]))
+        is_allowed = bool(visible_gpu_indexes(probe.facades.environment("CUDA_VISIBLE_DEVICES"), [None]))
         probe.gpus.append(attrs.evolve(gpu.on_chip(machine_memory_mb(probe)), is_allowed=is_allowed))
         probe.labels.pop("gpu_error", None)
     elif "gpu_error" not in probe.labels and not probe.labels.get("gpu_missing_count") and _has_nvidia_pci_gpu(probe):
         probe.warn("NVML", "shows no GPU to this process, although the PCI bus has an NVIDIA GPU")
 
 
-def _tegra_chip(probe: ProbeRun) -> tuple[str | None, str | None]:
+def _tegra_chip_id_and_source(probe: ProbeRun) -> tuple[str | None, str | None]:
     """Returns the id of the machine's Tegra chip, and the path of the file that shows the machine to be a Tegra.
 
     The id is None for an unidentified chip. Both values are None if the machine is not a Tegra.
@@ -184,8 +184,8 @@ def _detect_with_nvml(probe: ProbeRun) -> None:
             nvml_count = detect_devices(probe)
             pci_gpus = _gpus_bound_to_driver(probe)
             _report_missing_gpus(probe, nvml_count, pci_gpus)
-            # Forget the CUDA indexes if NVML lists fewer GPUs than the PCI bus. A job may see the GPUs that this
-            # process cannot, and would then number all GPUs differently.
+            # If NVML lists fewer GPUs than the PCI bus, some are hidden from this process. A job may see them all, and
+            # would then number the GPUs differently. So discard the CUDA indexes, which may be wrong for the job.
             if (nvml_count or 0) < len(pci_gpus):
                 probe.gpus[:] = [attrs.evolve(gpu, cuda_number=None) for gpu in probe.gpus]
     except NvmlFault as fault:

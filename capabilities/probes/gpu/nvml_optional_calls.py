@@ -22,8 +22,8 @@ WATCHDOG_INTERVAL_SECONDS = 1.0
 # whole NVML session.
 _MAX_ATTEMPTS = 3
 
-# Maps the name of each NVML function that has hung to a lock, which stays locked until the hung thread exits. The name
-# "" means that the thread hung between two calls.
+# Tracks the NVML functions that hang, so that they are not called again meanwhile. Maps each name to a lock, which
+# stays locked until the hung thread exits. The name "" means that the thread hung between two calls.
 _hanging: dict[str, _thread.LockType] = {}
 
 
@@ -43,12 +43,12 @@ def run_with_watchdog(nvml: Nvml, work: Callable[[NvmlCaller], Result]) -> Resul
     If an NVML call hangs, `work` is run again, and the hung function is skipped. So `work` must be safe to repeat.
     """
     for _ in range(_MAX_ATTEMPTS):
-        if not _is_hanging("") and (attempt := _WatchedNvmlThread(nvml, work)).run_and_watch():
+        if not _is_nvml_call_hanging("") and (attempt := _WatchedNvmlThread(nvml, work)).run_until_done_or_hung():
             return attempt.result
     return None
 
 
-def _is_hanging(name: str) -> bool:
+def _is_nvml_call_hanging(name: str) -> bool:
     return name in _hanging and _hanging[name].locked()
 
 
@@ -64,7 +64,7 @@ class _WatchedNvmlThread(Generic[Result]):
         self._is_abandoned = False
         self.result: Result | None = None
 
-    def run_and_watch(self) -> bool:
+    def run_until_done_or_hung(self) -> bool:
         """Starts the thread and waits for it. Returns False if the thread hangs and was abandoned.
 
         Returns True otherwise, even if no thread could be started, in which case there is no result.
@@ -98,7 +98,7 @@ class _WatchedNvmlThread(Generic[Result]):
             self._ended.release()
 
     def _call_nvml(self, name: str, *arguments: object) -> object | None:
-        if self._is_abandoned or _is_hanging(name):
+        if self._is_abandoned or _is_nvml_call_hanging(name):
             return None
         self._progress = self._progress[0] + 1, name
         try:

@@ -3,7 +3,7 @@
 On Linux a device is identified by its driver, never by a device file. At most one GPU per vendor is counted, even if
 several drivers serve it: the display controller is a separate device, whose driver can have a render node too.
 
-`survey` and `gpu_check` run `detect` (Linux) and `detect_apple` (macOS) as probes.
+`survey` and `gpu_check` run `detect_system_on_chip_gpu` (Linux) and `detect_apple` (macOS) as probes.
 """
 
 import re
@@ -30,7 +30,7 @@ SMALL_MAC_MB = 32 * 1024
 NON_DRM_GPUS = (("/sys/class/kgsl/kgsl-3d0", "qualcomm"), ("/sys/class/misc/mali0", "arm"))
 
 
-def detect(probe: ProbeRun) -> None:
+def detect_system_on_chip_gpu(probe: ProbeRun) -> None:
     """Detects the GPU of a system on a chip under Linux, by the names of the graphics drivers.
 
     Adds one GPU for each recognised vendor. If no vendor is recognised, adds one GPU for each unknown driver that has a
@@ -57,10 +57,10 @@ def detect(probe: ProbeRun) -> None:
             path_by_vendor.setdefault(vendor, path)
 
     for vendor, path in path_by_vendor.items():
-        probe.gpus.append(_integrated_gpu(probe, vendor, path))
+        probe.gpus.append(_build_integrated_gpu(probe, vendor, path))
     if not path_by_vendor:
         for number, path in enumerate(path_by_unknown_driver.values()):
-            probe.gpus.append(_integrated_gpu(probe, None, path, number))
+            probe.gpus.append(_build_integrated_gpu(probe, None, path, number))
 
 
 def detect_apple(probe: ProbeRun) -> None:
@@ -88,7 +88,7 @@ def _metal_memory_mb(probe: ProbeRun, ram_mb: int) -> int:
     return min(ram_mb, probe.facades.metal_memory_mb() or usual)
 
 
-def _integrated_gpu(probe: ProbeRun, vendor: str | None, path: str, number: int = 0) -> DetectedGpu:
+def _build_integrated_gpu(probe: ProbeRun, vendor: str | None, path: str, number: int = 0) -> DetectedGpu:
     name = _apple_chip_name(probe) if vendor == "apple" else probe.read_sysfs(f"{path}/gpu_model")
     return DetectedGpu(vendor=vendor, name=valid_name_or_none(name), source=path, number=number).on_chip(
         machine_memory_mb(probe)

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 _NUMBER = re.compile(r"\+?[0-9]{1,6}", re.ASCII)
 
 
-def visible_indexes(variable: str | None, uuids: Sequence[str | None]) -> list[int]:
+def visible_gpu_indexes(variable: str | None, uuids: Sequence[str | None]) -> list[int]:
     """Returns the indexes into `uuids` of the GPUs that a value of CUDA_VISIBLE_DEVICES selects, in the value's order.
 
     The value lists indexes and UUID prefixes; None selects all GPUs. Parsing stops at an invalid entry, such as -1, as
@@ -30,7 +30,7 @@ def visible_indexes(variable: str | None, uuids: Sequence[str | None]) -> list[i
     return list(dict.fromkeys(indexes))
 
 
-def in_affinity_mask(mask: str | None, number: int) -> bool:
+def is_gpu_in_affinity_mask(mask: str | None, number: int) -> bool:
     """Returns True if a value of Intel's ZE_AFFINITY_MASK allows the GPU with index `number`.
 
     An entry for one of the GPU's tiles, such as `0.1`, allows the GPU too. An empty mask allows all GPUs.

@@ -103,7 +103,7 @@ class MemoryLimit:
         return max(0, self.size - used)
 
 
-def detect(probe: ProbeRun) -> None:
+def detect_cgroup_settings(probe: ProbeRun) -> None:
     """Sets the label `cgroup_version` and, in a container that has a CPU request, `cpu_guaranteed_milli`."""
     cgroups = find_cgroups(probe)
     probe.set_label("cgroup_version", cgroups.version, "/proc/self/cgroup")
@@ -146,10 +146,10 @@ def find_cgroups(probe: ProbeRun) -> Cgroups:
         if _ORCHESTRATOR_CGROUP.search(path):
             is_orchestrated = True
         if controllers == "":
-            v2_dirs = _dirs_up_to_mount(_v2_mount(probe, mounts), path)
+            v2_dirs = _cgroup_dir_and_ancestors(_find_cgroup_v2_mount(probe, mounts), path)
         elif not controllers.startswith("name="):
             for controller in controllers.split(","):
-                v1_dirs[controller] = _dirs_up_to_mount(_v1_mount(probe, mounts, controller), path)
+                v1_dirs[controller] = _cgroup_dir_and_ancestors(_find_cgroup_v1_mount(probe, mounts, controller), path)
     if not v2_dirs and not v1_dirs:
         v2_dirs = ("/sys/fs/cgroup",)
     return Cgroups(
@@ -167,7 +167,7 @@ def cpu_quota_milli(probe: ProbeRun, cgroups: Cgroups) -> tuple[int | None, str]
     return min(_cpu_quotas(probe, version, directories), key=itemgetter(0), default=(None, ""))
 
 
-def cpu_seconds_under_quota(probe: ProbeRun, cgroups: Cgroups) -> tuple[str, float] | None:
+def quota_path_and_cpu_seconds_used(probe: ProbeRun, cgroups: Cgroups) -> tuple[str, float] | None:
     """Returns the path of the lowest CPU quota's file, and the CPU seconds that its cgroup has used.
 
     Returns None if there is no quota, or the usage cannot be read.
@@ -222,10 +222,10 @@ def memory_limits(probe: ProbeRun, cgroups: Cgroups) -> Iterator[MemoryLimit]:
         if limit < UNLIMITED_BYTES and not limits_only_itself:
             yield MemoryLimit(limit, path, version)
     if version == 1:
-        yield from _v1_hierarchical_limit(probe, directories)
+        yield from _inherited_cgroup_v1_memory_limit(probe, directories)
 
 
-def _v1_hierarchical_limit(probe: ProbeRun, directories: tuple[str, ...]) -> Iterator[MemoryLimit]:
+def _inherited_cgroup_v1_memory_limit(probe: ProbeRun, directories: tuple[str, ...]) -> Iterator[MemoryLimit]:
     """Yields the lowest memory limit of all cgroup v1 ancestors, including those that a container cannot see.
 
     The kernel reports this limit in memory.stat of the innermost visible cgroup. How much of the limit other cgroups
@@ -263,25 +263,25 @@ def _cpu_request_milli(probe: ProbeRun, cgroups: Cgroups, *, orchestrated: bool)
         is_default = weight == (DEFAULT_WEIGHT if version == 2 else DEFAULT_SHARES)
         if weight <= 0 or (is_default and not orchestrated):
             return None, path
-        shares = _min_shares_for_weight(weight) if version == 2 else weight
+        shares = _cpu_weight_to_min_shares(weight) if version == 2 else weight
         if shares <= MIN_SHARES:
             return None, path
         return shares * 1000 // 1024, path
     return None, ""
 
 
-def _min_shares_for_weight(weight: int) -> int:
+def _cpu_weight_to_min_shares(weight: int) -> int:
     """Returns the smallest `cpu.shares` value that a container runtime converts to this `cpu.weight`.
 
     Older runtimes (runc before 1.3.2, crun before 1.23) convert linearly. Newer ones use a curve that maps 1024 shares
     to a weight of 100. A container cannot tell which runtime started it, so the smaller of the two results is returned.
     """
     by_line = MIN_SHARES + (weight - 1) * 262_142 // 9999
-    by_curve = MIN_SHARES + bisect_left(range(MIN_SHARES, MAX_SHARES + 1), weight, key=_shares_to_weight)
+    by_curve = MIN_SHARES + bisect_left(range(MIN_SHARES, MAX_SHARES + 1), weight, key=_cpu_shares_to_weight)
     return min(by_line, by_curve)
 
 
-def _shares_to_weight(shares: int) -> int:
+def _cpu_shares_to_weight(shares: int) -> int:
     """Converts `cpu.shares` to `cpu.weight` with the formula of newer container runtimes."""
     if shares <= MIN_SHARES:
         return 1
@@ -322,7 +322,7 @@ def _cgroup_version(probe: ProbeRun, v1_dirs: dict[str, tuple[str, ...]], v2_dir
     return 1 if probe.exists("/sys/fs/cgroup/memory") else None
 
 
-def _v2_mount(probe: ProbeRun, mounts: list[Mount]) -> Mount:
+def _find_cgroup_v2_mount(probe: ProbeRun, mounts: list[Mount]) -> Mount:
     for mount in mounts:
         if mount.fs_type == "cgroup2":
             return mount
@@ -330,7 +330,7 @@ def _v2_mount(probe: ProbeRun, mounts: list[Mount]) -> Mount:
     return Mount(HYBRID_V2_MOUNT if hybrid else "/sys/fs/cgroup")
 
 
-def _v1_mount(probe: ProbeRun, mounts: list[Mount], controller: str) -> Mount:
+def _find_cgroup_v1_mount(probe: ProbeRun, mounts: list[Mount], controller: str) -> Mount:
     for mount in mounts:
         if mount.fs_type == "cgroup" and controller in mount.options:
             return mount
@@ -340,7 +340,7 @@ def _v1_mount(probe: ProbeRun, mounts: list[Mount], controller: str) -> Mount:
     return Mount(f"/sys/fs/cgroup/{controller}")
 
 
-def _dirs_up_to_mount(mount: Mount, path: str) -> tuple[str, ...]:
+def _cgroup_dir_and_ancestors(mount: Mount, path: str) -> tuple[str, ...]:
     """Returns the directory of the cgroup `path` and those of its ancestors, up to the mount point.
 
     `path` comes from /proc/self/cgroup. The mount shows only the cgroups under `mount.root`. A process that was moved

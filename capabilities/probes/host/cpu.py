@@ -33,7 +33,7 @@ PACKAGE_FILES = ("drawer_id", "book_id", "physical_package_id")
 SLOWEST_MHZ, FASTEST_MHZ = 50, 20_000
 
 
-def detect(probe: ProbeRun) -> None:
+def detect_cpus(probe: ProbeRun) -> None:
     """Sets the labels `numa_*` and `cpu_*`, except `cpu_guaranteed_milli`, which the cgroup probe sets."""
     if not probe.on_linux:
         _detect_on_non_linux(probe)
@@ -43,8 +43,8 @@ def detect(probe: ProbeRun) -> None:
     allowed = _cpu_affinity(probe)
     online, source = _online_cpus(probe, frozenset(processor.number for processor in processors), allowed)
     probe.set_label("cpu_count", len(online) or None, source)
-    probe.set_label("cpu_usable_milli", *_usable_milli_and_source(probe, find_cgroups(probe), online, allowed))
-    numbers = _kernel_cpu_numbers(online, allowed)
+    probe.set_label("cpu_usable_milli", *_usable_millicpus_and_source(probe, find_cgroups(probe), online, allowed))
+    numbers = _online_cpus_in_kernel_numbering(online, allowed)
     _set_topology_labels(probe, online, numbers, arch)
     _set_socket_count(probe, numbers, arch)
     _set_frequency_labels(probe, numbers)
@@ -77,7 +77,7 @@ def _cpu_affinity(probe: ProbeRun) -> frozenset[int]:
         return frozenset()
 
 
-def _kernel_cpu_numbers(online: frozenset[int], allowed: frozenset[int]) -> frozenset[int]:
+def _online_cpus_in_kernel_numbering(online: frozenset[int], allowed: frozenset[int]) -> frozenset[int]:
     """Returns the online CPUs in the kernel's numbering, which the per-CPU sysfs files use; empty when unknown.
 
     In a container, LXCFS renumbers the `online` list, but not the affinity mask (`allowed`) or the per-CPU files.
@@ -101,7 +101,7 @@ class CpuSets(NamedTuple):
 
 def cpu_sets(probe: ProbeRun) -> CpuSets:
     allowed = _cpu_affinity(probe)
-    online = _kernel_cpu_numbers(probe.read_range_list(ONLINE_CPUS) or frozenset(), allowed)
+    online = _online_cpus_in_kernel_numbering(probe.read_range_list(ONLINE_CPUS) or frozenset(), allowed)
     in_cgroup, _ = read_cpuset(probe, find_cgroups(probe))
     available = online & in_cgroup if in_cgroup else online
     return CpuSets(available, allowed, probe.read_range_list(f"{CPU}/isolated") or frozenset())
@@ -109,12 +109,12 @@ def cpu_sets(probe: ProbeRun) -> CpuSets:
 
 def usable_cpu_milli(probe: ProbeRun, cgroups: Cgroups) -> int | None:
     """Returns how many milli-CPUs this process can use now, given its affinity, cpuset and quota; None if unknown."""
-    return _usable_milli_and_source(
+    return _usable_millicpus_and_source(
         probe, cgroups, probe.read_range_list(ONLINE_CPUS) or frozenset(), _cpu_affinity(probe)
     )[0]
 
 
-def _usable_milli_and_source(
+def _usable_millicpus_and_source(
     probe: ProbeRun, cgroups: Cgroups, online: frozenset[int], allowed: frozenset[int]
 ) -> tuple[int | None, str]:
     """Returns how many milli-CPUs this process can use, and the file or call that sets that limit.
@@ -126,7 +126,7 @@ def _usable_milli_and_source(
     # The affinity mask and the cpuset both use the kernel's CPU numbers, so they can be intersected.
     cpuset, cpuset_path = read_cpuset(probe, cgroups)
     if cpuset and (not usable or not usable <= cpuset):
-        usable, source = _intersection_or_smaller(usable, cpuset), cpuset_path
+        usable, source = _common_cpus_or_smaller_set_if_disjoint(usable, cpuset), cpuset_path
     # Cap the usable CPUs at the number of online CPUs. Do not intersect the two sets, because in a container LXCFS
     # renumbers the online CPUs but not the affinity mask.
     if online and (not usable or (not usable <= online and len(online) <= len(usable))):
@@ -138,7 +138,7 @@ def _usable_milli_and_source(
     return milli or None, source
 
 
-def _intersection_or_smaller(first: frozenset[int], second: frozenset[int]) -> frozenset[int]:
+def _common_cpus_or_smaller_set_if_disjoint(first: frozenset[int], second: frozenset[int]) -> frozenset[int]:
     """Returns the intersection of two CPU sets or, if they have no CPU in common, the smaller non-empty set."""
     return first & second or min((first or second, second), key=len)
 
@@ -184,12 +184,12 @@ def _set_socket_count(probe: ProbeRun, online: frozenset[int], arch: str) -> Non
         package_id = ids[-1]
         if package_id is not None and package_id >= 0:
             packages.add(ids)
-    if len(packages) > 1 and _may_report_clusters_as_packages(probe, online, arch):
+    if len(packages) > 1 and _may_report_core_clusters_as_sockets(probe, online, arch):
         return
     probe.set_label("cpu_sockets", len(packages) or None, f"{CPU}/cpu*/topology/physical_package_id")
 
 
-def _may_report_clusters_as_packages(probe: ProbeRun, online: frozenset[int], arch: str) -> bool:
+def _may_report_core_clusters_as_sockets(probe: ProbeRun, online: frozenset[int], arch: str) -> bool:
     """Returns True if the kernel may report each cluster of CPU cores as a separate package (socket).
 
     This happens on systems with a device tree instead of ACPI: with kernels before 5.19, and with any kernel on 32-bit

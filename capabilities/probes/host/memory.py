@@ -28,7 +28,7 @@ _SIZE = re.compile(
 _ZFS_SIZE = re.compile(r"^(size|c_min)[ \t]+[0-9]+[ \t]+([0-9]{1,18})(?!\S)", re.MULTILINE)
 
 
-def detect(probe: ProbeRun) -> None:
+def detect_memory(probe: ProbeRun) -> None:
     """Sets the labels for RAM, swap and huge pages, and measures the available memory.
 
     Sizes are in MiB; `hugepages_*` are numbers of pages.
@@ -45,7 +45,7 @@ def detect(probe: ProbeRun) -> None:
     if "SwapTotal" in sizes:
         probe.set_label("swap_mb", sizes["SwapTotal"] // MIB, MEMINFO)
     set_ram_labels(probe, total, limits)
-    set_available_memory(probe, sizes, limits, has_zfs=has_own_zfs_cache(probe))
+    set_available_memory(probe, sizes, limits, has_zfs=is_zfs_cache_counted_in_meminfo(probe))
     _set_huge_page_labels(probe)
 
 
@@ -72,7 +72,7 @@ def set_available_memory(
         probe.set_vital("ram_available_mb", free // MIB, source)
 
 
-def has_own_zfs_cache(probe: ProbeRun) -> bool:
+def is_zfs_cache_counted_in_meminfo(probe: ProbeRun) -> bool:
     """Returns True if there is a ZFS cache, and it is part of the memory that /proc/meminfo describes.
 
     In an LXC container it is not: /proc/meminfo describes the container, but the cache belongs to the host.

@@ -22,7 +22,7 @@ ACTIVE_STATE_PREFIX = "4:"
 _RATE = re.compile(r"([0-9]{1,6})(?:\.[0-9]+)?\s*Gb/sec")
 
 
-def detect(probe: ProbeRun) -> None:
+def detect_network_hardware(probe: ProbeRun) -> None:
     """Sets `net_max_mbps`, `rdma_*` and `infiniband`."""
     if not probe.on_linux:
         return

@@ -82,7 +82,7 @@ CONTAINER_KIND_ALIASES: dict[str, str | None] = {"wsl": None, "lxc-libvirt": "lx
 GENERIC_CONTAINER_KINDS = frozenset({"oci", "other", "container-other"})
 
 
-def detect(probe: ProbeRun) -> None:
+def detect_virtualisation_and_platform(probe: ProbeRun) -> None:
     """Sets `virt`, `cloud`, `container*`, `wsl`, `kvm` and `tpm`. A physical machine has no `virt`."""
     if not probe.on_linux:
         return
@@ -127,10 +127,10 @@ def _detect_hypervisor(probe: ProbeRun, firmware: dict[str, str], arch: str) -> 
         return from_device_tree, "/proc/device-tree"
     if arch == "s390x":
         return _hypervisor_from_s390_sysinfo(probe), "/proc/sysinfo"
-    return _hypervisor_from_hints(probe, firmware, arch)
+    return _guess_hypervisor_and_source(probe, firmware, arch)
 
 
-def _hypervisor_from_hints(probe: ProbeRun, firmware: dict[str, str], arch: str) -> tuple[str | None, str]:
+def _guess_hypervisor_and_source(probe: ProbeRun, firmware: dict[str, str], arch: str) -> tuple[str | None, str]:
     """Infers the hypervisor from the CPU's hypervisor flag, the clock source and the DMI fields, in that order.
 
     Returns its name, or None on a physical machine, and the source. DMI comes last, because clouds give their physical
@@ -140,14 +140,14 @@ def _hypervisor_from_hints(probe: ProbeRun, firmware: dict[str, str], arch: str)
     has_flag = has_hypervisor_flag(processors)
     dmi_fields = ("sys_vendor", "product_name", "board_vendor", "bios_vendor")
     dmi_text = " ".join(firmware.get(name, "") for name in dmi_fields)
-    from_dmi = _first_substring_match(HYPERVISORS_BY_DMI_TEXT, dmi_text)
+    from_dmi = _lookup_by_substring(HYPERVISORS_BY_DMI_TEXT, dmi_text)
 
     # An x86 CPU without the hypervisor flag is physical, unless DMI names a product that is always virtual.
     if arch in ("amd64", "386") and not has_flag and any("flags" in processor.fields for processor in processors):
         if from_dmi in CONCLUSIVE_HYPERVISORS:
             return from_dmi, DMI
         return None, "/proc/cpuinfo"
-    if has_flag and (from_clock := _first_substring_match(GUEST_CLOCKS, probe.read_line(CLOCKS) or "")):
+    if has_flag and (from_clock := _lookup_by_substring(GUEST_CLOCKS, probe.read_line(CLOCKS) or "")):
         return from_clock, CLOCKS
     if _BARE_METAL.search(firmware.get("product_name", "")):
         return None, DMI
@@ -158,7 +158,7 @@ def _hypervisor_from_hints(probe: ProbeRun, firmware: dict[str, str], arch: str)
     return "vm-other" if has_flag else None, "/proc/cpuinfo"
 
 
-def _first_substring_match(table: Iterable[tuple[str, str]], text: str) -> str | None:
+def _lookup_by_substring(table: Iterable[tuple[str, str]], text: str) -> str | None:
     return next((name for word, name in table if word in text), None)
 
 
@@ -220,40 +220,40 @@ def container_kind(probe: ProbeRun) -> tuple[str | None, str]:
 
     Returns (None, "") outside a container.
     """
-    return next(_container_evidence(probe), (None, ""))
+    return next(_container_kinds_and_sources(probe), (None, ""))
 
 
-def _container_evidence(probe: ProbeRun) -> Iterator[tuple[str, str]]:
+def _container_kinds_and_sources(probe: ProbeRun) -> Iterator[tuple[str, str]]:
     """Yields (kind of container, source) for each sign that this process runs in a container.
 
     The most reliable signs come first, and an orchestrator comes before the runtime that it uses.
     """
-    yield from _kubernetes_evidence(probe)
+    yield from _container_kinds_from_kubernetes_signs(probe)
     if not _is_root_a_whole_disk(probe):
-        yield from _marker_file_evidence(probe)
-    declared = _declared_container_kind(probe)
+        yield from _container_kinds_from_marker_files(probe)
+    declared = _container_kind_declared_by_manager(probe)
     if declared is not None and declared[0] not in GENERIC_CONTAINER_KINDS:
         yield declared
-    yield from _kernel_evidence(probe)
+    yield from _container_kinds_from_procfs(probe)
     if declared is not None:
         yield declared
 
 
-def _kubernetes_evidence(probe: ProbeRun) -> Iterator[tuple[str, str]]:
+def _container_kinds_from_kubernetes_signs(probe: ProbeRun) -> Iterator[tuple[str, str]]:
     if probe.facades.environment("KUBERNETES_SERVICE_HOST") or probe.exists("/var/run/secrets/kubernetes.io"):
         yield "kubernetes", "env KUBERNETES_SERVICE_HOST"
     if "/kubepods" in (probe.read_text("/proc/self/cgroup") or ""):
         yield "kubernetes", "/proc/self/cgroup"
 
 
-def _marker_file_evidence(probe: ProbeRun) -> Iterator[tuple[str, str]]:
+def _container_kinds_from_marker_files(probe: ProbeRun) -> Iterator[tuple[str, str]]:
     yield from ((kind, path) for path, kind in MARKER_FILES if probe.exists(path))
     if probe.exists("/run/.containerenv"):
         engine = parse_shell_variables(probe.read_text("/run/.containerenv") or "").get("engine", "")
         yield re.split(r"[^a-z]", engine.lower(), maxsplit=1)[0] or "podman", "/run/.containerenv"
 
 
-def _kernel_evidence(probe: ProbeRun) -> Iterator[tuple[str, str]]:
+def _container_kinds_from_procfs(probe: ProbeRun) -> Iterator[tuple[str, str]]:
     for path in ("/proc/self/cgroup", "/proc/1/cgroup"):
         groups = probe.read_text(path, quiet=(errno.EACCES, errno.EPERM)) or ""
         yield from ((kind, path) for pattern, kind in RUNTIMES_BY_CGROUP if pattern.search(groups))
@@ -262,7 +262,7 @@ def _kernel_evidence(probe: ProbeRun) -> Iterator[tuple[str, str]]:
     yield from ((kind, "/proc/self/mountinfo") for kind in map(_container_kind_from_mount, read_mounts(probe)) if kind)
 
 
-def _declared_container_kind(probe: ProbeRun) -> tuple[str, str] | None:
+def _container_kind_declared_by_manager(probe: ProbeRun) -> tuple[str, str] | None:
     """Returns the container kind that the container manager declares in /run or the environment, and its source."""
     pid1_environ = (probe.read_text("/proc/1/environ", quiet=(errno.EACCES, errno.EPERM)) or "").split("\0")
     pid1_values = (entry.removeprefix("container=") for entry in pid1_environ if entry.startswith("container="))
@@ -285,7 +285,7 @@ def _declared_container_kind(probe: ProbeRun) -> tuple[str, str] | None:
 def _container_kind_from_mount(mount: Mount) -> str | None:
     if mount.fs_type == "fuse.lxcfs" and mount.point.startswith("/proc/"):
         return "lxc"
-    return _first_substring_match(RUNTIMES_BY_MOUNT_SOURCE, mount.root) if mount.point in MOUNTED_FILES else None
+    return _lookup_by_substring(RUNTIMES_BY_MOUNT_SOURCE, mount.root) if mount.point in MOUNTED_FILES else None
 
 
 def _is_root_a_whole_disk(probe: ProbeRun) -> bool:

@@ -43,7 +43,7 @@ def detect_resize(probe: ProbeRun, before: MachineSize) -> tuple[MachineSize, di
         # Outside a container, ignore a drop in memory: a VM's balloon driver lowers MemTotal all the time.
         size = size._replace(memory_bytes=before.memory_bytes)
     if size != before:
-        cpu.detect(probe)
-        cgroup.detect(probe)
+        cpu.detect_cpus(probe)
+        cgroup.detect_cgroup_settings(probe)
         memory.set_ram_labels(probe, size.memory_bytes, size.memory_limits)
     return size, probe.labels

@@ -66,7 +66,7 @@ UFS_CHIP = re.compile(r".*\.ufs[a-z]*/host[0-9]+/")
 DISK_CLASSES = ("network", "hdd", "virtual", "ssd", "nvme")
 
 
-def detect(probe: ProbeRun) -> None:
+def detect_disks(probe: ProbeRun) -> None:
     """Sets all labels `disk_*`."""
     for path, usage in valid_disk_usages(probe, ("/",)).items():
         probe.set_label("disk_root_mb", usage.total // MIB or None, f"statvfs {path}")
@@ -108,8 +108,8 @@ def _set_root_disk_labels(probe: ProbeRun, root: Mount) -> None:
     name = _block_device_name(probe, root)
     if name is None:
         return
-    disks = _deduplicate_multipath(probe, sorted(_disks_under(probe, name)))
-    classes = {_disk_class(probe, disk) for disk in disks} - {None}
+    disks = _deduplicate_multipath(probe, sorted(_disks_backing_block_device(probe, name)))
+    classes = {_classify_disk(probe, disk) for disk in disks} - {None}
     probe.set_label("disk_root_device", ",".join(disks), f"{BLOCK}/{name}")
     probe.set_label(
         "disk_root_class", next((name for name in DISK_CLASSES if name in classes), None), f"{BLOCK}/{name}"
@@ -152,7 +152,7 @@ def _device_mapper_name(probe: ProbeRun, name: str) -> str | None:
     return None
 
 
-def _disks_under(probe: ProbeRun, name: str) -> set[str]:
+def _disks_backing_block_device(probe: ProbeRun, name: str) -> set[str]:
     """Returns the disks that hold the block device `name`, by following partitions, RAID, LVM and loop devices."""
     disks: set[str] = set()
     seen: set[str] = set()
@@ -171,7 +171,7 @@ def _disks_under(probe: ProbeRun, name: str) -> set[str]:
 
 def _underlying_devices(probe: ProbeRun, device: str) -> Sequence[str]:
     """Returns the devices directly below a block device; empty for a disk."""
-    slaves = probe.list_dir(f"{_sysfs_dir(probe, device)}/slaves")
+    slaves = probe.list_dir(f"{_block_device_sysfs_dir(probe, device)}/slaves")
     if slaves:
         return slaves
     whole = _disk_of_partition(probe, device)
@@ -188,7 +188,11 @@ def _loop_backing_mount(probe: ProbeRun, device: str) -> Mount | None:
 
     The mount at `/` is never returned: the root file system is on the loop device, so it cannot hold the backing file.
     """
-    path = probe.read_line(f"{_sysfs_dir(probe, device)}/loop/backing_file") if device.startswith("loop") else None
+    path = (
+        probe.read_line(f"{_block_device_sysfs_dir(probe, device)}/loop/backing_file")
+        if device.startswith("loop")
+        else None
+    )
     if path is None:
         return None
     parents = [mount for mount in read_mounts(probe) if mount.point != "/" and path.startswith(mount.point + "/")]
@@ -199,13 +203,13 @@ def _deduplicate_multipath(probe: ProbeRun, disks: Iterable[str]) -> list[str]:
     """Returns one disk name for each physical drive. A drive with several paths appears once for each path."""
     by_identity: dict[object, str] = {}
     for disk in disks:
-        base = _sysfs_dir(probe, disk)
+        base = _block_device_sysfs_dir(probe, disk)
         # Disks are the same drive if they share a UFS flash chip, a World Wide ID, or a multipath device.
         chip = UFS_CHIP.match(probe.read_link(f"{BLOCK}/{disk}") or "")
         ids = [chip[0] if chip is not None else None]
         ids.extend(probe.read_sysfs(f"{base}/{name}") for name in ("wwid", "device/wwid"))
         for holder in probe.list_dir(f"{base}/holders") or ():
-            uuid = probe.read_sysfs(f"{_sysfs_dir(probe, holder)}/dm/uuid")
+            uuid = probe.read_sysfs(f"{_block_device_sysfs_dir(probe, holder)}/dm/uuid")
             if uuid is not None and uuid.startswith(MULTIPATH_UUID_PREFIX):
                 ids.append(uuid)
         drive_id = next(filter(None, ids), disk)
@@ -215,7 +219,7 @@ def _deduplicate_multipath(probe: ProbeRun, disks: Iterable[str]) -> list[str]:
     return list(by_identity.values())
 
 
-def _sysfs_dir(probe: ProbeRun, name: str) -> str:
+def _block_device_sysfs_dir(probe: ProbeRun, name: str) -> str:
     return f"{BLOCK}/{name}" if probe.exists(f"{BLOCK}/{name}") else f"{WHOLE_DISKS}/{name}"
 
 
@@ -234,20 +238,20 @@ def _disk_of_partition(probe: ProbeRun, name: str) -> str:
     return (match[1] or match[2]) if match is not None else name
 
 
-def _disk_class(probe: ProbeRun, disk: str) -> str | None:
+def _classify_disk(probe: ProbeRun, disk: str) -> str | None:
     """Returns the class of a disk: nvme, ssd, hdd, virtual or network. Returns None if unknown, or if it is no disk.
 
     Virtual and network disks are recognised first, because they can pose as any kind of physical disk.
     """
-    base, mount = _sysfs_dir(probe, disk), _loop_backing_mount(probe, disk)
+    base, mount = _block_device_sysfs_dir(probe, disk), _loop_backing_mount(probe, disk)
     if mount is not None and mount.fs_type in NETWORK_FILE_SYSTEMS:
         return "network"
     if NOT_DISKS.match(disk):
         return None
-    return _virtual_or_network_class(probe, base, disk) or _physical_disk_class(probe, base, disk)
+    return _classify_virtual_or_network_disk(probe, base, disk) or _classify_physical_disk(probe, base, disk)
 
 
-def _virtual_or_network_class(probe: ProbeRun, base: str, disk: str) -> str | None:
+def _classify_virtual_or_network_disk(probe: ProbeRun, base: str, disk: str) -> str | None:
     """Returns network or virtual, if name, model or bus show that the disk is not local hardware."""
     model = probe.read_sysfs(f"{base}/device/model") or ""
     vendor = probe.read_sysfs(f"{base}/device/vendor") or ""
@@ -260,7 +264,7 @@ def _virtual_or_network_class(probe: ProbeRun, base: str, disk: str) -> str | No
     return None
 
 
-def _physical_disk_class(probe: ProbeRun, base: str, disk: str) -> str | None:
+def _classify_physical_disk(probe: ProbeRun, base: str, disk: str) -> str | None:
     """Returns the class of a disk from its interface (NVMe or MMC), or else from its rotational flag."""
     if disk.startswith("nvme"):
         return "network" if _is_remote_nvme(probe, base) else "nvme"
@@ -288,7 +292,9 @@ def _set_disk_count_labels(probe: ProbeRun) -> None:
     listed = [names for names in (probe.list_dir(BLOCK), probe.list_dir(WHOLE_DISKS)) if names is not None]
     if not listed:
         return
-    kinds = {disk: _disk_count_category(probe, disk) for disk in sorted({name for names in listed for name in names})}
+    kinds = {
+        disk: _disk_category_for_counting(probe, disk) for disk in sorted({name for names in listed for name in names})
+    }
     counts = Counter(
         kinds[disk] for disk in _deduplicate_multipath(probe, [disk for disk in kinds if kinds[disk] is not None])
     )
@@ -296,9 +302,9 @@ def _set_disk_count_labels(probe: ProbeRun) -> None:
         probe.set_label(f"disk_{kind}_count", counts[kind], BLOCK)
 
 
-def _disk_count_category(probe: ProbeRun, disk: str) -> str | None:
+def _disk_category_for_counting(probe: ProbeRun, disk: str) -> str | None:
     """Returns "removable" or the disk class under which a block device is counted, or None if it is not counted."""
-    base = _sysfs_dir(probe, disk)
+    base = _block_device_sysfs_dir(probe, disk)
     if NOT_DISKS.match(disk) or probe.exists(f"{base}/partition") or _disk_of_partition(probe, disk) != disk:
         return None
     if probe.read_sysfs(f"{base}/hidden") == "1":
@@ -311,7 +317,7 @@ def _disk_count_category(probe: ProbeRun, disk: str) -> str | None:
         return None
     if _is_removable(probe, base, disk, kind):
         return "removable"
-    return _disk_class(probe, disk)
+    return _classify_disk(probe, disk)
 
 
 def _is_removable(probe: ProbeRun, base: str, disk: str, kind: str | None) -> bool:

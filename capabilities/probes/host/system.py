@@ -23,7 +23,7 @@ OS_RELEASE = ("/etc/os-release", "/usr/lib/os-release")
 _RELEASE = re.compile(r"v?([0-9]{1,6})(?:\.([0-9]{1,6}))?", re.ASCII)
 
 
-def detect(probe: ProbeRun) -> None:
+def detect_operating_system(probe: ProbeRun) -> None:
     """Sets `arch` and `os` (always), `hostname`, `kernel*` and `distro*`."""
     uname = probe.facades.uname()
     probe.set_label("arch", normalise_arch(uname.machine), "uname")

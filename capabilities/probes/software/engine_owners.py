@@ -50,15 +50,15 @@ def _listening_uids(probe: ProbeRun, host: str, port: int) -> set[int]:
     the same port of, say, 127.0.0.3.
     """
     exact, everywhere = set[int](), set[int]()
-    forms = _proc_net_addresses(host)
-    wildcards = (*_proc_net_addresses("0.0.0.0"), *_proc_net_addresses("::"))  # noqa: S104 - read, not bound
+    forms = _host_as_proc_net_hex(host)
+    wildcards = (*_host_as_proc_net_hex("0.0.0.0"), *_host_as_proc_net_hex("::"))  # noqa: S104 - read, not bound
     for listener in listening_sockets(probe):
         if listener.port == port and (listener.address in forms or listener.address in wildcards):
             (exact if listener.address in forms else everywhere).add(listener.uid)
     return exact or everywhere
 
 
-def _proc_net_addresses(host: str) -> tuple[str, ...]:
+def _host_as_proc_net_hex(host: str) -> tuple[str, ...]:
     """Returns a host's address as written in /proc/net/tcp and tcp6: hexadecimal 32-bit words in host byte order."""
     address = ipaddress.ip_address("127.0.0.1" if host in ("", "localhost") else host)
     forms = [address.packed]

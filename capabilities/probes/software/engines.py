@@ -5,11 +5,11 @@ from ..access.probe import ProbeRun
 from . import llama_cpp, ollama, vllm
 
 
-def detect(probe: ProbeRun) -> None:
+def detect_inference_engines(probe: ProbeRun) -> None:
     """Detects which inference engines are running, and adds their servers and loaded models to `probe`."""
-    known = ollama.detect(probe)
-    llama_cpp.detect(probe)
-    vllm.detect(probe)
+    known = ollama.detect_ollama_servers(probe)
+    llama_cpp.detect_llama_cpp_servers(probe)
+    vllm.detect_vllm_servers(probe)
     if known:
         names = sorted({model.name for model in probe.models})
         probe.set_engine_fact("models_resident", join_within_label_limit(names), "engines")

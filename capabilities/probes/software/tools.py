@@ -83,9 +83,9 @@ PLACEHOLDER_VERSIONS = frozenset({"0.0.0", "0.0", "0", ""})
 DOCKER_SOCKET = "/var/run/docker.sock"
 
 
-def detect(probe: ProbeRun) -> None:
+def detect_installed_tools(probe: ProbeRun) -> None:
     """Sets the label `tool_<name>` for each installed program, and `tool_<name>_version` for `VERSIONED_TOOLS`."""
-    found = _search_directories(probe)
+    found = _known_commands_by_directory(probe)
     paths = {name: _program_path(found, name) for name in _NAMES}
     for name, path in paths.items():
         if path is not None:
@@ -93,7 +93,7 @@ def detect(probe: ProbeRun) -> None:
     # Query the versions in parallel. A tool with a server is queried even if its program was not found.
     version_calls = {
         f"version of {tool.name}": TimedCall(
-            partial(_version_and_source, probe, tool, paths[tool.name]), PROGRAM_SECONDS + 1
+            partial(_tool_version_and_source, probe, tool, paths[tool.name]), PROGRAM_SECONDS + 1
         )
         for tool in VERSIONED_TOOLS
         if paths[tool.name] is not None or tool.name in SERVER_VERSION_READERS
@@ -120,7 +120,7 @@ def extract_version(output: str, version_pattern: re.Pattern[str]) -> str | None
     return None if version in PLACEHOLDER_VERSIONS else version
 
 
-def _version_and_source(probe: ProbeRun, tool: VersionedTool, path: str | None) -> tuple[str, str] | None:
+def _tool_version_and_source(probe: ProbeRun, tool: VersionedTool, path: str | None) -> tuple[str, str] | None:
     """Returns a tool's version and where it was read, or None if it is unknown.
 
     The tool's server and Go's VERSION file are tried before the program at `path` is run. Raises OSError if running the
@@ -172,7 +172,7 @@ def _program_directories(probe: ProbeRun) -> tuple[str, ...]:
     return tuple(dict.fromkeys((*(entry.rstrip("/") for entry in listed if entry.startswith("/")), *DIRECTORIES)))
 
 
-def _search_directories(probe: ProbeRun) -> dict[str, frozenset[str]]:
+def _known_commands_by_directory(probe: ProbeRun) -> dict[str, frozenset[str]]:
     """Returns the known commands found in each program directory, in the order of PATH.
 
     A directory that hangs is skipped with a warning.
@@ -180,7 +180,7 @@ def _search_directories(probe: ProbeRun) -> dict[str, frozenset[str]]:
     directories = _program_directories(probe)
 
     def search_all() -> dict[str, frozenset[str]]:
-        return {directory: _commands_in(probe, directory) for directory in directories}
+        return {directory: _known_commands_in_directory(probe, directory) for directory in directories}
 
     # First search all directories in one thread. Many threads would take twice as long, as they contend for the GIL.
     together = run_in_thread("programs", search_all, _COMBINED_SEARCH_SECONDS)
@@ -189,7 +189,9 @@ def _search_directories(probe: ProbeRun) -> dict[str, frozenset[str]]:
     # The search in one thread failed. Give each directory its own thread and timeout, so that a dead network mount
     # hides only the programs on it.
     searches = {
-        f"programs in {directory}": TimedCall(partial(_commands_in, probe, directory), _DIRECTORY_SECONDS)
+        f"programs in {directory}": TimedCall(
+            partial(_known_commands_in_directory, probe, directory), _DIRECTORY_SECONDS
+        )
         for directory in directories
     }
     found: dict[str, frozenset[str]] = {}
@@ -201,7 +203,7 @@ def _search_directories(probe: ProbeRun) -> dict[str, frozenset[str]]:
     return found
 
 
-def _commands_in(probe: ProbeRun, directory: str) -> frozenset[str]:
+def _known_commands_in_directory(probe: ProbeRun, directory: str) -> frozenset[str]:
     # Check the directory first: many do not exist, and each would cost a system call for every command.
     if not probe.exists(directory or "/"):
         return frozenset()

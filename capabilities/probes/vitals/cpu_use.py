@@ -46,7 +46,7 @@ class CpuBusyMeter:
 
         Returns None on the first call, if the set of CPUs has changed, or if /proc/stat has no usable new data.
         """
-        current = _sum_cpu_ticks(_cpu_time_rows(probe.read_text(PROC_STAT) or "", cpus))
+        current = _sum_cpu_ticks(_proc_stat_lines_by_cpu(probe.read_text(PROC_STAT) or "", cpus))
         if current is None:
             return None
         previous = self._previous
@@ -70,7 +70,7 @@ def _sum_cpu_ticks(rows: dict[str, str]) -> _CpuTicks | None:
     return _CpuTicks(list(rows), total, idle)
 
 
-def _cpu_time_rows(proc_stat: str, cpus: Collection[int]) -> dict[str, str]:
+def _proc_stat_lines_by_cpu(proc_stat: str, cpus: Collection[int]) -> dict[str, str]:
     """Returns the rows of /proc/stat for `cpus`, keyed by CPU number.
 
     If `cpus` is empty or a row is missing, returns only the row that sums all CPUs, under the key "". That row is the
@@ -80,7 +80,7 @@ def _cpu_time_rows(proc_stat: str, cpus: Collection[int]) -> dict[str, str]:
         return dict(_CPU_TIMES_ROW.findall(proc_stat.partition("\n")[0]))
     rows: dict[str, str] = dict(_CPU_TIMES_ROW.findall(proc_stat))
     names = [str(number) for number in sorted(cpus)]
-    return {name: rows[name] for name in names} if rows.keys() >= {*names} else _cpu_time_rows(proc_stat, ())
+    return {name: rows[name] for name in names} if rows.keys() >= {*names} else _proc_stat_lines_by_cpu(proc_stat, ())
 
 
 class ContainerLoadEstimator:
@@ -109,7 +109,7 @@ class ContainerLoadEstimator:
         cpuset, _ = cgroup.read_cpuset(probe, cgroups)
         busy_permille = self._busy_meter.measure_permille(probe, cpuset or ())
         previous_usage = self._quota_usage
-        self._quota_usage = cgroup.cpu_seconds_under_quota(probe, cgroups)
+        self._quota_usage = cgroup.quota_path_and_cpu_seconds_used(probe, cgroups)
         self._read_at = now
         if busy_permille is None or not usable_cpus:
             self.max_load_centi = math.inf

@@ -1,6 +1,6 @@
 """Reads values that change every second: load, pressure stall information (PSI), temperature and power.
 
-`survey` runs `detect` as a probe, and `sampler` repeats the readings.
+`survey` runs `detect_load_and_sensors` as a probe, and `sampler` repeats the readings.
 """
 
 import errno
@@ -42,7 +42,7 @@ _AVERAGE = re.compile(r"^(some|full) avg10=([0-9]{1,3})\.([0-9]{2})\b", re.MULTI
 _LOAD = re.compile(r"([0-9]{1,9})\.([0-9]{2}) ")
 
 
-def detect(probe: ProbeRun) -> None:
+def detect_load_and_sensors(probe: ProbeRun) -> None:
     """Measures load, pressure, temperature and power, and sets the label `psi_available`."""
     if not probe.on_linux:
         basics = probe.facades.other_system()
@@ -90,7 +90,7 @@ class Sensors:
     """
 
     def __init__(self, probe: ProbeRun) -> None:
-        self._limits = {path: _thermal_limits(probe, path) for path in _temperature_files(probe)}
+        self._limits = {path: _throttle_and_shutdown_temperatures(probe, path) for path in _temperature_files(probe)}
         self._supplies = _power_supplies(probe)
 
     def set_vitals(self, probe: ProbeRun) -> None:
@@ -114,7 +114,7 @@ def _temperature_files(probe: ProbeRun) -> list[str]:
     return paths
 
 
-def _thermal_limits(probe: ProbeRun, path: str) -> tuple[int | None, int | None]:
+def _throttle_and_shutdown_temperatures(probe: ProbeRun, path: str) -> tuple[int | None, int | None]:
     """Returns the temperatures, in millidegrees Celsius, at which a sensor makes the machine throttle and shut down.
 
     A thermal zone gives its limits as trip points. Of several throttling trip points, the highest counts, because the
@@ -126,12 +126,12 @@ def _thermal_limits(probe: ProbeRun, path: str) -> tuple[int | None, int | None]
     if not path.startswith(THERMAL):
         stem = path.removesuffix("_input")
         return _read_millicelsius(probe, f"{stem}_crit"), _read_millicelsius(probe, f"{stem}_emergency")
-    trips = list(_trip_points(probe, path.removesuffix("/temp")))
+    trips = list(_thermal_trip_points(probe, path.removesuffix("/temp")))
     throttling = max((value for kind, value in trips if kind in THROTTLING_TRIPS), default=None)
     return throttling, min((value for kind, value in trips if kind in SHUTDOWN_TRIPS), default=None)
 
 
-def _trip_points(probe: ProbeRun, zone: str) -> Iterator[tuple[str, int]]:
+def _thermal_trip_points(probe: ProbeRun, zone: str) -> Iterator[tuple[str, int]]:
     """Yields type and temperature of each trip point of a thermal zone."""
     for number in range(MAX_TRIP_POINTS):
         kind = probe.read_sysfs(f"{zone}/trip_point_{number}_type")

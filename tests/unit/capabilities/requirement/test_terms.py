@@ -20,8 +20,8 @@ from shoal.capabilities.requirement.terms import (
     NotOneOf,
     OneOf,
     count_device_terms,
+    count_nested_terms_and_values,
     negate_terms,
-    term_weight,
 )
 from shoal.capabilities.requirement.versions import (
     AboveVersion,
@@ -303,8 +303,8 @@ def test_alternatives_nest_only_so_deep():
 def test_weight_and_device_terms_count_what_is_inside():
     gpu = Devices("gpu", 2, [MinInt("vram_mb", 1), OneOf("numa", [0, 1])])
     term = AnyOf([[gpu, IsTrue("a")], [AnyOf([[gpu]])]])
-    assert term_weight(gpu) == 5
-    assert term_weight(term) == 1 + 5 + 1 + 1 + 5
+    assert count_nested_terms_and_values(gpu) == 5
+    assert count_nested_terms_and_values(term) == 1 + 5 + 1 + 1 + 5
     assert [count_device_terms(one) for one in (gpu, term, IsTrue("a"))] == [1, 2, 0]
 
 

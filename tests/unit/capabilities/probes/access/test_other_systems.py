@@ -33,7 +33,7 @@ def test_a_boot_has_an_id(sysctl, monkeypatch):
 @pytest.mark.parametrize(("wired", "metal", "usable"), [(0, None, 98304), (0, 110100, 110100), (114688, 98304, 114688)])
 def test_the_gpu_has_what_metal_allows(pretend, sysctl, monkeypatch, wired, metal, usable):
     sysctl["iogpu.wired_limit_mb"] = wired.to_bytes(4, "little")
-    monkeypatch.setattr(other_systems, "_metal_default_mb", lambda: metal)
+    monkeypatch.setattr(other_systems, "_default_metal_memory_limit_mb", lambda: metal)
     machine = pretend({"uname": {"sysname": "Darwin"}, "call:psutil": {"apple_silicon": True, "ram_mb": 131072}})
     facades = attrs.evolve(machine.facades, metal_memory_mb=other_systems.metal_memory_mb)
     assert [gpu.memory_mb for gpu in gpu_check.scan_gpus(machine.reader, facades).gpus] == [usable]

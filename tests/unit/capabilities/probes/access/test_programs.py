@@ -13,7 +13,9 @@ pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="programs are ru
 
 @pytest.fixture(autouse=True, params=[False, True], ids=["direct", "in a shell"])
 def _either_way(request, monkeypatch):
-    monkeypatch.setattr("shoal.capabilities.probes.access.programs._needs_shell", lambda: request.param)
+    monkeypatch.setattr(
+        "shoal.capabilities.probes.access.programs._needs_shell_to_get_exit_status", lambda: request.param
+    )
 
 
 def python(code, **limits):

@@ -1,6 +1,6 @@
 import pytest
 from shoal.capabilities.probes.access.probe import ProbeRun
-from shoal.capabilities.probes.host.memory import detect
+from shoal.capabilities.probes.host.memory import detect_memory
 
 MEMINFO = "MemTotal: 16384000 kB\nMemFree: 8192000 kB\nMemAvailable: 12288000 kB\nSwapTotal: 2097148 kB\n"
 GIB = 1024**3
@@ -89,7 +89,7 @@ def test_limit_of_an_ancestor_counts(detected):
 )
 def test_free_memory_names_what_bounds_it(pretend, files, source):
     machine = pretend(limits("0::/a\n") | {f"/sys/fs/cgroup/a/{name}": f"{size}\n" for name, size in files.items()})
-    assert ProbeRun("memory", machine.reader, machine.facades).run(detect).sources["ram_available_mb"] == source
+    assert ProbeRun("memory", machine.reader, machine.facades).run(detect_memory).sources["ram_available_mb"] == source
 
 
 def test_a_limit_above_the_machine_is_none(detected):

@@ -83,7 +83,7 @@ def test_a_folder_that_hangs_hides_only_its_own_programs(monkeypatch):
     facades = attrs.evolve(system_facades(), environment={"PATH": "/z:/nas:/a"}.get)
     try:
         for _detection in ("at the start", "at a reload"):
-            probe = ProbeRun("tools", Reader(), facades).run(tools.detect)
+            probe = ProbeRun("tools", Reader(), facades).run(tools.detect_installed_tools)
             assert probe.sources == {"tool_tar": "/z/tar", "tool_zig": "/a/zig"}
             assert [warning.source for warning in probe.warnings] == ["/nas"]
     finally:
