@@ -155,7 +155,7 @@ def test_the_shell_of_a_program_does_not_wait_for_a_forked_child():
         program = ProgramInShell(["/bin/echo"], unprivileged=False)
         program.streams[0].read()
         daemon = os.fork() or signal.pause()
-        program._reports.close()
+        program._report_socket.close()
         try:
             print(os.waitpid(program._child.pid, 0)[0] == program._child.pid)
         finally:
