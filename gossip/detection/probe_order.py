@@ -1,4 +1,4 @@
-"""Probe order: half of the probes go to the neighbour on the ring of ids, the others go to all members in turn.
+"""Chooses whom to probe: alternately the member with the next higher id (the neighbour), and all members in turn.
 
 The aim is that some member probes a crashed node soon. Alternatives, for N members and an interval T:
 
@@ -48,7 +48,7 @@ class ProbeOrder:
         is_neighbours_turn = self._neighbour_is_next
         self._neighbour_is_next = not is_neighbours_turn
         if is_neighbours_turn:
-            preferred = self._successor_target(now)
+            preferred = self._next_neighbour_to_probe(now)
             if preferred is not None:
                 return preferred
         # Probe all members in turn. The next alive member on the ring of ids (the neighbour) already gets every second
@@ -58,11 +58,11 @@ class ProbeOrder:
         self._last = target or self._last
         return target
 
-    def _successor_target(self, now: float) -> bytes | None:
-        """Returns the next alive member after this node on the ring of sorted node ids.
+    def _next_neighbour_to_probe(self, now: float) -> bytes | None:
+        """Returns the alive member with the next higher id than this node's, wrapping around to the lowest.
 
-        If a limit on the member table was hit recently, that member may be an attacker's fake. The members that have
-        sent this node a packet are then returned in turn instead.
+        If a limit on the member table was hit recently, that member may be an attacker's fake. This then rotates
+        through the members that have sent this node a packet instead.
         """
         core = self._core
         if not core.member_limits.has_refused_recently(now):

@@ -45,19 +45,19 @@ class ProbeRound:
     is_roll_call: bool = False
     """True if this probe belongs to a roll call: extra probes that each node sends to confirm suspicions quickly."""
     is_indirect: bool = False
-    """True after the indirect probe began: ping requests to relays, and the ping over TCP."""
+    """True once other members have been asked to ping the target, because it did not ack in time."""
     relays: set[bytes] = attrs.Factory(set[bytes])
     nacks: set[bytes] = attrs.Factory(set[bytes])
-    """Ids of the relays that reported that they could not reach the target."""
+    """Ids of the members that were asked to ping the target, and reported that they got no answer."""
     tcp_outcome: Outcome | None = None
-    """Result of the TCP fallback: the frame of an ack, a refusal, or a timeout. None until there is a result."""
+    """Result of pinging the target over TCP: the ack's bytes, a refused connection, or a timeout. None until then."""
     target_restarted: bool = False
     """True if the target answered over TCP with a newer generation. Its restart explains the unanswered UDP ping."""
     is_done: bool = False
     awaits_nack: bool = False
-    """True if this extra probe has failed, and a relay's late nack can still make the target suspect.
+    """True if this probe has failed, but may still make the target suspect if another member reports failure late.
 
-    A late ack clears the flag.
+    Only the extra probes that confirm suspicions wait like this. A late ack clears the flag.
     """
     send_failed: bool = False
     """True if the operating system could not send the ping, for example because it has no route to the target."""
@@ -65,7 +65,7 @@ class ProbeRound:
     """True if a TCP reset during this probe may have come from a filter or another node, and not from the target."""
 
     def have_indirect_probes_failed(self, *, tcp_asked: bool) -> bool:
-        """Returns whether all relays and the TCP fallback have failed, so that a longer wait cannot help."""
+        """Returns whether the pings by other members and the ping over TCP have all failed, so waiting is futile."""
         has_tcp_failed = not tcp_asked or (self.tcp_outcome is not None and not isinstance(self.tcp_outcome, bytes))
         return bool(self.relays) and self.nacks >= self.relays and has_tcp_failed
 

@@ -1,4 +1,4 @@
-"""Probing: pings one member each interval, then tries relays and TCP, then suspects the member if a relay nacks.
+"""Detects failed members: pings one each interval, retries through other members and TCP, then suspects it.
 
     ping ------------------ direct deadline ------------------ end of the round
          ack: alive                          relays ping it too, TCP is tried
@@ -47,12 +47,14 @@ _LATE_ACK_SECONDS = 10.0
 # Probe intervals after a ping during which another member's late report of failure (nack) still counts as evidence.
 # This applies only to the extra probes that confirm suspicions.
 _LATE_NACK_INTERVALS = 3
-# Share of a probe's remaining time that a relay may wait for the target, so that the relay's nack arrives in time.
+# Share of a probe's remaining time that another member, asked to ping the target, may wait for the ack. The rest lets
+# its report of failure arrive in time.
 _RELAY_WAIT_SHARE = 0.8
-# Indirect probes prefer relays that sent a packet within the last second, then those within the last 10 seconds.
+# When this node asks other members to ping a target, it prefers those heard from within the last second, then those
+# heard from within the last 10 seconds.
 _RECENT_CONTACT_SECONDS = (1.0, 10.0)
-# Maximum number of members remembered for ignoring a ping request, to bound memory. Being ignored lengthens this node's
-# timeouts, but a remembered member is not counted again until it has sent a packet.
+# Maximum number of members remembered for having ignored a request to ping another member, to bound memory. They are
+# remembered so that each lengthens this node's timeouts only once, until it is heard from again.
 _MAX_UNRESPONSIVE_RELAYS = 1024
 _MAX_TARGET_ATTEMPTS = 8  # attempts per probe interval to find a target that is not being probed already
 
@@ -149,7 +151,7 @@ class Prober:
         core.set_timer(Purpose.DIRECT, direct_ack_timeout(core, entry), number=probe.request_id)
 
     def build_ping(self, entry: MemberEntry, request_id: int, now: float) -> bytes:
-        """Returns a ping to a member, with queued updates and other members' vitals piggybacked on it."""
+        """Returns a ping to a member, with queued gossip and other members' load figures piggybacked on it."""
         ping = self._core.pack_ping(entry.status, request_id, now)
         # The target may be a fake member with a victim's address. Piggybacked updates would then be lost, and would
         # flood the victim, so send the bare ping.
@@ -278,8 +280,8 @@ class Prober:
         if probe is None or nack.sender.node_id not in probe.relays:
             return
         probe.nacks.add(nack.sender.node_id)
-        # An extra probe that confirms a suspicion is not repeated, so even a late nack must count. Its nacks are often
-        # late, because all nodes send these extra probes at the same time.
+        # This probe was sent to confirm a suspicion, and is not repeated. So a report of failure (nack) counts even
+        # after the probe has ended. Such reports are often late, because all nodes send these probes at the same time.
         if probe.awaits_nack and now < probe.sent_at + _LATE_NACK_INTERVALS * self._core.settings.probe_interval:
             self._suspect_if_justified(probe, now)
         self._end_round_if_failed(probe, now)
@@ -355,18 +357,19 @@ class Prober:
         if not is_in_grace and self._may_suspect(probe, entry, now):
             self._member_updater.suspect_member(entry, now, refused=probe.is_connection_refused(entry.last_contact))
         elif probe.is_roll_call and entry.state is State.SUSPECT:
-            # This node could not confirm the suspicion, for example because all its relays are dead. Schedule another
-            # round of extra probes to try again.
+            # This node could not confirm the suspicion, for example because the members that it asked to ping the
+            # target are dead too. Schedule more probes to try again.
             self._roll_call.schedule(now)
 
     def _update_local_health(self, probe: ProbeRound, now: float) -> None:
-        """Judges after a failed probe whether this node itself is slow, and adjusts its timeouts (Lifeguard).
+        """Adjusts this node's timeouts after a failed probe, in case the node itself is slow (as in Lifeguard).
 
-        Each relay's missing nack lengthens the timeouts, and each received nack shortens them.
+        The members that were asked to ping the target should each have reported their failure (a nack). Each missing
+        report suggests that this node is slow, and lengthens its timeouts. Each received report shortens them.
         """
         core = self._core
-        # Count a silent relay only once until it sends a packet again. Otherwise dead relays would count in every probe
-        # after a mass failure.
+        # Count a member that did not reply only once, until it is heard from again. Otherwise dead members would
+        # lengthen the timeouts at every probe after a mass failure.
         missing_nacks = 0
         for relay in core.table.entries(probe.relays - probe.nacks):
             if relay.state is State.ALIVE and not self._is_unresponsive_relay(relay):
@@ -386,8 +389,9 @@ class Prober:
             return False  # the target has restarted since the ping, so the failure concerns its previous process
         silence = core.health.seconds_since_contact(now)
         min_timeout = min_suspicion_timeout(core.settings, core.table.cluster_size)
-        # The fault may be that this node receives nothing. So require a nack from a relay, which proves that packets
-        # arrive. No nack is required if there is no possible relay, or if nothing has arrived for a long time.
+        # The probe may have failed only because this node cannot receive packets. So suspect the target only if another
+        # member has replied that it cannot reach the target either (a nack). Waive this if there is nobody to ask, or
+        # if this node has received nothing for a long time.
         if silence < 2 * min_timeout:
             if core.health.isolated:
                 return False
@@ -399,9 +403,9 @@ class Prober:
                 return False
         if entry.status.rank is not Rank.ALIVE:
             return True  # the limit below applies only to new suspicions, and this one exists already
-        # A node that receives nothing would suspect every member, so it may have only a few unconfirmed suspicions.
-        # Skip that limit while weeding out fake members (the sweep), if a nack shows that this node does receive
-        # packets.
+        # A node that cannot receive would suspect every member, so limit the suspicions that no other node has
+        # confirmed. Skip the limit while this node probes for fake members, if another member's reply (a nack) shows
+        # that it can receive.
         return (self._sweep.is_running and bool(probe.nacks)) or self._member_updater.may_open_suspicion()
 
     def _close_round(self, probe: ProbeRound) -> None:
@@ -410,10 +414,10 @@ class Prober:
             del self._in_flight[probe.target]
 
     def on_send_error(self, to: Address) -> None:
-        """Records in the running probe rounds that a datagram to the address `to` could not be sent.
+        """Tells the running probes that a datagram to the address `to` could not be sent.
 
-        A round whose target has that address is marked `send_failed`. A relay at that address is removed from its
-        round, because it got no ping request and so cannot nack.
+        A probe whose target has that address is marked `send_failed`. If a member at that address was asked to ping a
+        target, it never got the request, so the probe stops waiting for its reply.
         """
         for probe in self._in_flight.values():
             if self._core.table.address_of(probe.target) == to:

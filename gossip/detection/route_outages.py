@@ -1,4 +1,4 @@
-"""Route outages: decides when a probe round counts although its ping could not be sent.
+"""Decides whether to suspect a member when the operating system could not even send the ping to it.
 
 A send error alone says nothing about the target: this node's link may be down, or its send buffer full. But a routed
 mesh also withdraws the route to a machine that has died. Then the relays cannot reach the target either, and send
@@ -44,7 +44,7 @@ class RouteOutageTracker:
         self._outages: dict[bytes, _RouteOutage] = {}
 
     def record_outage_and_check_grace_period(self, entry: MemberEntry, now: float) -> bool:
-        """Records that a ping to a member could not be sent, and that a relay did not reach the member either.
+        """Records that a ping to a member could not be sent, and that another member failed to reach it too.
 
         Returns True during the grace period, in which the member must not be suspected.
         """

@@ -1,10 +1,10 @@
-"""The sweep: additional probes of members that were not heard for 30 s. It runs while their probes keep failing.
+"""Finds fake members with extra probes (the *sweep*) of members not heard from for 30 s, while such probes fail.
 
 SWIM finds a dead node soon because every member probes. Invented members do not: three real nodes would need hours to
 probe 20 000 of them, and would regard them as alive meanwhile. The alternatives were:
 
-a ping before any row is believed    a joining node would ping the whole cluster before it can answer a query
-dropping all silent members         in a large cluster, these are most of the real members
+a ping before a member is added      a joining node would ping the whole cluster before it can answer a query
+dropping all silent members          in a large cluster, these are most of the real members
 a sweep, as here                     the usual rounds and suspicions, so a real member can always refute
 
 The sweep counts only failures that a relay confirmed, so a node that is cut off does not sweep. Each answer halves the
@@ -24,11 +24,11 @@ from ..state.core import NodeCore
 from ..state.member_entry import MemberEntry
 from ..values.member import State
 
-# Extra probing (the sweep) starts after more than this many failed probes of long-silent members. Each further failure
-# adds one probe per interval.
+# Number of failed probes of long-silent members above which this node starts extra probes of such members, to find fake
+# ones. Each further failure adds one probe per interval.
 FAILURES_TO_START = 8
-# Maximum number of extra probes per interval. A relay accepts 25 ping requests a second (see `responder`), and must
-# have capacity left for regular probes.
+# Maximum number of extra probes per interval. Each failed probe asks another member to ping the target. A member
+# accepts 25 such requests a second (see `responder`), and needs some of them for regular probes.
 MAX_PROBES = 16
 # Maximum number of table entries scanned per probe interval, so that a large table does not delay other work.
 _MAX_SCANNED_ENTRIES = 512
@@ -42,7 +42,11 @@ def is_silent(entry: MemberEntry, now: float) -> bool:
 
 
 class SilentMemberSweep:
-    """Chooses extra members to probe while probes of long-silent members keep failing, to weed out fake members."""
+    """Speeds up the removal of fake members, which an attacker may have added to the member table.
+
+    Fake members are silent. So when many probes of long-silent members fail, this class picks more such members to
+    probe.
+    """
 
     def __init__(self, core: NodeCore) -> None:
         self._core = core
@@ -65,9 +69,10 @@ class SilentMemberSweep:
         self._failures //= 2
 
     def next_targets(self, now: float) -> list[bytes]:
-        """Returns the long-silent members that get an extra probe in this probe interval.
+        """Returns the members to probe in addition to the regular target, because their long silence suggests fakes.
 
-        Each call continues the scan of the member table. The extra probes stop when a full scan finds no such member.
+        The list is empty unless many probes of silent members have failed. Each call resumes scanning the member table
+        where the last one stopped. A full pass without a silent member ends the extra probes.
         """
         table = self._core.table
         targets: list[bytes] = []

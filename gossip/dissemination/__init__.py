@@ -1,1 +1,1 @@
-"""Disseminates updates to other members: the broadcast queue, sections, vitals."""
+"""Spreads updates through the cluster: members' statuses, the data that they publish, and their load figures."""

@@ -8,7 +8,8 @@ The first update after an idle time goes out at once, so it crosses an idle clus
 hop. Three random receivers for each node would miss one node in twenty, which would wait for the next tick. So one of
 the first receivers is the successor on the ring of ids: every node is the successor of another one.
 
-The parts that change a row or section queue it here. `prober` and `responder` fill pings and acks from the queue.
+Other modules queue a member's status or published data here when they change it. `prober` and `responder` fill pings
+and acks from the queue.
 """
 
 from __future__ import annotations
@@ -35,8 +36,9 @@ MAX_GOSSIPED_SECTION_BYTES = PAYLOAD_BYTES - wire.PING_BYTES - VITALS_BYTES - it
 # Typical size of a gossiped member status, with an IPv4 address and the version of one published payload.
 _TYPICAL_ROW_BYTES = 56
 _CANDIDATES_PER_RECEIVER = 3  # candidates drawn for each receiver, so that suspected members can be skipped
-# When many status updates are queued, each gossip tick sends to one member per this many updates, if that exceeds
-# `fanout`. Updates then go out sooner, but not more often. It takes over a hundred nodes that fail or start at once.
+# Queued status updates per receiver of a gossip tick. A long queue thus gets more receivers than the usual `fanout`,
+# and empties sooner; each update is still sent equally often. This matters only when over a hundred nodes fail or start
+# at once.
 ROWS_PER_RECEIVER = 32
 # Maximum receivers per gossip tick, as a multiple of the fanout. It bounds the traffic during a mass failure.
 MAX_FANOUT_MULTIPLIER = 4
@@ -58,7 +60,7 @@ class Broadcaster:
         return len(self.rows) + len(self.sections)
 
     @property
-    def _is_merging_first_sync(self) -> bool:
+    def _is_merging_table_on_join(self) -> bool:
         """True while this node is joining and merges the member table that it has downloaded.
 
         Nothing is queued for gossip meanwhile, because the other members know that table already.
@@ -66,33 +68,33 @@ class Broadcaster:
         return self._core.member_limits.origin is UpdateOrigin.JOIN
 
     def queue_row(self, node_id: bytes, now: float, *, first: bool = False, status_only: bool = False) -> None:
-        """Queues a member's status entry (row) for gossip. `first` puts it at the front of the queue.
+        """Queues a member's status for gossip. `first` puts it at the front of the queue.
 
-        `status_only` says that the member's sections have not changed. The row is then sent without section versions,
-        so that a packet holds two or three times as many suspicions or refutations. A receiver that lacks a section
-        learns that from its next sync.
+        A status is normally sent with the version numbers of the member's published data. `status_only` says that these
+        are unchanged and can be left out, so that a packet holds two or three times as many statuses. A receiver that
+        lacks some of the data finds out when it next compares member tables with a peer.
         """
-        if self._is_merging_first_sync or (self._core.is_stale and node_id != self._core.identity.node_id):
+        if self._is_merging_table_on_join or (self._core.is_stale and node_id != self._core.identity.node_id):
             return
         entry = self._core.table.get_for_update(node_id)
         is_full_row_queued = node_id in self.rows and not entry.gossips_status_only
-        # Always send the full entry of a transient member, whose id lasts for one run. Only the full entry shows that
-        # it is transient, and receivers need that to decide how long to keep it after it ends.
+        # Never leave out the data versions of a transient member (one whose id lasts for one run). They mark it as
+        # transient, which tells receivers to drop it soon after it ends.
         entry.gossips_status_only = status_only and not is_full_row_queued and not entry.is_transient
         self.rows.push(node_id, first=first)
         self._schedule_tick(now)
 
     def queue_section(self, node_id: bytes, kind: int, now: float) -> None:
-        """Queues a member's section (a published payload) for gossip, if it fits a packet.
+        """Queues one kind of a member's published data for gossip, if it fits a packet.
 
-        Nothing is queued while this node merges the table that it downloaded on joining, or while its table is outdated
-        after a long pause of this process.
+        Nothing is queued while this node merges the member table that it downloaded on joining. Nor is anything queued
+        while its table may be outdated, as after a long pause of this process.
         """
         section = self._core.table.section(node_id, kind)
         if (
             section is not None
             and len(section.payload) <= MAX_GOSSIPED_SECTION_BYTES
-            and not self._is_merging_first_sync
+            and not self._is_merging_table_on_join
             and not self._core.is_stale
         ):
             self.sections.push((node_id, kind))
@@ -143,10 +145,10 @@ class Broadcaster:
     def _choose_receivers(self, count: int, now: float) -> list[bytes]:
         """Returns up to `count` random members to gossip to. Suspects come last, because pings inform them anyway.
 
-        If all receivers were drawn from the table, as in SWIM, a thousand fake members would attract nearly all gossip,
-        including refutations. Suspects and recently refused node ids are signs of fake members. With either sign, up to
-        half of the receivers are recent senders, which certainly exist. At other times recent senders are not
-        preferred, because they often have the updates already.
+        An attacker could fill the member table with fake members, which would then attract nearly all gossip. So if
+        there are suspects, or a limit on the table was hit recently, up to half of the receivers are chosen among the
+        members that have just sent a packet. Those certainly exist. At other times they are not preferred, because they
+        often have the updates already.
         """
         core, table = self._core, self._core.table
         suspects, rng = table.suspects, core.rng
@@ -172,7 +174,8 @@ class Broadcaster:
         limit = retransmit_limit(self._core.settings, self._core.table.cluster_size)
         if not self.sections:
             return self.rows.take_least_sent(self._packed_row, free_bytes, limit)
-        # Split the space: published data gets a guaranteed share, plus whatever the queued statuses do not need.
+        # Two queues share the packet: members' statuses, and the data that members publish. The data may use
+        # `SECTION_SHARE_BYTES`, or more if the statuses leave more room.
         queued_row_bytes = len(self.rows) * _TYPICAL_ROW_BYTES
         section_bytes = max(min(SECTION_SHARE_BYTES, free_bytes), free_bytes - queued_row_bytes)
         sections = self.sections.take_least_sent(self._packed_section, section_bytes, limit)

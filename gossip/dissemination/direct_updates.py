@@ -1,8 +1,9 @@
-"""Direct updates: each version of a section that changes often reaches every member once.
+"""Sends a node's frequently changing data to every member just once, instead of gossiping it.
 
-Gossip has every node retransmit every version 8 to 16 times. Here the section's owner makes a delta (see `deltas`),
-which travels in a batch (see `batches`). In the simplest case, the owner sends its own batch to every member. If the
-cluster is too large or too busy for that, the delta shares a batch with those of other owners (see `collector`).
+Gossip has every node retransmit every version 8 to 16 times. Here the node that publishes the data (its *owner*) sends
+only the difference from the previous version (see `deltas`), in a numbered datagram (a *batch*, see `batches`). In the
+simplest case, the owner sends its own batch to every member. If the cluster is too large or too busy for that, one
+member broadcasts the changes of many owners together (see `collector`).
 
 Releases before 0.9 cannot read batches. Without `uses_batches`, an owner sends whole sections, and waits for its turn
 where it would otherwise use a collector.
@@ -11,7 +12,7 @@ Pings and acks *advertise* the versions of the last updates that their sender ha
 version pulls it. That also reaches members whose UDP is blocked. Anti-entropy repairs the rest.
 
 Changes coalesce while their owner waits for its rate limits. A version gets its number only when it is sent. Otherwise
-each sync would find a difference at every busy owner, and spread it by gossip.
+each comparison of member tables would find a difference at every busy owner, and spread it by gossip.
 
 Waking up for each datagram costs a receiver CPU time. So owners that have just heard an update delay changes of their
 resource claims until one gossip tick after it, and then send together. Changes of workers are not delayed, because
@@ -42,7 +43,7 @@ from ..wire.messages import (
 )
 from .batches import BatchRelay
 from .broadcast import MAX_FANOUT_MULTIPLIER, MAX_GOSSIPED_SECTION_BYTES
-from .collector import DeltaCollector, DeltaOffers
+from .collector import DelegatedBroadcasts, DeltaCollector
 from .deltas import DeltaMerger, make_delta
 from .sections import TIMER_ROUNDING, PublishedDataExchange
 
@@ -54,16 +55,16 @@ UPDATES_PER_SECOND = 40
 # The cluster counts as busy when its updates exceed `UPDATES_PER_SECOND` by this many seconds' worth. Nodes then send
 # their updates to one member (the collector) for batching, instead of to every member.
 _BUSY_SECONDS = 0.5
-# For every this many members, a node may spend the bandwidth of ordinary gossip once on sending updates directly. The
-# total stays between 1 and `MAX_FANOUT_MULTIPLIER` times that bandwidth.
+# A node's bandwidth limit for sending updates to all members grows with the cluster. At this many members or fewer, it
+# equals the bandwidth of ordinary gossip. Above, it grows in proportion, up to `MAX_FANOUT_MULTIPLIER` times that.
 _MEMBERS_PER_BUDGET_STEP = 100
 # Burst allowance for direct updates, in seconds of bandwidth. A node often publishes a resource claim and then the
 # worker that uses it, and the first update must not delay the second.
 _BURST_SECONDS = 2.0
 # Sending to all members waits 20 ms after every 32 datagrams, so that probes get their turn and socket buffers drain.
 _DATAGRAMS_PER_GROUP, _GROUP_INTERVAL_SECONDS = 32, 0.02
-# Number of recent section versions that each ping or ack mentions, so that a member notices a lost update. With two, at
-# 5 % packet loss, a member misses an update and both mentions of it once in 8000 times.
+# Number of recent data updates that each ping or ack names, so that a member notices one that it missed. With two, at 5
+# % packet loss, a member misses an update and both reminders once in 8000 times.
 _ADVERTS_PER_PACKET = 2
 # Bytes left for updates in a packet, after its header and an IPv6 address. Any payload that is small enough for gossip
 # fits, even if compression enlarges it.
@@ -71,7 +72,7 @@ _MAX_UPDATES_BYTES = PAYLOAD_BYTES - wire.HEADER_BYTES - len(items.pack_address(
 
 
 class DirectUpdater:
-    """Sends changes of this node's sections to all members without gossip, and merges such updates from others."""
+    """Sends changes of this node's published data to all members without gossip, and applies those of other nodes."""
 
     def __init__(self, core: NodeCore, sections: PublishedDataExchange) -> None:
         self._core = core
@@ -79,7 +80,7 @@ class DirectUpdater:
         self.uses_batches: bool = False
         self._batches = BatchRelay(core)
         self.collector: DeltaCollector = DeltaCollector(core, self._batches)
-        self._offers = DeltaOffers(core, sections, self.collector)
+        self._offers = DelegatedBroadcasts(core, sections, self.collector)
         self._deltas = DeltaMerger(core, sections)
         self._timers: list[float] = []
         """The times of the pending timers, earliest first."""
@@ -107,11 +108,14 @@ class DirectUpdater:
             return False
         return (
             len(payload) <= MAX_GOSSIPED_SECTION_BYTES
-            or _pack_if_fits([SectionUpdate(0, 0, payload)], MAX_GOSSIPED_SECTION_BYTES) is not None
+            or _pack_updates_if_they_fit([SectionUpdate(0, 0, payload)], MAX_GOSSIPED_SECTION_BYTES) is not None
         )
 
     def publish_section(self, kind: int, payload: bytes, now: float) -> None:
-        """Changes a section of this node. Local readers see it at once; it is sent as soon as the rate limits allow."""
+        """Sets one kind of the data that this node publishes to `payload`, and starts sending it to all members.
+
+        Code on this node sees the new value at once. Sending may have to wait for the rate limits.
+        """
         me = self._core.me
         last_sent = me.offered_sections.get(kind) or me.sections.get(kind)
         current = me.unsent_sections.get(kind, last_sent)
@@ -145,9 +149,10 @@ class DirectUpdater:
             self._send_due_updates(now)
 
     def _send_due_updates(self, now: float) -> None:
-        """Starts sending this node's changed sections if the rate limits allow, and sends the next group of datagrams.
+        """Does the next step of sending this node's changed data to all members.
 
-        Sets a timer to continue if receivers or changed sections remain.
+        It starts a new update if none is in progress and the rate limits allow. It then sends the current update to the
+        next few members, and sets a timer if work remains.
         """
         core = self._core
         if (
@@ -161,25 +166,25 @@ class DirectUpdater:
             self._batches.send_with_cookie(self._body, address)
         del self._receivers[:_DATAGRAMS_PER_GROUP]
         if self._receivers:
-            self._set_timer_within(_GROUP_INTERVAL_SECONDS, now)
+            self._set_timer_unless_earlier_one(_GROUP_INTERVAL_SECONDS, now)
         elif self._sendable_sections():
-            self._set_timer_within(max(self._next_update_time(now) - now, _GROUP_INTERVAL_SECONDS), now)
+            self._set_timer_unless_earlier_one(max(self._next_update_time(now) - now, _GROUP_INTERVAL_SECONDS), now)
 
-    def _set_timer_within(self, seconds: float, now: float) -> None:
+    def _set_timer_unless_earlier_one(self, seconds: float, now: float) -> None:
         if not self._timers or now + seconds + TIMER_ROUNDING < self._timers[0]:
             self._timers.insert(0, now + seconds)
             self._core.set_timer(Purpose.UPDATE, seconds)
 
     def _sendable_sections(self) -> dict[int, Section]:
-        """Returns this node's changed data (sections) that is ready to send, by kind, oldest first.
+        """Returns this node's changed data that is ready to send, by kind, oldest first.
 
-        Leaves out a section whose previous version still waits to be batched, because the next change builds on that
-        version.
+        A change is sent as a difference from the previous version. So a kind is left out while its previous version
+        still waits to be broadcast.
         """
         return {kind: unsent for kind, unsent in self._core.me.unsent_sections.items() if kind not in self._offers}
 
     def _must_delegate_broadcast(self, now: float) -> bool:
-        """Returns True if an update must go to one member for batching, instead of directly to every member.
+        """Returns True if this node should have one member broadcast its update, instead of sending it to everybody.
 
         That is the case if the cluster is too large or too busy, or if this node has used up its bandwidth.
         """
@@ -208,29 +213,30 @@ class DirectUpdater:
         return min(self._core.table.cluster_size, MAX_FAN_OUT_MEMBERS) // _DATAGRAMS_PER_GROUP * _GROUP_INTERVAL_SECONDS
 
     def _start_sending_sections(self, now: float) -> None:
-        """Starts sending this node's changed sections, in one of three ways.
+        """Starts sending this node's changed data to the cluster.
 
-        If some member cannot read batches, whole sections go to all members. If sending to all members costs too much,
-        the changes (deltas) go to one member for batching. Otherwise this node sends its own batch of deltas to all
-        members.
+        Normally, this node sends just the differences to every member. If that costs too much, it has one member
+        broadcast them. If some member is too old to read differences, this node sends the full data to every member.
         """
         self._sent_at = now
         if not self.uses_batches:
             self._send_whole_sections(now)
         elif self._must_delegate_broadcast(now):
-            for delta in self._take_deltas():
+            for delta in self._take_unsent_changes_as_deltas():
                 self._offers.offer_to_collector(delta, now)
         else:
-            batch = DeltaBatch(self._core.rng.getrandbits(32), self._core.me.node_id, self._take_deltas())
+            batch = DeltaBatch(
+                self._core.rng.getrandbits(32), self._core.me.node_id, self._take_unsent_changes_as_deltas()
+            )
             self._batches.store_if_new(batch)
             self._batches.schedule_announcement(batch, now + self._seconds_to_send_to_all())
             for delta in batch.deltas:
                 self._sections.commit_version_in_transit(delta.kind, now)
                 self._remember_update_to_announce(delta.advert, now)
-            self._start_fan_out(self._batches.append_recent_batch_numbers(items.pack_batch(batch), now), now)
+            self._start_sending_to_all(self._batches.append_recent_batch_numbers(items.pack_batch(batch), now), now)
 
-    def _take_deltas(self) -> tuple[SectionDelta, ...]:
-        """Returns the changes (deltas) of as many unsent sections as fit one batch, and marks them as being sent."""
+    def _take_unsent_changes_as_deltas(self) -> tuple[SectionDelta, ...]:
+        """Encodes this node's unsent changes as differences, as many as fit a datagram, and marks them in transit."""
         me = self._core.me
         deltas = [
             make_delta(me.node_id, kind, me.sections.get(kind), unsent)
@@ -243,27 +249,27 @@ class DirectUpdater:
         return tuple(deltas)
 
     def _send_whole_sections(self, now: float) -> None:
-        """Sends as many unsent sections as fit one datagram to all members, in the format that older releases read."""
+        """Sends this node's changed data in full to all members, as older releases need, up to one datagram."""
         core = self._core
         adverts = self.pack_recent_update_notices(PAYLOAD_BYTES, now)
         updates = [
             SectionUpdate(kind, unsent.version, unsent.payload) for kind, unsent in self._sendable_sections().items()
         ]
-        # Fall back to gossip if the data is too large to send whole. It can be, if it was accepted for sending as a
-        # compressed change, and a member too old to read those has joined since.
+        # Fall back to gossip if the data does not fit a datagram. This happens if it was queued while all members could
+        # read differences, and a member of an older release has joined since.
         if not self.can_publish(updates[0].payload):
             self._sections.publish_own_section(updates[0].kind, updates[0].payload, now)
             return
-        while (packed := _pack_if_fits(updates)) is None:
+        while (packed := _pack_updates_if_they_fit(updates)) is None:
             updates.pop()
         for kind, _, payload in updates:
             self._remember_update_to_announce(
-                _make_advert(core.me.node_id, kind, self._sections.store_own_section(kind, payload, now)), now
+                _make_version_notice(core.me.node_id, kind, self._sections.store_own_section(kind, payload, now)), now
             )
         free_bytes = PAYLOAD_BYTES - len(core.pack_message(wire.GOSSIP, (packed,)))
-        self._start_fan_out(packed + b"".join(wire.parts_that_fit(adverts, free_bytes)), now)
+        self._start_sending_to_all(packed + b"".join(wire.parts_that_fit(adverts, free_bytes)), now)
 
-    def _start_fan_out(self, body: bytes, now: float) -> None:
+    def _start_sending_to_all(self, body: bytes, now: float) -> None:
         """Queues `body` for sending to every alive member, and charges the bytes to this node's budget."""
         core, table = self._core, self._core.table
         # Each node starts with the id after its own, so that simultaneous senders do not all hit the same member at
@@ -295,7 +301,8 @@ class DirectUpdater:
             if received.arc_end:
                 self._batches.forward_batch_down_tree(received.batch, received.arc_end, now)
             self._merge_batch(received.batch, sender.node_id, now)
-        # Repair losses: request the batches that this node has missed, and resend those that the sender has missed.
+        # The sender lists the numbers of the update datagrams (batches) that it has, and of those that it lacks. Ask
+        # for the ones that this node lacks, and resend the ones that the sender lacks.
         if received.held_batches:
             self._batches.request_missed_batches(message, now)
         if received.missed_batches:
@@ -305,10 +312,10 @@ class DirectUpdater:
         section = Section(sender.generation, update.version, items.section_digest(update.payload), update.payload)
         if self._sections.merge_section(SectionItem(sender.node_id, update.kind, section), now, relay=False):
             self._record_cluster_load(1, now, limit=self._seconds_for_all_to_update())
-            self._remember_update_to_announce(_make_advert(sender.node_id, update.kind, section), now)
+            self._remember_update_to_announce(_make_version_notice(sender.node_id, update.kind, section), now)
 
     def _merge_batch(self, batch: DeltaBatch, sender: bytes, now: float) -> None:
-        """Applies the section changes (deltas) of a received batch, and advertises the new ones to other members."""
+        """Applies a received batch of changes to other nodes' data, and remembers to tell peers which were new."""
         me = self._core.me.node_id
         new = [delta for delta in batch.deltas if delta.node_id != me and self._deltas.merge_delta(delta, sender, now)]
         # Mention this batch to other members only if it brought something new. Members request every mentioned batch
@@ -338,9 +345,9 @@ class DirectUpdater:
         )
 
     def pack_recent_update_notices(self, free_bytes: int, now: float) -> list[bytes]:
-        """Returns items that advertise recent batches and section versions, so that a receiver notices a lost update.
+        """Returns short notices of recent updates, to append to a ping or ack so that its receiver notices a loss.
 
-        An update is advertised only until a comparison of table hashes would reveal its loss.
+        A notice is dropped once the routine comparison of member tables would find the loss anyway.
         """
         if not self._adverts:
             return []
@@ -350,11 +357,11 @@ class DirectUpdater:
         return wire.parts_that_fit([self._batches.pack_recent_batch_numbers(free_bytes, now), *adverts], free_bytes)
 
 
-def _make_advert(node_id: bytes, kind: int, section: Section) -> SectionAdvert:
+def _make_version_notice(node_id: bytes, kind: int, section: Section) -> SectionAdvert:
     return SectionAdvert(node_id, section.generation, SectionVersion(kind, section.version, section.digest))
 
 
-def _pack_if_fits(updates: list[SectionUpdate], max_bytes: int = _MAX_UPDATES_BYTES) -> bytes | None:
-    """Packs section updates into one packet item. Returns None if the item is larger than `max_bytes`."""
+def _pack_updates_if_they_fit(updates: list[SectionUpdate], max_bytes: int = _MAX_UPDATES_BYTES) -> bytes | None:
+    """Encodes data updates for a packet. Returns None if the result is larger than `max_bytes`."""
     packed = items.pack_section_updates(updates)
     return packed if packed is not None and len(packed) <= max_bytes else None

@@ -1,6 +1,6 @@
-"""The retransmission queue: items that were sent least often come first; each subject is queued once.
+"""A queue of updates to gossip, which hands out first those that were sent least often.
 
-`broadcast` has one for rows and one for sections.
+`broadcast` has one such queue for members' statuses, and one for the data that they publish.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ Key = TypeVar("Key")
 
 
 class TransmitLimitedQueue(Generic[Key]):
-    """A queue of keys to gossip about, least-sent first, like memberlist's queue of the same name.
+    """A queue of updates to gossip, least-sent first, like the queue of the same name in HashiCorp's memberlist.
 
-    Each key (a member, or a section) is queued at most once, so the queue cannot outgrow the member table.
+    It holds keys, such as node ids. Each key is queued at most once, so the queue cannot outgrow the member table.
     """
 
     def __init__(self) -> None:

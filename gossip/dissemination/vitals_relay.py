@@ -1,7 +1,8 @@
-"""Sends this node's vitals in every ping and ack, and relays those of others, newest first, within a byte budget.
+"""Spreads *vitals*, the load figures of each node, by piggybacking them on pings and acks.
 
-In a small cluster, vitals that have not changed are not relayed: every member gets them from their owner before they
-are stale. A member that cannot reach the owner asks others to ping it, and gets the vitals from them.
+Every ping and ack has this node's own vitals. Those of other nodes are added newest first, within a byte budget. In a
+small cluster, vitals that have not changed are not relayed: every member gets them from their owner before they are
+stale. A member that cannot reach the owner asks others to ping it, and gets the vitals from them.
 
 `Node` and `membership/message_merger` pass vitals in; `prober` and `responder` add them to their packets.
 """
@@ -20,37 +21,42 @@ from ..values.vitals import COUNTER_BYTES, COUNTER_TICK_SECONDS, Vitals, is_sign
 from ..wire import items
 from ..wire.messages import SenderStatus, VitalsItem
 
-# Shortest and longest time in seconds between two updates of this node's vitals. For 10 s after a member joins or
-# restarts, the vitals are updated at the shortest interval.
+# Shortest and longest time in seconds between two updates of the load figures that this node reports. The shortest
+# applies for 10 s after a member joins or restarts.
 MIN_UPDATE_INTERVAL, MAX_UPDATE_INTERVAL = 1.0, 30.0
 # Maximum seconds by which this node can underestimate the age of received vitals (load figures). A ping does not say
 # when its vitals were measured, and packets can be delayed.
 _LONGEST_DELAY = 2 * MAX_UPDATE_INTERVAL
-# Maximum number of members whose vitals wait to be relayed, because each ping and ack scans them all.
+# Maximum number of members whose load figures wait to be passed on, because each ping and ack scans them all.
 _MAX_QUEUED_VITALS = 64
 _MAX_SENDS = 6  # times that this node relays one measurement of another node
-# Maximum age in seconds of vitals to relay. Older ones are useless, because a newer measurement will arrive first.
+# Maximum age in seconds of load figures that are passed on. Older ones are useless: a newer measurement will arrive
+# first.
 _MAX_RELAYED_AGE = 60.0
-# A cluster counts as small if every member probes every other within this many seconds. The value is a third of the 120
-# s after which load figures (vitals) are stale. They can need three probe cycles to reach a member through a relay: one
-# to reach the relay, one for the member's ping request, and one for the relay's next packet.
+# A cluster counts as small if every member probes every other within this many seconds. Load figures are stale after
+# 120 s, and the value is a third of that. The reason is that figures passed on by a third node can take three such
+# cycles: one to reach that node, one until it is asked, and one until its next packet.
 _SMALL_CLUSTER_CYCLE_SECONDS = 40.0
 
 
 class VitalsRelay:
-    """Stores and relays vitals (load figures). A token bucket limits relaying to `vitals_budget` bytes a second."""
+    """Stores nodes' load figures (vitals), and passes them on to peers at up to `vitals_budget` bytes a second."""
 
     def __init__(self, core: NodeCore) -> None:
         self._core = core
         self._send_counts: dict[bytes, int] = {}
-        """The members whose vitals wait to be relayed, and how often this node has sent those vitals."""
+        """For each member whose load figures wait to be passed on: how often this node has sent them so far."""
         self._unreached_by_receiver: dict[bytes, list[bytes]] = {}
-        """For each member, the nodes that it could not reach. Their vitals go into the next packet to that member."""
+        """For each member, the nodes that it could not reach. It gets their load figures with the next packet."""
         self._tokens = 0.0
         self._filled_at = NEVER
 
     def update_own_vitals(self, vitals: Vitals, now: float) -> None:
-        """Adopts a new measurement of this node's load as the vitals to send, if an update is due."""
+        """Updates the load figures (vitals) that this node reports to its peers, unless it is too early.
+
+        The new measurement is taken if it differs significantly, if the reported one is old, or if a member has just
+        joined or restarted. Updates are at least `MIN_UPDATE_INTERVAL` apart.
+        """
         me = self._core.me
         if me.vitals is not None and me.began_at is not None:
             current = Vitals.unpack(me.vitals)
@@ -64,8 +70,8 @@ class VitalsRelay:
             )
             if age < MIN_UPDATE_INTERVAL or not is_due:
                 return
-            # The counter normally counts clock ticks. It may be ahead of the clock after it was raised above a forged
-            # value, and must still grow then.
+            # The counter is both the version of the load figures and this node's clock. It must grow with each update,
+            # even if it is ahead of the clock because it was raised to override a forged value.
             counter = max(current.counter + 1, int((now - me.began_at) / COUNTER_TICK_SECONDS))
         else:
             me.began_at = now - COUNTER_TICK_SECONDS
@@ -75,10 +81,10 @@ class VitalsRelay:
         self._core.report_change(me.node_id, ChangeKind.VITALS)
 
     def merge_vitals(self, item: VitalsItem, now: float) -> None:
-        """Stores another node's vitals (load figures) if they are newer, and queues them for relaying if worthwhile.
+        """Stores another node's load figures (vitals) if they are newer, and queues them to be passed on if useful.
 
-        The counter in the vitals follows that node's clock. So this also estimates the local time at which the counter
-        was 0, which relates the two clocks.
+        The figures include a counter that runs with that node's clock. It is used here to estimate the offset between
+        the two nodes' clocks.
         """
         core = self._core
         entry = core.table.get(item.node_id)
@@ -134,11 +140,11 @@ class VitalsRelay:
                 _MAX_QUEUED_VITALS,
             )
 
-    def forged_vitals_item(self, sender: SenderStatus, packed: bytes) -> bytes:
-        """Returns the vitals stored for the sender as a packet item if they are forged, or else b"".
+    def pack_stored_vitals_if_forged(self, sender: SenderStatus, packed: bytes) -> bytes:
+        """Returns the sender's stored load figures, encoded for a reply, if they are forged. Otherwise returns b"".
 
-        `packed` holds the vitals that the sender has just sent. A node's counter only grows, so a higher stored counter
-        is forged. On receiving the item, the sender raises its counter above the forged one.
+        `packed` holds the figures that the sender has just sent. Their version counter only grows, so a higher stored
+        counter is forged. When the sender sees the forgery, it raises its counter above it.
         """
         entry = self._core.table.get(sender.node_id)
         if entry is None or entry.vitals is None or not packed or entry.vitals_generation != sender.generation:
@@ -148,9 +154,9 @@ class VitalsRelay:
         return items.pack_vitals(sender.node_id, sender.generation, 0.0, entry.vitals)
 
     def take_vitals_to_relay(self, receiver_id: bytes, free_bytes: int, now: float) -> list[bytes]:
-        """Returns other nodes' vitals to piggyback on a packet to `receiver_id`, within `free_bytes` and the budget.
+        """Returns other nodes' load figures to append to a packet, within `free_bytes` and the bandwidth limit.
 
-        Vitals of nodes that the receiver could not reach come first, then the most recently measured ones.
+        Figures of nodes that the receiver could not reach come first, then the most recently measured ones.
         """
         budget = self._core.settings.vitals_budget
         if not (self._send_counts or receiver_id in self._unreached_by_receiver) or not budget:
@@ -161,7 +167,7 @@ class VitalsRelay:
         if count <= 0:
             return []
         table = self._core.table
-        body = self._take_queued_vitals(receiver_id, count, now)
+        body = self._take_vitals_of_unreached_nodes(receiver_id, count, now)
         for node_id in nlargest(count - len(body), self._send_counts, key=self._measured_at):
             entry = table.get(node_id)
             if entry is None or entry.vitals is None or now - entry.vitals_at > _MAX_RELAYED_AGE:
@@ -174,8 +180,8 @@ class VitalsRelay:
         self._tokens -= len(body) * items.VITALS_ITEM_BYTES
         return body
 
-    def _take_queued_vitals(self, receiver_id: bytes, count: int, now: float) -> list[bytes]:
-        """Returns vitals of up to `count` nodes that the receiver could not reach. Any others stay queued."""
+    def _take_vitals_of_unreached_nodes(self, receiver_id: bytes, count: int, now: float) -> list[bytes]:
+        """Returns the load figures of up to `count` nodes that the receiver could not reach. The rest stay queued."""
         unreached_ids = self._unreached_by_receiver.pop(receiver_id, [])
         if unreached_ids[count:]:
             self._unreached_by_receiver[receiver_id] = unreached_ids[count:]

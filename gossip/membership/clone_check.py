@@ -1,6 +1,7 @@
-"""The two questions by which a node finds out, before it joins, whether a running node has its id.
+"""Checks, before this node joins, whether a running node already has its id, as after cloning a machine.
 
-`refutation` settles such a conflict too, but the greater generation wins there, and that is the clone's. By then all
+The check first asks a member which address it has for the id, and then pings that address. `refutation` settles such a
+conflict too, but the process that started later (the greater generation) wins there, and that is the clone. By then all
 members have also taken the clone for a restart of the original. So a node that may be a clone asks first.
 
 Both are ordinary requests over TCP, which every release answers. They name no address, so no receiver merges them.
@@ -24,9 +25,9 @@ class CloneCheck:
         self._core = core
 
     def lookup(self, member: Address) -> bytes:
-        """Builds a TCP request that asks the node at `member` whether its table already has this node's id.
+        """Builds a TCP request that asks the node at `member` whether its member table already has this node's id.
 
-        It is a sync request under a random sender id, and starts at the part of the table that would hold this node.
+        It is an ordinary request for the table, starting at the part that would hold this id. The sender id is random.
         """
         core = self._core
         nobody = SenderStatus(core.rng.randbytes(NODE_ID_BYTES), 1, 0)

@@ -14,11 +14,12 @@ A *status* is what nodes send each other. The *state* is what this node conclude
 suspicion again does not change it. `suspicion` computes the deadlines; `state_changes` changes the state and reports
 it.
 
-After a restart, a section that the new row does not name may be gone, or only unheard of: a ping's summary and a lone
-section each make a row with one section version, and other nodes pass such rows on. So a row counts as complete only on
-its owner's word, or when gossip and syncs have had time to complete it.
+A status comes with the version numbers of the member's published data. After a restart, data that this list omits may
+be gone, or only unheard of: a node may have learned of just one version, from a ping or a single payload, and pass on
+that partial list. So the list counts as complete only if it comes from the member itself, or once it has had time to
+spread.
 
-`message_merger` passes in received rows, and `detection/prober` this node's own accusations.
+`message_merger` passes in received statuses, and `detection/prober` this node's own suspicions.
 """
 
 from __future__ import annotations
@@ -44,10 +45,11 @@ from .unknown_senders import UnknownSenderVerifier
 # Rate limit for telling nodes that they are suspected or declared dead. Without it, forged suspicions would make this
 # node flood a victim (amplification).
 _SUSPECT_NOTICES_PER_SECOND = 50
-# Rate limit for pinging new nodes that a full table refused, so that forged rows cannot make this node flood a victim.
+# Rate limit for pinging new nodes that were not admitted because the member table is nearly full. Without it, forged
+# member statuses could make this node flood a victim.
 _ADMISSION_PINGS_PER_SECOND = 10
-# Seconds that a restarted member gets to announce all its published data. Until then, data that it has not mentioned
-# again may still exist.
+# Seconds that a restarted member gets to announce its published data again. After that, any data from before the
+# restart that it has not announced counts as withdrawn.
 _COMPLETE_ROW_SECONDS = 30.0
 _GONE_STATE_BY_RANK = {Rank.DEAD: State.DEAD, Rank.LEFT: State.LEFT}
 
@@ -62,7 +64,7 @@ class RowOutcome(enum.Enum):
 
 
 class MemberUpdater:
-    """Merges received rows into the member table, and moves members between alive, suspect, dead and left."""
+    """Applies received member statuses to the member table, moving members between alive, suspect, dead and left."""
 
     def __init__(
         self,
@@ -81,12 +83,13 @@ class MemberUpdater:
         self._suspect_notice_limit = RateLimit(_SUSPECT_NOTICES_PER_SECOND)
         self._suspects_notified_at = NEVER
         self._restarted_at: dict[bytes, float] = {}
-        """Time when each member was seen to restart. Removed once this node knows which sections it now publishes."""
+        """When each member restarted, by node id. Kept only until this node knows what data the new process publishes.
+        """
 
     def merge_row(self, row: MemberRow, sender_id: bytes, now: float, age: int | None = None) -> RowOutcome:
-        """Merges a received row (a member's status and section versions) about another node into the member table.
+        """Applies a received report (`row`) of another node's status and data versions to the member table.
 
-        `sender_id` is the node that sent the row. For a dead or left member, `age` is the seconds since it died or
+        `sender_id` is the node that sent the report. For a dead or left member, `age` is the seconds since it died or
         left.
         """
         status = row.status
@@ -97,18 +100,19 @@ class MemberUpdater:
             not row.section_versions or row.section_versions == entry.row.section_versions
         )
         if is_unchanged:
-            state_changes.merge_tombstone_age(self._core, entry, now, age)
+            state_changes.merge_time_since_gone(self._core, entry, now, age)
             outcome = RowOutcome.KNOWN
         else:
-            outcome = self._merge_into_entry(entry, row, sender_id, now, age)
+            outcome = self._update_known_member(entry, row, sender_id, now, age)
         if entry.is_unconfirmed:
             self._core.table.get_for_update(status.node_id).is_unconfirmed = False
         return outcome
 
     def mark_all_section_versions_known(self, node_id: bytes) -> None:
-        """Stops waiting to learn which kinds of data (sections) a restarted member publishes.
+        """Records that this node now knows all the kinds of data that a restarted member publishes.
 
-        Any kind that it published before the restart, and has not announced since, is reported as changed.
+        Data from before the restart that the member has not announced again is thus withdrawn. A change event is
+        emitted for each such kind.
         """
         if self._restarted_at.pop(node_id, None) is None or self._core.table.get(node_id) is None:
             return
@@ -120,15 +124,15 @@ class MemberUpdater:
                 self._core.report_change(node_id, ChangeKind.SECTION, kind, again=True)
 
     def stop_awaiting_restarted_members(self, now: float) -> None:
-        """Assumes that members that restarted `_COMPLETE_ROW_SECONDS` ago have announced all their data by now."""
+        """Stops waiting for restarted members to announce their data again, once their time for that has run out."""
         for node_id in [member_id for member_id, at in self._restarted_at.items() if now >= at + _COMPLETE_ROW_SECONDS]:
             self.mark_all_section_versions_known(node_id)
 
     def _refuse_if_over_limit(self, status: MemberStatus, sender_id: bytes, now: float) -> bool:
-        """Returns True if the member table's size limit or rate limits refuse this new node id.
+        """Returns True if a new node must be kept out of the member table, because of a size or rate limit.
 
-        The last entries of the table are reserved for nodes that have acked a ping. If only those are free, an alive
-        node is refused but pinged, so that its ack can admit it.
+        The last free entries of the table are reserved for nodes that have acked a ping. If only those are free, an
+        alive node is kept out for now but pinged, so that its ack can admit it.
         """
         core, table_size = self._core, len(self._core.table)
         refusal = core.member_limits.reason_to_refuse_id(
@@ -148,10 +152,10 @@ class MemberUpdater:
         return True
 
     def _add_new_member(self, row: MemberRow, sender_id: bytes, now: float, age: int) -> RowOutcome:
-        """Adds an unknown node to the member table, and gossips its row.
+        """Adds an unknown node to the member table, and gossips its status.
 
-        A dead or left node is added as a tombstone, an entry hidden from callers; `age` is the seconds since it died or
-        left. Returns IGNORED if that tombstone has expired, or if a limit refuses the node.
+        A node that died or left `age` seconds ago gets a hidden entry (tombstone). Returns IGNORED if that was too long
+        ago, or if a limit on the table keeps the node out.
         """
         core = self._core
         status = cap_accusers(row.status, core.settings.max_accusers)
@@ -162,8 +166,9 @@ class MemberUpdater:
         entry.is_tombstone = is_gone
         entry.ended_at = now - age
         entry.is_reaped = is_gone and age >= core.settings.reap_after
-        # Ignore a dead or left node whose entry is due for removal. Otherwise nodes would keep re-adding the entries
-        # that their peers drop. A transient node (whose id lasts for one run) is due as soon as its data is dropped.
+        # Do not add a node that has been gone so long that its entry would be removed. Otherwise nodes would keep
+        # re-adding the entries that their peers remove. For a transient node (whose id lasts for one run), the limit is
+        # `reap_after`.
         is_expired = age > core.settings.forget_after or (entry.is_reaped and entry.is_transient)
         if is_expired or self._refuse_if_over_limit(row.status, sender_id, now):
             return RowOutcome.IGNORED
@@ -182,7 +187,7 @@ class MemberUpdater:
         self._broadcaster.queue_row(status.node_id, now)
         return RowOutcome.NEWER
 
-    def _merge_into_entry(
+    def _update_known_member(
         self, entry: MemberEntry, row: MemberRow, sender_id: bytes, now: float, age: int | None
     ) -> RowOutcome:
         """Updates a known member from a received status, and gossips any change.
@@ -194,7 +199,7 @@ class MemberUpdater:
         status = merge_statuses(stored.status, row.status, core.settings.max_accusers)
         section_versions = _newest_section_versions(stored, row, status.generation)
         if status is stored.status and section_versions == stored.section_versions:
-            state_changes.merge_tombstone_age(self._core, entry, now, age)
+            state_changes.merge_time_since_gone(self._core, entry, now, age)
             return RowOutcome.OUTDATED if is_outdated(row.status, stored.status) else RowOutcome.KNOWN
         entry = core.table.get_for_update(entry.node_id)
         was_reaped = entry.is_reaped
@@ -251,17 +256,18 @@ class MemberUpdater:
         elif status.rank is Rank.SUSPECT or (entry.is_living and not entry.is_unconfirmed):
             self._suspicions.start_or_shorten_suspicion(entry, now)
         else:
-            # A peer reports the member dead, and there is no reason to wait for a refutation. Either the member is
-            # already listed as gone, or this node was paused for so long that the time to refute has passed. Other
-            # nodes may even have dropped the member by now.
+            # A peer reports the member dead. Accept that at once, without the usual wait for a refutation, in two
+            # cases: the member is already listed as dead or left, or this node has just resumed from a long pause. In
+            # the second case the death may be long past, and other nodes may have dropped the member already.
             state_changes.set_state(self._core, entry, State.DEAD, now)
         state_changes.report_state_change(self._core, entry, previous_state, restarted=restarted)
-        state_changes.merge_tombstone_age(self._core, entry, now, age)
+        state_changes.merge_time_since_gone(self._core, entry, now, age)
 
     def _postpone_deaths_if_healing(self, refuter: MemberEntry, status: MemberStatus, now: float) -> None:
-        """Postpones declaring members dead if a member's refutation suggests that a network partition has ended.
+        """Postpones declaring members dead if it looks as if a network partition has just ended.
 
-        It suggests that if the refuted `status` was a death, or a fully confirmed suspicion.
+        The sign is that `refuter` has proved to be alive although its `status` was dead, or suspected by the maximum
+        number of nodes.
         """
         core = self._core
         if status.rank is not Rank.DEAD and len(status.accusers) < core.settings.max_accusers:
@@ -305,9 +311,9 @@ class MemberUpdater:
         return unconfirmed < max_unconfirmed_suspicions(table.cluster_size)
 
     def forget_member(self, node_id: bytes, now: float) -> None:
-        """Turns a member into a tombstone on an operator's command.
+        """Marks a member as left and drops its data, because an operator has asked to forget it.
 
-        If the member still runs, it refutes and returns.
+        If the member is still running, it will contradict this and rejoin.
         """
         core = self._core
         entry = core.table.get_for_update(node_id)
@@ -317,7 +323,7 @@ class MemberUpdater:
         state_changes.report_state_change(core, entry, previous_state)
         entry.ended_at = min(entry.ended_at, now - core.settings.reap_after)
         entry.is_forgotten = True
-        state_changes.reap_entry(core, entry, now)
+        state_changes.drop_gone_member_data(core, entry, now)
         self._broadcaster.queue_row(node_id, now, first=True)
 
     def reap_gone_members(self, now: float) -> None:
@@ -328,14 +334,17 @@ class MemberUpdater:
             age = now - entry.ended_at
             if age >= core.settings.reap_after and not entry.is_reaped:
                 entry.has_timed_out = True
-                state_changes.reap_entry(core, entry, now)
+                state_changes.drop_gone_member_data(core, entry, now)
             if age >= core.settings.forget_after:
                 core.table.remove(node_id, now)
                 self._broadcaster.rows.discard(node_id)
 
 
 def _newest_section_versions(stored: MemberRow, received: MemberRow, generation: int) -> tuple[SectionVersion, ...]:
-    """Returns the newest version of each section that belongs to this generation."""
+    """Merges the stored and the received version numbers of a member's data, keeping the newest of each kind.
+
+    Versions from another run of the member than `generation` are ignored.
+    """
     mine = stored.section_versions if stored.status.generation == generation else ()
     theirs = received.section_versions if received.status.generation == generation else ()
     return mine if mine == theirs or not theirs else merge_section_versions(mine, theirs)

@@ -1,7 +1,8 @@
 """Merges long messages one slice in each turn of the event loop, so that this node answers others in between.
 
-A message of 1 MiB holds about 27 000 rows. Merging them in one turn takes 0.3 s, plus the time to report the changes.
-The node would answer no ping during that time. One hostile push, or a join to a large cluster, would cause this.
+A message of 1 MiB holds about 27 000 member statuses. Merging them in one turn takes 0.3 s, plus the time to report the
+changes. The node would answer no ping during that time. One hostile message, or a join to a large cluster, would cause
+this.
 
 `message_merger` and `sync/stream_sync` add the messages; `engine/dispatch` passes in the timer.
 """
@@ -19,8 +20,8 @@ from ..values.errors import WireError
 from ..wire.item_parser import parse_items
 from ..wire.messages import MessageItems
 
-# Maximum bytes that may wait to be merged; further messages are refused. This node requests one sync at a time, so only
-# pushes from other nodes can exceed the limit.
+# Maximum bytes of received messages that may wait to be merged; further messages are dropped. This node requests only
+# one member table at a time, so only unrequested messages can exceed the limit.
 MAX_WAITING_BYTES = 8 << 20
 
 

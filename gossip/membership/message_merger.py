@@ -1,8 +1,9 @@
 """Applies the contents of a message. Updates about this node go to `refutation`; others are merged into the table.
 
-Rows are applied before sections and vitals. These are stored only for a known node and generation, and the row that
-introduces both is often in the same packet. In the other order, the record of a new or restarted node would be dropped,
-and pulled over TCP later. The cost is small: a row schedules a pull, which the section then cancels.
+Members' statuses are applied before their published data and load figures. The latter are stored only for a known run
+of a known node, and the status that introduces it is often in the same packet. In the other order, the data of a new or
+restarted node would be dropped, and downloaded over TCP later. The cost is small: a status schedules a download, which
+the data then cancels.
 """
 
 from __future__ import annotations
@@ -88,10 +89,10 @@ class MessageMerger:
         return result
 
     def _merge_direct_updates(self, message: Message, now: float) -> None:
-        """Merges the section updates that members send directly instead of by gossip.
+        """Applies the changes of published data that members send directly instead of by gossip.
 
-        If the message mentions a section version that this node lacks, schedules its download. If it mentions a version
-        of this node's own section, checks that version for forgery instead.
+        A message may also just name a version of some node's data. If this node lacks that version, it schedules a
+        download. If the data is its own, it checks that the version is not forged.
         """
         sender, items = message.sender, message.items
         self._direct_updater.handle_message(message, now)
@@ -128,7 +129,8 @@ class MessageMerger:
         elif stored is not None and stored[:3] > sender:  # the packet is from an older generation or incarnation
             outcome = self._merge_alive_status(sender, stored.address, now)
         else:
-            # A new id or incarnation may have a new address, which this packet lacks. Wait for the sender's row.
+            # The sender is new, or has restarted or refuted, so its address may have changed. This packet has no
+            # address, so wait for the sender's full status.
             return RowOutcome.IGNORED
         if self._core.table.get(sender.node_id) is None:
             return RowOutcome.IGNORED  # the sender is new, and the limits on new node ids kept it out of the table
@@ -143,21 +145,23 @@ class MessageMerger:
     def _merge_sender_address(self, sender: SenderStatus, advertised: Address | None, now: float) -> RowOutcome:
         """Handles a member that advertises another address than the stored one, for example IPv6 instead of IPv4.
 
-        Neither address is newer, because both belong to the same incarnation, so all nodes pick one by the same rule
-        (see `precedence`). If the stored address wins, returns OUTDATED. The member is then sent its row, and overrides
-        the address with a new incarnation.
+        Both addresses have the same incarnation number, so neither is newer. All nodes therefore pick one by a fixed
+        rule (see `precedence`). If the stored address wins, this returns OUTDATED, so that the member is told. It then
+        announces its address again with a higher incarnation.
         """
         outcome = self._merge_alive_status(sender, advertised, now)
         return outcome if self._core.table.address_of(sender.node_id) == advertised else RowOutcome.OUTDATED
 
     def _merge_alive_status(self, sender: SenderStatus, address: Address | None, now: float) -> RowOutcome:
         """Merges the status "alive at `address`" for the sender of a packet."""
-        return self._merge_row(MemberRow(MemberStatus(*sender, Rank.ALIVE, address)), sender.node_id, now)
+        return self._merge_or_refute_status(MemberRow(MemberStatus(*sender, Rank.ALIVE, address)), sender.node_id, now)
 
-    def _merge_row(self, row: MemberRow, sender_id: bytes, now: float, age: int | None = None) -> RowOutcome:
+    def _merge_or_refute_status(
+        self, row: MemberRow, sender_id: bytes, now: float, age: int | None = None
+    ) -> RowOutcome:
         """Merges a received status of another node, or refutes a wrong status of this node.
 
-        Returns OUTDATED if the member `sender_id` should be sent the current row.
+        Returns OUTDATED if the sender's information is out of date, so that it should be sent the current status.
         """
         if row.status.node_id != self._core.identity.node_id:
             return self._member_updater.merge_row(row, sender_id, now, age)
@@ -167,10 +171,9 @@ class MessageMerger:
         return RowOutcome.OUTDATED if changed or behind else RowOutcome.KNOWN
 
     def merge_items(self, items: MessageItems, sender: bytes, now: float) -> MergeResult:
-        """Merges the member rows, sections and vitals of a message from the node `sender`.
+        """Applies the member statuses, published data and load figures in a message from the node `sender`.
 
-        The result says whether anything was new, and lists the nodes whose rows the sender has sent in an outdated
-        version.
+        The result says whether anything was new, and lists the nodes about which the sender is out of date.
         """
         has_updates = False
         outdated_ids: list[bytes] = []
@@ -180,14 +183,14 @@ class MessageMerger:
         own_id = self._core.identity.node_id
         for row in items.rows:
             node_id = row.status.node_id
-            # Ignore what a dead or left sender says about third nodes. Its rows about itself and about this node are
-            # still merged, or two nodes that regard each other as dead would never recover.
+            # Ignore what a dead or left sender says about third nodes. Still accept what it says about itself and about
+            # this node, or two nodes that regard each other as dead would never recover.
             if not trusted and node_id not in {sender, own_id}:
                 self._core.count("rows of the dead ignored")
                 continue
-            outcome = self._merge_row(row, sender, now, ages.get(node_id))
-            # A member's own report lists all the data that it publishes. A report relayed by another node may omit
-            # some.
+            outcome = self._merge_or_refute_status(row, sender, now, ages.get(node_id))
+            # A member's status lists the versions of its published data. The list is certainly complete only if the
+            # member itself has sent it, as here.
             if node_id == sender and row.section_versions and outcome in (RowOutcome.NEWER, RowOutcome.KNOWN):
                 self._member_updater.mark_all_section_versions_known(sender)
             has_updates = has_updates or outcome is RowOutcome.NEWER
@@ -198,9 +201,9 @@ class MessageMerger:
         return MergeResult(has_updates, tuple(outdated_ids))
 
     def _merge_sections_and_vitals(self, items: MessageItems, now: float) -> bool:
-        """Merges the sections and vitals of a message. Returns True if a section was new.
+        """Stores the published data and the load figures in a message. Returns True if any published data was new.
 
-        Items about this node are checked for forgery instead.
+        Anything about this node itself is not stored, but checked for forgery.
         """
         own_id = self._core.identity.node_id
         has_updates = False
@@ -218,7 +221,7 @@ class MessageMerger:
         return has_updates
 
     def merge_summary(self, message: Ping | Ack, now: float) -> None:
-        """Merges what a ping or ack says about its sender: the version of its record section, and its vitals (load)."""
+        """Applies what a ping or ack says about its sender: its load figures, and the version of its node record."""
         sender, summary = message.sender, message.summary
         entry = self._core.table.get(sender.node_id)
         if entry is None or entry.status.generation != sender.generation:
@@ -228,8 +231,9 @@ class MessageMerger:
             if known_version is None or known_version.version < summary.record_version:
                 new_version = SectionVersion(SectionKind.RECORD, summary.record_version, summary.record_digest)
                 status = entry.status._replace(rank=Rank.ALIVE, accusers=(), refused_accusers=())
-                self._merge_row(MemberRow(status, (new_version,)), sender.node_id, now)
-        # Equal table hashes show that this node knows all the data versions that the restarted sender publishes.
+                self._merge_or_refute_status(MemberRow(status, (new_version,)), sender.node_id, now)
+        # The sender has restarted, and this node may not yet know all the data that it publishes. If both member tables
+        # have the same hash, nothing is missing.
         if entry.may_lack_versions and summary.table_hash == self._core.table.hash:
             self._member_updater.mark_all_section_versions_known(sender.node_id)
         if message.vitals:

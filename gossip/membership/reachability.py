@@ -3,10 +3,10 @@
 This happens with a wrong advertised address, or behind a filter that lets only replies in. Each probe round suspects
 the node, and the node refutes. It stays alive in every view, but clients sent to it cannot connect.
 
-The node itself detects this best: it refuted several times, and no ping arrived in that time. It then publishes a
-section, which spreads with its own packets. Other members could not decide it. They see the same refutations from a
-node on a lossy line, and each of them probes it only once in N intervals. The first ping that arrives withdraws the
-section.
+The node itself detects this best: it refuted several times, and no ping arrived in that time. It then publishes an
+"unreachable" mark, which spreads with its own packets. Other members could not decide it. They see the same refutations
+from a node on a lossy line, and each of them probes it only once in N intervals. The first ping that arrives withdraws
+the mark.
 
 A node whose address was wrong from the start is in no member table, because an advertised address must be verified.
 Nobody suspects it, so there is nothing to refute. It detects the problem by the missing pings alone.
@@ -63,23 +63,27 @@ class ReachabilityMonitor:
             self._publish_reachability(now, unreachable=True)
 
     def check_for_missing_pings(self, now: float) -> None:
-        """Declares this node unreachable if expected pings do not arrive. Called once per probe interval."""
+        """Announces that peers cannot reach this node, if nobody has pinged it for a long time.
+
+        Call it once per probe interval. While the node is unreachable, this also repeats the announcement now and then.
+        """
         core = self._core
         interval = core.settings.probe_interval * core.health.multiplier
-        # Missing pings prove nothing while the table may hold fake members, because peers spend their pings on those.
-        # Suspects and recently refused node ids are signs of fake members.
+        # Count the time without pings only while pings can be expected. They cannot if the table may hold fake members,
+        # because peers spend their pings on those. Signs of fake members are suspects, and a recently hit limit on the
+        # table.
         in_doubt = core.table.suspects or core.member_limits.has_refused_recently(now)
         has_skipped_checks = now - self._checked_at > 2 * interval
         if not core.table.living or in_doubt or core.health.isolated or has_skipped_checks:
             self._expects_pings_since = now
         self._checked_at = now
         if self.unreachable and now - self._sent_at >= _REBROADCAST_INTERVALS * core.settings.probe_interval:
-            self._rebroadcast_section(now)
+            self._gossip_unreachability_again(now)
         since = max(self._pinged_at, self._expects_pings_since)
         if now - since >= _UNSUSPECTED_INTERVALS * core.settings.probe_interval and not self.unreachable:
             self._publish_reachability(now, unreachable=True)
 
-    def _rebroadcast_section(self, now: float) -> None:
+    def _gossip_unreachability_again(self, now: float) -> None:
         """Gossips again that this node is unreachable, because peers that missed it cannot connect to fetch it."""
         self._sent_at = now
         me = self._core.me.node_id

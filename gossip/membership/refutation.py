@@ -10,8 +10,8 @@ a section version or vitals counter above the real one     publish above it; fro
 
 Only the owner raises its versions, so a version that it did not make is forged. The greatest version wins, so without
 an answer the forged value would stay in all views until the owner restarts. Signatures would prevent the forgery, but
-they need a key for each node and 64 bytes in each row. An attacker with the cluster key could still forge the
-first row of a new node.
+they need a key for each node and 64 bytes in each status. An attacker with the cluster key could still forge the
+first status of a new node.
 
 `message_merger`, `engine/ping_handler` and `engine/dispatch` pass in the statuses that they receive.
 """
@@ -46,11 +46,12 @@ from ..values.vitals import COUNTER_BYTES, COUNTER_ROLLOVER, COUNTER_TICK_SECOND
 from ..wire.messages import Ack, MemberRow, Ping, SectionVersion
 from .reachability import ReachabilityMonitor
 
-# Rate limit for republishing this node's data above a forged version or counter. If a forgery is skipped, the next sync
-# finds it again.
+# Rate limit for republishing this node's data to override a forged version of it. A forgery that is skipped turns up
+# again when nodes next compare their member tables.
 _OVERRIDES_A_SECOND = 4
-# Rate limit for received statuses that may force this node to raise its generation (run number), which needs a disk
-# write. One message can hold thousands. A skipped status is not lost: peers repeat it in their acks.
+# Rate limit for acting on false statuses that can only be overridden by raising this node's generation (run number).
+# Each raise is a disk write, and one message can hold thousands of statuses. A skipped status is not lost: peers repeat
+# it in their acks.
 _ROLLOVERS_A_SECOND = 4
 # Rate limit for gossiping refutations at once; further ones wait for the gossip timer. Without it, forged suspicions
 # would make this node flood others (amplification).
@@ -85,8 +86,8 @@ class Refuter:
     def refute_status(self, status: MemberStatus, now: float) -> bool:
         """Corrects a wrong status that a peer reports for this node. Returns True if this node acted on it.
 
-        A suspicion or death is refuted at once. If the status may describe a clone with this node's id, the clone is
-        pinged first.
+        A suspicion or death of the current process is refuted at once. Other wrong statuses may describe a clone with
+        this node's id, so their address is pinged first.
         """
         core, mine = self._core, self._core.me.status
         # Ignore outdated statuses, and all statuses while this node is leaving.
@@ -135,10 +136,10 @@ class Refuter:
         return ping.target == mine.node_id and precedence_key(ping.target_status) > precedence_key(mine)
 
     def refute_status_in_ack(self, ack: Ack, now: float) -> None:
-        """Refutes the ack's report that this node is suspect or dead, if the ack has one.
+        """Announces that this node is alive, if the ack says that its sender regards this node as suspect or dead.
 
-        A report about another generation is ignored. It has no address, so it cannot reveal another process with this
-        node's id.
+        A report about another run (generation) of this node is ignored. It might describe a clone, but an ack gives no
+        address at which to check that.
         """
         me, seen = self._core.identity, ack.items.receiver_status
         if seen is not None and seen.generation == me.generation and seen.rank in {Rank.SUSPECT, Rank.DEAD}:
@@ -147,9 +148,9 @@ class Refuter:
             self.refute_status(status, now)
 
     def refute_forged_sections(self, generation: int, section_versions: Iterable[SectionVersion], now: float) -> bool:
-        """Overrides versions of this node's sections that it never published. Returns True if any was forged.
+        """Overrides versions of this node's data that it never published. Returns True if any was forged.
 
-        The highest version wins on every node, so each affected section is published again above the forged version.
+        The highest version wins on every node, so the real data is published again with a version above the forged one.
         """
         core = self._core
         if core.is_leaving or generation != core.me.status.generation:
@@ -175,7 +176,7 @@ class Refuter:
         return True
 
     def refute_forged_vitals(self, generation: int, packed: bytes, now: float) -> None:
-        """Overrides received vitals about this node if their counter exceeds the real one, which shows a forgery."""
+        """Overrides forged load figures of this node, recognized by a version counter above the real one."""
         core, own_vitals = self._core, self._core.me.vitals
         if core.is_leaving or own_vitals is None or generation != core.me.status.generation:
             return
@@ -254,9 +255,9 @@ class Refuter:
         self._checked_status, self._core.is_checking_identity = None, False
         mine = self._core.me.status
         if status.rank is Rank.ALIVE and status.generation == mine.generation and status.address != mine.address:
-            # A peer has mistaken the source address of this node's packets (NAT, or the other IP family) for this
-            # node's address. Put the advertised address in every packet from now on, or the peer would repeat the
-            # mistake at each new incarnation.
+            # A peer has stored the source address of this node's packets, which differs from the advertised one (NAT,
+            # or the other IP family). Put the advertised address in every packet from now on, or the peer would repeat
+            # the mistake.
             self._core.record_observed_address(status.address)
         self._supersede_status(status, now)
 
@@ -309,9 +310,9 @@ class Refuter:
         self._publish_generation(generation, now)
 
     def _publish_generation(self, generation: int, now: float) -> None:
-        """Publishes this node's status in a new generation.
+        """Announces this node under a new generation (run number), as after a restart.
 
-        Section versions and the vitals counter begin at 1 again.
+        The version numbers of its published data and of its load figures begin at 1 again.
         """
         me = self._core.me
         latest = me.to_member().sections

@@ -1,8 +1,10 @@
-"""The roll call: on hearing of a suspicion, every node probes its successors on the ring until three have answered.
+"""Confirms suspicions quickly with a burst of extra probes, called a *roll call*.
 
-A suspicion is short only with three accusers. Ordinary probes find them by chance, which takes long when many nodes
-die at once. In a roll call, each dead node is probed by the three living nodes before it, whether or not anybody has
-suspected it yet. A living suspect hears of the suspicion from these pings, and refutes. The alternatives were:
+On hearing of a suspicion, every node probes the members that follow it in order of node id, until three have answered.
+A suspect is declared dead soon only if three nodes (*accusers*) have failed to reach it. Ordinary probes find them by
+chance, which takes long when many nodes die at once. In a roll call, each dead node is probed by the three living nodes
+before it, whether or not anybody has suspected it yet. A living suspect hears of the suspicion from these pings, and
+refutes. The alternatives were:
 
     random members probe each suspect     a node that hears of 500 suspects has too many to probe; some get nobody
     each node always watches several      as quick (Rapid's observers), but an idle cluster pays for it
@@ -31,13 +33,15 @@ from ..values.member import ACCUSER_BYTES, Rank
 # Minimum probe intervals between two roll calls (bursts of extra probes that confirm suspicions). Packet loss causes
 # new suspicions all the time, so without a minimum the extra probes would never stop.
 PAUSE_INTERVALS = 2
-# Maximum number of extra probes in one roll call. A failed probe sends ping requests to relays; with `PAUSE_INTERVALS`,
-# this limit keeps a relay below the 25 requests a second that it accepts.
+# Maximum number of probes in one burst that confirms suspicions. Each failed probe asks other members to ping the
+# target, and a member accepts only 25 such requests a second. This limit and `PAUSE_INTERVALS` keep the requests below
+# that.
 MAX_TARGETS = 32
-# The network counts as lossy if the refutations since the last roll call are at least this share of the open
-# suspicions.
+# The network counts as lossy if many suspicions turn out to be false. The threshold is this ratio of recently refuted
+# suspicions to open ones.
 _REFUTED_SHARE = 0.25
-# Maximum number of table entries scanned for one roll call, so that a table full of suspects does not delay other work.
+# Maximum number of table entries scanned to choose extra probe targets, so that a table full of suspects does not delay
+# other work.
 _MAX_SCANNED_ENTRIES = 512
 
 
@@ -49,19 +53,19 @@ class RollCall:
         self._is_scheduled = False
         self._began_at = NEVER
         self._refuted_before = 0
-        """Total number of refutations that this node had seen when the last roll call began."""
+        """Total number of refuted suspicions that this node had seen when the last burst of extra probes began."""
         self.remaining_targets: Iterator[bytes] = iter(())
         """Ids of the members that the current burst of extra probes may still probe, in ring order from this node."""
 
     @property
-    def _min_interval(self) -> float:
+    def _min_seconds_between_calls(self) -> float:
         return PAUSE_INTERVALS * self._core.settings.probe_interval * self._core.health.multiplier
 
     def schedule(self, now: float) -> None:
-        """Sets the timer for the next roll call, unless one is scheduled already."""
+        """Sets the timer for the next burst of probes that confirm suspicions, unless it is set already."""
         if not self._is_scheduled:
             self._is_scheduled = True
-            self._core.set_timer(Purpose.ROLL_CALL, self._began_at + self._min_interval - now)
+            self._core.set_timer(Purpose.ROLL_CALL, self._began_at + self._min_seconds_between_calls - now)
 
     def choose_targets(self, now: float) -> None:
         """Chooses the members that get an extra probe to confirm suspicions, and stores them in `remaining_targets`.
@@ -71,7 +75,7 @@ class RollCall:
         """
         core, table = self._core, self._core.table
         refuted = core.changes[ChangeKind.REFUTED] - self._refuted_before
-        follows_recent_call = now < self._began_at + 2 * self._min_interval
+        follows_recent_call = now < self._began_at + 2 * self._min_seconds_between_calls
         is_lossy = follows_recent_call and refuted >= _REFUTED_SHARE * len(table.suspects)
         self._is_scheduled = False
         self._began_at = now

@@ -1,4 +1,4 @@
-"""Changes a member's state, reports the change to the agent, and turns old dead nodes into tombstones.
+"""Moves a member between alive, suspect, dead and left, reports the change, and drops the data of former members.
 
 `member_updater` and `suspicion` decide the state from received statuses and timers. The state is never sent.
 """
@@ -59,8 +59,8 @@ def report_state_change(core: NodeCore, entry: MemberEntry, previous: State, *, 
         core.report_change(entry.node_id, _CHANGE_KIND_BY_STATE[entry.state])
 
 
-def merge_tombstone_age(core: NodeCore, entry: MemberEntry, now: float, age: int | None) -> None:
-    """Moves the time of a member's death or leave back, if a peer reports that it was `age` seconds ago.
+def merge_time_since_gone(core: NodeCore, entry: MemberEntry, now: float, age: int | None) -> None:
+    """Adopts a peer's report that a member died or left `age` seconds ago, if that is earlier than the stored time.
 
     The earliest time must win. Otherwise nodes would keep resetting each other's times, and the entry would never
     expire. The member's data is dropped once the age reaches `reap_after`.
@@ -70,17 +70,18 @@ def merge_tombstone_age(core: NodeCore, entry: MemberEntry, now: float, age: int
     reap_after = core.settings.reap_after
     tolerance = _AGE_TOLERANCE * reap_after
     stored_age = now - entry.ended_at
-    # Detect that an operator ran `forget` on another node. That command reports the member as having left exactly
-    # `reap_after` seconds ago, although this node's up-to-date entry is much younger.
+    # Detect that an operator ran the `forget` command on another node. That command backdates the leave by exactly
+    # `reap_after` seconds, so that all nodes drop the data. The reported age then jumps from a smaller value to that
+    # one.
     has_jumped = stored_age + tolerance < reap_after <= age <= reap_after + tolerance
     if has_jumped and entry.state is State.LEFT and not entry.is_unconfirmed:
         entry.is_forgotten = True
     entry.ended_at = min(entry.ended_at, now - age)
     if age >= reap_after and not entry.is_reaped:
-        reap_entry(core, entry, now)
+        drop_gone_member_data(core, entry, now)
 
 
-def reap_entry(core: NodeCore, entry: MemberEntry, now: float) -> None:
+def drop_gone_member_data(core: NodeCore, entry: MemberEntry, now: float) -> None:
     """Drops a dead or left member's published data and load figures. Only a hidden entry (tombstone) remains."""
     entry.is_reaped = True
     entry.sections = NO_SECTIONS

@@ -100,7 +100,7 @@ class TcpSenderVerifier:
         else:
             core.count(_UNVERIFIED_COUNTER)
             if not self.is_known_sender(message):
-                self._unknown_senders.ping_rate_limited(advertised, now)
+                self._unknown_senders.ping_unless_rate_limited(advertised, now)
             elif self._sender_seems_to_rejoin(message) and self._rejoin_ping_limit.try_acquire(now):
                 # Ping the member, so that its ack marks it alive again; the empty callback drops the request itself. If
                 # UDP is blocked, a member that was declared dead has no other way to rejoin.
@@ -121,10 +121,10 @@ class TcpSenderVerifier:
             self._core.set_timer(Purpose.PROOF, self._core.settings.probe_timeout, sender, waiting.request_id)
         waiting.merges.append(merge)
         waiting.size += size
-        self._evict_over_limit(lambda pending: len(pending.merges), MAX_WAITING)
-        self._evict_over_limit(lambda pending: pending.size, MAX_WAITING_BYTES)
+        self._drop_requests_over_limit(lambda pending: len(pending.merges), MAX_WAITING)
+        self._drop_requests_over_limit(lambda pending: pending.size, MAX_WAITING_BYTES)
 
-    def _evict_over_limit(self, usage_of: Callable[[_PendingVerification], int], limit: int) -> None:
+    def _drop_requests_over_limit(self, usage_of: Callable[[_PendingVerification], int], limit: int) -> None:
         """Drops the oldest waiting requests of the host that uses the most, until the total usage is within `limit`."""
         by_host = Counter[str]()
         for pending in self._waiting.values():
@@ -183,9 +183,9 @@ class TcpSenderVerifier:
 
 
 def _advertises_one_address(message: Message) -> bool:
-    """Returns whether every row that the sender gives about itself has the address that the message advertises.
+    """Returns whether the message gives only one address for its sender.
 
-    Only the advertised address is verified by a ping, so a row must not bring in another one.
+    Only the advertised address is verified by a ping, so the sender's own status must not bring in another one.
     """
     own = (row.status for row in message.items.rows if row.status.node_id == message.sender.node_id)
     return all(status.address == message.items.address for status in own)

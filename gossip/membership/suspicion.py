@@ -50,7 +50,8 @@ from .roll_call import RollCall
 
 # Seconds by which a timer may come early because of rounding.
 _TIMER_ROUNDING_SECONDS = 0.001
-# With fewer members alive than this, one refused connection is enough to shorten a suspicion.
+# In a cluster with fewer alive members than this, a suspect is declared dead early if it refuses the TCP connection of
+# just one node. Larger clusters require two nodes.
 _SMALL_CLUSTER = 4
 # When a member refutes a confirmed suspicion, a network partition may be ending. This node then postpones declaring
 # suspects dead by this many probe intervals, which is long enough for the next refutation to arrive.
@@ -72,9 +73,9 @@ class SuspicionTimers:
         Each confirmation shortens the timeout. If a peer has declared the member dead, the minimum timeout applies.
         """
         settings, size = self._core.settings, self._core.table.cluster_size
-        # Start extra probes to confirm a new suspicion. Skip them if no failed probe is behind the status (no
-        # accusers): it is then an old report of death. Those arrive in bulk when a partition heals, and probes would
-        # add load.
+        # When a suspicion is new, schedule extra probes to confirm it. Do so only if some node's probe has failed
+        # (`accusers`). A status without accusers is an old report of death; those arrive in bulk after a network
+        # partition, and probing them all would add load.
         if entry.row.status.accusers and entry.suspicion_deadline == math.inf:
             self._roll_call.schedule(now)
         state_changes.set_state(self._core, entry, State.SUSPECT, now)
@@ -82,23 +83,23 @@ class SuspicionTimers:
             duration = min_suspicion_timeout(settings, size)
         else:
             duration = suspicion_timeout(settings, size, max(0, len(entry.row.status.accusers) - 1))
-        deadline = min(entry.suspected_at + duration, self._deadline_after_refusals(entry, now))
+        deadline = min(entry.suspected_at + duration, self._deadline_if_connections_refused(entry, now))
         if deadline < entry.suspicion_deadline:
             entry.suspicion_deadline = deadline
             self._core.set_timer(Purpose.SUSPICION, deadline - now, key=entry.node_id)
 
-    def _deadline_after_refusals(self, entry: MemberEntry, now: float) -> float:
-        """Returns the earlier time of death for a suspect whose machine refuses TCP connections.
+    def _deadline_if_connections_refused(self, entry: MemberEntry, now: float) -> float:
+        """Returns the early deadline for declaring a suspect dead that applies if its machine refuses TCP connections.
 
-        Returns infinity if too few probing nodes were refused. Records the time of the first reported refusal in
-        `entry`.
+        Returns infinity if too few nodes have had a connection refused. Also records in `entry` when this node first
+        heard of a refused connection.
         """
         core, status = self._core, entry.row.status
         if not status.refused_accusers:
             return math.inf
         if entry.refused_at is None:
             entry.refused_at = now
-        if not has_enough_refusals(status, core.table.alive_count):
+        if not has_enough_refused_connections(status, core.table.alive_count):
             return math.inf
         return entry.refused_at + refused_suspicion_timeout(core.settings)
 
@@ -142,6 +143,6 @@ class SuspicionTimers:
             self.start_or_shorten_suspicion(entry, now)
 
 
-def has_enough_refusals(status: MemberStatus, alive_count: int) -> bool:
+def has_enough_refused_connections(status: MemberStatus, alive_count: int) -> bool:
     """Returns True if the suspect refused the TCP connections of enough probing nodes to be declared dead early."""
     return len(status.refused_accusers) >= (2 if alive_count >= _SMALL_CLUSTER else 1)

@@ -1,7 +1,8 @@
-"""Removes transient members soon after their end, and limits the number of their tombstones.
+"""Removes short-lived (*transient*) members soon after they end, and limits the hidden entries kept for them.
 
-A transient node keeps its id only in memory, so each run of its program is a new member. It says so with a section.
-The version of a section is part of the row, so tombstones carry the mark too, also through nodes of older releases.
+A transient node keeps its id only in memory, so each run of its program is a new member. It publishes a mark that says
+so. The mark's version travels with the member's status. So the hidden entry (tombstone) of a former member keeps the
+mark too, even if nodes of older releases pass it on.
 
 `engine/periodic_tasks` calls both functions once per probe interval.
 """
@@ -25,7 +26,10 @@ MAX_TOMBSTONES = 256
 
 
 def reap_transient_members(core: NodeCore, broadcaster: Broadcaster, now: float) -> None:
-    """Turns dead or left transient members (whose ids last for one run) into tombstones, and caps their number."""
+    """Drops the data of dead or left transient members, whose ids last for one run and so will not be used again.
+
+    A hidden entry (tombstone) remains for each, up to `MAX_TOMBSTONES`.
+    """
     table, settings = core.table, core.settings
     due = now - SHOWN_INTERVALS * settings.probe_interval
     expired = [entry for entry in table.entries(table.gone_transients) if entry.state_changed_at <= due]
@@ -34,7 +38,7 @@ def reap_transient_members(core: NodeCore, broadcaster: Broadcaster, now: float)
         # Pretend that the member ended `reap_after` ago. Older releases do not know transient members, and drop a
         # member's data only at that age.
         entry.ended_at = min(entry.ended_at, now - settings.reap_after)
-        state_changes.reap_entry(core, entry, now)
+        state_changes.drop_gone_member_data(core, entry, now)
         broadcaster.queue_row(node_id, now)
     if len(expired) > MAX_TOMBSTONES:
         # Drop the oldest tombstones first. Those of nodes that may be alive behind a partition are dropped last.
@@ -49,10 +53,10 @@ def _may_be_partitioned(entry: MemberEntry) -> bool:
 
 
 def end_isolation_if_alone(core: NodeCore) -> None:
-    """Stops expecting packets, and ends any isolation, once this node's last peers are gone for good.
+    """Stops treating silence as a network failure when this node simply has no peers left.
 
-    That applies if no peer is alive or suspect, each former peer has left or was transient (its id lasts for one run),
-    and at least one was transient.
+    This applies after a transient peer (whose id lasts for one run) has ended. Every other peer must have ended too,
+    and must either have left on purpose or have been transient.
     """
     table, health = core.table, core.health
     if table.living or not table.gone_transients or health.last_contact is None:

@@ -75,7 +75,7 @@ class UnknownSenderVerifier:
         self._core.send_datagram(self.build_verification_ping(number, now), address)
         return number
 
-    def ping_rate_limited(self, address: Address, now: float) -> None:
+    def ping_unless_rate_limited(self, address: Address, now: float) -> None:
         """Pings an address taken from an unverified message, unless the rate limit is reached."""
         if self._verification_limit.try_acquire(now):
             self.ping_address(address, now)
@@ -88,4 +88,4 @@ class UnknownSenderVerifier:
         """Pings an unknown sender to verify its address, if the ping needs at most `free_bytes` bytes."""
         self._core.count("packets of unknown senders")
         if free_bytes >= wire.PING_BYTES + len(self._core.own_address_item()):
-            self.ping_rate_limited(address, now)
+            self.ping_unless_rate_limited(address, now)

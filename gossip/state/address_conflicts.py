@@ -15,8 +15,8 @@ from ..values.member import Address, MemberStatus
 from .member_entry import NEVER
 from .rate_limits import LOG_INTERVAL_SECONDS, RateLimit, put_bounded
 
-# Maximum number of addresses watched for conflicts. A few suffice: in a large cluster, only the neighbours on the ring
-# of ids get packets from both nodes often enough to notice a conflict.
+# Maximum number of addresses watched for conflicts. A few suffice: in a large cluster, a node hears often enough to
+# notice a conflict only from the few members whose ids are next to its own.
 _MAX_ADDRESSES = 64
 # Number of alternations between the same two senders that prove an address conflict. A single late message from a
 # process that has exited causes three.

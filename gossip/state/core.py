@@ -1,7 +1,8 @@
 """The state that all parts of a node share, and the few operations that all of them need.
 
-Each `Node` has one `NodeCore`. The parts (`broadcast`, `member_updater`, `refutation`, `sections`, `join` ...) append
-effects to it; `Node` returns these at the end of each input.
+Each `Node` has one `NodeCore`. The parts (`broadcast`, `member_updater`, `refutation`, `sections`, `join` ...) do no
+I/O. They append *effects* to the core: packets to send, timers to set, events to report. `Node` returns these to its
+caller at the end of each call.
 """
 
 from __future__ import annotations
@@ -26,14 +27,14 @@ from .member_entry import NEVER, MemberEntry, RttEstimate
 from .member_table import MemberTable
 from .rate_limits import NewMemberLimits, put_bounded
 
-# Seconds for which the table counts as recently grown after it gained a member. During that time, a node syncs as soon
-# as table hashes differ, so nodes that start together soon know each other.
+# Seconds for which the member table counts as recently grown after it gained a member. During that time, a node
+# exchanges tables with a peer as soon as their hashes differ, so nodes that start together soon know each other.
 YOUNG_SECONDS = 10.0
 # The member table is "quiet" when it has not changed for this multiple of `dissemination_time`. By then, gossip has
 # delivered all updates.
 QUIET_MULTIPLIER = 2
-# Maximum number of members in `recent_senders`. Indirect probes prefer as relays the senders of the last 10 s,
-# and fewer members than this ping a node in that time.
+# Maximum number of members in `recent_senders`. The list is used to find members heard from in the last 10 s, and fewer
+# members than this ping a node in that time.
 _MAX_RECENT_SENDERS = 32
 _NO_RECORD = (0, bytes(8))
 _REQUEST_BITS = 64
@@ -112,22 +113,23 @@ class NodeCore:
         self.recent_senders: dict[bytes, None] = {}
         """Ids of the members from which packets arrived most recently, as an ordered set with the latest last."""
         self.is_joining = False
-        """True from the command to join until the first complete sync."""
+        """True from the command to join until this node has downloaded a peer's whole member table."""
         self.is_loading_table = False
-        """True while a joining node downloads the member table in several pages. Meanwhile it joins no other sync."""
+        """True while a joining node downloads the member table in several parts. Other table exchanges wait meanwhile.
+        """
         self.is_leaving = False
         self.is_checking_identity = False
         """True while this node checks whether another process uses its node id. Gossip is suspended meanwhile."""
         self.is_stale = False
         """True while the member table may be outdated, after a long pause of this process or a long silence.
 
-        Meanwhile this node sends no rows about other nodes. The state ends with a sync with a peer that is not stale,
-        or after a sync interval in contact with peers.
+        Meanwhile this node sends no statuses of other nodes. The state ends when it has exchanged tables with an
+        up-to-date peer, or has been in contact with peers for `sync_interval`.
         """
         self.no_accusations_until = NEVER
         """Time before which this node suspects nobody.
 
-        Set after a pause of this process, cleared by a complete sync.
+        It is set after a pause of this process, and cleared once the member table has been refreshed from a peer.
         """
         self.restart_seen_at = NEVER
         """Time when a member last appeared with a new generation."""
@@ -172,9 +174,9 @@ class NodeCore:
         return out
 
     def record_sender(self, node_id: bytes) -> None:
-        """Adds the sender of a packet to `recent_senders`, from which relays for indirect probes are chosen.
+        """Remembers that a packet came from this member. Recent senders are preferred for indirect probes.
 
-        A sender with this node's own id is a clone, and is skipped because it must not be a relay.
+        A sender with this node's own id is a clone. It is skipped, so that it is never asked to probe for this node.
         """
         if node_id != self.identity.node_id:
             put_bounded(self.recent_senders, node_id, None, _MAX_RECENT_SENDERS)
@@ -204,9 +206,9 @@ class NodeCore:
     def record_observed_address(self, observed: Address | None) -> None:
         """Handles a peer's report that this node's packets come from `observed`, not from the address it has stored.
 
-        From now on, every packet carries this node's advertised address. If `observed` is the advertised address, the
-        peer has stored a wrong one, for example of the other IP family. Packets must carry the address in that case
-        too, because syncs compare hashes that leave out addresses.
+        From now on, every packet carries this node's advertised address. That is needed even if `observed` is the
+        advertised address: the peer has then stored a wrong one, and comparing member tables would not reveal that,
+        because the hashes leave out addresses.
         """
         if observed is not None:
             self.sends_address = True
@@ -253,12 +255,12 @@ class NodeCore:
         self.counters[counter] += 1
 
     def count_refusal(self, what: str, reason: str, now: float, sender: bytes | None = None) -> None:
-        """Counts a node id or section that a limit kept out of the member table.
+        """Counts a new node or a payload that a limit kept out of the member table.
 
         Logs a summary at most once a minute.
         """
         self.count(f"{what} refused: {reason}")
-        if reasons := self.member_limits.take_refusal_summary(now):
+        if reasons := self.member_limits.take_limit_hits_log_text(now):
             source = {} if sender is None else {"sender": sender.hex()}
             self.log_warning("members.refused", **source, reasons=reasons)
 
@@ -286,10 +288,10 @@ class NodeCore:
         return items.pack_address(self.address) if self.sends_address else b""
 
     def pack_probe_header(self, kind: int, request_id: int, now: float, *, with_vitals: bool = True) -> bytes:
-        """Packs the header of a ping or ack, with a summary by which the receiver can compare its member table.
+        """Packs the header of a ping or ack, with hashes by which the receiver can compare its member table.
 
-        The summary has the hash of the whole table and the hash of one bucket; the buckets take turns. With
-        `with_vitals`, the caller must append this node's vitals (load figures), if it has any.
+        One hash covers the whole table. The other covers one part of it (a bucket), a different one in each call. With
+        `with_vitals`, the caller must append this node's load figures, if it has any.
         """
         table = self.table
         bucket = self._summary_bucket = (self._summary_bucket + 1) % len(table.bucket_hashes)

@@ -53,23 +53,23 @@ class MemberEntry:
     suspicion_deadline: float = math.inf
     """Time when the suspicion ends and the member is declared dead."""
     refused_at: float | None = None
-    """Time when this node first heard, during this suspicion, that the member refused a prober's TCP connection."""
+    """Time when this node first heard, during this suspicion, that the member's machine refused a TCP connection."""
     ended_at: float = attrs.field(init=False)
     """Time when the node died or left, according to the oldest report."""
     sections: Mapping[int, Section] = NO_SECTIONS
     unsent_sections: Mapping[int, Section] = NO_SECTIONS
-    """Changes of this node's own data that wait to be sent. Local readers already see them; syncs do not."""
+    """Changes of this node's own data that wait to be sent. Code on this node already sees them; peers do not."""
     offered_sections: Mapping[int, Section] = NO_SECTIONS
-    """This node's own sections that were sent to a collector (the member that batches updates) and wait there.
+    """Changes of this node's own data that wait at another member, which will broadcast them.
 
-    Table hashes leave these sections out. Peers do not have them yet, so the hashes would differ and cause needless
-    syncs for as long as the collector's queue is long.
+    The member table's hash leaves them out. Peers do not have them yet, so the hashes would differ, and cause needless
+    table exchanges for as long as the changes wait.
     """
     vitals: bytes | None = None
     vitals_generation: int = 0
     vitals_at: float = NEVER
     began_at: float | None = None
-    """Estimated local time at which the counter in the member's vitals was 0. It relates the two nodes' clocks."""
+    """Estimated local time at which the member's clock (the counter in its load figures) was 0."""
     last_contact: float = NEVER
     rtt: RttEstimate | None = None
     udp_broken: bool = False
@@ -77,20 +77,23 @@ class MemberEntry:
     validated_address: Address | None = None
     """The member's address, once it has acked a probe. Replies to this address may be larger than requests."""
     reached_address: Address | None = None
-    """An address at which the member answered this node, by UDP or TCP. It is stored for the next start."""
+    """An address at which the member answered, by UDP or TCP. It is saved, so that this node can rejoin on restart."""
     is_tombstone: bool = False
     """True if the entry is hidden from callers.
 
     That is so once a dead or left member's data was dropped, or if the node was already gone when first heard of.
     """
     is_reaped: bool = False
-    """True once the data of a dead or left member was dropped. Syncs then no longer compare the entry."""
+    """True once the data of a dead or left member was dropped. The table's hash then leaves out the entry."""
     has_timed_out: bool = False
-    """True if the member's data was dropped because `reap_after` expired on this node, not on a peer's report."""
+    """True if this node dropped the member's data by its own timer, `reap_after` seconds after it died or left.
+
+    It stays False if a peer's report or an operator caused the drop.
+    """
     is_forgotten: bool = False
     """True if this node saw an operator remove the member with `forget`, on this node or on another node."""
     is_unconfirmed: bool = False
-    """True from a long pause of this process until a peer confirms the entry. An unconfirmed entry is not sent."""
+    """True if the entry may be outdated: no peer has confirmed it since this node was paused or cut off."""
     may_lack_versions: bool = False
     """True from the member's restart until this node knows which kinds of data the new process publishes."""
     gossips_status_only: bool = False
@@ -127,7 +130,7 @@ class MemberEntry:
         return self.row.status.rank is Rank.DEAD and self.state is State.SUSPECT
 
     def section_version(self, kind: int) -> SectionVersion | None:
-        """Returns the newest known version of a section, whether this node has the section or not."""
+        """Returns the newest known version of one kind of the member's data, even if the data has not arrived yet."""
         return next((version for version in self.row.section_versions if version.kind == kind), None)
 
     def declare_gone(self, rank: Rank) -> None:
@@ -139,20 +142,23 @@ class MemberEntry:
         self.suspected_at, self.suspicion_deadline, self.refused_at = now, math.inf, None
 
     def outgoing_row(self) -> MemberRow:
-        """Returns the row to send to other nodes. A dead member that still has time to refute is sent as suspect."""
+        """Returns the member's status and data versions, as they are sent to other nodes.
+
+        A member that was declared dead, but still has time to refute, is sent as suspect.
+        """
         if self.is_death_pending:
             return self.row._replace(status=self.row.status._replace(rank=Rank.SUSPECT))
         return self.row
 
     def packed_vitals(self, now: float) -> bytes | None:
-        """Returns the member's vitals as a packet item; None if they are unknown, or the member is dead or has left."""
+        """Encodes the member's load figures for a packet. Returns None if they are unknown, or the member is gone."""
         if self.vitals is None or not self.is_living:
             return None
         generation = self.vitals_generation or self.status.generation
         return pack_vitals(self.node_id, generation, now - self.vitals_at, self.vitals)
 
     def awaited_section_kinds(self) -> tuple[int, ...]:
-        """Returns the kinds of sections that date from before the member's restart and may still be replaced."""
+        """Returns the kinds of data that are stored from before the member's restart, and may still be replaced."""
         return tuple(
             kind
             for kind, section in self.sections.items()
@@ -161,7 +167,10 @@ class MemberEntry:
         )
 
     def to_member(self) -> Member:
-        """Returns the public, read-only snapshot of this entry. It includes own sections that are not yet sent."""
+        """Returns a read-only snapshot of this member, for code outside the gossip package.
+
+        For the local node, the snapshot includes data changes that have not been sent to peers yet.
+        """
         status = self.row.status
         has_vitals = self.vitals is not None
         return Member(
@@ -184,10 +193,11 @@ class MemberEntry:
 
 
 def entry_hash(entry: MemberEntry) -> int:
-    """Returns the 32-bit hash of an entry, over only those fields on which two up-to-date tables agree.
+    """Returns a 32-bit hash of a member's entry, which nodes use to compare their member tables.
 
-    The hash leaves out suspicions, accusers, addresses and vitals. It also leaves out sections of an earlier
-    generation: a restarted node does not have them, and its table would differ from all others permanently.
+    It covers only fields on which two up-to-date tables agree, so not suspicions, addresses or load figures. It also
+    leaves out data from before the member's restart. The restarted node does not have that data, so its table would
+    differ from all others permanently.
     """
     status = entry.row.status
     dead = entry.state is State.DEAD

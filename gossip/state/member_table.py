@@ -35,14 +35,14 @@ class MemberTable:
         """Ids of the alive and suspect members, without this node."""
         self.suspects: set[bytes] = set()
         self.gone: set[bytes] = set()
-        """Ids of the members that are dead or have left, including tombstones."""
+        """Ids of the members that are dead or have left, including those already hidden from callers."""
         self.gone_transients: dict[bytes, None] = {}
         """Ids of the dead or left members that were transient, which means that their ids last for one run.
 
         It is a dict and not a set, so that its order is the same in each run of a simulation.
         """
         self.hash: int = 0
-        """Sum of the hashes of all entries, modulo 2**32. Nodes compare it to find out whether they must sync."""
+        """Sum of the hashes of all entries, modulo 2**32. Nodes compare it to find out whether their tables differ."""
         self.bucket_hashes: list[int] = [0] * BUCKETS
         self.changed_at: float = NEVER
         self.bucket_changed_at: list[float] = [NEVER] * BUCKETS
@@ -74,7 +74,7 @@ class MemberTable:
         return filter(None, map(self.get, node_ids))
 
     def section(self, node_id: bytes, kind: int) -> Section | None:
-        """Returns a stored section; None if the node or the section is unknown."""
+        """Returns one kind of the data that a node has published; None if the node or that data is unknown."""
         entry = self.get(node_id)
         return None if entry is None else entry.sections.get(kind)
 
@@ -105,8 +105,8 @@ class MemberTable:
         The seconds since the member died or left are included only if its data has been dropped (reaped).
         """
         if entry.packed_row is None:
-            # If this node has dropped the member's data, report the member as gone for `reap_after` seconds. Receivers
-            # then drop the data too. Only a sync sends the true time.
+            # If this node has dropped the member's data, claim that the member has been gone for `reap_after` seconds,
+            # so that receivers drop the data too. `packed_row_with_age` sends the true time.
             entry.packed_row = pack_row(entry.outgoing_row(), self._reap_age if entry.is_reaped else None)
         return entry.packed_row
 
@@ -120,7 +120,7 @@ class MemberTable:
         return entry.packed_status
 
     def packed_row_with_age(self, entry: MemberEntry, now: float) -> bytes:
-        """Returns the row item for a sync. For a dead or left node, it includes the seconds since the node ended."""
+        """Returns the entry in wire format. For a dead or left node, it includes the true seconds since it ended."""
         return self.packed_row(entry) if entry.is_living else pack_row(entry.outgoing_row(), int(now - entry.ended_at))
 
     def mark_changed(self, entry: MemberEntry, now: float) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from shoal.gossip import Rank, Settings, State, Wake
-from shoal.gossip.membership.suspicion import has_enough_refusals
+from shoal.gossip.membership.suspicion import has_enough_refused_connections
 from shoal.gossip.values.effects import Purpose
 from shoal.gossip.values.timing import refused_suspicion_timeout
 
@@ -84,6 +84,6 @@ def test_the_refused_timeout_is_at_least_three_probe_intervals(settings, seconds
 
 def test_two_refused_accusers_are_needed_unless_fewer_than_four_members_are_alive(kit):
     one, two = (kit.status(2, Rank.SUSPECT, accusers=ids, refused=ids) for ids in ((3,), (3, 4)))
-    assert not has_enough_refusals(kit.status(2, Rank.SUSPECT, accusers=(3, 4)), 2)
-    assert [has_enough_refusals(one, alive) for alive in (2, 3, 4, 64)] == [True, True, False, False]
-    assert has_enough_refusals(two, 4)
+    assert not has_enough_refused_connections(kit.status(2, Rank.SUSPECT, accusers=(3, 4)), 2)
+    assert [has_enough_refused_connections(one, alive) for alive in (2, 3, 4, 64)] == [True, True, False, False]
+    assert has_enough_refused_connections(two, 4)
