@@ -36,18 +36,21 @@ from .parts import NodeParts
 from .periodic_tasks import PeriodicTasks
 from .ping_handler import PingHandler
 
-# Minimum seconds between two messages that correct one peer's outdated member statuses.
+# Minimum seconds between two messages to the same peer that correct its outdated view of other members.
 _CORRECTION_INTERVAL_SECONDS = 1.0
-# Maximum number of peers for which the time of the last correction (sending newer rows) is stored, to bound memory. A
-# peer that is dropped may be corrected early.
+# Maximum number of peers for which this node remembers when it last corrected their outdated member statuses. This
+# bounds memory. A peer that is forgotten may merely get its next correction sooner.
 _MAX_CORRECTED_PEERS = 1024
-# Maximum number of uploads of member data (pushes, after a sync) merged per second, from all senders together. One
-# upload can have 1 MiB.
+# Maximum number of uploads of member data that this node accepts per second, from all peers together. Merging them is
+# costly, because one upload can have 1 MiB.
 _MAX_PUSHES_PER_SECOND = 32
 
 
 class InputDispatcher:
-    """Routes each packet, timer and TCP result to the protocol component that handles it. None calls back."""
+    """Routes each packet, timer and TCP result to the protocol component that handles it.
+
+    The components never call this class.
+    """
 
     def __init__(self, core: NodeCore, parts: NodeParts) -> None:
         self._core = core
@@ -70,9 +73,9 @@ class InputDispatcher:
             Purpose.OFFER: parts.direct_updater.on_offer_timer,
             Purpose.BATCH: lambda token, now: parts.direct_updater.collector.send_next_batch(token.number, now),
             Purpose.SYNC: lambda token, _: parts.stream_sync.start_scheduled_sync(token.number),
-            Purpose.PAGE: lambda token, now: parts.datagram_sync.on_page_timer(token.number, now),
+            Purpose.PAGE: lambda token, now: parts.datagram_sync.send_next_request_or_give_up(token.number, now),
             Purpose.EXTRA: lambda _, __: parts.stream_sync.sync_with_random_member(),
-            Purpose.JOIN: lambda token, _: parts.joiner.on_backoff_timer(token.number),
+            Purpose.JOIN: lambda token, _: parts.joiner.on_join_retry_timer(token.number),
             Purpose.IDENTITY_CHECK: lambda token, now: parts.refuter.on_identity_check_unanswered(token.number, now),
             Purpose.IDENTITY_PING: lambda token, now: parts.refuter.send_identity_ping(token.number, now),
             Purpose.PROOF: parts.stream_senders.on_udp_timeout,
@@ -96,7 +99,7 @@ class InputDispatcher:
             case SyncPageReply():
                 self._parts.datagram_sync.on_page_reply(message, now)
             case Ack() if self._parts.stream_senders.on_ack(message, now):
-                pass  # The ack answered a ping that verifies the sender of a TCP request, and is fully handled.
+                pass  # The ack answered a ping that checked the address of a TCP client, and needs nothing more.
             case _:
                 self._on_message(message, source, free_bytes, now)
 
@@ -134,17 +137,20 @@ class InputDispatcher:
                 if ack := parts.prober.on_tcp_ping_outcome(token.number, outcome, now):
                     self._on_tcp_ack(ack, now)
             case _:
-                # Ignore the result of uploading member data: the next comparison of table hashes shows whether it
-                # arrived.
+                # This was an upload of member data to a peer. Its result can be ignored: if it was lost, the two member
+                # tables still differ, which starts another exchange.
                 pass
 
     def _record_contact(self, now: float) -> None:
-        """Records that a valid packet arrived. Ends the isolation of this node."""
+        """Records that a packet arrived from a peer. If this node was reported as cut off, reports that it is not."""
         if self._core.health.record_contact(now):
             self._core.emit(Isolation(isolated=False))
 
     def _on_message_with_own_id(self, message: Message, source: Address, now: float) -> None:
-        """Handles a packet whose sender has this node's id. That is legal only while checking for a duplicate id."""
+        """Handles a packet whose sender has this node's own id.
+
+        Such pings and acks occur when a node checks whether a clone uses its id. Other messages are ignored.
+        """
         if isinstance(message, Ping):
             self._core.send_datagram(self._parts.responder.build_ack(message, (), wire.PING_BYTES, now), source)
         elif isinstance(message, Ack) and not self._parts.stream_senders.on_ack(message, now):
@@ -153,7 +159,9 @@ class InputDispatcher:
     def _on_message(self, message: Message, source: Address, free_bytes: int, now: float) -> None:
         """Merges the updates in a member's datagram, then handles the message by its type.
 
-        If the datagram had outdated rows, its sender gets the newer ones. An unknown sender's datagram is not merged.
+        If the datagram had outdated member statuses, its sender gets the newer ones. An unknown sender's datagram is
+        not merged.
+
         `free_bytes` is the size of the received payload, which limits a reply to an unverified address.
         """
         parts = self._parts
@@ -172,7 +180,7 @@ class InputDispatcher:
                 pass  # A gossip message has only updates, which are merged already.
             case Ping():
                 self._ping_handler.on_member_ping(message, outdated_ids, free_bytes, source, now)
-                # The ack already corrects the sender's outdated statuses.
+                # Skip the correction of outdated statuses below, because the ack already carries the newer ones.
                 return
             case Ack():
                 self._on_ack(message, source, now)
@@ -186,7 +194,7 @@ class InputDispatcher:
             case _:
                 self._core.count("stream messages in datagrams")
         if outdated_ids:
-            self._send_newer_rows(message.sender.node_id, outdated_ids, free_bytes, source, now)
+            self._correct_outdated_statuses(message.sender.node_id, outdated_ids, free_bytes, source, now)
 
     def _on_unknown_sender(self, message: Message, source: Address, free_bytes: int, now: float) -> None:
         """Handles an unknown sender's message without merging it, and pings the sender to verify its address."""
@@ -198,10 +206,11 @@ class InputDispatcher:
         self._parts.unknown_senders.ping_to_verify(source, free_bytes, now)
 
     def _on_ack(self, ack: Ack, source: Address, now: float) -> None:
-        """Handles an ack over UDP, by passing it to the part that sent the ping.
+        """Handles an ack over UDP, by passing it to the component that sent the ping.
 
-        The ping may have looked for a clone of this node, been relayed for another member, or been this node's own
-        probe or diagnostic ping. In the last two cases, a direct ack can also start a refutation or sync.
+        The ping may have looked for a clone of this node, or been sent on behalf of another member. Otherwise it was
+        this node's own probe or diagnostic ping. An ack to those that came without a relay is also checked for a
+        suspicion of this node, and for a member table that differs.
         """
         parts = self._parts
         if parts.refuter.on_identity_check_ack(ack, now) or parts.responder.forward_ack(ack):
@@ -216,7 +225,7 @@ class InputDispatcher:
             parts.stream_sync.sync_if_hashes_differ(ack, now)
 
     def _on_tcp_ack(self, ack: Ack, now: float) -> None:
-        """Merges the ack of a probe's fallback ping over TCP, and schedules a sync if the tables differ."""
+        """Merges the ack of a ping over TCP. Schedules an exchange of member tables if the sender's table differs."""
         parts = self._parts
         parts.merger.merge_message(ack, ack.items.address, now)
         parts.merger.merge_summary(ack, now)
@@ -224,10 +233,10 @@ class InputDispatcher:
             self._core.record_reached_address(ack.sender.node_id, address)
         parts.stream_sync.sync_if_hashes_differ(ack, now)
 
-    def _send_newer_rows(
+    def _correct_outdated_statuses(
         self, peer: bytes, outdated_ids: tuple[bytes, ...], free_bytes: int, to: Address, now: float
     ) -> None:
-        """Sends `peer` the current rows of the members in `outdated_ids`, for which it has sent an old status.
+        """Sends `peer` the current statuses of the members in `outdated_ids`, for which it has sent old ones.
 
         A peer gets at most one such correction a second, and only at its address in the member table.
         """
@@ -243,7 +252,7 @@ class InputDispatcher:
         if is_verified:
             rows = [core.table.packed_row(entry) for entry in entries]
         else:
-            # Send the bare statuses, so that a correction is never longer than the entry that it corrects.
+            # The address may be forged, so the reply must not exceed the request. Leave out the optional fields.
             rows = [core.table.packed_status(entry) for entry in entries]
 
         reply_bytes = wire.max_reply_bytes(free_bytes, validated=is_verified)
@@ -253,16 +262,18 @@ class InputDispatcher:
             core.send_datagram(core.pack_message(wire.GOSSIP, body), to)
 
     def _on_sync_page_request(self, page: SyncPageRequest, free_bytes: int, source: Address, now: float) -> None:
-        """Replies to a request for one page of a sync over UDP.
+        """Replies to a peer that asks over UDP for the next part of this node's member table.
 
         The reply is never longer than the request, so that a forged source address gains no amplification.
         """
         parts = self._parts
-        # Only the first page of a sync counts toward the rate limit. A busy node names other members to sync with.
+        # Rate-limit only the first request of a table exchange. Over the limit, suggest other members to ask.
         redirect_rows: Iterable[bytes] | None = None
         if page.items.position is not None and page.items.position.is_start:
             is_joining = bool(page.flags & MessageFlag.JOINING)
-            redirect_rows = parts.sync_server.redirect_rows_if_busy(page.sender.node_id, joining=is_joining, now=now)
+            redirect_rows = parts.sync_server.suggest_other_peers_if_busy(
+                page.sender.node_id, joining=is_joining, now=now
+            )
 
         free_bytes = min(free_bytes, PAYLOAD_BYTES)
         is_trusted = parts.unknown_senders.is_trusted_sender(page)
@@ -278,14 +289,15 @@ class InputDispatcher:
             self._mark_joined_if_not_alone()
 
     def _mark_joined_if_not_alone(self) -> None:
-        """Marks this node as joined after it has served a sync, if it now knows an alive or suspect member."""
+        """Marks this node as joined if it knows an alive or suspect member. Called after a peer fetched its table."""
         if self._core.table.living:
             self._parts.joiner.mark_joined()
 
     def _build_tcp_reply(self, message: Message, source: Address, size: int, now: float) -> bytes | None:
         """Handles a TCP request of `size` bytes by its type, and returns the reply.
 
-        Returns None for a refused push or an unexpected request, and for a call, which the agent answers later.
+        Returns None for an unexpected request, and for an upload of member data while this node is overloaded. Also
+        returns None for a request to the agent itself (`CallRequest`), which the agent answers later.
         """
         parts, core = self._parts, self._core
 
@@ -315,15 +327,16 @@ class InputDispatcher:
                 return None
 
     def _merge_tcp_request(self, message: Message, now: float) -> None:
-        """Merges the rows of a sync request or a push, once the sender's address is verified."""
+        """Merges the member data in a peer's TCP request. Called once the peer's address is verified."""
         self._parts.merger.merge_message(message, message.items.address, now)
         if isinstance(message, SyncRequest):
             self._mark_joined_if_not_alone()
 
     def _on_call_request(self, call: CallRequest) -> None:
-        """Passes another agent's call to this agent, if the member table has the caller at its advertised address.
+        """Passes another agent's request on to the local agent, but only if the sender is a known member.
 
-        The source address of the TCP connection is not checked, because a call may come through NAT.
+        The address that the sender advertises must match the member table. The source address of the TCP connection is
+        not checked, because NAT may have changed it.
         """
         core, sender = self._core, call.sender.node_id
         entry = core.table.get(sender)

@@ -21,27 +21,28 @@ from ..wire import codec as wire
 from ..wire.messages import Message
 from .parts import NodeParts
 
-# Maximum pings per second to members that encrypt with a key that this node lacks. Such a ping makes the member switch
-# keys. The limit is low because finding the member scans the whole table.
+# Maximum pings per second to members whose packets this node cannot decrypt. A member that gets such a ping answers
+# with this node's key. The limit is low because each ping needs a scan of the whole member table.
 _MAX_KEY_PINGS_PER_SECOND = 4
-# Maximum number of stored timestamps (whole seconds) of refused packets. `shoal doctor` looks back only 150 s.
+# Maximum number of seconds for which this node remembers that an invalid packet arrived in them. This suffices for
+# `shoal doctor`, which looks back only 150 s.
 _MAX_REFUSAL_TIMESTAMPS = 256
-# Maximum number of further source hosts that the log event `packet.refused` lists, so that the line stays readable.
+# Maximum number of hosts, besides the latest one, that a log line about invalid packets lists, to keep it readable.
 _MAX_LOGGED_HOSTS = 8
 
 
 @attrs.define
 class _RefusedPackets:
-    """The packets refused for one reason since that reason was last logged."""
+    """Counts the invalid packets that were dropped for one reason, since the last log line about that reason."""
 
     logged_at: float = NEVER
     packets: int = 0
     sources: dict[str, Address] = attrs.Factory(dict[str, Address])
-    """The source address of the refused packets, by host; only for the most recent hosts."""
+    """The latest address of each host that sent such a packet. Only the most recent hosts are kept."""
 
 
 class PacketReader:
-    """Opens and parses datagrams and stream requests. It never changes the member table."""
+    """Verifies, decrypts and parses incoming datagrams and TCP requests. It never changes the member table."""
 
     def __init__(self, core: NodeCore, parts: NodeParts) -> None:
         self._core = core
@@ -57,11 +58,11 @@ class PacketReader:
 
     @property
     def refused_count(self) -> int:
-        """Number of refused packets since the last log event `packet.refused`."""
+        """Number of invalid packets that were dropped and have not yet been reported in a `packet.refused` log line."""
         return sum(refusals.packets for refusals in self._refused.values())
 
-    def count_seconds_with_refusals(self, since: float) -> int:
-        """Returns in how many different seconds after `since` packets were refused."""
+    def count_seconds_with_refused_packets(self, since: float) -> int:
+        """Counts the distinct seconds, from the time `since` on, in which an invalid packet arrived."""
         return sum(second >= since for second in self._refused_seconds)
 
     def read_message(self, data: bytes, source: Address, now: float, *, datagram: bool) -> Message | None:
@@ -80,18 +81,18 @@ class PacketReader:
             core.count(f"refused: {refusal.path}")
         except FrameRefused as refusal:
             core.count(f"refused: {refusal.path}")
-            self._record_refusal(refusal, source, now)
+            self._record_refused_packet(refusal, source, now)
             if datagram and isinstance(refusal, KeyUnknown):
                 self._ping_with_own_key(len(data), source, now)
         except WireError as error:
             core.count(f"malformed: {error.path}")
             if not isinstance(error, TypeUnknown):
-                # Log malformed messages too: the frame was valid, so a member or another holder of the key sent it.
-                self._record_refusal(error, source, now)
+                # Log a malformed message: it passed the checksum or decryption, so it came from within the cluster.
+                self._record_refused_packet(error, source, now)
         return None
 
-    def _record_refusal(self, refusal: WireError, source: Address, now: float) -> None:
-        """Records a refused packet, and logs its reason at most once in `LOG_INTERVAL_SECONDS`."""
+    def _record_refused_packet(self, refusal: WireError, source: Address, now: float) -> None:
+        """Counts a dropped invalid packet. Logs each reason at most once in `LOG_INTERVAL_SECONDS`."""
         if not self._refused_seconds or self._refused_seconds[-1] != int(now):
             self._refused_seconds.append(int(now))
         refused = self._refused[refusal.path]

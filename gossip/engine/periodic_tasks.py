@@ -16,17 +16,17 @@ from ..values.timing import min_suspicion_timeout
 from .parts import NodeParts
 
 _REAP_INTERVAL_SECONDS = 60.0  # seconds between two scans of the member table for old dead and left nodes
-# Share of the reconnect pings that goes to nodes that have been dead for more than a day. Where machines come and go,
-# most dead nodes never return. They must not delay the search for a part of the cluster that was cut off today.
+# Share of the pings to dead nodes that goes to those dead for over `reap_after` (a day by default). It is small because
+# most of them never return, and they must not delay finding nodes that were cut off today.
 _LONG_DEAD_PING_SHARE = 0.25
-# Among the reconnect pings to nodes that died within the last day, the share reserved for the latest deaths. Those are
-# most likely the other side of a partition. The remaining pings go to any of the day's deaths, because more nodes may
-# have died since the partition began.
+# Dead nodes are pinged now and then, in case they were only cut off. This share of the pings to recently dead nodes
+# goes to the very latest deaths, which are most likely behind a partition. The rest goes to any recently dead node,
+# because more nodes may have died since the partition began.
 _LATEST_DEATHS_PING_SHARE = 0.5
 
 
 class PeriodicTasks:
-    """Runs the periodic work, with one timer for all of it."""
+    """Runs a node's recurring work, such as probing members and removing long-dead ones, from a single timer."""
 
     def __init__(self, core: NodeCore, parts: NodeParts) -> None:
         self._core = core
@@ -49,11 +49,11 @@ class PeriodicTasks:
         if core.table.gone_transients:
             transient_members.reap_transient_members(core, parts.broadcaster, now)
             transient_members.end_isolation_if_alone(core)
-        if parts.pause_recovery.check_needs_sync(now):
+        if parts.pause_recovery.needs_sync_after_pause(now):
             parts.stream_sync.sync_with_random_member()
         parts.reachability.check_for_missing_pings(now)
 
-        # Send this period's pings: the failure detector's probes, and at times one to reconnect to a dead node or seed.
+        # Send the failure detector's probes. At longer intervals, also try to reach a dead node or a missing seed.
         if not core.is_checking_identity:
             parts.prober.start_next_probes(now)
         if now >= self._next_reconnect_at:
@@ -88,7 +88,8 @@ class PeriodicTasks:
         if chosen < len(dead):
             self._parts.prober.ping_dead_member(dead[chosen], now)
         else:
-            self._parts.seed_search.resolve_seeds()  # The ping follows once the seeds are resolved.
+            # One missing seed is pinged once the lookup of the seeds' host names has finished.
+            self._parts.seed_search.resolve_seeds()
 
     def _reconnect_candidates(self) -> tuple[list[MemberEntry], int]:
         """Returns the dead nodes from which to pick one to ping, and the number of unreached seed addresses.
@@ -100,10 +101,10 @@ class PeriodicTasks:
         entries = [entry for entry in core.table.entries(gone) if entry.state is State.DEAD]
         dead = [entry for entry in entries if not entry.is_reaped]
         reaped = [entry for entry in entries if entry.is_reaped]
-        seed_count = self._parts.seed_search.count_lost_addresses() if self._parts.joiner.joined else 0
+        seed_count = self._parts.seed_search.count_addresses_without_peer() if self._parts.joiner.joined else 0
         if reaped and (not (dead or seed_count) or core.rng.random() < _LONG_DEAD_PING_SHARE):
             return reaped, 0
-        # Prefer the latest deaths if there are more dead nodes than all members together can ping in a retry interval.
+        # With more dead nodes than members, not all get a ping in each round. So favour those that died last.
         if len(dead) > core.table.cluster_size and core.rng.random() < _LATEST_DEATHS_PING_SHARE:
             return heapq.nlargest(core.table.cluster_size, dead, key=lambda entry: entry.ended_at), seed_count
         return dead, seed_count

@@ -1,4 +1,4 @@
-"""Handles the pings that `dispatch` receives: merges their updates, refutes, acks, and compares tables.
+"""Answers incoming pings, after merging their updates and refuting any suspicion of this node.
 
 Refuting comes before the ack, so that the ack carries the new incarnation. There are three functions, because
 different things are verified about the sender. In one function, each step would need its own condition:
@@ -39,17 +39,18 @@ class PingHandler:
     def on_member_ping(
         self, ping: Ping, outdated_ids: tuple[bytes, ...], free_bytes: int, source: Address, now: float
     ) -> None:
-        """Acks a member's ping over UDP, and schedules a sync if the two member tables differ.
+        """Acks a member's ping over UDP, and schedules an exchange of member tables if the two tables differ.
 
         The caller has already merged the updates that were piggybacked on the ping.
         """
         core, parts = self._core, self._parts
         parts.merger.merge_summary(ping, now)
-        if self._refute_or_reject_misdirected(ping, source, now):
+        if self._reject_if_meant_for_other_node(ping, source, now):
             return
         if ping.target == core.identity.node_id:
             parts.reachability.on_ping(now)
-        # The ack may exceed the ping's size only for a verified source address. It also reports an unexpected source.
+        # Send an ack larger than the ping only to a verified address, to prevent amplification. If the ping came from
+        # another address than the sender advertises, tell the sender.
         entry = core.table.get(ping.sender.node_id)
         is_verified = entry is not None and entry.validated_address == source
         is_unadvertised_source = entry is not None and entry.status.address != source and ping.items.address is None
@@ -67,11 +68,11 @@ class PingHandler:
         """Acks an unknown sender's ping over UDP, then pings the sender to verify its address.
 
         Both packets together must fit `free_bytes`, to prevent amplification. A ping that this node would have to
-        refute gets no ack; its sender pings again once it is a member.
+        refute, such as one that calls it dead, gets no ack. Its sender pings again once it is a member.
         """
         core, parts = self._core, self._parts
         if not parts.refuter.is_accused_by(ping):
-            if self._refute_or_reject_misdirected(ping, source, now):
+            if self._reject_if_meant_for_other_node(ping, source, now):
                 return
             ack = parts.responder.build_ack(ping, (), min(free_bytes, wire.ACK_BYTES + VITALS_BYTES), now)
             core.send_datagram(ack, source)
@@ -88,8 +89,8 @@ class PingHandler:
         if parts.stream_senders.is_verified_sender(ping, source):
             outdated_ids = self._merge_tcp_ping(ping, now)
         elif ping.target != ANY_NODE_ID:
-            # Verification pings have the wildcard target `ANY_NODE_ID`. They must not start a verification themselves,
-            # or two nodes that do not know each other would ping each other endlessly.
+            # Verify the sender by pinging it back, unless its ping has the wildcard target and so may be a verification
+            # itself. Otherwise two nodes that do not know each other would ping each other endlessly.
             parts.stream_senders.merge_when_verified(
                 ping, source, size, lambda later: self._merge_tcp_ping(ping, later), now
             )
@@ -108,10 +109,10 @@ class PingHandler:
         parts.refuter.refute_status_in_ping(ping, now)
         return outdated_ids
 
-    def _refute_or_reject_misdirected(self, ping: Ping, source: Address, now: float) -> bool:
-        """Returns True if the ping is meant for another node id, and then sends a rate-limited `NotMeReply`.
+    def _reject_if_meant_for_other_node(self, ping: Ping, source: Address, now: float) -> bool:
+        """Rejects a ping that is meant for another node id with a rate-limited `NotMeReply`, and returns True.
 
-        If the ping is for this node, refutes the status that it reports for this node, where needed.
+        Returns False for any other ping. If that ping has a wrong status for this node, such as dead, refutes it.
         """
         core = self._core
         self._parts.refuter.refute_status_in_ping(ping, now)

@@ -30,8 +30,8 @@ from .shared_tables import BaseTable, SharedTableNode
 __all__ = ["Cluster", "Machine", "Network", "ObservedChange"]
 
 _EPOCH_MS = 1_700_000_000_000  # the wall clock at the start of a run
-# The monotonic clock of machine n starts at n times this value. Real machines run for days before their agent starts,
-# and the protocol must not mistake an unset time (0) for a recent one.
+# Machine n's monotonic clock starts at n times this value, as if it had been up for days. That exposes bugs that depend
+# on the clock starting near 0, such as mistaking an unset time (0) for a recent one.
 UPTIME_SECONDS = 40.0 * 3600
 
 
@@ -50,8 +50,8 @@ class Cluster(SimulatedEventLoop):
     ) -> Cluster:
         """Returns a running cluster in which all nodes already know each other.
 
-        The nodes share the unchanged entries of their member tables, to save memory. `record` is each node's record
-        section.
+        The nodes share the unchanged entries of their member tables, to save memory. `record` is the payload that each
+        node has published as its description.
         """
         cluster = cls(count, settings, seed=seed, network=network)
         section: dict[int, bytes] = {SectionKind.RECORD: record} if record else {}
@@ -119,13 +119,13 @@ class Cluster(SimulatedEventLoop):
         return self.rng.randbytes(BOOT_ID_BYTES)
 
     def _next_generation(self, index: int) -> int:
-        """Returns the next generation as an agent does: above the stored one, and at least the wall clock."""
+        """Returns a machine's next generation (run number): the wall clock in ms, but above the stored one."""
         machine = self.machines[index]
         wall = _EPOCH_MS + int(1000 * (self.now + machine.clock.wall_error))
         return max(machine.identity.generation + 1, wall)
 
     def start(self, indexes: Iterable[int] | None = None, *, within: float = 0.0, join: bool = True) -> None:
-        """Starts machines at random moments in the next `within` seconds. Each one contacts the seeds."""
+        """Starts machines at random moments in the next `within` seconds. With `join`, each one contacts the seeds."""
         for index in range(len(self.machines)) if indexes is None else indexes:
             self.call_later(self.rng.random() * within, self._start_node, self.machines[index], join)
 
@@ -201,11 +201,11 @@ class Cluster(SimulatedEventLoop):
             self.call_later(work + rest, lambda: self.stall(index, longest, working=working, until=until))
 
     def set_clock_rate(self, index: int, rate: float) -> None:
-        """Changes the rate of a machine's clocks: 1.1 is 10 % too fast."""
+        """Makes a machine's monotonic clock run fast or slow: a `rate` of 1.1 is 10 % too fast."""
         self.machines[index].clock.set_rate(rate, self.now)
 
     def set_wall_clock_error(self, index: int, error: float) -> None:
-        """Sets the error of the wall clock in seconds."""
+        """Makes the wall clock of machine `index` run `error` seconds ahead of the true time, or behind if negative."""
         self.machines[index].clock.wall_error = error
 
     def partition(self, *groups: Iterable[int]) -> None:
@@ -219,17 +219,17 @@ class Cluster(SimulatedEventLoop):
         return [machine for machine in self.machines if machine.up]
 
     def publish(self, index: int, payload: bytes, kind: int = SectionKind.RECORD) -> None:
-        """Makes machine `index` publish a section, which then spreads by gossip."""
+        """Makes machine `index` publish a payload, which then spreads to the other nodes by gossip."""
         machine = self.machines[index]
         self.execute(machine, machine.node.publish(kind, payload, machine.clock.local_time(self.now)))
 
     def publish_directly(self, index: int, payload: bytes, kind: int = SectionKind.CLAIMS) -> None:
-        """Makes machine `index` publish a section with `Node.publish_directly`, which bypasses gossip."""
+        """Makes machine `index` publish a payload with `Node.publish_directly`, which bypasses gossip."""
         machine = self.machines[index]
         self.execute(machine, machine.node.publish_directly(kind, payload, machine.clock.local_time(self.now)))
 
     def section_seen_by(self, observer: int, subject: int, kind: int = SectionKind.RECORD) -> Section | None:
-        """Returns the copy that machine `observer` has of a section of machine `subject`, or None."""
+        """Returns machine `observer`'s copy of the data that machine `subject` has published, or None."""
         member = self.machines[observer].node.member(self.machines[subject].identity.node_id)
         return None if member is None else member.sections.get(kind)
 

@@ -1,4 +1,4 @@
-"""Virtual time, and the execution of effects: the simulator's counterpart of the agent's driver.
+"""Runs simulated nodes in virtual time, and carries out the sends, timers and TCP requests that they ask for.
 
 All machines share one heap of events. A node sees the clock of its own machine; all other times are true time.
 
@@ -38,9 +38,9 @@ from ..values.member import Address
 from ..wire.frames import IP_UDP_HEADER_BYTES
 from .machine import Machine
 from .network import Network, Partitions
-from .send_errors import SendErrors
+from .send_errors import SendErrorInjector
 
-# A freeze of more than this many seconds is reported to the node by `Node.lagged`, as the agent's driver does.
+# A simulated process that was frozen for more than this many seconds is told so by `Node.lagged`, as in a real agent.
 _LAG_SECONDS = 1.0
 # Delay in seconds of buffered packets after a process resumes, so that its timers fire first. A real process can see
 # either order; timers first is the worse case.
@@ -67,20 +67,20 @@ class SimulatedEventLoop:
         self.rng: Random = Random(seed)
         self.network: Network = network or Network()
         self.partitions: Partitions = Partitions()
-        self.send_errors: SendErrors = SendErrors()
+        self.send_errors: SendErrorInjector = SendErrorInjector()
         self.now: float = 0.0
         self.machines: list[Machine] = []
         self.seeds: list[int] = [0]
-        """Indexes of the machines that the default `resolve` returns."""
+        """Indexes of the machines that act as seed nodes, unless `resolve` is replaced."""
         self.observed_changes: list[ObservedChange] = []
         self.recorded_kinds: frozenset[ChangeKind] = frozenset(ChangeKind)
-        """Kinds of change that are recorded. With many nodes, fewer kinds save memory."""
+        """The kinds of member change that are kept in `observed_changes`. With many nodes, fewer kinds save memory."""
         self.conflicts: list[tuple[int, Conflict]] = []
         self.reachability: list[tuple[float, int, bool]] = []
         """(time, machine index, is unreachable) for each change in whether a node finds itself reachable."""
         self.log_counts: Counter[str] = Counter()
         self.resolve: Callable[[Machine], Iterable[Address]] = lambda _: [self.machines[i].address for i in self.seeds]
-        """The addresses that a machine's name server returns for the seeds."""
+        """A stand-in for DNS: returns the seed addresses that a machine gets when it looks them up."""
         self.tap: Callable[[Machine, bytes, Address], None] | None = None
         """Called with each datagram when it is sent, whether it arrives or not."""
         self.by_address: dict[Address, Machine] = {}
@@ -112,7 +112,7 @@ class SimulatedEventLoop:
         return done()
 
     def execute(self, machine: Machine, effects: list[Effect]) -> None:
-        """Executes the effects of a machine's node in order, as the agent's driver does."""
+        """Carries out the actions that a machine's node has requested, such as sends and timers, in order."""
         pending = list(effects)
         for effect in pending:  # A failed send appends further effects, which this loop executes too.
             if type(effect) is Send:
@@ -301,7 +301,7 @@ class SimulatedEventLoop:
         if target is None:
             return
         if not self.send_errors.has_route(machine.index, target.index):
-            # The agent's driver also reports a missing local route as an immediate timeout.
+            # Report a missing local route as an immediate timeout, as the real agent does.
             self.call_later(0.0, self._finish_tcp_request, request, TimedOut())
             return
         if not self.send_errors.has_route(target.index, machine.index):

@@ -22,21 +22,21 @@ class SimulatedClock:
     rate: float = 1.0
     """Seconds of this clock per true second."""
     wall_error: float = 0.0
-    """Error of the wall clock in seconds. It affects only the generation that a restarted node picks."""
+    """Seconds by which the wall clock is ahead. It affects only the run number (generation) of a restarted node."""
     local: float = 0.0
-    """Reading of the monotonic clock at the true time `_true`."""
+    """The reading that this monotonic clock had at the simulation time stored in `_true`."""
     _true: float = 0.0
 
     def local_time(self, true_time: float) -> float:
-        """Returns the monotonic clock at the true time `true_time`."""
+        """Returns what this monotonic clock reads at the simulation time `true_time`."""
         return self.local + (true_time - self._true) * self.rate
 
     def set_rate(self, rate: float, true_time: float) -> None:
-        """Changes the rate from now on."""
+        """Changes the speed of the clock from the simulation time `true_time` on, without making it jump."""
         self.local, self._true, self.rate = self.local_time(true_time), true_time, rate
 
     def exclude_time_suspended(self, seconds: float, true_time: float) -> None:
-        """Sets the clock back by a suspend of `seconds`, which CLOCK_MONOTONIC does not count."""
+        """Sets the clock back by the `seconds` that the machine was suspended, as a monotonic clock stops meanwhile."""
         self.local, self._true = self.local_time(true_time) - seconds * self.rate, true_time
 
 
@@ -59,7 +59,7 @@ class Machine:
     """Number of times that the machine's address has changed."""
     left: bool = False
     seal: FrameCodec | None = None
-    """Frame codec of this machine; None for the default of a cluster without a key."""
+    """Encrypts this machine's packets; None if they are not encrypted."""
     frozen_until: float = 0.0
     """The simulation time until which the process is frozen."""
     asleep: bool = False
@@ -74,11 +74,11 @@ class Machine:
 
     @property
     def refuses_connections(self) -> bool:
-        """True if the machine runs without the process, so that its kernel refuses connections."""
+        """True if the machine is up but the node's process is not, so that the kernel refuses connections."""
         return self.powered and not self.up and not self.asleep
 
     def try_buffer_packet(self) -> bool:
-        """Counts a packet into the frozen process's buffer. Returns False if that is full or the machine sleeps."""
+        """Takes one slot in the frozen process's socket buffer. Returns False if it is full or the machine sleeps."""
         if self.asleep or self.buffered >= _MAX_BUFFERED_PACKETS:
             return False
         self.buffered += 1

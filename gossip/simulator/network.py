@@ -15,9 +15,9 @@ from ..values.member import Address
 
 @attrs.frozen(kw_only=True)
 class Network:
-    """Properties of the network. Times in seconds; the other values are shares of all datagrams.
+    """The loss, delay and reordering of a simulated network. Times are in seconds; the rest are probabilities.
 
-    Streams lose nothing, as TCP repeats lost segments.
+    TCP messages are never lost, because TCP retransmits.
     """
 
     loss: float = 0.0
@@ -77,7 +77,7 @@ class Partitions:
         self.has_rules = True
 
     def block_streams(self, indexes: Iterable[int]) -> None:
-        """Blocks streams between these machines. Datagrams still pass."""
+        """Blocks TCP between these machines. UDP still passes."""
         indexes = list(indexes)
         self._blocked_directions.update((one, other, True) for one in indexes for other in indexes)
         self.has_rules = True
@@ -91,9 +91,9 @@ class Partitions:
         self.has_rules = True
 
     def reject(self, sources: Iterable[int], targets: Iterable[int], *, tracking: bool = True) -> None:
-        """Makes the packet filters of the targets refuse what the sources send.
+        """Makes the firewalls of `targets` actively reject traffic from `sources`.
 
-        The answer is a reset, or "port unreachable" for a datagram. With `tracking`, as most firewalls are set up,
+        The answer is a TCP reset, or "port unreachable" for a datagram. With `tracking`, as most firewalls are set up,
         datagrams pass if the target sent to their sender within the last 30 s.
         """
         targets = list(targets)
@@ -111,7 +111,7 @@ class Partitions:
         return now - target_sent_at > _CONNTRACK_TIMEOUT_SECONDS
 
     def track_datagram(self, source: int, target: int, now: float) -> None:
-        """Records a sent datagram, for filters that track connections."""
+        """Records when a datagram was sent, so that the sender's simulated firewall lets replies in."""
         if self._last_sent_at is not None:
             self._last_sent_at[source, target] = now
 

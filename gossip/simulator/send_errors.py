@@ -7,21 +7,21 @@ from itertools import product
 from random import Random
 
 
-class SendErrors:
-    """Missing routes and full send buffers of machines, which are named by their index. At first, there are none."""
+class SendErrorInjector:
+    """Makes simulated machines fail to send, through missing routes or full send buffers. At first, all sends work."""
 
     def __init__(self) -> None:
         self._missing_routes: set[tuple[int, int]] = set()
-        """Pairs of source and target."""
+        """(source, target) machine indexes for which the source has no route to the target."""
         self._refused_share: dict[int, float] = {}
         """For each machine with a full send buffer, the share of its datagrams that do not fit."""
 
     def withdraw_routes(self, sources: Iterable[int], targets: Iterable[int]) -> None:
-        """Makes datagrams and streams from `sources` to `targets` fail at once (ENETUNREACH), in that direction."""
+        """Makes UDP and TCP from `sources` to `targets` fail at once (ENETUNREACH), in that direction only."""
         self._missing_routes.update(product(sources, targets))
 
     def fill_buffers(self, indexes: Iterable[int], share: float = 1.0) -> None:
-        """Makes a share of these machines' datagrams fail (ENOBUFS). Streams have their own buffers, and still work."""
+        """Makes a share of these machines' datagrams fail with a full send buffer (ENOBUFS). TCP still works."""
         self._refused_share.update(dict.fromkeys(indexes, share))
 
     def clear(self) -> None:
@@ -33,5 +33,5 @@ class SendErrors:
         return (source, target) not in self._missing_routes
 
     def is_buffer_full(self, source: int, rng: Random) -> bool:
-        """Draws whether the next datagram of a machine finds its send buffer full."""
+        """Decides at random whether the next datagram of a machine finds its send buffer full."""
         return source in self._refused_share and rng.random() < self._refused_share[source]

@@ -1,1 +1,1 @@
-"""Anti-entropy: compares tables and exchanges the differences. Also joining, and resuming after a pause."""
+"""Exchanges member tables between two nodes (a sync): to repair lost gossip, to join, and to catch up after a pause."""

@@ -1,4 +1,7 @@
-"""A sync without TCP: the same exchange in pages of one datagram each, in both directions at once.
+"""Exchanges member tables over UDP where TCP is blocked. Both nodes send one datagram (a page) at a time.
+
+In the messages, a *row* is a member's status, *vitals* are its load figures, and *sections* its published data. A
+*bucket* is a part of the table with its own hash.
 
     SyncPageRequest    the sender's position in the receiver's table, its bucket hashes, its own next rows
     SyncPageReply      the receiver's next rows and the new position; the first one also has its bucket hashes
@@ -35,27 +38,31 @@ from ..wire.frames import PAYLOAD_BYTES
 from ..wire.messages import MessageFlag, SyncPageReply, SyncPageRequest, SyncPosition
 from .pause_recovery import PauseRecovery
 
-_PAGE_TIMEOUT_SECONDS = 0.5  # time to wait for a page before requesting it again
+_PAGE_TIMEOUT_SECONDS = 0.5  # seconds to wait for the reply to a UDP request before sending the request again
 _MAX_TRIES_PER_PAGE = 6
-# Seconds between two pages. This stays below the peer's rate limit for one source address, and spares a slow link.
+# Seconds between a reply and the next UDP request while member tables are exchanged. This keeps the requests below the
+# peer's rate limit, and spares a slow link.
 _PAGE_INTERVAL_SECONDS = 0.01
 _MAX_SESSIONS = 4
-# Maximum number of pages in one sync, in case a peer never sends the last page. A table of 10 000 nodes needs fewer.
+# Maximum number of replies in one exchange of member tables over UDP, in case a faulty peer never ends it. A table of
+# 10 000 nodes needs fewer.
 _MAX_PAGES = 20_000
-_ROWS, _SECTIONS, _END = range(3)  # the values of `SyncPosition.phase`, in the order of a sync
-# Size of the first reply of a UDP sync if it has no member entries. The shortest valid request has the same size.
+# The phases of sending a member table: members' statuses and load, then their published data, then finished.
+_ROWS, _SECTIONS, _END = range(3)
+# Size of the first reply in an exchange of member tables over UDP, if it lists no member. The shortest valid request
+# has the same size.
 EMPTY_PAGE_BYTES = wire.HEADER_BYTES + items.HASHES_BYTES + items.POSITION_BYTES
 START_POSITION, END_POSITION = SyncPosition(), SyncPosition(_END)
 
 
 @attrs.define(eq=False)
 class DatagramSyncSession:
-    """The state of one sync over UDP that this node has started."""
+    """The progress of one exchange of member tables over UDP that this node has started."""
 
     address: Address
     joining: bool
     on_end: Callable[[DatagramSyncSession, float], None]
-    """Called once, with this session and the time, when the sync is complete, refused or given up."""
+    """Called once, with this session and the time, when the exchange has succeeded, been rejected or been given up."""
     own_hashes: tuple[int, ...]
     """The hash of each part (bucket) of this node's member table when the sync began."""
     partner_hashes: tuple[int, ...] = ()
@@ -71,23 +78,26 @@ class DatagramSyncSession:
     is_partner_stale: bool = False
     is_complete: bool = False
     refusal: SyncPageReply | None = None
-    """The reply with which a busy partner refused the sync. Its rows name other members to sync with."""
+    """The reply of a peer that was too busy to exchange tables. It lists other members to ask instead."""
 
 
 class DatagramSync:
-    """Syncs member tables over UDP, one datagram (page) at a time, as the client and as the server."""
+    """Exchanges member tables with peers over UDP, one datagram at a time, as the client and as the server."""
 
     def __init__(self, core: NodeCore, merger: MessageMerger, pause_recovery: PauseRecovery) -> None:
         self._core = core
         self._merger = merger
         self._pause_recovery = pause_recovery
         self._sessions: dict[int, DatagramSyncSession] = {}
-        """The running syncs, by the request id of their current page."""
+        """The running exchanges of member tables, by the id of their current request."""
 
     def start_sync(
         self, address: Address, on_end: Callable[[DatagramSyncSession, float], None], now: float, *, joining: bool
     ) -> bool:
-        """Starts a sync over UDP. Returns False if too many syncs are running, or one with this address is."""
+        """Starts exchanging member tables with the node at `address` over UDP.
+
+        Returns False if too many exchanges are running, or one with this address is.
+        """
         sessions = self._sessions
         if len(sessions) >= _MAX_SESSIONS or any(session.address == address for session in sessions.values()):
             return False
@@ -98,7 +108,7 @@ class DatagramSync:
         return True
 
     def _request_page(self, request_id: int, now: float) -> None:
-        """Requests the partner's next page, and sends this node's next rows in the same datagram."""
+        """Asks the peer for the next part of its member table, and sends the next part of this node's table along."""
         core = self._core
         session = self._sessions[request_id]
         body = [items.pack_position(session.pull_position), items.pack_bucket_hashes(session.own_hashes)]
@@ -116,8 +126,11 @@ class DatagramSync:
         core.send_datagram(wire.pack_message(wire.PAGE, core.sender_status, body, request_id, flags), session.address)
         core.set_timer(Purpose.PAGE, _PAGE_TIMEOUT_SECONDS, number=request_id)
 
-    def on_page_timer(self, request_id: int, now: float) -> None:
-        """Handles the page timer: requests the next page, retries, or gives up."""
+    def send_next_request_or_give_up(self, request_id: int, now: float) -> None:
+        """Sends the next UDP request of a table exchange, or repeats an unanswered one, when its timer expires.
+
+        Gives up the exchange after too many tries or too many replies.
+        """
         session = self._sessions.get(request_id)
         if session is None:
             return
@@ -129,7 +142,7 @@ class DatagramSync:
             self._request_page(request_id, now)
 
     def on_page_reply(self, reply: SyncPageReply, now: float) -> None:
-        """Merges a received page of a sync over UDP. Then schedules the next request, or ends the sync."""
+        """Merges a part of a peer's member table that arrived by UDP. Then schedules the next request, or finishes."""
         session = self._sessions.pop(reply.request_id, None)
         if session is None:
             self._core.count("replies refused")
@@ -139,7 +152,7 @@ class DatagramSync:
             session.on_end(session, now)
             return
 
-        # Merge the page, and note which parts of the two tables differ.
+        # Merge the received members, and compare hashes to find the parts of the two tables that differ.
         origin = UpdateOrigin.JOIN if session.joining else UpdateOrigin.SYNC
         with self._core.member_limits.merging_from(origin):
             session.has_updates |= self._merger.merge_message(reply, reply.items.address, now).has_updates
@@ -164,12 +177,12 @@ class DatagramSync:
             self._core.set_timer(Purpose.PAGE, _PAGE_INTERVAL_SECONDS, number=request_id)
 
     def _finish_sync(self, session: DatagramSyncSession, now: float) -> None:
-        """Ends a sync after its last page. The sync counts as complete only if the partner sent its bucket hashes."""
+        """Ends an exchange of member tables after its last reply. It succeeded only if the peer sent its hashes."""
         if session.partner_hashes:
             session.is_complete = True
             if not session.is_partner_stale:
-                # A node that was paused for long drops every member that this sync does not confirm. The partner sent
-                # nothing for the parts of the table (buckets) on which both agree, so confirm those members here.
+                # After a long pause, this node drops members that the peer does not know. The peer did not send the
+                # entries that are equal in both tables, so use its hashes to mark those as known.
                 self._pause_recovery.confirm_members_with_matching_hashes(session.partner_hashes)
             self._pause_recovery.on_sync_complete(now, stale=session.is_partner_stale)
         session.on_end(session, now)
@@ -183,10 +196,10 @@ class DatagramSync:
         redirect_rows: Iterable[bytes] | None,
         merge: bool,
     ) -> bytes:
-        """Builds the reply to a request for one page of a sync, with at most `free_bytes` bytes of payload.
+        """Builds a UDP reply with the next part of this node's member table, in at most `free_bytes` bytes.
 
-        If `redirect_rows` is given, this node is busy, and the reply only names those members to sync with instead. If
-        `merge` is True, the rows in the request are merged into this node's table.
+        If `redirect_rows` is given, this node is busy, and the reply only lists those members to ask instead. If
+        `merge` is True, the member data in the request is merged into this node's table.
         """
         core = self._core
         free_bytes -= wire.HEADER_BYTES
@@ -215,9 +228,10 @@ class DatagramSync:
     def _build_page(
         self, after: SyncPosition, buckets: Container[int], free_bytes: int, now: float
     ) -> tuple[list[bytes], SyncPosition]:
-        """Packs as many items of these hash buckets as fit, starting behind the position `after`.
+        """Packs as much member data as fits one datagram, continuing from the position `after`.
 
-        Returns the packed items, and the position from which the next page continues.
+        Only the given parts (`buckets`) of the member table are included. Returns the packed items, and the position
+        from which the next datagram continues.
         """
         body: list[bytes] = []
         position = after
@@ -226,16 +240,17 @@ class DatagramSync:
                 free_bytes -= len(part)
                 body.append(part)
                 position = reached
-            elif body:  # The page is full. An item too large even for an empty page is skipped: it needs TCP.
+            elif body:  # The datagram is full. An item too large even for an empty datagram is skipped: it needs TCP.
                 return body, position
         return body, END_POSITION
 
     def _items_after(
         self, after: SyncPosition, buckets: Container[int], now: float
     ) -> Iterable[tuple[SyncPosition, bytes]]:
-        """Yields (position, packed item) for everything in these hash buckets that follows the position `after`.
+        """Yields the member data that remains to be sent after the position `after`, as (position, packed item).
 
-        A sync goes through the members in two phases: first for their rows and vitals, then for their sections.
+        Only the given parts (`buckets`) of the member table are included. The statuses and load figures of all members
+        come first, then their published data.
         """
         entries = [
             entry
@@ -250,14 +265,14 @@ class DatagramSync:
                 resume_key = (-1, b"")  # sorts before every member, so that a new phase starts with the first member
             first_index = bisect_left(entries, resume_key, key=_bucket_sort_key)
             for entry in entries[first_index:]:
-                # The previous page may have ended among the items of one member. Skip the items that it had.
+                # The previous datagram may have ended in the middle of this member's data. Skip what it contained.
                 last_sent_kind = after.kind if _bucket_sort_key(entry) == resume_key else -1
                 for kind, packed in self._pack_member_for_phase(entry, phase, now):
                     if kind > last_sent_kind:
                         yield SyncPosition(phase, entry.node_id, kind), packed
 
     def _pack_member_for_phase(self, entry: MemberEntry, phase: int, now: float) -> Iterable[tuple[int, bytes]]:
-        """Yields (order number, packed item) for one member in the given phase of a sync.
+        """Packs the data of one member for sending. Yields (position within that member's data, packed item).
 
         The first phase sends the member's status and load figures. The second sends its published data.
         """

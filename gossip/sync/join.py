@@ -1,4 +1,4 @@
-"""Joins the cluster: asks every seed for a sync, and tries again with exponential backoff until one answers.
+"""Joins the cluster: asks the seed nodes for their member tables, and retries with backoff until one answers.
 
 A *sync* exchanges member tables. Each member has a row, and *sections* with the data that it publishes. This code does
 no I/O: it returns effects to its caller.
@@ -53,15 +53,16 @@ from .datagram_sync import DatagramSync, DatagramSyncSession
 from .seeds import SeedSearch
 from .stream_sync import StreamSync
 
-_MAX_PARALLEL_REQUESTS = 3  # number of seeds that get a sync request at the same time
+_MAX_PARALLEL_REQUESTS = 3  # number of seed nodes that are asked for their member table at the same time
 # Maximum number of addresses from an earlier run that one join attempt tries. Each may be dead and cost a timeout.
 _MAX_REMEMBERED_PER_ATTEMPT = 3
 _REQUEST_TIMEOUT_SECONDS = 5.0
-# Maximum number of retries when a later page of the seed's table times out. Loading from an overloaded seed is still
-# faster than getting the table from ordinary syncs.
+# A large member table is downloaded from a seed in several requests. This is how often one of them, other than the
+# first, is retried after a timeout. Even an overloaded seed is faster than getting the rest from routine table
+# exchanges.
 _PAGE_RETRIES = 2
 _REDIRECT_DELAY_RANGE_SECONDS = (0.05, 0.15)
-_REDIRECT = -1  # timer number for the short wait before following a busy seed's redirect
+_REDIRECT = -1  # Marks the timer for the short wait before contacting a member that a busy seed has suggested.
 # Number of failed join attempts between two log events: about one event a minute with the lan profile. The first
 # failure is not logged, because it is common when all nodes start at once.
 _FAILURES_PER_LOG_EVENT = 6
@@ -70,17 +71,20 @@ _MAX_BACKOFF_DOUBLINGS = 15  # Caps the exponent of the backoff, which would ove
 
 
 class _SeedRequest(NamedTuple):
-    """The request for one page of a sync with a seed."""
+    """A request to a seed node for its member table, or for the next part of a large table."""
 
     address: Address
     joining: bool
     """True to request all data about the members, not only their statuses. Set if this node knows no live peer."""
     cursor: int = 0
-    """The part of the member table (hash bucket) at which the page begins."""
+    """The index of the part of the member table (hash bucket) with which the reply should begin."""
     is_loading: bool = False
-    """True for the later pages of the first sync. `NodeCore.is_loading_table` must be cleared when they end."""
+    """True for a follow-up request while a joining node downloads a large member table.
+
+    `NodeCore.is_loading_table` must be cleared when that download ends.
+    """
     retries: int = 0
-    """Number of times that this page has timed out."""
+    """Number of times that this request has timed out."""
 
 
 class Joiner:
@@ -102,19 +106,19 @@ class Joiner:
         self.joined: bool = False
         """True once this node has joined the cluster. It stays True if all other members die."""
 
-        # During a join attempt, an address moves through the next four attributes in order. The attempt has ended when
-        # all four are empty.
+        # During a join attempt, an address to contact moves through the following four attributes: suggested, waiting,
+        # asked, reply being merged. The attempt has ended when all four are empty.
         self._redirected: list[Address] = []
-        """Addresses to which busy seeds have redirected this node. They move to `_waiting` after a short delay."""
+        """Members that busy seeds have suggested asking instead. They move to `_waiting` after a short delay."""
         self._waiting: list[Address] = []
-        """The addresses that have yet to get a sync request, in order. A new join attempt replaces the list."""
+        """The addresses that this join attempt has yet to ask, in order. A new attempt replaces the list."""
         self._pending_requests: dict[int, _SeedRequest] = {}
-        """The sync requests that await their reply, by the number in their `Token`."""
+        """The unanswered requests for a member table, by the number in their `Token`."""
         self._merging_count = 0
         """Number of replies that are being merged. A long reply takes several turns of the event loop."""
 
         self._last_request_number = 0
-        """The number in the `Token` of the latest sync request."""
+        """Counter that numbers the requests to seeds, so that each reply can be matched to its request."""
         self._failed_attempts = 0
         """Number of attempts that have failed; 0 once the node has joined."""
         self._is_backing_off = False
@@ -122,7 +126,7 @@ class Joiner:
 
     @property
     def is_awaiting_seed(self) -> bool:
-        """True while the reply of a seed is awaited or merged."""
+        """True while a request to a seed node is unanswered, or its reply is still being merged."""
         return bool(self._pending_requests or self._merging_count)
 
     def has_living_member_at(self, address: Address) -> bool:
@@ -132,7 +136,7 @@ class Joiner:
     # Resolving
 
     def join(self) -> None:
-        """Starts a join attempt by having the seeds resolved, even if this node has joined already."""
+        """Starts a join attempt, even if this node has joined already. The first step looks up the seeds' addresses."""
         self._search.on_join_command()
         self._core.is_joining = not self.joined
         self._core.emit(ResolveSeeds())
@@ -140,7 +144,8 @@ class Joiner:
     def on_seeds_resolved(self, addresses: Sequence[Address], now: float) -> None:
         """Stores the resolved addresses of the seeds, and starts a join attempt.
 
-        If the periodic `SeedSearch` requested the addresses, only pings one unreached address instead.
+        The lookup may instead have been made for the periodic search for missing peers (`SeedSearch`). Then this only
+        pings one address at which no peer is known.
         """
         self._search.set_seeds(addresses)
         if self._search.is_resolving:
@@ -153,7 +158,7 @@ class Joiner:
         self._ask_next_addresses()
 
     def _addresses_to_ask(self) -> list[Address]:
-        """Returns the addresses to which one join attempt sends sync requests, in order."""
+        """Returns the addresses that one join attempt asks for their member table, in order."""
         core = self._core
         # 1. All seeds, in random order, so that the joins of many nodes spread over them.
         addresses = core.rng.sample(self._search.seeds, len(self._search.seeds))
@@ -162,8 +167,8 @@ class Joiner:
         # 2. Some addresses at which peers answered in an earlier run of this node.
         remembered = self._search.remembered.addresses
         addresses += core.rng.sample(remembered, min(_MAX_REMEMBERED_PER_ATTEMPT, len(remembered)))
-        # 3. After a failed attempt, one alive or suspect member. Members can be known before the join is complete, from
-        # a ping or from the first page of a sync.
+        # 3. After a failed attempt, one alive or suspect member. A node can know members before it has joined, from a
+        # ping or from a partly downloaded table.
         members = core.table.living.sample(core.rng, 1 if self._failed_attempts else 0)
         addresses += filter(None, map(core.table.address_of, members))
         return list(dict.fromkeys(addresses))
@@ -171,7 +176,7 @@ class Joiner:
     # Asking
 
     def _ask_next_addresses(self) -> None:
-        """Sends sync requests to waiting addresses, a few at a time. Backs off if the join attempt has failed."""
+        """Asks the next few addresses for their member table. If all have failed, schedules another join attempt."""
         core = self._core
         while self._waiting and len(self._pending_requests) < _MAX_PARALLEL_REQUESTS and not core.is_loading_table:
             address = self._waiting.pop(0)
@@ -191,7 +196,7 @@ class Joiner:
         )
 
     def on_sync_outcome(self, number: int, outcome: Outcome, now: float) -> None:
-        """Handles the reply of a seed, or the failure of the request."""
+        """Handles a seed's reply to a request for its member table, or the failure of that request."""
         request = self._pending_requests.pop(number, None)
         if request is None:
             return
@@ -203,19 +208,19 @@ class Joiner:
         elif isinstance(reply, SyncRefusal):
             self._follow_redirect(reply.items.rows)
         elif not self.joined:
-            self._try_datagram_sync(request.address, outcome, now)
+            self._fall_back_to_udp(request.address, outcome, now)
         self._ask_next_addresses()
 
     def _follow_redirect(self, rows: Iterable[MemberRow]) -> None:
-        """Schedules a sync request to one of the members that a busy seed named, or to any seed if it named none."""
+        """Schedules asking one of the members that a busy seed suggested, or any seed if it suggested none."""
         core = self._core
         suggested = [address for row in rows if (address := row.status.address) is not None and address != core.address]
         if candidates := suggested or self._search.seeds:
             self._redirected.append(core.rng.choice(candidates))
             core.set_timer(Purpose.JOIN, core.rng.uniform(*_REDIRECT_DELAY_RANGE_SECONDS), number=_REDIRECT)
 
-    def _try_datagram_sync(self, address: Address, outcome: Outcome, now: float) -> None:
-        """Starts a sync by datagrams after a TCP request has failed, because a firewall may block only TCP."""
+    def _fall_back_to_udp(self, address: Address, outcome: Outcome, now: float) -> None:
+        """Asks a seed for its member table over UDP after TCP has failed, because a firewall may block only TCP."""
         # In the first join attempt, try UDP only after a timeout. A refused connection usually means that the seed has
         # not started yet.
         if isinstance(outcome, TimedOut) or self._failed_attempts:
@@ -224,7 +229,7 @@ class Joiner:
             )
 
     def _on_datagram_sync_end(self, ended: DatagramSyncSession, now: float) -> None:
-        """Completes the join after a successful sync over UDP, or follows the redirect of a busy seed.
+        """Completes the join if a seed's member table arrived over UDP. If the seed was busy, asks another node.
 
         A failure needs no handling, because the join attempts over TCP have continued meanwhile.
         """
@@ -236,7 +241,10 @@ class Joiner:
     # Loading
 
     def _merge_page(self, reply: SyncReply, request: _SeedRequest, now: float) -> None:
-        """Merges one page of a seed's table, then calls `_on_page_merged`: at once, or later for a long page."""
+        """Merges one reply with a part of a seed's member table, then calls `_on_page_merged`.
+
+        A long reply is merged over several turns of the event loop, so that call may come later.
+        """
         begins_loading = _has_next_page(reply, request) and not self.joined and not request.is_loading
         if begins_loading:
             if self._core.is_loading_table:
@@ -244,13 +252,14 @@ class Joiner:
             self._core.is_loading_table = True
             request = request._replace(is_loading=True)
         is_first_sync = request.is_loading or not self.joined
-        origin = UpdateOrigin.JOIN if is_first_sync else UpdateOrigin.SYNC  # JOIN lifts the rate limit on new members
+        # New members are normally accepted at a limited rate. The origin JOIN lifts that limit.
+        origin = UpdateOrigin.JOIN if is_first_sync else UpdateOrigin.SYNC
         self._merging_count += 1
         on_merged = functools.partial(self._on_page_merged, reply, request)
         self._stream_sync.merge_reply(reply, request.cursor, now, origin, on_merged)
 
     def _on_page_merged(self, reply: SyncReply, request: _SeedRequest, now: float, *, has_updates: bool) -> None:
-        """Requests the next page of the seed's table, or completes the join after the last page."""
+        """Requests the next part of the seed's member table, or completes the join if this part was the last."""
         del has_updates  # A seed's reply completes the join even if it has no updates.
         self._merging_count -= 1
         self._core.record_reached_address(reply.sender.node_id, request.address)
@@ -263,11 +272,14 @@ class Joiner:
             self._ask_next_addresses()
 
     def _retry_page_or_abandon_seed(self, request: _SeedRequest, outcome: Outcome) -> None:
-        """Requests a page of the seed's table again after a timeout, or gives up this seed. Earlier pages are kept."""
+        """Handles a failure in the middle of downloading a seed's member table: retries a timeout, or gives up.
+
+        The members received so far are kept.
+        """
         if isinstance(outcome, TimedOut) and request.retries < _PAGE_RETRIES:
             self._send_sync_request(request._replace(retries=request.retries + 1))
         else:
-            self._core.is_loading_table = False  # A later sync will bring the missing rows and sections.
+            self._core.is_loading_table = False  # A later exchange of member tables will bring the rest.
 
     # Backoff
 
@@ -284,8 +296,12 @@ class Joiner:
         self._is_backing_off = True
         core.set_timer(Purpose.JOIN, backoff * (0.5 + core.rng.random()))
 
-    def on_backoff_timer(self, number: int) -> None:
-        """Handles a join timer: follows the redirects of busy seeds, or starts the next join attempt."""
+    def on_join_retry_timer(self, number: int) -> None:
+        """Continues joining after a wait.
+
+        With the timer number `_REDIRECT`, asks the members that busy seeds have suggested. Otherwise the backoff after
+        a failed attempt is over, and a new attempt starts unless the node has joined meanwhile.
+        """
         if number == _REDIRECT:
             self._waiting += self._redirected
             self._redirected = []
@@ -298,23 +314,23 @@ class Joiner:
     # Joined
 
     def _complete_join(self, now: float) -> None:
-        """Marks this node as joined after its first complete sync with a seed, and announces it by gossip."""
+        """Marks this node as joined once it has a seed's whole member table, and announces the node by gossip."""
         if self.joined:
             return
         core = self._core
         self.mark_joined()
         self._broadcaster.queue_row(core.me.node_id, now, first=True)
         self._broadcaster.gossip_now(now)
-        # Nodes that join at the same time can miss each other, so one more sync follows, with a random member.
+        # Nodes that join at the same time can miss each other, so exchange tables once more, with a random member.
         core.set_timer(Purpose.EXTRA, core.settings.extra_sync_after * (0.8 + 0.4 * core.rng.random()))
 
     def mark_joined(self) -> None:
-        """Records that this node has joined: a sync is complete, in either direction, or this node is the only seed."""
+        """Records that this node has joined the cluster, which ends the retries."""
         self.joined = True
         self._failed_attempts = 0
         self._core.is_joining = False
 
 
 def _has_next_page(reply: SyncReply, request: _SeedRequest) -> bool:
-    """Returns True if another page follows. The last page has the cursor 0."""
+    """Returns True if the seed has more of its member table to send. Its last reply has the cursor 0."""
     return reply.items.cursor > request.cursor

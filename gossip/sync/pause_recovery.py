@@ -35,10 +35,10 @@ class PauseRecovery:
         if core.table.living:
             core.no_accusations_until = now + core.settings.sync_interval
         if seconds >= STALE_SECONDS:
-            self._become_stale()
+            self._mark_table_stale()
 
-    def _become_stale(self) -> None:
-        """Marks this node's table as stale, and every other member in it as unconfirmed."""
+    def _mark_table_stale(self) -> None:
+        """Marks the member table as outdated, and flags every other member as needing confirmation by a peer."""
         core = self._core
         self._in_contact_since = None
         if core.is_stale or len(core.table) == 1:
@@ -48,22 +48,24 @@ class PauseRecovery:
         for node_id in [entry.node_id for entry in core.table if entry is not core.me]:
             core.table.get_for_update(node_id).is_unconfirmed = True
 
-    def check_needs_sync(self, now: float) -> bool:
-        """Returns True while this node needs a sync to recover from a pause. Called once per protocol period.
+    def needs_sync_after_pause(self, now: float) -> bool:
+        """Returns True if this node should fetch a peer's member table, to catch up after a pause.
 
-        Also marks the member table as stale after a long silence, and ends that state when it is due.
+        Called once per probe interval. Also marks the table as outdated after an hour without packets, and removes that
+        mark once peers have been reachable for long enough.
         """
         core = self._core
         if core.health.seconds_since_contact(now) >= STALE_SECONDS:
-            self._become_stale()
+            self._mark_table_stale()
         if core.is_stale:
-            self._end_stale_state_if_due(now)
+            self._trust_table_again_if_due(now)
         return core.is_stale or now < core.no_accusations_until
 
-    def _end_stale_state_if_due(self, now: float) -> None:
-        """Trusts the outdated member table again as it is, after a whole sync interval in contact with peers.
+    def _trust_table_again_if_due(self, now: float) -> None:
+        """Stops treating the member table as outdated once peers have been reachable for `sync_interval`.
 
-        When all nodes are stale, as after a night with all machines off, the old rows are as good as any.
+        By then, a peer with a current table would normally have refreshed it. If all tables are outdated, as after a
+        night with all machines off, this one is as good as any.
         """
         core = self._core
         if core.health.isolated or not core.table.living:
@@ -90,10 +92,9 @@ class PauseRecovery:
                 core.table.get_for_update(entry.node_id).is_unconfirmed = False
 
     def on_sync_complete(self, now: float, *, stale: bool) -> None:
-        """Ends the restrictions after a pause, now that a sync has brought the missed updates.
+        """Lets this node suspect members again after a pause, now that it has exchanged member tables with a peer.
 
-        `stale` says that the partner's table is outdated too. This node may then suspect members again, but an outdated
-        table stays marked as such.
+        Also marks an outdated table as current, unless `stale` says that the peer's table was outdated too.
         """
         self._core.no_accusations_until = NEVER
         if self._core.is_stale and not stale:

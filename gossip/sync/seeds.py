@@ -1,4 +1,4 @@
-"""Keeps the addresses at which this node looks for its cluster, and searches those where it has found nobody.
+"""Keeps the addresses at which this node looks for its cluster, and keeps pinging those where it knows no peer.
 
 There are two kinds, and `join` asks both:
 
@@ -25,8 +25,8 @@ from ..state.member_entry import MemberEntry
 from ..values.effects import ResolveSeeds
 from ..values.member import Address, State
 
-# The state file keeps up to this many addresses of dead or missing nodes, or one per alive or suspect member if that is
-# more. They suffice to find the rest of a cluster. With more, the next start would be slow to reach a running member.
+# Limits how many addresses of dead or missing nodes are saved for the next start: this many, or as many as there are
+# live peers if that is more. A few suffice to find the cluster again, and each dead one slows down the next join.
 _MIN_LOST_ADDRESS_SLOTS = 8
 
 
@@ -39,10 +39,10 @@ class RememberedAddresses:
         """The peer addresses from the earlier run that this node still tries. `forget` and `prune` remove some."""
         self._answered_before = frozenset(self.addresses)
         self._first_pruned_at: float | None = None
-        """The time of the first `prune` call. All remembered addresses are dropped `forget_after` seconds later."""
+        """The time of the first `prune` call. The saved addresses expire `Settings.forget_after` seconds later."""
 
     def addresses_not_in_table(self) -> list[Address]:
-        """Returns the remembered addresses that belong to no known member. Dead members are looked for separately."""
+        """Returns the addresses saved by an earlier run that no entry of the member table has, not even a dead one."""
         if not self.addresses:
             return []
         known = {entry.status.address for entry in self._core.table}
@@ -55,7 +55,7 @@ class RememberedAddresses:
         return was_remembered
 
     def prune(self, now: float) -> None:
-        """Drops remembered addresses that belong to known members, and all of them after `forget_after`."""
+        """Drops the saved addresses that the member table now has. Drops all once `forget_after` has passed."""
         if self._first_pruned_at is None:
             self._first_pruned_at = now
         if now - self._first_pruned_at >= self._core.settings.forget_after:
@@ -105,7 +105,7 @@ class SeedSearch:
         self._has_seeds = False
         """True once `Node.join` was called, which shows that seeds are configured, even if none of them resolves."""
 
-    def count_lost_addresses(self) -> int:
+    def count_addresses_without_peer(self) -> int:
         """Counts the seeds and saved peer addresses at which this node has not found a peer.
 
         Returns at least 1 if there are seeds. That minimum keeps the search going, because a seed's host name may
@@ -119,7 +119,10 @@ class SeedSearch:
         self._core.emit(ResolveSeeds())
 
     def on_join_command(self) -> None:
-        """Records that `Node.join` was called. Cancels a pending search ping, because the join contacts all seeds."""
+        """Records that `Node.join` was called, so that the next resolved seed addresses are used for joining.
+
+        That cancels a pending ping to a missing seed, which is needless because the join contacts all seeds.
+        """
         self.is_resolving = False
         self._has_seeds = True
 

@@ -1,4 +1,7 @@
-"""Anti-entropy: compares tables by hashes in every ping and ack, and exchanges the differences over TCP.
+"""Repairs lost gossip (anti-entropy): when two member tables differ, exchanges the differences over TCP.
+
+Such an exchange is a *sync*. Every ping and ack carries the hash of the sender's table, and of one of its 64 parts
+(*buckets*). A *row* is a member's status, and *sections* are its published data.
 
 A sync starts when the hashes differ and
     (a) both tables have not changed for twice the time that gossip needs to spread ("quiet"), or
@@ -48,22 +51,23 @@ from .datagram_sync import DatagramSync, DatagramSyncSession
 from .pause_recovery import PauseRecovery
 from .sync_server import MAX_ITEMS_BYTES
 
-# Minimum seconds between syncs while members are joining, when any difference between two tables triggers one.
+# Minimum seconds between two exchanges of member tables while new members are joining. During that time, any difference
+# between two tables triggers an exchange.
 _GROWTH_SYNC_INTERVAL_SECONDS = 1.0
 _REQUEST_TIMEOUT_SECONDS = 5.0
-# If a sync finds more missing payloads than this, downloads of all of them are queued at once. A sync itself fetches
-# only a few dozen, so fetching thousands by repeated syncs would take minutes.
+# If a peer's table shows that this node lacks more published payloads than this, all are queued for download at once.
+# Otherwise each exchange of tables would fetch only a few dozen, and thousands would take minutes.
 _BULK_PULL_THRESHOLD = 256
 
 
 class MergedCallback(Protocol):
-    """Called after a sync reply was merged. `has_updates` is True if either node lacked something."""
+    """Called after a peer's member table was merged. `has_updates` is True if either node lacked something."""
 
     def __call__(self, now: float, /, *, has_updates: bool) -> None: ...
 
 
 class StreamSync:
-    """Starts anti-entropy syncs over TCP (memberlist's push/pull), and merges the replies."""
+    """Exchanges member tables with one peer at a time over TCP, to repair lost gossip (memberlist's push/pull)."""
 
     def __init__(
         self,
@@ -85,14 +89,15 @@ class StreamSync:
         self._last_triggered_at = NEVER
         self._differs_since: float | None = None
         self._backoff = 0.0
-        """Seconds for which table hashes must differ before a sync is forced, if longer than the minimum wait."""
+        """Seconds that table hashes must keep differing before an exchange is forced. Grows while they never agree."""
         self._no_updates_at: dict[bytes, float] = {}
-        """For each partner, the time of the last sync that brought no updates."""
+        """For each peer, when an exchange of member tables with it last brought nothing new."""
 
     def sync_if_hashes_differ(self, message: Ping | Ack, now: float) -> None:
-        """Schedules a sync with the sender of a ping or ack if its table hash differs, and gossip may not fix that.
+        """Schedules an exchange of member tables with the sender of a ping or ack, if its table hash differs.
 
-        A table or bucket is *quiet* if it has not changed for twice the time that gossip needs to spread an update.
+        Usually waits until gossip has had time to remove the difference. A table, or a part of it (bucket), is *quiet*
+        if it has not changed for twice the time that gossip needs to spread an update.
         """
         core, table = self._core, self._core.table
         sender_id = message.sender.node_id
@@ -100,17 +105,19 @@ class StreamSync:
         if summary.table_hash == table.hash:
             self._differs_since = None
             self._backoff /= 2
-            self._no_updates_at.pop(sender_id, None)  # Allow a sync again when this sender's table next differs.
+            # If this peer's table differs again, allow an exchange without delay.
+            self._no_updates_at.pop(sender_id, None)
             return
         if self._differs_since is None:
             self._differs_since = now
 
-        # Run one sync at a time, and skip a partner whose last sync was recent and brought no updates.
+        # Run one exchange at a time. Skip a peer with which a recent exchange brought nothing new.
         interval = core.settings.sync_interval
         if self._partner is not None or now - self._no_updates_at.get(sender_id, NEVER) < interval:
             return
 
-        # A difference that outlasts gossip means that an update was lost. While members join, do not wait for that.
+        # If tables still differ after gossip has had time to spread, an update was lost. While new members are joining,
+        # exchange tables without waiting that long.
         quiet_seconds = core.gossip_settling_seconds()
         flags = message.flags
         bucket = summary.bucket
@@ -123,7 +130,7 @@ class StreamSync:
         is_growing = flags & MessageFlag.YOUNG or core.has_grown_recently(now)
         is_growth_sync_due = is_growing and now - self._last_triggered_at >= _GROWTH_SYNC_INTERVAL_SECONDS
 
-        # The tables of a busy cluster never become quiet, so also sync after a timeout, with exponential backoff.
+        # In a busy cluster the tables never stop changing, so also exchange them after a timeout, with backoff.
         timeout = min(max(quiet_seconds, self._backoff), interval)
         is_overdue = now - self._differs_since >= timeout
         if is_overdue:
@@ -135,9 +142,9 @@ class StreamSync:
             self.schedule_sync(sender_id, core.rng.random() * core.settings.gossip_tick)
 
     def schedule_sync(self, partner: bytes, after: float) -> None:
-        """Schedules a sync with an alive or suspect member in `after` seconds.
+        """Schedules an exchange of member tables with an alive or suspect member in `after` seconds.
 
-        Does nothing while another sync is scheduled or running, or while this node is loading a seed's table.
+        Does nothing while another exchange is scheduled or running, or while this node downloads a seed's table.
         """
         if self._partner is None and partner in self._core.table.living and not self._core.is_loading_table:
             self._partner = partner
@@ -145,21 +152,22 @@ class StreamSync:
             self._core.set_timer(Purpose.SYNC, after, number=self._sync_number)
 
     def sync_with_random_member(self) -> None:
-        """Starts a sync with a random member."""
+        """Schedules an immediate exchange of member tables with a random alive or suspect member, if there is one."""
         for node_id in self._core.table.living.sample(self._core.rng, 1):
             self.schedule_sync(node_id, 0.0)
 
     def start_scheduled_sync(self, number: int) -> None:
-        """Handles the timer set by `schedule_sync`: sends the sync request."""
+        """Starts the exchange of member tables that `schedule_sync` has planned, when its timer expires."""
         if number == self._sync_number and self._partner is not None:
             self._cursor = 0
             self._has_updates = False
             self._send_sync_request(self._partner)
 
     def build_sync_request(self, *, joining: bool, cursor: int = 0) -> bytes:
-        """Builds a sync request with this node's bucket hashes and its own row, for the buckets from `cursor` on.
+        """Builds a request for a peer's member table, with this node's own status and the hashes of its table.
 
-        A joining node adds its sections and vitals to its request for the first page.
+        `cursor` is the part of the table (bucket) at which the reply should begin. A joining node adds its published
+        data and load figures to its first request.
         """
         core = self._core
         me = core.me
@@ -186,7 +194,7 @@ class StreamSync:
         )
 
     def on_sync_outcome(self, number: int, outcome: Outcome, now: float) -> None:
-        """Handles the reply to this node's sync request."""
+        """Merges a peer's reply to a request for its member table. If the TCP request failed, tries UDP instead."""
         partner = self._partner
         if number != self._sync_number or partner is None:
             return
@@ -195,11 +203,11 @@ class StreamSync:
             self.merge_reply(
                 reply, self._cursor, now, UpdateOrigin.SYNC, functools.partial(self._on_reply_merged, partner, reply)
             )
-        elif isinstance(outcome, bytes) or not self._try_datagram_sync(partner, now):
+        elif isinstance(outcome, bytes) or not self._fall_back_to_udp(partner, now):
             self._partner = None
 
     def _on_reply_merged(self, partner: bytes, reply: SyncReply, now: float, *, has_updates: bool) -> None:
-        """Requests the next part of the partner's table after a reply was merged, or ends the sync."""
+        """Requests the next part of the peer's member table after a reply was merged, or finishes after the last."""
         if reply.sender.node_id == partner and (address := self._core.table.address_of(partner)):
             self._core.record_reached_address(partner, address)
         self._has_updates = has_updates or self._has_updates
@@ -209,8 +217,8 @@ class StreamSync:
         else:
             self._complete_sync(partner, now, has_updates=self._has_updates)
 
-    def _try_datagram_sync(self, partner: bytes, now: float) -> bool:
-        """Continues by datagrams when TCP fails and the partner is alive. Returns False when that is not possible."""
+    def _fall_back_to_udp(self, partner: bytes, now: float) -> bool:
+        """Starts exchanging member tables with an alive peer over UDP after TCP failed. Returns whether it started."""
         entry = self._core.table.get(partner)
         if entry is None or entry.state is not State.ALIVE or entry.status.address is None:
             return False
@@ -218,15 +226,15 @@ class StreamSync:
         return self._datagram_sync.start_sync(entry.status.address, on_end, now, joining=False)
 
     def _on_datagram_sync_end(self, partner: bytes, ended: DatagramSyncSession, now: float) -> None:
-        """Allows the next sync once the UDP fallback for a failed TCP sync has ended, and records a success."""
+        """Handles the end of an exchange of member tables over UDP: allows the next one, and records a success."""
         self._partner = None
         if ended.is_complete:
             self._complete_sync(partner, now, has_updates=ended.has_updates)
 
     def _complete_sync(self, partner: bytes, now: float, *, has_updates: bool) -> None:
-        """Ends a successful sync.
+        """Ends a successful exchange of member tables.
 
-        If the sync had no updates, `sync_if_hashes_differ` skips this partner for up to a sync interval.
+        If it brought nothing new, `sync_if_hashes_differ` skips this peer for up to `sync_interval`.
         """
         self._partner = None
         if not has_updates:
@@ -238,10 +246,10 @@ class StreamSync:
     def merge_reply(
         self, reply: SyncReply, first_bucket: int, now: float, origin: UpdateOrigin, on_merged: MergedCallback
     ) -> None:
-        """Merges a sync reply, pushes what its sender lacks, and pulls missing sections; then calls `on_merged`.
+        """Merges a reply with a peer's member table, and starts transferring what either node still lacks.
 
-        `first_bucket` is the hash bucket at which the request began. A short reply is merged at once. A long one is
-        merged in slices, in later turns of the event loop.
+        Then calls `on_merged`: at once for a short reply, and after several turns of the event loop for a long one.
+        `first_bucket` is the part of the table at which the request began.
         """
         sender_id = reply.sender.node_id
         slices = reply.items.unparsed_slices
@@ -261,7 +269,7 @@ class StreamSync:
             their_rows.update((row.status.node_id, row) for row in slice_items.rows)
 
         def finish(finished_at: float) -> None:
-            has_exchanged = self._push_and_pull(reply, their_rows, first_bucket, finished_at)
+            has_exchanged = self._exchange_missing_data(reply, their_rows, first_bucket, finished_at)
             is_last_page = not reply.items.cursor
             if is_last_page:
                 self._pause_recovery.on_sync_complete(finished_at, stale=bool(reply.flags & MessageFlag.STALE))
@@ -272,10 +280,10 @@ class StreamSync:
         else:
             finish(now)
 
-    def _push_and_pull(
+    def _exchange_missing_data(
         self, reply: SyncReply, their_rows: Mapping[bytes, MemberRow], first_bucket: int, now: float
     ) -> bool:
-        """Pushes what the sender of a sync reply lacks, and pulls the sections that this node lacks.
+        """Sends a peer the member data that its reply shows it to lack, and requests the data that this node lacks.
 
         Returns True if either was needed.
         """
@@ -283,15 +291,15 @@ class StreamSync:
         sender_id = reply.sender.node_id
         core.record_observed_address(reply.items.observed_address)
         if not reply.flags & MessageFlag.STALE:
-            # A node that was paused for long drops every member that this sync does not confirm. The reply omits the
-            # parts of the table (buckets) on which both nodes agree, so confirm those members here.
+            # After a long pause, this node drops members that the peer does not know. The reply omits the entries that
+            # are equal in both tables, so use its hashes to mark those as known.
             end_bucket = reply.items.cursor or items.BUCKETS
             self._pause_recovery.confirm_members_with_matching_hashes(
                 reply.items.bucket_hashes, start=first_bucket, stop=end_bucket
             )
 
         # Send what the partner lacks, then request what this node lacks.
-        newer_items = self._items_to_push(reply, their_rows, first_bucket, now)
+        newer_items = self._pack_data_that_peer_lacks(reply, their_rows, first_bucket, now)
         if newer_items and (address := core.table.address_of(sender_id)):
             push = wire.pack_message(wire.PUSH, core.sender_status, newer_items)
             core.send_tcp_request(Token(Purpose.PUSH), address, push, _REQUEST_TIMEOUT_SECONDS)
@@ -300,17 +308,17 @@ class StreamSync:
         if missing:
             self._sections.send_pull_request(sender_id, missing, now)
         if len(missing) > _BULK_PULL_THRESHOLD:
-            # One pull request brings only a few dozen sections, so queue pulls for all members with missing ones.
+            # One request fetches only a few dozen payloads, so queue downloads for every member with missing data.
             for node_id in dict.fromkeys(section.node_id for section in missing):
                 self._sections.request_newer_sections(core.table.get_for_update(node_id), sender_id, now)
         return bool(newer_items) or bool(missing)
 
-    def _items_to_push(
+    def _pack_data_that_peer_lacks(
         self, reply: SyncReply, their_rows: Mapping[bytes, MemberRow], first_bucket: int, now: float
     ) -> list[bytes]:
-        """Returns the member statuses and published data that the sync partner lacks, packed for sending.
+        """Returns the member statuses and published data that the peer lacks, packed for sending.
 
-        Only the parts of the table (buckets) that the partner's reply covered are compared.
+        Only the parts of the table (buckets) that the peer's reply covered are compared.
         """
         core = self._core
         covered = range(first_bucket, reply.items.cursor or items.BUCKETS)
@@ -325,11 +333,11 @@ class StreamSync:
             theirs = their_rows.get(node_id)
             if theirs is None or self._is_entry_newer(entry, theirs):
                 rows.append(core.table.packed_row_with_age(entry, now))
-                sections += _pack_newer_sections(entry, theirs)
+                sections += _pack_data_newer_than_peer_has(entry, theirs)
         return wire.prefix_that_fits(rows + sections, MAX_ITEMS_BYTES)
 
     def _is_entry_newer(self, entry: MemberEntry, theirs: MemberRow) -> bool:
-        """Returns True if this node knows a status or data version of the member that the sync partner lacks."""
+        """Returns True if this node knows a status or data version of the member that the peer (`theirs`) lacks."""
         ours = entry.outgoing_row()
         if ours == theirs:
             return False
@@ -337,8 +345,8 @@ class StreamSync:
         return merged is not theirs.status or not set(ours.section_versions) <= set(theirs.section_versions)
 
 
-def _pack_newer_sections(entry: MemberEntry, theirs: MemberRow | None) -> list[bytes]:
-    """Packs the member's published data that is newer than the sync partner's; all of it if `theirs` is None."""
+def _pack_data_newer_than_peer_has(entry: MemberEntry, theirs: MemberRow | None) -> list[bytes]:
+    """Packs the member's published data that is newer than the peer's copy; all of it if `theirs` is None."""
     their_versions: dict[int, tuple[int, int]] = {}
     if theirs is not None:
         their_versions = {

@@ -15,7 +15,7 @@ from .member import Address, Identity
 
 
 class Purpose(enum.Enum):
-    """The purpose of a timer or a TCP request."""
+    """Says what a timer or a TCP request is for, so that the node can route its result to the right component."""
 
     PROBE = "probe"
     DIRECT = "direct deadline"
@@ -95,9 +95,9 @@ class ConnectionRefused:
     """Outcome of a TCP request (`Ask`): the connection was refused, reset, or closed without a reply."""
 
     closed: bool = False
-    """True when the target's TCP answered the first segment with a reset: the machine runs, and nothing listens there.
+    """True if the target answered the connection attempt with a TCP reset: its machine runs, but nothing listens.
 
-    False for an ICMP message, because an attacker can forge it; a reset must carry the sequence number (RFC 5961).
+    False for an ICMP error, because that is easy to forge. A reset must carry the right sequence number (RFC 5961).
     """
 
 
@@ -108,14 +108,14 @@ class TimedOut:
 
 @attrs.frozen
 class ResolveSeeds:
-    """Resolve the seeds again, to IPv4 and IPv6. Then call `Node.resolved`, even if no address was found."""
+    """Look up the IPv4 and IPv6 addresses of the seed nodes. Then call `Node.resolved`, even if none was found."""
 
 
 @attrs.frozen
 class Persist:
-    """Store this identity before executing later effects.
+    """Save this new identity of the node to disk before executing later effects.
 
-    Also tell the runtimes that the fencing token, (node id, generation), has changed.
+    Also tell the runtimes on this node about it, because they use (node id, generation) as a fencing token.
     """
 
     identity: Identity
@@ -127,7 +127,7 @@ class ChangeKind(enum.Enum):
     JOINED = "joined"
     SUSPECTED = "suspected"
     REFUTED = "refuted"
-    """A member is alive again, in the same generation. Reported for this node when it has refuted a suspicion."""
+    """A suspect or dead member proved to be alive without a restart. This node also reports it about itself."""
     FAILED = "failed"
     LEFT = "left"
     REPLACED = "replaced"
@@ -147,9 +147,9 @@ class Changed:
     node_id: bytes
     what: ChangeKind
     section: int | None = None
-    """The kind of the changed section; None for other changes."""
+    """Which kind of the member's published data has changed (a `SectionKind` number); None for other changes."""
     again: bool = False
-    """True if a restarted member published the same section payload as in its previous generation."""
+    """True if a member published the same payload after its restart as before."""
 
 
 @attrs.frozen
@@ -201,7 +201,7 @@ class Left:
 
 @attrs.frozen
 class Note:
-    """A log event: a constant name with fields."""
+    """Write a log line. `event` is the fixed name of the event, and `fields` has its details."""
 
     event: str
     fields: Mapping[str, str | int | float]

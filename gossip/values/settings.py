@@ -12,7 +12,8 @@ import attrs
 from .compat import keep_old_settings_names
 from .errors import SettingsRefused
 
-# Maximum probe interval in seconds. A suspicion lasts several intervals, so a longer one keeps dead nodes listed.
+# Maximum probe interval in seconds. Declaring a node dead takes several intervals, so with longer ones a dead node
+# would stay listed for too long.
 MAX_PROBE_INTERVAL = 60.0
 
 
@@ -25,12 +26,12 @@ class Settings:
     """
 
     cluster: str = "shoal"
-    """Name of the cluster. Every frame is bound to it, so that packets of another cluster are refused."""
+    """Name of the cluster. It is part of each packet's checksum or encryption, so other clusters' packets fail."""
 
     probe_interval: float = 1.0
     """Time between two probes. Each probe pings one member."""
     probe_timeout: float = 0.5
-    """Timeout of a direct ping until a round trip is measured. Also the time allowed for the indirect probe."""
+    """How long to wait for a ping's ack, until the round-trip time is known. Also the wait for pings via relays."""
     relays: int = 3
     """Number of members that are asked to ping a target that did not answer."""
     tcp_fallback: bool = True
@@ -49,16 +50,19 @@ class Settings:
     """The maximum suspicion timeout, as a multiple of the minimum one."""
 
     refused_timeout: float = 3.0
-    """Suspicion timeout once the suspect's machine has refused the TCP connections of two probing nodes.
+    """A shorter time until a suspect is declared dead, if its machine refuses TCP connections from two nodes.
 
-    It is raised to at least 3 probe intervals; 0 turns the rule off. A service manager restarts a crashed agent within
-    about 2 s.
+    The refused connections show that the agent is not running. The default leaves time for a service manager to restart
+    it, which takes about 2 s. At least 3 probe intervals are used; 0 turns the rule off.
     """
 
     sync_interval: float = 30.0
-    """A sync starts when table hashes differ for this long. Also the wait after a sync that brought no updates."""
+    """The longest wait before a node exchanges member tables with a peer, while their hashes keep differing.
+
+    It is also the wait before another exchange with a peer whose table had nothing new.
+    """
     extra_sync_after: float = 1.0
-    """Delay of one extra sync after joining, because nodes that join at the same time can miss each other."""
+    """Delay of one extra exchange of member tables after joining, because simultaneous joiners can miss each other."""
     retry_interval: float = 10.0
     """Time between two pings to dead nodes and unreached seeds. These pings never stop."""
 
@@ -67,7 +71,7 @@ class Settings:
     reap_after: float = 24 * 3600.0
     """Time after which a dead or left member's data is dropped.
 
-    Only a hidden entry (tombstone) remains, which syncs no longer compare.
+    Only a hidden entry (tombstone) remains, which is ignored when member tables are compared.
     """
     forget_after: float = 7 * 24 * 3600.0
     """Time after a member died or left at which even its hidden entry (tombstone) is removed."""
@@ -116,7 +120,7 @@ class Settings:
 
     @classmethod
     def local(cls, **changes: Any) -> Settings:
-        """Settings for one machine or one switch: faster detection, with fewer confirmations."""
+        """Settings for one machine or one switch: failures are detected faster, on the word of fewer nodes."""
         profile: dict[str, Any] = {
             "probe_timeout": 0.2,
             "relays": 1,
@@ -129,8 +133,9 @@ class Settings:
 
     @property
     def max_accusers(self) -> int:
-        """Maximum number of suspecting nodes in a member status: the first, plus Lifeguard's k confirmations.
+        """Maximum number of nodes that a suspicion lists as having failed to reach the suspect.
 
-        The limit depends only on the settings, so that all nodes keep the same accusers.
+        These are the first node, plus Lifeguard's k confirmations. The limit depends only on the settings, so that all
+        nodes keep the same list.
         """
         return max(1, self.suspicion_multiplier - 1)

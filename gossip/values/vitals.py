@@ -1,4 +1,4 @@
-"""Vitals: the load of a node in a row of 30 bytes, big-endian. All bits set means unknown.
+"""A node's load figures (vitals), and their packed form: 30 bytes, big-endian, with all bits set for "unknown".
 
 The agent's `node/vitals` measures them; `dissemination/vitals_relay` sends them.
 """
@@ -13,14 +13,17 @@ from .compat import keep_old_vitals_names
 from .errors import WireError
 
 PACKED_BYTES = 30
-COUNTER_BYTES = 4  # The counter is the first field, so that packed vitals sort by their counter.
-COUNTER_TICK_SECONDS = 0.1  # seconds of the owner's monotonic clock per step of the counter
-# A node starts a new generation when forged vitals raise its counter this far. Its own clock would take 6.8 years.
+# The version counter comes first, so that comparing two packed measurements as bytes finds the newer one.
+COUNTER_BYTES = 4
+# The version counter of the load figures also serves as a clock: it rises by one in this many seconds.
+COUNTER_TICK_SECONDS = 0.1
+# If a forged message raises the version counter of a node's load figures this far, the node starts a new generation,
+# which resets the counter. Normal counting would take 6.8 years.
 COUNTER_ROLLOVER = 1 << 31
 
 
 class _VitalsField(NamedTuple):
-    """The layout of one value of `Vitals`, and its smallest change that is worth sending."""
+    """Describes one load figure: its width in bits, and the smallest change that is worth sending to peers."""
 
     name: str
     bits: int
@@ -54,15 +57,15 @@ _LAYOUT = tuple((field.name, field.bits, (1 << field.bits) - 1) for field in _FI
 @keep_old_vitals_names
 @attrs.frozen(kw_only=True)
 class Vitals:
-    """The load of a node. None: unknown.
+    """A node's load figures, such as CPU use and free memory. A field is None if its value is unknown.
 
     A value outside the range of its field is sent as the nearest possible value.
     """
 
     counter: int = 0
-    """Version of the vitals, set by `Node.set_vitals`. Within a generation, the higher counter wins.
+    """The version of this measurement, set by `Node.set_vitals`. Within one run of a node, the higher one wins.
 
-    It counts ticks of 0.1 s since the owner's start, so that others know its clock without comparing wall clocks (see
+    It counts ticks of 0.1 s since the node's start, so that others know its clock without comparing wall clocks (see
     `Member.began_at`).
     """
     load1_centi: int | None = None
@@ -79,14 +82,14 @@ class Vitals:
     thermal_max_celsius: int | None = None
     battery_percent: int | None = None
     pressure: int | None = None
-    """0 none, 1 low, 2 medium, 3 high."""
+    """Memory pressure: 0 none, 1 low, 2 medium, 3 high."""
     thermal_state: int | None = None
     """0 nominal, 1 fair, 2 serious, 3 critical."""
     power_source: int | None = None
     """0 mains, 1 battery."""
 
     def pack(self) -> bytes:
-        """Packs the vitals into their wire format of 30 bytes."""
+        """Packs the load figures into their wire format of 30 bytes."""
         row = self.counter
         for name, bits, unknown in _LAYOUT:
             value = getattr(self, name)

@@ -45,12 +45,13 @@ HEADER_BYTES = _HEADER.size
 ACK_BYTES = HEADER_BYTES + _SUMMARY.size
 PING_BYTES = ACK_BYTES + _PING.size
 PING_REQUEST_BYTES = HEADER_BYTES + _REQUEST.size
-# A ping request is padded to this size, which covers all packets that it makes the relay send (a ping, an ack or a
-# nack, and two headers). So a forged request cannot be used for amplification.
+# A request to ping a node on the sender's behalf is padded to this size. That covers all packets that the relay sends
+# in response (a ping, an ack or a nack, and two headers), so a forged request cannot amplify traffic.
 MIN_PING_REQUEST_BYTES = PING_BYTES + ACK_BYTES + 60
-# Maximum size of a TCP message, because it is held in memory as a whole. Larger member tables are sent in pages.
+# Maximum size of a TCP message, because it is held in memory as a whole. A larger member table takes several messages.
 MAX_STREAM_BYTES = 1 << 20
-# Maximum size of the body of a call between agents, and of its reply. The body must fit in one message item.
+# Maximum size of the body of a request from one agent to another, and of its reply. The body must fit one message item,
+# whose length field has 16 bits.
 MAX_CALL_BYTES = 32 * 1024
 
 _PLAIN_MESSAGE_CLASSES: dict[int, type[PlainMessage]] = {
@@ -69,12 +70,12 @@ _PLAIN_MESSAGE_CLASSES: dict[int, type[PlainMessage]] = {
     CALL: messages.CallRequest,
     CALLED: messages.CallReply,
 }
-# Message types that may hold a whole member table. They are parsed in slices, so that they do not block the event loop.
+# Message types that may hold a whole member table. They are parsed piece by piece, to keep the event loop responsive.
 _LONG_MESSAGE_TYPES = frozenset({SYNC, SYNCED, PUSH})
 
 
 def pack_probe_header(kind: int, request_id: int, sender: SenderStatus, flags: int, summary: TableSummary) -> bytes:
-    """Packs the fixed part that pings and acks share. An ack has vitals (if flagged) and items after it."""
+    """Packs the fields that begin every ping and ack: the message header, and the summary of the sender's table."""
     return _HEADER.pack(kind, flags, request_id, *sender) + _SUMMARY.pack(*summary)
 
 
@@ -84,7 +85,10 @@ def pack_ping_target(target: bytes, generation: int, target_rank: int, target_in
 
 
 def pack_ping_request(request_id: int, sender: SenderStatus, target: tuple[bytes, int, int], to: Address) -> bytes:
-    """Packs a ping request. `target`: id, generation, and how many milliseconds the relay may wait."""
+    """Packs a request that asks a relay to ping the node at `to`.
+
+    `target` is that node's id, its generation, and the milliseconds that the relay may wait for the ack.
+    """
     packed = pack_message(PING_REQUEST, sender, (_REQUEST.pack(*target), items.pack_address(to)), request_id)
     return packed + items.pack_padding(MIN_PING_REQUEST_BYTES - len(packed))
 
@@ -92,7 +96,7 @@ def pack_ping_request(request_id: int, sender: SenderStatus, target: tuple[bytes
 def pack_message(
     kind: int, sender: SenderStatus, packed_items: Iterable[bytes] = (), request_id: int = 0, flags: int = 0
 ) -> bytes:
-    """Packs a message that has only the common header and items."""
+    """Packs a message from the common header and a list of already packed items."""
     return b"".join((_HEADER.pack(kind, flags, request_id, *sender), *packed_items))
 
 
@@ -168,7 +172,7 @@ def _decode_ping_request(data: bytes, request_id: int, sender: SenderStatus) -> 
 
 
 def _decode_plain_items(kind: int, data: bytes) -> MessageItems:
-    """Parses the items behind the common header. Raises WireError if one that the message type needs is missing."""
+    """Parses the contents that follow a message's header. Raises WireError if a required item is missing."""
     tail = parse_stream_items(data, HEADER_BYTES) if kind in _LONG_MESSAGE_TYPES else parse_items(data, HEADER_BYTES)
     if kind in {SYNC, SYNCED} and not tail.bucket_hashes:
         raise WireError("sync" if kind == SYNC else "sync reply", "bucket hashes", None)

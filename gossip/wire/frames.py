@@ -22,7 +22,8 @@ HEADER_BYTES = 4
 _CRC_BYTES = 4
 SEAL_BYTES = 28  # bytes of nonce and tag in an encrypted frame
 IP_UDP_HEADER_BYTES = 28  # bytes of the IPv4 and UDP headers
-# The `path` of the error FrameRefused for a frame with another key or cluster name. It also names the error's counter.
+# The reason reported for a packet with another encryption key or cluster name. It appears in the error message, and in
+# the name of the counter for such packets.
 WRONG_KEY = "wrong key or cluster"
 # Maximum size of a datagram. With the IP and UDP headers, it fits the IPv6 minimum MTU (1280). Larger packets could be
 # fragmented, and many networks drop fragments.
@@ -40,15 +41,15 @@ class FrameCodec(Protocol):
         ...
 
     def wrap(self, payload: bytes, to: Address | None = None, /) -> bytes:
-        """Returns the frame of a datagram to this address."""
+        """Wraps a message for sending as a datagram to the address `to`."""
         ...
 
     def wrap_stream(self, payload: bytes, to: Address | None = None, /) -> bytes:
-        """Returns the frame of a request or reply over TCP."""
+        """Wraps a message for sending over TCP."""
         ...
 
     def unwrap(self, frame: bytes, source: Address | None = None, /) -> bytes:
-        """Returns the payload of a datagram or stream frame. Raises FrameRefused."""
+        """Verifies a packet received over UDP or TCP, and returns the message in it. Raises FrameRefused."""
         ...
 
     def renew(self) -> None:

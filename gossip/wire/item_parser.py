@@ -1,4 +1,4 @@
-"""Parses the items at the end of a message. A long stream message is parsed in slices.
+"""Parses the items (type, length, body) that end each message. A long TCP message is parsed piece by piece.
 
 `codec` calls it for each message, `membership/merge_backlog` for each slice. Unknown item types are skipped, so that
 later versions can add some. Parsing needs time and memory linear in the input.
@@ -15,12 +15,13 @@ from . import items
 from .items import ITEM_HEADER_BYTES
 from .messages import NO_ITEMS, MemberRow, MessageItems, SectionAdvert, SectionItem, VitalsItem, WantedSection
 
-# Maximum number of items in one message or slice; a datagram cannot hold more. Without the limit, a TCP message of 1
-# MiB with empty items would be parsed in one turn of the event loop.
+# Maximum number of items that are parsed in one go; a datagram cannot hold more. Without the limit, a TCP message of 1
+# MiB of empty items would block the event loop.
 MAX_ITEMS = 1024
-# Bytes of a stream message that are parsed and merged in one turn of the event loop: about 400 rows, 5 ms.
+# Bytes of a long TCP message that are parsed and merged in one turn of the event loop: about 400 member statuses, 5 ms.
 SLICE_BYTES = 16 * 1024
-# Maximum number of items in a long TCP message, to bound the work of splitting it. 1 MiB holds about 27 000 rows.
+# Maximum number of items in a long TCP message, to bound the work of splitting it. A full message of 1 MiB holds about
+# 27 000 member statuses.
 MAX_STREAM_ITEMS = 1 << 15
 # The item types of which a message has at most one. Each maps to its field in `MessageItems`, and its parser.
 _SINGLE_ITEMS: Mapping[int, tuple[str, Callable[[bytes], object]]] = {
@@ -47,11 +48,11 @@ def parse_items(data: bytes, start: int) -> MessageItems:
 
 
 def parse_stream_items(data: bytes, start: int) -> MessageItems:
-    """Parses the items of a TCP message, but leaves the bulk of a long message for later.
+    """Parses a TCP message's contents. In a long message, the member data is only split into pieces for later.
 
-    Rows, sections and vitals of a long message are returned unparsed, as slices in `unparsed_slices`. A slice has at
-    most `SLICE_BYTES`, or is one item. The reader parses one slice in each turn of the event loop. So a message of 1
-    MiB, which takes 0.1 s to parse and longer to merge, delays no ack.
+    Parsing 1 MiB at once would block the event loop for 0.1 s, and merging it for longer, which would delay acks. So
+    the pieces are returned in `unparsed_slices`, and the caller handles one in each turn of the loop. A piece has at
+    most `SLICE_BYTES`, or is a single item.
     """
     if len(data) - start <= SLICE_BYTES:
         return parse_items(data, start)

@@ -1,4 +1,6 @@
-"""The layout of each item: `type u8 | length u16 | body`. `item_parser` reads the items of a whole message.
+"""Packs and parses the items that make up a message. Each item has the layout `type u8 | length u16 | body`.
+
+`item_parser` reads the items of a whole message.
 
 Each body is packed and parsed here. Unknown bytes at the end of a known body are skipped, so that later versions can
 add fields. Each length is checked before use.
@@ -46,30 +48,33 @@ from .messages import (
     WantedSection,
 )
 
-BUCKETS = 64  # Number of buckets into which the member table is split by node id. Syncs compare a hash of each.
+# The member table is split by node id into this many parts (buckets). Peers compare a hash of each to find differences.
+BUCKETS = 64
 ROW, SECTION, VITALS, WANT, HASHES, ADDRESS, BOOT, CURSOR, POSITION, OBSERVED, PADDING, BODY, RECEIVER_STATUS = range(
     1, 14
 )
 UPDATES, ADVERT, OFFER, BATCH, ARC, HELD, MISSED = range(14, 21)
 ITEM_HEADER_BYTES = 3
 _AGE_FLAG = 16
-# Row flag: the row ends in two bytes, with a bit for each accuser whose TCP connection was refused. A parser that does
-# not know the flag skips them.
+# Flag in a packed member status: two more bytes follow, with one bit for each suspecting node that got "connection
+# refused" from the member. A parser that does not know the flag skips them.
 _REFUSED_FLAG = 32
 _AGE_LIMIT = (1 << 32) - 1
-_VITALS_AGE_LIMIT = 0xFFFF  # highest age of vitals that can be sent, in tenths of a second
+_VITALS_AGE_LIMIT = 0xFFFF  # highest age of a load measurement that can be sent, in tenths of a second
 RANKS = tuple(Rank)  # Indexing this tuple is faster than calling `Rank(number)`.
-# Number of parsed member rows to cache, at 0.7 KiB each. The same rows arrive many times within seconds, so the cache
-# saves most of the parsing time.
+# Number of parsed member statuses to cache, at 0.7 KiB each. Gossip delivers the same status many times within seconds,
+# so the cache saves most of the parsing time.
 _CACHED_ROWS = 512
-# Maximum uncompressed size of a message's section updates, so that a small datagram cannot cause much decompression.
+# Maximum uncompressed size of the published data in one compressed item, to guard against decompression bombs.
 MAX_UPDATES_BYTES = 4096
-# Maximum size of the deltas (compressed section changes) in one batch. The rest of the datagram is needed for headers,
-# an address, relay instructions and some batch numbers.
+# Maximum total size of the compressed data changes that are bundled in one datagram (a batch). The rest of the datagram
+# is needed for headers, an address, relay instructions and the ids of some earlier batches.
 MAX_BATCH_BYTES = 1050
-# Maximum count of batch numbers in one item. It also limits how many missed batches one request can ask for.
+# Each bundle of data changes (batch) has a number. One item lists at most this many numbers, which also limits how many
+# missed batches a node can request at once.
 MAX_BATCH_NUMBERS = 16
-_QUEUE_TIME_LIMIT = 0xFFFF  # highest queueing time that a batch can report, in hundredths of a second
+# highest delay before sending that a bundle of changes can report, in hundredths of a second
+_QUEUE_TIME_LIMIT = 0xFFFF
 RAW_DEFLATE = -15  # `wbits` for DEFLATE without zlib's header and checksum; the frame has its own checksum
 
 _ROW = struct.Struct(">16sQIBB")  # node id, generation, incarnation, flags, counts
@@ -87,7 +92,8 @@ _AGE = struct.Struct(">I")  # seconds since the node died or left
 _REFUSED = struct.Struct(">H")  # bitmap of refused accusers
 _POSITION = struct.Struct(">B16sB")  # phase, node id, section kind
 _RECEIVER_STATUS = struct.Struct(">QIB")  # generation, incarnation, flags
-_STATUS_REFUSED_FLAG = 4  # The bit for `ReceiverStatus.refused`. The two bits below it hold the rank.
+# Bit in the flags of a packed `ReceiverStatus` that holds its field `refused`. The two lower bits hold its `rank`.
+_STATUS_REFUSED_FLAG = 4
 HASHES_BYTES = ITEM_HEADER_BYTES + _HASHES.size
 POSITION_BYTES = ITEM_HEADER_BYTES + _POSITION.size
 VITALS_ITEM_BYTES = ITEM_HEADER_BYTES + _VITALS.size
@@ -104,7 +110,7 @@ def pack_item(kind: int, body: bytes) -> bytes:
 
 
 def pack_row(row: MemberRow, age: int | None = None) -> bytes:
-    """Packs a member's status and section versions as a row item. `age` is the seconds since it died or left."""
+    """Packs a member's status and the versions of its published data. `age` is the seconds since it died or left."""
     status, section_versions = row
     family, address = addresses.pack_with_family(status.address)
     flags = status.rank | family << 2  # two bits for the rank, then two for the address family
@@ -112,7 +118,8 @@ def pack_row(row: MemberRow, age: int | None = None) -> bytes:
         flags |= _AGE_FLAG
     if status.refused_accusers:
         flags |= _REFUSED_FLAG
-    counts = len(section_versions) << 4 | len(status.accusers)  # The two counts share a byte, with four bits each.
+    # The numbers of data versions and of suspecting nodes share one byte, with four bits each.
+    counts = len(section_versions) << 4 | len(status.accusers)
     parts = [
         _ROW.pack(status.node_id, status.generation, status.incarnation, flags, counts),
         address,
@@ -122,7 +129,7 @@ def pack_row(row: MemberRow, age: int | None = None) -> bytes:
     if age is not None:
         parts.append(_AGE.pack(min(max(age, 0), _AGE_LIMIT)))
     if status.refused_accusers:
-        # Bit i is set if the suspect's machine refused the TCP connection of accuser i.
+        # Bit i is set if the i-th suspecting node got "connection refused" from the suspect's machine.
         bitmap = sum(1 << i for i, accuser in enumerate(status.accusers) if accuser in status.refused_accusers)
         parts.append(_REFUSED.pack(bitmap))
     return pack_item(ROW, b"".join(parts))
@@ -134,7 +141,7 @@ def pack_section(node_id: bytes, kind: int, section: Section) -> bytes:
 
 
 def pack_section_updates(updates: Iterable[SectionUpdate]) -> bytes | None:
-    """Returns one compressed item with these updates; None if they exceed `MAX_UPDATES_BYTES`."""
+    """Compresses new versions of a node's published data into one item. None if they exceed `MAX_UPDATES_BYTES`."""
     updates = list(updates)
     if sum(_UPDATE.size + len(update.payload) for update in updates) > MAX_UPDATES_BYTES:
         return None
@@ -143,7 +150,7 @@ def pack_section_updates(updates: Iterable[SectionUpdate]) -> bytes | None:
 
 
 def pack_delta(delta: SectionDelta) -> bytes:
-    """Packs a compressed section change, without an item header, for use inside a batch or offer item."""
+    """Packs one compressed change of a node's published data. The caller embeds the result in a message item."""
     return _DELTA.pack(*delta[:-1], len(delta.body)) + delta.body
 
 
@@ -153,7 +160,7 @@ def pack_batch(batch: DeltaBatch) -> bytes:
 
 
 def pack_batch_numbers(kind: int, numbers: list[int], free_bytes: int = PAYLOAD_BYTES) -> bytes:
-    """Returns an item with the first batch numbers that fit `free_bytes`, or nothing if there is none."""
+    """Packs the numbers that identify bundles of changes (batches), as many as fit `free_bytes`; b"" if none."""
     count = min(len(numbers), MAX_BATCH_NUMBERS, (free_bytes - ITEM_HEADER_BYTES) // _NUMBER.size)
     if count <= 0:
         return b""
@@ -190,7 +197,7 @@ def pack_position(position: SyncPosition) -> bytes:
 
 
 def pack_receiver_status(status: MemberStatus) -> bytes:
-    """Packs the status that this node has stored for the receiver of an ack, in a third of the bytes of a row."""
+    """Packs what this node believes about an ack's receiver, in a third of the bytes of a full member status."""
     flags = status.rank | (_STATUS_REFUSED_FLAG if status.refused_accusers else 0)
     return pack_item(RECEIVER_STATUS, _RECEIVER_STATUS.pack(status.generation, status.incarnation, flags))
 
@@ -213,7 +220,7 @@ def pack_sync_cursor(bucket: int) -> bytes:
 
 
 def check_generation(value: int, path: str) -> None:
-    """Raises WireError for the field `path` if a generation is out of range."""
+    """Raises WireError if a generation (a node's run number) is out of range. `path` names the field in the error."""
     if not 0 < value < GENERATION_LIMIT:
         raise WireError(path, "a generation from 1 to 2^63 - 1", value)
 
@@ -235,7 +242,7 @@ def check_length(path: str, data: bytes, size: int) -> None:
 
 
 def unpack_fields(path: str, layout: struct.Struct, data: bytes, offset: int = 0) -> tuple[Any, ...]:
-    """Returns the fields at `offset`. Raises WireError for `path` if `data` is too short."""
+    """Unpacks the struct `layout` at `offset`. Raises WireError, naming the field `path`, if `data` is too short."""
     try:
         return layout.unpack_from(data, offset)
     except struct.error:
@@ -243,18 +250,19 @@ def unpack_fields(path: str, layout: struct.Struct, data: bytes, offset: int = 0
 
 
 def parse_row(body: bytes) -> tuple[MemberRow, int | None]:
-    """Parses a member row. Also returns the seconds since the node died or left, or None if the row has no age."""
+    """Parses a member's status and data versions. Also returns the seconds since it died or left, or else None."""
     check_length("row", body, _ROW.size)
-    # Bypass the cache for a row with an age, because the age changes each second.
+    # Bypass the cache if the entry includes the time since the node died or left, because that changes each second.
     has_age = body[_ROW.size - 2] & _AGE_FLAG
     return _parse_row_cached.__wrapped__(body) if has_age else _parse_row_cached(body)
 
 
 @lru_cache(maxsize=_CACHED_ROWS)
 def _parse_row_cached(body: bytes) -> tuple[MemberRow, int | None]:
-    """Parses and validates the body of a row item. Returns the row, and its age in seconds if it has one.
+    """Parses and validates a member's status entry. Also returns the seconds since it died or left, or else None.
 
-    The layout is: fixed fields, address, accusers, section versions, optional age, optional bitmap of refused accusers.
+    The layout is: fixed fields, address, suspecting nodes (accusers), versions of its published data, optional age, and
+    an optional bitmap of the accusers whose TCP connection was refused.
     """
     fixed: tuple[bytes, int, int, int, int] = _ROW.unpack_from(body)
     node_id, generation, incarnation, flags, counts = fixed
@@ -292,7 +300,10 @@ def _parse_row_cached(body: bytes) -> tuple[MemberRow, int | None]:
 
 
 def _parse_section_versions(body: bytes) -> tuple[SectionVersion, ...]:
-    """Parses a row's section versions, sorted by kind. Skips version 0, and keeps the last of a repeated kind."""
+    """Parses the versions of a member's published data, and sorts them by kind of data.
+
+    Skips version 0. If a kind is repeated, keeps the last.
+    """
     section_versions = {
         kind: SectionVersion(_checked_section_kind(kind, "row section"), version, digest)
         for kind, version, digest in _SECTION_VERSION.iter_unpack(body)
@@ -319,7 +330,7 @@ def _check_section_version(version: int) -> None:
 
 
 def parse_section_updates(body: bytes) -> tuple[SectionUpdate, ...]:
-    """Decompresses and parses an item of section updates. Returns the last update of each section kind.
+    """Decompresses and parses new versions of the sender's published data. Returns the last of each kind.
 
     Raises WireError if the item is malformed, or expands to more than `MAX_UPDATES_BYTES`.
     """
@@ -342,9 +353,9 @@ def parse_section_updates(body: bytes) -> tuple[SectionUpdate, ...]:
 
 
 def parse_delta(data: bytes, start: int = 0) -> SectionDelta:
-    """Parses the section delta at offset `start`, and leaves its body compressed.
+    """Parses one change of a node's published data at offset `start`, without decompressing it.
 
-    The delta must end within `MAX_BATCH_BYTES`, so that this node can relay it in a batch.
+    The change must end within `MAX_BATCH_BYTES`, so that this node can relay it in one datagram.
     """
     node_id, generation, kind, version, digest, length = unpack_fields("updates", _DELTA, data, start)
     end = start + _DELTA.size + length
@@ -421,5 +432,5 @@ def parse_sync_cursor(body: bytes) -> int:
 
 
 def parse_position(body: bytes) -> SyncPosition:
-    # The error path "place" names a counter in `shoal status`, so it must not change.
+    # The label "place" becomes the name of an error counter in `shoal status`, so it must not change.
     return SyncPosition(*unpack_fields("place", _POSITION, body))

@@ -18,24 +18,24 @@ ANY_NODE_ID = bytes(16)
 
 
 class MessageFlag:
-    """Bits of a ping, an ack or a sync. Plain integers, because every packet is tested for them."""
+    """The flag bits in a message's header. They are plain integers for speed, because every packet is tested."""
 
     QUIET_TABLE: Final = 1
     """The sender's table has not changed for twice the time that gossip needs to reach all members."""
     QUIET_BUCKET: Final = 2
-    """Like `QUIET_TABLE`, but only for the bucket whose hash is in this packet."""
+    """Like `QUIET_TABLE`, but only for the part of the member table (bucket) whose hash is in this packet."""
     YOUNG: Final = 4
     """The sender's table gained a member in the last 10 s."""
     RELAYED: Final = 8
-    """A relay asked for this ack and forwards it: the sender is the target, the source address is the relay's."""
+    """A relay forwarded this ack. Its sender field names the pinged node, but its source address is the relay's."""
     VITALS: Final = 16
-    """The sender's vitals follow the fixed part."""
+    """The sender's load figures follow the fixed-size fields of this ping or ack."""
     JOINING: Final = 32
-    """The sync request comes from a node without members: send everything."""
+    """The sender is joining and knows no live member, so it asks for the whole member table with all data."""
     STALE: Final = 64
-    """The sender of the reply was paused or cut off for an hour or more. It sends only its own row."""
+    """The sender's member table is outdated after an hour of pause or silence, so it reports only on itself."""
     BUSY: Final = 128
-    """The request for a page is refused. The rows of this reply name members to ask instead."""
+    """The sender is too busy to send its member table over UDP. The reply lists other members to ask instead."""
 
 
 class SectionVersion(NamedTuple):
@@ -49,12 +49,12 @@ class SectionVersion(NamedTuple):
 def merge_section_versions(
     stored: tuple[SectionVersion, ...], received: tuple[SectionVersion, ...]
 ) -> tuple[SectionVersion, ...]:
-    """Returns the newest version of each section, sorted by kind."""
+    """Merges two lists of versions of a node's published data. Keeps the newest of each kind, sorted by kind."""
     return tuple({version.kind: version for version in sorted(stored + received)}.values())
 
 
 class MemberRow(NamedTuple):
-    """A member's status and the versions of its sections, as they are sent in gossip and syncs."""
+    """One member's entry as it is sent to peers: its status, and the versions of the data that it has published."""
 
     status: MemberStatus
     section_versions: tuple[SectionVersion, ...] = ()
@@ -70,10 +70,13 @@ class SenderStatus(NamedTuple):
 
 
 class TableSummary(NamedTuple):
-    """Hashes of the sender's member table, and the version of its record section. Every ping and ack has one."""
+    """A digest of the sender's state in every ping and ack, from which the receiver sees whether it is out of date.
+
+    It has hashes of the sender's member table, and the version of the sender's own description (its record).
+    """
 
     record_version: int
-    """0 when the sender has no record yet."""
+    """The version of the sender's published description of itself; 0 if it has not published one yet."""
     record_digest: bytes
     table_hash: int
     bucket: int
@@ -81,7 +84,7 @@ class TableSummary(NamedTuple):
 
 
 class SectionItem(NamedTuple):
-    """A node's published payload (section) in a message, with the id of that node."""
+    """One payload that a node has published, together with that node's id and the kind of the payload."""
 
     node_id: bytes
     kind: int
@@ -89,7 +92,7 @@ class SectionItem(NamedTuple):
 
 
 class VitalsItem(NamedTuple):
-    """Relayed vitals (load figures) of a node other than the sender.
+    """The load figures of one node, usually relayed by another, as they are sent in a message.
 
     They stay packed until they are read, which is safe because every bit pattern is valid.
     """
@@ -97,7 +100,7 @@ class VitalsItem(NamedTuple):
     node_id: bytes
     generation: int
     age: float
-    """Seconds since the vitals were measured."""
+    """Seconds since the load was measured."""
     packed: bytes
 
 
@@ -142,18 +145,18 @@ class SectionDelta(NamedTuple):
 
 
 class DeltaBatch(NamedTuple):
-    """Section deltas that are sent together in one datagram, identified by a random batch number."""
+    """A bundle of changes to nodes' published data that is sent in one datagram. A random number identifies it."""
 
     number: int
     origin: bytes
-    """The node that made the batch: a collector, which bundles other nodes' deltas, or the deltas' owner."""
+    """The id of the node that bundled the changes: either their publisher, or a node that collects them for others."""
     deltas: tuple[SectionDelta, ...]
     queued_seconds: float = 0.0
     """Seconds that the oldest update waited before this batch was sent."""
 
 
 class SyncPosition(NamedTuple):
-    """The cursor of a sync over UDP: the last row or section that was sent (see `datagram_sync`)."""
+    """Marks how far a member table has been sent over UDP, by identifying the last item that was sent."""
 
     phase: int = 0
     node_id: bytes = ANY_NODE_ID
@@ -165,13 +168,13 @@ class SyncPosition(NamedTuple):
 
 
 class ReceiverStatus(NamedTuple):
-    """The receiver's own status as the sender of an ack has it. It tells the receiver that it is suspected."""
+    """What the sender of an ack believes about the receiver. From it, the receiver learns that it is suspected."""
 
     generation: int
     incarnation: int
     rank: Rank
     refused: bool
-    """True if the receiver's machine refused the TCP connection of an accuser."""
+    """True if a node that suspects the receiver got "connection refused" when it probed it over TCP."""
 
 
 class MessageItems(NamedTuple):
@@ -188,36 +191,36 @@ class MessageItems(NamedTuple):
     adverts: tuple[SectionAdvert, ...] = ()
     updates: tuple[SectionUpdate, ...] = ()
     bucket_hashes: tuple[int, ...] = ()
-    """The hash of each bucket of the sender's member table; empty if the message has none."""
+    """The hash of each part (bucket) of the sender's member table; empty if the message has none."""
     address: Address | None = None
-    """The sender's address, when it differs from the source of its packets."""
+    """The sender's advertised address, if the message states it. In a `PingRequest`, the address to ping."""
     boot_id: bytes = b""
     cursor: int = 0
-    """In a reply: the bucket where the next request continues. In a request: the bucket to begin with."""
+    """The part (bucket) at which the transfer of a member table over TCP continues. 0 in the last reply."""
     position: SyncPosition | None = None
-    """The cursor of a sync over UDP: the last row or section that was sent."""
+    """How far a member table has been sent over UDP. The next reply continues after this position."""
     observed_address: Address | None = None
     """The source address of the receiver's packets, when it differs from the receiver's advertised address."""
     receiver_status: ReceiverStatus | None = None
     body: bytes = b""
-    """The body of a call between agents, or of its reply. Gossip does not interpret it."""
+    """The content of a request from one agent to another, or of its reply. Gossip does not interpret it."""
     unparsed_slices: tuple[bytes, ...] = ()
-    """Unparsed rows, sections and vitals of a long stream message, in slices for `item_parser.parse_items`."""
+    """The member data of a long TCP message, split into pieces that `item_parser.parse_items` parses later."""
     offer: SectionDelta | None = None
     batch: DeltaBatch | None = None
     arc_end: bytes | None = None
-    """The receiver must relay `batch` to the members whose ids lie between its own id and this one."""
+    """The receiver must forward the changes in `batch` to the members with ids between its own and this id."""
     held_batches: tuple[int, ...] = ()
-    """Numbers of the latest delta batches that the sender has, newest first."""
+    """Identifies the latest bundles of changes (`DeltaBatch`) that the sender has, newest first."""
     missed_batches: tuple[int, ...] = ()
-    """Numbers of the delta batches that the sender has missed, and requests."""
+    """Identifies the bundles of changes (`DeltaBatch`) that the sender has missed, and wants to be sent again."""
 
 
 NO_ITEMS = MessageItems()
 
 
 class Ping(NamedTuple):
-    """Asks the target for an ack, and carries the sender's status of the target."""
+    """Asks the target for an ack. It also says whether the sender believes the target to be alive, suspect or dead."""
 
     request_id: int
     sender: SenderStatus
@@ -260,7 +263,7 @@ class PingRequest(NamedTuple):
 
 
 class PlainMessage(NamedTuple):
-    """A message that has only the common header and items. The class is its type; unused header fields are 0."""
+    """Base of the message types that have only the common header and items. Unused header fields are 0."""
 
     request_id: int
     sender: SenderStatus
@@ -287,40 +290,44 @@ class GossipMessage(PlainMessage):
 
 
 class SyncRequest(PlainMessage):
-    """Starts a sync by sending hashes of the sender's member table. With the flag JOINING, asks for everything."""
+    """Asks a peer over TCP for the parts of its member table that differ from the sender's, judging by hashes.
+
+    With the flag JOINING, asks for the whole table with all data.
+    """
 
     __slots__ = ()
 
 
 class SyncReply(PlainMessage):
-    """The reply to a sync: the statuses in the differing parts of the table, or all data for a joining node."""
+    """Answers a request for the member table with the statuses that may differ, or all data for a joining node."""
 
     __slots__ = ()
 
 
 class SyncPageRequest(PlainMessage):
-    """One datagram of a sync without TCP: the sender's hashes and next rows, and the position from which it asks.
+    """Asks a peer over UDP for the next part of its member table, and carries the next part of the sender's.
 
-    It is padded to the length that the reply may have. The flag JOINING has the meaning that it has in a SyncRequest.
+    It also has the sender's table hashes, and the position from which to continue. It is padded to the length that the
+    reply may have. The flag JOINING has the meaning that it has in a SyncRequest.
     """
 
     __slots__ = ()
 
 
 class SyncPageReply(PlainMessage):
-    """One datagram of member data in a sync over UDP. The last reply of a sync has no `position`."""
+    """One datagram with a part of the sender's member table. The last one of a transfer has no `position`."""
 
     __slots__ = ()
 
 
 class SyncRefusal(PlainMessage):
-    """A busy node's refusal of a sync or download. For a sync, it names members to ask instead."""
+    """Says that the sender is too busy to send member data. If its table was requested, it lists others to ask."""
 
     __slots__ = ()
 
 
 class PushRequest(PlainMessage):
-    """Uploads the member statuses and published data that a sync has shown the receiver to lack."""
+    """Uploads member statuses and published data to a peer, after a comparison of tables showed that it lacks them."""
 
     __slots__ = ()
 

@@ -46,15 +46,15 @@ if TYPE_CHECKING:
 _SALT_BYTES, _COUNTER_BYTES = 8, 4
 _COUNTER_LIMIT = 1 << (8 * _COUNTER_BYTES)
 _NONCE_END = HEADER_BYTES + _SALT_BYTES + _COUNTER_BYTES
-# Maximum number of peers remembered as using an older key, to bound memory. Frames to a dropped peer are
-# encrypted with the primary key.
+# Maximum number of peers that this node remembers as still using an older key, to bound memory. Packets to a peer that
+# was forgotten are encrypted with the current key.
 _MAX_OLD_KEY_USERS = 1024
 _KEY_IDS = 255  # possible key ids in a frame; 0 means unencrypted
-# Number of packets by which one sender's packets may overtake each other. Older ones are refused.
+# How far out of order a sender's packets may arrive, counted in packets. Older ones are rejected as possible replays.
 REPLAY_WINDOW = 1024
-# Maximum number of nonce salts with a replay window: two per peer, for about 2000 peers. Packets of a dropped salt
-# could be replayed. A replayed membership update changes nothing, but the handler of `effects.AnswerCall` must refuse
-# replayed calls itself.
+# Maximum number of senders' nonce prefixes (salts) that are tracked to detect replays. Each peer uses two, so this
+# covers about 2000 peers. Packets with a forgotten salt could be replayed. That is harmless for membership updates, but
+# the handler of `effects.AnswerCall` must reject replayed requests itself.
 MAX_SALTS = 4096
 
 
@@ -154,7 +154,7 @@ class Seal:
 
     @property
     def holders(self) -> frozenset[Address]:
-        """Addresses of nodes that have the encrypting key. They are never answered with an older key."""
+        """Addresses of peers known to have the current key. Packets to them are never encrypted with an older one."""
         return self._holders
 
     @holders.setter
@@ -173,11 +173,11 @@ class Seal:
             self._primary = self._keys[0]
 
     def wrap(self, payload: bytes, to: Address | None = None, /) -> bytes:
-        """Returns the frame of a datagram, with the key that this address uses."""
+        """Encrypts a datagram. Uses an older key if the peer at `to` still uses that one."""
         return self._encrypt(payload, to, self._datagrams.next_nonce())
 
     def wrap_stream(self, payload: bytes, to: Address | None = None, /) -> bytes:
-        """Returns the frame for a stream, with the key that this address uses."""
+        """Encrypts a TCP message. Uses an older key if the peer at `to` still uses that one."""
         return self._encrypt(payload, to, self._streams.next_nonce())
 
     def _encrypt(self, payload: bytes, to: Address | None, nonce: bytes) -> bytes:
@@ -208,12 +208,12 @@ class Seal:
                 if not self._windows.record_if_new(nonce[:_SALT_BYTES], counter):
                     raise FrameReplayed("replayed", "a new packet", counter)
                 if source is not None and (key is not self._primary or self._old_key_users):
-                    self._remember(source, key)
+                    self._record_key_used_by_peer(source, key)
                 return payload
         got = "an unencrypted one" if header[-1] == PLAIN_KEY_ID else "one that cannot be decrypted"
         raise FrameRefused(WRONG_KEY, "a packet encrypted for this cluster", got)
 
-    def _remember(self, source: Address, key: _InstalledKey) -> None:
+    def _record_key_used_by_peer(self, source: Address, key: _InstalledKey) -> None:
         """Records which key a peer has encrypted with, so that a peer on an older key gets frames that it can read."""
         if key is self._primary or source in self._holders:
             self._old_key_users.pop(source, None)
@@ -230,5 +230,5 @@ class Seal:
 
 
 def _frame_header(key: bytes) -> bytes:
-    """Returns the header of the frames that a key encrypts. Its one byte of key id may be equal for two keys."""
+    """Returns the header for packets encrypted with this key. Two keys may get the same, as the key id is one byte."""
     return MAGIC + bytes((VERSION, 1 + bytes.fromhex(key_id(key))[0] % _KEY_IDS))
