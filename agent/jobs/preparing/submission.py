@@ -98,7 +98,7 @@ def build_submission(
     python_warnings = common_warnings + warnings_for_python_api(spec, container_warnings)
     all_warnings = common_warnings + container_warnings + distributed_launcher_warnings(spec)
     if script:
-        all_warnings += script.warnings_if_ranks_may_share_node(options)
+        all_warnings += script.warnings_if_copies_may_share_node(options)
     return Submission(batch=batch, tasks=tasks, warnings=all_warnings, python_warnings=python_warnings)
 
 

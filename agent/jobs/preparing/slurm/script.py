@@ -90,10 +90,10 @@ class JobScript:
         )
         return options.replace(command=[*self._interpreter, *options.command])
 
-    def warnings_if_ranks_may_share_node(self, options: JobOptions) -> list[str]:
+    def warnings_if_copies_may_share_node(self, options: JobOptions) -> list[str]:
         """Returns a warning if the script asks for several nodes, but two of its copies may land on one node."""
         nodes = self._directives.values.get("nodes", 1)
-        if nodes <= 1 or (options.copies or 1) == 1 or _requires_separate_node_per_rank(options):
+        if nodes <= 1 or (options.copies or 1) == 1 or _requires_separate_node_per_copy(options):
             return []
         return [f"{self._path} asks for {nodes} nodes, but its copies may share a node; use --strategy strict_spread"]
 
@@ -236,7 +236,7 @@ def _python_paths_in(script_text: str) -> Iterator[bytes]:
             yield from (os.fsencode(word) for word in line.split() if word.endswith(".py"))
 
 
-def _requires_separate_node_per_rank(options: JobOptions) -> bool:
+def _requires_separate_node_per_copy(options: JobOptions) -> bool:
     """Returns True if the options guarantee that each copy of the job runs on a different node.
 
     `spread` does not count, because it is only a preference.

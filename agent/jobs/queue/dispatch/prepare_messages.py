@@ -63,7 +63,7 @@ def build_prepare_messages(  # noqa: PLR0913 - each argument supplies a part of 
             notes = [f"attempt {attempt_number} on {claim['name']}", *notes]
 
         message = PrepareCopy(
-            key=attempt.id_of_rank(rank),
+            key=attempt.id_of_copy(rank),
             launch=launch.replace(assigned=assigned_variables),
             terms=with_cpu_fallback_label(spec.terms, answer.get("need") or {}),
             variables=local_variables if is_local else without_login_variables(spec.variables),

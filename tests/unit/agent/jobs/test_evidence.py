@@ -149,9 +149,9 @@ def test_no_doubt_ends_a_copy_that_was_ordered_to_start_and_no_event_changes_an_
         )
         for _ in range(8):
             rank, before = chance.randrange(2), attempt
-            assert attempt.with_rank_aborted_before_start(rank) == attempt == TaskAttempt.from_map(attempt.to_map())
-            heard = attempt.with_rank_status(rank, CopyStatus(key="", **chance.choice(news)))
-            attempt = chance.choice([heard, heard, attempt.with_rank_marked_lost(rank, "gone")])
+            assert attempt.with_copy_aborted_before_start(rank) == attempt == TaskAttempt.from_map(attempt.to_map())
+            heard = attempt.with_copy_status(rank, CopyStatus(key="", **chance.choice(news)))
+            attempt = chance.choice([heard, heard, attempt.with_copy_marked_lost(rank, "gone")])
             assert not before.is_over or (attempt.task_state, attempt.exit_code) == (
                 before.task_state,
                 before.exit_code,
@@ -168,8 +168,8 @@ def test_processes_that_any_copy_left_behind_are_in_the_reason():
     attempt = TaskAttempt(claim_id="c", job=1, task=0, node_ids="ab", nodes="ab", stages=[ORDERED] * 2, logs=[b""] * 2)
     for rank in (0, 1):
         end = CopyEnded(code=0, wall_ms=1, left_processes=rank == 0)
-        attempt = attempt.with_rank_status(
-            rank, CopyStatus(key=attempt.id_of_rank(rank), started=CopyStarted(at=1), ended=end)
+        attempt = attempt.with_copy_status(
+            rank, CopyStatus(key=attempt.id_of_copy(rank), started=CopyStarted(at=1), ended=end)
         )
     assert (attempt.task_state, attempt.explain_state(JobTerms())) == ("done", LEFTOVER_PROCESSES_WARNING)
 
@@ -178,8 +178,8 @@ def test_a_failed_job_is_told_of_both_overruns_and_a_done_job_only_of_the_gpu():
     def reason(code):
         attempt = TaskAttempt(claim_id="c", job=1, task=0, node_ids="a", nodes="a", stages=[ORDERED], logs=[b""])
         end = CopyEnded(code=code, wall_ms=1, peak_gpu_mb=20, memory_warning="raise --memory")
-        news = CopyStatus(key=attempt.id_of_rank(0), started=CopyStarted(at=1), ended=end)
-        return attempt.replace(gpu_memory_mb=4).with_rank_status(0, news).explain_state(JobTerms())
+        news = CopyStatus(key=attempt.id_of_copy(0), started=CopyStarted(at=1), ended=end)
+        return attempt.replace(gpu_memory_mb=4).with_copy_status(0, news).explain_state(JobTerms())
 
     assert reason(0) == "the job took 20MiB of a GPU, but had claimed 4MiB; raise --gpu-memory"
     assert reason(1) == f"exit code 1; raise --memory; {reason(0)}"
