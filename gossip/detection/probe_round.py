@@ -45,7 +45,7 @@ class ProbeRound:
     is_roll_call: bool = False
     """True if this probe belongs to a roll call: extra probes that each node sends to confirm suspicions quickly."""
     is_indirect: bool = False
-    """True once other members have been asked to ping the target, because it did not ack in time."""
+    """True once the fallback has begun: other members are asked to ping the target, and TCP is tried if enabled."""
     relays: set[bytes] = attrs.Factory(set[bytes])
     nacks: set[bytes] = attrs.Factory(set[bytes])
     """Ids of the members that were asked to ping the target, and reported that they got no answer."""

@@ -157,7 +157,7 @@ class Broadcaster:
             recent = table.living.filter_contained(core.recent_senders)
         preferred = rng.sample(recent, min(len(recent), (count + 1) // 2))
         # Random choice would miss some nodes. So after an idle time, also send to the member with the next higher id
-        # (wrapping around). Every node follows some other node, so none is left out.
+        # (wrapping around), because every node follows some other node. Skip this if recent senders were chosen.
         if self._was_idle and not preferred:
             preferred = list(islice(table.living.iter_after(core.identity.node_id), 1))
         self._was_idle = False

@@ -63,8 +63,8 @@ _MEMBERS_PER_BUDGET_STEP = 100
 _BURST_SECONDS = 2.0
 # Sending to all members waits 20 ms after every 32 datagrams, so that probes get their turn and socket buffers drain.
 _DATAGRAMS_PER_GROUP, _GROUP_INTERVAL_SECONDS = 32, 0.02
-# Number of recent data updates that each ping or ack names, so that a member notices one that it missed. With two, at 5
-# % packet loss, a member misses an update and both reminders once in 8000 times.
+# Number of recent data updates that each ping or ack names, so that a member notices one that it missed. With two, at
+# 5 % packet loss, a member misses an update and both reminders once in 8000 times.
 _ADVERTS_PER_PACKET = 2
 # Bytes left for updates in a packet, after its header and an IPv6 address. Any payload that is small enough for gossip
 # fits, even if compression enlarges it.
@@ -255,8 +255,8 @@ class DirectUpdater:
         updates = [
             SectionUpdate(kind, unsent.version, unsent.payload) for kind, unsent in self._sendable_sections().items()
         ]
-        # Fall back to gossip if the data does not fit a datagram. This happens if it was queued while all members could
-        # read differences, and a member of an older release has joined since.
+        # Fall back to gossip if the data does not fit a datagram, or the cluster's size rules out direct sending. Data
+        # can get here if it was queued while all members could read differences, and an older release has joined since.
         if not self.can_publish(updates[0].payload):
             self._sections.publish_own_section(updates[0].kind, updates[0].payload, now)
             return

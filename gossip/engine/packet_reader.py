@@ -21,8 +21,8 @@ from ..wire import codec as wire
 from ..wire.messages import Message
 from .parts import NodeParts
 
-# Maximum pings per second to members whose packets this node cannot decrypt. A member that gets such a ping answers
-# with this node's key. The limit is low because each ping needs a scan of the whole member table.
+# Maximum pings per second to members that encrypt with a key that this node lacks. A member that still has this node's
+# key then encrypts with that one. The limit is low because each ping needs a scan of the whole member table.
 _MAX_KEY_PINGS_PER_SECOND = 4
 # Maximum number of seconds for which this node remembers that an invalid packet arrived in them. This suffices for
 # `shoal doctor`, which looks back only 150 s.

@@ -257,8 +257,9 @@ class MemberUpdater:
             self._suspicions.start_or_shorten_suspicion(entry, now)
         else:
             # A peer reports the member dead. Accept that at once, without the usual wait for a refutation, in two
-            # cases: the member is already listed as dead or left, or this node has just resumed from a long pause. In
-            # the second case the death may be long past, and other nodes may have dropped the member already.
+            # cases: the member is already listed as dead or left, or no peer has confirmed its entry since this node
+            # was paused or cut off for long. In the second case the death may be long past, and other nodes may have
+            # dropped the member already.
             state_changes.set_state(self._core, entry, State.DEAD, now)
         state_changes.report_state_change(self._core, entry, previous_state, restarted=restarted)
         state_changes.merge_time_since_gone(self._core, entry, now, age)

@@ -51,8 +51,8 @@ from .datagram_sync import DatagramSync, DatagramSyncSession
 from .pause_recovery import PauseRecovery
 from .sync_server import MAX_ITEMS_BYTES
 
-# Minimum seconds between two exchanges of member tables while new members are joining. During that time, any difference
-# between two tables triggers an exchange.
+# While new members are joining, any difference between two member tables triggers an exchange, but only if no
+# difference has triggered one for this many seconds.
 _GROWTH_SYNC_INTERVAL_SECONDS = 1.0
 _REQUEST_TIMEOUT_SECONDS = 5.0
 # If a peer's table shows that this node lacks more published payloads than this, all are queued for download at once.

@@ -149,7 +149,7 @@ class Changed:
     section: int | None = None
     """Which kind of the member's published data has changed (a `SectionKind` number); None for other changes."""
     again: bool = False
-    """True if a member published the same payload after its restart as before."""
+    """True if a member published the same payload after its restart as before, or has not published it again."""
 
 
 @attrs.frozen

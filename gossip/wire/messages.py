@@ -152,7 +152,7 @@ class DeltaBatch(NamedTuple):
     """The id of the node that bundled the changes: either their publisher, or a node that collects them for others."""
     deltas: tuple[SectionDelta, ...]
     queued_seconds: float = 0.0
-    """Seconds that the oldest update waited before this batch was sent."""
+    """Seconds that the oldest change waited at the node that collected it; 0 if its publisher sends it to everybody."""
 
 
 class SyncPosition(NamedTuple):
@@ -284,7 +284,7 @@ class NotMeReply(PlainMessage):
 
 
 class GossipMessage(PlainMessage):
-    """Spreads updates about members, such as statuses and published data. It gets no reply."""
+    """Spreads updates about members, such as statuses and published data. The sender expects no reply."""
 
     __slots__ = ()
 
