@@ -107,7 +107,7 @@ def nodes_to_ask(decision: Decision, view: View) -> Iterator[CopiesOnNode]:
     if decision.node is None:
         return temporarily_full_nodes(decision, view)
     part = one_copy_on_node(decision, decision.node)
-    return iter((part if gets_undersized_gpu(decision.situation, decision.node) else part.excluding_undersized_gpus(),))
+    return iter((part if gets_undersized_gpu(decision.situation, decision.node) else part.excluding_minor_gpus(),))
 
 
 def temporarily_full_nodes(
@@ -183,7 +183,7 @@ def limit_weak_gpus(decision: Decision, capacity: list[CopiesOnNode], shape: Gro
     if is_integrated_gpu_last_resort(decision.situation):
         capacity = limit_integrated_graphics(capacity, shape)
     without_minor_gpus = [
-        _with_claim_count_that_fits(decision, part.excluding_undersized_gpus(), part.copies)
+        _with_claim_count_that_fits(decision, part.excluding_minor_gpus(), part.copies)
         if part.may_get_minor_gpu
         else part
         for part in capacity
@@ -264,7 +264,7 @@ def limit_weak_gpus_of_candidates(
     capacity = [part._replace(copies=min(free, limits.get(part.node.node_id, free))) for part, free, _ in candidates]
     limited = limit_weak_gpus(decision, capacity, shape)
     return [
-        WaitCandidate(candidate.part.excluding_undersized_gpus(), part.copies) if part.spares_minor else candidate
+        WaitCandidate(candidate.part.excluding_minor_gpus(), part.copies) if part.spares_minor else candidate
         for candidate, part in zip(candidates, limited, strict=True)
     ]
 

@@ -16,7 +16,7 @@ from ...placement.groups.shape import ONE_COPY, GroupShape
 from ...placement.index.gpu_owners import node_to_ask_for_task
 from ...placement.index.view import View
 from ...placement.nodes.node_record import NodeRecord
-from ...placement.nodes.only_for import passes_only_for
+from ...placement.nodes.only_for import is_admitted_by_only_for_setting
 from ...placement.request.options import Options
 from ...placement.request.policy import Policy
 from ...placement.request.task import Task
@@ -122,7 +122,7 @@ class ReserveRequest:
         if self.named_node is None or len(meant := view.meant(self.named_node[0])) != 1:
             return False
         node = node_to_ask_for_task(view, meant[0], self.task)
-        if node.name and not passes_only_for(node, self.task.requirement, 0.0):
+        if node.name and not is_admitted_by_only_for_setting(node, self.task.requirement, 0.0):
             return True
         return node.node_id != self.named_node[1]
 

@@ -13,16 +13,16 @@ from ..models.ways import Way
 from ..nodes.domains import IDENTITY_LABELS, TypedValue, typed_label_value
 from ..nodes.inventory import inventory_of
 from ..nodes.node_record import NodeRecord
-from ..nodes.node_stock import could_get_undersized_gpu
+from ..nodes.node_stock import could_get_minor_gpu
 from ..resources.binding import TOTAL_VRAM_LABEL, Binding, gpu_constraints_of
 from ..resources.demand import Demand
 from ..rules.situation import Situation
 
 
 class GroupingLabelValues(NamedTuple):
-    """A node's values, such as its rack, for the labels by which a request groups or separates its nodes.
+    """A node's values, such as its rack, for the labels by which a request keeps its nodes together or apart.
 
-    The fields `same`, `apart` and `spread` belong to the options `same`, `anti_affinity` and `spread`. A field is empty
+    `same`, `apart` and `spread` hold the values for the options `same`, `anti_affinity` and `spread`. A field is empty
     or None if its option is not set.
     """
 
@@ -77,13 +77,13 @@ class CopiesOnNode(NamedTuple):
 
     @property
     def may_get_minor_gpu(self) -> bool:
-        return not self.spares_minor and could_get_undersized_gpu(self.node, self.demand)
+        return not self.spares_minor and could_get_minor_gpu(self.node, self.demand)
 
     @property
     def gets_integrated_graphics(self) -> bool:
         return bool(self.demand.gpu_count) and self.node.has_only_graphics
 
-    def excluding_undersized_gpus(self) -> CopiesOnNode:
+    def excluding_minor_gpus(self) -> CopiesOnNode:
         return self._replace(spares_minor=True) if self.may_get_minor_gpu else self
 
     def gpu_constraints(self, requirement: PlacementRequirement | None) -> Binding | None:
@@ -104,16 +104,16 @@ class CopiesOnNode(NamedTuple):
             requirement = self.fallback.requirement
         # With the option `same`, all of the group's claims must get equal label values, such as one GPU model.
         for label, (_, value) in self.domains.same:
-            # Add no term for two kinds of labels. A term on a label that identifies the node would count as asking for
-            # the node by name. A term on the total GPU memory would count as asking for all the node's GPUs.
+            # Skip two kinds of labels, because requiring them has side effects. Requiring the node's name or id would
+            # count as asking for that node. Requiring the total GPU memory would count as asking for all its GPUs.
             if value is not None and label not in IDENTITY_LABELS and label != TOTAL_VRAM_LABEL:
                 requirement = (requirement or PlacementRequirement()).equals(label, value)
         capabilities = self.node.capabilities
         if not self.spares_minor or not (minor := inventory_of(capabilities).minor_cards):
             return requirement
-        # Exclude the node's much smaller GPUs by requiring more memory than any of them has. Requiring a GPU name
-        # instead would allow only one GPU model. The node itself still matches, because its label gives the memory of
-        # its largest GPU. It then applies the term to each GPU when it chooses one.
+        # Exclude the node's minor GPUs (those far smaller than its best) by requiring more memory than any of them has.
+        # The node as a whole still matches, because its label describes its largest GPU. It then applies the condition
+        # to each GPU. Requiring a GPU name instead would allow only one model.
         larger = PlacementRequirement([Not(MaxInt("gpu_vram_max_mb", max(card.vram_mb or 0 for card in minor)))])
         # The node fails the new term if an operator has overridden its label `gpu_vram_max_mb`. Leave the term out in
         # that case, because it would exclude the whole node.

@@ -15,7 +15,7 @@ def may_exceed_skew(layout: Sequence[CopiesOnNode], spread: Spread) -> bool:
     `max_skew` is the largest allowed difference between the numbers of claims in two racks. It cannot be exceeded if no
     rack has more claims than that. A result of True means only that a full check is needed.
     """
-    return max(_copies_per_label_value(layout, ()).values(), default=0) > spread.max_skew
+    return max(_count_claims_per_label_value(layout, ()).values(), default=0) > spread.max_skew
 
 
 def skew_warning(layout: Sequence[CopiesOnNode], capable: Sequence[CopiesOnNode], spread: Spread) -> str:
@@ -24,7 +24,7 @@ def skew_warning(layout: Sequence[CopiesOnNode], capable: Sequence[CopiesOnNode]
     `capable` says how many claims would fit on each node if the node were idle and in service.
     """
     within_reach = [part for part in capable if part.copies and part.domains.same == layout[0].domains.same]
-    counts = _copies_per_label_value(layout, within_reach)
+    counts = _count_claims_per_label_value(layout, within_reach)
     fullest = max((part.domains.spread for part in layout), key=counts.__getitem__)
     emptiest = min(counts, key=counts.__getitem__)
     if counts[fullest] - counts[emptiest] <= spread.max_skew:
@@ -33,10 +33,13 @@ def skew_warning(layout: Sequence[CopiesOnNode], capable: Sequence[CopiesOnNode]
     return f"the spread of the copies exceeds the skew of {spread.max_skew}: {most}, and {fewest}"
 
 
-def _copies_per_label_value(
+def _count_claims_per_label_value(
     layout: Sequence[CopiesOnNode], others: Sequence[CopiesOnNode]
 ) -> dict[TypedValue | None, int]:
-    """Counts the claims for each value of the spread label (such as each rack), including claims placed earlier."""
+    """Counts the claims in each rack (or other label value): those in `layout`, plus those placed earlier.
+
+    The racks of the nodes in `others` are included too, with only their earlier claims.
+    """
     counts = {part.domains.spread: part.domains.placed for part in (*layout, *others)}
     for part in layout:
         counts[part.domains.spread] += part.copies

@@ -20,8 +20,8 @@ def prefer_single_gpu_vendor(
 
     `lay_out` distributes the claims over a subset of the `available` nodes, and returns [] if they do not fit there.
     """
-    # Act only if some node has a small integrated GPU (APU). Such a node ranks low, which can cause another vendor's
-    # GPU to be chosen in its place.
+    # Act only if the vendors are mixed, and some available node has a small APU (a processor with an integrated GPU).
+    # Such a node ranks low, which can cause another vendor's GPU to be chosen in its place.
     vendors = set(map(_gpu_vendor, parts))
     if (
         len(vendors) == 1

@@ -1,4 +1,4 @@
-"""Keeps a running tally of the claims on all nodes, from which bin packing scores a placement."""
+"""Keeps cluster-wide totals of claimed and free resources, which bin packing uses to score a placement."""
 
 from __future__ import annotations
 
@@ -24,15 +24,17 @@ class ClusterClaimTally(NamedTuple):
         return cls(SlotArray(), Counter(), EMPTY_CLUSTER_PACKER)
 
     def updated_to(self, nodes: SlotArray[IndexedNode]) -> ClusterClaimTally:
-        """Returns the claim mix for another version of the nodes. Only the nodes that differ are counted again."""
+        """Returns the totals brought up to date with `nodes`. Only the nodes that have changed are counted again."""
         if nodes is self.nodes:
             return self
+        # For each node whose claims or capacity changed, subtract its old amounts and add its new ones.
         change: ClusterTally = Counter()
         for slot in nodes.slots_changed_since(self.nodes):
             old, new = _record_if_living(self.nodes.get(slot)), _record_if_living(nodes.get(slot))
             if old is None or new is None or _claims_fingerprint(old) != _claims_fingerprint(new):
                 _add_to_tally(change, old, -1)
                 _add_to_tally(change, new, 1)
+        # Build a new scorer only if the totals changed.
         if not any(change.values()):
             return ClusterClaimTally(nodes, self.tally, self.packer)
         tally = self.tally.copy()
@@ -45,9 +47,9 @@ def _record_if_living(node: IndexedNode | None) -> NodeRecord | None:
 
 
 def _claims_fingerprint(record: NodeRecord) -> tuple[int, int, tuple[int, ...]]:
-    """Returns the parts of a node's record that decide whether its claims and free capacity must be counted again.
+    """Returns a value that changes when the node's claims or capabilities do, to detect that it needs a recount.
 
-    Load measurements are left out, although they change most often.
+    Load measurements change most often, and are deliberately left out.
     """
     return id(record.usage), id(record.capabilities), record.gpus_taken
 

@@ -27,9 +27,9 @@ _MAX_LABEL_INDEXES = 256
 
 @attrs.define
 class Preselection:
-    """The bitset of the nodes that may satisfy a requirement.
+    """The result of an index lookup: the bitset of the nodes that may satisfy a requirement.
 
-    `is_exact` is True if the indexes could decide every term on labels and devices.
+    If `is_exact` is True, all these nodes certainly meet the requirement's conditions on labels and devices.
     """
 
     mask: int
@@ -60,7 +60,7 @@ class Facets:
     _by_devices: Mapping[tuple[DeviceGroup, ...], int] | None = None
     """Bitsets of nodes by their list of devices. Clusters have few different lists, and each is checked once."""
     answers: dict[Hashable, Preselection] = attrs.field(factory=dict[Hashable, Preselection])
-    """Cached preselections by requirement. They are valid until the capabilities of any node change."""
+    """For each recent requirement, the nodes that may satisfy it. Valid until any node's capabilities change."""
     warnings: dict[PlacementRequirement, CachedWarnings] = attrs.field(
         factory=dict["PlacementRequirement", CachedWarnings]
     )
@@ -69,11 +69,12 @@ class Facets:
     def with_record_changed(
         self, nodes: SlotArray[IndexedNode], slot: int, old: NodeCapabilities | None, new: NodeCapabilities | None
     ) -> Facets:
-        """Returns the index for `nodes`, after the capabilities in one slot changed from `old` to `new`."""
+        """Returns the updated indexes after one node's capabilities changed from `old` to `new`."""
         if old is new:  # the capabilities are unchanged, so all label indexes and cached answers stay valid
             return Facets(nodes, self.nodes_with_record, self._by_key, self._by_devices, self.answers, self.warnings)
 
-        # Update each label's index. Drop an index that has outgrown its form, so that the next query rebuilds it.
+        # Update each label's index. Drop one that now has too many values for one bitset each. The next query rebuilds
+        # it as a sorted list.
         by_key: dict[str, LabelIndex] = {}
         for key, label_index in tuple(self._by_key.items()):
             old_value = None if old is None else old.get(key)
@@ -82,6 +83,7 @@ class Facets:
             if not updated.has_too_many_values:
                 by_key[key] = updated
 
+        # Update the device index, if it has been built.
         by_devices = self._by_devices
         if by_devices is not None:
             old_devices = None if old is None else old.devices

@@ -16,15 +16,14 @@ from ...capabilities.requirement.terms import Constraint, Equals
 from ..nodes.matching import meets_requirement
 from ..nodes.node_record import NodeRecord
 from ..nodes.node_stock import resource_stock_of
-from ..nodes.only_for import passes_only_for
+from ..nodes.only_for import is_admitted_by_only_for_setting
 from ..request.task import Task
 from ..resources.demand import Demand
 from ..resources.fit import demand_fits
 from .view import View
 
 _ANY_GPU = Demand(gpu_milli=1)
-# A dummy node without labels. A requirement term that this node meets, such as `node.name!=box`, only excludes nodes
-# and selects none.
+# A dummy node without labels, for recognising purely negative conditions such as `node.name!=box`: it meets them.
 _BLANK_NODE = NodeRecord(node_id="-", name="-", capabilities=NodeCapabilities())
 # Maximum number of GPU owners to list in one requirement, so that it stays within the requirement language's limits.
 _MAX_LISTED_OWNERS = 32
@@ -42,16 +41,16 @@ def node_names_in_requirement(requirement: PlacementRequirement | None) -> list[
 
 
 def _with_held_back_gpus_available(node: NodeRecord) -> NodeRecord:
-    """Returns the node's record with the GPUs that are held back for claims that name them shown as available."""
+    """Returns the node's record, changed to offer the GPUs that it normally grants only if asked for by name."""
     usage = node.usage
     return attrs.evolve(node, usage=usage._replace(named_only=())) if usage and usage.named_only else node
 
 
 def offer_gpus_of_named_nodes(view: View, task: Task, *, names_gpus: bool = False) -> View:
-    """Returns a cluster view in which the nodes that the task names also offer their held-back GPUs.
+    """Returns a view of the cluster that also offers the GPUs that this task unlocks by asking for them by name.
 
-    A system service can hold back GPUs for claims that name the node or those GPUs. `names_gpus` says that the claim
-    names specific GPUs. All nodes then offer their held-back GPUs.
+    An agent can hold back GPUs, and grant them only to claims that name the node or the GPUs. The nodes that the task
+    names offer such GPUs. If the claim names specific GPUs (`names_gpus`), all nodes do.
     """
     if names_gpus:
         nodes = view.records
@@ -65,9 +64,10 @@ def offer_gpus_of_named_nodes(view: View, task: Task, *, names_gpus: bool = Fals
 
 
 def node_to_ask_for_demand(view: View, named: NodeRecord, demand: Demand) -> NodeRecord:
-    """Returns the node that should get a claim meant for `named`: that node, or an agent that owns that node's GPUs.
+    """Returns the node to send a claim to, when the caller has asked for the node `named`.
 
-    Only a demand for GPUs is redirected, and only while the named node is living and takes work.
+    That is normally `named` itself. A claim for GPUs may go to another agent on the same machine, which hands out the
+    GPUs. It is redirected only while `named` is living and takes work.
     """
     if not (named.gpu_owners and demand.gpu_count and named.takes_work and named.state.is_living):
         return named
@@ -75,6 +75,7 @@ def node_to_ask_for_demand(view: View, named: NodeRecord, demand: Demand) -> Nod
     demand_for_any_gpus = attrs.evolve(demand, named_gpus=())
 
     def suitability(node: NodeRecord) -> tuple[bool, ...]:
+        """Returns a sort key. Having GPUs matters most, then having the requested ones, then having room."""
         stock = resource_stock_of(_with_held_back_gpus_available(node))
         has_wanted_gpus = wanted_gpu_numbers <= {gpu.number for gpu in stock.gpus}
         fits_now = demand_fits(stock, demand_for_any_gpus, None)
@@ -115,10 +116,10 @@ def requirement_for_gpu_owner(
 
 
 def _nodes_with_ineligible_gpu_owner(view: View, task: Task, now: float) -> Iterator[tuple[NodeRecord, NodeRecord]]:
-    """Yields (node, owner) where a node meets a GPU task's requirement, but the agent that owns its GPUs does not.
+    """Yields (node, owner) for each node that suits a GPU task, but whose GPUs belong to an agent that does not.
 
-    Several agents can share a machine, and only one of them hands out each GPU. The task may have selected the node by
-    a label or runtime that this other agent lacks.
+    Several agents can share a machine, and only one of them, the owner, hands out each GPU. The task may require a
+    label or runtime that the owner lacks.
     """
     requirement = task.requirement
     if requirement is None or requirement.is_empty() or not _gpu_demand_of(task).gpu_count:
@@ -130,26 +131,27 @@ def _nodes_with_ineligible_gpu_owner(view: View, task: Task, now: float) -> Iter
         if not meets_requirement(node, requirement, now):
             continue
         owner = node_to_ask_for_task(view, node, task)
-        # An agent with the setting `only_for` takes only work that explicitly asks for it. If the node has that
-        # setting, asking for the node is enough. Otherwise the owner's setting applies.
-        if not passes_only_for(node if node.only_for else owner, requirement, now):
+        # The setting `only_for` dedicates an agent to work that asks for it. Check the node's setting if it has one,
+        # and otherwise the owner's.
+        if not is_admitted_by_only_for_setting(node if node.only_for else owner, requirement, now):
             continue
+        # Go on only if the owner fails part of the requirement, but is otherwise able to take work.
         single_terms = (PlacementRequirement((term,)) for term in requirement.constraints)
         unmet_terms = [term for term in single_terms if not meets_requirement(owner, term, now)]
         if not (unmet_terms and owner.takes_work and owner.state.is_living):
             continue
-        # Respect a negative term that rules the owner out, such as `node.name!=box`. Such a term is recognised by
-        # holding even for a node without any labels.
+        # Skip an owner that the task explicitly rules out, as with `node.name!=box`. Only such negative conditions hold
+        # for the blank node.
         excludes_owner = any(meets_requirement(_BLANK_NODE, term, now) for term in unmet_terms)
         if not excludes_owner:
             yield node, owner
 
 
 def view_with_owners_gpus(view: View, task: Task, now: float) -> View:
-    """Returns a cluster view in which the nodes that the task selects show the GPUs that they can get for it.
+    """Returns a view of the cluster in which the nodes that suit the task show the GPUs available on their machine.
 
-    A node's GPUs may be handed out by another agent on its machine. If the task does not select that agent too, the
-    node is shown with that agent's resource usage.
+    Another agent on the same machine may hand out a node's GPUs. If the node meets the task's requirement and that
+    agent does not, the node is shown with that agent's resource usage.
     """
     for node, owner in list(_nodes_with_ineligible_gpu_owner(view, task, now)):
         view = view.replace(attrs.evolve(node, usage=owner.usage, gpus_taken=owner.gpus_taken))
@@ -157,9 +159,10 @@ def view_with_owners_gpus(view: View, task: Task, now: float) -> View:
 
 
 def extend_task_to_gpu_owners(view: View, task: Task, now: float) -> Task:
-    """Returns the task with its requirement widened to the agents that own the GPUs of the nodes it selects.
+    """Widens a GPU task's requirement so that it also accepts the agents that hand out the matching nodes' GPUs.
 
-    Several agents can share a machine, and only one of them hands out each GPU. This is for a claim that names no node.
+    Several agents can share a machine, and only one of them, the owner, hands out each GPU. Use this for a claim that
+    is not addressed to a particular node.
     """
     owners = {owner.node_id: owner for _, owner in _nodes_with_ineligible_gpu_owner(view, task, now)}
     if not owners or task.requirement is None:
@@ -172,7 +175,7 @@ def extend_task_to_gpu_owners(view: View, task: Task, now: float) -> Task:
     owner_ids = sorted(free_first[:_MAX_LISTED_OWNERS])
     listed_owners = [owners[node_id] for node_id in owner_ids]
 
-    # Keep the terms that all owners meet. The other terms may be replaced by being one of the owners.
+    # Build the requirement: (conditions that all owners meet) AND (the other conditions OR the node is an owner).
     terms = task.requirement.constraints
     met_by_owners = [
         term
@@ -181,8 +184,8 @@ def extend_task_to_gpu_owners(view: View, task: Task, now: float) -> Task:
     ]
     remaining_terms = PlacementRequirement(term for term in terms if term not in met_by_owners)
     is_an_owner = PlacementRequirement().one_of("node.id", owner_ids)
-    # An owner with the setting `only_for` takes only work that explicitly asks for it. Its id does not count as asking,
-    # so list the names too.
+    # The setting `only_for` dedicates an agent to work that asks for it. Asking by id does not count, but asking by
+    # name does, so list the names too.
     if any(owner.only_for for owner in listed_owners):
         is_an_owner = is_an_owner.one_of("node.name", [owner.name for owner in listed_owners])
     return attrs.evolve(task, requirement=PlacementRequirement(met_by_owners).any_of(remaining_terms, is_an_owner))
@@ -201,6 +204,7 @@ def is_gpu_handover_pending(view: View, task: Task, now: float) -> bool:
             continue
         if requirement is not None and not meets_requirement(node, requirement, now):
             continue
+        # The node says that other agents own its GPUs. If no living one offers any, they are still changing hands.
         if not any(resource_stock_of(owner).gpus for owner in gpu_owners_of(view, node) if owner.state.is_living):
             return True
     return False

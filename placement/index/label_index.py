@@ -92,12 +92,13 @@ class LabelIndex:
         old_tagged = None if old is None else _tag_with_type(old)
         new_tagged = None if new is None else _tag_with_type(new)
         if self._values is not None:
-            # The index has one bitset per value. It stays that way up to twice `_MAX_VALUE_MASKS` values, so that a
-            # label near the limit does not cause repeated rebuilds.
+            # The label has few values, each with its own bitset. Allow twice `_MAX_VALUE_MASKS` values before switching
+            # to a sorted list, so that a label near the limit does not cause repeated rebuilds.
             values = move_slot_between_masks(self._values, slot, old_tagged, new_tagged)
             return LabelIndex(self.key, nodes_with_label, values)
 
-        # The index is in sorted form. Update the order by value, and the orders by version and number if they exist.
+        # The label has many values, kept in a sorted list of (type, value, slot). Update that list, and the lists
+        # sorted by version and by number if they have been built.
         old_entry = None if old_tagged is None else (*old_tagged, slot)
         new_entry = None if new_tagged is None else (*new_tagged, slot)
         order = self._order.with_entry_replaced(old_entry, new_entry)
@@ -122,25 +123,26 @@ class LabelIndex:
         return self._distinct[kind]
 
     def mask_satisfying(self, term: SingleKeyTerm, nodes_with_record: int) -> int:
-        """Returns the bitset of the nodes that satisfy a requirement term on this label.
+        """Returns the bitset of the nodes that satisfy `term`, one condition on this label.
 
-        `nodes_with_record` is the bitset of all nodes with known capabilities. It is needed for terms that hold where
-        the label is missing.
+        Some conditions also hold for nodes without the label. Those nodes are taken from `nodes_with_record`, the
+        bitset of all nodes whose capabilities are known.
         """
         matching = self._term_cache.get(term)
         if matching is None:
             if self._values is None:
                 matching = self._match_in_sorted_values(term)
             else:
-                matching = self._match_in_value_masks(term, self._values)
+                matching = self._match_by_testing_each_value(term, self._values)
             if len(self._term_cache) < _MAX_CACHED_TERMS:
                 self._term_cache[term] = matching
+        # `fault` returns None if the condition holds for the given labels.
         holds_without_label = term.fault({}) is None
         if holds_without_label:
             return matching | (nodes_with_record & ~self.nodes_with_label)
         return matching
 
-    def _match_in_value_masks(self, term: SingleKeyTerm, values: Mapping[TaggedValue, int]) -> int:
+    def _match_by_testing_each_value(self, term: SingleKeyTerm, values: Mapping[TaggedValue, int]) -> int:
         return union_of_masks(slots for (_, value), slots in values.items() if term.fault({self.key: value}) is None)
 
     def _match_in_sorted_values(self, term: SingleKeyTerm) -> int:
@@ -205,8 +207,8 @@ class LabelIndex:
         low, high = (_STR, term.prefix), _first_key_after_prefix(term.prefix)
         if term.is_prefix:
             return order.mask_between(low, high)
-        # Skip values that lack the pattern's literal text, as most do. A substring search is ten times as fast as a
-        # match.
+        # Rule out most values by searching for the pattern's fixed text. That is ten times as fast as matching the
+        # pattern.
         literal = term.literal
         likely = [entry for entry in order.entries_between(low, high) if literal in entry[1]]
         return mask_from_slots(slot for _, text, slot in likely if term.fault({self.key: text}) is None)
@@ -218,7 +220,7 @@ class LabelIndex:
 
     def _match_number_term(self, term: NumberTerm) -> int:
         at_edge, above_edge = (term.edge,), (term.edge + 1,)
-        # `term.sides` lists where a value may lie: below the term's number (-1), at it (0), or above it (1).
+        # `term.sides` says which values satisfy the comparison: smaller (-1), equal (0) or greater (1) ones.
         ranges = {-1: ((-math.inf,), at_edge), 0: (at_edge, above_edge), 1: (above_edge, (math.inf,))}
         return union_of_masks(self._sorted_numbers().mask_between(*ranges[side]) for side in term.sides)
 
@@ -227,6 +229,7 @@ class LabelIndex:
         # The sorted list of numbers has no units. So if the unit matters, test each node's value.
         if term.only_unit or term.billings:
             return mask_from_slots(slot for _, value, slot in self._order if term.fault({self.key: value}) is None)
+        # Collect the nodes whose value is in one of the condition's ranges, or equals one of its listed values.
         is_decimal = term.form is Form.DECIMAL
         order = self._sorted_numbers() if is_decimal else self._sorted_versions()
         in_ranges = union_of_masks(order.mask_between(*span) for span in term.spans)

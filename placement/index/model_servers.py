@@ -1,4 +1,4 @@
-"""Finds the model servers in a view that have a task's model."""
+"""Finds the inference servers in the cluster that offer a given model."""
 
 from __future__ import annotations
 
@@ -33,8 +33,8 @@ def best_model_server(
         servers = [(chosen, offer) for offer in model_offers_of(chosen) if key in offer.name_keys]
     chosen_node_suffices = any(offer.model.loaded and offer.url_for_client(node, client) for node, offer in servers)
     if not chosen_node_suffices:
-        # Look for other nodes that have the model loaded. This is cheap, because placing the task has just cached the
-        # same lookup.
+        # Look for other nodes that have the model loaded. This lookup is cheap, because it was cached when the task was
+        # placed.
         loaded = mask_with_model(view.index, view.index.present, ModelReadiness.LOADED, key)
         for node in islice(_records_in_mask(view.index, loaded), _MAX_NODES_CHECKED):
             servers += (
@@ -51,12 +51,13 @@ def best_model_server(
 def _records_in_mask(index: Index, mask: int) -> Iterator[NodeRecord]:
     """Yields the records of the nodes in `mask` lazily, in slot order."""
     while mask:
+        # `x & -x` keeps only the lowest set bit of x.
         lowest_bit = mask & -mask
         yield index.indexed_nodes.items_in_mask(lowest_bit)[0].record
         mask ^= lowest_bit
 
 
-def is_model_only_served(index: Index, key: str) -> bool:
+def is_model_served_but_not_on_disk(index: Index, key: str) -> bool:
     """Returns True if a server offers the model, but no living node reports it among the models stored on disk.
 
     The model's metadata is then unknown. `key` is the model's `model_lookup_key`.

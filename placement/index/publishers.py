@@ -35,7 +35,7 @@ class ServicePublishers:
 
 
 def publishers_of(nodes: Iterable[IndexedNode]) -> Mapping[str, ServicePublishers]:
-    masks = masks_by_key((name, node.slot) for node in nodes for name in _published_names(node.record))
+    masks = masks_by_key((name, node.slot) for node in nodes for name in _published_service_names(node.record))
     return {name: ServicePublishers(mask) for name, mask in masks.items()}
 
 
@@ -43,15 +43,16 @@ def update_publishers(
     by_name: Mapping[str, ServicePublishers], slot: int, old: NodeRecord | None, new: NodeRecord | None
 ) -> Mapping[str, ServicePublishers]:
     """Returns each service's publishers after the record in a slot changed. None stands for an empty slot."""
-    if not by_name and not _published_names(new):
+    if not by_name and not _published_service_names(new):
         return by_name
     if old is not None and new is not None and _worker_fields_of(old) == _worker_fields_of(new):
         return by_name
-    old_names, new_names = _published_names(old), _published_names(new)
+    old_names, new_names = _published_service_names(old), _published_service_names(new)
     if not old_names and not new_names:
         return by_name
 
-    # Give each of the node's services a new object, even if its bitset is the same, to discard its cached listings.
+    # Create a new object for each of the node's services, even if its set of nodes is unchanged. That discards the
+    # worker lists cached on the old object.
     updated = dict(by_name)
     for name in old_names | new_names:
         old_mask = updated.pop(name).mask if name in updated else 0
@@ -61,7 +62,7 @@ def update_publishers(
     return updated
 
 
-def _published_names(record: NodeRecord | None) -> set[str]:
+def _published_service_names(record: NodeRecord | None) -> set[str]:
     if record is None:
         return set()
     return {runtime.name for runtime in (*record.runtimes, *record.starting, *record.supervisors, *record.avoiding)}

@@ -39,21 +39,22 @@ class NodeQueryCache:
     """Cached per-node query results, shared by a view and all views derived from it."""
 
     _latest: tuple[SlotArray[IndexedNode], SlotArray[object]] | None = None
-    """The nodes that the latest query ran on, and for each node a marker object that is replaced when it changes."""
+    """(the nodes of the latest query, their versions). A version is an object that is replaced when its node changes.
+    """
     _last_step: tuple[object, object, int] = (None, None, 0)
-    """The latest update of the nodes: their version markers before and after it, and the bitset of changed nodes."""
+    """The most recent change, as (node versions before it, node versions after it, bitset of the changed nodes)."""
 
     def __init__(self) -> None:
         self._answers: dict[Hashable, tuple[SlotArray[object], int, int]] = {}
-        """For each cached test: the nodes' versions, and bitsets of the nodes tested and of those that passed."""
+        """Cached results of `filter_nodes`, as (node versions at that time, bitset tested, bitset that passed)."""
         self._groups: dict[Hashable, tuple[SlotArray[object], int, Mapping[Any, int]]] = {}
-        """For each cache key: the slot versions, the bitset of the nodes grouped so far, and each group's bitset."""
+        """Cached results of `group_nodes`, as (node versions at that time, bitset of the nodes covered, the groups)."""
         self._claim_mix: ClusterClaimTally | None = None
 
     def _slot_versions(self, nodes: SlotArray[IndexedNode]) -> SlotArray[object]:
-        """Returns a marker object for each node's position in the array, by which cached results detect changes.
+        """Returns a version for each node, by which a cached result can tell whether the node has changed since.
 
-        A position gets a new marker if its node has changed since the previous query.
+        A version is a plain object, compared by identity. A node gets a new one if it differs from the previous query.
         """
         if self._latest is None:
             versions = in_slots([object()] * nodes.size)
@@ -89,6 +90,7 @@ class NodeQueryCache:
         # Forget the results for nodes that have changed since they were tested.
         if cached_versions is not versions:
             tested &= ~self._changed_slots_mask(cached_versions, versions)
+        # `tested` and `passed` are bitsets. Keep the results that are still valid, and test only the other nodes.
         passed &= tested
         if untested := mask & ~tested:
             passed |= mask_from_slots([node.slot for node in nodes.items_in_mask(untested) if test(node.record)])

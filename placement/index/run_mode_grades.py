@@ -1,8 +1,8 @@
-"""Groups the nodes of an index by the `RunModeGrade` of their best run mode for one workload.
+"""Groups nodes by how well they could run one workload.
 
-A run mode is how a workload runs: on one GPU, on several, in unified memory, offloaded, or on CPUs. Nodes with equal
-GPUs in equal use have the same run modes, so each such group is graded once, and only main memory splits it further.
-The index caches the result, and later calls grade only the nodes that have changed.
+A *run mode* is how a workload runs: on one GPU, on several, in unified memory, offloaded, or on CPUs. A node's *grade*
+rates its best run mode. Nodes with equal GPUs in equal use have the same run modes, so they are graded together. The
+index caches the result, and later calls grade only the nodes that have changed.
 """
 
 from __future__ import annotations
@@ -33,12 +33,15 @@ def masks_by_run_mode_grade(
     def grade_one_node(record: NodeRecord) -> RunModeGrade:
         gpu_state = gpu_state_of_node(record)
         entry = candidates.entries.get(index.slot_of[record.node_id])
+        # `entry.memory` is (MiB of main memory that new work can get, slot).
         memory_mb = 0 if entry is None else entry.memory[0]
         best_mode = next((mode for mode in modes_by_gpu_state[gpu_state] if mode.host_mb <= memory_mb), None)
         return grade_run_mode(load, best_mode, has_gpus=bool(gpu_state.usable))
 
     def grade_many_nodes(mask: int) -> Mapping[RunModeGrade, int]:
-        # 1. Group the nodes whose GPUs allow the same list of run modes, so that each list is graded only once.
+        """Returns a bitset of nodes for each grade. Agrees with `grade_one_node`, but handles equal nodes together."""
+        # 1. Merge the nodes whose GPUs allow the same run modes. `groups` maps (identity of the list of run modes,
+        # whether the nodes have usable GPUs) to (that list, bitset of the nodes).
         groups: dict[tuple[int, bool], tuple[tuple[Way, ...], int]] = {}
         for gpu_state, nodes_in_state in index.group_cached(mask, "gpu_state", gpu_state_of_node).items():
             nodes = nodes_in_state & mask
@@ -50,7 +53,8 @@ def masks_by_run_mode_grade(
                 nodes |= groups[key][1]
             groups[key] = modes, nodes
 
-        # 2. Give each node the first run mode for which it has the main memory. None stands for no run mode.
+        # 2. Try each group's run modes, best first. The nodes with enough main memory for a mode get its grade, and are
+        # removed from `ungraded`. The final None grades the nodes that cannot run the workload at all.
         grades: defaultdict[RunModeGrade, int] = defaultdict(int)
         mask_with_memory = cache(candidates.mask_with_min_memory)
         for (_, has_gpus), (modes, nodes) in groups.items():

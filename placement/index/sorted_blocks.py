@@ -1,7 +1,8 @@
-"""An immutable sorted sequence. An update returns a new one that shares all blocks except one or two.
+"""An immutable sorted list of nodes that quickly answers "which nodes have a value in this range?".
 
-Entries are tuples that end with their slot, so no two are equal. Each block has the bitset of its slots. So the slots
-in a range of values are the OR of a few bitsets.
+Each entry is a tuple: the values to sort by, and then the node's number (its slot), which makes the entry unique. The
+list is stored in blocks, so an update copies only the few blocks that it touches. Each block also has a bitset of its
+nodes. A range query therefore combines a few bitsets, and need not visit every entry.
 
 `Index` sorts by load and age with it, `CandidateIndex` by memory, and a `LabelIndex` by a label's value.
 """
@@ -19,13 +20,13 @@ from .bits import mask_from_slots
 SortEntry = tuple[Any, ...]
 Block = tuple[SortEntry, ...]
 
-# Typical number of entries in a block. An update copies one block. A range query searches the blocks at its two ends,
-# and ORs the bitsets of the blocks in between. With 64, both parts cost about the same for ten thousand entries.
+# Typical number of entries in a block. Larger blocks make each update copy more entries. Smaller blocks make a range
+# query combine more bitsets. 64 balances the costs for ten thousand entries.
 _BLOCK_SIZE = 64
 
 
 class Order:
-    """An immutable sorted sequence of tuples that each end with a slot. Returns the slots in a range as a bitset."""
+    """An immutable sorted list of (values..., node number) tuples. Finds the nodes in a range, as a bitset."""
 
     __slots__ = ("_last_cut", "_masks", "_prefixes", "blocks")
 
@@ -34,7 +35,7 @@ class Order:
         self._masks = masks
         self._prefixes: tuple[int, ...] | None = None
         self._last_cut = ((0, 0), 0)
-        """The position and result of the last `mask_before` call. Queries often repeat it to find stale nodes."""
+        """Caches `mask_before`, as ((block count, offset), result). The search for outdated nodes often repeats it."""
 
     @classmethod
     def of(cls, entries: Iterable[SortEntry]) -> Order:
@@ -61,6 +62,7 @@ class Order:
 
     def mask_before(self, key: SortEntry) -> int:
         """Returns the bitset of the slots whose entries sort before `key`. The key may be a prefix of an entry."""
+        # Count the blocks that start before `key`. Only the last of them can also hold entries from `key` on.
         block_count = bisect_left(self.blocks, (key,))
         if block_count == 0:
             return 0
@@ -68,6 +70,7 @@ class Order:
         offset = bisect_left(block, key)
         if offset == len(block):
             return self._mask_of_first_blocks(block_count)
+        # `key` falls inside that block, so combine all earlier blocks with the first part of it.
         position, slots = self._last_cut
         if position != (block_count, offset):
             slots = self._mask_of_first_blocks(block_count - 1) | _block_mask(block[:offset])

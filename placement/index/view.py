@@ -81,8 +81,8 @@ class View:
     def meant(self, wanted: str) -> Sequence[NodeRecord]:
         """Returns the nodes that a user most likely means by an id, a name or an id prefix.
 
-        Several agents on one machine share a name by default. That name then means the machine's system service. If
-        there is none, it means the agent that has a socket. If this leaves no single node, all matches are returned.
+        Several agents on one machine share a name by default. Among those, the machine's system service is preferred,
+        or else the agent that listens on a local socket. If this leaves no single node, all matches are returned.
         """
         nodes = self.matching(wanted)
         same_name = [node for node in nodes if node.name == wanted]
@@ -117,9 +117,9 @@ class View:
 
 
 class Ages(NamedTuple):
-    """Ages of the vitals in seconds, over all alive and suspect nodes; None when no node has sent any.
+    """How old the living nodes' load reports are, in seconds. The ages are None if no node has sent one.
 
-    `stale`: number of nodes with vitals that are too old. `unknown`: number of nodes without vitals.
+    `stale` counts the nodes whose report is outdated, and `unknown` the nodes without a report.
     """
 
     youngest: float | None
@@ -138,18 +138,24 @@ def ages_of(view: View, now: float) -> Ages:
 
 
 def _vitals_time_summary(view: View) -> tuple[float, float, int, int]:
-    """Summarises when the living nodes sent their vitals, and caches the summary in the view.
+    """Summarises when the living nodes sent their load reports, and caches the summary in the view.
 
-    Returns the latest time, the earliest time, the bitset of nodes with vitals, and the number of nodes without.
+    Returns (latest time, earliest time, bitset of the nodes with a report, number of nodes without one).
     """
     index = view.index
     with_vitals, blocks = index.present & index.timed, index.by_age.blocks
-    latest = _first_time_in_mask((block[::-1] for block in reversed(blocks)), with_vitals)
-    times = latest, _first_time_in_mask(blocks, with_vitals), with_vitals, (index.present & ~with_vitals).bit_count()
+    latest = _first_timestamp_of_nodes((block[::-1] for block in reversed(blocks)), with_vitals)
+    times = (
+        latest,
+        _first_timestamp_of_nodes(blocks, with_vitals),
+        with_vitals,
+        (index.present & ~with_vitals).bit_count(),
+    )
     view.remember(Ages, times)
     return times
 
 
-def _first_time_in_mask(blocks: Iterable[Block], slots: int) -> float:
+def _first_timestamp_of_nodes(blocks: Iterable[Block], slots: int) -> float:
     """Returns the timestamp of the first entry whose slot is in the bitset `slots`; 0 if there is no such entry."""
+    # Each entry is (time, slot). The shift tests the slot's bit.
     return next((entry[0] for block in blocks for entry in block if slots >> entry[-1] & 1), 0.0)

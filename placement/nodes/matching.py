@@ -51,9 +51,9 @@ def preference_points(node: NodeRecord | NodeFacts, preferences: Iterable[Prefer
 
 
 def _node_facts_as_labels(node: NodeRecord | NodeFacts, keys: Iterable[str], now: float) -> dict[str, CapValue]:
-    """Returns the node's name, id, state, address and age of vitals as labels (see `labels.NODE_FACTS`).
+    """Returns the node's name, id, state, address and load report age as labels, for a requirement to check.
 
-    Each of `keys` that names a runtime or a model which the node has is added with the value True.
+    If one of `keys` names a runtime or a model that the node has, that key is added with the value True.
     """
     record = node if isinstance(node, NodeRecord) else node.record
     facts: dict[str, CapValue] = {

@@ -14,10 +14,10 @@ def label_value_matches(node: NodeRecord | NodeFacts, key: str, word: str) -> bo
     return node.capabilities is not None and word_matches_value(node.capabilities.get(key), word)
 
 
-def mentions_among_nodes(nodes: Sequence[NodeFacts], unparsed: str) -> tuple[str, ...]:
+def find_label_and_node_names_in_text(nodes: Sequence[NodeFacts], unparsed: str) -> tuple[str, ...]:
     """Returns the phrases in `unparsed` that name a label value (`rack a`) or a node (`on box`) among `nodes`.
 
-    `unparsed` is the part of a task's description that the parser did not use.
+    `unparsed` is the leftover text of a task's free-text description, which the parser did not understand.
     """
     living = (node.capabilities for node in nodes if node.state.is_living)
     records = [record.labels for record in living if record is not None]

@@ -74,17 +74,17 @@ def demand_fits_node(demand: Demand, requirement: PlacementRequirement | None, r
     )
 
 
-def would_get_undersized_gpu(record: NodeRecord, demand: Demand, requirement: PlacementRequirement | None) -> bool:
-    """Returns True if the demand states no GPU size, and would now get a GPU far smaller than the node's other GPUs."""
-    if not could_get_undersized_gpu(record, demand):
+def would_get_minor_gpu(record: NodeRecord, demand: Demand, requirement: PlacementRequirement | None) -> bool:
+    """Returns True if the demand states no GPU size, and would now get a minor GPU (far below the node's best)."""
+    if not could_get_minor_gpu(record, demand):
         return False
     allocation = try_allocate_on_node(record, demand, requirement)
     numbers = allocation.gpus if isinstance(allocation, Allocation) else ()
     return any(gpu.is_minor and gpu.number in numbers for gpu in resource_stock_of(record).gpus)
 
 
-def could_get_undersized_gpu(record: NodeRecord, demand: Demand) -> bool:
-    """Returns True if the demand states no GPU size, and the node has a GPU that is far smaller than its others."""
+def could_get_minor_gpu(record: NodeRecord, demand: Demand) -> bool:
+    """Returns True if the demand states no GPU size, and the node has a minor GPU (far smaller than its best)."""
     return demand.is_unsized and bool(inventory_of(record.capabilities).minor_cards)
 
 
@@ -111,7 +111,8 @@ def build_resource_stock(capabilities: NodeCapabilities | None, free_mb: int | N
     reserved = dict(usage.reserved)
     other_agents = dict(usage.beside)  # what other agents on the same machine have granted
 
-    # 1. Named counters, CPUs and main memory.
+    # 1. Named counters, CPUs and main memory. The arguments of `Pool` are: the total, the amount set aside, the amount
+    # claimed here, and the amount used by others.
     pools = {name: Pool(total, 0, claimed.get(name, 0)) for name, total in usage.counters}
     if inventory.usable_milli > 0:
         pools[CPUS] = Pool(
@@ -135,9 +136,9 @@ def build_resource_stock(capabilities: NodeCapabilities | None, free_mb: int | N
     if usage.gpus is None:  # all GPUs are free
         gpus = [GpuPool(*numbered_group) for numbered_group in enumerate(_expand_gpu_groups(groups))]
     else:
-        # The list of GPUs and the report of their use arrive separately, so the report may briefly name an unknown GPU.
-        # Skip such a GPU, unless it is reported as faulty. A failed GPU drops out of the list for good, but should
-        # still be shown.
+        # The node's GPU list and its usage report arrive separately, so the report may briefly name an unknown GPU.
+        # Skip such a GPU unless it is faulty: a failed GPU leaves the list for good, but should still be shown.
+        # `gpu[2:]` passes on the usage fields that follow the GPU's number and group.
         gpus = [
             GpuPool(
                 gpu.number,
@@ -149,7 +150,8 @@ def build_resource_stock(capabilities: NodeCapabilities | None, free_mb: int | N
             if gpu.group < len(groups) or gpu.fault
         ]
 
-    # 3. Mark the weak GPUs, and those that are held back for claims that name them or this node.
+    # 3. Mark minor GPUs (far smaller than the node's best), integrated graphics, and the GPUs that are granted only to
+    # claims that name them or this node.
     if inventory.minor_cards:
         gpus = [gpu._replace(is_minor=gpu.group in inventory.minor_cards) for gpu in gpus]
     if gpu_classes(capabilities) == {GpuClass.GRAPHICS}:
@@ -167,7 +169,7 @@ def used_memory_mb(capabilities: NodeCapabilities | None, free_mb: int | None) -
 
 
 def _resources_without_usage_report(record: NodeRecord, free_mb: int | None) -> Stock:
-    """Returns the resource pools of a node that publishes no `Usage`, the accounting of its claims.
+    """Returns the CPUs, memory and GPUs of a node that publishes no report of its claims (`Usage`).
 
     Either the node has nothing to report, or its agent is of release 0.1 and reports only `reserved` and `gpus_taken`.
     """
@@ -178,8 +180,8 @@ def _resources_without_usage_report(record: NodeRecord, free_mb: int | None) -> 
         usage = Usage(claimed=((MEMORY, record.reserved),), foreign_mb=used_memory_mb(record.capabilities, free_mb))
     stock = build_resource_stock(record.capabilities, free_mb, usage)
 
-    # The GPUs here are numbered from 0, but the agent's own numbers can have gaps. If they do not match, only the count
-    # of claimed GPUs is known, so mark that many.
+    # Mark the claimed GPUs. They are numbered from 0 here, but the agent's own numbers can have gaps. If a claimed
+    # number is unknown here, mark the right count of GPUs instead, starting from the first.
     numbers = {gpu.number for gpu in stock.gpus}
     claimed_numbers = record.gpus_taken if numbers.issuperset(record.gpus_taken) else range(len(record.gpus_taken))
     gpus = [

@@ -24,11 +24,11 @@ _NO_LABELS: Mapping[str, CapValue] = MappingProxyType({})
 @picklable
 @attrs.frozen(kw_only=True)
 class Runtime:
-    """One instance of an actor runtime. `handle` is the address or id by which its clients reach it.
+    """A running instance of an actor framework, such as Ray, or of a service, that a node advertises to the cluster.
 
-    `slots` is the number of actors that it accepts, or None when unknown. `started` is the time of its first
-    publication, in Unix milliseconds on its node's clock. Nodes of release 0.3 and older report neither `started` nor
-    `user`.
+    `handle` is the address or id by which clients reach it. `slots` is the number of actors that it accepts, or None
+    when unknown. `started` is when it was first advertised, in Unix milliseconds on its node's clock. Nodes of release
+    0.3 and older report neither `started` nor `user`.
     """
 
     name: str

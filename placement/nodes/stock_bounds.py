@@ -36,6 +36,7 @@ _UNUSABLE_GPU_LABELS = frozenset(("gpu_error", "gpu_failed_count", "gpu_missing_
 
 def upper_bound_on_free_resources(record: NodeRecord, wanted_gpus: int) -> Stock:
     """Returns an upper bound on the node's free resources. A pool of unknown size is left out, and so sets no limit."""
+    # If the number of GPUs is unknown, assume enough for the request. If a GPU's size is unknown, assume a huge one.
     unknown_count = max(wanted_gpus, _OPTIMISTIC_GPU_COUNT) + len(record.gpus_taken)
     gpus = (
         gpu if gpu.memory_mb else gpu._replace(group=_with_largest_memory(gpu.group))
@@ -73,10 +74,12 @@ def reported_gpu_groups(capabilities: NodeCapabilities | None) -> tuple[DeviceGr
 
 
 def _cpu_and_memory_pools(record: NodeRecord, used_by_claims_mb: int) -> dict[str, Pool]:
-    """Returns the size and use of the node's CPUs and memory, omitting either if its size is unknown.
+    """Returns the size and use of the node's CPUs and main memory. A resource of unknown size is left out.
 
-    All CPUs count as free, even if claimed. `used_by_claims_mb` is the memory that is assumed to be both claimed and in
-    use. It is subtracted only once.
+    All CPUs count as free, even if claimed.
+
+    Claimed memory that is in use also shows up in the measured use. `used_by_claims_mb` is the assumed size of this
+    overlap, so that it is not subtracted twice. It matters only if the node does not report its claims in detail.
     """
     inventory = inventory_of(record.capabilities)
     pools: dict[str, Pool] = {}
@@ -102,6 +105,7 @@ def _gpu_pools(record: NodeRecord, unknown_count: int) -> tuple[GpuPool, ...]:
     groups = reported_gpu_groups(capabilities)
     if capabilities is None or not groups:
         return ()
+    # If the node lists its GPUs as devices, use those. Otherwise make up equal GPUs from its labels.
     if groups[0] in capabilities.devices:
         return resource_stock_of(record).gpus
     group = groups[0]
@@ -127,8 +131,8 @@ def _gpu_groups_from_labels(labels: Mapping[str, CapValue]) -> tuple[DeviceGroup
     elif not size_mb and count:
         size_mb = (_first_int_label(labels, ("gpu_vram_total_mb",)) or 0) // count
 
-    # The label may list several GPU models. The normalised name keeps the words of all, so a request for any of them
-    # matches.
+    # The label may list several GPU models. `model_slug` keeps the words of all their names, so a request for any of
+    # these models matches.
     name = labels.get("gpu_models") or labels.get("gpu_name") or ""
     model = model_slug(str(name)) or None
     return (DeviceGroup(kind="gpu", model=model, memory_mb=size_mb or None, unified=is_unified or None),)

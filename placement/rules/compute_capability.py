@@ -12,7 +12,7 @@ from ...capabilities.values.devices import DeviceGroup
 from ..nodes.facts import NodeFacts
 from ..nodes.matching import meets_requirement
 from ..nodes.node_record import NodeRecord, NodeState
-from ..nodes.only_for import passes_only_for
+from ..nodes.only_for import is_admitted_by_only_for_setting
 from .situation import Situation
 
 
@@ -46,7 +46,7 @@ def require_min_compute_capability(
         if node.state is not NodeState.LEFT
         and not situation.avoids(node)
         and meets_requirement(node, requirement, situation.now)
-        and passes_only_for(node, requirement, situation.now)
+        and is_admitted_by_only_for_setting(node, requirement, situation.now)
     )
     gpus = (group for record in records if record is not None for group in record.devices if group.kind == "gpu")
     narrowed = with_min_compute(requirement, gpus, reading.least_compute)

@@ -51,7 +51,7 @@ def require_node_serving_model(task: Task, is_only_served: Callable[[str], bool]
 def is_model_served_but_on_no_disk(nodes: Sequence[NodeFacts], key: str) -> bool:
     """Returns True if a living node serves the model with this lookup key, but no living node has it on disk.
 
-    `index.model_servers.is_model_only_served` gives the same answer from an index.
+    `index.model_servers.is_model_served_but_not_on_disk` gives the same answer from an index.
     """
     records = (node.record for node in nodes if node.state.is_living and node.record is not None)
     return not any(stored_among(nodes, key)) and any(offers_model(record, key, loaded=False) for record in records)

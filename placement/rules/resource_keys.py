@@ -13,7 +13,7 @@ from ..nodes.node_stock import (
     has_matching_gpus_free,
     resource_stock_of,
     try_allocate_on_node,
-    would_get_undersized_gpu,
+    would_get_minor_gpu,
 )
 from ..request.options import Pick
 from ..resources.binding import implied_gpu_count
@@ -52,7 +52,7 @@ def gets_undersized_gpu(situation: Situation, node: NodeFacts) -> bool:
     demand, record = situation.task.demand, node.record
     if not demand or record is None or situation.sized_load is not None:
         return False
-    return would_get_undersized_gpu(record, demand, situation.task.requirement)
+    return would_get_minor_gpu(record, demand, situation.task.requirement)
 
 
 def gets_busy_gpu(situation: Situation, node: NodeFacts) -> bool:

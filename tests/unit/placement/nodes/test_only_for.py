@@ -13,7 +13,7 @@ from shoal.agent.cluster.record_maps import record_from_map, record_to_map
 from shoal.agent.embedding.node_values import node_value
 from shoal.capabilities import NodeCapabilities, parse_requirement
 from shoal.placement import NodeRecord, Options, Preference, Task, View, filter_candidates, find_suitable_nodes, place
-from shoal.placement.nodes.only_for import only_for_term_text, passes_only_for
+from shoal.placement.nodes.only_for import is_admitted_by_only_for_setting, only_for_term_text
 from shoal.placement.nodes.runtimes import Runtime
 
 DESK = NodeRecord(
@@ -61,7 +61,7 @@ def test_a_fallback_asks_and_a_preference_does_not():
 @pytest.mark.parametrize("value", [True, False, 0, 7, "7", "true", "Ann Lee", "a*", ""])
 def test_the_advised_term_asks_for_the_node(value):
     node = attrs.evolve(DESK, capabilities=NodeCapabilities({"owner": value}))
-    assert passes_only_for(node, parse_requirement(only_for_term_text(node)), 0.0)
+    assert is_admitted_by_only_for_setting(node, parse_requirement(only_for_term_text(node)), 0.0)
 
 
 def test_the_nodes_of_clients_and_their_copies_keep_the_setting():
