@@ -17,8 +17,8 @@ from .feasibility import (
     with_permanent_reasons_first,
 )
 
-# The reasons which mean that the caller's own request excludes a node. Suggesting such a node would not help, even if
-# it fits in every other way.
+# The reasons for which the caller's own request rules a node out, such as the `avoid` option. The caller does not want
+# such a node, so it is named last, even if it fits in every other way.
 _EXCLUDED_BY_REQUEST = frozenset(
     (ReasonKind.CONSTRAINT, ReasonKind.AVOIDED, ReasonKind.ANTI_AFFINITY, ReasonKind.LABEL_NEEDED)
 )
@@ -45,10 +45,10 @@ class _DistanceFromFit(NamedTuple):
 
 
 def _distance_from_fit(excluded: ExcludedNode, situation: Situation) -> _DistanceFromFit:
-    """Returns the sort key that says how far an excluded node is from fitting the request.
+    """Returns a sort key that puts first the excluded node which comes closest to fitting the request.
 
-    A node sorts later if the request itself rules it out, or if the task needs GPUs and the node has none. After that,
-    nodes are compared by what they lack permanently, and then by what they lack only until resources are released.
+    Last come nodes that the request itself rules out, that have no GPU for a GPU task, or whose capabilities are
+    unknown. Otherwise, nodes are compared by what they lack permanently, and then by what they lack only for now.
     """
     node, reasons = excluded
     demand = situation.task.demand

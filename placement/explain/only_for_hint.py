@@ -1,4 +1,4 @@
-"""Tells a refused or waiting request how to opt in to a node that is set aside for certain work (`node.only_for`)."""
+"""Tells the user about a node that could run their task, but is set aside for certain work by `node.only_for`."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ _MAX_NODES_TO_CHECK = 64
 
 
 def only_for_hint(decision: Decision, view: View) -> str:
-    """Returns a hint that names a node which could run the task if the task opted in to the node's `only_for`.
+    """Returns a hint about a node that would take the task, were it not set aside for certain work (`only_for`).
 
-    A free node is preferred to a busy node. Returns "" if there is no such node.
+    The hint says how to ask for that node. A free node is preferred to a busy one. Returns "" if there is none.
     """
     index, situation = view.index, decision.situation
     mask = index.closed & index.present & index.schedulable

@@ -15,7 +15,7 @@ from ..resources.fit_texts import claim_limit_text, shortage_text
 from ..rules.apple_turboquant import APPLE_EXCLUSION_TEXTS
 from ..rules.filter import Reason, ReasonKind
 
-# For a node that is dead or has left: the text to use if the time is unknown, and the text that takes a duration.
+# Two texts each for a node that is dead or has left. The second is used if it is known how long the node has been gone.
 _GONE_NODE_TEXTS = {"dead": ("dead", "dead for {}"), "left": ("left the cluster", "left the cluster {} ago")}
 _INCOMPLETE_STATUS_TEXTS: dict[str, str] = {
     Status.PARTIAL: "its capabilities have not arrived yet",

@@ -1,7 +1,7 @@
 """Warns about values in a request that probably do not mean what the user intends, given the labels of the nodes.
 
-The warnings come from `review_without_hints` for the requirements, and from this module for the options. Every query
-and reservation runs these checks, so they read the nodes' values from the label index, and are cached.
+Every query and reservation runs these checks, so they must be fast. They read an index of the labels instead of every
+node, and cache their results.
 """
 
 from __future__ import annotations
@@ -92,8 +92,8 @@ def _requirement_warnings(view: View, requirement: PlacementRequirement) -> tupl
     return warnings
 
 
-# The cache key holds only the labels that the requirement mentions, so entries stay valid when other labels change. The
-# first-level cache, in `CapabilityIndex`, is lost on such a change.
+# This is a second cache, behind the one in `CapabilityIndex`, which is cleared when any label changes. Entries here
+# stay valid as long as the labels that the requirement mentions keep their values.
 @functools.lru_cache(_MAX_CACHE_ENTRIES)
 def _review_requirement(
     requirement: PlacementRequirement,
@@ -107,7 +107,10 @@ def _review_requirement(
 
 
 def ineffective_preference_warnings(view: View, options: Options) -> Iterator[str]:
-    """Yields a warning for each preference that seems to rank nodes by a size, or to name a node, but does not."""
+    """Yields a warning for each preference that cannot do what the user probably wants.
+
+    For example, preferring `gpu_vram_mb` does not favour more memory, and preferring a misspelt node favours none.
+    """
     for preference in options.prefer:
         terms = preference.requirement.constraints
         # A preference that is a bare key only tests whether the label is set and is not 0.

@@ -11,8 +11,8 @@ import attrs
 from .model import Engine, Model
 from .need import DEFAULT_CONTEXT, estimate_model_memory, has_kv_cache, known_max_context, max_context_or_default
 
-# Rows of (minimum GPU memory in MiB, ollama's default context in tokens). The memory is the total of all the machine's
-# GPUs, whether it is in use or not.
+# ollama's default context length grows with the total memory of a machine's GPUs, used or not. Each row is (minimum
+# total in MiB, context length in tokens).
 _OLLAMA_CONTEXTS = ((47 << 10, 256 << 10), (23 << 10, 32 << 10), (0, DEFAULT_CONTEXT))
 # llama-server shortens its context until this many MiB of the GPU stay free.
 _MARGIN_MB = 1024
@@ -79,7 +79,7 @@ def context_setting_hint(model: Model) -> str:
 
 
 def context_origin_text(model: Model, context: int) -> str:
-    """Returns a phrase that explains an assumed context length, such as ` by ollama's default`.
+    """Returns a phrase for the user that says why `context` is assumed as the length, such as ` by ollama's default`.
 
     The phrase is empty if the caller has set the context length, or if the engine is unknown.
     """

@@ -19,8 +19,8 @@ from .gpu_state import round_down_gpu_memory
 from .load import Load
 from .need import Need
 
-# Minimum fraction of a model's weights that must fit on the GPUs for offloading. A smaller fraction is not worth
-# claiming a GPU.
+# A model is divided between GPUs and main memory only if the GPUs hold at least this fraction of its weights. Less
+# would not be worth claiming a GPU.
 _MIN_WEIGHTS_FRACTION_ON_GPUS = 1 / 32
 _CACHE_SIZE = 4096
 
@@ -28,24 +28,30 @@ _CACHE_SIZE = 4096
 def candidate_gpu_demands(
     load: Load, stock: Stock, gpus: Sequence[GpuPool], *, whole: bool
 ) -> Iterator[tuple[Demand, bool]]:
-    """Yields pairs of a demand to try and a flag that is True if the demand offloads layers to main memory.
+    """Yields the resource requests with which a workload might run on a node's GPUs.
 
-    `whole`: propose whole GPUs instead of shares of a GPU.
+    Each comes with a flag that is True if part of the model would be in main memory. If `whole` is set, whole GPUs are
+    proposed instead of shares of a GPU.
     """
     demands = (
-        _demands_for_fixed_fraction_engine if load.gpu_part and not load.own.gpu_memory_mb else _demands_by_model_size
+        _demands_for_fixed_fraction_engine
+        if load.gpu_part and not load.own.gpu_memory_mb
+        else _gpu_demands_sized_to_model
     )
     return demands(load, stock, gpus, whole=whole)
 
 
-def _demands_by_model_size(
+def _gpu_demands_sized_to_model(
     load: Load, stock: Stock, gpus: Sequence[GpuPool], *, whole: bool
 ) -> Iterator[tuple[Demand, bool]]:
-    """Yields (demand, is_offload) pairs for an engine that takes only as much GPU memory as the model needs."""
+    """Proposes GPU requests for an inference engine that takes only as much GPU memory as the model needs.
+
+    Yields (demand, is_offload) pairs. `is_offload` is True if part of the model would be in main memory.
+    """
     need = load.need
     explicit = load.own
-    # If the model's size is unknown, or the caller has set the GPU memory, the caller's demand is the only candidate.
-    # A demand without any GPU gets one whole GPU.
+    # Without a memory estimate, or if the caller has set the GPU memory, there is nothing to compute. Use the caller's
+    # demand, and add one whole GPU if it asks for none.
     if need is None or explicit.gpu_memory_mb:
         yield (explicit if explicit.gpu_count else attrs.evolve(explicit, gpu_milli=MILLI_PER_UNIT)), False
         return
@@ -83,9 +89,10 @@ def _requested_gpus_with_model_memory(load: Load, need: Need) -> Demand:
 def _demands_for_fixed_fraction_engine(
     load: Load, stock: Stock, gpus: Sequence[GpuPool], *, whole: bool
 ) -> Iterator[tuple[Demand, bool]]:
-    """Yields (demand, is_offload) pairs for an engine, such as vLLM, that takes a fixed fraction of each GPU.
+    """Proposes GPU requests for an inference engine that always takes a fixed fraction of each GPU, as vLLM does.
 
-    The model must fit into that fraction. These engines never offload.
+    The whole model must fit into that fraction, because such an engine puts none of it in main memory. So `is_offload`
+    is False in every (demand, is_offload) pair that this yields.
     """
     fraction = load.gpu_part
     explicit = load.own
@@ -95,7 +102,8 @@ def _demands_for_fixed_fraction_engine(
         yield _requested_gpus_with_model_memory(load, need), False
         return
 
-    # 1. One GPU of each size that is large enough: discrete GPUs before unified memory, and small before large.
+    # 1. Try a single GPU, once for each GPU size that holds the model. Start with the least memory, and leave unified
+    # memory for last.
     is_share = not (whole or explicit.gpu_milli) and fraction < VLLM_WHOLE_GPU_FRACTION
     for is_unified, size_mb in sorted({(bool(gpu.group.unified), gpu.memory_mb) for gpu in gpus}):
         if size_mb < need.total_mb:
@@ -114,8 +122,8 @@ def _demands_for_fixed_fraction_engine(
     if explicit.gpu_count:
         return
 
-    # 2. One whole GPU. This is a fallback, because the node may put a share on a GPU of another size than intended.
-    # Skip it with unified memory, where it would reserve less memory than vLLM takes.
+    # 2. If step 1 proposed shares, also try one whole GPU, because the node may put a share on a GPU of the wrong size.
+    # Not with unified memory: there this demand would reserve less memory than vLLM takes.
     if is_share and not any(gpu.group.unified for gpu in gpus):
         yield demand_with_gpus(explicit, MILLI_PER_UNIT, need.total_mb), False
     if not load.may_split:
@@ -153,8 +161,9 @@ def _gpu_count_and_mb_for_split(need: Need, free: Sequence[int], counts: Iterabl
         per_gpu_mb = _need_per_gpu_mb(need, count)
         if free[count - 1] >= per_gpu_mb:
             return count, per_gpu_mb
-        # Engines can also split a model unevenly. The node may grant any GPUs that have the required minimum free, so
-        # check the worst case: the `count` smallest of those GPUs must together hold the model.
+        # An even split does not fit, but engines can also put more of the model on GPUs with more free memory. A demand
+        # can only state one minimum for all its GPUs, and may get any GPUs that meet it. So even the `count` fullest of
+        # those GPUs must together hold the model.
         min_mb = round_down_gpu_memory(free[count - 1])
         if min_mb > need.scratch_mb and sum([mb for mb in free if mb >= min_mb][-count:]) >= per_gpu_mb * count:
             return count, min_mb
@@ -181,9 +190,10 @@ def _offload_demands(need: Need, explicit: Demand, free: Sequence[int], largest_
 
 @functools.lru_cache(_CACHE_SIZE)
 def demand_with_gpus(base: Demand, gpu_milli: int, gpu_memory_mb: int, memory_mb: int = 0) -> Demand:
-    """Returns `base` with the given GPU amounts, and with at least `memory_mb` of main memory.
+    """Returns a copy of the demand `base` with the given GPU amounts.
 
-    The two amounts of main memory are not added, because the caller's amount already includes the model.
+    Its main memory is the larger of `base.memory_mb` and `memory_mb`. It is not their sum, because a caller who asks
+    for memory has already counted the model in.
     """
     shown = base.gpu_memory_shown if gpu_memory_mb == base.gpu_memory_mb else ""
     return attrs.evolve(

@@ -1,7 +1,7 @@
-"""`GpuState`: a summary of a node's GPUs and their use, which serves as a cache key for how a model can run there.
+"""`GpuState`: a summary of a node's GPUs and their use. It is the key under which `ways.py` caches how a model runs.
 
-Many nodes share a state: ten thousand busy nodes have about a thousand distinct states. Often the model would get only
-a few of a node's GPUs, and such subsets have far fewer states. So `ways.py` works on subsets where it can.
+Caching pays because many nodes look alike: ten thousand busy nodes have about a thousand distinct states. A state that
+is reduced to the few GPUs which a model would get is shared by even more nodes.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ from ..resources.stock import GpuPool, Stock
 # A request for "all free memory of a GPU" is rounded down to a multiple of this many MiB. A request for the exact
 # amount would be refused after the slightest change in the measurement.
 _STEP_MB = 256
-# GPU memory in use without a claim is rounded up to a multiple of this many MiB, so that many nodes share a cached
-# state.
+# To let similar nodes share a cache entry, the GPU memory that programs use without a claim is rounded up to a multiple
+# of this many MiB.
 _UNCLAIMED_USE_STEP_MB = 128
 MAX_CACHED_STATES = 4096
 """Maximum number of entries in each cache that is keyed by GPU state."""
@@ -60,18 +60,18 @@ class GpuState:
 
     @functools.cached_property
     def single_gpu_states(self) -> tuple[tuple[int, GpuState], ...]:
-        """Splits the node into imaginary nodes of one GPU each: a (free MiB, state) pair for each distinct usable GPU.
+        """For each distinct usable GPU: its free MiB, and the state of a node that has only this GPU.
 
-        The pairs are in the order in which `try_allocate` tries GPUs for a request for part of a GPU.
+        The GPUs are sorted by `gpu_share_sort_key`, so the best GPU to share comes first.
         """
         gpus = dict.fromkeys(gpu._replace(number=0) for gpu in sorted(self.usable, key=gpu_share_sort_key))
         return tuple((_free_mb(gpu), _interned_state((gpu,), self.is_basic)) for gpu in gpus)
 
     @functools.cached_property
     def state_of_freest_gpus(self) -> GpuState:
-        """The state reduced to the GPUs that matter when no single GPU can hold a model.
+        """A copy of this state with only the idle GPUs and those that have the most free memory.
 
-        It keeps the free GPUs, and the GPUs with the most free memory.
+        A model that is too large for any one GPU uses no others.
         """
         least = round_down_gpu_memory(self.most_free_mb)
         return _state_with_gpus_renumbered(

@@ -19,9 +19,9 @@ _CACHE_SIZE = 4096
 
 
 class Speed(enum.IntEnum):
-    """How fast a model runs: on CPUs, partly offloaded to main memory, or wholly on GPUs. Higher is faster.
+    """How fast a model runs: on CPUs, partly in main memory, or wholly on GPUs. Higher is faster.
 
-    It is worth waiting for a busy node that offers a higher class, but not for one that is better within a class.
+    A request may wait for a busy node that offers a higher `Speed`. Smaller gains are not worth waiting for.
     """
 
     CPU = 0
@@ -71,9 +71,9 @@ class Load:
 
     @property
     def model_with_adaptive_context(self) -> Model | None:
-        """The model, if its engine chooses the context length by the node's memory; None if not.
+        """The model, if its inference engine picks the context length to suit the node's memory; otherwise None.
 
-        For such a model, `need` is the estimate for the shortest context.
+        The length is then unknown until a node is chosen, so `need` assumes the shortest one.
         """
         return self.model if self.model is not None and context_depends_on_memory(self.model) else None
 

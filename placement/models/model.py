@@ -125,7 +125,7 @@ class Model:
             shape=stored.shape,
             max_context=stored.context or 0,
         )
-        if self.engine is Engine.VLLM:  # vLLM loads different files, so the stored size and quantisation do not apply
+        if self.engine is Engine.VLLM:  # vLLM loads its own files, whose size and quantisation may differ
             return shaped
         return attrs.evolve(
             shaped, weights_mb=stored.size_mb or 0, quantisation=stored.quantisation or self.quantisation

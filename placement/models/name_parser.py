@@ -23,13 +23,13 @@ _ACTIVE_PARAMETERS = re.compile(rf"[-_:]a({NUMBER_PATTERN})b{_END}")
 # Matches the number of experts after a model's size, such as the 16 in `17b-16e`.
 _EXPERTS = re.compile(rf"b-([0-9]{{1,3}})e{_END}")
 _SCALES = {"m": 10**6, "b": BILLION, "t": 1000 * BILLION}
-# Experts share their attention layers, so a model has only about this fraction of (experts x size) parameters: 8x7b has
-# 47 billion, and 8x22b has 141 billion.
+# The experts of a mixture-of-experts model share their attention layers. So the model has only about this fraction of
+# the parameters that its name suggests: 8x7b has 47 billion instead of 56, and 8x22b has 141 instead of 176.
 _UNSHARED_EXPERT_FRACTION = 0.82
 # Total parameters of Llama 4 by (experts, active parameters). Its names give only those two numbers, and the total
 # cannot be computed from them.
 _LLAMA4_TOTAL_PARAMETERS = {(16, 17 * BILLION): 109 * BILLION, (128, 17 * BILLION): 400 * BILLION}
-# Approximate number of embedding parameters that the sizes in Gemma's names `e2b` and `e4b` do not count.
+# Gemma's sizes `e2b` and `e4b` leave out the embedding parameters. This approximate number is added for them.
 _GEMMA_EMBEDDING_PARAMETERS = 3_500_000_000
 
 # Matches the activation width at the end of `w4a16` or `nvfp4a16`. It is ignored, as it does not affect the weights'
@@ -89,7 +89,7 @@ def _parse_parameter_counts(name: str) -> tuple[int, int]:
 def parse_quantisation(text: str) -> str:
     """Returns the quantisation named in a lower-case text, as a key of `BITS_PER_WEIGHT`; empty if there is none.
 
-    If the text names several quantisations, the last one wins, except that a format beats a width such as `w4`.
+    If the text names several, the last one wins. A bare bit width such as `w4` is used only if nothing else is named.
     """
     # Try widths last: in `nvfp4-w4a4`, the format `nvfp4` is more specific than the width `w4`.
     words = sorted(_QUANTISATION.findall(text), key=lambda word: not word.startswith("w"))

@@ -1,6 +1,6 @@
-"""`try_allocate`: decides whether a demand fits into a node's free resources, and chooses the GPUs.
+"""`try_allocate`: decides whether a request fits into a node's free resources, and chooses the GPUs.
 
-The filter, the explanations and the ledger all use this one function, so they cannot disagree.
+The same function selects nodes, explains refusals and grants claims, so these three cannot disagree.
 """
 
 from __future__ import annotations
@@ -44,9 +44,10 @@ class Shortage(NamedTuple):
 
 
 def try_allocate(stock: Stock, demand: Demand, binding: Binding | None = None) -> Allocation | Shortage:
-    """Returns the amounts and GPUs that the demand would get on a node, or a `Shortage` if it does not fit.
+    """Checks whether a node has the requested resources free, and picks the GPUs to use. Reserves nothing.
 
-    `binding` restricts the choice to the GPUs that the requirement allows. `demand.named_gpus` must hold GPU numbers.
+    Returns an `Allocation` if the request fits, and otherwise a `Shortage` that says what is lacking. If `binding` is
+    given, only the GPUs that it allows are picked. Any GPUs in `demand.named_gpus` must be given by number.
     """
     if stock.is_basic and not demand.is_basic:
         return Shortage((AGENT_TOO_OLD,), stock, demand, binding)
@@ -106,7 +107,7 @@ def _allocate_gpus(stock: Stock, demand: Demand, binding: Binding | None) -> All
     ]
     if len(usable) < count:
         return None
-    choices = _gpu_lists_adding_small_gpus_last(usable, count) if demand.is_unsized else (usable,)
+    choices = _gpu_lists_adding_minor_gpus_last(usable, count) if demand.is_unsized else (usable,)
     for candidates in choices:
         for gpus in _candidate_gpu_sets(candidates, count):
             if binding is None or binding.accepts_gpu_set(gpus, stock.gpus):
@@ -114,10 +115,10 @@ def _allocate_gpus(stock: Stock, demand: Demand, binding: Binding | None) -> All
     return None
 
 
-def _gpu_lists_adding_small_gpus_last(gpus: Sequence[GpuPool], count: int) -> Sequence[Sequence[GpuPool]]:
-    """Returns lists of GPUs to try in turn, so that a node's much smaller GPUs are used only when necessary.
+def _gpu_lists_adding_minor_gpus_last(gpus: Sequence[GpuPool], count: int) -> Sequence[Sequence[GpuPool]]:
+    """Returns lists of GPUs to try in turn, so that minor GPUs (far smaller than the node's best) are used last.
 
-    The first list has just enough of those small GPUs to reach `count`. Each later list adds one more.
+    The first list has only as many minor GPUs as are needed to reach `count`. Each later list adds one more.
     """
     if not (minor := [gpu for gpu in gpus if gpu.is_minor]):
         return (gpus,)
@@ -146,16 +147,18 @@ def free_gpu_memory_mb(stock: Stock, demand: Demand, gpu: GpuPool) -> int:
 
 
 def fits_by_nominal_size(demand: Demand, gpu: GpuPool, free_mb: int) -> bool:
-    """Returns True if the demand gives a nominal size, such as `24G`, and the GPU is empty and at least that large.
+    """Returns True if the user asked for an advertised GPU size, such as `24G`, and this GPU is empty and that large.
 
-    No job gets the full nominal size: a "24 GB" RTX 3090 has 24126 MiB for jobs, and an "80 GB" H100 has 81080.
+    An exact comparison would fail, because the driver keeps some memory. A "24 GB" RTX 3090 has 24126 MiB for jobs, and
+    an "80 GB" H100 has 81080.
     """
     if not demand.gpu_memory_shown or gpu.claimed_milli or gpu.is_busy:
         return False
     size_mb = gpu.group.vram_mb or gpu.memory_mb
     size_mb += -size_mb % _GIB
     tolerated = gpu.memory_mb // _EMPTY_USE_DIVISOR
-    # Cap the tolerance only on a discrete GPU. Of unified memory, the operating system itself uses several GiB.
+    # On a discrete GPU, tolerate at most `_EMPTY_MB` in use. Unified memory gets no such cap, because the operating
+    # system itself uses several GiB of it.
     if not gpu.group.unified:
         tolerated = min(tolerated, _EMPTY_MB)
     return demand.gpu_memory_mb <= size_mb and free_mb >= gpu.memory_mb - tolerated
@@ -164,7 +167,7 @@ def fits_by_nominal_size(demand: Demand, gpu: GpuPool, free_mb: int) -> bool:
 def can_grant_whole_gpu(stock: Stock, demand: Demand, gpu: GpuPool) -> bool:
     """Returns True if the demand can get this whole GPU.
 
-    A GPU that is busy with unclaimed work is granted only if the demand names its GPUs.
+    A GPU that another program keeps busy without a claim is granted only if the demand names its GPUs.
     """
     if gpu.claimed_milli or gpu.is_reserved or (_may_be_busy(gpu) and gpu.is_busy and not demand.named_gpus):
         return False
@@ -175,24 +178,27 @@ def can_grant_whole_gpu(stock: Stock, demand: Demand, gpu: GpuPool) -> bool:
 
 
 def _may_be_busy(gpu: GpuPool) -> bool:
-    """Returns False for a GPU that cannot be busy. This pre-check spares most GPUs the slower `is_busy`."""
+    """Returns True if a program without a claim holds memory on the GPU, or computes on it.
+
+    Most GPUs have no such program, and callers skip the slower `is_busy` for them.
+    """
     return gpu.foreign_mb > 0 or gpu.is_computing
 
 
 def _candidate_gpu_sets(gpus: Sequence[GpuPool], count: int) -> Iterator[Sequence[GpuPool]]:
     """Yields sets of `count` GPUs of one vendor, best first.
 
-    Identical GPUs come before mixed ones, idle before used, and small before large. A process can use only one MIG
-    slice, so slices are never combined.
+    Identical GPUs come before mixed ones, idle before used, and less memory before more. MIG slices (partitions of an
+    NVIDIA GPU) are never combined, because a process can use only one.
     """
     # Fast path for the typical machine, whose GPUs are all identical.
     if len({id(gpu.group) for gpu in gpus}) == 1 and not gpus[0].group.mig:
         is_plain = not gpus[0].links and not any(gpu.foreign_mb for gpu in gpus)
         yield gpus[:count] if is_plain else choose_best_gpus(gpus, count)
         return
-    ordered = sorted((gpu for gpu in gpus if count == 1 or not gpu.group.mig), key=_smallest_first_key)
+    ordered = sorted((gpu for gpu in gpus if count == 1 or not gpu.group.mig), key=_sort_key_by_gpu_memory)
     same_model = _group_gpus_by(ordered, "vendor", "model", "memory_mb")
-    # Prefer GPUs on one NUMA node, unless the links between the GPUs are known: links are the better guide.
+    # GPUs on one NUMA node tend to communicate faster. Use that rule of thumb only if their real links are unknown.
     same_numa_node = [] if gpus[0].links else _group_gpus_by(ordered, "vendor", "model", "memory_mb", "numa")
     for groups in ([*same_numa_node, *same_model], _group_gpus_by(ordered, "vendor")):
         large_enough = [members for members in groups if len(members) >= count]
@@ -214,8 +220,11 @@ def _rank_by_use_outside_claims(gpus: Sequence[GpuPool]) -> int:
     return sum(gpu.unclaimed_use_rank[0] for gpu in gpus)
 
 
-def _smallest_first_key(gpu: GpuPool) -> tuple[bool, int, int]:
-    """Sorts small GPUs first, so that large GPUs stay free for work that needs them. Unified memory comes last."""
+def _sort_key_by_gpu_memory(gpu: GpuPool) -> tuple[bool, int, int]:
+    """Sorts GPUs by ascending memory, so that the largest stay free for work that needs them.
+
+    Unified memory is last.
+    """
     return gpu.group.unified is True, gpu.memory_mb, gpu.number
 
 
@@ -244,8 +253,8 @@ def _allocate_gpu_share(stock: Stock, demand: Demand, binding: Binding | None) -
     for gpu in candidates:
         milli, memory_mb = gpu_share_amounts(demand, gpu)
         free_mb = free_gpu_memory_mb(stock, demand, gpu)
-        # 2. Take the first GPU that has room. Overlook a little memory that other programs use, such as a desktop.
-        # Otherwise two requests for half a GPU would not fit on one GPU. The last request then gets less memory.
+        # 2. Take the first GPU that has room. If a desktop or the like uses a little of its memory, grant that much
+        # less instead of refusing. Otherwise two requests for half a GPU would not fit on one GPU.
         tolerated_mb = 0
         if not (demand.gpu_memory_mb or gpu.is_busy):
             tolerated_mb = min(gpu.foreign_mb, busy_threshold_mb(gpu.memory_mb))
@@ -262,10 +271,10 @@ def _allocate_gpu_share(stock: Stock, demand: Demand, binding: Binding | None) -
 
 
 def gpu_share_sort_key(gpu: GpuPool) -> tuple[int, ...]:
-    """Returns the sort key for choosing which GPU to share.
+    """Returns a sort key that puts the best GPU for a request for part of a GPU first.
 
-    GPUs with the least use outside shoal's claims come first. Ties go to the most claimed GPU, and then to discrete,
-    shareable and small GPUs.
+    GPUs that programs use least without a claim come first. Among those, the most claimed GPU wins, which keeps others
+    empty. Remaining ties favour discrete GPUs, then shareable ones, then those with less memory.
     """
     group = gpu.group
     is_busy, (used, touched) = (gpu.is_busy, gpu.unclaimed_use_rank) if _may_be_busy(gpu) else (False, (0, 0))
@@ -275,8 +284,8 @@ def gpu_share_sort_key(gpu: GpuPool) -> tuple[int, ...]:
 def gpu_share_amounts(demand: Demand, gpu: GpuPool) -> tuple[int, int]:
     """Returns how much of this GPU a request for part of a GPU takes: (thousandths of the GPU, MiB).
 
-    If the request gives only one of the two, the other is proportional. On unified memory, however, a request for a
-    fraction reserves no memory.
+    If the request gives only one of the two, the other is proportional: half of a 24 GiB GPU takes 12 GiB. The
+    exception is a GPU with unified memory, of which a fraction alone takes 0 MiB.
     """
     if not demand.gpu_milli:
         milli = MILLI_PER_UNIT * demand.gpu_memory_mb // (gpu.memory_mb or 1)
@@ -286,7 +295,11 @@ def gpu_share_amounts(demand: Demand, gpu: GpuPool) -> tuple[int, int]:
 
 
 def _build_allocation(stock: Stock, demand: Demand, gpus: Sequence[GpuPool], milli: int, memory_mb: int) -> Allocation:
-    """Builds the allocation, and adds to its main memory whatever a GPU with unified memory has to borrow."""
+    """Builds the `Allocation` for the chosen GPUs.
+
+    GPU memory on a GPU with unified memory comes partly or wholly out of main memory, so that part is charged as main
+    memory too.
+    """
     sums = demand.sums
     if demand.gpu_memory_mb and gpus[0].group.unified:
         taken = ((min(demand.gpu_memory_mb, free_gpu_memory_mb(stock, demand, gpu)), gpu.own_free_mb) for gpu in gpus)

@@ -54,7 +54,8 @@ def _gpu_choice_reasons(demand: Demand, allocation: Allocation, stock: Stock) ->
     if demand.named_gpus or chosen[0].claimed_milli:
         return
 
-    # Several GPUs are chosen for their links to each other. A single GPU is chosen to leave linked pairs intact.
+    # If the links between the GPUs are known, mention them. Several GPUs are chosen for fast links to each other. A
+    # single GPU is chosen so that GPUs with fast links stay free together.
     if len(chosen) > 1 and links:
         is_linked = all(has_nvlink(*pair) for pair in combinations(allocation.gpus, 2))
         yield "linked by NVLink" if is_linked else "the best-linked set that is free"
@@ -64,7 +65,7 @@ def _gpu_choice_reasons(demand: Demand, allocation: Allocation, stock: Stock) ->
         if still_linked and not any(has_nvlink(allocation.gpus[0], number) for number in idle):
             yield f"keeps the linked GPUs {_join_numbers(still_linked)} together"
 
-    # Name the free GPUs that were skipped because they have more unclaimed use than the chosen GPUs.
+    # Name the unclaimed GPUs that were passed over because other programs use them more than the chosen GPUs.
     chosen_use_rank = max(gpu.unclaimed_use_rank[0] for gpu in chosen)
     skipped = [gpu.number for gpu in other_free if gpu.unclaimed_use_rank[0] > chosen_use_rank]
     if skipped:
@@ -76,7 +77,10 @@ def _join_numbers(numbers: Iterable[int]) -> str:
 
 
 def packing_benefit_text(stock: Stock, allocation: Allocation, others: Iterable[tuple[str, Stock]]) -> str:
-    """Explains why this node packs the work best. `others` has the name and resources of each other node that fits."""
+    """Tells the user why bin packing chose this node, for example because it keeps whole GPUs free on another node.
+
+    `others` has the name and resources of each other node that fits.
+    """
     whole = [(sum(gpu.is_free for gpu in other.gpus), name) for name, other in others]
     count, name = max(whole, default=(0, ""))
     reasons = [
@@ -171,9 +175,10 @@ def _gpu_shortage_text(shortage: Shortage) -> str:
 
 
 def _nominal_size_hint(shortage: Shortage, gpus: Sequence[GpuPool]) -> str:
-    """Suggests writing `24G` to a caller whose exact `24GiB` is slightly more than a GPU of that nominal size has.
+    """Suggests writing `24G` if a request for `24GiB` fails on a GPU that is sold as 24 GB.
 
-    Returns an empty string if the other spelling would not help.
+    `24GiB` is exact, and such a GPU has slightly less. `24G` means the advertised size. Returns "" if it would not
+    help.
     """
     demand = shortage.demand
     whole_gib, rest = divmod(demand.gpu_memory_mb, 1024)

@@ -1,4 +1,6 @@
-"""Chooses the best GPUs of a node: idle GPUs first, then the best-linked set, then the set that breaks fewest links.
+"""Chooses among a node's GPUs by how idle they are and how fast the links between them are.
+
+Idle GPUs come first, then those with the fastest links to each other. Ties leave well-linked GPUs free.
 
 A node's links are encoded as a string with one character for each pair of GPUs (0-1, 0-2, 1-2, 0-3 ...). The
 character's code minus 48 is the pair's score: up to 5 for the path over PCIe, and 6 for each NVLink. The string is
@@ -20,8 +22,9 @@ MAX_LINKED_GPUS = 32
 _ZERO, _HIGHEST = ord("0"), ord("~")
 # Maximum number of cached GPU choices. A cluster has few kinds of machines, and each kind has a few hundred states.
 _MAX_CACHED = 4096
-# Weights for scoring a choice of GPUs. Each criterion outweighs all later ones: no other job uses the GPUs, they have
-# fast links to each other, and no desktop uses them. Last, with weight 1, the GPUs that stay free keep their links.
+# Weights for scoring a set of GPUs. Each criterion outweighs all later ones. First, no other job should use the GPUs.
+# Second, they should have fast links to each other. Third, no desktop should use them. The last criterion, with weight
+# 1, is to leave well-linked GPUs free.
 _JOB_USE_WEIGHT, _LINK_WEIGHT, _LIGHT_USE_WEIGHT = 1 << 42, 1 << 24, 1 << 17
 # Maximum steps of one search, which then returns the best set so far. This bounds the CPU time that forged link data
 # from another node can cost.
@@ -44,7 +47,11 @@ def link_score(links: str, gpu_number: int, other_number: int) -> int:
 
 
 def choose_best_gpus(gpus: Sequence[GpuPool], count: int) -> list[GpuPool]:
-    """Returns the best `count` of these free GPUs, by least unclaimed use and then by links. Earlier GPUs win ties."""
+    """Returns the best `count` of these unclaimed GPUs.
+
+    The GPUs that other programs use least are best, and then those with fast links to each other. Earlier GPUs win
+    ties.
+    """
     links = gpus[0].links
     if not links or len(gpus) > MAX_LINKED_GPUS:
         return sorted(gpus, key=lambda gpu: gpu.unclaimed_use_rank)[:count]
@@ -65,14 +72,14 @@ def _search_best_linked_set(links: str, gpus: tuple[tuple[int, tuple[int, int]],
     numbers = [min(number, MAX_LINKED_GPUS) for number, _ in gpus]
     rows = [[table[one][other] for other in numbers] for one in numbers]
     idle = [not used for _, (used, _) in gpus]
-    # Score each GPU on its own. It loses points if other programs use it, and for its links to idle GPUs, which later
-    # work could no longer use.
+    # Give each GPU a base score. Use by other programs lowers it. So do fast links to idle GPUs, because taking this
+    # GPU would break up a well-linked set that later work could use.
     base_scores = [
         -_JOB_USE_WEIGHT * used - _LIGHT_USE_WEIGHT * touched - sum(compress(row, idle))
         for row, (_, (used, touched)) in zip(rows, gpus, strict=True)
     ]
-    # For each GPU, the most that its links to 0, 1, 2 ... other GPUs can score. The search credits half of a link's
-    # score to each of its two GPUs.
+    # Compute upper bounds for pruning the search: the sum of each GPU's best 0, 1, 2 ... link scores. A link appears in
+    # the bounds of both its GPUs, so the search halves them.
     link_bounds = [[0, *accumulate(sorted(row, reverse=True)[: count - 1])] for row in rows]
     best: tuple[float, tuple[int, ...]] = -math.inf, ()
     steps_left = _MAX_STEPS
