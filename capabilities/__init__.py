@@ -1,7 +1,7 @@
 """shoal.capabilities: detects what a machine has, and checks it against requirements.
 
-Each public name is imported when it is first used. So only `detect` needs psutil and pynvml, and client commands can
-import `values.checks` without loading the whole package.
+Each public name is imported at its first use. A program that only checks requirements thus never loads psutil or
+pynvml, and the CLI can import one module without loading the whole package.
 """
 
 from .support.lazy_names import make_lazy_getattr

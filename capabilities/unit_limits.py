@@ -43,7 +43,7 @@ def find_unit_limits(
 
 def _memory_max_limit(probe: ProbeRun, cgroups: cgroup.Cgroups, labels: Mapping[str, CapValue]) -> UnitLimit | None:
     lowest = min(cgroup.memory_limits(probe, cgroups), key=lambda limit: limit.size, default=None)
-    # A limit in memory.stat may belong to an ancestor cgroup that is not visible here, so its unit is unknown.
+    # memory.stat gives an inherited limit without saying which cgroup set it, so no systemd unit can be named.
     if lowest is None or lowest.path.endswith("memory.stat"):
         return None
     limit_mb = lowest.size // MIB
@@ -56,7 +56,8 @@ def _memory_max_limit(probe: ProbeRun, cgroups: cgroup.Cgroups, labels: Mapping[
 
 def _cpu_quota_limit(probe: ProbeRun, cgroups: cgroup.Cgroups, labels: Mapping[str, CapValue]) -> UnitLimit | None:
     milli, path = cgroup.cpu_quota_milli(probe, cgroups)
-    # Report the quota only if it decides the usable CPUs. A cpuset or an operator's label may decide them instead.
+    # Report the quota only if it equals the node's usable CPU amount. Otherwise something else, such as a cpuset or an
+    # operator's label, sets that amount.
     if milli is None or milli != labels.get("cpu_usable_milli"):
         return None
     cpus = labels.get("cpu_count")

@@ -118,8 +118,8 @@ _ENGINE_BY_FIRST_WORDS: Mapping[tuple[str, ...], tuple[str, bool]] = {
     ("vllm", "serve"): (VLLM, True),
     ("vllm.entrypoints.openai.api_server",): (VLLM, False),
 }
-# Programs that run their arguments as a command. After other programs, as in `pkill llama-server`, the name of an
-# engine is only an argument.
+# Programs that run their arguments as a command, as in `nice llama-server`. Other programs, as in `pkill llama-server`,
+# do not start the engine that they name.
 _WRAPPERS = (
     "env", "nohup", "nice", "time", "timeout", "stdbuf", "numactl", "taskset", "uv", "uvx", "pixi", "conda", "mamba",
     "micromamba",
@@ -212,9 +212,10 @@ def find_engine_command(description: str) -> EngineCommand | None:
 def _parse_arguments(
     beginning: tuple[str, ...], before: Sequence[str], arguments: Sequence[str], environ: Mapping[str, str]
 ) -> EngineCommand:
-    """Collects an engine's settings from `environ`, then the words `before` its program, then its `arguments`.
+    """Builds an `EngineCommand` from the parts of an inference engine's command line.
 
-    `beginning` is the program and its subcommand. A later source overrides an earlier one.
+    `beginning` is the program and its subcommand, such as ("vllm", "serve"). `before` and `arguments` are the words
+    before and after it. Flags override `NAME=value` words in `before`, which override `environ`.
     """
     engine, takes_positional_model = _ENGINE_BY_FIRST_WORDS[beginning]
     table = FLAG_TABLES[engine]

@@ -54,7 +54,8 @@ def restore_layer_lists(header: Mapping[str, object], tensors: Mapping[str, obje
         shapes = (tensor_shapes.number_list(f"blk.{layer}.{tensor}.weight") for layer in range(layer_count))
         return [shape[-1] if shape else 0 for shape in shapes]
 
-    # If sliding-window layers have their own key length, recognise those layers by the size of their query norm.
+    # Work out which layers use sliding-window attention. That is possible if their key length differs from that of the
+    # other layers, because the size of a layer's tensor `attn_q_norm` equals its key length.
     full_length = metadata.number("attention.key_length") or metadata.number("embedding_length") // (heads or 1)
     sliding_length = metadata.number("attention.key_length_swa") or full_length
     key_lengths = [full_length] * layer_count
@@ -110,7 +111,8 @@ def _layer_cache_sizes(metadata: ModelMetadata, architecture: str, layer_count: 
 
     compression_ratios = metadata.number_list("attention.compress_ratios")[:layer_count]
     index_length = metadata.number("attention.indexer.key_length")
-    # Models with latent or compressed attention cache one vector for each token, which is counted as the key.
+    # Models with latent or compressed attention cache one vector per token instead of a key and a value. Count that
+    # vector as the key, and count no value.
     if compression_ratios or metadata.number("attention.key_length_mla"):
         value_length = 0
     yield from compressed_layers(compression_ratios, key_length, index_length)

@@ -18,10 +18,11 @@ def pickle_as_in(former_module: str, *kinds: type) -> None:
 
     The classes must all come from one module, and `former_module` must be a file that re-exports them.
 
-    This function also puts a stand-in for `former_module` into `sys.modules`. cloudpickle, dill and `inspect` look for
-    a class's module there without importing it, and the picklers would send a copy of the class if the module were
-    missing. Importing the file instead could deadlock with an unpickling thread, which imports the two modules in
-    reverse order.
+    A stand-in for `former_module` is put into `sys.modules`, because cloudpickle, dill and `inspect` look only there
+    for a class's module. Without it, the picklers would send a copy of the class.
+
+    The real file is not imported here. An unpickling thread imports the two modules in the opposite order, so the two
+    imports could deadlock.
     """
     real = vars(sys.modules[kinds[0].__module__])
     module = sys.modules.setdefault(former_module, ModuleType(former_module))

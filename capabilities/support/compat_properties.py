@@ -23,7 +23,7 @@ else:
     class overridable_property:  # noqa: N801 - the name is in lower case because this is a decorator, like `property`
         """A property without `__set__`, so that a program's subclass can still assign an attribute of the same name.
 
-        `cached_property` allows that too, but it needs a `__dict__`, and adds to the pickles of its instances.
+        `cached_property` allows that too, but it needs a `__dict__`, and its cached value would end up in pickles.
         """
 
         def __init__(self, read: Callable[[Any], object]) -> None:
@@ -37,13 +37,14 @@ else:
         def __get__(self, instance: object, owner: type) -> object:
             """Returns the property's value, unless a program's subclass has its own attribute of the same name."""
             if instance is None:
-                # If a dataclass subclass declares a field of this name, hide the property. The dataclass would take
-                # the property for the field's default value.
+                # Hide the property from a subclass that declares a field of the same name. `@dataclass` reads each
+                # field's default from the class, and would otherwise use this property object as the default.
                 if self._name in owner.__annotations__:
                     raise AttributeError(self._name)
                 return self
             if owner is not self._home:
-                # Prefer an attribute that the subclass gets from a later base class or from its `__getattr__`.
+                # A user's subclass may already provide this name, through another base class or through `__getattr__`.
+                # This property would hide that value, so look for it first.
                 with contextlib.suppress(AttributeError):
                     return getattr(super(self._home, instance), self._name)
                 with contextlib.suppress(AttributeError, KeyError):

@@ -1,7 +1,7 @@
 """Lets a before-fork hook block without losing an exception that a signal handler raises meanwhile.
 
-Python ignores an exception in a hook of `os.register_at_fork`, and forks anyway. A signal handler that runs during a
-hook's wait raises its exception there, so a program would outlive the `sys.exit` in its handler of SIGTERM.
+Python ignores exceptions in the hooks of `os.register_at_fork`, and forks anyway. Suppose that SIGTERM arrives while a
+hook waits, and its handler calls `sys.exit`. That exception would be lost, and the program would keep running.
 
 Here the outcome is as if the signal had come just before the fork: the code that forks gets the exception, and the
 child does no work. A trace function raises the exception at the first instruction after the fork, so that the `with`
@@ -20,11 +20,13 @@ from typing import Any
 
 
 class _ForkCallerTraceFunction(functools.partial[Any]):
-    """A trace function for the frame that calls `os.fork`. Its `__del__` restores the previous trace functions.
+    """A `sys.settrace` callback that is installed temporarily on the caller of `os.fork`, to raise an exception there.
 
-    The previous functions may belong to a debugger. This trace function cannot restore them while it runs, because it
-    raises an exception, and Python then switches tracing off. The class derives from `partial` instead of defining
-    `__call__`, because the exception's traceback would keep a method's `self` alive, and so delay `__del__`.
+    When a trace function raises, Python switches tracing off and drops the function. `__del__` then restores the
+    earlier trace functions, which may belong to a debugger.
+
+    The class derives from `partial` instead of defining `__call__`. The exception's traceback would keep the `self` of
+    such a method alive, and so delay `__del__`.
     """
 
     def install(self, forking: FrameType) -> None:
@@ -40,7 +42,7 @@ class _ForkCallerTraceFunction(functools.partial[Any]):
 
 
 def _noop_trace_function(_frame: FrameType, _event: str, _argument: object) -> None:
-    """Does nothing. Python calls a frame's trace function only if the thread has a trace function too."""
+    """Does nothing. Installing it switches tracing on for the thread, which a frame's own trace function requires."""
 
 
 def _raise_after_fork(error: BaseException, fork_offset: int, frame: FrameType, event: str, _argument: object) -> None:
@@ -88,8 +90,8 @@ def delay_forks(
             _ForkCallerTraceFunction(_raise_after_fork, error, forking.f_lasti).install(forking)
 
     def in_child() -> None:
-        # If an exception interrupted the wait, exit the child at once. The parent gets that exception instead of the
-        # child's pid, and the child may have inherited a lock that is still held.
+        # The parent is about to get an exception instead of this child's pid, so the child must not run. The wait did
+        # not finish, so the child may also have inherited a lock that is still held.
         if _was_fork_wait_interrupted():
             os._exit(1)
         after_in_child()

@@ -16,9 +16,8 @@ SHORT_UUID = 12
 NOT_UNDERSTOOD = "nothing in the task was understood"
 # A part of the warning that all GPUs are too old for a program. The client recognises that warning by this text.
 NEEDS_COMPUTE = "needs compute capability"
-# A node with a full disk cordons itself (stops taking new work), and ends its reason with this text. The CLI recognises
-# that cordon by this text, because it needs different advice: only freeing disk space lifts it, and `uncordon` does
-# not.
+# The end of the reason that a node gives when it stops taking work because its disk is full. The CLI looks for this
+# text, to advise freeing disk space instead of `uncordon`, which would not help.
 FOR_DISK_RESERVE = "(reserve.disk)"
 # The units in which tables show amounts of memory, as (size in MiB, symbol), largest first.
 _UNITS = ((1 << 20, "T"), (1 << 10, "G"))

@@ -4,8 +4,8 @@ At its exit, Python frees the state of all daemon threads. Before 3.11.6 and in 
 yet run then reads that state, and the process dies of SIGSEGV or SIGABRT (CPython's gh-108987). Debian 12 has 3.11.2.
 It happens on a busy machine, for example when an agent stops while an abandoned detection starts its probes.
 
-Importing this module is enough for the threads of `threading`. A bare thread is one that `threading` does not know:
-start it with `start_bare_thread`, not with `_thread.start_new_thread`.
+Importing this module protects all threads that `threading` starts. To start a thread without `threading`, use
+`start_bare_thread` instead of `_thread.start_new_thread`.
 """
 
 from __future__ import annotations
@@ -60,15 +60,16 @@ class _WaitForStartingThreadsAtExit:
     """
 
     def __del__(self) -> None:
-        # Do not wait if gevent or eventlet has replaced locks and threads. Their greenlets cannot cause the crash at
-        # exit, and waiting would let the program's greenlets run after its exit handlers.
+        # If `allocate_lock` is not the built-in, gevent or eventlet has replaced threads with greenlets. Only real
+        # threads can crash Python at exit, so there is no need to wait. Waiting would even resume the greenlets during
+        # shutdown.
         if not isinstance(_thread.allocate_lock, BuiltinFunctionType):
             return
         # Return before reading the clock if no thread is starting, because the program may have mocked the clock.
         if not _is_any_thread_starting():
             return
-        # Sleep by waiting for a held lock instead of calling `time.sleep`. A program may have let gevent or eventlet
-        # patch only `time.sleep`, which would then run its greenlets.
+        # Sleep by timing out on a lock that is already held. `time.sleep` may be patched by gevent or eventlet, and
+        # would then resume the program's greenlets during shutdown.
         pause = _thread.allocate_lock()
         pause.acquire()
         deadline = time.monotonic() + _WAIT_SECONDS

@@ -1,7 +1,7 @@
 """Parses a label's value from a flag, an environment variable or a file, and warns about likely mistakes.
 
-The rules are those of the requirement language, so the text that sets a label also finds it. There is one difference:
-text that needs quotes in a requirement, such as text with a space, needs no quotes here.
+Values are parsed as in a requirement, so a label that is set as `x=1` satisfies the requirement `x=1`. The only
+difference is that text with spaces or special characters needs no quotes here.
 
 Client commands import this module and must start quickly, so it does not import attrs.
 """
@@ -35,9 +35,10 @@ def parse_bool(text: str) -> bool | None:
 def label_from_text(given: str, *, literal: bool = False) -> CapValue:
     """Parses text into a label's value, ignoring surrounding whitespace.
 
-    `true` and `false` become Bools, and whole numbers without leading zeros become Ints. Quoted text and all other text
-    become Strs. `literal` is for the files of node-feature-discovery: a backslash is then an ordinary character, and a
-    number of more than 64 bits becomes a Str.
+    `true` and `false` become Bools, and whole numbers without leading zeros become Ints. All other text becomes a Str.
+
+    Pass `literal` for label files in the format of Kubernetes' node-feature-discovery. A backslash is then an ordinary
+    character, and a number of more than 64 bits becomes a Str.
 
     Raises:
         LabelTextError: the number has more than 64 bits, or the quoted text is malformed.

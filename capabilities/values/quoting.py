@@ -1,4 +1,7 @@
-"""Quotes and unquotes text. Requirements and labels share these rules, so the text that sets a label also finds it."""
+"""Quotes and unquotes text.
+
+Requirements and labels share these rules, so a quoted value means the same when a label is set and when it is tested.
+"""
 
 import re
 

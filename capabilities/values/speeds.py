@@ -1,4 +1,4 @@
-"""Defines the coarse speed classes by which the placement strategy `pack` and supervisors compare nodes."""
+"""Defines rough speed classes, from CPU only to a fast GPU, for comparing the nodes on which a workload could run."""
 
 from __future__ import annotations
 
@@ -8,8 +8,9 @@ import enum
 class NodeGpu(enum.StrEnum):
     """The class of a node's best GPU.
 
-    `SMALL_APU` is a processor's integrated GPU with few compute units, and `GRAPHICS` is a GPU that is only meant for a
-    display. Both are called *small GPUs*.
+    `SMALL_APU`: a GPU that is integrated into the processor and has few compute units.
+    `GRAPHICS`: a GPU that is only meant to drive a display.
+    `FAST`: any other GPU.
     """
 
     FAST = enum.auto()
@@ -29,8 +30,8 @@ class SpeedClass(enum.IntEnum):
     def from_run_mode(cls, run_mode: str | None, gpu: NodeGpu | None) -> SpeedClass:
         """Returns the speed class of a workload on a node whose best GPU is `gpu`.
 
-        `run_mode` says how the workload's model runs on the node. Pass "cpu" for a workload that has no model and uses
-        no GPU.
+        `run_mode` is "cpu" if the workload uses no GPU, and "offload" if only a part of its model fits on the GPU. Any
+        other value means that it runs on the GPU.
         """
         if run_mode in ("cpu", "offload"):
             return cls[run_mode.upper()]

@@ -1,7 +1,7 @@
-"""Maps the names that other systems use for facts about a machine to shoal's own (*native*) names.
+"""Translates the label keys and values of other systems, such as Kubernetes, Nomad and Slurm, to shoal's own.
 
-The selector parser translates only the keys in `KUBERNETES`, because their values match shoal's. Error hints use all
-the tables. The builder methods of a requirement also translate values, with `native_value`.
+Only the keys in `KUBERNETES` are translated automatically, in label selectors, because their values match shoal's.
+Other keys are only suggested in error hints. `native_value` translates values for requirements built in Python.
 """
 
 # Maps Kubernetes node labels to the shoal labels that have the same values. The Kubernetes labels are set by the
@@ -22,8 +22,8 @@ KUBERNETES = {
     "feature.node.kubernetes.io/cpu-cpuid.FMA3": "cpu_feature_fma",
 }  # fmt: skip
 
-# Maps other systems' keys, in lower case, to shoal's keys. This table is only for error hints: fuzzy matching would
-# miss these keys, or their values have a different format from shoal's.
+# Maps other systems' keys, in lower case, to the shoal key that a "did you mean" hint suggests. A search for similar
+# spellings would miss many of them. They are not translated automatically, because their values may differ in format.
 _KEYS_FOR_HINTS = {
     # Everyday words
     "cpus": "cpu_count", "ncpus": "cpu_count", "cores": "cpu_physical", "sockets": "cpu_sockets", "ram": "ram_mb",
