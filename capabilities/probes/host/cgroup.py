@@ -1,10 +1,10 @@
-"""Finds the cgroups of this process, and the CPU and memory limits of those cgroups and their ancestors.
+"""Finds the cgroups of this process, and the CPU and memory limits that they impose.
 
-cgroup v1 has one hierarchy for each controller, v2 has one for all, and hybrid systems have both. A container sees its
-own cgroup at the root of the mount. So every directory from the process's cgroup up to the root is read, and the lowest
-limit applies. `cpu.shares` and `cpu.weight` are weights, not limits.
+A limit can be set on the process's own cgroup or on any ancestor, so all visible ancestors are read, and the lowest
+limit applies. A container sees its own cgroup at the root of the mount. `cpu.shares` and `cpu.weight` are relative
+priorities, not limits.
 
-`survey` runs this module as a probe; `cpu`, `memory`, `resizing` and `vitals/` use the limits.
+cgroup v1 has one hierarchy for each controller, v2 has one for all, and hybrid systems have both.
 """
 
 import math
@@ -26,28 +26,29 @@ MAX_DEPTH = 64
 MAX_HIERARCHIES = 64
 # A memory limit of this size or more means unlimited. Kernels write about 2^63 or 2^64; no machine has 2^60 bytes.
 UNLIMITED_BYTES = 2**60
-# Fraction of a memory limit up to which active page cache counts as used. The kernel can reclaim that cache, but
-# running programs need some of it, such as their code. MemAvailable keeps a similar reserve.
+# When computing the free memory of a cgroup, keep this fraction of its limit in reserve for active page cache. The
+# kernel could reclaim that cache, but running programs need some of it for their code. MemAvailable does similarly.
 CACHE_RESERVE_FRACTION = 1 / 32
 # The kernel's default period of a CPU quota. It is assumed if the cgroup's files give no period.
 PERIOD_MICROSECONDS = 100_000
 # The kernel's defaults of cpu.shares (version 1) and cpu.weight (version 2).
 DEFAULT_SHARES, DEFAULT_WEIGHT = 1024, 100
-# The kernel's range of cpu.shares. The lowest value means that no CPU was requested.
+# The kernel's range of `cpu.shares`. A container that requested no CPU gets the lowest value.
 MIN_SHARES, MAX_SHARES = 2, 262_144
 # The mount point of cgroup v2 on systems that also mount cgroup v1.
 HYBRID_V2_MOUNT = "/sys/fs/cgroup/unified"
-# Matches the cgroup paths that Docker and Podman create. In these cgroups, the CPU weight tells how many CPUs the
-# container requested. The weight of a service or session does not.
+# Matches the cgroup paths that Docker and Podman create. There, the CPU weight tells how many CPUs the container
+# requested. In the cgroup of a systemd service or login session, the weight is only a priority.
 _CONTAINER_CGROUP = re.compile(r"/docker(?:/|-[0-9a-f]{12})|/libpod[-_]")
 # Matches the cgroup paths of orchestrators that set a CPU weight for every container, at 1024 shares per CPU.
 _ORCHESTRATOR_CGROUP = re.compile(r"kubepods|^/ecs/|^/mesos/")
 # Environment variables that show that ECS or Mesos runs this container.
 ORCHESTRATOR_VARIABLES = ("ECS_CONTAINER_METADATA_URI_V4", "ECS_CONTAINER_METADATA_URI", "MESOS_TASK_ID")
-# Nomad sets this environment variable in its tasks. Nomad's CPU weights stand for MHz, not for CPUs.
+# An environment variable that shows that Nomad runs this process. Nomad derives the cgroup's CPU weight from MHz, so
+# the weight cannot be converted to a number of CPUs.
 NOMAD_VARIABLE = "NOMAD_ALLOC_ID"
-# Kinds of containers that run a whole operating system. Their CPU weights are priorities that an administrator chose,
-# not CPU requests.
+# Kinds of containers that run a whole operating system. Their cgroup CPU weight is a priority that an administrator
+# chose, so it does not tell how many CPUs the container requested.
 SYSTEM_CONTAINERS = frozenset({"lxc", "lxd", "incus", "systemd-nspawn", "openvz"})
 ONLINE_CPUS = "/sys/devices/system/cpu/online"
 
@@ -58,8 +59,8 @@ class Cgroups:
 
     `v1_dirs`: the cgroup v1 directories, by controller.
     `v2_dirs`: the cgroup v2 directories.
-    `is_container`: a container runtime may have created the cgroups, so a CPU weight stands for a CPU request.
-    `is_orchestrated`: an orchestrator sets a weight for every container, so even the default weight is a CPU request.
+    `is_container`: the cgroup's path suggests a container, such as one of Docker or Podman.
+    `is_orchestrated`: the cgroup's path shows that Kubernetes, ECS or Mesos runs the container.
     """
 
     version: int | None
@@ -104,10 +105,14 @@ class MemoryLimit:
 
 
 def detect_cgroup_settings(probe: ProbeRun) -> None:
-    """Sets the label `cgroup_version` and, in a container that has a CPU request, `cpu_guaranteed_milli`."""
+    """Detects the cgroup version, and how much CPU the surrounding container has requested, if any.
+
+    Sets the labels `cgroup_version` and `cpu_guaranteed_milli`.
+    """
     cgroups = find_cgroups(probe)
     probe.set_label("cgroup_version", cgroups.version, "/proc/self/cgroup")
 
+    # Container runtimes store a CPU request as the cgroup's CPU weight. Elsewhere, the weight is not a number of CPUs.
     kind, _ = container_kind(probe)
     orchestrated = (
         cgroups.is_orchestrated or kind == "kubernetes" or any(map(probe.facades.environment, ORCHESTRATOR_VARIABLES))
@@ -119,7 +124,7 @@ def detect_cgroup_settings(probe: ProbeRun) -> None:
     if milli is None:
         return
 
-    # A CPU weight can imply more CPUs than are online, or than the quota allows, so cap the request at both.
+    # The container may have requested more CPUs than it can get, so cap the request at the online CPUs and the quota.
     if online := probe.read_range_list(ONLINE_CPUS):
         milli = min(milli, len(online) * 1000)
     quota, _ = cpu_quota_milli(probe, cgroups)
@@ -168,9 +173,9 @@ def cpu_quota_milli(probe: ProbeRun, cgroups: Cgroups) -> tuple[int | None, str]
 
 
 def quota_path_and_cpu_seconds_used(probe: ProbeRun, cgroups: Cgroups) -> tuple[str, float] | None:
-    """Returns the path of the lowest CPU quota's file, and the CPU seconds that its cgroup has used.
+    """Reads how much CPU time the cgroup with the lowest CPU quota has used.
 
-    Returns None if there is no quota, or the usage cannot be read.
+    Returns (path of the quota's file, CPU seconds), or None if there is no quota or the usage cannot be read.
     """
     version, directories = cgroups.version_and_dirs("cpu")
     _, path = cpu_quota_milli(probe, cgroups)
@@ -180,8 +185,8 @@ def quota_path_and_cpu_seconds_used(probe: ProbeRun, cgroups: Cgroups) -> tuple[
     if version == 2:
         microseconds = _stat_file_value(probe.read_text(f"{directory}/cpu.stat"), "usage_usec")
         return None if microseconds is None else (path, microseconds / 1e6)
-    # cgroup v1 counts CPU time in the `cpuacct` controller, which may be mounted separately from `cpu`. Pair the
-    # directories of the two hierarchies by their depth.
+    # cgroup v1 reports CPU time in the `cpuacct` controller, which may have its own directory tree. Use the `cpuacct`
+    # directory at the same depth as the directory that sets the quota.
     cpuacct_dirs = cgroups.v1_dirs.get("cpuacct", ())
     cpuacct_dir = dict(zip(reversed(directories), reversed(cpuacct_dirs), strict=False)).get(directory)
     nanoseconds = probe.read_int(f"{cpuacct_dir}/cpuacct.usage") if cpuacct_dir else None
@@ -226,10 +231,10 @@ def memory_limits(probe: ProbeRun, cgroups: Cgroups) -> Iterator[MemoryLimit]:
 
 
 def _inherited_cgroup_v1_memory_limit(probe: ProbeRun, directories: tuple[str, ...]) -> Iterator[MemoryLimit]:
-    """Yields the lowest memory limit of all cgroup v1 ancestors, including those that a container cannot see.
+    """Yields the effective cgroup v1 memory limit, which may come from a parent cgroup outside the container.
 
-    The kernel reports this limit in memory.stat of the innermost visible cgroup. How much of the limit other cgroups
-    use is unknown.
+    The limit is read from memory.stat of the innermost readable cgroup. Other cgroups may share the limit, and their
+    usage is unknown.
     """
     statistics = ((directory, probe.read_text(f"{directory}/memory.stat")) for directory in directories)
     directory, text = next(
@@ -249,9 +254,9 @@ def _stat_file_value(text: str | None, key: str) -> int | None:
 
 
 def _cpu_request_milli(probe: ProbeRun, cgroups: Cgroups, *, orchestrated: bool) -> tuple[int | None, str]:
-    """Returns the container's CPU request in milli-CPUs, derived from its cgroup weight, and the weight's file.
+    """Computes how much CPU the container requested, from the CPU weight that its runtime gave to the cgroup.
 
-    The request is None if the weight shows that no CPU was requested.
+    Returns (thousandths of a CPU, path of the weight's file). The amount is None if no request is found.
     """
     version, directories = cgroups.version_and_dirs("cpu")
     for directory in directories:
@@ -259,7 +264,8 @@ def _cpu_request_milli(probe: ProbeRun, cgroups: Cgroups, *, orchestrated: bool)
         weight = probe.read_int(path)
         if weight is None:
             continue
-        # The default weight is a CPU request only under an orchestrator, which sets the weight of every container.
+        # The kernel's default weight usually means that nobody requested CPU. But an orchestrator such as Kubernetes
+        # always sets the weight, so there the default value is a real request.
         is_default = weight == (DEFAULT_WEIGHT if version == 2 else DEFAULT_SHARES)
         if weight <= 0 or (is_default and not orchestrated):
             return None, path
@@ -271,10 +277,11 @@ def _cpu_request_milli(probe: ProbeRun, cgroups: Cgroups, *, orchestrated: bool)
 
 
 def _cpu_weight_to_min_shares(weight: int) -> int:
-    """Returns the smallest `cpu.shares` value that a container runtime converts to this `cpu.weight`.
+    """Converts a cgroup v2 `cpu.weight` back to cgroup v1 `cpu.shares`, choosing the lowest value that fits.
 
-    Older runtimes (runc before 1.3.2, crun before 1.23) convert linearly. Newer ones use a curve that maps 1024 shares
-    to a weight of 100. A container cannot tell which runtime started it, so the smaller of the two results is returned.
+    Container runtimes convert shares to a weight in two ways. Older ones (runc before 1.3.2, crun before 1.23) use a
+    linear formula. Newer ones use a curve that maps 1024 shares to a weight of 100. A container cannot tell which
+    runtime started it, so both formulas are inverted, and the smaller result is returned.
     """
     by_line = MIN_SHARES + (weight - 1) * 262_142 // 9999
     by_curve = MIN_SHARES + bisect_left(range(MIN_SHARES, MAX_SHARES + 1), weight, key=_cpu_shares_to_weight)
@@ -341,11 +348,10 @@ def _find_cgroup_v1_mount(probe: ProbeRun, mounts: list[Mount], controller: str)
 
 
 def _cgroup_dir_and_ancestors(mount: Mount, path: str) -> tuple[str, ...]:
-    """Returns the directory of the cgroup `path` and those of its ancestors, up to the mount point.
+    """Returns the directory of a cgroup, followed by its parent directories up to the mount point.
 
-    `path` comes from /proc/self/cgroup. The mount shows only the cgroups under `mount.root`. A process that was moved
-    out of its cgroup namespace has a path such as `/../x`; for any path outside the mount, only the mount point is
-    returned.
+    `path` is the cgroup's path from /proc/self/cgroup. If the cgroup lies outside the mount, only the mount point is
+    returned. For example, a process that was moved out of its cgroup namespace has a path such as `/../x`.
     """
     root = mount.root.rstrip("/")
     if ".." in path.split("/") or not (path + "/").startswith(root + "/"):

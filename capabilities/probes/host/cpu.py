@@ -1,7 +1,4 @@
-"""Detects processors: their number, how many may be used, topology, and frequency.
-
-`survey` runs it as a probe.
-"""
+"""Detects the CPUs: how many exist, how many this process may use, their topology, and their frequency."""
 
 from collections.abc import Iterable
 from operator import itemgetter
@@ -16,15 +13,15 @@ from .system import kernel_major_minor, normalise_arch
 CPU = "/sys/devices/system/cpu"
 NODE = "/sys/devices/system/node"
 
-# The kernel's maximum number of CPUs (NR_CPUS). It caps the CPUs taken from sysconf and the affinity mask, because each
-# CPU costs several file reads.
+# The highest number of CPUs that Linux supports (NR_CPUS). Larger results of sysconf and sched_getaffinity are cut off,
+# because detection reads several files for each CPU.
 MAX_CPUS = 8192
 
 # Architectures that describe their hardware in a device tree, unless the machine has ACPI.
 DEVICE_TREE_ARCHITECTURES = ("arm", "riscv")
 ACPI = "/sys/firmware/acpi/tables"
-# The first kernel version that does not report a device tree's CPU clusters as packages (sockets). See the Linux commit
-# "arch_topology: Don't set cluster identifier as physical package identifier".
+# The first Linux version that counts CPU sockets correctly from a device tree. Older kernels report each cluster of
+# cores as a socket. See the commit "arch_topology: Don't set cluster identifier as physical package identifier".
 RELIABLE_PACKAGES_KERNEL = (5, 19)
 # The sysfs files that together identify the package (socket) of a CPU. Most architectures have only the last file.
 PACKAGE_FILES = ("drawer_id", "book_id", "physical_package_id")
@@ -34,7 +31,7 @@ SLOWEST_MHZ, FASTEST_MHZ = 50, 20_000
 
 
 def detect_cpus(probe: ProbeRun) -> None:
-    """Sets the labels `numa_*` and `cpu_*`, except `cpu_guaranteed_milli`, which the cgroup probe sets."""
+    """Detects the number, topology, frequency, model and features of the CPUs, and sets `cpu_*` and `numa_*` labels."""
     if not probe.on_linux:
         _detect_on_non_linux(probe)
         return
@@ -55,10 +52,11 @@ def detect_cpus(probe: ProbeRun) -> None:
 
 
 def _online_cpus(probe: ProbeRun, listed: frozenset[int], allowed: frozenset[int]) -> tuple[frozenset[int], str]:
-    """Returns the numbers of the online CPUs, and where they were read.
+    """Returns the ids of the online CPUs, and the file or call that gave them.
 
-    If sysfs does not list them, the largest set from /proc/cpuinfo, the affinity mask and sysconf is used. These
-    sources can show too few CPUs, but never too many. On Android, /proc/cpuinfo shows one CPU of eight.
+    If sysfs does not list them, falls back to /proc/cpuinfo (`listed`), the affinity mask (`allowed`) or sysconf. The
+    largest of these sets wins, because each can omit CPUs, but never invents any. On Android, for example,
+    /proc/cpuinfo shows one CPU of eight.
     """
     online = probe.read_range_list(ONLINE_CPUS)
     if online:
@@ -78,9 +76,10 @@ def _cpu_affinity(probe: ProbeRun) -> frozenset[int]:
 
 
 def _online_cpus_in_kernel_numbering(online: frozenset[int], allowed: frozenset[int]) -> frozenset[int]:
-    """Returns the online CPUs in the kernel's numbering, which the per-CPU sysfs files use; empty when unknown.
+    """Returns the real ids of the online CPUs, as needed to read their sysfs files. The set is empty if unknown.
 
-    In a container, LXCFS renumbers the `online` list, but not the affinity mask (`allowed`) or the per-CPU files.
+    In a container, LXCFS (which emulates parts of /proc and /sys) may renumber the CPUs in `online`. The affinity mask
+    `allowed` always has the real ids, so it is used instead if it has the same size.
     """
     if not online or allowed <= online:
         return online
@@ -88,10 +87,11 @@ def _online_cpus_in_kernel_numbering(online: frozenset[int], allowed: frozenset[
 
 
 class CpuSets(NamedTuple):
-    """The sets of CPU numbers that determine how many CPUs this process can use. A set is empty if it is unknown.
+    """The sets of CPU ids that determine which CPUs this process can use. A set is empty if it is unknown.
 
-    `available`: the online CPUs within the cgroup's cpuset. `allowed`: the affinity mask. `isolated`: the CPUs of the
-    boot parameter `isolcpus`, to which the kernel moves no process by itself.
+    `available`: the online CPUs within the cgroup's cpuset.
+    `allowed`: the affinity mask.
+    `isolated`: the CPUs that the boot parameter `isolcpus` excludes from normal scheduling.
     """
 
     available: frozenset[int] = frozenset()
@@ -127,8 +127,8 @@ def _usable_millicpus_and_source(
     cpuset, cpuset_path = read_cpuset(probe, cgroups)
     if cpuset and (not usable or not usable <= cpuset):
         usable, source = _common_cpus_or_smaller_set_if_disjoint(usable, cpuset), cpuset_path
-    # Cap the usable CPUs at the number of online CPUs. Do not intersect the two sets, because in a container LXCFS
-    # renumbers the online CPUs but not the affinity mask.
+    # No more CPUs are usable than are online. Compare only the sizes of the sets: in a container, LXCFS may renumber
+    # the online CPUs, so their ids need not match those in the affinity mask.
     if online and (not usable or (not usable <= online and len(online) <= len(usable))):
         usable, source = online, ONLINE_CPUS
     milli = len(usable) * 1000
@@ -144,11 +144,11 @@ def _common_cpus_or_smaller_set_if_disjoint(first: frozenset[int], second: froze
 
 
 def _set_topology_labels(probe: ProbeRun, cpuinfo_numbers: frozenset[int], online: frozenset[int], arch: str) -> None:
-    """Sets the labels for the number of physical cores, for SMT, and for hybrid (fast and slow) cores.
+    """Detects the number of physical cores, hyper-threading (SMT), and whether there are both fast and slow cores.
 
-    `online` has the online CPUs as sysfs numbers them, and `cpuinfo_numbers` as /proc/cpuinfo numbers them.
+    `online` and `cpuinfo_numbers` both hold the online CPUs: with their ids in sysfs, and in /proc/cpuinfo.
     """
-    # Identify the physical core of each CPU by its lowest sibling thread, or else by its package and core ids.
+    # Map each logical CPU to an id of its physical core: the lowest CPU number on that core, or else (socket, core id).
     core_by_cpu: dict[int, object] = {}
     has_sibling_threads = False
     for cpu in sorted(online):
@@ -176,10 +176,10 @@ def _set_topology_labels(probe: ProbeRun, cpuinfo_numbers: frozenset[int], onlin
 
 
 def _set_socket_count(probe: ProbeRun, online: frozenset[int], arch: str) -> None:
-    """Sets `cpu_sockets` to the number of processor packages, unless the kernel may be counting CPU clusters."""
+    """Sets the label `cpu_sockets`, unless the kernel may be misreporting clusters of cores as separate sockets."""
     packages: set[tuple[int | None, ...]] = set()
     for cpu in sorted(online):
-        # On IBM Z, a package's id is unique only within its book and drawer, so several ids identify a package.
+        # IBM mainframes group their sockets in "books" and "drawers", so all three ids are needed to identify a socket.
         ids = tuple(probe.read_int(f"{CPU}/cpu{cpu}/topology/{name}") for name in PACKAGE_FILES)
         package_id = ids[-1]
         if package_id is not None and package_id >= 0:
@@ -209,7 +209,7 @@ def _may_report_core_clusters_as_sockets(probe: ProbeRun, online: frozenset[int]
 def _set_topology_from_cpuinfo(probe: ProbeRun, online: frozenset[int]) -> None:
     """Sets the core, socket and SMT labels from /proc/cpuinfo, for x86 and s390x without topology files in sysfs."""
     processors = [processor for processor in read_processors(probe) if processor.number in online]
-    # On IBM Z, a socket's id is unique only within its book and drawer, so all three ids identify the socket.
+    # IBM mainframes group their sockets in "books" and "drawers", so all three ids are needed to identify a socket.
     packages = [
         tuple(processor.fields.get(name) for name in ("drawer id", "book id", "physical id"))
         for processor in processors
@@ -225,17 +225,17 @@ def _set_topology_from_cpuinfo(probe: ProbeRun, online: frozenset[int]) -> None:
 
 
 def _set_hybrid_core_labels(probe: ProbeRun, online: frozenset[int], cores: dict[int, object], arch: str) -> None:
-    """Sets whether the CPU has both performance and efficiency cores, and how many of each.
+    """Sets labels for whether the CPU has both performance and efficiency cores, and for the number of each.
 
-    SMT is not used as evidence of a core's kind.
+    A core's kind is never guessed from whether the core has hyper-threading.
     """
-    # A hybrid Intel CPU has one performance monitoring unit (PMU) for each kind of core.
+    # On a hybrid Intel CPU, sysfs lists the performance cores under `cpu_core`, and the others under `cpu_atom`.
     fast = probe.read_range_list("/sys/devices/cpu_core/cpus")
     slow = probe.read_range_list("/sys/devices/cpu_atom/cpus")
     source = "/sys/devices/cpu_core, cpu_atom"
     is_hybrid = probe.exists("/sys/devices/cpu_core") and probe.exists("/sys/devices/cpu_atom")
     if not is_hybrid and not (fast and slow):
-        # Without Intel's PMUs, tell fast from slow cores by the capacity that the kernel reports for each CPU.
+        # On other CPUs, tell fast from slow cores by `cpu_capacity`, the kernel's rating of each core's speed.
         source = f"{CPU}/cpu*/cpu_capacity"
         fast, slow = _fast_and_slow_cpus(probe, online)
         has_capacities = bool(slow)
@@ -277,7 +277,7 @@ def _set_frequency_labels(probe: ProbeRun, online: frozenset[int]) -> None:
     ]
     bases = [_read_mhz(probe, f"{path}/base_frequency") for path in policies]
     if not any(bases):
-        # Fall back to ACPI CPPC, which reports MHz where cpufreq reports kHz.
+        # The cpufreq driver reports no base frequency, so use the firmware's (ACPI) value, which is already in MHz.
         bases = [_read_mhz(probe, f"{CPU}/cpu{cpu}/acpi_cppc/nominal_freq", divisor=1) for cpu in sorted(online)]
     for key, readings in (("cpu_max_mhz", maxima), ("cpu_base_mhz", bases)):
         probe.set_label(key, *max(filter(None, readings), key=itemgetter(0), default=(None, "")))

@@ -1,7 +1,4 @@
-"""Detects memory: total, effective limit of all control groups, available memory, swap, huge pages.
-
-`survey` runs it as a probe; `vitals/sampler` and the GPU probes read sizes with it.
-"""
+"""Detects the machine's RAM, its cgroup limit, the available memory, swap, and huge pages."""
 
 import re
 from collections.abc import Mapping, Sequence
@@ -63,7 +60,10 @@ def machine_memory_mb(probe: ProbeRun) -> int | None:
 def set_available_memory(
     probe: ProbeRun, sizes: Mapping[str, int], limits: Sequence[MemoryLimit], *, has_zfs: bool
 ) -> None:
-    """Sets `ram_available_mb` to the machine's available memory, or to what is free under a cgroup limit if less."""
+    """Records in `ram_available_mb` how much more memory this process could use.
+
+    That is the smallest of the machine's available memory and the memory left under each cgroup limit.
+    """
     available = _available_bytes(sizes)
     if available is not None:
         available = min(sizes["MemTotal"], available + (_shrinkable_zfs_cache(probe) if has_zfs else 0))
@@ -83,7 +83,7 @@ def is_zfs_cache_counted_in_meminfo(probe: ProbeRun) -> bool:
 
 
 def _shrinkable_zfs_cache(probe: ProbeRun) -> int:
-    """Returns the bytes of ZFS's cache (ARC) above its minimum. ZFS frees them on demand; MemAvailable omits them."""
+    """Returns how many bytes ZFS would release from its cache (ARC) on demand. MemAvailable does not include them."""
     sizes = dict(_ZFS_SIZE.findall(probe.read_text(ZFS_CACHE, quiet=ANY_ERROR) or ""))
     return max(0, int(sizes["size"]) - int(sizes["c_min"])) if len(sizes) == 2 else 0
 
@@ -98,7 +98,7 @@ def _available_bytes(sizes: Mapping[str, int]) -> int | None:
     if free is None or free > total:
         return None
     pages = sizes.get("Active(file)", 0) + sizes.get("Inactive(file)", 0)
-    # Count half of the reclaimable slab memory as available, like the kernel's own estimate.
+    # Like the kernel's own estimate, count half of the reclaimable kernel caches (`SReclaimable`) as available.
     return min(total, free + pages + sizes.get("SReclaimable", 0) // 2)
 
 
@@ -116,9 +116,9 @@ def set_ram_labels(probe: ProbeRun, total: int | None, limits: Sequence[MemoryLi
 
 
 def _set_huge_page_labels(probe: ProbeRun) -> None:
-    """Sets the number of huge pages of each size.
+    """Sets a label with the number of huge pages for each page size.
 
-    The machine-wide counters are read, because a NUMA node without memory has no directory for huge pages.
+    Reads the machine's totals instead of adding up the NUMA nodes, because a node without memory lacks these counters.
     """
     for key, directory in HUGE_PAGES.items():
         path = f"/sys/kernel/mm/hugepages/{directory}/nr_hugepages"

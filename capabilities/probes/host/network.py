@@ -1,7 +1,4 @@
-"""Detects active network links and RDMA ports.
-
-`survey` runs it as a probe.
-"""
+"""Detects the speed of the active network links, and the RDMA ports, such as InfiniBand."""
 
 import re
 from collections.abc import Sequence
@@ -23,7 +20,10 @@ _RATE = re.compile(r"([0-9]{1,6})(?:\.[0-9]+)?\s*Gb/sec")
 
 
 def detect_network_hardware(probe: ProbeRun) -> None:
-    """Sets `net_max_mbps`, `rdma_*` and `infiniband`."""
+    """Detects the fastest network link and the RDMA ports.
+
+    Sets the labels `net_max_mbps`, `rdma_*` and `infiniband`.
+    """
     if not probe.on_linux:
         return
     speeds = {name: speed for name in probe.list_dir(NET) or () if (speed := _link_speed_mbps(probe, f"{NET}/{name}"))}
@@ -67,16 +67,16 @@ def _set_rdma_labels(probe: ProbeRun) -> None:
     rates = [int(rate[1]) for port in active if (rate := _RATE.match(probe.read_sysfs(f"{port}/rate") or ""))]
     probe.set_label("rdma_devices", len(devices), RDMA)
     probe.set_label("rdma_active_ports", len(active), RDMA)
-    # Leave `infiniband` unset if no port is known to be InfiniBand and some port does not report its link layer.
+    # If no port reports InfiniBand but some port's type is unknown, the answer is unknown, so leave the label unset.
     infiniband = "InfiniBand" in layers
     probe.set_label("infiniband", None if None in layers and not infiniband else infiniband, RDMA)
     probe.set_label("rdma_max_gbps", max(rates, default=None), RDMA)
 
 
 def _without_virtual_functions(probe: ProbeRun, devices: Sequence[str]) -> list[str]:
-    """Removes each SR-IOV virtual function whose physical device is also in `devices`.
+    """Returns the RDMA devices without duplicates that are SR-IOV virtual functions of another listed device.
 
-    A virtual machine sees only the virtual function, so there it is kept.
+    A virtual function is kept if its physical device is not listed, as in a virtual machine.
     """
     cards = {probe.link_basename(f"{RDMA}/{device}/device") for device in devices} - {None}
     return [device for device in devices if probe.link_basename(f"{RDMA}/{device}/device/physfn") not in cards]

@@ -1,8 +1,6 @@
-"""Detects hypervisor, cloud, container, WSL, TPM, and whether virtual machines can run.
+"""Detects where this process runs (hypervisor, cloud, container, WSL), and whether it has a TPM and KVM.
 
-Clouds are identified by firmware tables, without network requests.
-
-`survey` runs it as a probe; `cgroup`, `gpu/amd` and `gpu/nvidia` use `container_kind`.
+Clouds are identified by firmware tables (DMI), without network requests.
 """
 
 import errno
@@ -27,13 +25,13 @@ HYPERVISORS_BY_DMI_TEXT = (
     ("BHYVE", "bhyve"), ("Hyper-V", "hyperv"), ("Apple Virtualization", "apple"), ("QEMU", "qemu"),
 )  # fmt: skip
 
-# Hypervisors whose firmware name proves a virtual machine, even if they hide the processor's hypervisor flag.
+# If the firmware names one of these hypervisors, the machine is virtual, even if its CPU lacks the `hypervisor` flag.
 CONCLUSIVE_HYPERVISORS = frozenset({"vmware", "virtualbox", "bochs", "parallels", "bhyve", "qemu"})
 
 # Pairs of (clock source, hypervisor). Each clock source exists only in guests of that hypervisor.
 GUEST_CLOCKS = (("kvm-clock", "kvm"), ("hyperv", "hyperv"), ("xen", "xen"))
 
-# Rows: (DMI file, prefix of its content, cloud). One matching row identifies the cloud.
+# Identifies cloud providers by the firmware's DMI fields. Each row is (field, prefix of its value, provider).
 CLOUDS = (
     ("sys_vendor", "Amazon EC2", "aws"), ("bios_vendor", "Amazon EC2", "aws"), ("product_version", "amazon", "aws"),
     ("product_name", "Google Compute Engine", "gcp"), ("sys_vendor", "DigitalOcean", "digitalocean"),
@@ -49,7 +47,7 @@ CLOUDS = (
     ("product_name", "OpenStack", "openstack"), ("sys_vendor", "Yandex", "yandex"),
     ("sys_vendor", "Nutanix", "nutanix"),
 )  # fmt: skip
-# The DMI asset tag that identifies Azure. The vendor name cannot, because all Hyper-V machines have the same one.
+# The firmware's asset tag on Azure machines. Their vendor name is no help, because every Hyper-V guest has the same.
 AZURE_TAG = "7783-7084-3265-9085-8269-3286-77"
 
 # Matches the product name of a physical machine at Google or Amazon.
@@ -67,23 +65,26 @@ RUNTIMES_BY_CGROUP = (
     (re.compile(r"/garden/"), "garden"),
     (re.compile(r"cri-containerd-[0-9a-f]{12}"), "containerd"),
 )
-# Pairs of (part of a bind mount's source path, container runtime). A runtime bind-mounts files such as /etc/hosts into
-# its containers, so their source path identifies it.
+# Pairs of (part of a host path, container runtime). A runtime bind-mounts files such as /etc/hosts into its containers,
+# and the file's path on the host reveals which runtime it is.
 RUNTIMES_BY_MOUNT_SOURCE = (
     ("/kubelet/pods/", "kubernetes"),
     ("/docker/containers/", "docker"),
     ("/overlay-containers/", "podman"),
 )
 MOUNTED_FILES = frozenset({"/etc/hosts", "/etc/hostname", "/etc/resolv.conf"})
-# Maps the names that container managers declare to the label `container_kind`, where the two differ. WSL maps to None,
-# because it is not a container.
+# Translates the name that a container manager reports to the value of the label `container_kind`. Other names are used
+# as they are. WSL maps to None, because it is not a container.
 CONTAINER_KIND_ALIASES: dict[str, str | None] = {"wsl": None, "lxc-libvirt": "lxc"}
 # Generic container kinds that name no runtime. They are used only if nothing more specific is found.
 GENERIC_CONTAINER_KINDS = frozenset({"oci", "other", "container-other"})
 
 
 def detect_virtualisation_and_platform(probe: ProbeRun) -> None:
-    """Sets `virt`, `cloud`, `container*`, `wsl`, `kvm` and `tpm`. A physical machine has no `virt`."""
+    """Detects the hypervisor, cloud provider, container and WSL, and whether KVM and a TPM are available.
+
+    Sets the labels `virt`, `cloud`, `container*`, `wsl`, `kvm` and `tpm`. On a physical machine, `virt` stays unset.
+    """
     if not probe.on_linux:
         return
     firmware = _read_dmi_fields(probe)
@@ -91,7 +92,8 @@ def detect_virtualisation_and_platform(probe: ProbeRun) -> None:
     probe.set_label("wsl", wsl, KERNEL_RELEASE)
     virt, source = _detect_hypervisor(probe, firmware, normalise_arch(probe.facades.uname().machine))
     if virt == "vm-other" and wsl:
-        # Containers on WSL do not see the clock source that identifies Hyper-V, so report WSL as the hypervisor.
+        # The hypervisor was not identified, as happens in a container on WSL, which cannot see Hyper-V's clock source.
+        # Report "wsl" instead.
         virt, source = "wsl", KERNEL_RELEASE
     elif virt is None and wsl and "WSL2" in (probe.read_line(KERNEL_RELEASE) or ""):
         virt, source = "hyperv", KERNEL_RELEASE
@@ -114,9 +116,9 @@ def _read_dmi_fields(probe: ProbeRun) -> dict[str, str]:
 
 
 def _detect_hypervisor(probe: ProbeRun, firmware: dict[str, str], arch: str) -> tuple[str | None, str]:
-    """Returns the name of the hypervisor, or None on a physical machine, and the file that shows it.
+    """Returns (name of the hypervisor, file that shows it). The name is None on a physical machine.
 
-    Xen, the device tree and IBM Z name the hypervisor directly, so they are checked before the less reliable hints.
+    First checks the files that name the hypervisor directly, and only then guesses from less reliable hints.
     """
     if probe.read_line("/sys/hypervisor/type") == "xen":
         # Xen's control domain (dom0) runs on the hypervisor, but counts as the physical host.
@@ -131,10 +133,10 @@ def _detect_hypervisor(probe: ProbeRun, firmware: dict[str, str], arch: str) -> 
 
 
 def _guess_hypervisor_and_source(probe: ProbeRun, firmware: dict[str, str], arch: str) -> tuple[str | None, str]:
-    """Infers the hypervisor from the CPU's hypervisor flag, the clock source and the DMI fields, in that order.
+    """Guesses the hypervisor from indirect hints. Returns (its name, or None on a physical machine; the file used).
 
-    Returns its name, or None on a physical machine, and the source. DMI comes last, because clouds give their physical
-    and virtual machines the same vendor name.
+    The hints are the CPU's `hypervisor` flag, the clock source, and the vendor in the firmware (DMI). The vendor comes
+    last, because clouds give their physical and virtual machines the same vendor name.
     """
     processors = read_processors(probe)
     has_flag = has_hypervisor_flag(processors)
@@ -142,7 +144,7 @@ def _guess_hypervisor_and_source(probe: ProbeRun, firmware: dict[str, str], arch
     dmi_text = " ".join(firmware.get(name, "") for name in dmi_fields)
     from_dmi = _lookup_by_substring(HYPERVISORS_BY_DMI_TEXT, dmi_text)
 
-    # An x86 CPU without the hypervisor flag is physical, unless DMI names a product that is always virtual.
+    # An x86 machine without the `hypervisor` CPU flag is physical, unless its firmware names a product such as VMware.
     if arch in ("amd64", "386") and not has_flag and any("flags" in processor.fields for processor in processors):
         if from_dmi in CONCLUSIVE_HYPERVISORS:
             return from_dmi, DMI
@@ -178,7 +180,10 @@ def _hypervisor_from_device_tree(probe: ProbeRun) -> str | None:
 
 
 def _hypervisor_from_s390_sysinfo(probe: ProbeRun) -> str | None:
-    """Returns the innermost hypervisor on IBM Z. A logical partition alone counts as a physical machine."""
+    """Returns the hypervisor directly below this system on an IBM mainframe.
+
+    Returns None for a system that runs directly in a logical partition (LPAR), which counts as a physical machine.
+    """
     text = probe.read_text("/proc/sysinfo") or ""
     match = re.search(r"^VM00 Control Program:\s*(.+)$", text, re.MULTILINE)
     if match is None:
@@ -263,7 +268,10 @@ def _container_kinds_from_procfs(probe: ProbeRun) -> Iterator[tuple[str, str]]:
 
 
 def _container_kind_declared_by_manager(probe: ProbeRun) -> tuple[str, str] | None:
-    """Returns the container kind that the container manager declares in /run or the environment, and its source."""
+    """Returns the kind of container, such as "lxc", that a container manager wrote to /run or to the environment.
+
+    The result is (kind, the file or variable that holds it), or None if there is no such entry.
+    """
     pid1_environ = (probe.read_text("/proc/1/environ", quiet=(errno.EACCES, errno.EPERM)) or "").split("\0")
     pid1_values = (entry.removeprefix("container=") for entry in pid1_environ if entry.startswith("container="))
     declarations = (
@@ -289,10 +297,10 @@ def _container_kind_from_mount(mount: Mount) -> str | None:
 
 
 def _is_root_a_whole_disk(probe: ProbeRun) -> bool:
-    """Returns True if `/` is a whole file system on a disk, and the usual bind mounts of a container are absent.
+    """Returns True if the mounts suggest a real machine: `/` is a whole disk file system, without container mounts.
 
-    Marker files such as /.dockerenv prove nothing on such a machine. They remain when a disk image is built from a
-    container.
+    On such a machine, a file like /.dockerenv does not prove a container. The file remains when a disk image is built
+    from a container.
     """
     table = read_mounts(probe)
     root = root_mount(table)

@@ -12,10 +12,10 @@ from .platform import container_kind
 
 
 class MachineSize(NamedTuple):
-    """The kernel's values that determine the CPU and memory labels. `memory_bytes` is 0 if unknown.
+    """A snapshot of the machine's CPUs and memory. Two snapshots are compared to notice a resize.
 
-    `cpus` holds the online CPUs, the cpuset and the quota, and is only compared for equality. The CPU affinity is left
-    out, because a program that embeds the agent may pin its threads at any time.
+    `memory_bytes` is 0 if unknown. `cpus` holds the online CPUs, the cpuset and the CPU quota. It omits the CPU
+    affinity, because a program that embeds the agent may pin its threads at any time.
     """
 
     memory_bytes: int = 0
@@ -40,7 +40,8 @@ def detect_resize(probe: ProbeRun, before: MachineSize) -> tuple[MachineSize, di
     if probe.warnings or not size.memory_bytes:
         return before, {}
     if size.memory_bytes < before.memory_bytes and container_kind(probe)[0] is None:
-        # Outside a container, ignore a drop in memory: a VM's balloon driver lowers MemTotal all the time.
+        # Outside a container, ignore a drop in total memory. A hypervisor often borrows memory from a virtual machine
+        # (ballooning), which is not a resize.
         size = size._replace(memory_bytes=before.memory_bytes)
     if size != before:
         cpu.detect_cpus(probe)

@@ -1,6 +1,6 @@
-"""Detects the disk under the root file system, through LVM, RAID and partitions, and counts disks by class.
+"""Detects the disks that hold the root file system, and counts the machine's disks by type, such as SSD or NVMe.
 
-`survey` runs it as a probe, and reads free space with `valid_disk_usages`.
+Also reads the size and free space of file systems.
 """
 
 import errno
@@ -31,7 +31,7 @@ NOT_DISKS = re.compile(
 )
 # The SCSI device type numbers that stand for disks.
 SCSI_DISKS = frozenset({0, 14, 20})
-# Vendor names of the SCSI disks that hypervisors emulate. The rotational flag of these disks is meaningless.
+# Vendor names of the SCSI disks that hypervisors emulate. Their `rotational` flag does not tell an SSD from an HDD.
 VIRTUAL_VENDORS = frozenset({"QEMU", "VMware", "VMware,", "VBOX", "Msft", "Virtio", "Google", "Xen", "NUTANIX"})
 # Model prefixes of virtual disks, in lower case.
 VIRTUAL_MODELS = (
@@ -43,7 +43,7 @@ PARTITION = re.compile(
 )
 # Matches the names of network block devices. A mainframe's `dasd` disk counts, because it is on a storage server.
 NETWORK_NAMES = re.compile(r"(nbd|rbd|drbd|etherd|dasd)")
-# Prefixes that identify a cloud's network disks: the model of an NVMe disk, or vendor and model of a SCSI disk.
+# Prefixes of the names of cloud providers' network disks. A name is the disk's vendor, if any, followed by its model.
 NETWORK_MODELS = (
     "Amazon Elastic Block Store", "Alibaba Cloud Elastic Block Storage", "nvme_card-pd", "MSFT NVMe Accelerator",
     "Google PersistentDisk", "ORACLE BlockVolume", "HC Volume", "DO Volume", "SCW b_ssd", "SCW sbs",
@@ -67,7 +67,7 @@ DISK_CLASSES = ("network", "hdd", "virtual", "ssd", "nvme")
 
 
 def detect_disks(probe: ProbeRun) -> None:
-    """Sets all labels `disk_*`."""
+    """Detects the size and type of the root disk, and the number of disks of each type. Sets the `disk_*` labels."""
     for path, usage in valid_disk_usages(probe, ("/",)).items():
         probe.set_label("disk_root_mb", usage.total // MIB or None, f"statvfs {path}")
     if not probe.on_linux:
@@ -79,7 +79,10 @@ def detect_disks(probe: ProbeRun) -> None:
 
 
 def query_disk_usages(facades: Facades, paths: Sequence[str]) -> dict[str, CallOutcome[DiskUsage]]:
-    """Queries the disk usage of all `paths` in parallel. Returns each path's result, not validated, or its error."""
+    """Queries the size and free space of the file systems at `paths`, in parallel and with a timeout.
+
+    Returns the result or the error for each path. The numbers are not checked for plausibility.
+    """
     names = {path: f"statvfs {path}" for path in paths}
     outcomes = run_in_threads(
         {name: TimedCall(partial(facades.disk_usage, path), USAGE_SECONDS) for path, name in names.items()}
@@ -99,7 +102,10 @@ def valid_disk_usages(probe: ProbeRun, paths: Sequence[str]) -> Mapping[str, Dis
 
 
 def _set_root_disk_labels(probe: ProbeRun, root: Mount) -> None:
-    """Sets `disk_root_class` and `disk_root_device`. Both stay unset if `/` is an overlay, as in most containers."""
+    """Sets labels for the type (`disk_root_class`) and the names (`disk_root_device`) of the disks that hold `/`.
+
+    Both stay unset if `/` is an overlay file system, as in most containers.
+    """
     if root.fs_type in NETWORK_FILE_SYSTEMS or root.fs_type in VIRTUAL_FILE_SYSTEMS:
         probe.set_label(
             "disk_root_class", "network" if root.fs_type in NETWORK_FILE_SYSTEMS else "virtual", f"mount {root.fs_type}"
@@ -144,7 +150,7 @@ def _block_device_name(probe: ProbeRun, root: Mount) -> str | None:
 
 
 def _device_mapper_name(probe: ProbeRun, name: str) -> str | None:
-    """Returns the kernel's name of a device-mapper disk."""
+    """Returns the kernel's name, such as "dm-0", for the device /dev/mapper/`name`, or None if it is not found."""
     for directory in (BLOCK, WHOLE_DISKS):
         for candidate in probe.list_dir(directory) or ():
             if probe.read_sysfs(f"{directory}/{candidate}/dm/name") == name:
@@ -184,9 +190,10 @@ def _underlying_devices(probe: ProbeRun, device: str) -> Sequence[str]:
 
 
 def _loop_backing_mount(probe: ProbeRun, device: str) -> Mount | None:
-    """Returns the mount that holds a loop device's backing file; None for other devices, or if it is not visible.
+    """Returns the mount that holds the image file of a loop device. Returns None for other devices, or if not found.
 
-    The mount at `/` is never returned: the root file system is on the loop device, so it cannot hold the backing file.
+    The mount at `/` is never returned. When the root file system is on a loop device, it cannot hold its own image
+    file.
     """
     path = (
         probe.read_line(f"{_block_device_sysfs_dir(probe, device)}/loop/backing_file")
@@ -200,11 +207,14 @@ def _loop_backing_mount(probe: ProbeRun, device: str) -> Mount | None:
 
 
 def _deduplicate_multipath(probe: ProbeRun, disks: Iterable[str]) -> list[str]:
-    """Returns one disk name for each physical drive. A drive with several paths appears once for each path."""
+    """Returns `disks` with only one name for each physical drive.
+
+    The kernel lists a drive several times if the drive is connected through several paths (multipath).
+    """
     by_identity: dict[object, str] = {}
     for disk in disks:
         base = _block_device_sysfs_dir(probe, disk)
-        # Disks are the same drive if they share a UFS flash chip, a World Wide ID, or a multipath device.
+        # Identify the drive by the first id that it has: its UFS flash chip, its World Wide ID, or its multipath UUID.
         chip = UFS_CHIP.match(probe.read_link(f"{BLOCK}/{disk}") or "")
         ids = [chip[0] if chip is not None else None]
         ids.extend(probe.read_sysfs(f"{base}/{name}") for name in ("wwid", "device/wwid"))
@@ -228,7 +238,7 @@ def _disk_of_partition(probe: ProbeRun, name: str) -> str:
     target = probe.read_link(f"{BLOCK}/{name}")
     if target is not None:
         parent = target.rstrip("/").split("/")[-2:-1]
-        # The parent directory of an NVMe disk is its controller.
+        # In sysfs, a partition's parent directory is its disk. A whole disk's parent is `block` or an NVMe controller.
         if not parent or re.fullmatch(r"block|nvme[0-9]+", parent[0]) or not name.startswith(parent[0]):
             return name
         return parent[0]
@@ -252,7 +262,7 @@ def _classify_disk(probe: ProbeRun, disk: str) -> str | None:
 
 
 def _classify_virtual_or_network_disk(probe: ProbeRun, base: str, disk: str) -> str | None:
-    """Returns network or virtual, if name, model or bus show that the disk is not local hardware."""
+    """Returns "network" or "virtual" if the name, model or bus shows that the disk is not local hardware."""
     model = probe.read_sysfs(f"{base}/device/model") or ""
     vendor = probe.read_sysfs(f"{base}/device/vendor") or ""
     path = probe.read_link(f"{BLOCK}/{disk}") or probe.read_link(f"{WHOLE_DISKS}/{disk}") or ""
@@ -265,7 +275,10 @@ def _classify_virtual_or_network_disk(probe: ProbeRun, base: str, disk: str) -> 
 
 
 def _classify_physical_disk(probe: ProbeRun, base: str, disk: str) -> str | None:
-    """Returns the class of a disk from its interface (NVMe or MMC), or else from its rotational flag."""
+    """Returns "nvme", "ssd" or "hdd" for a disk that looks physical, or None if unknown.
+
+    An NVMe disk that is attached over a network gives "network".
+    """
     if disk.startswith("nvme"):
         return "network" if _is_remote_nvme(probe, base) else "nvme"
     if disk.startswith("mmcblk"):
@@ -303,7 +316,10 @@ def _set_disk_count_labels(probe: ProbeRun) -> None:
 
 
 def _disk_category_for_counting(probe: ProbeRun, disk: str) -> str | None:
-    """Returns "removable" or the disk class under which a block device is counted, or None if it is not counted."""
+    """Returns the type of a disk, such as "ssd" or "removable".
+
+    Returns None if the type is unknown, or the block device is not a whole, visible, non-empty disk.
+    """
     base = _block_device_sysfs_dir(probe, disk)
     if NOT_DISKS.match(disk) or probe.exists(f"{base}/partition") or _disk_of_partition(probe, disk) != disk:
         return None
@@ -321,7 +337,10 @@ def _disk_category_for_counting(probe: ProbeRun, disk: str) -> str | None:
 
 
 def _is_removable(probe: ProbeRun, base: str, disk: str, kind: str | None) -> bool:
-    """Returns True for disks with the removable flag, for USB disks, and for SD cards (an eMMC chip reports MMC)."""
+    """Returns True for a disk that the kernel marks as removable, a USB disk, or an SD card.
+
+    `kind` is the device type from sysfs. It tells an SD card ("SD") from a soldered eMMC chip ("MMC").
+    """
     path = probe.read_link(f"{BLOCK}/{disk}") or probe.read_link(f"{WHOLE_DISKS}/{disk}") or ""
     flagged = probe.read_sysfs(f"{base}/removable") == "1"
     return flagged or re.search(r"/usb[0-9]", path) is not None or kind == "SD"

@@ -1,7 +1,4 @@
-"""Detects architecture, operating system, host name, kernel and distribution.
-
-`survey` runs it as a probe; other probes use its parsers.
-"""
+"""Detects the CPU architecture, operating system, host name, kernel version and Linux distribution."""
 
 import re
 import shlex
@@ -24,7 +21,10 @@ _RELEASE = re.compile(r"v?([0-9]{1,6})(?:\.([0-9]{1,6}))?", re.ASCII)
 
 
 def detect_operating_system(probe: ProbeRun) -> None:
-    """Sets `arch` and `os` (always), `hostname`, `kernel*` and `distro*`."""
+    """Detects the architecture, operating system, host name, kernel and distribution, and sets their labels.
+
+    The labels `arch` and `os` are always set.
+    """
     uname = probe.facades.uname()
     probe.set_label("arch", normalise_arch(uname.machine), "uname")
     probe.set_label("os", SYSTEMS.get(uname.sysname, uname.sysname.lower() or "linux"), "uname")
@@ -49,13 +49,14 @@ def normalise_arch(machine: str) -> str:
 
 
 def _set_label_from_file(probe: ProbeRun, key: str, path: str, from_uname: str) -> None:
+    """Sets the label `key` to the content of a one-line file, or to `from_uname` if the file is empty or unreadable."""
     line = probe.read_line(path)
     value = line or from_uname
     probe.set_label(key, None if value == UNSET_HOSTNAME else value, path if line else "uname")
 
 
 def _set_kernel_version_labels(probe: ProbeRun) -> None:
-    """Sets `kernel_major` and `kernel_minor` from the kernel release, whose later parts have no fixed format."""
+    """Sets the labels `kernel_major` and `kernel_minor` from the first two numbers of the kernel's version."""
     match = _RELEASE.match(str(probe.labels.get("kernel", "")))
     if match is not None:
         probe.set_label("kernel_major", int(match[1]), probe.sources["kernel"])
@@ -64,7 +65,10 @@ def _set_kernel_version_labels(probe: ProbeRun) -> None:
 
 
 def kernel_major_minor(probe: ProbeRun) -> tuple[int, int] | None:
-    """Returns major and minor number of the kernel's release; None when unknown."""
+    """Returns the kernel's version as (major, minor), such as (6, 8) for "6.8.0-45-generic".
+
+    Returns None if unknown.
+    """
     match = _RELEASE.match(probe.read_line(KERNEL_RELEASE) or probe.facades.uname().release)
     return (int(match[1]), int(match[2] or 0)) if match is not None else None
 

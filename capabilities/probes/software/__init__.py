@@ -1,1 +1,1 @@
-"""Probes for tools and inference engines, and labels that operators add."""
+"""Detects installed programs and running inference engines, and reads the labels that an operator has defined."""

@@ -1,8 +1,10 @@
-"""Checks who owns an inference engine. Any local user can start a fake engine, whose models would attract work.
+"""Checks that an inference engine, such as ollama, runs as a trusted user.
 
-The process, or the socket that listens on its port, must belong to root, the agent's user, or a configured user.
-Systems other than Linux do not report the owner, so there every engine is trusted. On Linux, an engine with an unknown
-owner is not trusted, because a fake engine can exit, or close its port, just before the check.
+Without this check, any local user could start a fake engine, and have requests sent to it. The trusted users are root,
+the agent's user, and those in the configuration.
+
+On Linux, an engine with an unknown owner is not trusted, because a fake engine could exit just before the check. Other
+systems do not report the owner, so there every engine is trusted.
 """
 
 import ipaddress
@@ -44,10 +46,11 @@ def _untrusted_user_warning(uid: int) -> str:
 
 
 def _listening_uids(probe: ProbeRun, host: str, port: int) -> set[int]:
-    """Returns the uids that listen on `host:port` or, if there are none, on the wildcard address with that port.
+    """Returns the uids of the users whose sockets would accept a connection to `host:port`.
 
-    Sockets on other addresses are ignored, so that an untrusted user cannot get a real engine rejected by listening on
-    the same port of, say, 127.0.0.3.
+    Sockets bound to exactly that address take precedence over sockets bound to all addresses. Other sockets are
+    ignored. Otherwise an untrusted user could make a real server look untrusted, by listening on the same port of
+    127.0.0.3.
     """
     exact, everywhere = set[int](), set[int]()
     forms = _host_as_proc_net_hex(host)
@@ -59,7 +62,10 @@ def _listening_uids(probe: ProbeRun, host: str, port: int) -> set[int]:
 
 
 def _host_as_proc_net_hex(host: str) -> tuple[str, ...]:
-    """Returns a host's address as written in /proc/net/tcp and tcp6: hexadecimal 32-bit words in host byte order."""
+    """Returns the hexadecimal strings by which /proc/net/tcp and tcp6 can show an IP address.
+
+    An IPv4 address has two: its own, and that of its IPv4-mapped IPv6 address.
+    """
     address = ipaddress.ip_address("127.0.0.1" if host in ("", "localhost") else host)
     forms = [address.packed]
     if address.version == 4:

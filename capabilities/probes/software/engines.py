@@ -1,4 +1,4 @@
-"""Detects inference engines and their loaded models. `survey` runs it as a probe."""
+"""Detects the running inference engines (ollama, llama.cpp, vLLM) and their loaded models."""
 
 from ...values.values import STR_BYTES
 from ..access.probe import ProbeRun

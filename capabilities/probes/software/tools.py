@@ -106,7 +106,8 @@ def detect_installed_tools(probe: ProbeRun) -> None:
 
 
 def _set_version_label(probe: ProbeRun, name: str, version: str, source: str) -> None:
-    # If the server answers, the tool counts as present, even if its program is not visible from here.
+    # A version from an HTTP request proves that the tool's server runs. So mark the tool as installed, even if its
+    # executable was not found.
     if source.startswith("GET "):
         probe.set_label(tool_label(name), True, source)
     if version not in PLACEHOLDER_VERSIONS:
@@ -121,10 +122,10 @@ def extract_version(output: str, version_pattern: re.Pattern[str]) -> str | None
 
 
 def _tool_version_and_source(probe: ProbeRun, tool: VersionedTool, path: str | None) -> tuple[str, str] | None:
-    """Returns a tool's version and where it was read, or None if it is unknown.
+    """Returns (a tool's version, where it was read), or None if the version is unknown.
 
-    The tool's server and Go's VERSION file are tried before the program at `path` is run. Raises OSError if running the
-    program fails for a reason other than that it is missing or not executable.
+    Runs the program at `path` only as a last resort. Docker's and ollama's servers are asked first, and Go has a
+    VERSION file. A program that is missing or not executable gives None; other failures to run it raise OSError.
     """
     by_socket = SERVER_VERSION_READERS.get(tool.name)
     reported = by_socket(probe) if by_socket is not None else None
@@ -147,7 +148,7 @@ def _tool_version_and_source(probe: ProbeRun, tool: VersionedTool, path: str | N
 
 
 def _docker_version(probe: ProbeRun) -> tuple[str, str] | None:
-    """Returns the version of the docker server, if this user may access it."""
+    """Returns (the Docker daemon's version, a description of the request for it), or None if Docker does not answer."""
     answer = request_json(probe, f"unix:{DOCKER_SOCKET}:/version") if probe.exists(DOCKER_SOCKET) else None
     version = json_field(answer, "Version")
     # Podman can serve Docker's socket too, and its version must not be reported as Docker's.
@@ -173,9 +174,9 @@ def _program_directories(probe: ProbeRun) -> tuple[str, ...]:
 
 
 def _known_commands_by_directory(probe: ProbeRun) -> dict[str, frozenset[str]]:
-    """Returns the known commands found in each program directory, in the order of PATH.
+    """Searches PATH and the standard program directories for the commands that this module detects.
 
-    A directory that hangs is skipped with a warning.
+    Returns the commands found in each directory, in search order. A directory that hangs is skipped with a warning.
     """
     directories = _program_directories(probe)
 

@@ -1,7 +1,8 @@
-"""Measures how busy the CPUs were between two readings, and estimates a container's load from that.
+"""Measures how busy the CPUs are, and estimates a container's load from that.
 
-In a container, /proc/loadavg shows the host's load, unless lxcfs runs with `--enable-loadavg`. Other nodes divide the
-load by the container's CPU count, so an idle container on a large host would look overloaded.
+The estimate is needed because /proc/loadavg in a container usually shows the load of the whole host (unless LXCFS runs
+with `--enable-loadavg`). Compared with the container's few CPUs, that load would make an idle container look
+overloaded.
 """
 
 import math
@@ -73,8 +74,9 @@ def _sum_cpu_ticks(rows: dict[str, str]) -> _CpuTicks | None:
 def _proc_stat_lines_by_cpu(proc_stat: str, cpus: Collection[int]) -> dict[str, str]:
     """Returns the rows of /proc/stat for `cpus`, keyed by CPU number.
 
-    If `cpus` is empty or a row is missing, returns only the row that sums all CPUs, under the key "". That row is the
-    right one under lxcfs, which lists only the container's CPUs and renumbers them from 0.
+    If `cpus` is empty or a row is missing, returns only the total row for all CPUs, under the key "". Rows are missing
+    in a container whose /proc/stat is emulated by LXCFS, which renumbers the CPUs. There, the total covers just the
+    container's CPUs.
     """
     if not cpus:
         return dict(_CPU_TIMES_ROW.findall(proc_stat.partition("\n")[0]))
@@ -84,10 +86,10 @@ def _proc_stat_lines_by_cpu(proc_stat: str, cpus: Collection[int]) -> dict[str, 
 
 
 class ContainerLoadEstimator:
-    """Estimates how many of a container's CPUs are in use, by the container itself or by other processes on the host.
+    """Estimates an upper bound for a container's load average, from how busy the container's CPUs are.
 
-    `max_load_centi` is the highest load average, times 100, that this CPU use can explain. The value is infinite until
-    two readings have been made.
+    Use of these CPUs by other processes on the host counts too. `max_load_centi` is the bound, times 100. It is
+    infinite until two readings have been made.
     """
 
     def __init__(self) -> None:
@@ -95,7 +97,7 @@ class ContainerLoadEstimator:
         self._busy_meter = CpuBusyMeter()
         self._read_at = -math.inf
         self._quota_usage: tuple[str, float] | None = None
-        """The previous reading: the path of the lowest CPU quota's file, and the CPU seconds used under it."""
+        """(path of the CPU quota's file, CPU seconds that the quota's cgroup had used) at the previous reading."""
 
     def update(self, probe: ProbeRun, cgroups: cgroup.Cgroups, now: float) -> None:
         """Reads the CPU use since the previous reading, and recomputes the cap on the container's load average.
@@ -122,8 +124,8 @@ class ContainerLoadEstimator:
             quota_file, cpu_s = self._quota_usage
             if quota_file == previous_quota_file:
                 busy_cpus = max(busy_cpus, (cpu_s - previous_cpu_s) / elapsed_s)
-        # If the container's CPUs are saturated, allow a load of one more than their number. CPU time does not count
-        # waiting tasks, so without the extra task the container could never appear overloaded.
+        # When all CPUs are busy, tasks may also be waiting, which CPU time does not show. Assume one waiting task, so
+        # that the container can appear overloaded.
         if busy_cpus >= SATURATED_FRACTION * usable_cpus:
             busy_cpus = usable_cpus + 1
         self.max_load_centi = round(100 * busy_cpus)

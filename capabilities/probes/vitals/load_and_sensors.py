@@ -21,12 +21,13 @@ MIN_CELSIUS, MAX_CELSIUS = 1, 150
 # Highest plausible battery charge in percent. A new battery can hold more than its nominal capacity.
 MAX_CHARGE_PERCENT = 110
 
-# A sensor has the thermal state `fair` when it is within this many millidegrees Celsius below its lowest limit.
+# A sensor's state changes from `nominal` to `fair` this many millidegrees Celsius before the machine would throttle or
+# shut down.
 WARM_MARGIN_MILLICELSIUS = 5_000
-# Types of thermal trip points at which the machine throttles, and at which it shuts down. The type `active` is left
-# out, because it only starts a fan.
+# The kernel's names for the temperature thresholds (trip points) at which the machine throttles, and at which it shuts
+# down. The type `active` is left out, because it only starts a fan.
 THROTTLING_TRIPS, SHUTDOWN_TRIPS = frozenset({"passive"}), frozenset({"hot", "critical"})
-# Maximum number of trip points to read per thermal zone, because each trip point costs two file reads.
+# Maximum number of temperature thresholds (trip points) to read per sensor, because each costs two file reads.
 MAX_TRIP_POINTS = 32
 
 # Names of the hwmon drivers for CPU temperature sensors. On some systems, the thermal zones do not include these
@@ -78,7 +79,10 @@ def parse_load(text: str) -> int | None:
 
 
 def parse_pressure_avg10(text: str) -> dict[str, int]:
-    """Returns the ten-second averages in a pressure file by line (`some`, `full`), in hundredths of a percent."""
+    """Parses a file in /proc/pressure, and returns the ten-second average of its lines `some` and `full`.
+
+    The averages are in hundredths of a percent.
+    """
     by_line = {match[1]: int(match[2]) * 100 + int(match[3]) for match in _AVERAGE.finditer(text)}
     return {name: value for name, value in by_line.items() if value <= 10_000}
 
@@ -115,24 +119,20 @@ def _temperature_files(probe: ProbeRun) -> list[str]:
 
 
 def _throttle_and_shutdown_temperatures(probe: ProbeRun, path: str) -> tuple[int | None, int | None]:
-    """Returns the temperatures, in millidegrees Celsius, at which a sensor makes the machine throttle and shut down.
-
-    A thermal zone gives its limits as trip points. Of several throttling trip points, the highest counts, because the
-    lower ones only start the monitoring.
-
-    A hwmon CPU sensor gives its limits as `crit` and `emergency`. Its `max` is not a limit: on Intel, the fans reach
-    full speed there, and on AMD, the value is a constant.
-    """
+    """Returns the temperatures, in millidegrees Celsius, at which a sensor makes the machine throttle and shut down."""
     if not path.startswith(THERMAL):
+        # This is a CPU sensor in /sys/class/hwmon. Ignore its `max` file, which is not a limit: on Intel, it is where
+        # the fans reach full speed, and on AMD, it is a constant.
         stem = path.removesuffix("_input")
         return _read_millicelsius(probe, f"{stem}_crit"), _read_millicelsius(probe, f"{stem}_emergency")
     trips = list(_thermal_trip_points(probe, path.removesuffix("/temp")))
+    # Of several throttling thresholds, use the highest, because the lower ones only start the monitoring.
     throttling = max((value for kind, value in trips if kind in THROTTLING_TRIPS), default=None)
     return throttling, min((value for kind, value in trips if kind in SHUTDOWN_TRIPS), default=None)
 
 
 def _thermal_trip_points(probe: ProbeRun, zone: str) -> Iterator[tuple[str, int]]:
-    """Yields type and temperature of each trip point of a thermal zone."""
+    """Yields (type, millidegrees Celsius) for each temperature threshold of the sensor at the sysfs path `zone`."""
     for number in range(MAX_TRIP_POINTS):
         kind = probe.read_sysfs(f"{zone}/trip_point_{number}_type")
         if kind is None:
@@ -182,7 +182,7 @@ def _power_supplies(probe: ProbeRun) -> dict[str, str] | None:
 
 
 def _set_power_vitals(probe: ProbeRun, supplies: dict[str, str]) -> None:
-    """Sets the vitals `battery`, `battery_percent` and `power_source`."""
+    """Records whether the machine has a battery, the battery's charge, and whether it runs on mains power."""
     bays = [base for base, kind in supplies.items() if kind == "Battery"]
     batteries = [base for base in bays if probe.read_sysfs(f"{base}/present") != "0"]
     probe.set_vital("battery", bool(batteries), POWER)
@@ -198,8 +198,8 @@ def _power_source(probe: ProbeRun, supplies: dict[str, str], batteries: list[str
     adapters = {base: kind for base, kind in supplies.items() if kind not in ("Battery", "UPS")}
     adapter_states = [(kind, probe.read_sysfs(f"{base}/online")) for base, kind in adapters.items()]
     battery_states = {probe.read_sysfs(f"{base}/status") for base in batteries}
-    # Any adapter that is online proves AC power. An offline adapter proves less, since an unused USB port is offline
-    # too.
+    # An online adapter proves mains power. An offline adapter does not prove battery power, because an unused USB port
+    # is listed as an offline adapter too.
     if any(online in ("1", "2") for _, online in adapter_states):
         return "ac"
     is_mains_unplugged = ("Mains", "0") in adapter_states
@@ -214,16 +214,16 @@ def _battery_percent(probe: ProbeRun, batteries: list[str]) -> int | None:
     """Returns the overall charge in percent of the batteries with these sysfs directories, or None if unknown."""
     reported = [probe.read_sysfs_int(f"{base}/capacity") for base in batteries]
     percents = [min(100, value) for value in reported if value is not None and 0 <= value <= MAX_CHARGE_PERCENT]
-    # 1. Use the percentage that a single battery reports.
+    # With a single battery, use the percentage that it reports.
     if len(batteries) == len(percents) == 1:
         return percents[0]
-    # 2. Weight the batteries by their size, which a driver reports either as energy or as charge.
+    # Otherwise divide the total level by the total capacity. Drivers report these as either energy or charge.
     for unit in ("energy", "charge"):
         levels = [_read_non_negative_int(probe, f"{base}/{unit}_now") for base in batteries]
         sizes = [_read_non_negative_int(probe, f"{base}/{unit}_full") for base in batteries]
         if batteries and None not in levels and all(sizes):
             return min(100, sum(filter(None, levels)) * 100 // sum(filter(None, sizes)))
-    # 3. If the sizes are unknown, average the reported percentages.
+    # If levels or capacities are unknown, average the percentages that the batteries report.
     return sum(percents) // len(percents) if percents else None
 
 
