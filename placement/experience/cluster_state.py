@@ -20,11 +20,13 @@ _NOTHING: Mapping[str, int] = MappingProxyType({})
 @picklable
 @attrs.frozen(kw_only=True)
 class ClusterState:
-    """What placement knows besides the nodes: reserved MiB per node (by `NodeFacts.key`), earlier runs and failures.
+    """What placement knows besides the nodes: reserved memory, earlier runs and failures.
 
-    Add `epoch` to the `now` of a call to compare it with the times of observations and failures. In an agent, `epoch`
-    is wall time minus monotonic time, because recorded times must stay valid after a reboot. It is 0 if both use the
-    same clock.
+    `reservations` holds the reserved MiB of each node, by `NodeFacts.key`.
+
+    `epoch` converts between two clocks: `now + epoch` is the current time on the clock of the recorded runs and
+    failures. An agent records them in wall time, which stays valid after a reboot, but passes monotonic time as `now`.
+    `epoch` is 0 if both use the same clock.
     """
 
     reservations: Mapping[str, int] = _NOTHING

@@ -1,10 +1,11 @@
-"""Recent failures, and the work that is not placed on a node because of them.
+"""Remembers recent failures, so that placement can avoid a node on which the same kind of work has failed.
 
-The scope of a record names a node, a class of work, a tool, or several of these. The active record with the narrowest
-scope wins. Equally narrow ones are ordered by severity, count and scope, so the same call always gives the same
-answer. Times are seconds of the clock that `ClusterState.epoch` defines. All values are immutable.
+Each failure record has a scope, which says what it applies to: a node, a class of work, a tool, or several of these. If
+several active records apply, the most specific one counts. Ties are broken by severity, count and scope, so the same
+call always gives the same answer.
 
-The agent's `node/history` records them; the filter and the score read them through a `Situation`.
+Times are seconds on the clock that `ClusterState.epoch` defines. All values are immutable. The agent's `node/history`
+records failures; the filter and the score read them through a `Situation`.
 """
 
 from __future__ import annotations
@@ -20,8 +21,8 @@ from ..request.normalising import strip_and_lowercase
 _DAY = 24 * 3600.0
 _MAX_BACKOFF = 7 * _DAY
 
-# Seconds by which two nodes may disagree on the time of a third node's failure record. Each node converts that time
-# with its own estimate of the third node's clock. The estimates can differ this much even after a minute of reports.
+# How many seconds two nodes may disagree about the time of the same failure. Each node converts the time from the clock
+# of the node that recorded it, with an estimated offset. Those estimates can be this far apart even after a minute.
 CLOCK_TOLERANCE_SECONDS = 10.0
 
 # Maximum number of failure records (one per scope), to bound memory use. The record that expires first is dropped.
@@ -59,7 +60,7 @@ def failure_severity(failure_class: str) -> int:
 
 def backoff_seconds(count: int) -> float:
     """Returns the seconds for which a failure record stays active after `count` failures: 1, 2, 4, then 7 days."""
-    # Three doublings already exceed the maximum. The limit avoids computing huge powers.
+    # Cap the exponent at 3 to avoid computing huge powers. 2**3 days is already more than the maximum of 7 days.
     return min(_MAX_BACKOFF, _DAY * 2.0 ** min(max(count - 1, 0), 3))
 
 
@@ -86,9 +87,9 @@ class FailureScope:
         return FailureScope(node=node, workload_class=workload_class, tool=tool, backend=backend, surface=surface)
 
     def may_be_about(self, workload_class: str) -> bool:
-        """Returns True if a failure with this scope applies to all work of `workload_class` (given in lower case).
+        """Returns True if this failure applies to every task of `workload_class`, which must be in lower case.
 
-        That is not so if the scope is limited to one tool, backend or surface.
+        It does not if it was recorded only for one tool, backend or `surface`.
         """
         if self.tool or self.backend or self.surface:
             return False
@@ -144,7 +145,7 @@ class FailureRecord:
         return attrs.evolve(self, overridden=True, expires_at=expires, recorded_by="", uid=uid)
 
     def order(self) -> tuple[int, int, int, tuple[str, ...]]:
-        """Returns the sort key for precedence: narrowest scope first, then highest severity, then highest count."""
+        """Returns a sort key for failures: most specific first, then most severe, then most frequent."""
         return -self.scope.narrowness, -failure_severity(self.failure_class), -self.count, self.scope.fields
 
 
@@ -163,13 +164,14 @@ class Failures:
         return iter(self._records)
 
     def get(self, scope: FailureScope) -> FailureRecord | None:
-        """Returns the record of exactly this scope."""
+        """Returns the failure record for exactly this node and kind of work, or None. Broader records do not match."""
         return self._by_scope.get(scope.normalised())
 
     def recorded(self, scope: FailureScope, failure_class: str, now: float, uid: int | None = None) -> Failures:
-        """Returns a copy with one more failure in this scope (a node and a kind of work).
+        """Returns a copy with one more failure recorded for `scope` (a node and a kind of work).
 
-        The scope's record keeps its most severe failure class, and its lifetime grows with exponential backoff.
+        Repeated failures share one record. It keeps the most severe kind of failure, and stays active longer with each
+        repeat.
         """
         earlier = self.get(scope)
         count = 1
@@ -188,7 +190,7 @@ class Failures:
         return Failures((*self._records_except(scope), record))
 
     def succeeded(self, scope: FailureScope) -> Failures:
-        """Returns the failures without the record of this scope, after a successful run."""
+        """Returns a copy that forgets the failures of `scope` (a node and a kind of work), after a success."""
         return Failures(self._records_except(scope))
 
     def overridden(self, scope: FailureScope, now: float) -> Failures:
@@ -204,7 +206,8 @@ class Failures:
     def pruned(self, now: float) -> Failures:
         """Returns a copy without the expired records.
 
-        An overridden record is kept until it expires, because it must cancel other nodes' records of the same failure.
+        A record that a user has cancelled is kept until it expires. Otherwise other nodes' copies of the failure would
+        apply again.
         """
         return Failures(record for record in self._records if record.expires_at > now)
 
@@ -218,11 +221,14 @@ class Failures:
         return min(active, key=FailureRecord.order, default=None)
 
     def deciding(self, workload_class: str, now: float) -> DecidingFailures:
-        """Returns a lookup of the failure record that takes precedence on each node for this workload class."""
+        """Returns an object that tells, for each node, which recent failure counts against work of this class."""
         return DecidingFailures(self._records, workload_class, now)
 
     def merged(self, other: Iterable[FailureRecord]) -> Failures:
-        """Merges two sets, and keeps the record that expires later for each scope. The merge is idempotent."""
+        """Returns a copy with the records of `other` added. Adding the same records again changes nothing.
+
+        Of two records for the same node and kind of work, the one that expires later is kept.
+        """
         by_scope = dict(self._by_scope)
         for record in other:
             key = record.scope.normalised()
@@ -264,13 +270,13 @@ class DecidingFailures:
 
     def __init__(self, records: Iterable[FailureRecord], workload_class: str, now: float) -> None:
         self.by_node: dict[str, FailureRecord] = {}
-        """The record that takes precedence for each node, by `NodeFacts.key` in lower case."""
+        """The most relevant failure record of each node, by the node's id (or name) in lower case."""
         wanted = workload_class.lower()
         matching = (record for record in records if record.scope.may_be_about(wanted) and record.is_active(now))
         for record in sorted(matching, key=FailureRecord.order):
             self.by_node.setdefault(record.scope.node.lower(), record)
         self.anywhere: FailureRecord | None = self.by_node.pop("", None)
-        """The record whose scope names no node and so applies to all nodes, or None."""
+        """The most relevant failure record that applies to all nodes, or None."""
 
     def __bool__(self) -> bool:
         return bool(self.by_node) or self.anywhere is not None

@@ -1,10 +1,12 @@
 """Finds phrases that look like resource needs, but often are not: `up to 8 GPUs`, `20 core dumps`, `512B packets`.
 
-Programs pass the library any description of their work, and a misread phrase would cost them a suitable node. So the
-library's filter ignores these phrases, with a warning. The agent's ranking (`RankPolicy.by_need`) does treat them as
-needs, because a program that reserves `up to 8 GPUs` must not get none, and quotes them in a warning.
+What happens to such a phrase depends on who places the task:
 
-The patterns expect lower-case text with numerals as digits.
+- The library's functions ignore it by default. Programs pass them any description of their work, and a misread phrase
+  would exclude a suitable node.
+- An agent (`RankPolicy.by_need`) treats it as a need, because a program that reserves `up to 8 GPUs` must not get none.
+
+Both quote the phrase in a warning. The patterns expect lower-case text with numerals as digits.
 """
 
 from __future__ import annotations
@@ -37,8 +39,8 @@ _HARDWARE = rf"(?:{_AMOUNT}|\ban? [a-z]{{0,3}} ?[0-9]+\b)"
 # Matches words that introduce an upper limit: `up to`, `maximum of`, `capped at`.
 _AT_MOST = r"\b(?:up to|max(?:imum)?(?: of)?|limit(?:ed)? (?:it )?to|capped at)"
 
-# Matches an upper limit of memory: `up to 16gb`. The library's filter ignores such a limit as ambiguous, but the
-# agent's ranking treats it as the peak memory that the task must get.
+# Matches an upper limit of memory: `up to 16gb`. It is kept apart from the other ambiguous phrases, because only the
+# library's functions treat it as ambiguous. An agent takes it as the peak memory that the task must get.
 _MEMORY_LIMIT = rf"{_AT_MOST} {_BYTES}\b"
 _AMBIGUOUS_PHRASES = (
     # Matches an upper limit of GPUs or cores: `up to 8 gpus`.
@@ -74,8 +76,8 @@ _AMBIGUOUS_PHRASES = (
     r"(?<!\S)\S*[0-9]b(?:-cloud\b|\S* (?:through|via) (?:\w+ ){0,2}api\b)",
 )
 
-# Matches a number of threads: `200 threads`. It is ambiguous, because a program can have more threads than cores, and a
-# forum has threads too.
+# Matches a number of threads: `200 threads`. That need not mean CPU cores: a program can have more threads than cores,
+# and the phrase may be about discussion threads.
 _THREADS = re.compile(r"\b[0-9]+ threads\b")
 # Matches signs that a number of threads means CPU cores: `needs 8 threads`, `compile with 8 threads`.
 _ABOUT_CPUS = re.compile(
@@ -99,26 +101,29 @@ _SIZED_NAME = re.compile(r"(?<![\w./:-])[\w./:-]*[0-9]b\b[\w.-]*")
 
 
 def ambiguous_phrases(task: Task) -> tuple[str, ...]:
-    """Returns the description's phrases that look like needs but may not be, except upper limits of memory.
+    """Returns the phrases of a task's description that may or may not state a resource need, such as `up to 8 GPUs`.
 
-    A phrase is returned whether or not the parser took a need from it.
+    A phrase is returned even if the parser ignored it. Upper limits of memory (`up to 16GB`) are not returned.
     """
     return _split_off_ambiguous_phrases(task.description[:MAX_PARSED_CHARACTERS], include_memory_limits=False)[1]
 
 
 def with_ambiguities_recorded(task: Task) -> Task:
-    """Records the description's ambiguous phrases in `Reading.doubted`, if they change the task's model or demand."""
+    """Returns the task with its ambiguous phrases, such as `up to 8 GPUs`, saved for a warning to the user.
+
+    The phrases are saved (in `Reading.doubted`) only if the task would get another model or other amounts without them.
+    """
     reading = task.reading
     if reading is None or reading.doubted or not reading.prose or not ambiguous_phrases(task):
         return task
-    # Compare the task's needs with and without the ambiguous phrases. Leave out the GPUs that `with_gpu_names_resolved`
-    # may have added to the demand, because that function records its own ambiguities.
+    # Compare the task's needs with and without the ambiguous phrases. Parse the amounts afresh for that, because
+    # `reading` may also count GPUs named by model (`2 A100s`). `with_gpu_names_resolved` checks those for ambiguity.
     text_reading = task_from_description(task.description).reading or reading
     full_reading = attrs.evolve(reading, demand=text_reading.demand)
     certain_reading, ambiguous = without_ambiguous_needs(task, full_reading, include_memory_limits=False)
     with_phrases = attrs.evolve(task, reading=full_reading).as_read()
     without_phrases = attrs.evolve(task, reading=certain_reading).as_read()
-    # The ambiguous phrases have no effect if, for example, the caller's explicit demand overrides their amount.
+    # No warning is needed if the needs are the same either way, for example because the caller gave explicit amounts.
     if (with_phrases.model, with_phrases.demand) == (without_phrases.model, without_phrases.demand):
         return task
     return attrs.evolve(task, reading=attrs.evolve(reading, doubted=ambiguous))
@@ -132,7 +137,7 @@ def without_ambiguous_needs(
     Returns the new parse result and the ambiguous phrases. If removing them changes nothing, returns `reading` and no
     phrases. With `include_memory_limits`, an upper limit such as `up to 16GB` counts as ambiguous too.
     """
-    # A command that starts an inference server is parsed by its flags, so it is not ambiguous.
+    # Nothing is ambiguous if the task starts an inference server, because its needs then come from the server's flags.
     if reading.starts_server or not reading.prose:
         return reading, ()
     reparsed, ambiguous = _split_off_ambiguous_phrases(
@@ -179,7 +184,10 @@ def _split_off_ambiguous_phrases(description: str, *, include_memory_limits: boo
 
 
 def _ambiguity_patterns_for(text: str, *, include_memory_limits: bool) -> list[re.Pattern[str]]:
-    """Returns the patterns of the phrases that are ambiguous in this description, given what it is about."""
+    """Returns the patterns with which to search this description for ambiguous phrases.
+
+    Some depend on the topic. For example, `512b` is ambiguous only if the text is not about a language model.
+    """
     alternatives = _AMBIGUOUS_PHRASES
     if include_memory_limits:
         alternatives = (_MEMORY_LIMIT, *alternatives)

@@ -1,7 +1,7 @@
-"""Completes a task from its description and command, with keyword guesses and a `Reading` (the parse result).
+"""Works out what a task needs (a model, memory, GPUs, tools) from its free-text description and its command.
 
-The command of an inference engine is parsed first, with that engine's table of flags. Then clauses with a negation are
-set aside, and the remaining text is searched for patterns and keywords.
+A command that starts an inference engine is parsed first, by its flags. Then clauses with a negation are set aside, and
+the remaining text is searched for patterns and keywords. The parse result is stored in `Task.reading`.
 """
 
 from __future__ import annotations
@@ -46,7 +46,8 @@ from .task import Reading, Task, copy_task, to_plain_task
 _MODEL_CLASSES = (tasks.LOCAL_LLM, tasks.LONG_CONTEXT, tasks.LLAMA_SERVER_CLASS)
 # Maximum number of cached tasks. Programs repeat a few tasks, and parsing a task costs about as much as placing it.
 _MAX_CACHED = 256
-# The only negated clauses that the parser understands, such as `without a gpu`. Each must be a whole clause.
+# The parser ignores negated clauses, except for those in these two sets, such as `without a gpu` and `no flash
+# attention`. The clause must match exactly.
 _NO_GPU = frozenset(f"{no} gpu{s}" for no in ("no", "without", "without a") for s in ("", "s"))
 _NO_FLASH = frozenset(f"{no} flash{gap}attention" for no in ("no", "without") for gap in " -")
 
@@ -86,9 +87,9 @@ def task_from_description(text: str) -> Task:
 
 
 def with_command_parsed(task: Task) -> Task:
-    """Parses the task's command if it starts an inference engine, and returns a copy with the result in `reading`.
+    """Returns a copy of the task whose `reading` (parse result) holds the needs of its inference engine command.
 
-    No other field changes. Returns the task itself if it has no such command, or already has a `reading`.
+    No other field changes. Returns the task itself if its command starts no engine, or if it was already parsed.
     """
     if not task.command or task.reading is not None:
         return task
@@ -104,9 +105,10 @@ def with_command_parsed(task: Task) -> Task:
 
 
 def with_label_range_required(task: Task, is_label: Callable[[str], bool]) -> Task:
-    """Adds a description such as `slots 4..8` to the task's requirement, but only if some node has that label.
+    """Treats a description such as `slots 4..8` as a condition on a node label, if some node has that label (`slots`).
 
-    Without the check, prose such as `frames 1..100` would become a requirement too.
+    The condition is added to the task's requirement. The label must exist, because ordinary prose such as `frames
+    1..100` has the same form.
     """
     # A mock or another duck-typed task may lack `possible_requirement`.
     possible: PlacementRequirement | None = getattr(task, "possible_requirement", None)
@@ -117,9 +119,10 @@ def with_label_range_required(task: Task, is_label: Callable[[str], bool]) -> Ta
 
 
 def _with_name_for_run_history(task: Task) -> Task:
-    """Names a task of unknown workload class after its description or model, for the history of runs and failures.
+    """Gives a task of unknown workload class a name under which its runs and failures are recorded.
 
-    Otherwise all such tasks would share one history, and one failure would bar them all from a node.
+    The name comes from the task's description or model. Without it, all such tasks would share one history, and one
+    failure would bar them all from a node.
     """
     if task.workload_class not in ("", tasks.UNKNOWN_CLASS):
         return task
@@ -131,7 +134,8 @@ def _with_name_for_run_history(task: Task) -> Task:
 def _with_inferred_needs(given_task: Task, description: str, _spelling: Hashable) -> Task:
     """Returns the task with the needs that its description and command state or imply.
 
-    `_spelling` is only part of the cache key. It separates requirements that are equal but written differently.
+    The body does not use `_spelling`, which says how the task's requirement was written. It keeps the cache from
+    returning a task whose requirement is equal but written differently.
     """
     # 1. Parse the description. It is either a requirement as a whole (`os=linux, rack=a`), or prose.
     whole_requirement = parse_if_requirement(description.strip())
@@ -184,28 +188,30 @@ def _split_description(description: str, command_words: tuple[str, ...]) -> _Spl
     if command is not None:
         text = " ".join((*command.before, *command.beginning, command.model.rpartition(" ")[2], *command.rest))
     text, negated = split_negations(text)
-    # Ignore a command that was removed from the text as part of a negated clause.
+    # Ignore a negated command, as in `do not use vllm serve`. `split_negations` has removed it from the text.
     if command and command.beginning[0] not in text:
         command = None
     return _SplitDescription(text, negated, parse_engine_command(command_words) or command)
 
 
 def _build_parse_result(given_task: Task, guessed: Task, stated: ParsedNeeds, parts: _SplitDescription) -> Reading:
-    """Combines the caller's task, the guesses from keywords and the stated needs into one parse result.
+    """Decides on a task's final needs (model, GPU use, tools, memory), and returns them as a `Reading`.
 
-    If the model is known, two guesses from keywords are dropped: the minimum of free memory, and ollama as a required
-    tool. Both are only substitutes for the needs of an unknown model.
+    They come from three sources: `given_task` is what the caller set, `guessed` adds guesses from keywords, and
+    `stated` is what the description says explicitly.
+
+    If the model is known, its own needs replace two of the guesses: the minimum of free memory, and ollama as a tool.
     """
-    # Drop the guesses if the task only builds an inference engine, as in `compile llama.cpp`, and runs no model.
+    # A task such as `compile llama.cpp` runs no model, so drop the needs that were guessed from the engine's name.
     if stated.compiles and stated.model is None and guessed.workload_class in _MODEL_CLASSES:
         guessed = given_task
     context = given_task.context_tokens or stated.context or _context_from_keywords(guessed, stated, parts.text)
 
-    # Choose the model. A task for Apple's built-in model has no model to place.
+    # Choose the model whose memory placement must find. Apple's on-device model is part of macOS, so it does not count.
     model = None
     possible_model = None
     if not guessed.is_apple:
-        model = given_task.model or _choose_model(stated, parts)
+        model = given_task.model or _model_from_command_or_description(stated, parts)
         if stated.possible_model:
             possible_model = model_from_name(stated.possible_model)
     tools = guessed.required_tools
@@ -243,10 +249,11 @@ def _build_parse_result(given_task: Task, guessed: Task, stated: ParsedNeeds, pa
     )
 
 
-def _choose_model(stated: ParsedNeeds, parts: _SplitDescription) -> Model | None:
-    """Returns the model that the engine command names, or else the model that the description names.
+def _model_from_command_or_description(stated: ParsedNeeds, parts: _SplitDescription) -> Model | None:
+    """Returns the language model that a task runs, preferring the one in its inference engine command.
 
-    The description also wins if only it gives the model's size, as in `vllm serve a 70b model`.
+    The model in the description is used if the command names none. It is also used if the command's model has no known
+    size and the description names another, as in `vllm serve a 70b model`.
     """
     if parts.command is None or not parts.command.model:
         return stated.model
@@ -271,8 +278,8 @@ def _apply_engine_command(reading: Reading, given_task: Task, command: EngineCom
     context = given_task.context_tokens or settings.context or reading.context_tokens
     model = reading.model and attrs.evolve(settings.apply_to_model(reading.model), context=context, tuning=None)
 
-    # vLLM takes one GPU by default, so a command that will really run must fit on one. For a command that is only
-    # quoted in a description, the count stays open, and placement reports how many GPUs the model needs.
+    # vLLM uses one GPU by default, so demand one if the task will really run this command. If the command only appears
+    # in the description, demand no count, so that placement can report how many GPUs the model needs.
     gpu_count = settings.gpu_count
     if not gpu_count and given_task.command and settings.engine is Engine.VLLM:
         gpu_count = 1
@@ -281,8 +288,8 @@ def _apply_engine_command(reading: Reading, given_task: Task, command: EngineCom
     # If vLLM is limited to a fraction of one GPU, the task does not need that whole GPU.
     if model is not None and gpu_count <= 1 and 0 < model.gpu_fraction < VLLM_WHOLE_GPU_FRACTION:
         model = attrs.evolve(model, may_split=not gpu_count)
-        # A model of known size gets its GPU share from the memory estimate. For a model of unknown size, demand the
-        # fraction of the GPU that vLLM will take.
+        # If the model's size is known, its share of the GPU is computed later from its estimated memory, so demand none
+        # here. Otherwise demand the fraction of the GPU that vLLM will take.
         gpu_milli = 0 if model.has_size else math.ceil(round(MILLI_PER_UNIT * model.gpu_fraction, 3))
     demand = reading.demand
     if gpu_milli:
@@ -312,7 +319,10 @@ def _context_from_keywords(guessed: Task, stated: ParsedNeeds, text: str) -> int
 
 
 def _model_with_task_settings(model: Model, given_task: Task, context: int, parts: _SplitDescription) -> Model:
-    """Returns the model with how the task uses it: quantisation, fine-tuning, engine, context and flash attention."""
+    """Returns a copy of the model with the settings that this task runs it with.
+
+    The settings are quantisation, fine-tuning method, inference engine, context length and flash attention.
+    """
     is_given = model is given_task.model
     if is_given:
         model = with_stated_quantisation(model, _description_without_model_name(parts))

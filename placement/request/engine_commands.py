@@ -23,8 +23,8 @@ _MAX_COUNT = 4096
 # Multipliers for the suffix of a token count. vLLM reads `32k` as 32 000 and `32K` as 32 768.
 _SCALES = {"": 1, "k": 1000, "K": 1 << 10, "m": 10**6, "M": 1 << 20}
 _MAX_TOKENS = 1 << 32
-# Context length in tokens that is assumed for `auto`, with which vLLM shortens the context until it fits. A server with
-# a shorter context is of little use.
+# Context length in tokens to assume if the command says `auto`. vLLM then shortens the context until it fits in memory,
+# so assume the shortest length that is still useful.
 _AUTO_CONTEXT_TOKENS = 4096
 _CACHE_TYPES = {"auto": "", "float16": "f16", "bfloat16": "bf16"}
 _SWITCH_VALUES = {
@@ -41,7 +41,7 @@ _OFFLOADING_FLAGS = frozenset(
 )
 
 
-def _parse_context(text: str) -> int:
+def _parse_context_length_flag(text: str) -> int:
     """Converts the value of a context length flag to tokens. Raises ValueError if the value is invalid."""
     if text in ("auto", "-1"):
         return _AUTO_CONTEXT_TOKENS
@@ -92,7 +92,7 @@ def _parse_cache_type(text: str) -> str:
 
 # The parser for the value of each engine setting. A parser raises ValueError or KeyError for an invalid value.
 _VALUE_PARSERS: Mapping[str, Callable[[str], Any]] = {
-    "context": _parse_context,
+    "context": _parse_context_length_flag,
     **dict.fromkeys(("cache_type", "key_type", "value_type"), _parse_cache_type),
     **dict.fromkeys(("flash_attention", "expert_parallel"), lambda text: _SWITCH_VALUES[text.lower()]),
     **dict.fromkeys(("parallel", "tensor_parallel", "pipeline_parallel", "data_parallel"), _parse_count),
@@ -139,8 +139,8 @@ class EngineSettings(NamedTuple):
         """Returns the model as this engine command would run it, so that its memory can be estimated."""
         fields = dict.fromkeys(("key_type", "value_type"), self.values.get("cache_type", ""))
         fields |= {name: self.values[name] for name in _MODEL_SETTINGS if name in self.values}
-        # Data parallelism copies the weights to each replica. With expert parallelism, count only one copy, because the
-        # experts are then divided among the replicas and are nearly all of the weights.
+        # Count the copies of the weights. Data parallelism makes one copy per replica. With expert parallelism, the
+        # replicas instead divide a mixture-of-experts model's experts, which are nearly all weights, so count one copy.
         replicas = self.values.get("data_parallel") or 1
         if self.values.get("expert_parallel"):
             replicas = 1
@@ -149,16 +149,20 @@ class EngineSettings(NamedTuple):
             engine=self.engine,
             replicas=replicas,
             keeps_context=self.engine is Engine.LLAMA_CPP and self.values.get("context") == 0,
-            pins_layers=self._gpu_layers >= _layer_count(model) and _OFFLOADING_FLAGS.isdisjoint(self.ignored_flags),
+            pins_layers=self._gpu_layers >= _layers_for_full_gpu_offload(model)
+            and _OFFLOADING_FLAGS.isdisjoint(self.ignored_flags),
             **fields,
         )
-        return _model_with_weight_type(model, self.values.get("quantisation") or self.values.get("dtype"))
+        return _model_with_weights_converted(model, self.values.get("quantisation") or self.values.get("dtype"))
 
     def ignored_flags_for(self, model: Model | None) -> tuple[str, ...]:
-        """Returns the ignored flags, including an `-ngl` value that puts only part of the model on GPUs."""
+        """Returns the command's flags that placement does not take into account, for a warning.
+
+        That includes `-ngl` (the number of layers on GPUs) if it puts only a part of this model on GPUs.
+        """
         return (
             (*self.ignored_flags, f"-ngl {self._gpu_layers}")
-            if 0 < self._gpu_layers < _layer_count(model)
+            if 0 < self._gpu_layers < _layers_for_full_gpu_offload(model)
             else self.ignored_flags
         )
 
@@ -167,7 +171,7 @@ class EngineSettings(NamedTuple):
         return self.values.get("gpu_layers") or 0
 
 
-def _model_with_weight_type(model: Model, target_type: str | None) -> Model:
+def _model_with_weights_converted(model: Model, target_type: str | None) -> Model:
     """Returns the model with the size that its weights have after vLLM converts them to `target_type` on loading.
 
     Weights that are already quantised are not converted.
@@ -175,7 +179,7 @@ def _model_with_weight_type(model: Model, target_type: str | None) -> Model:
     if not target_type or (model.quantisation or "BF16") not in _UNQUANTISED:
         return model
     stored_bits = BITS_PER_WEIGHT.get(model.quantisation) or model.bits or BITS_PER_WEIGHT["BF16"]
-    if stored_bits < BITS_PER_WEIGHT["BF16"]:  # the weights are quantised, although their type has no known name
+    if stored_bits < BITS_PER_WEIGHT["BF16"]:  # fewer than 16 bits means that the weights are already quantised
         return model
     ratio = BITS_PER_WEIGHT[target_type] / stored_bits
     model = attrs.evolve(model, bits=BITS_PER_WEIGHT[target_type], weights_mb=math.ceil(model.weights_mb * ratio))
@@ -184,8 +188,8 @@ def _model_with_weight_type(model: Model, target_type: str | None) -> Model:
     return model
 
 
-def _layer_count(model: Model | None) -> int:
-    """Returns the lowest `-ngl` value that is taken to put the whole model on GPUs."""
+def _layers_for_full_gpu_offload(model: Model | None) -> int:
+    """Returns how many layers llama-server's `-ngl` flag must put on GPUs to cover the whole model."""
     if model is None or model.attention is None:
         return _ALL_LAYERS
     return min(_ALL_LAYERS, model.attention.layers)

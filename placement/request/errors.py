@@ -15,8 +15,12 @@ class PlacementError(ValueError):
     """Base of all errors of this package. The text is written for operators."""
 
     def __reduce__(self) -> str | tuple[Any, ...]:
-        """Makes unpickling skip the constructor, because in some subclasses its parameters differ from `args`."""
-        if not type(self).__module__.startswith("shoal."):  # a program's subclass may need its constructor
+        """Makes unpickling skip the constructor.
+
+        By default, pickle calls the constructor with `self.args`, but some subclasses take other parameters.
+        """
+        # A subclass outside shoal is pickled in the default way, because it may rely on its constructor being called.
+        if not type(self).__module__.startswith("shoal."):
             return super().__reduce__()
         return copyreg.__newobj__, (type(self), *self.args), vars(self)  # pyright: ignore[reportAttributeAccessIssue, reportUnknownMemberType, reportUnknownVariableType]
 

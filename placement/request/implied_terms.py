@@ -1,6 +1,7 @@
-"""Tracks implied terms: the terms of a requirement that shoal derives from a task's description or model.
+"""Tracks which conditions of a task's requirement shoal added itself, such as `os=linux` for `build on linux`.
 
-A fallback requirement replaces the caller's explicit terms, but usually keeps the implied ones.
+These "implied terms" come from the task's description or model. They matter when no node fits and a fallback
+requirement is tried: the fallback replaces the caller's own conditions, but usually not the implied ones.
 """
 
 from __future__ import annotations
@@ -14,26 +15,29 @@ from .task import Task
 
 
 def add_implied_terms(task: Task, *terms: Constraint) -> Task:
-    """Adds terms to the task's requirement, and records that shoal derived them and the caller did not state them."""
+    """Adds conditions to the task's requirement, and marks them as inferred by shoal and not written by the caller."""
     requirement = (task.requirement or PlacementRequirement()).with_terms(*terms)
     return attrs.evolve(task, requirement=requirement, implied_terms=(*task.implied_terms, *terms))
 
 
 def fallback_with_implied_terms(fallback: PlacementRequirement, task: Task) -> PlacementRequirement:
-    """Returns the fallback requirement, plus the terms that shoal derived from the task's description or model.
+    """Returns the requirement to try when no node meets the task's own requirement.
 
-    A derived (implied) term is dropped if the fallback has a new term on the same subject, such as the GPU. All implied
-    terms are dropped if the task has no explicit terms, because the fallback would otherwise replace nothing.
+    That is `fallback`, plus the conditions that shoal inferred for the task, such as `os=linux` for `build on linux`.
     """
     terms = () if task.requirement is None else task.requirement.constraints
     implied = [term for term in terms if term in task.implied_terms]
+    # A fallback must replace something. If the caller wrote no conditions, it replaces the inferred ones.
     if not implied or len(implied) == len(terms):
         return fallback
+    # Drop an inferred condition if the fallback has a new one on the same label, or if both are about GPUs.
     new_terms = all_terms(term for term in fallback.constraints if term not in terms)
-    new_subjects = {_term_subject(term) for term in new_terms}
-    kept = (term for term in implied if _term_subject(term) not in new_subjects and term not in fallback.constraints)
+    new_subjects = {_label_tested_by_term(term) for term in new_terms}
+    kept = (
+        term for term in implied if _label_tested_by_term(term) not in new_subjects and term not in fallback.constraints
+    )
     return fallback.with_terms(*kept)
 
 
-def _term_subject(term: Constraint) -> str:
+def _label_tested_by_term(term: Constraint) -> str:
     return "gpu" if has_gpu_requirement(PlacementRequirement((term,))) else term.key

@@ -1,10 +1,10 @@
-"""Derives a task from a sentence: the class of work, and what this class needs.
+"""Guesses from keywords what kind of work a description means (its workload class), and what that work needs.
 
-It uses keywords only. A keyword matches whole words of the canonical text, so `llama.cpp` and `LLAMA-CPP` are equal,
-and plurals do not match. A caller can pass a better classifier for the class; tools, amounts and backends are always
-read from the text.
+Keywords match whole words, ignoring case and punctuation. So `llama.cpp` and `LLAMA-CPP` are equal, and plurals do not
+match. A caller can pass its own function to choose the workload class. Tools, amounts and backends are always read from
+the text.
 
-`wire/requests` calls it for a task with a description; `rules/headroom` uses its estimates of peak memory.
+`description` uses it when it parses a task; `rules/headroom` uses its estimates of peak memory.
 """
 
 from __future__ import annotations
@@ -85,9 +85,10 @@ _NO_PROFILE = WorkloadProfile()
 
 @attrs.frozen
 class Inference:
-    """The task that was derived from a description, and the other workload classes that matched, by priority.
+    """The result of guessing a task's needs from keywords in its description.
 
-    The recorded cases in `tests/vectors` check both fields.
+    `task` has the needs of the workload class that matched best. `also_matched` lists the other matching classes,
+    highest priority first. The recorded cases in `tests/vectors` check both fields.
     """
 
     task: Task
@@ -108,13 +109,13 @@ def infer_requirements(description: str, classifier: Callable[[str], str] | None
             decide.
     """
     words = _KeywordMatcher(description)
-    given_class = _run_classifier(classifier, description)
+    given_class = _workload_class_from_classifier(classifier, description)
     matched: tuple[str, ...] = () if given_class else _matching_workload_classes(words)
     workload_class = given_class or (matched[0] if matched else tasks.UNKNOWN_CLASS)
     return Inference(_build_task(description, words, workload_class), matched[1:])
 
 
-def _run_classifier(classifier: Callable[[str], str] | None, description: str) -> str:
+def _workload_class_from_classifier(classifier: Callable[[str], str] | None, description: str) -> str:
     if classifier is None:
         return ""
     try:
@@ -137,7 +138,7 @@ class _KeywordMatcher:
 def _matching_workload_classes(words: _KeywordMatcher) -> tuple[str, ...]:
     """Returns the workload classes whose keywords occur in a description, highest priority first."""
     has_long_context = words.contains_any(*_LONG_CONTEXT)
-    is_indexing = words.contains_any(*_INDEX) or (words.contains_any("index") and _mentions_corpus(words))
+    is_indexing = words.contains_any(*_INDEX) or (words.contains_any("index") and _mentions_files_or_documents(words))
     is_batch = words.contains_any(*_BATCH) or (words.contains_any("batch") and words.contains_any("script", "job"))
     by_priority = (
         (words.contains_any(*_APPLE), tasks.APPLE_CLASS),
@@ -190,7 +191,7 @@ def _is_docker_build(words: _KeywordMatcher) -> bool:
     )
 
 
-def _mentions_corpus(words: _KeywordMatcher) -> bool:
+def _mentions_files_or_documents(words: _KeywordMatcher) -> bool:
     return words.contains_any("filesystem", "files", "documents", "corpus")
 
 
@@ -209,7 +210,7 @@ def _build_task(description: str, words: _KeywordMatcher, workload_class: str) -
         if names_ollama or (needs_engine and not names_other_backend):
             tools.append(tasks.OLLAMA)
 
-    # The description can imply more tools, whichever workload class was chosen for it.
+    # Add the tools for every kind of work that the description mentions, not only for the chosen workload class.
     for matches_class, class_name in (
         (_is_repo_analysis, "repo-analysis"),
         (_is_go_build, "go-build"),
@@ -230,11 +231,11 @@ def _build_task(description: str, words: _KeywordMatcher, workload_class: str) -
     return Task(
         description=description,
         workload_class=workload_class,
-        required_tools=_unique(tools),
+        required_tools=_without_duplicates(tools),
         min_free_ram_mb=min_free_mb,
         context_tokens=tokens,
         prefers_turboquant=profile.turboquant or tokens > 0,
-        preferred_backends=_unique([*profile.backends, *named_backends]),
+        preferred_backends=_without_duplicates([*profile.backends, *named_backends]),
     )
 
 
@@ -242,5 +243,5 @@ def _amount_for_first_matching_keyword(words: _KeywordMatcher, table: Iterable[t
     return next((amount for phrases, amount in table if words.contains_any(*phrases)), 0)
 
 
-def _unique(names: Iterable[str]) -> tuple[str, ...]:
+def _without_duplicates(names: Iterable[str]) -> tuple[str, ...]:
     return tuple(dict.fromkeys(names))

@@ -18,7 +18,7 @@ from ...capabilities.values.values import CapValue
 from .numerals import numerals_to_digits
 from .task import Task
 
-# Size of the cache of descriptions, which helps because programs tend to repeat a few descriptions.
+# Maximum number of descriptions whose result is cached. Programs tend to repeat a few descriptions.
 _MAX_CACHED = 256
 
 # Matches a word that may contain dots, slashes and hyphens: `rack`, `gpu-box.lan`.
@@ -61,10 +61,10 @@ def _possible_label_and_node_phrases(unparsed: str) -> tuple[list[tuple[str, str
 
 
 def with_mentions_recorded(task: Task, find_mentions: Callable[[str], tuple[str, ...]]) -> Task:
-    """Returns the task with the unparsed phrases that name a label or a node added to `reading.left_over`.
+    """Returns the task with phrases such as `in rack a` or `on box` saved, so that a warning can say they were ignored.
 
-    `find_mentions` takes the unparsed text and returns those phrases, usually by calling
-    `find_label_and_node_mentions`.
+    `find_mentions` takes the unparsed part of the description, and returns its phrases that name a label or a node.
+    They are added to `reading.left_over`.
     """
     reading = getattr(task, "reading", None)  # a mock or another duck-typed task may lack `reading`
     if reading is None or not reading.rest:
@@ -73,8 +73,8 @@ def with_mentions_recorded(task: Task, find_mentions: Callable[[str], tuple[str,
     if not mentions:
         return task
     left_over = tuple(dict.fromkeys((*reading.left_over, *mentions)))
-    # Use a shallow copy, which works for a subclass with any constructor. That is enough, because the added phrases
-    # affect only warnings.
+    # Copy the task without calling its constructor, because a user's subclass of `Task` may take other arguments. The
+    # task's cached properties are copied too, and stay valid, because only the phrases for warnings change.
     task_copy = copy.copy(task)
     object.__setattr__(task_copy, "reading", attrs.evolve(reading, left_over=left_over, rest=""))
     return task_copy

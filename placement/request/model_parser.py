@@ -81,8 +81,8 @@ _FILE_OPERATION = re.compile(
     r"|back ?up|rm|cp|mv|ls|du|tar|scp|rsync|wget|curl|aria2c|(?:sha[0-9]+|md5|check)sum|ollama (?:show|stop)):?(?!\S)"
     r"|\bdownload\w*\.(?:py|sh)\b|\bsnapshot_download\b"
 )
-# Matches phrases that seem to use a model, although the task only downloads it: `run ollama pull`, `for later
-# inference`.
+# Matches phrases with a word such as `run` or `inference` that do not mean that a model is loaded now: `run ollama
+# pull`, `for later inference`.
 _APPARENT_MODEL_USE = re.compile(
     r"\b(?:run|start|launch) (?:the |a |ollama |hf |huggingface-cli |git )?(?:pull|download|clone|wget|curl|rsync)\b"
     r"|\b(?:docker|podman|uv|pipx) run(?= .*\b(?:hf|huggingface-cli) download\b)|\bfor (?:later )?inference\b"
@@ -97,7 +97,7 @@ _MODEL_USE = re.compile(
 
 @functools.lru_cache(256)  # programs tend to repeat a few descriptions
 def only_moves_files(sentence: str) -> bool:
-    """Returns True if the sentence downloads, copies or removes its model, and does not also use it."""
+    """Returns True if a task's description is about downloading, copying or deleting files, and runs no model."""
     lower = sentence.lower()
     return _FILE_OPERATION.search(lower) is not None and _MODEL_USE.search(_APPARENT_MODEL_USE.sub("", lower)) is None
 
@@ -132,7 +132,10 @@ def parse_model(sentence: str) -> Model | None:
 
 
 def find_additional_models(sentence: str) -> list[str]:
-    """Returns the further models that a sentence names: the words whose model size differs from the first one's."""
+    """Returns the models that a sentence names after its first one, such as `70b` in `compare 8b and 70b`.
+
+    A name with the same parameter count as the first is taken to be the same model, and is left out.
+    """
     words = [word.rstrip(".:") for word in _WORD.findall(_SPELLED_SIZE.sub(r"\1b", sentence))]
     sized = [word for word, after in zip(words, [*words[1:], ""], strict=False) if _has_model_size(word, after.lower())]
     return [word for word in sized[1:] if model_from_name(word).parameters != model_from_name(sized[0]).parameters]
@@ -161,10 +164,10 @@ def _has_model_size(word: str, next_word: str) -> bool:
 
 
 def with_stated_quantisation(model: Model, sentence: str) -> Model:
-    """Returns the model with the quantisation that the sentence states outside the model's name, if any.
+    """Returns the model with the quantisation that the sentence asks for, as in `llama3:8b in q8_0`.
 
-    Another quantisation means other files. So the known size of the weights is dropped, and the quantisation is
-    appended to the name unless it is the default. The parameter count and the layers stay valid.
+    The model's own name is not searched. A different quantisation has different weight files, so the known file size is
+    dropped. The quantisation is appended to the model's name, unless it is the default.
     """
     quantisation = parse_quantisation(NON_WEIGHT_TYPE_PHRASE.sub(" ", sentence.replace(model.name.lower(), " ")))
     if not quantisation or (model.weights_mb and _is_same_quantisation(quantisation, model.quantisation.upper())):

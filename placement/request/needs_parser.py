@@ -30,20 +30,19 @@ from .unparsed_hardware import (
 )
 from .unparsed_terms import UPPER_BOUND_PHRASE, find_requirement_terms, find_unparsed_phrases
 
-# Maximum number of characters of a description that are parsed. A longer description is a command line or a prompt, and
-# its beginning says what the work is.
+# Only this many characters of a task's description are parsed. A longer description is usually a command line or a
+# prompt, whose beginning is enough to tell what the work is.
 MAX_PARSED_CHARACTERS = 1024
 
-# Matches a term of a requirement inside a sentence, and captures its label if it has one: `os=linux`,
-# `gpu[vendor=amd]`.
+# Matches a condition on nodes inside a sentence: `os=linux`, `gpu[vendor=amd]`. Captures the label (`os`), if any.
 _TERM = re.compile(r"(?<![^\s,])[!(]?(?:([a-z][\w./-]*) ?(?:[<>!=~]=?) ?[^\s,]+|gpu\[[^\]]*\][^\s,]*)")
-# Matches a flag or a script name, which shows that a text is a command line: `make -j8`, `train.py arch=resnet50`. The
-# settings in a command line are not terms of a requirement.
+# Matches a flag or a script name, which shows that a text is a command line: `make -j8`, `train.py arch=resnet50`.
+# There, `arch=resnet50` is an argument of the program, and must not be read as a condition on nodes.
 _COMMAND_LINE = re.compile(r" --?[a-zA-Z]|\w\.(?:py|sh)\b")
 # Captures the first label of a requirement, after any negation or parenthesis: `os=linux`, `!(rack=a)`.
 _KEY = re.compile(r"[!(\s]*([\w./-]+)")
-# Matches an operator or a function call of the requirement language: `rack=a`, `has(docker)`. Prose can parse as a
-# requirement too, but has neither, so this does not match: `build and test`.
+# Matches an operator or a function call of the requirement language: `rack=a`, `has(docker)`. That tells a real
+# requirement from prose such as `build and test`, which happens to be valid in that language too.
 _SYNTAX = re.compile(r"[<>=!\[]|\b(?:has|lacks|runtime|model|in|notin|number)\s*\(")
 # Matches a comparison with an explicit number in the requirement language: `slots >= number(4)`.
 _NUMBER = re.compile(r"[<>=]\s*number\(")
@@ -63,7 +62,8 @@ GPU_NAME = re.compile(
     r"(?:(?<![^\s(])|(?<=[0-9]x)(?<![0-9]{3}x))(?:[a-z]{1,3}[0-9]{1,4}[a-z]{0,2}|[0-9]{3,4}s?)(?=[\s,)]|\.?$)"
 )
 """Matches a word in the form of a GPU's name: `a100`, `4090s`, `2xh100`. A resolution does not match: `1920x1080`."""
-# Matches a word which shows that a number does not count the GPUs after it, as in `3 jobs on gpus`.
+# Matches a word such as `on` or `with`. If one stands between a number and `gpus`, the number counts something else, as
+# in `3 jobs on gpus`.
 _JOINING = re.compile(r"\b(?:on|with|for|and|of|using|in|that|model)\b")
 # Matches a number of CPU cores, and captures the number: `8 cores`, `16 free vcpus`, `dual-core`.
 _CORES = re.compile(rf"(?!multi|several){COUNT_PATTERN}(?: free| cpu)?[ -](?:cores?|v?cpus?|threads)\b")
@@ -85,7 +85,7 @@ _NPROC_PER_NODE = re.compile(r"(?<!\S)--nproc[-_]per[-_]node[ =]([0-9]{1,3})\b")
 
 # Matches a request to run without a GPU: `cpu-only`, `on the cpu`.
 _ON_CPU = re.compile(r"\bcpu[- ]only\b|\bon (?:the |a )?cpus?\b")
-# Matches work that is usually faster on a GPU: `train`, `whisper`, `pytorch`. The noun does not match: `the train`.
+# Matches work that is usually faster on a GPU: `train`, `whisper`, `pytorch`. `a train` and `the train` do not match.
 _GPU_WORK = re.compile(
     r"\b(?:(?<!\ba )(?<!the )train|(?:pre)?training|fine[- ]?tun(?:e|ing)|q?lora|inference|llm|diffusion|whisper"
     r"|(?:py)?torch)\b"
@@ -101,7 +101,7 @@ _CPU_WORK = re.compile(r"\b(?:compil|(?:re)?build|transcod|encod|compress|render
 _VENDOR = re.compile(r"\b(nvidia|amd|intel) (?:[0-9.]+ ?gi?b )?gpus?\b")
 
 
-def _platform_pattern(names: str) -> str:
+def _regex_for_running_on_platform(names: str) -> str:
     """Returns a pattern that matches one of these platforms as the machine to run on: `on linux`, `linux box`.
 
     The target of a build, as in `build for linux`, does not match.
@@ -110,16 +110,17 @@ def _platform_pattern(names: str) -> str:
     return rf"{where}(?:{names})(?![\w.-]*\w)|\b(?:{names}) (?:machine|node|box|server)\b"
 
 
-# Terms of a requirement, each with the pattern of the phrases that imply it.
+# Maps a condition on nodes, such as `os=linux`, to a pattern. If a task's description matches the pattern (`on linux`),
+# the condition is added to the task's requirement.
 _IMPLIED_TERMS = {
     # Matches an ARM machine: `on arm64`, `aarch64 node`.
-    "arch=arm64": re.compile(_platform_pattern("arm64|aarch64|arm")),
+    "arch=arm64": re.compile(_regex_for_running_on_platform("arm64|aarch64|arm")),
     # Matches an x86 machine: `on x86_64`, `amd64 server`.
-    "arch=amd64": re.compile(_platform_pattern("amd64|x86[-_]64|x86")),
+    "arch=amd64": re.compile(_regex_for_running_on_platform("amd64|x86[-_]64|x86")),
     # Matches a Mac, or software that only macOS has: `on a mac`, `xcodebuild`, `h264_videotoolbox`.
-    "os=darwin": re.compile(rf"{_platform_pattern('macos|mac')}|\bxcodebuild\b|_videotoolbox\b"),
+    "os=darwin": re.compile(rf"{_regex_for_running_on_platform('macos|mac')}|\bxcodebuild\b|_videotoolbox\b"),
     # Matches a Linux machine: `on linux`, `linux box`.
-    "os=linux": re.compile(_platform_pattern("linux")),
+    "os=linux": re.compile(_regex_for_running_on_platform("linux")),
     # Matches software that needs an NVIDIA GPU: `hevc_nvenc`, `optix`.
     "gpu[vendor=nvidia]": re.compile(r"_nvenc\b|\boptix\b"),
 }
@@ -139,8 +140,10 @@ _ARGUMENT = re.compile(r" (?:-\w|(?:all|build|check|install|test)\b|[\w/]+\.[a-z
 class ParsedNeeds:
     """The needs that a task's description states explicitly.
 
-    `possible_model` is a word that counts as a model only if an inference engine in the cluster has it. `wants_gpu` is
-    None if the description does not say. `Reading` explains `prose`, `unread`, `left_over` and `rest`.
+    `possible_model` is a word that may be a model's name, such as `mistral` in `serve mistral`. It is used only if an
+    inference engine in the cluster has that model. `wants_gpu` is None if the description does not say.
+
+    `prose`, `unread`, `left_over` and `rest` hold parts of the text, like the fields of `Reading` with the same names.
     """
 
     requirement: PlacementRequirement | None = None
@@ -172,7 +175,8 @@ def parse_needs(text: str, *, runs_a_model: bool) -> ParsedNeeds:
     Raises:
         CapabilityError: the description contains an invalid term of a requirement.
     """
-    # 1. Take the explicit terms of a requirement (`os=linux`) out of the text, and add those that its words imply.
+    # 1. Collect the conditions on nodes. Cut explicit ones (`os=linux`) out of the text, then add those that phrases
+    # such as `on linux` imply.
     matches = () if _COMMAND_LINE.search(text) else _TERM.finditer(text)
     terms = [match[0] for match in matches if match[1] is None or lookup_label(match[1]) is not None]
     for term in terms:
@@ -181,7 +185,7 @@ def parse_needs(text: str, *, runs_a_model: bool) -> ParsedNeeds:
     terms += [f"gpu[vendor={vendor}]" for vendor in _VENDOR.findall(lower)[:1]]
     terms += [term for term, pattern in _IMPLIED_TERMS.items() if pattern.search(lower)]
 
-    # 2. Parse the model, and whether the work wants a GPU. A program that is only compiled implies no needs.
+    # 2. Parse the model, and whether the work wants a GPU. Skip the name in `compile whisper`, which is not run.
     model = parse_model(text)
     context, context_phrase = parse_context_length(lower)
     without_compiled = _COMPILED.sub("", lower)
@@ -193,20 +197,21 @@ def parse_needs(text: str, *, runs_a_model: bool) -> ParsedNeeds:
 
     # 3. For warnings, collect the phrases that look like needs but were not used.
     prose = text_before_command_line(text)
-    parsed_words = _used_flags_and_context_phrase(lower, context_phrase, has_model=model is not None)
+    parsed_words = _flags_and_context_text_used_by_parser(lower, context_phrase, has_model=model is not None)
     parsed_spans = _find_parsed_spans(lower, context_phrase)
     possible_terms = find_requirement_terms(text, is_command=_COMMAND_LINE.search(text) is not None)
-    without_context = numerals_to_digits(lower).replace(context_phrase or "\0", " ")  # "" would match everywhere
+    # If there is no context phrase, search for a NUL character instead, because "" would match at every position.
+    without_context = numerals_to_digits(lower).replace(context_phrase or "\0", " ")
     _, unused_sizes = _parse_memory_amounts(without_context)
     unused = (
         *find_additional_models(text),
         *find_unparsed_phrases(text, prose, parsed_words, model, runs_a_model=runs_a_model),
-        *(term for term in possible_terms if not parsed_spans.covers_term(term)),
+        *(term for term in possible_terms if not parsed_spans.is_parsed_as_minimum(term)),
         *unused_sizes,
     )
     reported = "\n".join(unused).lower()
     hardware_phrases = (
-        phrase for phrase in parsed_spans.unparsed_phrases() if not _is_already_reported(phrase, reported)
+        phrase for phrase in parsed_spans.unparsed_phrases() if not _is_phrase_already_in_warnings(phrase, reported)
     )
 
     return ParsedNeeds(
@@ -227,13 +232,16 @@ def parse_needs(text: str, *, runs_a_model: bool) -> ParsedNeeds:
     )
 
 
-def _used_flags_and_context_phrase(lower: str, context_phrase: str, *, has_model: bool) -> str:
-    """Returns the context length phrase and the flags that the parser used, so that no warning lists them."""
+def _flags_and_context_text_used_by_parser(lower: str, context_phrase: str, *, has_model: bool) -> str:
+    """Returns the flags and the context length phrase (`32k context`) that the parser understood, joined by spaces.
+
+    The warning about ignored words leaves these out.
+    """
     flags = [match[0] for match in _NPROC_PER_NODE.finditer(lower)]
     if has_model:
         flags.append("--model")
     if context_phrase:
-        # Add the whole flag, because `context_phrase` holds only the end of a flag such as `--max-model-len`.
+        # `context_phrase` may begin in the middle of a flag (`-ctx 4096` for `--n-ctx 4096`), so add the whole flag.
         flags += [word for word in lower.split() if context_phrase.split(maxsplit=1)[0] in word]
     return " ".join((context_phrase, *flags))
 
@@ -256,8 +264,11 @@ class _DescriptionWithParsedParts(NamedTuple):
             *unparsed_hardware_phrases(self.text, self.rest),
         ]
 
-    def covers_term(self, term: str) -> bool:
-        """Returns True if the parser has already used `term`, such as `with >= 40GB`, as a minimum size or count."""
+    def is_parsed_as_minimum(self, term: str) -> bool:
+        """Returns True if a comparison such as `vram >= 40gb` was already parsed as a minimum amount or count.
+
+        Such a comparison looks like an ignored condition on a node label, but needs no warning.
+        """
         # Split the term at its first `>` or `>=`, as in `vram >= 40gb`. Without one, the operator is empty.
         key, operator, _ = re.split(r"(>=? ?|$)", term.lower(), maxsplit=1)
         spans = (*self.amounts, *self.counts) if "=" in operator else self.amounts
@@ -271,13 +282,14 @@ def _find_parsed_spans(lower: str, context_phrase: str) -> _DescriptionWithParse
     """
     text = UPPER_BOUND_PHRASE.sub("", numerals_to_digits(_ON_CPU.sub("", lower)))
     counts = [
-        *_spans_repeating_first_number(_find_gpu_counts(text)),
-        *_spans_repeating_first_number(list(_CORES.finditer(text))),
+        *_positions_of_counts_equal_to_first(_find_gpu_counts(text)),
+        *_positions_of_counts_equal_to_first(list(_CORES.finditer(text))),
     ]
     sizes = list(_AMOUNT.finditer(text))
     amounts = [size.span() for size in sizes if _classify_memory_amount(text[: size.start()], text[size.end() :])]
 
-    # Blank out all sizes in bytes, even those that the parser did not use, because they get their own warning.
+    # Blank out the parsed parts, which leaves the text to warn about. Blank out unused sizes (`5gb`) too, because
+    # `_parse_memory_amounts` already reports them.
     to_blank_out = [*counts, *(size.span() for size in sizes)]
     for pattern in (_HALF_A_GPU, *_IMPLIED_TERMS.values()):
         to_blank_out += (match.span() for match in pattern.finditer(text))
@@ -289,15 +301,15 @@ def _find_parsed_spans(lower: str, context_phrase: str) -> _DescriptionWithParse
     return _DescriptionWithParsedParts(text, counts, amounts, blank_out_spans(text, to_blank_out))
 
 
-def _spans_repeating_first_number(matches: list[re.Match[str]]) -> list[Span]:
-    """Returns the positions of the first match, and of the later matches that repeat its number.
+def _positions_of_counts_equal_to_first(matches: list[re.Match[str]]) -> list[Span]:
+    """Returns the text positions of the counts (such as `2 gpus`) that have the same number as the first count.
 
-    The parser uses only the first count in a description, so a match with another number counts as unparsed.
+    The parser uses only the first count. A count with another number is left out, so that it gets a warning.
     """
     return [each.span() for each in matches if parse_count(each[1]) == parse_count(matches[0][1])]
 
 
-def _is_already_reported(phrase: str, reported: str) -> bool:
+def _is_phrase_already_in_warnings(phrase: str, reported: str) -> bool:
     """Returns True if `phrase` occurs in `reported`, the text of the phrases that already get a warning.
 
     If `phrase` starts with a comparison, as `<= 8 cores` does, only the comparison (`<= 8`) has to occur.
@@ -330,14 +342,15 @@ def parse_if_requirement(text: str) -> PlacementRequirement | None:
     try:
         requirement = parse_requirement(text)
     except CapabilityError:
-        # Report the error only if the text is clearly a requirement. Prose may begin with a term too, and a command may
-        # begin with a variable. The pattern matches two words in a row, as in `os=linux please`.
+        # Raise only if the text is clearly meant as a requirement. It is not if it has two words in a row (`os=linux
+        # please`), or if it begins with an unknown label, which may be a shell variable (`DEBUG=1`).
         has_only_terms = not re.search(r"\w\s+\w", text)
         is_known = lookup_label(first_label[1]) is not None or first_label[1] == "gpu" or _NUMBER.search(text)
         if has_operator and has_only_terms and is_known:
             raise
         return None
-    # Any bare word parses as a requirement, so a text without operators counts only if all its labels are well known.
+    # Any single word, such as `build`, is a valid requirement: a test for a label of that name. So accept a text
+    # without operators only if all its labels are ones that shoal defines.
     if has_operator or _SYNTAX.search(text) or all(map(lookup_label, requirement.label_keys)):
         return requirement
     return None
@@ -357,7 +370,10 @@ def parse_if_range_requirement(text: str) -> PlacementRequirement | None:
 
 
 def labels_with_range(bare_range: PlacementRequirement) -> list[str]:
-    """Returns the labels that the requirement limits to a range. Bare words, which parse as flags, are skipped."""
+    """Returns the label names in a requirement that was parsed from text such as `slots 4..8` (here, `slots`).
+
+    Other words of the text parse as tests of true/false labels, and are skipped.
+    """
     return [term.key for term in all_terms(bare_range.constraints) if not isinstance(term, AnyOf | IsTrue)]
 
 
@@ -407,7 +423,7 @@ def _parse_memory_amounts(text: str) -> tuple[dict[str, int], list[str]]:
             # Do not warn about a bare `30m` or `1t`, which is more often a duration or a model's size.
             if not suffix and prefix != "g":
                 continue
-            # Do not warn about the size in `a100 80gb`, which is parsed later, together with the GPU's name.
+            # Do not warn about the size in `a100 80gb`. It is read as GPU memory later, once `a100` is known as a GPU.
             if GPU_NAME.search(" ".join(before.split()[-2:])):
                 continue
         sizes.append((mb, kind, match[0]))
@@ -432,7 +448,7 @@ def _classify_memory_amount(before: str, after: str) -> str:
 
 
 def _find_tools(text: str) -> tuple[str, ...]:
-    """Returns the programs that the text names, out of those whose presence nodes report as labels."""
+    """Returns the programs that the text names, such as `ffmpeg`. Only programs that nodes check for are recognised."""
     tools = (
         match[0]
         for match in _COMMAND.finditer(text)

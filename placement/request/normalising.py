@@ -1,6 +1,6 @@
-"""Trims and folds text for comparison, independent of locale and Python version.
+"""Trims and lower-cases text for comparison, independent of locale and Python version.
 
-Used for the names in tasks, and for the scopes of `experience`.
+Used for the names in tasks, and for the keys under which past runs are recorded.
 """
 
 from __future__ import annotations
@@ -8,7 +8,7 @@ from __future__ import annotations
 import hashlib
 import unicodedata
 
-# White space as Unicode defines it. Python's strip() also removes the four ASCII separators 1C-1F.
+# The white space characters of Unicode. Plain `str.strip()` would also remove the control characters 0x1C to 0x1F.
 _SPACE = "\t\n\v\f\r \x85\xa0\u1680\u2028\u2029\u202f\u205f\u3000" + "".join(map(chr, range(0x2000, 0x200B)))
 # Maximum length in bytes of a name in the run history. Names are kept short because every node stores the history.
 _NAME_BYTES = 96
@@ -44,11 +44,11 @@ def normalise_words(text: str) -> str:
     if text.isascii():
         characters = [character if character.isalnum() else " " for character in text.lower()]
     else:
-        characters = [_lowercase_or_space(character) for character in text]
+        characters = [_lowercase_if_alphanumeric_else_space(character) for character in text]
     return " ".join("".join(characters).split())
 
 
-def _lowercase_or_space(character: str) -> str:
+def _lowercase_if_alphanumeric_else_space(character: str) -> str:
     lower = character.lower()[0]
     category = unicodedata.category(lower)
     return lower if category[0] == "L" or category == "Nd" else " "

@@ -22,7 +22,10 @@ class PickWay(enum.StrEnum):
 
 
 class StickyPick(NamedTuple):
-    """A sticky pick as release 0.1 had it. `Options` converts it to the option `key`."""
+    """Release 0.1's way to ask that the same key always picks the same node.
+
+    `Options` converts it to its `key` field.
+    """
 
     key: str
     way: PickWay = PickWay.STICKY

@@ -1,9 +1,9 @@
-"""Policies of a placement: which guards exclude nodes, which terms the fit score has, and how nodes are compared.
+"""Switches for the optional placement rules: which checks exclude nodes, how nodes are scored, and how they are ranked.
 
-Each optional rule has a switch here. By default all are on, as in the agent and the test vectors. The manual has tables
-of the rank keys and of the score's terms.
+By default, all checks and all parts of the score are on. The manual has tables of the ranking criteria and of the
+score's parts.
 
-Callers pass one to `place`; the rules read it from the `Situation`.
+Callers pass a `Policy` to `place`; the rules read it from the `Situation`.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ class FilterPolicy:
     On Linux, that is a pressure stall (PSI) of `full` above 70 % or `some` from 15 %. On macOS, it is the level `high`.
     """
     battery_guard: bool = True
-    """Excludes nodes with a battery below 20 % from heavy tasks, unless they are on mains power."""
+    """Keeps memory-heavy tasks off nodes whose battery is below 20 %, unless they are on mains power."""
     thermal_guard: bool = True
-    """Excludes nodes in a serious or critical thermal state from heavy tasks."""
+    """Keeps memory-heavy tasks off overheated nodes (thermal state `serious` or `critical`)."""
     failure_memory: bool = True
     """Excludes a node on which this class of work recently had a severe failure, such as a crash."""
     empirical_peak: bool = True
@@ -44,9 +44,9 @@ class ScorePolicy:
     weighted_gpu: bool = True
     """True: a GPU scores 5 to 25 points, by VRAM and backend. False: any GPU scores 25."""
     weighted_turboquant: bool = True
-    """True: unverified TurboQuant scores 5 to 10 points. False: it scores 15 to 25, like verified TurboQuant.
+    """Gives fewer points to a node whose support for TurboQuant (KV cache compression) has not been verified.
 
-    In both cases, only tasks that prefer TurboQuant get these points.
+    Such a node gets 5 to 10 points instead of 15 to 25. Only tasks that prefer TurboQuant award these points.
     """
     verified_unified_bonus: bool = True
     """Adds 2 points for a node with unified memory and verified support for TurboQuant, a way to save memory."""
@@ -64,10 +64,11 @@ class ScorePolicy:
 
 @attrs.frozen(kw_only=True)
 class RankPolicy:
-    """Settings of the ranking.
+    """Settings for how eligible nodes are sorted. There are three presets.
 
-    `exact` compares allocatable memory first, to the MiB. `banded` compares the fit score first, then memory in steps
-    of 1 GiB. `need` does the same with a score that depends on what the task needs (see `rules.need_score`).
+    - `exact` prefers the node with the most memory available, to the MiB.
+    - `banded` prefers the highest fit score (how well a node suits the task), then the most memory in steps of 1 GiB.
+    - `need` is like `banded`, but its score depends on what the task needs (see `rules.need_score`).
     """
 
     by_score: bool = False
@@ -75,7 +76,7 @@ class RankPolicy:
     band_mb: int = 1
     """Nodes' amounts of memory are compared in steps of this many MiB, so that smaller differences count as ties."""
     warmth: bool = True
-    """Prefers nodes whose loaded models have more of their keep-alive time left."""
+    """Prefers nodes that will keep their loaded models in memory for longer (more keep-alive time left)."""
     by_need: bool = False
     """Scores nodes by the needs that are parsed from the task's description. Has no effect without `by_score`."""
 

@@ -11,7 +11,7 @@ import re
 from collections.abc import Iterable, Iterator, Sequence
 
 GAP = ";"
-"""The character that overwrites the parsed parts and the commands in a description. No pattern matches across it."""
+"""The filler character with which parts of a description are blanked out, so that no pattern matches across them."""
 
 NON_HARDWARE_NOUN = r"(?:dump|file|module|driver|usage|report|profile|snapshot|leak|stick|mapped|hour|dashboard)s?\b"
 """Matches nouns after which a hardware word no longer means hardware, such as `dumps` in `core dumps`."""
@@ -45,8 +45,8 @@ _SUPERLATIVE = (
     r"(?:(?:cheap|fast|quick|slow|larg|bigg|small|new|old|near|clos|strong|weak|idl|empti|fre|quiet|cool|beefi)est"
     rf"|(?:(?<!\bat )(?:most|least)|fewest|lowest|highest)(?: {_QUALITY}(?= (?!{_MACHINE})))?[ -][a-z]+)"
 )
-# Matches the end of a noun phrase, as before ` for training`. A superlative describes a machine only if the phrase ends
-# after the machine's noun: in "the largest server log", it describes the log.
+# Matches the end of a noun phrase: punctuation, or a word such as `for`. It tells "the largest server for training",
+# which asks for a machine, from "the largest server log", which does not.
 _PHRASE_END = (
     r"(?=$|[,.;)!?]| [;(]| (?:and|or|available|free|possible|for|in|on|at|of|to|with|that|which|having|you|we|i)\b)"
 )
@@ -88,14 +88,14 @@ _GPU_ARCHITECTURES = (
 _SUPERLATIVES = (
     # Matches a superlative before hardware: `cheapest node`, `fastest free gpu`.
     rf"{_START}{_SUPERLATIVE}(?: {_QUALITY})? (?:{_MACHINE}|{_GPUS}|cpus?|cores|{_GPU_MODEL}){_PHRASE_END}",
-    # Matches `latest gpu` and `best gpu`. Machines do not match: `latest server` means software, and `best node` needs
-    # no warning, because placement chooses the best node anyway.
+    # Matches `latest gpu` and `best gpu`. Words for machines are left out on purpose: `latest server` usually means
+    # software, and `best node` is what placement chooses anyway.
     rf"{_START}(?:latest|best) {_GPUS}{_PHRASE_END}",
     # Matches a superlative after hardware: `node with the most free memory`, `machine that is fastest`.
     rf"\b(?:{_MACHINE}|{_GPUS}) (?:(?:that |which )?(?:is|has)|with) (?:the )?{_SUPERLATIVE}\b",
 )
-# Matches the hardware phrases that the parser never uses. They are searched in the whole description, because one can
-# lie inside a parsed phrase, as the architecture does in `2 hopper gpus`.
+# Matches hardware wishes that the parser always ignores: `cuda 12.8`, `hopper gpus`, `cheapest node`. Search the whole
+# description for them, and not just its unparsed part: `2 hopper gpus` is parsed as two GPUs, but `hopper` is ignored.
 _NEVER_PARSED = "|".join((*_NUMBERED, *_GPU_ARCHITECTURES, *_SUPERLATIVES))
 
 # Counts of hardware. The parser understands some of them, so these patterns are searched only in the unparsed text.
@@ -104,7 +104,8 @@ _COUNTS = (
     rf"{_START}(?!1[ -])(?:[0-9]+-)?{_NUMBER}(?: ?x| or more| {_QUALITY})?[ -]?(?:{_PARTS}|v?ram){_NO_OTHER_THING}",
     # Matches a number of cards: `2 cards`. Hundreds of cards are unlikely to be GPUs, and do not match: `500 cards`.
     rf"{_START}(?!1 )[0-9]{{1,2}}(?:\+| ?x)? cards{_END}",
-    # Matches a minimum of threads: `with 64+ threads`. The first word is required, because a forum has threads too.
+    # Matches a minimum of CPU threads: `with 64+ threads`. Without `with`, `needs` or `using`, the phrase could be
+    # about discussion threads.
     r"(?:(?<=\bwith )|(?<=\bneeds )|(?<=\busing ))[0-9]+\+ threads\b",
     # Matches a number after hardware: `gpus: 4`, `cores >= 8`, `gpu x2`.
     rf"{_START}(?:{_GPUS}|v?cpus?|cores|v?ram|{_MACHINES})(?: count)?{_BEFORE_VALUE}{_NUMBER}{_END}{_NO_UNIT}",
@@ -128,8 +129,8 @@ _COUNT_OF_MODEL = rf"{_START}[0-9]+ ?x? ?{_GPU_MODEL}{_END}"
 # Matches a flag with its value, a quoted string or a setting in a command line: `--epochs 3`, `"a b"`, `arch=arm64`.
 _COMMAND_LINE_PART = r"(?<!\S)(?:--?[a-z]\S*(?: (?:\"[^\"]*\"|'[^']*'|[^\s-]\S*))?|\"[^\"]*\"|'[^']*'|\S+=\S+)"
 
-# Matches phrases that certainly state a hardware need: `cuda 12.8`, `2 nodes`, `hopper gpus`. A description with such a
-# phrase is not treated as unintelligible, even if the parser used none of its words.
+# Matches phrases that certainly state a hardware need: `cuda 12.8`, `2 nodes`, `hopper gpus`. Placement cannot act on
+# them, but does not treat a description that has one as meaningless.
 _DEFINITE_NEED = rf"(?:cuda|rocm|compute capability) [0-9.+]+|[0-9]+ {_MACHINES}|(?:{_FAMILY}|ada) (?:gpus?|cards?)"
 
 Span = tuple[int, int]
@@ -167,9 +168,10 @@ def unparsed_hardware_phrases(text: str, unparsed: str) -> list[str]:
 
 
 def ignored_comparisons(text: str, counts: Sequence[Span], amounts: Sequence[Span]) -> Iterator[str]:
-    """Yields each count or amount of memory whose comparison the parser ignored, as in `more than 2 gpus`.
+    """Yields phrases such as `more than 2 gpus`, in which the parser used the number but ignored the comparison.
 
-    A lower bound on memory is not reported, because `more than 40gb` and `40gb` mean practically the same.
+    `counts` and `amounts` are the positions in `text` of the parsed GPU or core counts, and of the memory sizes. `more
+    than 40gb` is not reported, because it means practically the same as `40gb`.
     """
     counts = (*counts, *(found.span() for found in re.finditer(_COUNT_OF_MODEL, text)))
     for start, end in (*counts, *amounts):

@@ -31,21 +31,23 @@ _MODEL = re.compile(
     r"|(?P<versioned>[A-Za-z]{3,}-?[0-9][\w.-]*))(?=[\s,;)]|$)"
 )
 
-# Matches a term of a requirement: `!docker`, `has(git)`, `rack=a`. A command's settings can look the same.
+# Matches a condition on nodes: `!docker`, `has(git)`, `rack=a`. A command's arguments (`cc=gcc`) can match too.
 _TERM = r"![a-z][\w./-]*|(?:has|lacks|runtime|model)\([^)]*\)|gpu\[[^\]]*\]|[a-z][\w./-]*(?: ?[<>!]?= ?|[<>])[^\s,]+"
-# Matches a term of a requirement in a form that prose can have too: `rack in (a, b)`, `slots 4..8`, `slots > 4`,
-# `tool_git`.
+# Matches text that may be a condition on nodes, or just prose: `rack in (a, b)`, `slots 4..8`, `slots > 4`, `tool_git`.
 _LOOSE_TERM = r"[a-z][\w./-]* (?:(?:not)?in ?\([^)]*\)|[0-9]\w*\.\.\w+|[<>] [0-9]\w*)|(?:gpu|tool)_\w+"
-# Matches a term of a requirement that begins a word anywhere in a sentence: `build it, rack=a`.
+# Matches a condition on nodes anywhere in a sentence, such as the `rack=a` in `build it, rack=a`.
 _IN_SENTENCE = re.compile(rf"(?<![^\s,(])(?:{_TERM})")
-# Captures a term of a requirement after a word that introduces a place or a need: `on rack=a`, `needs slots > 4`.
+# Captures a condition on nodes after a word such as `on` or `needs`: `on rack=a`, `needs slots > 4`.
 _INTRODUCED_TERM = re.compile(rf"(?<!\S)(?:on|in|at|where|needs?|requires?) ({_TERM}|{_LOOSE_TERM})")
 # Matches the start of a command line, which is a path or a program that takes settings: `./run`, `make cc=gcc`.
 _PROGRAM = re.compile(r"[.~]*/|(?:python[0-9.]*|make|dd|env) ")
 
 
 def find_requirement_terms(text: str, *, is_command: bool) -> list[str]:
-    """Returns the words that look like terms of a requirement. In a command, they must follow a word such as `on`."""
+    """Returns the parts of a description that look like conditions on nodes, such as `rack=a`.
+
+    In a command line, a part counts only after a word such as `on`, because arguments like `cc=gcc` look the same.
+    """
     terms: list[str] = _INTRODUCED_TERM.findall(text)
     if not (is_command or _PROGRAM.match(text)):
         terms += _IN_SENTENCE.findall(text)
@@ -66,7 +68,8 @@ def find_unparsed_phrases(
     keywords in the description suggest that the task runs a model.
     """
     model_name = "" if model is None else model.name.lower()
-    # A name with a version, such as `qwen2.5`, is reported only if the task runs a model and the parser found none.
+    # A word such as `qwen2.5` could be any versioned software. Report it as an ignored model only if the task seems to
+    # run a model and the parser found none.
     lacks_model = runs_a_model and model is None
     possible_models = [match[0].rstrip(".") for match in _MODEL.finditer(text) if lacks_model or not match["versioned"]]
     parsed_flags = parsed_words.replace("=", " ").split()

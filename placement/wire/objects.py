@@ -25,8 +25,9 @@ from .requests import options_from_map, task_from_map
 _DEFAULT_TASK = Task()
 _TASK_FIELDS = frozenset((*task_from_map.schema["properties"], "demand"))
 _DEMAND_CHECK = fields({name: check for name, (_, check) in DEMAND_FIELDS.items()})
-# A rank policy is sent as the name of a preset, plus the switches to turn off. This table chooses the preset by
-# `band_mb`, the step in which memory is compared. Each preset has all switches on that are possible with its step.
+# Maps a rank policy's `band_mb` (the step in which memory is compared) to the name of the preset with that step. A
+# client sends that name, plus the switches to turn off. It cannot turn switches on, so these presets have all on that
+# their step allows.
 _RANK_NAME_BY_BAND = {RankPolicy.exact.band_mb: "exact", RankPolicy.need.band_mb: "need"}
 
 
@@ -59,10 +60,10 @@ def option_to_map(value: object) -> object:
 
 
 def task_without_guesses(inference: Inference) -> Task:
-    """Returns a task with only the description and the fields that the caller changed after `infer_requirements`.
+    """Returns the task of an `infer_requirements` result, without the needs that were guessed from keywords.
 
-    The inferred fields are left out, because an agent would take them for explicit demands. The agent infers more from
-    the description by itself, such as the size of a model.
+    Only the description and the fields that the caller changed remain. An agent would mistake the guesses for explicit
+    needs, and can infer more from the description itself, such as the size of a model.
     """
     task = inference.task
     guessed = infer_requirements(task.description).task
@@ -75,7 +76,10 @@ def task_without_guesses(inference: Inference) -> Task:
 
 @as_check({"type": "object"})
 def task_and_demand_from_map(value: object, path: str) -> Task:
-    """Parses the map of a task that may have a `demand`, as the `task` of an agent's decision does."""
+    """Parses a task from a map that may also have the key `demand` (amounts of resources).
+
+    An agent's reply to a placement describes its task in this form.
+    """
     given = dict(check_str_keyed_map(value, path))
     amounts = _DEMAND_CHECK(given.pop("demand", None) or {}, f"{path}.demand")
     return attrs.evolve(task_from_map(given, path), demand=demand_from_arguments(amounts))
@@ -87,7 +91,7 @@ def _changed_fields(value: object, default: attrs.AttrsInstance) -> dict[str, ob
     return {name: getattr(value, name) for name in names if getattr(value, name) != getattr(default, name)}
 
 
-def _sendable_fields(
+def _changed_fields_or_raise_if_unsendable(
     value: object, default: attrs.AttrsInstance, known: Container[str], path: str
 ) -> dict[str, object]:
     """Returns the fields that differ from `default`. Raises `UnsendableField` if one of them is not in `known`."""
@@ -99,7 +103,7 @@ def _sendable_fields(
 
 
 def _task_to_map(task: Task) -> dict[str, object]:
-    sent = _sendable_fields(task, _DEFAULT_TASK, _TASK_FIELDS, "task")
+    sent = _changed_fields_or_raise_if_unsendable(task, _DEFAULT_TASK, _TASK_FIELDS, "task")
     # Convert the model and the demand only if they have the expected types. The agent validates any other value.
     if isinstance(task.model, Model):
         sent["model"] = _sendable_model_map(task.model, task.context_tokens)
@@ -112,7 +116,7 @@ def _sendable_model_map(model: Model, context: int) -> dict[str, object]:
     """Returns the map of a model. Raises `UnsendableField` if parsing the map would not give the same model back."""
     sent = model_to_map(model)
     received: Model = attrs.evolve(model_from_plain(sent, "task.model"), context=context)
-    _sendable_fields(model, received, (), "task.model")
+    _changed_fields_or_raise_if_unsendable(model, received, (), "task.model")
     return sent
 
 
@@ -126,7 +130,7 @@ def _sendable_demand_map(demand: Demand) -> dict[str, object]:
 
 
 def _options_to_map(options: Options) -> dict[str, object]:
-    sent = _sendable_fields(options, NO_OPTIONS, options_from_map.schema["properties"], "options")
+    sent = _changed_fields_or_raise_if_unsendable(options, NO_OPTIONS, options_from_map.schema["properties"], "options")
     if options.spread is not None:
         sent["spread"] = option_to_map(options.spread)
     if options.anti_affinity is not None:

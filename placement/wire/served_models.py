@@ -14,9 +14,10 @@ from ..rules.select import Decision
 
 
 def model_offer_to_map(node: NodeRecord, offer: ModelOffer, client: str) -> dict[str, Any]:
-    """Describes a model that a node serves, as a row of the `models` call.
+    """Converts a model that a node serves to a plain map, as the agent's `models` call lists it.
 
-    The row's URL is the one to use from the node whose id is `client`.
+    `client` is the id of the node that will connect to the model's server. The map's `url` is the one to use from
+    there.
     """
     model = offer.model
     return {
@@ -44,7 +45,10 @@ def server_map_for_decision(view: View, decision: Decision) -> dict[str, Any] | 
 def server_map_for_model(
     view: View, model: Model | None, chosen: NodeRecord | None, client: str
 ) -> dict[str, Any] | None:
-    """Describes the best server that has the model, with the URL to use from the node id `client`; or None."""
+    """Returns a plain map that describes the best server with this model, or None if there is none.
+
+    `client` is the id of the node that will connect to the server. The map's `url` is the one to use from there.
+    """
     key = model_lookup_key(model)
     if not key:
         return None
