@@ -1,11 +1,14 @@
-"""Decides which nodes to ask for a claim (a lease on resources): in turn for one claim, and as a plan for a group.
+"""Decides which nodes to ask for a claim (a lease on resources), or for a group of equal claims.
 
-A group consists of several equal claims, called copies. A `part` is a `CopiesOnNode`: a node with a number of copies.
-A domain is a set of nodes with equal label values, such as a rack. Weak GPUs are integrated graphics, and minor GPUs,
-which are far smaller than the other GPUs of their node.
+Gossip about other nodes is always a little out of date. So the best node may refuse, and a node that looks full may
+have room. Each node decides for itself whether it grants a claim; this module only says whom to ask.
 
-The view of the cluster is always a little stale. So the best node may refuse, and a node that looks full may have free
-capacity. Each node decides for itself whether it grants a claim; this module only says whom to ask.
+Terms used here:
+
+- *copies*: the equal claims of one group.
+- *part*: a `CopiesOnNode`, that is, a node and a number of claims on it.
+- *domain*: a set of nodes with equal label values, such as one rack.
+- *minor GPU*: a GPU that is far smaller than the best GPU of its node.
 """
 
 from __future__ import annotations
@@ -34,15 +37,16 @@ from .resources.fit import allocate_copies
 from .rules.filter import is_temporary_shortage, reasons_against
 from .rules.hashing import mix_hash, node_hash
 from .rules.integrated_graphics import is_integrated_gpu_last_resort
-from .rules.resource_keys import gets_undersized_gpu
+from .rules.resource_keys import gets_minor_gpu
 from .rules.running import requested_resources_on_node
 from .rules.select import Decision
 from .rules.transient_nodes import should_avoid_transient_node
 
-# Maximum number of nodes to ask for one claim. Each refusal takes a round trip, and shows that the view is stale.
+# Maximum number of nodes to ask for one claim. Each refusal costs a round trip, and many refusals mean that our
+# information about the cluster is out of date.
 MAX_NODES_TO_ASK = 8
-# Maximum number of nodes in whose queues one request waits, unless its claims need more nodes. The request must keep
-# renewing its place in each queue.
+# A request that waits for resources joins a queue on several nodes, and must keep renewing its place in each. This
+# limits the number of those nodes, unless the request needs more nodes than that to fit.
 MAX_WAIT_QUEUES = 64
 
 
@@ -60,7 +64,7 @@ class WaitCandidate(NamedTuple):
 
 
 def with_nodes_avoided(options: Options, node_ids: Collection[str]) -> Options:
-    """Returns the options with these nodes added to `avoid`, which is cut off at `MAX_NAMED_NODES` entries."""
+    """Returns a copy of the options that also avoids these nodes. The list is cut off at `MAX_NAMED_NODES` nodes."""
     return attrs.evolve(options, avoid=(*options.avoid, *node_ids)[:MAX_NAMED_NODES]) if node_ids else options
 
 
@@ -100,22 +104,23 @@ def chosen_fallback(decision: Decision) -> ChosenFallback | None:
 
 
 def nodes_to_ask(decision: Decision, view: View) -> Iterator[CopiesOnNode]:
-    """Yields a request for the chosen node or, if no node was chosen, for each node that looks full at the moment.
+    """Yields the nodes to ask for one claim, each with the resources to request there.
 
-    A node that looks full may have released resources that gossip has not reported yet.
+    That is the chosen node, if there is one. Otherwise it is every node that looks full at the moment, because such a
+    node may have released resources that gossip has not reported yet.
     """
     if decision.node is None:
         return temporarily_full_nodes(decision, view)
     part = one_copy_on_node(decision, decision.node)
-    return iter((part if gets_undersized_gpu(decision.situation, decision.node) else part.excluding_minor_gpus(),))
+    return iter((part if gets_minor_gpu(decision.situation, decision.node) else part.excluding_minor_gpus(),))
 
 
 def temporarily_full_nodes(
     decision: Decision, view: View, first_node_ids: Collection[str] = ()
 ) -> Iterator[CopiesOnNode]:
-    """Yields a request for each node that is excluded only because its resources are in use at the moment.
+    """Yields the nodes that would suit the task if their resources were not in use, each with what to claim there.
 
-    The nodes in `first_node_ids` come first. The seed determines at which node the remaining ones start.
+    The nodes in `first_node_ids` come first. The others follow from a pseudo-random starting point.
     """
     situation = decision.situation
     candidates = view.index.candidate_index(view.here).entries
@@ -133,10 +138,10 @@ def temporarily_full_nodes(
 
 
 def free_or_busy_nodes(decision: Decision, view: View, max_free_first: int) -> Iterator[NodeRecord]:
-    """Yields the nodes that have room for the task or are only temporarily full, in a seeded random order.
+    """Yields the nodes that have room for the task, and those that are only temporarily full, in pseudo-random order.
 
-    The full nodes come after at most `max_free_first` nodes with room. They are not left until last, because gossip is
-    delayed: a node that looks full may be free, and the reverse.
+    First come up to `max_free_first` nodes with room, then the full nodes, and then the other nodes with room. Full
+    nodes are not left until last, because gossip is delayed: a node that looks full may be free, and the reverse.
     """
     records = (node.record for node in decision.ranking.candidates if node.record is not None)
     fitting = sorted(records, key=lambda node: mix_hash(decision.seed, node_hash(node.node_id)))
@@ -174,11 +179,13 @@ def count_claims_that_fit(decision: Decision, max_count: int, claim_size: Callab
     return total
 
 
-def limit_weak_gpus(decision: Decision, capacity: list[CopiesOnNode], shape: GroupShape) -> list[CopiesOnNode]:
-    """Lowers each node's `capacity`, so that a group of claims uses weak GPUs only where better ones are lacking.
+def limit_integrated_and_minor_gpus(
+    decision: Decision, capacity: list[CopiesOnNode], shape: GroupShape
+) -> list[CopiesOnNode]:
+    """Keeps a group of claims off integrated graphics and minor GPUs, as far as the group fits without them.
 
-    Weak GPUs are of two kinds. Integrated graphics are removed first, and then GPUs that are far smaller than the
-    others on their node.
+    A minor GPU is far smaller than the best GPU of its node. `capacity` says how many claims each node can take. The
+    result is the same list with lower numbers.
     """
     if is_integrated_gpu_last_resort(decision.situation):
         capacity = limit_integrated_graphics(capacity, shape)
@@ -192,7 +199,7 @@ def limit_weak_gpus(decision: Decision, capacity: list[CopiesOnNode], shape: Gro
 
 
 def limit_integrated_graphics(capacity: list[CopiesOnNode], shape: GroupShape) -> list[CopiesOnNode]:
-    """Returns `capacity` with only as many claims on integrated graphics as the group cannot place on real GPUs."""
+    """Lowers the number of claims that nodes with integrated graphics may take to what the other nodes cannot hold."""
     real = [part._replace(copies=0) if part.gets_integrated_graphics else part for part in capacity]
     return _restore_capacity_until_group_fits(real, capacity, shape)
 
@@ -200,18 +207,19 @@ def limit_integrated_graphics(capacity: list[CopiesOnNode], shape: GroupShape) -
 def _restore_capacity_until_group_fits(
     limited: list[CopiesOnNode], capacity: list[CopiesOnNode], shape: GroupShape
 ) -> list[CopiesOnNode]:
-    """Adds back just enough capacity on weak GPUs for a group of claims to fit.
+    """Raises the number of claims allowed on each node just enough for a group of claims to fit.
 
-    `limited` is the nodes' capacity without their weak GPUs, and `capacity` is their full capacity. The full capacity
-    is returned if `limited` is too small and the group needs a single node, or if the group does not fit at all.
+    `limited` gives the numbers if only good GPUs are used, and `capacity` gives them if all GPUs are used.
     """
     if shape.fits_in(limited):
         return limited
     needs_single_node = shape.copies == 1 or shape.strategy is Strategy.STRICT_PACK
+    # Lift all limits if the claims cannot be divided over nodes, or if they do not fit in any case.
     if needs_single_node or not shape.fits_in(capacity):
         return capacity
 
-    # A group must fit within one domain, such as a rack. So top up only the domain that lacks the fewest claims.
+    # All claims must lie in one domain, such as one rack. So raise the numbers only in the domain that is closest to
+    # holding them all.
     limited_by_id = {part.node.node_id: part for part in limited}
     domains: list[tuple[list[CopiesOnNode], Sequence[CopiesOnNode]]] = []
     for full_parts in shape.domains_that_fit(capacity):
@@ -232,7 +240,7 @@ def _restore_capacity_in_domain(
     """
     missing = shape.copies - shape.max_copies_that_fit(limited)
     used_anti_affinity_values = {part.domains.apart for part in limited if part.copies}
-    # A spread group raises all nodes to one claim, then to two, and so on. Other groups fill one node after the other.
+    # To spread the claims, allow one on every node, then two, and so on. Otherwise fill one node after the other.
     max_per_node = 1 if shape.strategy is Strategy.SPREAD else shape.copies
     while missing > 0:
         for position, part in enumerate(capacity):
@@ -249,20 +257,20 @@ def _restore_capacity_in_domain(
     return limited
 
 
-def limit_weak_gpus_of_candidates(
+def limit_gpus_of_wait_candidates(
     decision: Decision, candidates: list[WaitCandidate], shape: GroupShape, limits: Mapping[str, int]
 ) -> list[WaitCandidate]:
-    """Restricts the use of weak GPUs on the nodes where a request will queue.
+    """Keeps a waiting request off poor GPUs on the nodes where it will queue.
 
-    Integrated graphics are marked as a last resort. GPUs that are far smaller than the others on their node are
-    excluded unless the request needs them.
+    Nodes with integrated graphics are marked as a last resort. Minor GPUs (far smaller than their node's best) are
+    excluded unless the request needs them to fit.
 
     `limits` gives, by node id, the number of claims that a node has said it can take.
     """
     if is_integrated_gpu_last_resort(decision.situation):
         candidates = [node._replace(is_last_resort=node.part.gets_integrated_graphics) for node in candidates]
     capacity = [part._replace(copies=min(free, limits.get(part.node.node_id, free))) for part, free, _ in candidates]
-    limited = limit_weak_gpus(decision, capacity, shape)
+    limited = limit_integrated_and_minor_gpus(decision, capacity, shape)
     return [
         WaitCandidate(candidate.part.excluding_minor_gpus(), part.copies) if part.spares_minor else candidate
         for candidate, part in zip(candidates, limited, strict=True)
@@ -270,7 +278,7 @@ def limit_weak_gpus_of_candidates(
 
 
 def capacity_if_idle(decision: Decision, view: View, copies: int) -> list[CopiesOnNode]:
-    """Returns the nodes that fit or are only busy, each with the number of claims that it can take when idle."""
+    """Returns the nodes that suit the task, busy or not, each with how many claims it could take when idle."""
     parts = (*(one_copy_on_node(decision, node) for node in decision.eligible), *temporarily_full_nodes(decision, view))
     return [_with_claim_count_that_fits(decision, part, copies, is_idle=True) for part in parts]
 
@@ -286,10 +294,11 @@ def capacity_if_all_return(decision: Decision, copies: int) -> list[CopiesOnNode
 def choose_wait_candidates(
     decision: Decision, view: View, shape: GroupShape, reserved: Collection[str]
 ) -> list[WaitCandidate]:
-    """Returns the nodes in whose queues a group of claims should wait: free nodes, best first, then busy nodes.
+    """Chooses the nodes on which a request for resources should queue. Free nodes generally come before busy ones.
 
-    Returns no nodes if the group would not fit even on idle nodes. If there are too many nodes, it keeps those that are
-    free, those whose ids are in `reserved`, and those that the group would use if all nodes were idle.
+    `shape` says how many equal claims the request needs, and how they may be divided over nodes. `reserved` holds the
+    ids of nodes to keep if the list must be shortened. The result is empty if even idle nodes could not hold the
+    claims.
     """
     copies = shape.copies
     now = decision.situation.now
@@ -298,7 +307,8 @@ def choose_wait_candidates(
         busy = islice(temporarily_full_nodes(decision, view, reserved), MAX_WAIT_QUEUES)
         return _choose_nodes_to_queue_single_claim(decision, free, busy)
 
-    # Find the domains (nodes with equal `same` labels) that could hold the whole group if their nodes were idle.
+    # All claims must lie in one domain (such as one rack, if the option `same` asks for that). Find the domains that
+    # could hold them all if their nodes were idle.
     parts = (*free, *temporarily_full_nodes(decision, view))
     domains = shape.domains_that_fit(
         [_with_claim_count_that_fits(decision, part, copies, is_idle=True) for part in parts]
@@ -306,7 +316,7 @@ def choose_wait_candidates(
     if not domains:
         return []
 
-    # Limit the number of queues: keep only the nodes that the group is most likely to use.
+    # Queueing on a node costs messages, so keep only the nodes that the request is most likely to use.
     kept_ids = set(reserved)
     if decision.situation.labels_needed:
         # The options constrain the labels of the group's nodes (such as one node per rack). The best nodes alone may
@@ -314,8 +324,8 @@ def choose_wait_candidates(
         if shape.apart is None:  # with anti-affinity, a node takes only one claim, which is already known to fit
             free = [_with_claim_count_that_fits(decision, part, copies) for part in free]
         kept_ids.update(part.node.node_id for part in shape.lay_out(free, now))
-        domains = _sort_domains_by_claims_lacking_room(domains, free, shape)
-        by_priority = _order_nodes_for_diversity(domains, shape)
+        domains = _sort_domains_by_shortfall(domains, free, shape)
+        by_priority = _interleave_nodes_across_domains(domains, shape)
     else:
         free = [_with_claim_count_that_fits(decision, part, copies) for part in free[: max(copies, MAX_WAIT_QUEUES)]]
         by_priority = domains[0]
@@ -344,10 +354,10 @@ def _choose_nodes_to_queue_single_claim(
     return sorted(nodes[:MAX_WAIT_QUEUES], key=lambda node: node.part.domains.placed)
 
 
-def _sort_domains_by_claims_lacking_room(
+def _sort_domains_by_shortfall(
     domains: list[Sequence[CopiesOnNode]], free: Sequence[CopiesOnNode], shape: GroupShape
 ) -> list[Sequence[CopiesOnNode]]:
-    """Sorts the domains (nodes with equal `same` labels) by how many of the group's claims do not fit there now."""
+    """Sorts sets of nodes, such as racks, so that those closest to having room for all requested claims come first."""
     if len(domains) == 1:
         return domains
     free_copies = {
@@ -357,17 +367,20 @@ def _sort_domains_by_claims_lacking_room(
     return sorted(domains, key=lambda parts: max(0, shape.copies - free_copies.get(parts[0].domains.same, 0)))
 
 
-def _order_nodes_for_diversity(domains: Sequence[Sequence[CopiesOnNode]], shape: GroupShape) -> list[CopiesOnNode]:
-    """Orders the nodes for diversity, because a request queues only on about the first `MAX_WAIT_QUEUES` of them.
+def _interleave_nodes_across_domains(
+    domains: Sequence[Sequence[CopiesOnNode]], shape: GroupShape
+) -> list[CopiesOnNode]:
+    """Orders the nodes so that the front of the list covers many racks, zones or other sets of nodes.
 
-    A domain is a set of nodes, such as a rack, that could hold the whole group of claims. Each domain gets an equal
-    part of the front of the list, and at least enough for the group. Within a domain, the nodes alternate between the
-    values of the anti-affinity or spread label.
+    This matters because a request queues only on about the first `MAX_WAIT_QUEUES` nodes. Each of `domains` is a set of
+    nodes that could hold all of the request's claims.
     """
+    # Each domain gets an equal share of the front of the list, but at least one place for each claim.
     places_per_domain = max(shape.copies, MAX_WAIT_QUEUES // len(domains))
     front: list[CopiesOnNode] = []
     back: list[CopiesOnNode] = []
     for parts in domains[:MAX_WAIT_QUEUES]:
+        # Within a domain, alternate between the values of the label over which the claims must be distributed.
         by_label_value = group_by_domain(parts, lambda part: part.domains.apart if shape.apart else part.domains.spread)
         rounds = islice(zip_longest(*by_label_value), MAX_WAIT_QUEUES)
         round_robin: list[CopiesOnNode] = [part for one_round in rounds for part in one_round if part is not None]
@@ -379,7 +392,10 @@ def _order_nodes_for_diversity(domains: Sequence[Sequence[CopiesOnNode]], shape:
 def _with_claim_count_that_fits(
     decision: Decision, part: CopiesOnNode, max_copies: int, *, is_idle: bool = False
 ) -> CopiesOnNode:
-    """Returns `part` with the number of claims, up to `max_copies`, that fit on its node now or when it is idle."""
+    """Counts how many claims fit on the node of `part`, up to `max_copies`, and returns `part` with that count.
+
+    With `is_idle`, it counts as if the node ran nothing else.
+    """
     stock = resource_stock_of(part.node).when_idle() if is_idle else resource_stock_of(part.node)
     binding = part.gpu_constraints(decision.situation.task.requirement)
     return part._replace(copies=allocate_copies(stock, part.demand, binding, max_copies)[0])

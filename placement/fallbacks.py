@@ -1,7 +1,10 @@
-"""Chooses which requirement a claim uses: the task's own, or one of its fallback requirements.
+"""Chooses between a task's requirement and its fallback requirements, when resources are to be claimed.
 
-`place` takes the first requirement that one node meets now. A claim differs: it needs capacity for all its copies, and
-it may wait. The `decisions` in this module are one placement decision for each requirement, in the caller's order.
+A fallback is an alternative that the user accepts, such as "any GPU" if no H100 is available. `place` simply takes the
+first requirement that a node meets now. Claiming is harder: the request may need room for several claims, and it may
+wait for that room.
+
+In this module, `decisions` holds the placement result for each requirement, in the user's order of preference.
 """
 
 from __future__ import annotations
@@ -10,7 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 import attrs
 
-from .claim_planning import capacity_if_all_return, capacity_if_idle, capacity_now, limit_weak_gpus
+from .claim_planning import capacity_if_all_return, capacity_if_idle, capacity_now, limit_integrated_and_minor_gpus
 from .groups.copies_on_node import CopiesOnNode
 from .groups.shape import GroupShape
 from .index.view import View
@@ -30,7 +33,8 @@ def place_each_requirement(
 ) -> list[Decision]:
     """Calls `place` for the task's own requirement and for each fallback, and returns the decisions in that order.
 
-    `avoid_graphics` says, by the index of a fallback, whether the task must then stay off integrated graphics.
+    `avoid_graphics` maps the index of a fallback to whether the task must avoid integrated graphics under that
+    fallback.
     """
     if not options.fallbacks:
         return [place(task, options)]
@@ -60,9 +64,10 @@ def choose_decision_to_claim(
 
 
 def choose_decision_to_wait_for(decisions: Sequence[Decision], view: View, shape: GroupShape) -> Decision:
-    """Returns the first decision whose nodes could take the whole group once they are idle.
+    """Chooses which of a task's alternative requirements to wait for, and returns the placement decision for it.
 
-    If there is none, cordoned and absent nodes are counted too. If that does not help, returns the first decision.
+    It takes the first requirement whose nodes could hold all requested claims when idle. If there is none, it tries
+    again and also counts cordoned and absent nodes. If that fails too, it takes the first requirement.
     """
     if len(decisions) > 1:
         for decision in decisions:
@@ -88,7 +93,7 @@ def first_layout_that_fits_now(
     Returns each node with its number of claims, or an empty list if no decision has room.
     """
     for decision in decisions:
-        capacity = limit_weak_gpus(decision, capacity_now(decision, shape.copies, limits), shape)
+        capacity = limit_integrated_and_minor_gpus(decision, capacity_now(decision, shape.copies, limits), shape)
         if parts := shape.lay_out(capacity, decision.situation.now):
             return parts
     return []
@@ -101,9 +106,9 @@ def change_task_and_fallbacks(task: Task, options: Options, change: Callable[[Ta
     """
     if options.fallbacks:
         changed = [change(each).requirement for each in fallback_tasks(task, options)]
-        # `implied_terms` are the terms that shoal derived from the task's description or model. The fallbacks now
-        # contain them, so clear the list. A second merge into the fallbacks would mistake the terms from `change` for
-        # terms that the caller wrote.
+        # `implied_terms` are the conditions that shoal inferred from the task's description or model. They have just
+        # been merged into the fallbacks, so clear them to prevent a second merge. That merge would mistake the
+        # conditions that `change` added for ones that the user wrote.
         task = attrs.evolve(task, implied_terms=())
         options = attrs.evolve(options, fallbacks=tuple(each for each in changed if each is not None))
     return change(task), options

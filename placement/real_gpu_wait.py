@@ -1,7 +1,7 @@
-"""Decides whether a request should wait for a real GPU, and not take the integrated graphics of a processor.
+"""Decides whether a request should wait for a real GPU instead of taking a processor's integrated graphics.
 
-Integrated graphics (see `GpuClass`) are offered as GPUs, and are nearly always free. But they are seldom of use to a
-job that asks for any GPU.
+Integrated graphics (see `GpuClass`) count as GPUs, and are nearly always free. But they are too slow for most jobs that
+ask for "a GPU".
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ def worker_claim_ids(node: NodeRecord) -> set[str]:
 def idle_capacity(decision: Decision, view: View, copies: int) -> list[CopiesOnNode]:
     """Returns the nodes that could take the task when idle, each with the number of claims that would fit.
 
-    For a single claim, the search stops at the first node on which no worker holds a claim, and returns only that node.
+    For a single claim, one suitable node without service workers is enough, so only the first such node is returned.
     """
     if copies == 1:
         chosen = (one_copy_on_node(decision, node) for node in decision.chosen)
@@ -61,10 +61,10 @@ def idle_capacity(decision: Decision, view: View, copies: int) -> list[CopiesOnN
 def fits_beside_workers(
     idle: Sequence[CopiesOnNode], worker_gpus: Mapping[str, Collection[int]], shape: GroupShape
 ) -> bool:
-    """Returns True if the group fits once all batch work has ended, without the GPUs that service workers hold.
+    """Returns True if a group of claims could fit without the GPUs that long-running service workers hold.
 
-    A worker may never release its GPU. `idle` is the result of `idle_capacity`, and `worker_gpus` has the numbers of
-    the workers' GPUs, by node id.
+    Batch jobs end, but a worker may never release its GPU. `idle` says how many claims each node could take when idle.
+    `worker_gpus` has the numbers of the workers' GPUs, by node id.
     """
 
     def without_worker_gpus(part: CopiesOnNode) -> CopiesOnNode:

@@ -29,10 +29,10 @@ TURBOQUANT_POINTS = ((1_000_000, 25, 10), (256_000, 20, 8), (0, 15, 5))
 UNIFIED_POINTS = 2
 
 
-class ExclusionTexts(NamedTuple):
-    """The messages for one reason to exclude a node.
+class ExclusionMessages(NamedTuple):
+    """The texts that explain to the user why a node was excluded.
 
-    `text` says why the node is excluded. `condition` names the need that the user could drop to make the node eligible.
+    `text` states the reason. `condition` names the need that the user could drop to make the node eligible.
     """
 
     text: str
@@ -40,17 +40,17 @@ class ExclusionTexts(NamedTuple):
 
 
 APPLE_EXCLUSION_TEXTS = {
-    "apple_fm_not_local": ExclusionTexts(
+    "apple_fm_not_local": ExclusionMessages(
         "Apple's on-device model can only be used on the local node", "the need for Apple's on-device model"
     ),
-    "apple_fm_not_ready": ExclusionTexts(
+    "apple_fm_not_ready": ExclusionMessages(
         "Apple's on-device model is not ready", "the need for a ready on-device model"
     ),
 }
 
 
-def apple_model_exclusion(node: NodeFacts, task: Task) -> str:
-    """Returns the `ReasonKind` value that says why the node cannot run Apple's on-device model for the task.
+def reason_apple_model_cannot_run(node: NodeFacts, task: Task) -> str:
+    """Returns a code for why the node cannot run a task that uses Apple's on-device model (a `ReasonKind` value).
 
     Returns "" if the node can, or if the task does not use that model.
     """
@@ -74,7 +74,7 @@ def uses_turboquant(node: NodeFacts, task: Task) -> bool:
 
 
 def min_memory_with_turboquant(floor_mb: int) -> int:
-    """Reduces a task's minimum of free memory (`floor_mb`) for a node with verified TurboQuant cache compression."""
+    """Returns the free MiB that a task needs if TurboQuant compresses its cache, given `floor_mb` needed without."""
     return min(floor_mb, max(_FLOOR_MB, -(-floor_mb // _COMPRESSION_FACTOR)))
 
 
@@ -86,9 +86,9 @@ def with_compressed_cache(node: NodeFacts, task: Task, load: Load) -> Load:
 
 
 def turboquant_points(hardware_kind: HardwareKind, task: Task, policy: ScorePolicy) -> int:
-    """Returns the fit-score points that a node gets for supporting TurboQuant, if the task prefers TurboQuant.
+    """Returns a node's bonus points for supporting TurboQuant cache compression, if the task prefers that.
 
-    Longer contexts give more points. Unverified support gives fewer if `policy.weighted_turboquant` is set.
+    A longer context gives more points. With `policy.weighted_turboquant`, support that is not verified gives fewer.
     """
     support = hardware_kind.turboquant
     if not task.prefers_turboquant or support is None or not support.supported:
@@ -138,7 +138,7 @@ _RATINGS = {APPLE_TOOL: _apple_backend_rating, LLAMA_CPP: _llama_cpp_backend_rat
 
 
 def backend_rating(node: NodeFacts, task: Task) -> int:
-    """Rates the node's support for each backend that the task prefers from 0 to 4, and returns the highest rating."""
+    """Rates from 0 to 4 how well the node supports the inference backends that the task prefers. The best counts."""
     return max((_RATINGS[backend](node) for backend in task.lower_backends if backend in _RATINGS), default=0)
 
 

@@ -1,11 +1,12 @@
-"""Keeps programs working that were written against earlier releases, or that stored their pickles.
+"""Keeps programs working that were written against earlier releases, or that stored pickles with them.
 
-- Release 0.15 and earlier need `warn_of_truth_test`, `lets_mixins_override`, `subclass_overrides` and
-  `iterate_by_index`. Their `Found` and `Decision` had no special methods, and so were always true. Programs write `if
-  found:` to tell a result from None, and their subclasses may define a length or items.
-- Release 0.13 and earlier need `as_facts` and `as_situation`. They pickled a public function as a reference to the
-  internal function of the same name. So the internal functions accept a `NodeRecord` and a `Task` too, although their
-  wrappers in `inputs` never pass one.
+Up to release 0.15, `Found` and `Decision` had no special methods such as `__len__`, and so were always true. Programs
+from that time write `if found:` to tell a result from None, and their subclasses may define such methods themselves.
+Most functions here preserve that behaviour.
+
+Up to release 0.13, pickling a public function stored a reference to the internal function of the same name. Such a
+pickle bypasses the public wrapper, which converts the arguments. So the internal functions convert them too, with
+`as_facts` and `as_situation`.
 """
 
 from __future__ import annotations
@@ -46,10 +47,10 @@ def warn_of_truth_test() -> None:
 
 
 def lets_mixins_override(result_class: _Class) -> _Class:
-    """Class decorator: lets a subclass's mixins override `__len__`, `__bool__` and similar methods of the class.
+    """Class decorator: in `class Sub(Decorated, Mixin)`, makes the mixin's `__len__`, `__bool__` and so on win.
 
-    Python would normally prefer the method of the decorated class if that class is listed first. Up to release 0.15,
-    the decorated classes lacked these methods, so older programs expect their mixin's method to be used.
+    Python would normally use the methods of `Decorated`, because it is listed first. But up to release 0.15 it had no
+    such methods, so older programs expect those of their mixin.
     """
 
     def init_subclass(subclass: type, **keywords: object) -> None:
@@ -83,18 +84,18 @@ def iterate_by_index(result: Any) -> Iterator[Any]:
 
 
 def as_facts(node: NodeFacts | NodeRecord) -> NodeFacts:
-    """Returns the node as `NodeFacts`. A `NodeRecord` is converted, and treated as a remote node.
+    """Converts a `NodeRecord` to the `NodeFacts` of a remote node. `NodeFacts` are returned unchanged.
 
-    Public functions normally convert their arguments before they call internal ones. But a public function that release
-    0.13 or earlier pickled is unpickled as the internal function, which then gets the unconverted argument.
+    The public functions normally do this conversion. Pickles from release 0.13 and earlier bypass them, and call the
+    internal functions directly.
     """
     return node if isinstance(node, NodeFacts) else facts_of(node, "")
 
 
 def as_situation(task: Situation | Task) -> Situation:
-    """Returns a `Situation` unchanged, and wraps a bare `Task` in a `Situation` with default settings.
+    """Wraps a bare `Task` in a `Situation` with default settings. A `Situation` is returned unchanged.
 
-    Public functions normally convert their arguments before they call internal ones. But a public function that release
-    0.13 or earlier pickled is unpickled as the internal function, which then gets the bare `Task`.
+    The public functions normally do this conversion. Pickles from release 0.13 and earlier bypass them, and call the
+    internal functions directly.
     """
     return task if isinstance(task, Situation) else Situation(task, policy=Policy.banded, now=0.0)

@@ -1,8 +1,6 @@
-"""Reproducible random numbers: one for each seed and node, which a node cannot influence.
+"""Hash functions that give placement its pseudo-random numbers, and rendezvous hashing.
 
-All nodes compute the same numbers from the same seed, on any machine and Python version.
-
-The agent also derives the seed of each request here, with `request_seed`.
+The same seed gives the same numbers on any machine and Python version, so every node can reproduce a random choice.
 """
 
 from __future__ import annotations
@@ -33,7 +31,7 @@ def mix_hash(seed: int, number: int) -> int:
 
 
 def request_seed(here: str, counter: int) -> int:
-    """Returns a random seed for one request, from the local node's id (`here`) and the request's sequence number."""
+    """Returns a new seed for each request, by hashing the local node's id (`here`) and the request's number."""
     return text_hash(f"{here}:{counter}")
 
 

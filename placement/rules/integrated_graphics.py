@@ -52,7 +52,7 @@ def gets_small_apu(situation: Situation, node: NodeFacts) -> bool:
 
 
 def gets_gpu(situation: Situation, node: NodeFacts) -> bool:
-    """Returns True if the task would use a GPU on the node: it requests one, or its workload would run at GPU speed."""
+    """Returns True if the task would use a GPU on the node: it requests one, or it would run wholly on GPUs there."""
     if situation.task.demand and situation.task.demand.gpu_count:
         return True
     way = situation.way_on(node)
@@ -60,10 +60,10 @@ def gets_gpu(situation: Situation, node: NodeFacts) -> bool:
 
 
 def is_integrated_gpu_last_resort(situation: Situation) -> bool:
-    """Returns True if the task may get integrated graphics only when no node with a proper GPU can take it.
+    """Returns True if the task should get integrated graphics only when no real GPU can take it.
 
-    This rule takes precedence over spreading and random choice. It is off if the caller asks for specific nodes or
-    GPUs, or orders the nodes with the option `prefer` or `key`.
+    That is the default, and it overrides spreading and random choice. It does not apply if the caller asks for specific
+    nodes or GPUs, or orders the nodes with the option `prefer` or `key`.
     """
     return accepts_any_hardware(situation.task) and not (situation.options.prefer or situation.options.key)
 
@@ -71,33 +71,36 @@ def is_integrated_gpu_last_resort(situation: Situation) -> bool:
 def has_display_only_gpu(node: NodeRecord | NodeFacts) -> bool:
     """Returns True if the node is labelled as having a GPU that is meant only for driving a display.
 
-    Other kinds of integrated graphics cannot run a model at all.
+    Such a GPU can run a model slowly. Other integrated graphics cannot run one at all, so they need no check.
     """
     return node.capabilities is not None and bool(node.capabilities.get(DISPLAY_ONLY))
 
 
 def avoid_integrated_gpus_if_possible(situation: Situation, nodes: Iterable[NodeFacts]) -> Situation:
-    """Returns the situation with its task marked to avoid integrated graphics, if a proper GPU could run it.
+    """Bans integrated graphics for the task if a real GPU could run it, and returns the updated situation.
 
-    Only those of `nodes` that currently accept work are considered. The mark is `Task.avoids_graphics`.
+    Only those of `nodes` that currently accept work are considered. The ban is stored in `Task.avoids_graphics`.
     """
     task, load = situation.task, situation.load
-    # Ban integrated graphics for vLLM jobs, but not for vLLM servers that are replicas of a service (feature
-    # `publish`). With the ban, a second replica could wait for ever for the GPU that the first one never releases.
+    # A task that requests GPUs gets no ban, unless it is a vLLM job. A vLLM server that is a replica of a service
+    # (feature `publish`) gets none either: it could wait for ever for the GPU that another replica never releases.
     is_vllm_job = task.is_plain_vllm and "publish" not in situation.options.features
     if load is None or (load.own.gpu_count and not is_vllm_job) or not accepts_any_hardware(task):
         return situation
     if task.avoids_graphics is None:
         task = attrs.evolve(task, avoids_graphics=_could_run_on_real_gpus(situation, load, nodes))
-    # Nodes are not checked for whether a model of unknown size fits, so `avoids_graphics` would have no effect on it.
-    # Require a proper GPU explicitly instead.
+    # `avoids_graphics` takes effect only in the check of whether the model fits, which is skipped if its size is
+    # unknown. So in that case, add a real GPU to the task's requirement.
     if task.avoids_graphics and load.need is None:
         task = attrs.evolve(task, requirement=with_real_gpu(task.requirement or PlacementRequirement()))
     return situation if task is situation.task else attrs.evolve(situation, task=task)
 
 
 def _could_run_on_real_gpus(situation: Situation, load: Load, nodes: Iterable[NodeFacts]) -> bool:
-    """Returns True if enough nodes could run the workload on real GPUs when idle, if necessary with CPU offload."""
+    """Returns True if the task could run on real GPUs (not integrated graphics) once their nodes are idle.
+
+    A node counts even if only a part of the model fits on its GPUs, and the rest runs on the CPU.
+    """
     on_gpus = attrs.evolve(situation, task=attrs.evolve(situation.task, least_speed=Speed.OFFLOAD, waking=None))
     load = attrs.evolve(load, least_speed=Speed.OFFLOAD)
     capable = (
@@ -106,6 +109,6 @@ def _could_run_on_real_gpus(situation: Situation, load: Load, nodes: Iterable[No
         if node.record is not None and node.record.has_real_gpu and run_mode_if_idle(node, on_gpus.task, load)
         if all(is_temporary_shortage(node, reason) for reason in reasons_against(node, on_gpus))
     )
-    # Work that cannot fall back on a CPU needs a GPU on each of its nodes.
+    # One such node is enough if the task's other nodes can use their CPUs. Otherwise all its nodes need real GPUs.
     needed = 1 if load.may_use_cpu else situation.options.count
     return len(list(islice(capable, needed))) == needed

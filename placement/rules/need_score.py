@@ -1,8 +1,10 @@
-"""The fit score of the ranking policy `need`, which rates a node by what this particular task needs.
+"""Scores a node by how well it meets the needs of one task. The ranking policy `need` uses this score.
 
-GPU work gets base points for its run mode, such as one GPU or CPU offload. A small bonus rewards a node that has the
-model ready or has spare memory. All other work gets points for free cores. Recorded run times replace these estimates.
-Nodes are ordered by their points, and the score is the points clamped to 0 to 100, so order and score cannot disagree.
+GPU work gets points for how it would run on the node, such as on one GPU or partly on the CPU. A small bonus rewards a
+node that has the model ready or has spare memory. All other work gets points for free cores. If the task ran on a node
+before, its measured run time replaces the estimate of that node's speed.
+
+Nodes are ordered by their points. The score that users see is the points, clamped to the range from 0 to 100.
 """
 
 from __future__ import annotations
@@ -39,9 +41,9 @@ POINTS_PER_DOUBLING = 10
 _ONE_CORE_POINTS = 30
 # A free core earns points only if the node has this many free MiB for it, about what one compiler or encoder takes.
 _MB_PER_CORE = 256
-# Score points that CPU-only work loses on a node with GPUs, so that such nodes stay free for GPU work. The index is the
-# node's number of discrete GPUs; 0 stands for a GPU with unified memory. The largest penalty costs as much as having
-# only a quarter of the free cores.
+# Points that CPU-only work loses on a node with GPUs, so that such nodes stay free for GPU work. Entry N is for a node
+# with N discrete GPUs, and entry 0 for one whose only GPU is built into the processor. A loss of 20 points equals
+# having only a quarter of the free cores.
 GPU_NODE_PENALTIES = (3, 6, 12, 12, 20)
 
 RUN_MODE_POINTS = {
@@ -60,8 +62,8 @@ SMALL_APU_POINTS = 42
 
 Bonuses are halved there, so that such a node always scores below a larger GPU with unified memory.
 """
-# Maximum bonus points for spare memory or cores. It is less than the bonus for each step towards having the model
-# ready: engine installed, model on disk, model loaded.
+# Maximum bonus points for spare memory or cores. It is kept small, so that spare capacity never outweighs having the
+# inference engine installed, the model on disk, or the model loaded.
 _MAX_SPARE_CAPACITY_POINTS = 3
 POINTS_PER_READINESS = _MAX_SPARE_CAPACITY_POINTS + 1
 # Free GPU memory beyond this multiple of the task's need earns no more points. Among GPUs with that much free, the
@@ -70,9 +72,9 @@ AMPLE_MEMORY_RATIO = 2
 # GPU memory, in MiB, that work of unknown size is assumed to need. With this value, a 40 GiB GPU gets full points.
 _TYPICAL_GPU_MB = 20 * 1024
 
-# Extra points for the node that ran this task fastest before. They equal the gain from being just over eight times as
-# fast, so a node that never ran the task wins only if it seems that much faster. An unlimited bonus would keep the work
-# for ever on the node where it first ran.
+# Bonus points for the node that has run this task fastest so far. A node that never ran the task beats it only if it
+# seems over eight times as fast (three doublings). Without that limit, the task would stay for ever on the node where
+# it first ran.
 FASTEST_RECORD_LEAD = 3 * POINTS_PER_DOUBLING + 1
 
 _CACHED_NEEDS = 4096
@@ -114,13 +116,13 @@ def _gpu_node_penalty(record: NodeRecord | None) -> int:
 
 
 class RunModeGrade(NamedTuple):
-    """The properties of a node's best run mode (such as one GPU, or CPU offload) that matter for ranking.
+    """A summary, for ranking, of how a task would run on a node: on one GPU, partly on the CPU, and so on.
 
-    Thousands of nodes have only a few dozen different grades.
+    Thousands of nodes share only a few dozen grades, so nodes can be scored in bulk.
 
-    - `base_points`: the points for the run mode, before any bonus.
-    - `gpu_memory_key`: a sort key for the GPUs; see the function `_gpu_memory_key`.
-    - `kind`: None if the node has no run mode for the task.
+    - `base_points`: the points for this way of running, before any bonus.
+    - `gpu_memory_key`: a sort key that puts the GPUs with the most suitable amount of memory first.
+    - `kind`: None if the task cannot run on the node now.
     """
 
     base_points: int
@@ -178,8 +180,8 @@ class NeedBasedScorer(FitScorer):
         if wall_ms := self.mean_run_time_ms(node):
             best_guess, fastest_ms = self._best_idle_score_and_fastest_run_ms
             slower = round(POINTS_PER_DOUBLING * math.log2(wall_ms / min(wall_ms, fastest_ms)))
-            # This node has a measured run time, so swap its estimated speed for the measured one. Subtracting only the
-            # estimate for the idle node keeps the penalty for the node's current load.
+            # The task ran on this node before, so replace the estimate of the node's speed by the measured run time.
+            # Subtract the estimate for an idle node, so that the node still loses points for its current load.
             points += best_guess + FASTEST_RECORD_LEAD - slower - self._estimate_points_if_idle(node)
         run, failure = situation.observation(node), situation.failure(node)
         if run is not None and not run.success:
@@ -189,7 +191,7 @@ class NeedBasedScorer(FitScorer):
         return scale_by_weight(points, node.weight) if points > 0 else points
 
     def core_points(self, node: NodeFacts) -> int:
-        """Returns the node's `free_core_points`, computing them only once per node."""
+        """Returns the node's points for its free CPU cores. The result is cached."""
         resources = node.resources
         if (points := self._cores.get(node.key)) is None:
             points = 0
@@ -211,7 +213,10 @@ class NeedBasedScorer(FitScorer):
         return 1, run is not None and not run.success
 
     def _estimate_points(self, node: NodeFacts, way: Way | None, cores: int) -> int:
-        """Estimates the node's points from its run mode (`way`) and free cores, ignoring earlier runs."""
+        """Estimates the node's points from how the task would run there (`way`) and from its free cores.
+
+        Earlier runs of the task are ignored.
+        """
         if (load := self._situation.load) is None:
             return cores
         has_gpus = way is None and node.record is not None and bool(gpu_state_of_node(node.record).usable)
@@ -222,8 +227,9 @@ class NeedBasedScorer(FitScorer):
     def run_mode_points(self, grade: RunModeGrade, readiness: ModelReadiness, cores: int) -> int:
         """Returns a node's points for work that can use a GPU. `cores` is the node's points for free cores.
 
-        The points are those of the run mode, plus a bonus for having the model ready and for spare capacity. They are
-        halved if the task prefers certain GPU vendors and would not run on their GPUs.
+        Most points depend on how the work would run, such as on one GPU or on the CPU. A bonus is added for having the
+        model ready and for spare capacity. The sum is halved if the task prefers certain GPU vendors and would not get
+        their GPUs.
         """
         if grade.is_on_cpu:
             # Give one point each time the number of free cores quadruples.
@@ -259,9 +265,10 @@ class NeedBasedScorer(FitScorer):
 
     @cached_property
     def _best_idle_score_and_fastest_run_ms(self) -> tuple[int, int]:
-        """The pair (highest estimated score when idle, shortest run time in ms) over the nodes that ran the task.
+        """Two reference values from the nodes on which the task has a measured run time.
 
-        Only nodes with a measured run time count.
+        The first is the highest estimated score that any of them has when idle. The second is their shortest time in
+        ms.
         """
         timed = [node for node in self._recorded() if self.mean_run_time_ms(node)]
         best_estimate = max(map(self._estimate_points_if_idle, timed), default=0)
@@ -270,15 +277,16 @@ class NeedBasedScorer(FitScorer):
 
 
 @lru_cache(_CACHED_NEEDS)
-def _full_context_need_mb(model: Model, *, is_chosen: bool) -> int:
-    """Estimates the model's memory in MiB, for rating how much spare memory a GPU has.
+def _model_memory_mb_for_ranking(model: Model, *, is_context_automatic: bool) -> int:
+    """Returns the MiB that the model is assumed to need when GPUs are compared by their spare memory.
 
-    `is_chosen` is True if placement, not the user, chose the context length. For llama.cpp that length is chosen to
-    fill the free memory, so no GPU would seem to have any to spare. The model's maximum length is used instead.
+    `is_context_automatic` is True if shoal, not the user, chose the model's context length.
     """
-    is_lowered = is_chosen and model.engine is Engine.LLAMA_CPP
+    # For llama.cpp, shoal chooses the longest context that fits on the GPU, so every GPU would look equally full.
+    # Assume the model's maximum context instead.
+    is_fitted_to_gpu = is_context_automatic and model.engine is Engine.LLAMA_CPP
     return estimate_model_memory(
-        attrs.evolve(model, context=max_context_or_default(model)) if is_lowered else model
+        attrs.evolve(model, context=max_context_or_default(model)) if is_fitted_to_gpu else model
     ).total_mb
 
 
@@ -291,12 +299,14 @@ def _free_to_needed_ratio(load: Load, way: Way) -> float:
         return AMPLE_MEMORY_RATIO
     need_mb = _TYPICAL_GPU_MB * load.own.gpu_count if load.need is None else load.need.total_mb
     if way.model is not None:
-        need_mb = _full_context_need_mb(way.model, is_chosen=load.model_with_adaptive_context is not None)
+        need_mb = _model_memory_mb_for_ranking(
+            way.model, is_context_automatic=load.model_with_adaptive_context is not None
+        )
     half_typical_gpu_mb = _TYPICAL_GPU_MB / AMPLE_MEMORY_RATIO
     # A model's memory estimate already includes its context, so 10 GiB of spare memory is ample for any model.
     if load.need is not None and way.free_mb - need_mb >= half_typical_gpu_mb:
         return AMPLE_MEMORY_RATIO
-    # Pretend that a small model needs twice its memory, up to 10 GiB. Among GPUs with ample memory the smallest wins,
-    # so the model would otherwise go to the oldest, smallest GPU, although typical GPUs are not scarce.
+    # Double a small model's need, up to 10 GiB. Otherwise even an old GPU with little memory would count as ample, and
+    # would win, because ties go to the smallest GPU. Mid-sized GPUs are common, so there is no need to save them.
     padded_need_mb = max(need_mb, min(2 * need_mb, half_typical_gpu_mb))
     return min(AMPLE_MEMORY_RATIO, way.free_mb / padded_need_mb)

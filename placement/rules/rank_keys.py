@@ -1,13 +1,9 @@
-"""The rank keys by which `rank` sorts nodes. A key maps a node to a value, and smaller is better.
+"""Defines the criteria by which nodes are sorted, called rank keys. Each maps a node to a value; smaller is better.
 
-The first key on which two nodes differ decides. Together the keys are a total order, so the input order does not
-matter.
+The first key on which two nodes differ decides. No two nodes tie on all keys, so the input order does not matter.
 
-The keys depend on the ranking policy. `exact` compares free memory first. `banded` puts the fit score before memory.
-`need` has its own score and fewer keys.
-
-A recorded run with an unknown memory peak ranks after a run with a known peak. Treating the two as equal would not be
-transitive, so the order would depend on the input.
+The keys depend on the ranking policy. `exact` compares free memory first. `banded` compares an overall score first, and
+then memory. `need` has a score of its own, and fewer keys.
 """
 
 from __future__ import annotations
@@ -33,7 +29,8 @@ from .situation import Situation
 
 _PRESSURE = {level: rank for rank, level in enumerate(PRESSURES)}
 _UNKNOWN_PRESSURE = len(PRESSURES)
-# Stands in for an unknown memory peak or run time, so that unknown values rank after all known values.
+# Stands in for an unknown memory peak or run time, so that unknown values rank after all known values. Letting an
+# unknown value tie with every known one would make the result of sorting depend on the input order.
 _UNKNOWN_PEAK = 1 << 62
 # An inference engine unloads an unused model after a keep-alive time. A model is "hot" while over 90 % of that time is
 # left, and "warm" while over 50 % is left.
@@ -111,7 +108,7 @@ def _network_distance(node: NodeFacts) -> int:
 def _run_history_keys(situation: Situation, scorer: FitScorer) -> Iterator[RankKey]:
     """Yields the sorting criteria that compare nodes by earlier runs of the task.
 
-    With the ranking policy `need`, run times are rounded to steps of about 7 %.
+    The ranking policy `need` rounds run times to steps of about 7 %, so that nearly equal times tie.
     """
     if not isinstance(scorer, NeedBasedScorer):
         yield from observation_keys(situation)

@@ -29,8 +29,8 @@ _NUMBER = re.compile(r"(?<![\w.])x?([0-9]+(?:\.[0-9]+)*)")
 _MACHINES = frozenset(("node", "nodes", "machine", "machines", "servers", "hosts", "boxes", "computers"))
 _GPUS = frozenset(("gpu", "gpus", "cards"))
 _CPUS = frozenset(("cpu", "cpus", "vcpu", "vcpus", "core", "cores", "threads"))
-# Links words in a task's description to requirement terms on the same subject, such as `cuda 12` to `cuda>=12`. Each
-# key is a regular expression for the words, and its value is one for the start of the term.
+# Pairs words in a task's description with the requirement on the same subject, such as `cuda 12` with `cuda>=12`. Each
+# key is a regular expression for the words. Its value is a regular expression for the start of the requirement.
 _SUBJECTS = {
     "cuda": r"cuda",
     "rocm": r"\w*rocm",
@@ -50,13 +50,16 @@ def request_covers_phrase(phrase: str, situation: Situation, chosen: ChosenNodes
     required = situation.task.requirement or PlacementRequirement()
     if looks_like_requirement_term(phrase) and _requirement_covers_term(phrase, required, chosen):
         return True
-    return _requirement_selects_what_phrase_names(phrase, required, chosen) or _request_states_same_number(
+    return _requirement_covers_node_or_label_phrase(phrase, required, chosen) or _request_states_same_number(
         phrase, situation, chosen
     )
 
 
 def _requirement_covers_term(term: str, requirement: PlacementRequirement, chosen: ChosenNodes) -> bool:
-    """Returns True if `requirement` contains `term`, or selects nodes by name and all chosen nodes satisfy `term`."""
+    """Returns True if the requirement already guarantees `term`, a condition such as `rack=a`.
+
+    It does if it contains the term. It also does if it selects nodes by name, and all chosen nodes satisfy the term.
+    """
     if requirement.is_empty():
         return False
     try:
@@ -76,7 +79,9 @@ def _selects_nodes_by_name(requirement: PlacementRequirement) -> bool:
     return not _NAMING_KEYS.isdisjoint(requirement.node_keys | requirement.label_keys)
 
 
-def _requirement_selects_what_phrase_names(phrase: str, requirement: PlacementRequirement, chosen: ChosenNodes) -> bool:
+def _requirement_covers_node_or_label_phrase(
+    phrase: str, requirement: PlacementRequirement, chosen: ChosenNodes
+) -> bool:
     """Returns True if `phrase` names a node, a label value or an architecture that `requirement` already selects.
 
     Examples of such phrases are `on box1`, `rack a` and `arm64`.
@@ -90,17 +95,17 @@ def _requirement_selects_what_phrase_names(phrase: str, requirement: PlacementRe
     may_name_node = first_word == "on" or not later_words
     if selects_by_name and may_name_node and all(str(node.name).lower() == last_word for node in chosen):
         return True
-    # Read two words as a label and its value, and a single word as an architecture.
+    # Treat a phrase of two words as a label and its value (`rack a`), and a single word as an architecture (`arm64`).
     if len(later_words) > 1:
         return False
     key = first_word if later_words else "arch"
     if not (selects_by_name or key in requirement.label_keys):
         return False
     values = (node.capabilities and node.capabilities.get(key) for node in chosen)
-    return all(isinstance(value, str | int) and _word_means_value(last_word, key, value) for value in values)
+    return all(isinstance(value, str | int) and _word_matches_label_value(last_word, key, value) for value in values)
 
 
-def _word_means_value(word: str, key: str, value: str | int) -> bool:
+def _word_matches_label_value(word: str, key: str, value: str | int) -> bool:
     return word_matches_value(value, word) or native_value(key, word) == value
 
 

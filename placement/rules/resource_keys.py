@@ -1,4 +1,4 @@
-"""The rank keys that depend on a node's free resources: packing, spreading, and avoiding busy GPUs."""
+"""Criteria for ranking nodes by their free resources: packing work tightly, spreading it, and avoiding busy GPUs."""
 
 from __future__ import annotations
 
@@ -47,8 +47,8 @@ def lacks_free_matching_gpus(situation: Situation, node: NodeFacts) -> bool:
     return node.record is not None and requirement is not None and not has_matching_gpus_free(node.record, requirement)
 
 
-def gets_undersized_gpu(situation: Situation, node: NodeFacts) -> bool:
-    """Returns True if the task's resource request would get a GPU that is much smaller than the node's others."""
+def gets_minor_gpu(situation: Situation, node: NodeFacts) -> bool:
+    """Returns True if the task would get a minor GPU on this node: one that is far smaller than the node's best."""
     demand, record = situation.task.demand, node.record
     if not demand or record is None or situation.sized_load is not None:
         return False
@@ -83,8 +83,11 @@ def pack_or_spread_key(situation: Situation) -> tuple[str, Callable[[NodeFacts],
         stock, allocation = resource_stock_of(record), try_allocate_on_node(record, demand, situation.task.requirement)
         if not isinstance(allocation, Allocation):
             return _WORST
-        # Both packing and spreading first avoid unsuitable GPUs, and then overloaded CPUs.
-        gpu_penalty = _gpu_penalty(_first_allocated_gpu(record, allocation)) if allocation.gpus else record.has_gpus
+        # The first two criteria are the same for packing and spreading. Prefer the best kind of GPU, or a node without
+        # GPUs if the task needs none. Then prefer a node whose CPUs are not overloaded.
+        gpu_penalty = (
+            _gpu_preference_rank(_first_allocated_gpu(record, allocation)) if allocation.gpus else record.has_gpus
+        )
         is_loaded = _lacks_idle_cpus(node, stock, demand.cpus_milli)
         if packer is None:
             # To spread, prefer the node that would be least full with the task, relative to the node's weight.
@@ -95,8 +98,8 @@ def pack_or_spread_key(situation: Situation) -> tuple[str, Callable[[NodeFacts],
             if not (demand.cpus_milli or allocation.gpus):
                 claimed_fraction /= idle_cpu_fraction(record)
             return gpu_penalty, is_loaded, claimed_fraction * DEFAULT_WEIGHT / max(1, node.weight)
-        # To pack, avoid nodes with a reduced weight, and then prefer the least fragmentation. For work without GPUs,
-        # the fullest node wins a tie.
+        # To pack, first avoid nodes whose weight an operator has lowered. Then prefer the node whose free resources the
+        # task would fragment least. For work without GPUs, the fullest node wins a tie.
         fullness = 0.0 if allocation.gpus else stock.claimed_fraction
         return (
             gpu_penalty,
@@ -139,7 +142,7 @@ def _claimed_fraction_with_pending(stock: Stock, in_flight: Mapping[str, int]) -
     return stock.claimed_fraction
 
 
-def _gpu_penalty(gpu: GpuPool) -> int:
+def _gpu_preference_rank(gpu: GpuPool) -> int:
     """Ranks a GPU from 0 (best) to 4: idle discrete, busy discrete, unified memory, small APU, integrated graphics."""
     if gpu.is_graphics:
         return 4
@@ -149,7 +152,7 @@ def _gpu_penalty(gpu: GpuPool) -> int:
 
 
 def is_overloaded(situation: Situation, node: NodeFacts) -> bool:
-    """Returns True if the node's load average leaves fewer CPUs idle than the task requests, by over half a CPU.
+    """Returns True if the node's load average plus the task's CPUs would exceed the node's CPUs by over half a CPU.
 
     A task that requests no CPUs is treated as requesting a thousandth of a CPU.
     """
@@ -159,7 +162,7 @@ def is_overloaded(situation: Situation, node: NodeFacts) -> bool:
 
 
 def _lacks_idle_cpus(node: NodeFacts, stock: Stock, cpus_milli: int) -> bool:
-    """Returns True if the node's load plus `cpus_milli` thousandths of a CPU exceeds its CPUs by over half a CPU."""
+    """Returns True if the node is too busy for work that needs `cpus_milli` thousandths of a CPU (False for 0)."""
     pool = stock.pools.get(CPUS)
     if pool is None or node.resources is None or not cpus_milli:
         return False

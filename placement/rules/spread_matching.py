@@ -18,10 +18,10 @@ from ..nodes.domains import TypedValue
 
 
 class Zone(NamedTuple):
-    """The state of one zone, which is the group of nodes with the same value of the spread label.
+    """A zone over which nodes are to be spread evenly. Any label can play the role of the zone.
 
-    `size` is the number of nodes already placed or chosen in the zone. `racks` are the values of the anti-affinity
-    label on the zone's candidate nodes.
+    `size` is the number of nodes already placed or chosen in the zone. `racks` are the racks (values of the
+    anti-affinity label) in which the zone has candidate nodes.
     """
 
     size: int
@@ -35,7 +35,7 @@ def match_racks_to_zones(
 
     Returns None if no choice keeps the sizes of the zones within `max_skew` of each other.
     """
-    matching = _RackMatching(zones, used_racks)
+    matching = _RackToZoneAssignment(zones, used_racks)
     # In the heap, `position` breaks ties between zones of equal size. The label values cannot break ties, because
     # values of different types are not comparable.
     growing = [(zone.size, position, value) for position, (value, zone) in enumerate(zones.items())]
@@ -55,8 +55,11 @@ def match_racks_to_zones(
     return matching.zone_of
 
 
-class _RackMatching:
-    """Racks that are assigned to zones. An assigned rack can move to another zone, but never becomes free again."""
+class _RackToZoneAssignment:
+    """Assigns racks to zones. Each rack may supply one node, and the assignment says in which zone that node lies.
+
+    An assigned rack can move to another zone, but never becomes free again.
+    """
 
     def __init__(self, zones: Mapping[TypedValue, Zone], used_racks: Collection[TypedValue]) -> None:
         self._zones = zones
@@ -68,8 +71,9 @@ class _RackMatching:
 
     def add_rack_to(self, zone: TypedValue) -> bool:
         """Assigns one more rack to the zone without reducing any other zone's count. Returns False if impossible."""
-        # Search breadth-first for a zone that has a free rack. `gives` maps each zone reached to the rack that it would
-        # give up and the zone that would receive that rack.
+        # If the zone has no free rack, it can take one from another zone, which then needs a replacement in turn.
+        # Search breadth-first for such a chain that ends at a free rack. `gives` records its links, in the form
+        # `gives[giver] = (rack, taker)`.
         gives: dict[TypedValue, tuple[TypedValue, TypedValue]] = {}
         reached = [zone]
         for taker in reached:
@@ -93,9 +97,9 @@ class _RackMatching:
     def _apply_augmenting_path(
         self, free_rack: TypedValue, zone: TypedValue, gives: Mapping[TypedValue, tuple[TypedValue, TypedValue]]
     ) -> None:
-        """Applies an augmenting path: assigns `free_rack` to `zone`, which passes one of its racks to another zone.
+        """Gives `free_rack` to `zone`, which in return passes one of its racks on to another zone, and so on.
 
-        `gives` maps each zone on the path to the rack that it gives up and the zone that receives that rack.
+        `gives` describes this chain (an augmenting path), in the form `gives[giver] = (rack, taker)`.
         """
         self.zone_of[free_rack] = zone
         while zone in gives:

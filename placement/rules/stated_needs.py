@@ -1,9 +1,10 @@
-"""Filters nodes by the resources, the model and the GPU names that a task's description or command states.
+"""Excludes nodes that clearly lack what a task's free-text description or command line asks for.
 
-The ranking policy `need` merges these needs into the task. With the library's default policy, merging would change the
-ranking, and would exclude every node whose record merely lacks a label. So here the needs are a separate filter, which
-excludes a node only if it falls short under the most optimistic assumptions (see `nodes.stock_bounds`). For a node that
-passes, `missing_information_text` says what could not be checked.
+The ranking policy `need` does not use this module: it adds those needs to the task itself. Doing that under the default
+policy would change the ranking, and would exclude nodes that merely fail to report a label.
+
+So this filter gives each node the benefit of the doubt (see `nodes.stock_bounds`). If a node passes only for lack of
+data, `missing_information_text` says which data is missing.
 """
 
 from __future__ import annotations
@@ -62,7 +63,7 @@ class StatedNeeds:
     """A task that holds the resource demand and the model that the description states."""
     gpus: NamedGpus | None
     load: Load | None
-    """The workload of the stated model, with its memory estimate. None if there is no model of known size."""
+    """The memory and GPU needs of the model that the description names. None if there is no model of known size."""
 
     def __str__(self) -> str:
         parts: list[str] = []
@@ -81,10 +82,10 @@ class StatedNeeds:
     def definite_shortage_on(
         self, requirement: PlacementRequirement | None, record: NodeRecord
     ) -> Shortage | NoRoom | None:
-        """Returns what the node lacks for these needs even under optimistic assumptions, or None if it may meet them.
+        """Returns what the node certainly lacks for these needs, or None if it may meet them.
 
-        `requirement` is the task's requirement, which may rule out some GPUs. The last result is cached in the node's
-        record.
+        Whatever the node does not report is assumed to suffice. `requirement` is the task's requirement, which may rule
+        out some GPUs. The last result is cached in the node's record.
         """
         if record.capabilities is None:
             return None
@@ -101,9 +102,9 @@ class StatedNeeds:
         return lack
 
     def _model_may_be_loaded(self, record: NodeRecord, shortage: Shortage | NoRoom | None) -> bool:
-        """Returns True if the node's memory shortage may be caused by the wanted model itself being loaded there.
+        """Returns True if the node may be short of memory only because it has already loaded the very model we need.
 
-        The task could then use that copy. This doubt arises only for a node that does not report its loaded models.
+        The task could then use that copy. This is in doubt only if the node does not report its loaded models.
         """
         if not isinstance(shortage, NoRoom) or shortage.is_lasting or self._needs_own_model_copy:
             return False
@@ -126,16 +127,17 @@ class StatedNeeds:
         return load is None or (load.may_use_cpu and may_have_free_memory(record, load.total_mb))
 
     def missing_information_text(self, node: NodeFacts) -> str:
-        """Returns a phrase that says what the node would have to report to prove that it meets these needs.
+        """Says what the node does not report but these needs depend on, such as "its number of CPUs".
 
-        An example is "its number of CPUs". The phrase is used in a warning. Returns "" if the node certainly meets
-        them.
+        The text completes the warning "the node does not show ...". It is "" if the node certainly meets the needs.
         """
         record = node.record
         if record is None or record.capabilities is None:
             return "a record with labels"
+        # Check the needs against only the resources that the node is known to have. Whatever falls short is unreported.
         stock = lower_bound_on_free_resources(record)
         if self.gpus is not None:
+            # A GPU without a reported name cannot be confirmed as the model that the task asks for.
             stock = stock._replace(gpus=tuple(gpu for gpu in stock.gpus if gpu.group.model))
         lack = self._find_shortage(record, stock, None)
         if isinstance(lack, Shortage):
@@ -152,7 +154,7 @@ class StatedNeeds:
         `binding` restricts which GPUs may be used. So do the GPU names in the task's description.
         """
         demand = self.task.demand
-        other_model_gpus = tuple(gpu.number for gpu in stock.gpus if self._is_other_gpu_model(gpu))
+        other_model_gpus = tuple(gpu.number for gpu in stock.gpus if self._is_unwanted_gpu_model(gpu))
         # First check the stated amounts of resources.
         if demand:
             measured = _with_measured_gpu_use(stock, record) if demand.gpu_memory_mb else stock
@@ -174,7 +176,7 @@ class StatedNeeds:
         gpu_mb, host_mb = usable_gpu_and_host_mb(load, idle if is_permanent else stock, binding)
         return NoRoom(load.total_mb, gpu_mb, host_mb, is_permanent, needs_gpus=not load.may_use_cpu)
 
-    def _is_other_gpu_model(self, gpu: GpuPool) -> bool:
+    def _is_unwanted_gpu_model(self, gpu: GpuPool) -> bool:
         model = gpu.group.model
         return self.gpus is not None and model is not None and not self.gpus.matches_model(model)
 
@@ -219,10 +221,10 @@ def stated_needs_of(task: Task, devices: Callable[[], Iterable[DeviceGroup]]) ->
 def _build_stated_needs(
     reading: Reading, gpus: NamedGpus | None, sentence: str, given: tuple[Demand | None, Model | None, bool]
 ) -> StatedNeeds | None:
-    """Builds the needs that a task's parsed description (`reading`) states. Returns None if it states nothing new.
+    """Returns the needs in a task's parsed description (`reading`), or None if they add nothing to the explicit ones.
 
-    `gpus` are the GPU models that the description names, and `sentence` is its text. `given` holds what the caller set
-    explicitly: the resources, the model and `prefers_turboquant`.
+    `sentence` is the text of the description, and `gpus` are the GPU models that it names. `given` holds what the
+    caller set explicitly: the resources, the model and `prefers_turboquant`.
     """
     own_demand, own_model, prefers_turboquant = given
     if gpus is not None:
@@ -231,11 +233,12 @@ def _build_stated_needs(
         if not demand.gpu_count:
             demand = attrs.evolve(demand, gpu_milli=(reading.demand or demand).gpu_milli or MILLI_PER_UNIT)
         reading = attrs.evolve(reading, demand=demand, wants_gpu=True)
-    # Ignore a model that is only mentioned in copying files, or that gives way to the caller's explicit model.
+    # Ignore a model name in a task that only copies files. Also ignore it if the caller set a model explicitly, unless
+    # the task starts a server for the named one.
     if only_moves_files(sentence) or (own_model is not None and not reading.starts_server):
         reading = attrs.evolve(reading, model=None)
     task = Task(demand=own_demand, prefers_turboquant=prefers_turboquant, reading=reading).as_read()
-    # Explicit resources and an explicit model are checked elsewhere, so they alone give no needs here.
+    # Stop if the description adds nothing. The caller's explicit resources and model are checked elsewhere.
     if gpus is None and task.model is None and (not task.demand or task.demand == own_demand):
         return None
     if task.demand:
@@ -250,10 +253,10 @@ def _workload_if_size_known(task: Task) -> Load | None:
 
 
 def _with_measured_gpu_use(stock: Stock, record: NodeRecord) -> Stock:
-    """Returns the node's resources, with each discrete GPU's free memory capped at the measured free GPU memory.
+    """Returns the node's resources, with the free memory of each discrete GPU lowered to the node's measured value.
 
-    Nothing changes if the node reports the use of each GPU. Do not use the result to check whether a model fits,
-    because that same model may be what fills the GPU.
+    This is only for nodes that do not report their claims. Do not use the result to check whether a model fits: that
+    very model may be what occupies the GPU memory.
     """
     free_mb = None if record.vitals is None else record.vitals.gpu_vram_free_mb
     if free_mb is None or record.usage is not None:

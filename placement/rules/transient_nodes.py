@@ -1,8 +1,8 @@
 """Keeps jobs and workers off *transient* nodes: agents that run inside a program, and stop with it.
 
-Work avoids a transient node only if a permanent node ranks at least as high by the user's rules, and is at least as
-fast. Work that names its nodes or has a routing `key` is left alone. So is a program's own claim, which ends with that
-program anyway.
+Work avoids a transient node only if a permanent node is at least as fast, and ranks at least as high by the user's
+rules. Work that names its nodes or has a routing `key` does not avoid them. Neither does a claim that a program holds
+for itself, because that claim ends with the program anyway.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from ..nodes.facts import NodeFacts
 from ..nodes.matching import preference_points
 from .integrated_graphics import gets_gpu
 from .need_score import POINTS_PER_DOUBLING
-from .resource_keys import gets_busy_gpu, gets_undersized_gpu, is_overloaded
+from .resource_keys import gets_busy_gpu, gets_minor_gpu, is_overloaded
 from .situation import Situation
 
 
@@ -44,10 +44,10 @@ def replaceable_transient_nodes(situation: Situation, eligible: Sequence[NodeFac
         return []
     # A missing run time must not keep work on a short-lived node. So it counts as the best time on a permanent node,
     # and as the worst time on a short-lived one.
-    lasting = {_comparison_costs(situation, node, unknown_time=0) for node in eligible if not _is_transient(node)}
+    lasting = {_suitability_penalties(situation, node, unknown_time=0) for node in eligible if not _is_transient(node)}
 
     def has_substitute(node: NodeFacts) -> bool:
-        own = _comparison_costs(situation, node, unknown_time=math.inf)
+        own = _suitability_penalties(situation, node, unknown_time=math.inf)
         return any(all(map(operator.le, other, own)) for other in lasting)
 
     return list(filter(has_substitute, transient))
@@ -56,7 +56,7 @@ def replaceable_transient_nodes(situation: Situation, eligible: Sequence[NodeFac
 def transient_rank_key(situation: Situation, replaceable: Sequence[NodeFacts]) -> Callable[[NodeFacts], bool]:
     """Returns a sort key that puts the short-lived nodes in `replaceable` after other nodes.
 
-    Nodes with slower hardware than the fastest of them are put back too, so that they do not gain from this.
+    Nodes that are slower than the fastest of these move back too. Otherwise the work could end up on a slower node.
     """
     node_ids = {node.node_id for node in replaceable}
     fastest = max(_speed_class(situation, node) for node in replaceable)
@@ -74,11 +74,11 @@ def _speed_class(situation: Situation, node: NodeFacts) -> SpeedClass:
     return SpeedClass.from_run_mode(None if way is None else way.kind.value, best_gpu_class(node.capabilities))
 
 
-def _comparison_costs(situation: Situation, node: NodeFacts, unknown_time: float) -> tuple[float, ...]:
-    """Returns the node's costs for the task, for comparing a transient node with a replacement. Smaller is better.
+def _suitability_penalties(situation: Situation, node: NodeFacts, unknown_time: float) -> tuple[float, ...]:
+    """Rates the node for the task in several respects, such as speed and load. Smaller values are better.
 
-    A replacement must be no worse in every cost. `unknown_time` is the cost to use if the node has no recorded run
-    time.
+    A permanent node replaces a short-lived one only if it is no worse in any respect. `unknown_time` is the rating of
+    the run time if the task has no recorded run time on the node.
     """
     run = situation.observation(node)
     has_failed = situation.failure(node) is not None or (run is not None and not run.success)
@@ -90,7 +90,7 @@ def _comparison_costs(situation: Situation, node: NodeFacts, unknown_time: float
         -preference_points(node, situation.options.prefer, situation.now),
         -node.weight,
         -_speed_class(situation, node),
-        gets_undersized_gpu(situation, node),
+        gets_minor_gpu(situation, node),
         gets_busy_gpu(situation, node),
         is_overloaded(situation, node),
         has_failed,

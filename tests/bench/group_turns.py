@@ -33,8 +33,8 @@ except ImportError:  # up to 0.16.0, the module and its functions have other nam
 
     claiming.capacity_now = claiming.room_now
     claiming.choose_wait_candidates = claiming.candidates_for
-    claiming.limit_weak_gpus = claiming.with_fewest_minor
-    claiming.limit_weak_gpus_of_candidates = claiming.sparing_candidates
+    claiming.limit_integrated_and_minor_gpus = claiming.with_fewest_minor
+    claiming.limit_gpus_of_wait_candidates = claiming.sparing_candidates
 
 try:
     from shoal.placement.groups.shape import GroupShape
@@ -95,7 +95,9 @@ class Group:
 
     def layout(self):
         decision = self.place()
-        room = claiming.limit_weak_gpus(decision, claiming.capacity_now(decision, self.copies, {}), *self.shape)
+        room = claiming.limit_integrated_and_minor_gpus(
+            decision, claiming.capacity_now(decision, self.copies, {}), *self.shape
+        )
         parts = self.shape[0].lay_out(room, NOW) if GroupShape else claiming.lay_out(room, *self.shape, NOW)
         return [(part.node.name, part.copies, part.spares_minor) for part in parts]
 
@@ -103,7 +105,7 @@ class Group:
         """Chooses the nodes at which to wait, and among them those that hold their capacity back."""
         decision = self.place()
         nodes = claiming.choose_wait_candidates(decision, self.view, *self.shape, ())
-        nodes = claiming.limit_weak_gpus_of_candidates(decision, nodes, *self.shape, {})
+        nodes = claiming.limit_gpus_of_wait_candidates(decision, nodes, *self.shape, {})
         outlooks = {}
         for part, _, _ in nodes:
             start = ForecastStart(NOW + int(part.node.node_id, 16) * 37 % 101, part.copies, is_certain=True)

@@ -17,7 +17,12 @@ from shoal.placement import (
     find_suitable_nodes,
     place,
 )
-from shoal.placement.claim_planning import MAX_WAIT_QUEUES, capacity_now, choose_wait_candidates, limit_weak_gpus
+from shoal.placement.claim_planning import (
+    MAX_WAIT_QUEUES,
+    capacity_now,
+    choose_wait_candidates,
+    limit_integrated_and_minor_gpus,
+)
 from shoal.placement.groups.shape import GroupShape
 from shoal.placement.groups.strategies import Strategy
 from shoal.placement.request.errors import OptionRefused
@@ -46,7 +51,7 @@ def decided(view, options, now, gpus=1):
 
 def layout(nodes, copies, options, now):
     decision, shape = decided(View.of(nodes), options, now), GroupShape.of(copies, Strategy.PACK, options)
-    parts = shape.lay_out(limit_weak_gpus(decision, capacity_now(decision, copies, {}), shape), now)
+    parts = shape.lay_out(limit_integrated_and_minor_gpus(decision, capacity_now(decision, copies, {}), shape), now)
     return {part.node.name: part.copies for part in parts}
 
 

@@ -4,7 +4,7 @@ import pytest
 from shoal.capabilities import DeviceGroup, parse_requirement
 from shoal.capabilities.values.devices import minor_cards
 from shoal.placement import Demand, Options, Pick, Policy, Task, View, place
-from shoal.placement.claim_planning import capacity_now, limit_weak_gpus
+from shoal.placement.claim_planning import capacity_now, limit_integrated_and_minor_gpus
 from shoal.placement.groups.shape import GroupShape
 from shoal.placement.groups.strategies import Strategy
 from shoal.placement.nodes.node_stock import try_allocate_on_node
@@ -91,6 +91,6 @@ def test_a_group_takes_as_few_as_it_can(dgx, now, strategy, copies, minor):
     large, shape = {"a": 4, "b": 1, "c": 0}, GroupShape(copies, Strategy(strategy))
     view = View.of([dgx(name, 4 - free) for name, free in large.items()])
     decision = place(view, Task(demand=Demand(gpu_milli=1000)), policy=Policy.agent, now=now)
-    parts = shape.lay_out(limit_weak_gpus(decision, capacity_now(decision, copies, {}), shape), now)
+    parts = shape.lay_out(limit_integrated_and_minor_gpus(decision, capacity_now(decision, copies, {}), shape), now)
     assert sum(part.copies for part in parts) == copies
     assert sum(max(0, part.copies - large[part.node.name]) for part in parts) == minor
