@@ -1,7 +1,6 @@
-"""Parses a value in a requirement. The label decides whether the value is a number, an amount of memory or a version.
+"""Parses one value in a requirement, as a number, an amount of memory, a version or text, depending on its key.
 
-The parameter `label` is the definition of the key's label or device field, or None if the key is not well-known. A
-*bare* value is one without quotes.
+In these functions, `label` is shoal's definition of the label or device field. It is None for a user-defined key.
 """
 
 import re
@@ -24,15 +23,14 @@ _MEMORY_UNIT = re.compile(r"[KMGTP]i?|[KMGTPkmgtp]i?[Bb]")
 
 
 def parse_quantity_or_version_prefix(key: str, sign: str, raw: str) -> Unquoted | None:
-    """Parses an unquoted quantity (`price<0.5`) or version prefix (`kernel=6.1`, which matches all of 6.1.x).
+    """Parses an unquoted number such as the 0.5 in `price<0.5`, or a version prefix such as the 6.1 in `kernel=6.1`.
 
-    Returns None for any other value, which is then compared as an ordinary Int or Str. It also returns None in two
-    cases where the value's unit matters. The first is a unit of memory, as in `disk_gb>=2TB`, which only keys that end
-    in `_mb` take. The second is a unit that cannot be converted, in a test for equality: `bandwidth=10gbps` must not
-    match `10mbps`.
+    Returns None for any other value. The caller then parses it as an ordinary integer or string.
     """
+    # A size such as `2TB` is not read as a plain number, because only keys that end in `_mb` accept memory units.
     if value_range_for_comparison(key, sign, raw) is None or _looks_like_memory(raw):
         return None
+    # If a unit cannot be converted, test for equal text. Otherwise `bandwidth=10gbps` would match `10mbps`.
     if sign not in BOUND_SIGNS and has_unconvertible_unit(key, raw):
         return None
     return Unquoted(raw)
@@ -54,8 +52,8 @@ def parse_unquoted_bound(key: str, label: LabelDefinition | None, raw: str, oper
     """Parses the unquoted value after `>=`, `<=`, `>` or `<`. Returns an Int, or a version as text."""
     if _VERSION.fullmatch(raw):
         return raw
-    # A rounded size such as `24.0G` stands for all sizes that are printed that way. Choose the bound so that
-    # `>=24.0G` and `<=24.0G` include all those sizes, and `>24.0G` and `<24.0G` exclude them.
+    # shoal prints sizes rounded, so `24.0G` covers a small range of sizes. Pick the end of that range so that `>=` and
+    # `<=` include the whole range, and `>` and `<` exclude it.
     if size_range := parse_rounded_size_as_mb_range(key, label, raw):
         smallest, largest = size_range
         return smallest if operator in (">=", "<") else largest
@@ -70,9 +68,10 @@ def parse_unquoted_bound(key: str, label: LabelDefinition | None, raw: str, oper
 
 
 def parse_rounded_size_as_mb_range(key: str, label: LabelDefinition | None, raw: str) -> tuple[int, int] | None:
-    """Returns the smallest and largest size in MiB that shoal's command output rounds to `raw`, such as `24.0G`.
+    """Returns the range of sizes, in MiB, that a rounded size such as `24.0G` stands for.
 
-    Returns None if the key does not hold an amount of memory, or if shoal never prints a size in this format.
+    Users copy such sizes from shoal's output. Returns None if the key is not an amount of memory, or if `raw` is not in
+    the format that shoal prints.
     """
     return rounded_size_range(raw) if value_format_of(key, label) is Form.MEBIBYTES else None
 
@@ -97,7 +96,7 @@ def _looks_like_memory(raw: str) -> bool:
 
 
 def check_label_takes_pattern(key: str, label: LabelDefinition | None, raw: str) -> None:
-    """Raises AmountError if the label is known not to be a Str, because only texts can match a pattern."""
+    """Raises AmountError if a wildcard pattern is used on an integer or boolean label. Patterns match only strings."""
     if label is not None and label.kind is not Kind.STR:
         hint = f"write {key} 8..16 for a range" if label.kind is Kind.INT else f"write {key} or not {key}"
         raise AmountError(

@@ -1,11 +1,11 @@
-"""Classifies a node's GPUs from its record: fast, a small APU (a GPU on the CPU's chip), or only for graphics."""
+"""Tells whether a node's GPUs are fast, are small integrated GPUs (APUs), or are only good for graphics."""
 
 from ..values.devices import GpuClass, classify_gpu
 from ..values.speeds import NodeGpu
 from .record import NodeCapabilities
 
-# Minimum number of compute units for an APU to count as a fast GPU. The APUs of laptops and desktops have up to 16, and
-# a Strix Halo has 32 or 40.
+# An integrated GPU (APU) counts as fast if it has at least this many compute units. Ordinary laptop and desktop chips
+# have up to 16; AMD's large Strix Halo chips have 32 or 40.
 LARGE_APU_UNITS = 24
 
 

@@ -1,7 +1,9 @@
-"""Lists which release introduced each feature, so that a node that is too old is skipped, or refused with a reason.
+"""Records which release introduced each feature, so that nodes that are too old for a request can be detected.
 
-A request names the features that it needs, and placement compares them with each node's version. Clients check their
-own agent and job queue in the same way. Clients must start quickly, so this module does not import attrs.
+Placement compares the features that a request needs with each node's version, and skips or reports older nodes. Clients
+check their own agent and job queue in the same way.
+
+Clients import this module and must start quickly, so it does not import attrs.
 """
 
 import functools

@@ -1,7 +1,7 @@
-"""Prints a requirement exactly as release 0.15.0 did. The text goes into the hash of a supervisor's command.
+"""Prints a requirement exactly as release 0.15.0 did, for use in a hash.
 
-The output must never change, because a supervisor replaces its workers when that hash changes. Do not parse the output:
-it may give different terms than the original requirement has.
+A supervisor hashes its command, including the requirement, and replaces its workers when the hash changes. So this
+output must never change, or an upgrade would restart them. Do not parse the output: it may not give the same terms.
 """
 
 import copy
@@ -26,7 +26,10 @@ def digest_text(constraints: Iterable[Constraint]) -> str:
 
 
 def _format_term_for_legacy_digest(term: Constraint) -> str:
-    """Formats one term as release 0.15.0 did, without the `MiB` and `int(...)` that later releases print."""
+    """Returns the text that release 0.15.0 printed for one term, so that hashes of the text survive an upgrade.
+
+    Later releases print `ram_mb>=128MiB` and `price=int(5)` where 0.15.0 printed `ram_mb>=128` and `price=5`.
+    """
     match term:
         case AnyOf():
             return f"({' | '.join(map(digest_text, term.alternatives))})"
@@ -35,9 +38,9 @@ def _format_term_for_legacy_digest(term: Constraint) -> str:
         case FormTerm():
             text = format_term(to_legacy_term(term))
         case _:
-            # Copying the term clears its `has_unit` flag, so that a size is printed without `MiB`, as release 0.15.0
-            # did.
+            # A copy of a term forgets that the user typed a unit, so it is printed without `MiB`.
             text = format_term(copy.deepcopy(term))
+    # Replace `int(5)` with `5`, except inside quotes.
     if form_of_key(term.key) is Form.DECIMAL:
         return _QUOTED_OR_INT.sub(lambda found: found[1] or found[2], text)
     return text

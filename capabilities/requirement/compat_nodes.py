@@ -1,10 +1,11 @@
-"""Rewrites a requirement for a node whose release is too old to compare decimal numbers and version series.
+"""Rewrites a requirement for a node whose release is too old to compare decimal numbers and version prefixes.
 
 Releases before 0.15 lack `number(...)`. Releases before 0.16 lack `FormTerm`, and do not read the units of labels.
 
 The sender evaluates such terms itself, against its copy of the node's labels. That copy may be stale, so each term is
 replaced with a test for the value that the sender saw. For example, `price<=0.5` becomes `price="0.45"`, and the node
-refuses the request if its price has changed. Terms that the node can judge itself are therefore sent unchanged.
+refuses the request if its price has changed. To avoid needless refusals, a key is left alone if the node can evaluate
+all the terms on it.
 """
 
 from collections.abc import Container, Iterable, Sequence
@@ -62,10 +63,10 @@ def _is_number_term_unaffected_by_units(term: Constraint, labels: Facts) -> bool
 
 
 def _compares_only_ints(terms: Sequence[Constraint], labels: Facts) -> bool:
-    """Returns True if these terms, all on one key, compare an Int label with whole numbers, as `free_gb>=100` does.
+    """Returns True if these terms on one label involve only whole numbers, as `free_gb>=100` does.
 
-    A node before 0.16 never accepts such terms wrongly. They can be sent unchanged, so that the node checks them
-    against the label's current value.
+    A node before 0.16 never accepts such terms wrongly, so they need no rewriting. The node then checks them against
+    the label's current value.
     """
     if isinstance(labels.get(terms[0].key), str):
         return False
@@ -110,10 +111,10 @@ def _replace_with_exact_value_tests(
 
 
 def _always_failing_term(failing: Constraint, keys: Container[str]) -> Constraint:
-    """Returns a term that fails on the node, and that quotes `failing` so that the node's refusal shows the cause.
+    """Returns a term that the node is sure to reject. It contains the text of `failing`, so the refusal shows why.
 
-    The sender must not refuse the request itself. The request may repeat a claim that the node has already granted, or
-    withdraw a ticket (a place in the node's wait queue).
+    The request must still be sent, although it cannot match. It may be a retry for resources that the node has already
+    reserved, or it may cancel a place in the node's wait queue.
     """
     key = next(term.key for term in all_terms([failing]) if term.key in keys)
     cause = f"a value with {format_terms([failing])}"

@@ -56,9 +56,10 @@ def loadable_by_old_releases(requirement_class: _Class) -> _Class:
         default_setstate(requirement, state)
 
     def reduce_lone_term(term: FormTerm) -> tuple[Any, ...]:
-        """Pickles a single term as `requirement.constraints[0]`, so that old releases can load it like a requirement.
+        """Implements pickling for a single `FormTerm`, so that releases that lack this class can load it.
 
-        A term that old releases cannot express is pickled in the normal way.
+        The term is wrapped in a requirement, whose pickle is already compatible, and is unwrapped on loading. A term
+        that old releases cannot express is pickled in the normal way.
         """
         if to_legacy_term(term) is term:
             return term.__reduce__()

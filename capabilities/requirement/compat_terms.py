@@ -17,7 +17,10 @@ _LISTS = {"in": OneOf, "not in": NotOneOf}
 
 
 def to_legacy_term(term: FormTerm) -> SingleKeyTerm:
-    """Returns the term that releases before 0.16 parse from this term's text, or `term` if they refuse that text."""
+    """Converts a term such as `price<0.5` to the object that releases before 0.16 build from the same text.
+
+    Returns `term` unchanged if those releases cannot parse the text.
+    """
     values = term.values
     first = values[0]
     if term.sign in _EQUALITIES:

@@ -23,8 +23,8 @@ if TYPE_CHECKING:
 
 # Maximum number of device terms in a requirement. Matching examines every subset of these terms, so 2^8 subsets.
 MAX_DEVICE_TERMS = 8
-# Maximum number of times that one search tests Hall's condition. This bounds the time, which `same(...)` on different
-# fields can make exponential. At the limit the result is "does not fit", so a missing device is never promised.
+# Maximum number of device assignments that one search tests. Without a limit, `same(...)` on different fields could
+# take exponential time. A search that hits the limit answers "does not fit", which is the safe error.
 MAX_TESTS = 1024
 
 
@@ -38,8 +38,8 @@ def record_fits_device_terms(terms: Sequence[Constraint], record: "NodeCapabilit
     if not choices:
         return groups_satisfy_terms(device_terms, record.devices)
 
-    # Try each alternative of the first `AnyOf`, and leave further `AnyOf`s to the recursive call. Skip an alternative
-    # if the node's labels fail it. Of the others, only the device terms remain to be checked.
+    # Resolve the first `AnyOf` here, and the others by recursion. Keep the alternatives whose label conditions the node
+    # satisfies, and reduce each to its device terms.
     other_terms = [*device_terms, *choices[1:]]
     options = [
         [term for term in alternative if count_device_terms(term)]
@@ -124,11 +124,12 @@ class _DeviceAssignmentSearch:
     def _can_satisfy_same_value_constraints(
         self, pending: list[int], classes: dict[int, list[set[int]]], masks: list[int], first: int
     ) -> bool:
-        """Returns True if each pending `same(field)` term can be given one value of its field so that all terms fit.
+        """Tries to pick a value for each `same(field)` term, such as one GPU model, so that all terms get devices.
 
-        `pending` holds the indexes of those terms. For each, `classes` lists the sets of device groups that share a
-        value. Bit i of `masks[g]` says that group g may satisfy term i. The search starts at the set with index
-        `first`.
+        Returns True if there is such a choice. `pending` holds the indexes of the terms that have no value yet.
+
+        `classes[i]` lists the choices for term i; each is a set of device groups that share a value. The first pending
+        term skips the choices before index `first`. Bit i of `masks[g]` is set if group g may serve term i.
         """
         if not self._has_enough_devices_for_every_subset(masks):
             return False
@@ -140,7 +141,7 @@ class _DeviceAssignmentSearch:
             # Restrict the term to the groups of this set, by clearing its bit for all other groups.
             allowed = classes[term_index][class_index]
             narrowed = [mask if group in allowed else mask & ~(1 << term_index) for group, mask in enumerate(masks)]
-            # Equal terms are interchangeable, so an equal next term need not try the earlier sets again.
+            # If the next term is identical, it can skip the values tried so far: that would only swap the two terms.
             next_first = class_index if is_next_term_equal else 0
             if self._can_satisfy_same_value_constraints(still_pending, classes, narrowed, first=next_first):
                 return True

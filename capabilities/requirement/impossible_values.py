@@ -1,7 +1,7 @@
-"""Finds values that a key never has, such as `arch=aarch64`, and their right spelling. `review` makes the warnings.
+"""Detects values in a requirement that a key can never have, and suggests corrections.
 
-Each check covers `=`, `!=`, `in` and `not in`. A wrong value after `!=` or `not in` matters most: it excludes nothing,
-so the mistake goes unnoticed.
+For example, `arch=aarch64` should be `arch=arm64`. The checks cover `=`, `!=`, `in` and `not in`. They matter most for
+`!=` and `not in`, where a misspelled value silently excludes no node.
 """
 
 import ipaddress
@@ -39,11 +39,13 @@ class ValueWarning(NamedTuple):
 
 
 def warn_of_impossible_label_values(term: Constraint, known: Container[CapValue | None]) -> Iterator[ValueWarning]:
-    """Yields a warning for each value in another system's spelling (`aarch64`), or with a `*` inside quotes.
+    """Yields a warning for each value in the term that is probably misspelled.
 
-    `known` holds the values that the nodes have for the label. Those values never get a warning.
+    That is another system's name for a value, such as `aarch64` for `arm64`, or a quoted `*`, which is not a wildcard.
+    Values in `known`, which some node really has, never get a warning.
     """
-    # Skip a `FormTerm`. `listed_values` omits its unquoted values, so a suggested correction would be incomplete.
+    # Skip terms such as `price in (0.5, free)`. The code below does not see their unquoted numbers and versions, so it
+    # would suggest a corrected list without the 0.5.
     if isinstance(term, FormTerm):
         return
     values = listed_values(term)
@@ -107,9 +109,11 @@ def _portless_address_warning(term: Constraint, value: str) -> ValueWarning:
 
 
 def _ip_or_cidr_to_wildcard_patterns(value: str) -> list[str]:
-    """Returns wildcard patterns for `node.address` that match exactly this IP address or CIDR network.
+    """Converts an IP address or network to wildcard patterns that match its `host:port` addresses.
 
-    Returns an empty list if the value is neither, or if `_MAX_PATTERNS` patterns cannot express the network.
+    For example, `10.0.0.7` gives `10.0.0.7:*`, and `10.0.0.0/16` gives `10.0.*`. A value that already has a port, or is
+    empty, is only quoted. Returns [] if the value is not an IP address or network, is an IPv6 network, or needs more
+    than `_MAX_PATTERNS` patterns.
     """
     if not _lacks_port(value):
         return [quote(value)]

@@ -1,8 +1,8 @@
-"""The term that matches a text with `*` and `?`: `hostname=gpu-*`.
+"""Defines `Glob`, the term that matches a label against a wildcard pattern, as in `hostname=gpu-*`.
 
-Regular expressions were rejected: a hostile one can take minutes on 256 bytes, and compiling one costs far more than a
-search. Here each `*` takes the shortest text that allows the next piece to match, and never tries again. So
-the time is limited by the product of both lengths.
+It does not use regular expressions: a hostile one can take minutes on 256 bytes, and compiling one costs far more than
+a search. Instead, each `*` skips to the first place where the next part of the pattern matches, without backtracking.
+The time is thus at most proportional to the pattern's length times the text's length.
 
 The parser builds this term; `requirement` and `placement/index` evaluate it.
 """
@@ -23,6 +23,7 @@ def has_wildcard(text: str) -> bool:
 
 
 def _pattern(text: object) -> str:
+    """Validates a wildcard pattern, and returns it in Unicode normal form NFC."""
     return normalise_nfc(check_str(text, "pattern"))
 
 
@@ -65,6 +66,7 @@ class Glob(LabelTerm):
         return self.pattern == self.prefix + "*"
 
     def fault(self, facts: Facts) -> FailKind | None:
+        """Returns the reason why the labels in `facts` fail this term, or None if they satisfy it."""
         actual = facts.get(self.key)
         if type(actual) is not str:
             return MISSING if actual is None else TYPE

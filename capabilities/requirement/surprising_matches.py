@@ -83,8 +83,8 @@ def _probably_intended_term(term: Constraint) -> SingleKeyTerm | None:
         _, series_end = series
         return MinVersion(key, ".".join(map(str, series_end[0])))
 
-    # An exact Int for a key such as `price` was probably meant to match 2.0 as well as 2. An exact Str for a version
-    # key was probably meant to match 535.104 as well as 535. Wrapping the value in `Unquoted` has that effect.
+    # The user probably wanted a looser match: 2 should also match the price 2.0, and "535" the version 535.104. An
+    # `Unquoted` value is compared that way.
     exact_type = int if form is Form.DECIMAL else str
     sign = _SIGNS.get(type(term), "")
     items = [

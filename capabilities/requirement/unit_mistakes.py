@@ -24,7 +24,8 @@ from .numbers import NumberTerm
 from .terms import Constraint, MaxInt, MinInt, SingleKeyTerm, listed_values, unwrap_negation
 from .versions import MaxVersion
 
-# A compute capability of 30 or more does not exist, so the user probably left out the point: `sm_30` is version 3.0.
+# NVIDIA's compute capabilities (GPU generations) are far below 30. A user who writes 30 or more has probably left out
+# the decimal point, as in 86 for 8.6.
 _MIN_IMPOSSIBLE_COMPUTE_MAJOR = 30
 # A CUDA value of at least this number was probably copied from CUDA's headers, which write 12.4 as 12040. Smaller
 # values get no warning, because `cuda<99` is a valid way to say "any version".
@@ -43,7 +44,10 @@ def warn_of_ints_in_wrong_unit(term: Constraint, *, in_device: bool) -> Iterator
 
 
 def _warn_of_size_without_unit(term: Constraint, *, in_device: bool) -> Iterator[ValueWarning]:
-    """Yields a warning about a lower bound such as `ram_mb>=4`, which is 4 MiB. A bound of 1 means "any amount"."""
+    """Yields a warning if a size probably lacks its unit: `ram_mb>=4` asks for 4 MiB, not 4 GB.
+
+    `>=1` gets no warning, because it is the usual way to ask for any amount.
+    """
     if not isinstance(term, MinInt) or term.has_unit:
         return
     # Swap and user-defined sizes can really be small, so they get a lower warning threshold. Other sizes cannot: no
@@ -58,8 +62,8 @@ def _warn_of_size_without_unit(term: Constraint, *, in_device: bool) -> Iterator
 def _warn_of_implausible_version_ints(term: Constraint) -> Iterator[ValueWarning]:
     """Yields a warning for each Int that is too small or too large for a version stored as `100 * major + minor`."""
     key, numbers, sign = term.key, listed_values(term), " "
-    # For a bound, the warning includes the operator. The parser turns `<130` into `<=129`, and the number 129 alone
-    # would confuse the user.
+    # Show a bound together with its operator. The parser stores `<130` as `<=129`, so a warning that quoted only 129
+    # would show a number that the user never typed.
     if isinstance(term, (MinInt, MaxInt)):
         numbers = (term.bound,)
         sign = ">=" if isinstance(term, MinInt) else "<="
@@ -71,7 +75,7 @@ def _warn_of_implausible_version_ints(term: Constraint) -> Iterator[ValueWarning
         if number // _HUNDRED == 1:
             yield ValueWarning(f"{key}{sign}{number} means version 1.{number % _HUNDRED}", f"{key}{sign}{number / 10}")
         elif 1 < typed < _HUNDRED:
-            # The builder methods and selectors take an Int as already encoded (100 * major + minor), so 89 means 0.89.
+            # An integer from the Python API or a selector is read as `100 * major + minor`, so 89 means version 0.89.
             yield ValueWarning(f"the Int {number} means version 0.{number} of {key}; version 8.9 is the Int 809")
         elif key == "cuda" and typed >= _MIN_CUDA_HEADER_VALUE:
             yield ValueWarning(
@@ -111,15 +115,19 @@ def warn_of_unconvertible_term_unit(term: FormTerm, known: Sequence[CapValue]) -
 
 
 def warn_of_unconvertible_label_unit(term: FormTerm | NumberTerm, known: Sequence[CapValue]) -> Iterator[ValueWarning]:
-    """Yields a warning if the term compares only the number of a label, as `disk_mbps>=1000` does for `500MB/s`."""
+    """Yields a warning if a node's label has a unit that shoal cannot convert, and therefore ignores.
+
+    For example, `disk_mbps>=1000` treats the label `500MB/s` as plain 500. `known` holds the nodes' values of the
+    label.
+    """
     key = term.key
     if form_of_key(key) is not Form.DECIMAL:
         return
     labels = [value for value in known if isinstance(value, str) and unit_contradicts_key(key, value)]
     if isinstance(term, FormTerm):
-        if term.only_unit:  # the term matches only labels with its own unit; see `warn_of_unconvertible_term_unit`
+        if term.only_unit:  # such a term does not ignore units: it matches only labels with its own unit
             return
-        # Skip labels in another currency or period than the term's. Their numbers are never compared.
+        # Skip labels that the term never compares, as `price=5/h` never compares `5/month`.
         labels = [label for label in labels if term.value_ranges_for_billing(parse_currency_and_period(label))]
     if labels:
         label = min(labels)
