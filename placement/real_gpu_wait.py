@@ -48,7 +48,8 @@ def worker_claim_ids(node: NodeRecord) -> set[str]:
 def idle_capacity(decision: Decision, view: View, copies: int) -> list[CopiesOnNode]:
     """Returns the nodes that could take the task when idle, each with the number of claims that would fit.
 
-    For a single claim, one suitable node without service workers is enough, so only the first such node is returned.
+    For a single claim, one suitable node on which no worker holds a claim is enough. If there is such a node, only the
+    first one is returned.
     """
     if copies == 1:
         chosen = (one_copy_on_node(decision, node) for node in decision.chosen)

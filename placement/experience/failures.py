@@ -103,7 +103,7 @@ class FailureScope:
 
 @attrs.frozen(kw_only=True)
 class FailureRecord:
-    """Sums up the failures of one kind of work on one node: the most severe kind, their number, and an expiry time."""
+    """Sums up the failures in one `FailureScope`: the most severe kind, their number, and an expiry time."""
 
     scope: FailureScope
     failure_class: str = attrs.field(converter=str)

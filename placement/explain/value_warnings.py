@@ -92,7 +92,7 @@ def _requirement_warnings(view: View, requirement: PlacementRequirement) -> tupl
     return warnings
 
 
-# This is a second cache, behind the one in `CapabilityIndex`, which is cleared when any label changes. Entries here
+# This is a second cache, behind the one in `Facets`, which is cleared when any label changes. Entries here
 # stay valid as long as the labels that the requirement mentions keep their values.
 @functools.lru_cache(_MAX_CACHE_ENTRIES)
 def _review_requirement(

@@ -189,7 +189,7 @@ def _model_with_weights_converted(model: Model, target_type: str | None) -> Mode
 
 
 def _layers_for_full_gpu_offload(model: Model | None) -> int:
-    """Returns how many layers llama-server's `-ngl` flag must put on GPUs to cover the whole model."""
+    """Returns the lowest value of llama-server's `-ngl` flag that is assumed to put the whole model on GPUs."""
     if model is None or model.attention is None:
         return _ALL_LAYERS
     return min(_ALL_LAYERS, model.attention.layers)
