@@ -15,8 +15,8 @@ def prefer_single_gpu_vendor(
 ) -> list[CopiesOnNode]:
     """Moves a group's claims to GPUs of one vendor, if the chosen nodes (`parts`) mix vendors needlessly.
 
-    The claims may belong to one distributed training run, which cannot mix vendors. Returns `parts` if no equally good
-    choice has a single vendor.
+    Claims for whole GPUs may belong to one distributed training run, which cannot mix vendors. Returns `parts` if no
+    equally good choice has a single vendor.
 
     `lay_out` distributes the claims over a subset of the `available` nodes, and returns [] if they do not fit there.
     """
@@ -30,7 +30,7 @@ def prefer_single_gpu_vendor(
     ):
         return parts
     # The claims may also be independent of each other, so accept only a choice that is no worse. It must keep all nodes
-    # with discrete GPUs, use as many nodes, and meet the caller's preferences as well.
+    # with discrete GPUs, use as many nodes, and meet the caller's preferences at least as well.
     discrete_gpu_nodes = {part.node.node_id for part in parts if not resource_stock_of(part.node).gpus[0].group.unified}
     for vendor in dict.fromkeys(filter(None, map(_gpu_vendor, available))):
         single_vendor = lay_out([part for part in available if _gpu_vendor(part) == vendor])

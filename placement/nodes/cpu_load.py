@@ -22,8 +22,8 @@ def cpu_load_centi(vitals: NodeVitals | None, inventory: Inventory) -> int | Non
 def idle_cpu_fraction(record: NodeRecord) -> float:
     """Returns the fraction of a node's CPUs that is idle, for spreading work; 1 if the load is unknown.
 
-    It is rounded up to eighths, so that small changes in load do not change which node is chosen. It is never below one
-    eighth. Otherwise a burst of work on a busy cluster would all go to the last node with an idle CPU.
+    It is rounded up to eighths, so that small changes in load seldom change which node a given seed chooses. It is
+    never below one eighth. Otherwise a burst of work on a busy cluster would all go to the last node with an idle CPU.
     """
     inventory = inventory_of(record.capabilities)
     load = cpu_load_centi(record.vitals, inventory)

@@ -82,8 +82,8 @@ def avoid_integrated_gpus_if_possible(situation: Situation, nodes: Iterable[Node
     Only those of `nodes` that currently accept work are considered. The ban is stored in `Task.avoids_graphics`.
     """
     task, load = situation.task, situation.load
-    # A task that requests GPUs gets no ban, unless it is a vLLM job. A vLLM server that is a replica of a service
-    # (feature `publish`) gets none either: it could wait for ever for the GPU that another replica never releases.
+    # A task that requests GPUs gets no ban, unless it is a vLLM job. A vLLM replica of a service (feature `publish`) is
+    # not a job: with a ban, it could wait for ever for the GPU that another replica never releases.
     is_vllm_job = task.is_plain_vllm and "publish" not in situation.options.features
     if load is None or (load.own.gpu_count and not is_vllm_job) or not accepts_any_hardware(task):
         return situation

@@ -24,8 +24,8 @@ from .running import model_lookup_key, stored_among
 def require_node_serving_model(task: Task, is_only_served: Callable[[str], bool]) -> Task:
     """Restricts the task to nodes that already serve its model, if no node has a model of that name on disk.
 
-    `is_only_served` tests that condition, given the model's `model_lookup_key`. The task is unchanged if the model's
-    size is known, or if the task starts its own server or asks for GPUs.
+    `is_only_served` takes a `model_lookup_key`, and returns True if some node serves that model but none stores it. The
+    task is unchanged if the model's size is known, or if the task starts its own server or asks for GPUs.
     """
     reading = task.reading
     model = task.model if reading is None else reading.model or reading.possible_model
@@ -39,8 +39,8 @@ def require_node_serving_model(task: Task, is_only_served: Callable[[str], bool]
     with contextlib.suppress(ValueRefused):
         serves_model = ModelTerm(model.name).key
         if serves_model not in requirement.node_keys:
-            # `is_given` marks a model that the user named explicitly. Clear it, because the filter rejects every node
-            # for such a model if its size is unknown.
+            # `is_given` marks a model that the user named explicitly. Clear it, because the filter can reject every
+            # node for such a model if its size is unknown.
             model = attrs.evolve(model, is_given=False)
             reading = reading and attrs.evolve(reading, model=model)
             restricted = add_implied_terms(task, IsTrue(serves_model))

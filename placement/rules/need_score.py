@@ -42,8 +42,8 @@ _ONE_CORE_POINTS = 30
 # A free core earns points only if the node has this many free MiB for it, about what one compiler or encoder takes.
 _MB_PER_CORE = 256
 # Points that CPU-only work loses on a node with GPUs, so that such nodes stay free for GPU work. Entry N is for a node
-# with N discrete GPUs, and entry 0 for one whose only GPU is built into the processor. A loss of 20 points equals
-# having only a quarter of the free cores.
+# with N discrete GPUs, and entry 0 for one whose only GPU is built into the processor. The last entry also covers more
+# GPUs. A loss of 20 points equals having only a quarter of the free cores.
 GPU_NODE_PENALTIES = (3, 6, 12, 12, 20)
 
 RUN_MODE_POINTS = {
@@ -72,9 +72,9 @@ AMPLE_MEMORY_RATIO = 2
 # GPU memory, in MiB, that work of unknown size is assumed to need. With this value, a 40 GiB GPU gets full points.
 _TYPICAL_GPU_MB = 20 * 1024
 
-# Bonus points for the node that has run this task fastest so far. A node that never ran the task beats it only if it
-# seems over eight times as fast (three doublings). Without that limit, the task would stay for ever on the node where
-# it first ran.
+# Bonus points for the node that has run this task fastest so far, on top of the best estimate for any node with a
+# measured run time. A node that never ran the task beats it only if it seems over eight times as fast (three
+# doublings). Without that limit, the task would stay for ever on the node where it first ran.
 FASTEST_RECORD_LEAD = 3 * POINTS_PER_DOUBLING + 1
 
 _CACHED_NEEDS = 4096
@@ -122,7 +122,7 @@ class RunModeGrade(NamedTuple):
 
     - `base_points`: the points for this way of running, before any bonus.
     - `gpu_memory_key`: a sort key that puts the GPUs with the most suitable amount of memory first.
-    - `kind`: None if the task cannot run on the node now.
+    - `kind`: None if no way of running the task fits on the node now.
     """
 
     base_points: int
@@ -280,9 +280,9 @@ class NeedBasedScorer(FitScorer):
 def _model_memory_mb_for_ranking(model: Model, *, is_context_automatic: bool) -> int:
     """Returns the MiB that the model is assumed to need when GPUs are compared by their spare memory.
 
-    `is_context_automatic` is True if shoal, not the user, chose the model's context length.
+    `is_context_automatic` is True if the context length is not set by the user, but adapts to the node's memory.
     """
-    # For llama.cpp, shoal chooses the longest context that fits on the GPU, so every GPU would look equally full.
+    # llama.cpp chooses the longest context that fits on the GPU, so every GPU would look equally full.
     # Assume the model's maximum context instead.
     is_fitted_to_gpu = is_context_automatic and model.engine is Engine.LLAMA_CPP
     return estimate_model_memory(

@@ -1,7 +1,7 @@
 """Excludes nodes that clearly lack what a task's free-text description or command line asks for.
 
-The ranking policy `need` does not use this module: it adds those needs to the task itself. Doing that under the default
-policy would change the ranking, and would exclude nodes that merely fail to report a label.
+The ranking policy `need` does not use this module: it adds those needs to the task itself. Doing that under the
+library's default policy would change the ranking, and would exclude nodes that merely fail to report a label.
 
 So this filter gives each node the benefit of the doubt (see `nodes.stock_bounds`). If a node passes only for lack of
 data, `missing_information_text` says which data is missing.
@@ -197,7 +197,7 @@ class StatedNeeds:
             load = _workload_if_size_known(
                 with_stored_model_metadata(task, None, lambda key: filter(None, [stored_model_on(record, key)]))
             )
-        # TurboQuant compresses the model's KV cache, on nodes that support it.
+        # TurboQuant compresses the model's KV cache, on nodes whose support for it is verified.
         if load is not None and task.prefers_turboquant:
             return apple_turboquant.with_compressed_cache(facts_of(record, ""), task, load)
         return load
