@@ -63,7 +63,7 @@ def _is_number_term_unaffected_by_units(term: Constraint, labels: Facts) -> bool
 
 
 def _compares_only_ints(terms: Sequence[Constraint], labels: Facts) -> bool:
-    """Returns True if these terms on one label involve only whole numbers, as `free_gb>=100` does.
+    """Returns True if these terms compare one non-string label only with whole numbers, as `free_gb>=100` does.
 
     A node before 0.16 never accepts such terms wrongly, so they need no rewriting. The node then checks them against
     the label's current value.

@@ -36,6 +36,7 @@ def label_from_text(given: str, *, literal: bool = False) -> CapValue:
     """Parses text into a label's value, ignoring surrounding whitespace.
 
     `true` and `false` become Bools, and whole numbers without leading zeros become Ints. All other text becomes a Str.
+    Quoted text is always a Str, and loses its quotes.
 
     Pass `literal` for label files in the format of Kubernetes' node-feature-discovery. A backslash is then an ordinary
     character, and a number of more than 64 bits becomes a Str.

@@ -49,7 +49,10 @@ def normalise_arch(machine: str) -> str:
 
 
 def _set_label_from_file(probe: ProbeRun, key: str, path: str, from_uname: str) -> None:
-    """Sets the label `key` to the content of a one-line file, or to `from_uname` if the file is empty or unreadable."""
+    """Sets the label `key` to the content of a one-line file, or to `from_uname` if the file is empty or unreadable.
+
+    The label stays unset if the value is `UNSET_HOSTNAME`.
+    """
     line = probe.read_line(path)
     value = line or from_uname
     probe.set_label(key, None if value == UNSET_HOSTNAME else value, path if line else "uname")

@@ -3,8 +3,8 @@
 Without this check, any local user could start a fake engine, and have requests sent to it. The trusted users are root,
 the agent's user, and those in the configuration.
 
-On Linux, an engine with an unknown owner is not trusted, because a fake engine could exit just before the check. Other
-systems do not report the owner, so there every engine is trusted.
+On Linux, an engine with an unknown owner is not trusted, because a fake engine could exit, or close its port, just
+before the check. Other systems do not report the owner, so there every engine is trusted.
 """
 
 import ipaddress

@@ -74,9 +74,9 @@ def _sum_cpu_ticks(rows: dict[str, str]) -> _CpuTicks | None:
 def _proc_stat_lines_by_cpu(proc_stat: str, cpus: Collection[int]) -> dict[str, str]:
     """Returns the rows of /proc/stat for `cpus`, keyed by CPU number.
 
-    If `cpus` is empty or a row is missing, returns only the total row for all CPUs, under the key "". Rows are missing
-    in a container whose /proc/stat is emulated by LXCFS, which renumbers the CPUs. There, the total covers just the
-    container's CPUs.
+    If `cpus` is empty or a row is missing, returns only the total row for all CPUs, under the key "". Rows can be
+    missing in a container whose /proc/stat is emulated by LXCFS, which renumbers the CPUs. There, the total covers just
+    the container's CPUs.
     """
     if not cpus:
         return dict(_CPU_TIMES_ROW.findall(proc_stat.partition("\n")[0]))
