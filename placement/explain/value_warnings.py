@@ -61,7 +61,14 @@ def value_warnings(view: View, requirement: PlacementRequirement | None, options
 
     Every query and placement reports these. `likely_mistake_warnings` adds hints that even a correct request can get.
     """
-    warnings = () if requirement is None else _requirement_warnings(view, requirement)
+    # A repeated query passes the same object again. Looking it up by its id avoids hashing it, and further calls.
+    cached = view.index.facets.warnings.get(id(requirement))
+    if cached is not None:
+        warnings = cached.texts
+    elif requirement is None:
+        warnings = ()
+    else:
+        warnings = _requirement_warnings(view, requirement)
     if options is NO_OPTIONS:
         return warnings
     for other in (*options.fallbacks, *(preference.requirement for preference in options.prefer)):
@@ -77,8 +84,6 @@ def _requirement_warnings(view: View, requirement: PlacementRequirement) -> tupl
     """Returns the warnings about the values in one requirement, from the index's cache if possible."""
     index = view.index.facets
     cached = index.warnings.get(requirement)
-    if cached is not None and cached.requirement is requirement:
-        return cached.texts
     # Equal requirements can be spelled differently, and the warnings depend on how the user spelled each term.
     spelling = spelling_cache_key(requirement)
     if cached is not None and cached.spelling == spelling:
@@ -86,9 +91,10 @@ def _requirement_warnings(view: View, requirement: PlacementRequirement) -> tupl
     labels = tuple((key, _LabelValues.from_view(view, key)) for key in requirement.label_keys)
     device_lists = tuple(index.masks_by_devices()) if requirement.joint else ()
     warnings = _review_requirement(requirement, spelling, labels, device_lists)
-    if len(index.warnings) >= _MAX_CACHE_ENTRIES:
+    if len(index.warnings) >= 2 * _MAX_CACHE_ENTRIES:
         index.warnings.clear()
-    index.warnings[requirement] = CachedWarnings(requirement, spelling, warnings)
+    # The entry keeps the requirement alive, so no other object can get its id.
+    index.warnings[requirement] = index.warnings[id(requirement)] = CachedWarnings(requirement, spelling, warnings)
     return warnings
 
 

@@ -61,10 +61,13 @@ class Facets:
     """Bitsets of nodes by their list of devices. Clusters have few different lists, and each is checked once."""
     answers: dict[Hashable, Preselection] = attrs.field(factory=dict[Hashable, Preselection])
     """For each recent requirement, the nodes that may satisfy it. Valid until any node's capabilities change."""
-    warnings: dict[PlacementRequirement, CachedWarnings] = attrs.field(
-        factory=dict["PlacementRequirement", CachedWarnings]
+    warnings: dict[PlacementRequirement | int, CachedWarnings] = attrs.field(
+        factory=dict["PlacementRequirement | int", CachedWarnings]
     )
-    """Cached warnings about the values in recent requirements, valid until the capabilities of any node change."""
+    """Cached warnings about the values in recent requirements, valid until the capabilities of any node change.
+
+    Each entry has two keys: the requirement, and its `id()`.
+    """
 
     def with_record_changed(
         self, nodes: SlotArray[IndexedNode], slot: int, old: NodeCapabilities | None, new: NodeCapabilities | None
