@@ -1,4 +1,4 @@
-"""Parses a label's value from a flag, an environment variable or a file, and warns about likely mistakes.
+"""Parses a label's value from a flag, an environment variable or a file.
 
 Values are parsed as in a requirement, so a label that is set as `x=1` satisfies the requirement `x=1`. The only
 difference is that text with spaces or special characters needs no quotes here.
@@ -9,10 +9,8 @@ Client commands import this module and must start quickly, so it does not import
 import re
 
 from .errors import RequirementSyntaxError
-from .forms import Form, infer_form_from_key
 from .quoting import unquote
-from .units import unit_contradicts_key
-from .values import BARE_MB, INT, INT_CHARACTERS, INT_MAX, INT_MIN, CapValue
+from .values import INT, INT_CHARACTERS, INT_MAX, INT_MIN, CapValue
 
 # Maps each opening quote to the quotes that can close it. Word processors and chat programs insert typographic quotes.
 QUOTES = {'"': '"', "'": "'", "\u201c": "\u201d", "\u201e": "\u201c\u201d", "\u2018": "\u2019"}
@@ -65,20 +63,6 @@ def without_quotes(text: str) -> str:
 def is_false_like_text(value: object) -> bool:
     """Returns True for text that sounds false, such as `no` or `off`. Requirements treat all non-empty text as true."""
     return isinstance(value, str) and _SOUNDS_FALSE.fullmatch(value) is not None
-
-
-def label_warning(key: str, value: object) -> str:
-    """Returns a warning if a label is valid but probably a mistake, such as `scratch_mb=16`.
-
-    That example means 16 MiB, where the user probably meant 16 GiB. Returns "" if the label looks fine.
-    """
-    if key.endswith("_mb") and type(value) is int and 1 < value < BARE_MB:
-        return f"{key}={value} means {value} MiB; write {key}={value}GiB for GiB"
-    if isinstance(value, str) and infer_form_from_key(key) is Form.DECIMAL and unit_contradicts_key(key, value):
-        return f"the unit in {key}={value} cannot be converted, so bounds such as {key}<1 compare only its number"
-    if is_false_like_text(value):
-        return f"{key} is the text {value!r}, which counts as true; write {key}=false, without quotes"
-    return ""
 
 
 def _parse_quoted(given: str) -> str:

@@ -1,7 +1,7 @@
 """A label that is valid, but probably a mistake, gets a warning."""
 
 import pytest
-from shoal.capabilities.values.label_text import label_warning
+from shoal.capabilities.values.label_warnings import label_warning
 
 
 @pytest.mark.parametrize(
