@@ -1,1 +1,5 @@
-"""An agent inside another program: in its trio loop, in a separate thread, or only a replica of its view."""
+"""Runs an agent inside another program, which this package calls the host program.
+
+`embed` runs the agent in the program's trio loop, `agent_thread` in a thread, and `agent_process` in a child process.
+`replica` runs no agent. It copies a running agent's view of the cluster into the program.
+"""

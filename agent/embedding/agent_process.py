@@ -1,4 +1,4 @@
-"""Runs an agent as a child process, for a program that holds the GIL for seconds."""
+"""Runs an agent in a child process, so that a program which holds the GIL for seconds cannot stall the agent."""
 
 from __future__ import annotations
 
@@ -16,24 +16,25 @@ from .child_start import start_child
 
 
 class ChildAgent(Client):
-    """The client that `AgentProcess` gives."""
+    """A client connected to the agent in the child process. `AgentProcess.start` returns it."""
 
     def joined(self, timeout: float = 60.0) -> None:
         """Waits until the agent has joined a cluster. Raises DeadlinePassed after `timeout` seconds.
 
         Like the other embedded agents, an agent without seeds waits until another node joins it.
         """
-        until = time.monotonic() + requests.seconds(timeout, float("inf"))
+        deadline = time.monotonic() + requests.seconds(timeout, float("inf"))
         while not self.status()["joined"]:
-            if time.monotonic() >= until:
+            if time.monotonic() >= deadline:
                 raise DeadlinePassed(f"the agent has joined no cluster after {timeout:g} s")
             time.sleep(RETRY_SECONDS)
 
 
 class AgentProcess:
-    """Runs an agent in a child process: from `start` to `stop`, for a block, or until the program ends or is killed.
+    """Runs an agent in a child process. Use it in a `with` block, or call `start` and `stop`.
 
-    Without a socket in its settings, the agent has one in a private temporary directory.
+    The agent also stops when the program exits or is killed. If the settings name no API socket, the agent creates its
+    socket in a private temporary directory.
 
     Raises (from `start`, and on entering the block):
         ShoalError: the agent could not start.
@@ -51,7 +52,12 @@ class AgentProcess:
         self.stop()
 
     def start(self) -> ChildAgent:
-        """Starts the agent, and returns its client once it answers. May be called only once."""
+        """Starts the agent, waits until it is ready, and returns a client connected to it.
+
+        Raises:
+            UsageError: `start` was already called on this object.
+            ShoalError: the agent could not start.
+        """
         if self._pid is not None:
             raise UsageError("this agent was started already", hint="create a new AgentProcess")
         config, self._pid = config_or_default(self._config), os.getpid()
@@ -62,7 +68,10 @@ class AgentProcess:
         return client
 
     def stop(self) -> None:
-        """Leaves the cluster, and waits for the process. Does nothing in a forked child, or when called again."""
+        """Makes the agent leave the cluster, and waits for its process to exit.
+
+        Does nothing in a forked child, or when called again.
+        """
         if self._pid == os.getpid():
             atexit.unregister(self.stop)
             self._undo.close()

@@ -1,4 +1,4 @@
-"""Context managers for both `with` and `async with`, because programs use the agents of a trio loop in both ways."""
+"""Context managers that support both `with` and `async with`, because trio programs use an agent in both ways."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _Function = TypeVar("_Function", bound=Callable[..., Any])
 
 
 class EitherBlock(Generic[_Value, _AsyncValue]):
-    """A block for `with` or for `async with`."""
+    """A context manager that delegates to a blocking one under `with`, and to an async one under `async with`."""
 
     def __init__(
         self, blocking: AbstractContextManager[_Value], awaited: AbstractAsyncContextManager[_AsyncValue]
@@ -33,7 +33,7 @@ class EitherBlock(Generic[_Value, _AsyncValue]):
 
 
 class PublishedBlock(EitherBlock[dict[str, Any], dict[str, Any]]):
-    """The block of `published`. Like that of a `Client`, it can also decorate a plain function."""
+    """The context manager that `published` returns. It can also decorate a function that is not async."""
 
     def __call__(self, function: _Function) -> _Function:
         assert isinstance(self._blocking, ContextDecorator)  # noqa: S101 - made by `contextlib.contextmanager`

@@ -1,6 +1,7 @@
-"""Changes of the cluster for a host program: a queue, awaited in the agent's loop or polled in other threads.
+"""Queues through which a program reads the cluster's changes from its embedded agent.
 
-`embedded` and `agent_thread` return these queues from `changes`.
+`EmbeddedAgent.changes` returns `Changes`, which is awaited in the agent's event loop. `ThreadedAgent.changes` returns
+`PolledChanges`, which other threads poll.
 """
 
 from __future__ import annotations
@@ -19,9 +20,10 @@ _ChangeConverter = Callable[[NodeEvent | EventsLost], Change]
 
 
 class Changes:
-    """A bounded queue of changes: a context manager and async iterator for the thread of the agent's loop.
+    """A bounded queue of cluster changes. Enter it with `with`, and read it with `async for`.
 
-    A reader that is too slow gets one `resync` with all nodes instead of the missed changes.
+    Use it only in the thread that runs the agent. If the reader falls behind, the missed changes are replaced by one
+    `resync` change that lists all nodes.
     """
 
     def __init__(
@@ -48,22 +50,26 @@ class Changes:
         return await self.next_change()
 
     async def next_change(self) -> Change:
-        """Waits for the next change. Raises AgentClosed when the agent has ended, and all earlier changes were read."""
+        """Waits for the next change, and returns it.
+
+        Raises:
+            AgentClosed: the agent has stopped, and all earlier changes have been read.
+        """
         if (change := self.take()) is not None:
             return change
         with self._until_end():
             return self._change_of(await self._subscription.next_change())
 
     def take(self) -> Change | None:
-        """Returns the next change, or None when there is none now."""
+        """Returns the next change without waiting, or None if the queue is empty."""
         event = self._subscription.pop_event()
         return None if event is None else self._change_of(event)
 
 
 class PolledChanges:
-    """A bounded queue of changes that any thread can `poll`. End it with `close`, or use it as a context manager.
+    """A bounded queue of cluster changes that any thread can `poll`. Use it in a `with` block, or call `close`.
 
-    A reader that is too slow gets one `resync` with all nodes instead of the missed changes.
+    If the reader falls behind, the missed changes are replaced by one `resync` change that lists all nodes.
     """
 
     def __init__(self, queue: PolledQueue, change_of: _ChangeConverter, close: Callable[[], None]) -> None:
@@ -78,23 +84,26 @@ class PolledChanges:
         self.close()
 
     def close(self) -> None:
+        """Unsubscribes from changes, and wakes all threads that are waiting in `poll`."""
         self._close()
 
     def poll(self, timeout: float | None = 0.0) -> Change | None:
-        """Returns the next change; None when there is none within `timeout` seconds (None: wait without limit).
+        """Returns the next change, or None if no change arrives within `timeout` seconds.
+
+        With `timeout=None`, the wait has no time limit.
 
         Raises:
-            AgentClosed: the agent has ended, and all earlier changes were read.
+            AgentClosed: the agent has stopped, and all earlier changes have been read.
         """
         event = self._queue.poll(None if timeout is None else seconds(timeout, threading.TIMEOUT_MAX))
         return None if event is None else self._change_of(event)
 
 
 class PolledQueue(Subscription):
-    """The queue behind `PolledChanges`: filled in the agent's loop, read in any thread."""
+    """A thread-safe queue of node events. The agent's event loop fills it, and any thread can read it."""
 
     def __init__(self, source: Subscriptions, *, vitals: bool, must_run: Callable[[], None]) -> None:
-        """`must_run`: raises AgentClosed when the agent has ended."""
+        """Creates an empty queue. `must_run` is a function that raises AgentClosed if the agent has stopped."""
         super().__init__(source, vitals=vitals)
         self._changed = threading.Condition()
         self._must_run = must_run
@@ -102,7 +111,8 @@ class PolledQueue(Subscription):
         forks.call_after_fork(self._in_child)
 
     def _in_child(self) -> None:
-        self._changed = threading.Condition()  # the agent's thread may have held the old one at the fork
+        # Replace the condition variable, because the agent's thread may have held its lock during the fork.
+        self._changed = threading.Condition()
         self._ended = True
 
     def enqueue_if_wanted(self, event: NodeEvent) -> None:

@@ -1,4 +1,4 @@
-"""Judges the agent that answers on this machine's socket, for `open_local_agent`."""
+"""Helps `open_local_agent` decide whether to use the agent that already runs on this machine, or to start its own."""
 
 from __future__ import annotations
 
@@ -20,27 +20,32 @@ from ..node.keys.configured_keys import load_configured_ring
 
 log: Log = Log("shoal.agent")
 
-# Limit in seconds for the machine's agent to answer, so that a hung agent does not block the host program.
+# Timeout for a request to the agent that already runs on this machine, so that a hung agent cannot block the program.
 _ANSWER_SECONDS = 2.0
 
 
 class LocalAgent(NamedTuple):
-    """The agent that answers. `difference`: why it is not in the configured cluster; "" if it may be."""
+    """Describes the agent that already runs on this machine.
+
+    `difference` says why that agent is not in the cluster that the program has configured. It is empty if no mismatch
+    was found.
+    """
 
     node_id: str
     status: Mapping[str, Any]
     difference: str
 
     def is_in_cluster(self, config: Config) -> bool:
-        """Returns True if an own agent with these settings would be in the cluster of this one."""
+        """Returns True if a new agent started with `config` would be in the same cluster as this running agent."""
         gossip, status = config.gossip, self.status
-        is_alike = gossip.cluster == status["cluster"] and bool(gossip.key_file) == bool(status["encryption"])
-        return is_alike and not self.difference
+        settings_match = gossip.cluster == status["cluster"] and bool(gossip.key_file) == bool(status["encryption"])
+        return settings_match and not self.difference
 
     def replacement(self, config: Config) -> Config | None:
-        """Returns the settings of an own agent, if this one ends with another program.
+        """Returns the settings for a separate agent to use instead of this one, or None to keep using this one.
 
-        Returns None also if the own agent would be alone, because the settings do not lead into a cluster.
+        A separate agent is wanted only if this agent is embedded in another program, and would stop with that program.
+        The result is also None if `config` gives the separate agent no way to join a cluster.
         """
         gossip, status = config.gossip, self.status
         if status.get("program_pid") in (None, os.getpid()):
@@ -53,32 +58,36 @@ class LocalAgent(NamedTuple):
 
 
 def local_agent(client: Client, config: Config) -> LocalAgent | None:
-    """Asks the agent on the client's socket, and blocks meanwhile. Returns None if none answers."""
+    """Returns a description of the agent on the client's socket, or None if no agent responds. The call blocks."""
     try:
         status = client.call("status", timeout=_ANSWER_SECONDS)
-        return LocalAgent(field(status, "node_id", str), status, _difference(client, status, config))
+        return LocalAgent(field(status, "node_id", str), status, _describe_cluster_mismatch(client, status, config))
     except Unreachable:
         return None
 
 
-def warn_of_other_cluster(found: LocalAgent, config: Config) -> None:
-    if found.difference:
+def warn_of_other_cluster(running_agent: LocalAgent, config: Config) -> None:
+    if running_agent.difference:
         configure_embedded_logging(config.log.level, config.log.format)
         hint = "set this machine's agent up with shoal init, or use open_agent"
-        log.warning("agent.other_cluster", agent=found.status["name"], why=found.difference, hint=hint)
+        log.warning("agent.other_cluster", agent=running_agent.status["name"], why=running_agent.difference, hint=hint)
 
 
-def _difference(client: Client, status: Mapping[str, Any], config: Config) -> str:
-    """Compares only what the program has set."""
+def _describe_cluster_mismatch(client: Client, status: Mapping[str, Any], config: Config) -> str:
+    """Returns why the running agent is not in the cluster that `config` describes, or "" if no mismatch is found.
+
+    Only the settings that the program has set explicitly are compared.
+    """
     gossip = config.gossip
     if "gossip.cluster" in config.origins and status["cluster"] != gossip.cluster:
         return f"its cluster is called {status['cluster']}, not {gossip.cluster}"
     if gossip.key_file and not status["encryption"]:
         return "it has no key"
-    seeds, has_key = set(map(format_seed, gossip.seeds)), _has_key(status, gossip.key_file)
+    seeds, has_key = set(map(format_seed, gossip.seeds)), _is_agent_key_in_file(status, gossip.key_file)
     if has_key:
         return ""
-    # The program's key may be from before a rotation.
+    # Accept an agent that knows a node at one of the seed addresses, even if the keys differ. The program's key may
+    # date from before a key rotation.
     nodes = client.call("members", {"labels": False}, _ANSWER_SECONDS)["nodes"] if seeds else ()
     if any(node["addr"] in seeds for node in nodes):
         return ""
@@ -87,8 +96,11 @@ def _difference(client: Client, status: Mapping[str, Any], config: Config) -> st
     return "it knows none of the seeds" if seeds and seeds.isdisjoint(status.get("seeds", ())) else ""
 
 
-def _has_key(status: Mapping[str, Any], key_file: str) -> bool | None:
-    """Returns None without a key file that can be read. A client of the service needs none."""
+def _is_agent_key_in_file(status: Mapping[str, Any], key_file: str) -> bool | None:
+    """Returns whether the running agent's encryption key is in `key_file`, or None if there is no readable key file.
+
+    An unreadable key file is not an error, because a program that only uses the system agent needs no key.
+    """
     try:
         ring = load_configured_ring(key_file, None, os.environ)
     except BadConfiguration:

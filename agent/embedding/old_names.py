@@ -1,6 +1,7 @@
-"""An embedded agent of the first release returned placement's own objects: `NodeRecord`, `NodeFacts`, `Decision`.
+"""Keeps the node attributes readable that programs written for shoal's first release may use.
 
-Their attributes stay readable on the values that replaced them. Nothing in shoal reads them there.
+In that release, an embedded agent returned placement's internal objects: `NodeRecord`, `NodeFacts` and `Decision`.
+Their attributes stay readable on the result objects that replaced them. shoal itself does not use these aliases.
 """
 
 from __future__ import annotations
@@ -12,21 +13,45 @@ from ...placement.nodes.derive import facts_of
 
 _Class = TypeVar("_Class", bound=type)
 
-_OF_RECORD = ("age", "capabilities", "engines", "fast_link", "network_class", "reserved", "reserved_mb", "vitals_at")
-_OF_FACTS = ("allocatable_mb", "apple", "ollama", "resident_models", "resources", "status", "tools", "turboquant")
+_RECORD_ATTRIBUTES = (
+    "age",
+    "capabilities",
+    "engines",
+    "fast_link",
+    "network_class",
+    "reserved",
+    "reserved_mb",
+    "vitals_at",
+)
+_FACTS_ATTRIBUTES = (
+    "allocatable_mb",
+    "apple",
+    "ollama",
+    "resident_models",
+    "resources",
+    "status",
+    "tools",
+    "turboquant",
+)
 
 
 def with_old_attributes(node_class: _Class) -> _Class:
-    """Decorates the class of nodes whose `_source` is a record. A `__getattr__` would slow down every attribute."""
+    """A class decorator that adds a property for each node attribute that shoal's first release offered.
+
+    The class must keep its `NodeRecord` in `_source`. Properties are used because a `__getattr__` would slow down every
+    attribute access.
+    """
     readers: dict[str, Any] = {"record": attrgetter("_source"), "is_local": attrgetter("here")}
-    readers |= {name: attrgetter(f"_source.{name}") for name in _OF_RECORD}
-    readers |= {name: _from_facts(name) for name in _OF_FACTS}
+    readers |= {name: attrgetter(f"_source.{name}") for name in _RECORD_ATTRIBUTES}
+    readers |= {name: _make_node_facts_getter(name) for name in _FACTS_ATTRIBUTES}
     for name, reader in readers.items():
         setattr(node_class, name, property(reader))
     return node_class
 
 
-def _from_facts(name: str) -> Any:
+def _make_node_facts_getter(name: str) -> Any:
+    """Returns a property getter that derives a node's `NodeFacts`, and reads the attribute `name` from them."""
+
     def read(node: Any) -> Any:
         return getattr(facts_of(node.record, node.node_id if node.here else ""), name)
 

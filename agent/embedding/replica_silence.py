@@ -1,8 +1,11 @@
-"""Decides when a replica has lost its agent.
+"""Decides when a replica's copy of the cluster view is outdated, because the agent has been silent for too long.
 
-The time since the last message is not enough. If the program was stopped, or has blocked its event loop, the agent's
-messages are waiting in the socket. So the program must also have been seen running, at `_CHANCES` separate moments.
-A busy router gives that evidence with its own queries, and never waits. A rare query waits about a second, once.
+The time since the last message is not enough to decide. If the program was suspended, or has blocked its event loop,
+the agent's messages may be waiting unread in the socket. So the program must also have had `_REQUIRED_CHANCES` chances
+to read them. A chance is a moment at which a query shows that the program is running.
+
+A program that queries often collects these chances through its own queries, and never waits. In a program that queries
+rarely, one query waits for about a second.
 """
 
 import logging
@@ -10,38 +13,45 @@ import threading
 
 from ..cluster.view_uncertainty import OUTDATED_SECONDS, OUTDATED_WARNING
 
-# Least seconds between two chances to read a message, and their number.
+# Minimum interval between two queries for each to count as a separate chance to read a message from the agent.
 CHANCE_SECONDS = 0.05
-_CHANCES = 20
-# Seconds of silence from which chances count. After an earlier one, the agent may have returned unnoticed.
+# The program must have had this many chances to read a message before its copy of the view is declared outdated.
+_REQUIRED_CHANCES = 20
+# Chances to read a message count only after this many seconds of silence. An earlier chance proves nothing, because
+# the agent may have come back since then.
 _FIRST_CHANCE_SECONDS = OUTDATED_SECONDS - 5.0
 
 _log = logging.getLogger("shoal.client")
 
 
 class AgentSilence:
-    """The time from one message of the agent to the next. Any thread may use it."""
+    """Tracks how long the agent has been silent since its last message to a replica. Any thread may use it."""
 
     def __init__(self, since: float) -> None:
         self.since = since
         self._chances = 0
-        """Number of moments at which the program ran, and still had no message."""
+        """Counts the moments at which the program was running, but still had no new message from the agent."""
         self._next_chance_at = since + _FIRST_CHANCE_SECONDS
         self._outdated = threading.Lock()
-        """Taken for good by the one thread that declares the copy outdated, and logs that."""
+        """The first thread that declares the replica outdated takes this lock and logs a warning. It is never released.
+        """
 
     @property
     def is_outdated(self) -> bool:
         return self._outdated.locked()
 
     def judge(self, now: float) -> bool:
-        """Notes that the program runs. Returns False if a query must sleep for `CHANCE_SECONDS`, and ask again."""
+        """Decides whether the agent has been silent for so long that the replica is outdated, and sets `is_outdated`.
+
+        Returns False if it is too early to decide, because messages may be waiting unread. The caller must then sleep
+        for `CHANCE_SECONDS`, and call again.
+        """
         if now >= self._next_chance_at:
             self._chances += 1
             self._next_chance_at = now + CHANCE_SECONDS
         if now - self.since < OUTDATED_SECONDS:
             return True
-        if self._chances < _CHANCES:
+        if self._chances < _REQUIRED_CHANCES:
             return False
         if self._outdated.acquire(blocking=False):
             _log.warning(OUTDATED_WARNING)

@@ -1,6 +1,8 @@
-"""Runs a stream of the agent for its host program, so that `hold` and `reserve` are the same code as in the clients.
+"""Runs an embedded agent's streaming API calls in the same process, without a socket.
 
-The handlers run as system tasks. A nursery would have to stay open around the host's block, and wrap its exceptions.
+The streams have the same interface as a client's streams, so `hold` and `reserve` share their code with the clients.
+The handlers run as trio system tasks. A nursery would have to stay open around the program's block, and would wrap the
+block's exceptions in groups.
 """
 
 from __future__ import annotations
@@ -30,7 +32,10 @@ def is_in_trio() -> bool:
 
 
 class SystemTask:
-    """A task outside of the host's nurseries. `work` must not raise, because that would end the loop."""
+    """A cancellable trio task that runs outside the program's nurseries.
+
+    `work` must not raise, because an exception in a system task stops the event loop.
+    """
 
     def __init__(self, work: Callable[[], Awaitable[None]]) -> None:
         self.scope: trio.CancelScope = trio.CancelScope()
@@ -45,14 +50,17 @@ class SystemTask:
             self._ended.set()
 
     async def join(self, timeout: float) -> None:
-        """Waits for the task, even if the caller was cancelled. Cancels it after `timeout` seconds."""
+        """Waits up to `timeout` seconds for the task, even if the caller is cancelled, and then cancels the task."""
         with trio.move_on_after(timeout, shield=True):
             await self._ended.wait()
         self.scope.cancel()
 
 
 class TaskStream:
-    """One running stream (see `Answers`). `until_end` ends its block with AgentClosed when the agent ends."""
+    """A streaming API call whose handler runs as a task in the embedded agent's event loop.
+
+    `until_end` returns a context manager that raises AgentClosed when the agent stops.
+    """
 
     def __init__(
         self,
@@ -62,21 +70,22 @@ class TaskStream:
         caller: Caller,
         until_end: Callable[[], contextlib.AbstractContextManager[None]],
     ) -> None:
-        declared = api.call(call)
-        if not isinstance(declared, Stream):
+        definition = api.call(call)
+        if not isinstance(definition, Stream):
             raise UsageError(f"the call {call} is not a stream", hint="use call()")
-        request = api.request(declared, args, caller)
-        # A slow reader makes a watch wait, as on the socket. It must not delay the renewal of a claim.
+        request = api.request(definition, args, caller)
+        # Bound the buffer, so that a slow reader applies backpressure as it does on the socket. Streams that hold a
+        # claim or a runtime get an unbounded buffer, because a slow reader must not delay the renewal of a claim.
         sender, self._answers = trio.open_memory_channel[Answer](math.inf if call in HOLDING else CREDIT)
         self._parts = EventJoiner()
         self._error: ShoalError | None = None
-        """The error that has ended the stream. It is raised after the last answer."""
+        """The error that ended the stream. `receive` raises it after returning all buffered responses."""
 
         async def run() -> None:
             with sender:
                 try:
-                    with until_end(), api.running(declared, request):
-                        await declared.run(request, sender.send)
+                    with until_end(), api.running(definition, request):
+                        await definition.run(request, sender.send)
                 except ShoalError as error:
                     self._error = error
                 except Exception as error:
@@ -88,10 +97,11 @@ class TaskStream:
         self._task = SystemTask(run)
 
     async def receive(self, timeout: float | None) -> Answer | None:
+        """Returns the next response, or None at the end of the stream. Raises Unreachable after `timeout` seconds."""
         with trio.move_on_after(math.inf if timeout is None else timeout):
             async for part in self._answers:
-                if (answer := self._parts.add({"ok": part, "more": True})) is not None:
-                    return answer
+                if (response := self._parts.add({"ok": part, "more": True})) is not None:
+                    return response
             if self._error is not None:
                 raise self._error
             return None
@@ -106,7 +116,10 @@ class TaskStream:
 
 
 class ThreadStream:
-    """A `TaskStream` for other threads. `run` awaits a function in the agent's loop, and blocks until it returns."""
+    """A blocking wrapper through which other threads read a stream that runs in the agent's event loop.
+
+    `run` calls an async function in that event loop, and blocks until the function returns.
+    """
 
     def __init__(self, stream: TaskStream, loop: trio.lowlevel.TrioToken, run: Callable[..., Any]) -> None:
         self._stream, self._loop, self._run = stream, loop, run
@@ -119,5 +132,6 @@ class ThreadStream:
             self._loop.run_sync_soon(self._stream.cancel)
 
     def close(self) -> None:
-        with contextlib.suppress(ShoalError):  # an agent that ends also ends its streams
+        # Ignore errors, because an agent that stops closes its streams by itself.
+        with contextlib.suppress(ShoalError):
             self._run(self._stream.close)

@@ -1,9 +1,13 @@
-"""`TrioClient`: what `open_local_agent` yields when the machine has an agent.
+"""`TrioClient`, which `open_local_agent` yields when an agent already runs on the machine.
 
-Lines that were written for an `EmbeddedAgent` must work on it, and so must those for a blocking `Client`. A block or a
-loop tells which is meant, by `async with` or `async for`, and then never blocks trio. A plain call such as `claim`
-cannot know whether it will be awaited. So it blocks, and returns a value that may also be awaited. `release` and
-`wait_drained` cannot: released programs get a bool and None from them, and these have no subclasses.
+It must run both code written for an `EmbeddedAgent`, whose methods are async, and code written for a blocking `Client`.
+
+Context managers and iterators can tell which style the caller uses. Under `async with` and `async for`, they never
+block the event loop. A plain call such as `claim` cannot know whether its result will be awaited. So the call blocks,
+and returns a value that can also be awaited.
+
+The results of `release` and `wait_drained` cannot be awaited. Existing programs expect a bool and None from them, and
+those types cannot be subclassed.
 """
 
 # pyright: reportIncompatibleMethodOverride=false, reportAssignmentType=false, reportPrivateUsage=false
@@ -41,20 +45,25 @@ _Arguments = ParamSpec("_Arguments")
 _Value = TypeVar("_Value")
 
 
-async def _in_thread(work: Callable[..., _Value], *args: Any, abandon: bool = True) -> _Value:
-    """Uses none of the host's 40 threads, because each held claim keeps one."""
+async def _run_in_thread(work: Callable[..., _Value], *args: Any, abandon: bool = True) -> _Value:
+    """Calls `work` in a thread, and returns its result.
+
+    The thread does not count against trio's default limit of 40 threads, because each held claim occupies a thread.
+    """
     return await trio.to_thread.run_sync(work, *args, abandon_on_cancel=abandon, limiter=trio.CapacityLimiter(math.inf))
 
 
-class _AwaitedStream:
-    """A blocking stream for a task (see `AsyncAnswers`)."""
+class _AsyncStreamAdapter:
+    """An async wrapper of a blocking client's stream. It reads the stream in threads."""
 
     def __init__(self, stream: ClientStream) -> None:
         self._stream = stream
-        self._reading = threading.Lock()  # the thread of a cancelled `receive` reads on until the stream ends
+        # This lock serializes access to the stream, because the thread of a cancelled `receive` keeps reading until the
+        # stream ends.
+        self._reading = threading.Lock()
 
     async def receive(self, timeout: float | None) -> dict[str, Any] | None:
-        return await _in_thread(self._alone, self._stream.receive, timeout)
+        return await _run_in_thread(self._call_with_read_lock, self._stream.receive, timeout)
 
     def cancel(self) -> None:
         self._stream.cancel()
@@ -62,15 +71,15 @@ class _AwaitedStream:
     async def close(self) -> None:
         self.cancel()
         with trio.move_on_after(ENDING_SECONDS, shield=True):
-            await _in_thread(self._alone, self._stream.close)
+            await _run_in_thread(self._call_with_read_lock, self._stream.close)
 
-    def _alone(self, work: Callable[..., _Value], *args: Any) -> _Value:
+    def _call_with_read_lock(self, work: Callable[..., _Value], *args: Any) -> _Value:
         with self._reading:
             return work(*args)
 
 
-class _AwaitedCalls(AsyncSocketCalls):
-    """The async methods for trio, on the connections of a blocking client."""
+class _AsyncClientAdapter(AsyncSocketCalls):
+    """Provides the async client methods under trio, by running a blocking client's calls in threads."""
 
     _has_connected = True
 
@@ -80,12 +89,12 @@ class _AwaitedCalls(AsyncSocketCalls):
     async def call(
         self, call: str, args: Mapping[str, Any] | None = None, timeout: float | None = None
     ) -> dict[str, Any]:
-        return await _in_thread(self._client.call, call, args, timeout)
+        return await _run_in_thread(self._client.call, call, args, timeout)
 
     _run_command = call
 
-    async def _open_stream(self, call: str, args: Mapping[str, Any], timeout: float) -> _AwaitedStream:
-        return _AwaitedStream(await _in_thread(self._client._open_stream, call, args, timeout, abandon=False))  # noqa: SLF001
+    async def _open_stream(self, call: str, args: Mapping[str, Any], timeout: float) -> _AsyncStreamAdapter:
+        return _AsyncStreamAdapter(await _run_in_thread(self._client._open_stream, call, args, timeout, abandon=False))  # noqa: SLF001
 
     async def _sleep(self, seconds: float) -> None:
         await trio.sleep(seconds)
@@ -98,7 +107,7 @@ class _AwaitedCalls(AsyncSocketCalls):
 
 
 class EitherWatch(Iterator[Change], AsyncIterator[Change]):
-    """Changes for `for` or for `async for`."""
+    """An iterator over cluster changes that supports both `for` and `async for`."""
 
     def __init__(self, blocking: Any, awaited: Any) -> None:
         self._blocking, self._awaited = blocking, awaited
@@ -117,7 +126,10 @@ class EitherWatch(Iterator[Change], AsyncIterator[Change]):
 
 
 class SocketChanges:
-    """`Changes` of an agent in another process. A task reads ahead, so that a cancelled wait loses no change."""
+    """A queue of cluster changes with the interface of `Changes`, for an agent that is reached over its socket.
+
+    A background task reads ahead, so that cancelling a wait loses no change.
+    """
 
     def __init__(self, client: Client, **selection: Any) -> None:
         self._client, self._selection = client, selection
@@ -133,7 +145,8 @@ class SocketChanges:
         self._reader.scope.cancel()
 
     async def _read(self, token: str) -> None:
-        watch: Any = _AwaitedCalls(self._client).watch(resume=token, **self._selection)
+        """Forwards the changes after the resume token to the queue. After an error, forwards that error forever."""
+        watch: Any = _AsyncClientAdapter(self._client).watch(resume=token, **self._selection)
         try:
             async with contextlib.aclosing(watch):
                 async for change in watch:
@@ -150,57 +163,65 @@ class SocketChanges:
         return await self.next_change()
 
     async def next_change(self) -> Change:
-        return _raised(await self._changes.receive())
+        """Waits for the next change, and returns it."""
+        return _return_change_or_raise(await self._changes.receive())
 
     def take(self) -> Change | None:
+        """Returns the next change without waiting, or None if no change is ready."""
         with contextlib.suppress(trio.WouldBlock):
-            return _raised(self._changes.receive_nowait())
+            return _return_change_or_raise(self._changes.receive_nowait())
         return None
 
 
-def _raised(change: Change | Exception) -> Change:
-    if isinstance(change, Exception):
-        raise change
-    return change
+def _return_change_or_raise(change_or_error: Change | Exception) -> Change:
+    if isinstance(change_or_error, Exception):
+        raise change_or_error
+    return change_or_error
 
 
-class _Answered:
-    """Mixed into the class of an answer. Awaiting it gives the `plain` answer."""
+class _AwaitableResultMixin:
+    """A mixin that makes the result of a blocking call awaitable. Awaiting it returns the original result."""
 
     plain: Any
 
     def __await__(self) -> Generator[Any, None, Any]:
-        return self._after_other_tasks().__await__()
+        return self._checkpoint_and_return_result().__await__()
 
-    async def _after_other_tasks(self) -> Any:
-        await trio.lowlevel.cancel_shielded_checkpoint()  # the call has had its effect
+    async def _checkpoint_and_return_result(self) -> Any:
+        # Let other tasks run, but do not raise Cancelled, because the call has already taken effect.
+        await trio.lowlevel.cancel_shielded_checkpoint()
         return self.plain
 
     def __repr__(self) -> str:
         return repr(self.plain)
 
     def __reduce_ex__(self, _protocol: object) -> tuple[Any, ...]:
-        return operator.getitem, ([self.plain], 0)  # a copy or a pickle is plain
+        # Copy or pickle only the original result, without this awaitable wrapper.
+        return operator.getitem, ([self.plain], 0)
 
 
 @functools.cache
-def _answered(kind: type) -> type:
-    return type(kind.__name__, (_Answered, kind), {})
+def _make_awaitable_subclass(result_class: type) -> type:
+    """Returns a subclass of the given class that has the same name, and whose instances can be awaited."""
+    return type(result_class.__name__, (_AwaitableResultMixin, result_class), {})
 
 
-def _awaitable(plain: Any) -> Any:
-    answer: Any = _answered(plain.__class__)(plain)
-    answer.__dict__.update(getattr(plain, "__dict__", {}), plain=plain)
-    return answer
+def _make_result_awaitable(plain: Any) -> Any:
+    """Returns a copy of a call's result that behaves like the original, and can also be awaited."""
+    wrapper: Any = _make_awaitable_subclass(plain.__class__)(plain)
+    wrapper.__dict__.update(getattr(plain, "__dict__", {}), plain=plain)
+    return wrapper
 
 
-def _either_call(
-    blocking: Callable[Concatenate[Client, _Arguments], object],
+def _with_awaitable_result(
+    blocking_method: Callable[Concatenate[Client, _Arguments], object],
 ) -> Callable[Concatenate[Client, _Arguments], Any]:
-    @functools.wraps(blocking)
+    """Wraps a blocking `Client` method so that, under trio, its result can be used directly or awaited."""
+
+    @functools.wraps(blocking_method)
     def method(client: Client, /, *args: _Arguments.args, **keywords: _Arguments.kwargs) -> Any:
-        answer = blocking(client, *args, **keywords)
-        return _awaitable(answer) if is_in_trio() else answer
+        result = blocking_method(client, *args, **keywords)
+        return _make_result_awaitable(result) if is_in_trio() else result
 
     return method
 
@@ -208,29 +229,33 @@ def _either_call(
 class TrioClient(Client):
     """A `Client` that also has the async methods of an `EmbeddedAgent`."""
 
-    claim: Callable[..., Any] = _either_call(Client.claim)
-    renew: Callable[..., Any] = _either_call(Client.renew)
-    cancel: Callable[..., Any] = _either_call(Client.cancel)
-    extend: Callable[..., Any] = _either_call(Client.extend)
-    claims: Callable[..., Any] = _either_call(Client.claims)
-    gpus: Callable[..., Any] = _either_call(Client.gpus)
-    place_claim: Callable[..., Any] = _either_call(Client.place_claim)
-    wait: Callable[..., Any] = _either_call(Client.wait)
-    join: Callable[..., Any] = _either_call(Client.join)
+    claim: Callable[..., Any] = _with_awaitable_result(Client.claim)
+    renew: Callable[..., Any] = _with_awaitable_result(Client.renew)
+    cancel: Callable[..., Any] = _with_awaitable_result(Client.cancel)
+    extend: Callable[..., Any] = _with_awaitable_result(Client.extend)
+    claims: Callable[..., Any] = _with_awaitable_result(Client.claims)
+    gpus: Callable[..., Any] = _with_awaitable_result(Client.gpus)
+    place_claim: Callable[..., Any] = _with_awaitable_result(Client.place_claim)
+    wait: Callable[..., Any] = _with_awaitable_result(Client.wait)
+    join: Callable[..., Any] = _with_awaitable_result(Client.join)
 
     def reserve(self, **wanted: Unpack[ReserveKeywords]) -> EitherBlock[Claim, AsyncClaim]:
-        return EitherBlock(super().reserve(**wanted), _AwaitedCalls(self).reserve(**wanted))
+        return EitherBlock(super().reserve(**wanted), _AsyncClientAdapter(self).reserve(**wanted))
 
     def reserve_group(
         self, copies: int, *, strategy: Strategy = "pack", **wanted: Unpack[ReserveKeywords]
     ) -> EitherBlock[list[Claim], list[AsyncClaim]]:
-        asked: dict[str, Any] = {"strategy": strategy, **wanted}
-        return EitherBlock(super().reserve_group(copies, **asked), _AwaitedCalls(self).reserve_group(copies, **asked))
+        keywords: dict[str, Any] = {"strategy": strategy, **wanted}
+        return EitherBlock(
+            super().reserve_group(copies, **keywords), _AsyncClientAdapter(self).reserve_group(copies, **keywords)
+        )
 
     def keep(
         self, claims: Iterable[Mapping[str, Any]], *, handover: str | None = None
     ) -> EitherBlock[list[Claim], list[AsyncClaim]]:
-        return EitherBlock(super().keep(claims, handover=handover), _AwaitedCalls(self).keep(claims, handover=handover))
+        return EitherBlock(
+            super().keep(claims, handover=handover), _AsyncClientAdapter(self).keep(claims, handover=handover)
+        )
 
     def actor(
         self,
@@ -241,32 +266,35 @@ class TrioClient(Client):
         handover: str | None = None,
         labels: Mapping[str, Label] | None = None,
     ) -> EitherBlock[PublishedActor, AsyncPublishedActor]:
-        asked: dict[str, Any] = {"handle": handle, "claim": claim, "handover": handover, "labels": labels}
-        return EitherBlock(super().actor(name, **asked), _AwaitedCalls(self).actor(name, **asked))
+        keywords: dict[str, Any] = {"handle": handle, "claim": claim, "handover": handover, "labels": labels}
+        return EitherBlock(super().actor(name, **keywords), _AsyncClientAdapter(self).actor(name, **keywords))
 
     def hold(
         self, claim_id: str, *, node: AnyNode | None = None, **wanted: Unpack[ClaimKeywords]
     ) -> EitherBlock[Claim, AsyncClaim]:
-        asked: dict[str, Any] = {"node": node, **wanted}
-        return EitherBlock(super().hold(claim_id, **asked), _AwaitedCalls(self).hold(claim_id, **asked))
+        keywords: dict[str, Any] = {"node": node, **wanted}
+        return EitherBlock(super().hold(claim_id, **keywords), _AsyncClientAdapter(self).hold(claim_id, **keywords))
 
     def published(self, runtime: str, instance: str, handle: str, **more: Unpack[PublishKeywords]) -> PublishedBlock:
-        """Publishes a worker or a runtime during a `with` or `async with` block (see `Client.published`)."""
+        """Announces a worker or a runtime to the cluster during a `with` or `async with` block.
+
+        See `Client.published` for the arguments.
+        """
         names = runtime, instance, handle
-        return PublishedBlock(super().published(*names, **more), _AwaitedCalls(self).published(*names, **more))
+        return PublishedBlock(super().published(*names, **more), _AsyncClientAdapter(self).published(*names, **more))
 
     def watch(
         self, *, labels: LabelSelection = True, vitals: bool = False, bookmarks: bool = False, resume: str = ""
     ) -> EitherWatch:
-        """Yields a `snapshot` with all nodes, then each change. See `Client.watch`."""
-        asked: dict[str, Any] = {"labels": labels, "vitals": vitals, "bookmarks": bookmarks, "resume": resume}
-        return EitherWatch(super().watch(**asked), _AwaitedCalls(self).watch(**asked))
+        """Yields a `snapshot` of all nodes, and then each change, to `for` or `async for` (see `Client.watch`)."""
+        keywords: dict[str, Any] = {"labels": labels, "vitals": vitals, "bookmarks": bookmarks, "resume": resume}
+        return EitherWatch(super().watch(**keywords), _AsyncClientAdapter(self).watch(**keywords))
 
     def changes(self, *, labels: LabelSelection = True, vitals: bool = False) -> SocketChanges:
-        """Returns the changes from now on: `with agent.changes() as changes`."""
+        """Returns a queue of the cluster's changes from now on: `with agent.changes() as changes`."""
         return SocketChanges(self, labels=labels, vitals=vitals)
 
     async def joined(self) -> None:
         """Waits until the agent has joined a cluster."""
-        while not (await _in_thread(self.status))["joined"]:  # noqa: ASYNC110 - the socket has no event for it
+        while not (await _run_in_thread(self.status))["joined"]:  # noqa: ASYNC110 - the socket has no event for it
             await trio.sleep(RETRY_SECONDS)
