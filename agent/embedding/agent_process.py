@@ -60,7 +60,8 @@ class AgentProcess:
         """
         if self._pid is not None:
             raise UsageError("this agent was started already", hint="create a new AgentProcess")
-        config, self._pid = config_or_default(self._config), os.getpid()
+        config = config_or_default(self._config)
+        self._pid = os.getpid()
         with contextlib.ExitStack() as undo:
             client = undo.enter_context(ChildAgent(start_child(config, undo)))
             self._undo = undo.pop_all()

@@ -48,10 +48,13 @@ class LocalAgent(NamedTuple):
         The result is also None if `config` gives the separate agent no way to join a cluster.
         """
         gossip, status = config.gossip, self.status
-        if status.get("program_pid") in (None, os.getpid()):
+        is_embedded_in_other_program = status.get("program_pid") not in (None, os.getpid())
+        if not is_embedded_in_other_program:
             return None
         if not gossip.seeds:
-            if not (status["addr"] and self.is_in_cluster(config) and "gossip.bind" in config.origins):
+            # Use the running agent as the seed, if the cluster matches and the program has set a gossip address.
+            can_use_as_seed = status["addr"] and self.is_in_cluster(config) and "gossip.bind" in config.origins
+            if not can_use_as_seed:
                 return None
             gossip = attrs.evolve(gossip, seeds=(parse_seed_address(status["addr"]),))
         return attrs.evolve(config, gossip=gossip, api=attrs.evolve(config.api, socket="", http_socket=""))
@@ -83,17 +86,21 @@ def _describe_cluster_mismatch(client: Client, status: Mapping[str, Any], config
         return f"its cluster is called {status['cluster']}, not {gossip.cluster}"
     if gossip.key_file and not status["encryption"]:
         return "it has no key"
-    seeds, has_key = set(map(format_seed, gossip.seeds)), _is_agent_key_in_file(status, gossip.key_file)
-    if has_key:
+    seeds = set(map(format_seed, gossip.seeds))
+    # `key_matches` is None if the program has no readable key file.
+    key_matches = _is_agent_key_in_file(status, gossip.key_file)
+    if key_matches:
         return ""
     # Accept an agent that knows a node at one of the seed addresses, even if the keys differ. The program's key may
     # date from before a key rotation.
     nodes = client.call("members", {"labels": False}, _ANSWER_SECONDS)["nodes"] if seeds else ()
     if any(node["addr"] in seeds for node in nodes):
         return ""
-    if has_key is False:
+    if key_matches is False:
         return "it has another key"
-    return "it knows none of the seeds" if seeds and seeds.isdisjoint(status.get("seeds", ())) else ""
+    if seeds and seeds.isdisjoint(status.get("seeds", ())):
+        return "it knows none of the seeds"
+    return ""
 
 
 def _is_agent_key_in_file(status: Mapping[str, Any], key_file: str) -> bool | None:
