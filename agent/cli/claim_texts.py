@@ -1,64 +1,87 @@
-"""Words for the state of a claim or a waiter, which the tables and `top` share."""
+"""Formats claims and waiting requests for the tables of the command line and for `shoal top`.
+
+A claim is a lease on a node's resources. A waiter is a request for a claim that is still in the wait queue. The
+functions take rows of the agent's API responses.
+"""
 
 from __future__ import annotations
 
 from .output import TableRow, age
 
-# A GPU that rests for less than this is not called idle.
-_PAUSE_SECONDS = 60
-_TWO_UNITS = (86400, 3600, "h"), (3600, 60, "m")
+# A GPU is shown as idle only after it has been unused for this many seconds.
+_MIN_IDLE_SECONDS = 60
+# The units of a time with two parts, such as `1h59m`: (seconds in the large unit, seconds in the small unit, suffix of
+# the small unit).
+_TIME_UNIT_PAIRS = (86400, 3600, "h"), (3600, 60, "m")
 
 
 def share(claim: TableRow) -> str:
-    """Returns the part of its GPU that a claim has, such as `0.25`; empty for whole GPUs or none."""
+    """Formats the fraction of a GPU that a claim holds, such as `0.25`. Returns "" for whole GPUs or no GPU."""
     return "" if claim.get("gpu_share") in (None, 0, 1) else f"{claim['gpu_share']:g}"
 
 
 def job(row: TableRow) -> str:
-    """Returns the id of the job of a claim or waiter, in the form that every node takes: `17_3@gpu1`."""
-    own = row.get("job") or ""
-    return f"{own}@{row['holder_name']}" if own and "@" not in own else own  # after a takeover it has its node
+    """Returns the cluster-wide job id of a claim or waiting request, such as `17_3@gpu1`, or "" without a job."""
+    job_id = row.get("job") or ""
+    return (
+        f"{job_id}@{row['holder_name']}" if job_id and "@" not in job_id else job_id
+    )  # after a takeover it has its node
 
 
 def wanted(waiter: TableRow) -> str:
+    """Formats the resources that a waiting request asks for, with the prefix `N x` if it asks for N claims."""
     copies = waiter.get("copies", 1)
     return f"{copies} x {waiter['demand']}" if copies > 1 else waiter["demand"]
 
 
 def end(claim: TableRow) -> str:
-    """Returns the time until a claim ends, or `-` if its work decides that. Older agents know only the lease."""
+    """Formats the time until a claim ends, such as `1h59m`. Returns `-` if the claim lasts as long as its work.
+
+    Older agents do not report when a claim ends, so the time until its lease expires is shown instead.
+    """
     seconds = claim.get("ends_s", claim.get("expires_s"))
-    for unit, smaller, name in _TWO_UNITS:  # people plan by it, so 1h59m must not look like 1h
-        if seconds is not None and seconds >= unit:
-            rest = round(seconds) % unit // smaller
-            return time_text(seconds) + (f"{rest}{name}" if rest else "")
+    for (
+        large_unit_s,
+        small_unit_s,
+        small_suffix,
+    ) in _TIME_UNIT_PAIRS:  # people plan by it, so 1h59m must not look like 1h
+        if seconds is not None and seconds >= large_unit_s:
+            remainder = round(seconds) % large_unit_s // small_unit_s
+            return time_text(seconds) + (f"{remainder}{small_suffix}" if remainder else "")
     return time_text(seconds)
 
 
 def idle(row: TableRow) -> str:
-    """Returns for how long the claimed GPUs have done nothing; empty for a pause, as while a job loads its data."""
-    return time_text(row["idle_s"]) if (row.get("idle_s") or 0) >= _PAUSE_SECONDS else ""
+    """Formats how long the claimed GPUs have been idle, or returns "" if they have been idle only briefly.
+
+    Short pauses are normal, for example while a job loads its data.
+    """
+    return time_text(row["idle_s"]) if (row.get("idle_s") or 0) >= _MIN_IDLE_SECONDS else ""
 
 
 def stopping(claim: TableRow) -> str:
-    """Returns why a claim is in its grace period; empty if it is not."""
+    """Returns why a claim's work has been told to stop: "cancelled" or "time limit". Returns "" otherwise."""
     if claim.get("cancelled"):
         return "cancelled"
     return "time limit" if claim.get("stopping") else ""
 
 
 def about(claim: TableRow) -> str:
-    """Returns a claim's job, note, share and end in brackets, to follow its user; empty if it has none of them."""
+    """Formats a claim's job id, note, GPU share and remaining time in parentheses, to follow the user's name.
+
+    Returns "" if the claim has none of these details.
+    """
     ending = "" if claim.get("ends_s") is None else f"ends in {end(claim)}"
     details = ", ".join(filter(None, (job(claim) and f"job {job(claim)}", claim["note"], share(claim), ending)))
     return f" ({details})" if details else ""
 
 
 def unclaimed(process: TableRow) -> str:
-    """Names a process that uses a GPU without a claim on it."""
-    why = f"claim {process['stray_of']} was not given this GPU" if process.get("stray_of") else "no claim"
-    return f"{process['user'] or '?'} ({process['name'] or process['pid']}, {why})"
+    """Describes a process that uses a GPU without having claimed that GPU, such as `ann (python, no claim)`."""
+    reason = f"claim {process['stray_of']} was not given this GPU" if process.get("stray_of") else "no claim"
+    return f"{process['user'] or '?'} ({process['name'] or process['pid']}, {reason})"
 
 
 def time_text(seconds: float | None) -> str:
+    """Formats seconds in their largest whole unit, such as `59s` or `2h`. Returns `-` for None."""
     return "-" if seconds is None else age(round(seconds) * 1000)

@@ -1,9 +1,11 @@
 """Finds the shell completions for the word at the cursor of a `shoal` command line.
 
-The scripts of the shells (`commands/completion`) pass the words so far, and insert the result without evaluating it.
-Completions come from the parsers, so the scripts need no second description of the commands. Names come from the agent,
-and are offered only if they need no quoting in a shell. This module never raises and never prints; a failed completion
-offers nothing.
+The completion scripts (`commands/completion`) pass in the words typed so far, and insert the result without evaluating
+it. Options and their values come from the commands' argument parsers, so the scripts need no second description of the
+commands. Names of nodes, labels and the like come from the agent, and are offered only if they need no quoting in a
+shell.
+
+This module never raises and never prints. If a completion fails, nothing is offered.
 """
 
 from __future__ import annotations
@@ -20,66 +22,75 @@ from .output import Answer, is_word
 from .parser import Parser
 from .table import COMMANDS
 
-# Tells the shell to complete a file name by itself.
+# The two kinds of completion result. `FILES` tells the shell to complete a file name by itself, and `WORDS` tells it to
+# offer the returned words.
 FILES = "files"
 WORDS = "words"
 
-# Timeout in seconds for asking the agent. If it does not answer, no names are offered.
-_ANSWER_SECONDS = 2.0
-# Metavars (argument names in the help), grouped by what completes them: files or label keys. NODE gets nodes.
-_FILE_NAMES = frozenset(
+# Timeout for fetching names from the agent. If the agent does not respond in time, no names are offered.
+_AGENT_TIMEOUT_SECONDS = 2.0
+# Arguments with one of these metavars (the placeholders in the help text) are completed with file names.
+_FILE_METAVARS = frozenset(
     {"PATH", "FILE", "SOCKET", "HTTP_SOCKET", "STATE_DIR", "KEY_FILE", "LABELS_DIR", "PROBES_DIR", "DISK_PATHS"}
 )
-_LABEL_NAMES = frozenset({"KEY", "LABEL", "LABEL[:SKEW]", "REQ", "REQUIREMENT", "SEL", "[WEIGHT:]REQ"})
-# The keys of `capabilities.values.labels.NODE_FACTS`, whose import would delay each Tab.
+# Arguments with one of these metavars are completed with the keys of node labels.
+_LABEL_METAVARS = frozenset({"KEY", "LABEL", "LABEL[:SKEW]", "REQ", "REQUIREMENT", "SEL", "[WEIGHT:]REQ"})
+# A copy of the keys of `capabilities.values.labels.NODE_FACTS`. Importing that module would slow every completion.
 _NODE_FACTS = ("node.address", "node.age", "node.id", "node.name", "node.state")
 # Metavars of arguments that take a comma-separated list.
-_LISTS = frozenset({"KEYS", "GROUP_CALLS"})
-# The part of a requirement before its last term, whose key is completed.
-_BEFORE_TERM = re.compile(r"(?:.*(?:[,(|!:&]|\b(?:and|or|not) )\s*)?")
-_KEY_START = re.compile(r"[A-Za-z0-9_./-]*")
+_LIST_METAVARS = frozenset({"KEYS", "GROUP_CALLS"})
+# Matches everything before the last term of a requirement expression, such as `arch=amd64, ` in `arch=amd64, ram`.
+_BEFORE_LAST_TERM = re.compile(r"(?:.*(?:[,(|!:&]|\b(?:and|or|not) )\s*)?")
+_PARTIAL_LABEL_KEY = re.compile(r"[A-Za-z0-9_./-]*")
 
 
 def completions(words: Sequence[str]) -> tuple[str, list[str]]:
-    """Returns `FILES` or `WORDS`, and the completions of the word at the cursor.
+    """Returns the kind of completion (`FILES` or `WORDS`) and the completions for the word at the cursor.
 
-    `words`: the words after `shoal`; the last one is at the cursor, and may be "".
+    `words` is the command line after `shoal`. Its last word is the word at the cursor, and may be empty.
     """
-    *before, current = _joined([_unquoted(word) for word in words]) or [""]
-    offers = _offers(before, current)
-    if offers is None:
+    *previous_words, current_word = _rejoin_words_split_at_equals([_strip_quotes(word) for word in words]) or [""]
+    candidates = _completion_candidates(previous_words, current_word)
+    if candidates is None:
         return FILES, []
-    # Bash splits a word at `=` and replaces what follows; other shells replace the whole word.
-    start = len(current.rpartition("=")[0]) + 1 if "=" in words[-2:] else 0
-    return WORDS, [word[start:] for word in sorted(set(offers)) if word.startswith(current)]
+    # Bash splits `a=b` into three words and replaces only the part after `=`, so for bash, cut the part up to `=` from
+    # each completion. Other shells replace the whole word.
+    start = len(current_word.rpartition("=")[0]) + 1 if "=" in words[-2:] else 0
+    return WORDS, [word[start:] for word in sorted(set(candidates)) if word.startswith(current_word)]
 
 
-def _offers(before: Sequence[str], current: str) -> Iterable[str] | None:
-    """Returns the words for this position, also those that do not begin with `current`; None for a file name."""
-    name, given = _command(before)
+def _completion_candidates(previous_words: Sequence[str], current_word: str) -> Iterable[str] | None:
+    """Returns the words that are valid at the cursor, or None if a file name is expected there.
+
+    The caller must still remove the candidates that do not start with `current_word`.
+    """
+    name, arguments = _split_command_name(previous_words)
     if not name:
-        return _before_command(before, given)
+        return _complete_before_command_name(previous_words, arguments)
     parser = command_of(name).parser(name)
-    if given and (action := _option_with_value(parser, given[-1])) is not None:
-        return _values(action, current, before)
-    if current.startswith("-"):
-        option, equals, value = current.partition("=")
-        action = _option_with_value(parser, option) if equals else None
+    # Complete the value of the preceding option, as in `--sort <Tab>`.
+    if arguments and (action := _find_option_taking_value(parser, arguments[-1])) is not None:
+        return _complete_argument_value(action, current_word, previous_words)
+
+    # Complete the name of an option, or the value in `--option=value`.
+    if current_word.startswith("-"):
+        option, equals, value = current_word.partition("=")
+        action = _find_option_taking_value(parser, option) if equals else None
         if action is None:
             return parser.option_words()
-        values = _values(action, value, before)
+        values = _complete_argument_value(action, value, previous_words)
         return None if values is None else [f"{option}={word}" for word in values]
-    positional = _positional(parser, given)
-    return [] if positional is None else _values(positional, current, before)
+    positional = _next_positional_argument(parser, arguments)
+    return [] if positional is None else _complete_argument_value(positional, current_word, previous_words)
 
 
-def _unquoted(word: str) -> str:
+def _strip_quotes(word: str) -> str:
     """Removes the quotes around a word. The word being completed may lack its closing quote."""
     return word[1:].removesuffix(word[0]) if word[:1] in ("'", '"') else word
 
 
-def _joined(words: Sequence[str]) -> list[str]:
-    """Joins `--option=value` and `key=value`, which bash passes as three words."""
+def _rejoin_words_split_at_equals(words: Sequence[str]) -> list[str]:
+    """Rejoins arguments such as `--option=value` and `key=value`, which bash splits into three words at the `=`."""
     joined: list[str] = []
     for word in words:
         if joined and (word == "=" or joined[-1].endswith("=")):
@@ -89,12 +100,12 @@ def _joined(words: Sequence[str]) -> list[str]:
     return joined
 
 
-def _command(before: Sequence[str]) -> tuple[str, list[str]]:
-    """Returns the command name and the words after it, skipping leading options.
+def _split_command_name(previous_words: Sequence[str]) -> tuple[str, list[str]]:
+    """Returns the name of the command and the words after it, skipping any global options before the command.
 
-    If the words name no complete command yet, returns "" and these words.
+    If no complete command name has been typed yet, returns "" and the words after the global options.
     """
-    _, rest = split_leading(list(before))
+    _, rest = split_leading(list(previous_words))
     for length in (2, 1):
         name = " ".join(rest[:length])
         if len(rest) >= length and name in COMMANDS:
@@ -102,27 +113,33 @@ def _command(before: Sequence[str]) -> tuple[str, list[str]]:
     return "", rest
 
 
-def _before_command(before: Sequence[str], group: Sequence[str]) -> Iterable[str] | None:
-    """Returns the values of a leading option, the actions of a group such as `keys`, or all first words."""
-    if before and before[-1] in LEADING:
-        return None if before[-1] == "--socket" else FORMATS
-    if group:
-        return actions_of(group[0])
+def _complete_before_command_name(
+    previous_words: Sequence[str], partial_command: Sequence[str]
+) -> Iterable[str] | None:
+    """Returns the completion candidates while no full command name has been typed, or None for a file name.
+
+    After a global option such as `-o`, the candidates are that option's values. After a command group such as `keys`,
+    they are the group's subcommands. Otherwise they are the first words of all commands, and the global options.
+    """
+    if previous_words and previous_words[-1] in LEADING:
+        return None if previous_words[-1] == "--socket" else FORMATS
+    if partial_command:
+        return actions_of(partial_command[0])
     return [*(name.partition(" ")[0] for name in COMMANDS), "--socket", "--output", "--help"]
 
 
-def _option_with_value(parser: Parser, word: str) -> argparse.Action | None:
-    """Returns the option that `word` names, if it takes a value."""
+def _find_option_taking_value(parser: Parser, word: str) -> argparse.Action | None:
+    """Returns the argparse action of the option named `word`, or None if there is no such option or it takes no value."""
     action = parser.options_by_word().get(word)
     return action if action is not None and action.nargs != 0 else None
 
 
-def _positional(parser: Parser, given: Iterable[str]) -> argparse.Action | None:
+def _next_positional_argument(parser: Parser, given: Iterable[str]) -> argparse.Action | None:
     """Returns the positional argument that comes next."""
     taken, skip = 0, False
     for word in given:
         if skip or word.startswith("-"):
-            skip = not skip and _option_with_value(parser, word) is not None
+            skip = not skip and _find_option_taking_value(parser, word) is not None
         else:
             taken += 1
     arguments = parser.positionals()
@@ -131,48 +148,70 @@ def _positional(parser: Parser, given: Iterable[str]) -> argparse.Action | None:
     return arguments[-1] if arguments and arguments[-1].nargs in ("+", "*") else None
 
 
-def _values(action: argparse.Action, current: str, before: Sequence[str]) -> list[str] | None:
+def _complete_argument_value(action: argparse.Action, current: str, before: Sequence[str]) -> list[str] | None:
     """Returns the possible values of an argument; None for a file name."""
     name = str(action.metavar or action.dest).upper()
     if choices := action.choices or getattr(action, "values", ()):
-        typed = current[: current.rfind(",") + 1] if name in _LISTS else ""
+        typed = current[: current.rfind(",") + 1] if name in _LIST_METAVARS else ""
         return [typed + str(word) for word in choices]
-    if name in _FILE_NAMES:
+    if name in _FILE_METAVARS:
         return None
     if (lookup := getattr(action, "ask", None)) is not None:
         call, rows, field = lookup
-        return _ask(before, call, {}, lambda answer: (row[field] for row in answer[rows]))
+        return _fetch_completions_from_agent(before, call, {}, lambda answer: (row[field] for row in answer[rows]))
     names = set(name.split("|"))
-    nodes = _ask(before, "members", {"labels": False}, _node_names) if "NODE" in names else []
-    keys = _with_label_keys(before, current, _NODE_FACTS if "REQ" in name else ()) if names & _LABEL_NAMES else []
+    nodes = (
+        _fetch_completions_from_agent(before, "members", {"labels": False}, _extract_node_names)
+        if "NODE" in names
+        else []
+    )
+    keys = _complete_label_key(before, current, _NODE_FACTS if "REQ" in name else ()) if names & _LABEL_METAVARS else []
     return nodes + keys
 
 
-def _with_label_keys(before: Sequence[str], current: str, more: Iterable[str]) -> list[str]:
-    """Completes the label key at the end of the requirement `current`, from the cluster's label keys and `more`."""
-    start = _BEFORE_TERM.match(current)
-    typed = start[0] if start is not None else ""
-    if not _KEY_START.fullmatch(current[len(typed) :]):
+def _complete_label_key(previous_words: Sequence[str], current_word: str, extra_keys: Iterable[str]) -> list[str]:
+    """Returns completions for the label key that is being typed at the end of a requirement expression.
+
+    The candidate keys are the label keys of the cluster's nodes, plus `extra_keys`.
+    """
+    prefix_match = _BEFORE_LAST_TERM.match(current_word)
+    prefix = prefix_match[0] if prefix_match is not None else ""
+    if not _PARTIAL_LABEL_KEY.fullmatch(current_word[len(prefix) :]):
         return []
-    return [typed + key for key in (*_ask(before, "members", {"labels": True}, _label_keys), *more)]
+    return [
+        prefix + key
+        for key in (
+            *_fetch_completions_from_agent(previous_words, "members", {"labels": True}, _extract_label_keys),
+            *extra_keys,
+        )
+    ]
 
 
-def _ask(before: Sequence[str], call: str, args: Answer, read: Callable[[Answer], Iterable[str]]) -> list[str]:
-    """Calls the agent, and returns the shell-safe words that `read` extracts from the answer; [] on an error."""
+def _fetch_completions_from_agent(
+    previous_words: Sequence[str], call: str, args: Answer, extract_words: Callable[[Answer], Iterable[str]]
+) -> list[str]:
+    """Calls the agent, and returns the words that `extract_words` takes from the response, or [] on an error.
+
+    Words that would need quoting in a shell are left out.
+    """
     from ..client.client import Client
 
-    path = next((value for word, value in pairwise(before) if word == "--socket"), None)
-    path = path or next((word.partition("=")[2] for word in before if word.startswith("--socket=")), None)
+    # Use the socket that the command line names, as either `--socket PATH` or `--socket=PATH`.
+    socket_path = next((value for word, value in pairwise(previous_words) if word == "--socket"), None)
+    socket_path = socket_path or next(
+        (word.partition("=")[2] for word in previous_words if word.startswith("--socket=")), None
+    )
     try:
-        with Client(path, timeout=_ANSWER_SECONDS) as client:
-            return list(filter(is_word, read(client.call(call, args))))
+        with Client(socket_path, timeout=_AGENT_TIMEOUT_SECONDS) as client:
+            return list(filter(is_word, extract_words(client.call(call, args))))
     except (ShoalError, OSError, LookupError, TypeError, ValueError, AttributeError):
         return []
 
 
-def _node_names(answer: Answer) -> Iterable[str]:
-    return (node["name"] if is_word(node["name"]) else node["node_id"] for node in answer["nodes"])
+def _extract_node_names(members_response: Answer) -> Iterable[str]:
+    """Returns each node's name, or the node's id if the name would need quoting in a shell."""
+    return (node["name"] if is_word(node["name"]) else node["node_id"] for node in members_response["nodes"])
 
 
-def _label_keys(answer: Answer) -> Iterable[str]:
-    return (key for node in answer["nodes"] for key in node["labels"] or ())
+def _extract_label_keys(members_response: Answer) -> Iterable[str]:
+    return (key for node in members_response["nodes"] for key in node["labels"] or ())

@@ -1,4 +1,7 @@
-"""The flags of the placement rules, for every command that chooses nodes. `client.placement_rules` declares them."""
+"""Turns the placement rules, such as `--spread` and `--avoid`, into flags for every command that chooses nodes.
+
+The rules themselves are defined in `client.placement_rules`.
+"""
 
 from __future__ import annotations
 
@@ -9,17 +12,21 @@ from ..client.placement_rules import JOB_RULES, RULES, Rule
 from .parser import Argument, condition, option
 
 
-def rule_flag(rule: Rule, preface: str = "") -> Argument:
-    """Declares the flag of a rule. `preface` goes before its help text."""
+def rule_flag(rule: Rule, help_prefix: str = "") -> Argument:
+    """Declares the command-line flag of a placement rule. `help_prefix` is put before the rule's help text."""
     if rule.form.is_repeatable:
-        return option(rule.usage, preface + rule.about, dest=rule.keyword, action="append")
-    return condition(rule.usage, preface + rule.about, dest=rule.keyword)
+        return option(rule.usage, help_prefix + rule.about, dest=rule.keyword, action="append")
+    return condition(rule.usage, help_prefix + rule.about, dest=rule.keyword)
 
 
 JOB_RULE_FLAGS = tuple(map(rule_flag, JOB_RULES))
 
 
 def typed_rules(options: argparse.Namespace) -> dict[str, Any]:
-    """Returns the rules whose flags were given. Raises UsageError."""
-    given = ((rule, getattr(options, rule.keyword, None)) for rule in RULES)
-    return {rule.keyword: rule.form.parse(typed) for rule, typed in given if typed not in (None, [])}
+    """Returns the parsed value of each placement rule that was given as a flag, keyed by the rule's keyword.
+
+    Raises:
+        UsageError: the value of a flag is invalid.
+    """
+    flag_values = ((rule, getattr(options, rule.keyword, None)) for rule in RULES)
+    return {rule.keyword: rule.form.parse(value) for rule, value in flag_values if value not in (None, [])}

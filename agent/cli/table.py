@@ -1,11 +1,11 @@
-"""The table of all commands of the command line.
+"""Lists all commands of the `shoal` program, with the texts that the help shows for them.
 
-A command has one entry here, and a function of the same name with `@command` in its module. So `shoal --help` imports
-no command.
+Each command has an entry here, and a function of the same name, decorated with `@command`, in its module. Because the
+summaries are kept here, `shoal --help` does not need to import any command.
 """
 
-# Heading in the full help -> command -> its module in `commands/`, its line in the help, and an example
-# for the end of its own help.
+# All commands, grouped under the headings of `shoal --help --all`. Each command maps to a tuple of its module in
+# `commands/`, its one-line summary, and the example that its own help shows.
 SECTIONS = {
     "Run jobs": {
         "exec": (
@@ -188,7 +188,7 @@ SECTIONS = {
 }
 COMMANDS = {name: entry for section in SECTIONS.values() for name, entry in section.items()}
 
-# The commands that `shoal --help` shows, under their headings. `shoal --help --all` shows SECTIONS.
+# The most commonly used commands, which plain `shoal --help` shows under these headings.
 EVERYDAY: dict[str, tuple[str, ...]] = {
     "Run the agent": ("run", "join", "status"),
     "Find nodes": ("find", "place", "explain", "members", "show", "gpus", "top", "watch"),
@@ -196,16 +196,18 @@ EVERYDAY: dict[str, tuple[str, ...]] = {
     "Run jobs": ("exec", "submit", "jobs", "logs", "cancel", "retry", "extend", "claim"),
     "Set up and operate": ("demo", "detect", "init", "doctor", "labels set", "drain", "uncordon"),
 }
-# The hint for a user who gives a node to one of the `labels` commands.
+# The hint for a user who passes a node name to `shoal labels`, which works only on the local node.
 LABELS_HINT = (
     "labels are set on their own node, so run shoal labels there; shoal show NODE lists the labels of any node"
 )
-# The options that come first in the help of a command that has many. The others follow under their own heading.
-_JOB = "--gpus --gpu-memory --cpus --memory --require --on"
+# The options that `exec`, `submit` and `supervise` all show in the first section of their help.
+_COMMON_JOB_OPTIONS = "--gpus --gpu-memory --cpus --memory --require --on"
+# The most commonly used options of each command that has many. The command's help lists these options first, and the
+# remaining options under "more options".
 EVERYDAY_OPTIONS = {
-    "exec": f"{_JOB} --time --wait",
-    "submit": f"{_JOB} --time --array --each-line --retries --after --name --log",
-    "supervise": f"--count --install --update --health {_JOB}",
+    "exec": f"{_COMMON_JOB_OPTIONS} --time --wait",
+    "submit": f"{_COMMON_JOB_OPTIONS} --time --array --each-line --retries --after --name --log",
+    "supervise": f"--count --install --update --health {_COMMON_JOB_OPTIONS}",
     "claim": "--gpus --gpu-memory --cpus --memory --anywhere --wait --ttl --note",
     "find": "--gpus --gpu-memory --cpus --memory --limit --key --columns --quiet",
     "place": "--gpus --gpu-memory --cpus --memory --model --require --count --explain",
