@@ -23,9 +23,10 @@ def share(claim: TableRow) -> str:
 def job(row: TableRow) -> str:
     """Returns the cluster-wide job id of a claim or waiting request, such as `17_3@gpu1`, or "" without a job."""
     job_id = row.get("job") or ""
-    return (
-        f"{job_id}@{row['holder_name']}" if job_id and "@" not in job_id else job_id
-    )  # after a takeover it has its node
+    # The id already includes a node name if the job queue was taken over from another node.
+    if not job_id or "@" in job_id:
+        return job_id
+    return f"{job_id}@{row['holder_name']}"
 
 
 def wanted(waiter: TableRow) -> str:
@@ -40,11 +41,8 @@ def end(claim: TableRow) -> str:
     Older agents do not report when a claim ends, so the time until its lease expires is shown instead.
     """
     seconds = claim.get("ends_s", claim.get("expires_s"))
-    for (
-        large_unit_s,
-        small_unit_s,
-        small_suffix,
-    ) in _TIME_UNIT_PAIRS:  # people plan by it, so 1h59m must not look like 1h
+    # Show long times in two units. People plan by this time, so 1h59m must not be shortened to 1h.
+    for large_unit_s, small_unit_s, small_suffix in _TIME_UNIT_PAIRS:
         if seconds is not None and seconds >= large_unit_s:
             remainder = round(seconds) % large_unit_s // small_unit_s
             return time_text(seconds) + (f"{remainder}{small_suffix}" if remainder else "")

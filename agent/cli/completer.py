@@ -129,44 +129,62 @@ def _complete_before_command_name(
 
 
 def _find_option_taking_value(parser: Parser, word: str) -> argparse.Action | None:
-    """Returns the argparse action of the option named `word`, or None if there is no such option or it takes no value."""
+    """Returns the argparse action of the option named `word`, or None if the option is unknown or takes no value."""
     action = parser.options_by_word().get(word)
     return action if action is not None and action.nargs != 0 else None
 
 
-def _next_positional_argument(parser: Parser, given: Iterable[str]) -> argparse.Action | None:
-    """Returns the positional argument that comes next."""
-    taken, skip = 0, False
-    for word in given:
-        if skip or word.startswith("-"):
-            skip = not skip and _find_option_taking_value(parser, word) is not None
+def _next_positional_argument(parser: Parser, typed_words: Iterable[str]) -> argparse.Action | None:
+    """Returns the positional argument that the next word would fill, or None if the command takes no more."""
+    # Count the positional arguments that were typed so far, skipping options and their values.
+    filled_count = 0
+    is_option_value = False
+    for word in typed_words:
+        if is_option_value:
+            is_option_value = False
+        elif word.startswith("-"):
+            is_option_value = _find_option_taking_value(parser, word) is not None
         else:
-            taken += 1
-    arguments = parser.positionals()
-    if taken < len(arguments):
-        return arguments[taken]
-    return arguments[-1] if arguments and arguments[-1].nargs in ("+", "*") else None
+            filled_count += 1
+
+    positionals = parser.positionals()
+    if filled_count < len(positionals):
+        return positionals[filled_count]
+    last_is_repeatable = positionals and positionals[-1].nargs in ("+", "*")
+    return positionals[-1] if last_is_repeatable else None
 
 
-def _complete_argument_value(action: argparse.Action, current: str, before: Sequence[str]) -> list[str] | None:
-    """Returns the possible values of an argument; None for a file name."""
-    name = str(action.metavar or action.dest).upper()
+def _complete_argument_value(
+    action: argparse.Action, current_word: str, previous_words: Sequence[str]
+) -> list[str] | None:
+    """Returns the possible values of an option or positional argument, or None if it takes a file name."""
+    metavar = str(action.metavar or action.dest).upper()
+
+    # Offer the argument's fixed choices. In a comma-separated list, keep the items that were already typed.
     if choices := action.choices or getattr(action, "values", ()):
-        typed = current[: current.rfind(",") + 1] if name in _LIST_METAVARS else ""
-        return [typed + str(word) for word in choices]
-    if name in _FILE_METAVARS:
+        earlier_items = current_word[: current_word.rfind(",") + 1] if metavar in _LIST_METAVARS else ""
+        return [earlier_items + str(choice) for choice in choices]
+
+    if metavar in _FILE_METAVARS:
         return None
-    if (lookup := getattr(action, "ask", None)) is not None:
-        call, rows, field = lookup
-        return _fetch_completions_from_agent(before, call, {}, lambda answer: (row[field] for row in answer[rows]))
-    names = set(name.split("|"))
-    nodes = (
-        _fetch_completions_from_agent(before, "members", {"labels": False}, _extract_node_names)
-        if "NODE" in names
-        else []
-    )
-    keys = _complete_label_key(before, current, _NODE_FACTS if "REQ" in name else ()) if names & _LABEL_METAVARS else []
-    return nodes + keys
+
+    # An argument can declare an API call that lists its values, such as the ids of claims.
+    agent_lookup = getattr(action, "ask", None)
+    if agent_lookup is not None:
+        call_name, list_name, field = agent_lookup
+        return _fetch_completions_from_agent(
+            previous_words, call_name, {}, lambda response: (row[field] for row in response[list_name])
+        )
+
+    # Otherwise the metavar says whether node names or label keys fit. It may list alternatives, separated by `|`.
+    alternatives = set(metavar.split("|"))
+    candidates: list[str] = []
+    if "NODE" in alternatives:
+        candidates += _fetch_completions_from_agent(previous_words, "members", {"labels": False}, _extract_node_names)
+    if alternatives & _LABEL_METAVARS:
+        is_requirement = "REQ" in metavar
+        candidates += _complete_label_key(previous_words, current_word, _NODE_FACTS if is_requirement else ())
+    return candidates
 
 
 def _complete_label_key(previous_words: Sequence[str], current_word: str, extra_keys: Iterable[str]) -> list[str]:

@@ -45,56 +45,88 @@ def slots(text: str) -> str | int:
         raise argparse.ArgumentTypeError(f"expected gpus, cpus or a number above 0, got {text!r}") from None
 
 
-def hostfile(rows: Sequence[TableRow], per_node: str | int | None, *, by_address: bool) -> Iterator[str]:
-    """Yields a line `HOST slots=N` for each host. DeepSpeed refuses a repeated host, so its slots are added up."""
-    hosts: Counter[str] = Counter()
-    # Open MPI cuts a name at its first dot.
-    short_names = Counter(row["name"].partition(".")[0] for row in rows)
+def hostfile(rows: Sequence[TableRow], slots_option: str | int | None, *, by_address: bool) -> Iterator[str]:
+    """Yields the lines of an MPI hostfile, `HOST slots=N`, for the given nodes.
+
+    A node is listed by its IP address if `by_address` is True or its name is unusable. Nodes with the same address
+    share one line, with the sum of their slots, because DeepSpeed rejects a repeated host.
+    """
+    slots_by_host: Counter[str] = Counter()
+    # Open MPI cuts a host name at its first dot, so the part before the dot must be unique.
+    short_name_counts = Counter(row["name"].partition(".")[0] for row in rows)
     for row, name in zip(rows, _unique_host_names(rows), strict=True):
-        is_clear = (
+        is_name_usable = (
             name
-            and short_names[name.partition(".")[0]] == 1
+            and short_name_counts[name.partition(".")[0]] == 1
             and not re.fullmatch(_MPI_RESERVED_NAMES, name.replace("-", "_"))
         )
-        host = name if is_clear and not by_address else _node_ip_address(row)
-        if host is not None and (count := _slots(output.labels(row), per_node)):
-            hosts[host] += count
-    return (f"{host} slots={count}" for host, count in hosts.items())
+        host = name if is_name_usable and not by_address else _node_ip_address(row)
+        if host is None:
+            continue
+        if slot_count := _slots(output.labels(row), slots_option):
+            slots_by_host[host] += slot_count
+    return (f"{host} slots={slot_count}" for host, slot_count in slots_by_host.items())
 
 
-def _slots(labels: TableRow, per_node: str | int | None) -> int:
-    if isinstance(per_node, int):
-        return per_node
-    gpus, milli, cpus = (value if type(value := labels.get(key)) is int and value > 0 else 0 for key in SLOT_LABELS)
-    if per_node == "gpus" or (per_node is None and gpus):
-        return gpus
-    return max(1, milli // 1000 if milli else cpus)
+def _slots(labels: TableRow, slots_option: str | int | None) -> int:
+    """Returns a node's number of slots in an MPI hostfile, according to the value of `--slots`.
+
+    That value is a fixed number, `gpus` or `cpus`. By default, GPUs are counted if the node has any, and otherwise
+    CPUs.
+    """
+    if isinstance(slots_option, int):
+        return slots_option
+    gpu_count, usable_millicpus, cpu_count = (_positive_int_or_zero(labels.get(key)) for key in SLOT_LABELS)
+    if slots_option == "gpus" or (slots_option is None and gpu_count):
+        return gpu_count
+    return max(1, usable_millicpus // 1000 if usable_millicpus else cpu_count)
+
+
+def _positive_int_or_zero(value: object) -> int:
+    return value if type(value) is int and value > 0 else 0
 
 
 def ansible(rows: Sequence[TableRow]) -> Iterator[str]:
-    """Yields an inventory in YAML. The INI format cannot mark a value as text that is no template."""
-    groups: dict[str, dict[str, None]] = {}
-    yield from ("all:", "  hosts:" if rows else "  hosts: {}")
+    """Yields the lines of an Ansible inventory, in which node labels become host variables and groups.
+
+    The inventory is in YAML, because the INI format cannot stop Ansible from evaluating a value as a template.
+    """
+    # The inner dicts are used as ordered sets of hosts.
+    hosts_by_group: dict[str, dict[str, None]] = {}
+    yield "all:"
+    yield "  hosts:" if rows else "  hosts: {}"
     for row, name in zip(rows, _unique_host_names(rows), strict=True):
-        is_clear = name and not re.fullmatch(_ANSIBLE_RESERVED_NAMES, name)
-        host = _format_yaml_scalar(
-            name if is_clear else f"node-{re.sub(_NON_IDENTIFIER_CHARACTER, '_', row['node_id'])}"
-        )
-        labels = output.labels(row)
-        variables = {"ansible_host": _node_ip_address(row), f"{_ANSIBLE_PREFIX}node_id": row["node_id"]}
-        # `rack_row` comes before `rack.row`, and keeps the name that both would get.
-        for key in sorted(labels, key=lambda key: (re.search(_NON_IDENTIFIER_CHARACTER, key) is not None, key)):
-            variables.setdefault(_to_ansible_identifier(key), labels[key])
+        is_name_usable = name and not re.fullmatch(_ANSIBLE_RESERVED_NAMES, name)
+        host_name = name if is_name_usable else f"node-{re.sub(_NON_IDENTIFIER_CHARACTER, '_', row['node_id'])}"
+        host = _format_yaml_scalar(host_name)
+        variables = _ansible_host_variables(row)
         yield f"    {host}:"
         yield from (
             f"      {key}: {_format_yaml_scalar(value)}" for key, value in variables.items() if value is not None
         )
-        for key, value in labels.items():
-            if value is not False and not key.endswith(_UNGROUPED_LABEL_SUFFIXES):
-                groups.setdefault(_to_ansible_identifier(key if value is True else f"{key}_{value}"), {})[host] = None
-    yield "  children:" if groups else "  children: {}"
-    for group, hosts in sorted(groups.items()):
-        yield f"    {group}: {{hosts: {{{', '.join(f'{host}: null' for host in hosts)}}}}}"
+
+        # Add the host to one group per label: `shoal_KEY` if the label is true, and `shoal_KEY_VALUE` for other values.
+        for key, value in output.labels(row).items():
+            if value is False or key.endswith(_UNGROUPED_LABEL_SUFFIXES):
+                continue
+            group = _to_ansible_identifier(key if value is True else f"{key}_{value}")
+            hosts_by_group.setdefault(group, {})[host] = None
+
+    yield "  children:" if hosts_by_group else "  children: {}"
+    for group, hosts in sorted(hosts_by_group.items()):
+        host_entries = ", ".join(f"{host}: null" for host in hosts)
+        yield f"    {group}: {{hosts: {{{host_entries}}}}}"
+
+
+def _ansible_host_variables(row: TableRow) -> dict[str, object]:
+    """Returns a node's variables for an Ansible inventory: its IP address, its node id, and its labels."""
+    labels = output.labels(row)
+    variables: dict[str, object] = {"ansible_host": _node_ip_address(row), f"{_ANSIBLE_PREFIX}node_id": row["node_id"]}
+    # Two labels, such as `rack_row` and `rack.row`, can map to the same variable name. Add the labels that are already
+    # valid identifiers first, so that those labels win.
+    for key in sorted(labels, key=lambda key: (re.search(_NON_IDENTIFIER_CHARACTER, key) is not None, key)):
+        variables.setdefault(_to_ansible_identifier(key), labels[key])
+    return variables
 
 
 def _to_ansible_identifier(text: str) -> str:
@@ -114,8 +146,9 @@ def _format_yaml_scalar(value: object) -> str:
 
 def _unique_host_names(rows: Sequence[TableRow]) -> list[str | None]:
     """Returns each node's name, with None in place of a name that is not a valid host name or is not unique."""
-    counts = Counter(row["name"] for row in rows)
-    return [name if counts[name := row["name"]] == 1 and re.fullmatch(_HOST_NAME, name) else None for row in rows]
+    names = [row["name"] for row in rows]
+    name_counts = Counter(names)
+    return [name if name_counts[name] == 1 and re.fullmatch(_HOST_NAME, name) else None for name in names]
 
 
 def _node_ip_address(row: TableRow) -> str | None:
