@@ -1,7 +1,7 @@
-"""The blocking client of the local socket, and the methods and result types that all clients share.
+"""The blocking client of the agent's Unix socket, and the methods and result types that all clients share.
 
-This package uses only the standard library and msgpack. The client class is imported at first use, because the agent
-process also imports this package but needs only the subpackage `values`.
+This package uses only the standard library and msgpack. The class `Client` is imported at its first use, because the
+agent process also imports this package but needs only the subpackage `values`.
 """
 
 from ...capabilities.support.lazy_names import make_lazy_getattr
@@ -13,7 +13,8 @@ if TYPE_CHECKING:
 __all__ = ["PROTOCOL", "Client"]
 
 
-if not TYPE_CHECKING:  # a type checker would accept every misspelled name
+# Hide `__getattr__` from type checkers, which would otherwise accept every misspelled name.
+if not TYPE_CHECKING:
     __getattr__ = make_lazy_getattr(globals(), lambda _: [".client"])
 
 

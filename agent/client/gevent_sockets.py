@@ -1,8 +1,8 @@
 """Sockets for a program in which gevent has patched sockets but not threads, as `import grequests` does.
 
-A socket of gevent works only in the thread that made it. But the client passes connections between real threads: a
-background thread reads the stream that holds a claim, and all threads share the pool. A plain socket would work in any
-thread, but would block the caller's other greenlets while a request waits for capacity.
+A gevent socket works only in the thread that created it. But the client passes connections between real threads: a
+background thread reads the stream that holds a claim, and all threads share the connection pool. A plain socket would
+work in any thread, but would block the caller's other greenlets while a request waits for capacity.
 """
 
 from __future__ import annotations
@@ -15,22 +15,23 @@ from typing import Any
 
 
 def socket_class() -> type[socket.socket]:
-    """Returns a class whose sockets work in any of the program's threads."""
+    """Returns a socket class whose instances work in any thread, even if gevent has patched the `socket` module."""
     monkey: Any = sys.modules.get("gevent.monkey")
     if monkey is not None and monkey.is_module_patched("socket") and not monkey.is_module_patched("threading"):
-        return _cooperative_class()
+        return _build_cooperative_socket_class()
     return socket.socket
 
 
 @functools.cache
-def _cooperative_class() -> type[socket.socket]:
+def _build_cooperative_socket_class() -> type[socket.socket]:
     gevent: Any = sys.modules["gevent"]
     plain_socket: Any = gevent.monkey.get_original("socket", "socket")
 
     class CooperativeSocket(plain_socket):
-        """A plain socket that lets other greenlets run while the thread that made it waits for data.
+        """An unpatched socket that lets other greenlets run while the thread that created it waits for data.
 
-        Other threads simply block. gevent would give each of them an event loop, whose descriptors it never closes.
+        Other threads simply block in `recv`. Waiting through gevent would give each of those threads an event loop,
+        whose file descriptors gevent never closes.
         """
 
         def __init__(self, family: int, kind: int) -> None:

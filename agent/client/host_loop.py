@@ -1,4 +1,8 @@
-"""`HostLoop`: lets shoal's threads and the program's event loop, of trio or asyncio, wait for each other."""
+"""A bridge between shoal's threads and the event loop (asyncio or trio) of the user's program.
+
+A task can wait for a thread's result, and a thread can run an awaitable in the loop. Supervisors, health checks and the
+start of a child agent use this bridge. `loops/` hides the differences between asyncio and trio.
+"""
 
 from __future__ import annotations
 
@@ -13,21 +17,25 @@ from .loops import running_loop
 from .loops.interface import EventLoop, LoopTask
 
 _Result = TypeVar("_Result")
-_ENDED = "the block of supervise has ended"
+_BLOCK_ENDED_MESSAGE = "the block of supervise has ended"
 
 
 class HostLoop:
-    """The event loop of one block of the program, with the tasks that threads have started for that block."""
+    """Lets threads run awaitables in the user's event loop, and lets tasks wait for the results of threads.
+
+    One instance serves one `with` block of the user's program, and tracks the tasks that threads start for that block.
+    """
 
     def __init__(self, loop: EventLoop) -> None:
         self._loop = loop
         self.is_trio: bool = loop.is_trio
         self._context = contextvars.copy_context()
         self._tasks: dict[Future[Any], LoopTask] = {}
-        """The running tasks, each by the outcome that its thread waits for."""
+        """The running tasks, keyed by the future on which the submitting thread waits."""
         self._is_closed = False
 
     async def result(self, future: Future[_Result]) -> _Result:
+        """Returns the result of a `concurrent.futures` future, without blocking the event loop while waiting."""
         await self._wait(future)
         return future.result()
 
@@ -42,36 +50,38 @@ class HostLoop:
         await done.wait()
 
     def run(self, awaitable: Awaitable[object], first: Callable[[], object] | None = None) -> object:
-        """Awaits something in a task, and blocks this other thread meanwhile.
+        """Runs an awaitable as a task of the event loop, blocks the calling thread, and returns the result.
 
-        The task has the context of both, and begins with a call of `first`.
+        Call this only from a thread other than the loop's. The task calls `on_task_start` first. It sees the context
+        variables that were set when this object was created, overlaid with those of the calling thread. Raises
+        AgentClosed if `cancel` or `close` prevents or interrupts the task.
         """
         outcome, context = Future[object](), self._context.copy()
         for variable, value in contextvars.copy_context().items():
             context.run(variable.set, value)
 
-        async def work() -> None:
+        async def await_and_store_outcome() -> None:
             try:
                 if first is not None:
                     first()
                 outcome.set_result(await awaitable)
-            except BaseException as error:  # noqa: BLE001 - the thread raises it; here it would end the loop
-                outcome.set_exception(AgentClosed(_ENDED) if self._is_closed else error)
+            except BaseException as error:  # noqa: BLE001 - re-raised in the waiting thread; here it would stop the loop
+                outcome.set_exception(AgentClosed(_BLOCK_ENDED_MESSAGE) if self._is_closed else error)
             del self._tasks[outcome]
 
-        def begin() -> None:
+        def spawn_unless_closed() -> None:
             if not self._is_closed:
-                self._tasks[outcome] = self._loop.spawn(work, context)
+                self._tasks[outcome] = self._loop.spawn(await_and_store_outcome, context)
                 return
             if isinstance(awaitable, Coroutine):
                 awaitable.close()
-            outcome.set_exception(AgentClosed(_ENDED))
+            outcome.set_exception(AgentClosed(_BLOCK_ENDED_MESSAGE))
 
-        self._loop.call_soon(begin)
+        self._loop.call_soon(spawn_unless_closed)
         return outcome.result()
 
     def cancel(self) -> None:
-        """Cancels the tasks, and waits for none. May be called in any thread."""
+        """Cancels the tasks that threads have submitted, without waiting for them. May be called from any thread."""
         self._is_closed = True
         with contextlib.suppress(RuntimeError):
             self._loop.call_soon(self._cancel_tasks)
@@ -81,7 +91,10 @@ class HostLoop:
             task.cancel()
 
     async def close(self, after: Future[Any]) -> None:
-        """Waits for `after`, then cancels the tasks and waits for them, even if the caller is cancelled."""
+        """Waits for the future `after`, then cancels the tasks that threads have submitted and waits for them.
+
+        The waits are shielded, so they also happen if the calling task has been cancelled.
+        """
         self._is_closed = True
         with self._loop.shield():
             try:
@@ -93,5 +106,5 @@ class HostLoop:
 
 
 def current_loop() -> HostLoop:
-    """Returns the loop of this task. Raises RuntimeError if there is none."""
+    """Returns a new `HostLoop` for the caller's event loop. Raises RuntimeError if no event loop is running."""
     return HostLoop(running_loop())

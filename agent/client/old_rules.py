@@ -1,4 +1,8 @@
-"""Tells a caller which placement rules its agent is too old for: in the agent's refusal, or beside its grant."""
+"""Tells the user which placement rules, such as `--spread`, the local agent is too old to apply.
+
+The notice replaces the agent's error message, or is added as a warning if the agent granted the request anyway.
+`placement_rules.py` lists the release that each rule needs.
+"""
 
 from __future__ import annotations
 
@@ -11,21 +15,29 @@ from .placement_rules import Rule, rules_in
 
 
 def with_rules_named(reply: dict[str, Any], version: str, args: Mapping[str, Any]) -> dict[str, Any]:
-    """Takes an error or the reply to a group's reservation, from an agent of this version."""
-    lacking = [rule for rule in rules_in(args["options"]) if is_older(version, rule.since)]
-    if lacking and type(reply.get("err")) is dict:
-        return {**reply, "err": _with_advice(reply["err"], version, lacking)}
-    if lacking and type(reply.get("ok")) is dict and reply["ok"].get("ok"):
-        return {**reply, "ok": _with_warning(reply["ok"], version, lacking)}
+    """Returns the reply with a notice about any requested placement rules that an agent of `version` lacks.
+
+    `reply` must be an error, or the reply to a reservation of a group of claims (gang scheduling).
+    """
+    unsupported_rules = [rule for rule in rules_in(args["options"]) if is_older(version, rule.since)]
+    if unsupported_rules and type(reply.get("err")) is dict:
+        return {**reply, "err": _add_upgrade_advice_to_error(reply["err"], version, unsupported_rules)}
+    if unsupported_rules and type(reply.get("ok")) is dict and reply["ok"].get("ok"):
+        return {**reply, "ok": _add_ignored_rules_warning(reply["ok"], version, unsupported_rules)}
     return reply
 
 
-def _with_advice(error: dict[str, Any], version: str, lacking: list[Rule]) -> dict[str, Any]:
-    """Rewords the refusal of an unknown option. The advice is in the message, because a waiting job shows no hint."""
+def _add_upgrade_advice_to_error(error: dict[str, Any], version: str, unsupported_rules: list[Rule]) -> dict[str, Any]:
+    """Rewords an agent's "unknown option" error to say which release the rejected placement rules need.
+
+    The advice goes into the message rather than the hint, because a waiting job displays no hint.
+    """
     path = from_wire(error).details.get("path")
-    refused = [rule for rule in lacking if path == f"options.{rule.keyword}" and not rule.was_ignored]
-    if not refused and path == "options.same":  # the empty `same` of `as_options` stands for these rules
-        refused = [rule for rule in lacking if rule.was_ignored]
+    refused = [rule for rule in unsupported_rules if path == f"options.{rule.keyword}" and not rule.was_ignored]
+    # The client sends an empty `same` option to make an old agent reject rules that it would otherwise silently ignore.
+    # So name those ignored rules instead of `same`.
+    if not refused and path == "options.same":
+        refused = [rule for rule in unsupported_rules if rule.was_ignored]
     if not refused:
         return error
     flags = " and ".join(rule.flag for rule in refused)
@@ -33,11 +45,14 @@ def _with_advice(error: dict[str, Any], version: str, lacking: list[Rule]) -> di
     return {**error, "msg": message, "hint": None}
 
 
-def _with_warning(answer: dict[str, Any], version: str, lacking: list[Rule]) -> dict[str, Any]:
-    """Programs have always been granted such groups, so the grant stays."""
-    keywords = " and ".join(rule.keyword for rule in lacking)
+def _add_ignored_rules_warning(response: dict[str, Any], version: str, unsupported_rules: list[Rule]) -> dict[str, Any]:
+    """Adds a warning to a granted reservation that the old agent has ignored some placement rules.
+
+    This is not an error, because existing programs have always been granted such reservations.
+    """
+    keywords = " and ".join(rule.keyword for rule in unsupported_rules)
     warning = (
         f"the agent of this node has the older release {version}, which ignores {keywords} among the copies of a group;"
-        f" upgrade it to {lacking[0].since}"
+        f" upgrade it to {unsupported_rules[0].since}"
     )
-    return {**answer, "warnings": [*answer.get("warnings", ()), warning]}
+    return {**response, "warnings": [*response.get("warnings", ()), warning]}

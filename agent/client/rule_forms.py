@@ -1,4 +1,7 @@
-"""Converts the value of a placement rule between the text of its flag and its form in a call's `options`."""
+"""Converts the value of a placement rule between its command-line text and its value in a call's `options`.
+
+Each rule in `placement_rules.RULES` has one of these converters as its `form`.
+"""
 
 from __future__ import annotations
 
@@ -7,37 +10,47 @@ from typing import Any
 
 from ..errors import UsageError
 
-# The same limits as in `shoal.placement`, which is not imported here. The agent checks them too.
+# Maximum weight of `--prefer` and maximum skew of `--spread`. These repeat the limits in `shoal.placement`, to avoid
+# importing that package. The agent also checks them.
 _MAX_WEIGHT = 1000
 _MAX_SKEW = 64
-# Limit of the digits in a number, because `int` raises ValueError for very long text.
-_DIGITS = 20
+# Maximum number of digits in a number, because `int` raises ValueError for very long text.
+_MAX_DIGITS = 20
 
 
 class RuleForm:
-    """The form of a rule whose value is one text. Subclasses describe the other forms."""
+    """Converts between a placement rule's command-line text and its value in a call's `options`.
+
+    This base class handles a rule whose value is a single string. Subclasses handle lists and dicts.
+    """
 
     is_repeatable: bool = False
     nodes_field: str = ""
-    """The field of the value that names the nodes which already run the work, if there is such a field."""
+    """The key in the rule's value that lists the nodes which already run the work. Empty if there is no such key."""
 
-    def parse(self, typed: Any) -> Any:
-        """Returns the value for the flag's text, or for all texts of a repeatable flag. Raises UsageError."""
-        return typed
+    def parse(self, flag_text: Any) -> Any:
+        """Converts a flag's command-line text to the rule's value. Raises UsageError if the text is invalid.
+
+        For a repeatable flag, `flag_text` is the list of the texts of all its occurrences.
+        """
+        return flag_text
 
     def texts(self, value: Any) -> list[str]:
-        """Returns the text for each use of the flag that gives this value. Defaults are left out."""
+        """Converts a rule's value back to command-line text, one string for each occurrence of the flag.
+
+        Parts that have their default value are omitted.
+        """
         return [str(value)]
 
     def named_nodes(self, value: Any) -> Sequence[str]:
-        """Returns the nodes in the value's `nodes_field`."""
+        """Returns the nodes that the rule's value lists as already running the work."""
         if not self.nodes_field:
             return ()
         return value.get(self.nodes_field) or ()
 
 
 class ListForm(RuleForm):
-    """A list of texts, one for each use of the flag."""
+    """Converts a repeatable flag, whose value is a list with one string for each occurrence of the flag."""
 
     is_repeatable = True
 
@@ -46,32 +59,32 @@ class ListForm(RuleForm):
 
 
 class NamesForm(ListForm):
-    """A list of names, which commas may separate too."""
+    """Converts a repeatable flag, each occurrence of which gives one name or several comma-separated names."""
 
-    def parse(self, typed: Sequence[str]) -> list[str]:
-        return [name.strip() for names in typed for name in names.split(",")]
+    def parse(self, flag_text: Sequence[str]) -> list[str]:
+        return [name.strip() for names in flag_text for name in names.split(",")]
 
 
 class AntiAffinityForm(RuleForm):
-    """`LABEL`."""
+    """Converts the text `LABEL` of the flag `--anti-affinity` to and from the dict `{"label": LABEL}`."""
 
     nodes_field = "apart_from"
 
-    def parse(self, typed: str) -> dict[str, Any]:
-        return {"label": typed}
+    def parse(self, flag_text: str) -> dict[str, Any]:
+        return {"label": flag_text}
 
     def texts(self, value: Any) -> list[str]:
         return [value["label"]]
 
 
 class SpreadForm(RuleForm):
-    """`LABEL` or `LABEL:SKEW`."""
+    """Converts the text `LABEL` or `LABEL:SKEW` of the flag `--spread` to and from a dict."""
 
     nodes_field = "placed"
 
-    def parse(self, typed: str) -> dict[str, Any]:
-        label, _, skew = typed.partition(":")
-        if skew and not _is_at_most(skew, _MAX_SKEW):
+    def parse(self, flag_text: str) -> dict[str, Any]:
+        label, _, skew = flag_text.partition(":")
+        if skew and not _is_whole_number_at_most(skew, _MAX_SKEW):
             raise UsageError(f"--spread: expected a SKEW from 1 to {_MAX_SKEW} in LABEL:SKEW, got {skew!r}")
         return {"label": label, "max_skew": int(skew or 1)}
 
@@ -82,30 +95,33 @@ class SpreadForm(RuleForm):
 
 
 class PreferenceForm(ListForm):
-    """`REQ` or `WEIGHT:REQ`. The two cannot be confused, because no label key begins with a digit."""
+    """Converts the texts `REQUIREMENT` or `WEIGHT:REQUIREMENT` of the flag `--prefer` to and from dicts.
 
-    def parse(self, typed: Sequence[str]) -> list[dict[str, Any]]:
-        return [_preference(text) for text in typed]
+    The two spellings cannot be confused, because no label key begins with a digit.
+    """
+
+    def parse(self, flag_text: Sequence[str]) -> list[dict[str, Any]]:
+        return [_parse_preference(text) for text in flag_text]
 
     def texts(self, value: Any) -> list[str]:
-        return [_preference_text(each["requirement"], each.get("weight")) for each in value]
+        return [_format_preference(entry["requirement"], entry.get("weight")) for entry in value]
 
 
-def _preference(text: str) -> dict[str, Any]:
+def _parse_preference(text: str) -> dict[str, Any]:
     weight, colon, requirement = text.partition(":")
     digits = weight.removeprefix("-")
     if not (colon and digits.isascii() and digits.isdigit()):
         return {"requirement": text}
-    if not _is_at_most(digits, _MAX_WEIGHT):
+    if not _is_whole_number_at_most(digits, _MAX_WEIGHT):
         raise UsageError(f"--prefer: expected a weight from -{_MAX_WEIGHT} to {_MAX_WEIGHT}, got {weight!r}")
     return {"requirement": requirement, "weight": int(weight)}
 
 
-def _preference_text(requirement: object, weight: int | None) -> str:
+def _format_preference(requirement: object, weight: int | None) -> str:
     if weight in (None, 1):
         return str(requirement)
     return f"{weight}:{requirement}"
 
 
-def _is_at_most(digits: str, maximum: int) -> bool:
-    return digits.isascii() and digits.isdigit() and len(digits) <= _DIGITS and int(digits) <= maximum
+def _is_whole_number_at_most(digits: str, maximum: int) -> bool:
+    return digits.isascii() and digits.isdigit() and len(digits) <= _MAX_DIGITS and int(digits) <= maximum

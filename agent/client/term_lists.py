@@ -1,7 +1,8 @@
-"""Converts serialised requirements (the lists that `to_wire()` returns) back to text, for agents before 0.16.
+"""Converts serialised requirements (the lists that `to_wire()` returns) back to text, for older agents.
 
-Since 0.16, a condition such as `price<=0.5` or `nvidia_driver=535` is serialised as a `FormTerm`, which older agents
-cannot read. Those agents do accept the same condition as text, and interpret it by the rules of their own release.
+Since shoal 0.16, a condition such as `price<=0.5` or `nvidia_driver=535` is serialised as a `FormTerm`, which older
+agents cannot read. Those agents do accept the same condition as text, and interpret it by the rules of their own
+release.
 """
 
 from __future__ import annotations
@@ -11,25 +12,29 @@ from typing import Any
 from ..late_imports import lazy_import
 
 
-def with_texts(value: Any) -> Any:
-    """Returns a call's `task` or `options`, with each requirement that contains a `FormTerm` converted to text."""
-    if not hasattr(value, "keys"):
-        return value
-    fields = dict(value)
+def with_texts(task_or_options: Any) -> Any:
+    """Returns a call's `task` or `options`, with the requirements that older agents cannot read converted to text.
+
+    These are the serialised requirements that contain a `FormTerm`, a kind of condition that was added in shoal 0.16.
+    """
+    if not hasattr(task_or_options, "keys"):
+        return task_or_options
+    fields = dict(task_or_options)
     if "requirement" in fields:
-        fields["requirement"] = _text(fields["requirement"])
+        fields["requirement"] = _requirement_to_text_if_needed(fields["requirement"])
     if type(fields.get("fallbacks")) is list:
-        fields["fallbacks"] = [_text(fallback) for fallback in fields["fallbacks"]]
+        fields["fallbacks"] = [_requirement_to_text_if_needed(fallback) for fallback in fields["fallbacks"]]
     if type(fields.get("prefer")) is list:
-        fields["prefer"] = [_text(with_texts(preference)) for preference in fields["prefer"]]
+        fields["prefer"] = [_requirement_to_text_if_needed(with_texts(preference)) for preference in fields["prefer"]]
     return fields
 
 
-def _text(requirement: Any) -> Any:
+def _requirement_to_text_if_needed(requirement: Any) -> Any:
     if type(requirement) not in (list, tuple) or "by_form" not in repr(requirement):
         return requirement
-    library = lazy_import("shoal.capabilities")
+    capabilities = lazy_import("shoal.capabilities")
     try:
-        return str(library.PlacementRequirement.from_wire(requirement))
-    except library.CapabilityError:  # send an invalid list unchanged, so that the agent reports the error
+        return str(capabilities.PlacementRequirement.from_wire(requirement))
+    # Send an invalid requirement unchanged, so that the agent reports the error.
+    except capabilities.CapabilityError:
         return requirement

@@ -1,4 +1,7 @@
-"""Runs blocking work for a task, in a thread of its own. The thread pools of the loops belong to the program."""
+"""Runs blocking work for an async task in a dedicated thread.
+
+The thread pools of asyncio and trio are not used, because they belong to the user's program.
+"""
 
 from __future__ import annotations
 
@@ -11,13 +14,16 @@ _Result = TypeVar("_Result")
 
 
 def in_thread(name: str, work: Callable[[], _Result]) -> Future[_Result]:
-    """Starts the work. A task waits for the outcome with `HostLoop.result`."""
+    """Starts `work` in a new daemon thread, and returns a future for its result or exception.
+
+    An async task can wait for the future with `HostLoop.wait_for_result`.
+    """
     outcome = Future[_Result]()
 
     def run() -> None:
         try:
             outcome.set_result(work())
-        except BaseException as error:  # noqa: BLE001 - the task that waits raises it
+        except BaseException as error:  # noqa: BLE001 - re-raised in the task that waits for the future
             outcome.set_exception(error)
 
     threading.Thread(target=run, name=name, daemon=True).start()

@@ -1,7 +1,8 @@
-"""`EventLoop`: all that the async clients need from asyncio or trio.
+"""Defines `EventLoop`, the interface to everything that the async clients need from asyncio or trio.
 
-The two libraries differ most in cancellation. asyncio raises it once, so the cleanup of a cancelled task can wait. trio
-raises it at every wait, so such cleanup needs a `shield`. anyio, which FastAPI uses, does the same on asyncio.
+The two libraries differ most in cancellation. asyncio cancels a task once, so the task's cleanup can still await. trio
+raises its cancellation again at every await, so such cleanup needs `EventLoop.shield`. anyio, which FastAPI uses, gives
+asyncio programs the same behaviour as trio.
 """
 
 from __future__ import annotations
@@ -22,16 +23,16 @@ class SocketWriter(Protocol):
     """The sending side of a connected socket."""
 
     def write(self, data: bytes) -> None:
-        """Sends or buffers all the data. It never waits, so a cancellation cannot cut a frame in two."""
+        """Sends or buffers all the data. Never waits, so a cancellation cannot leave a message half sent."""
         ...
 
     def abort(self) -> None:
-        """Drops the buffered data, and closes the socket by the loop's next turn."""
+        """Discards the unsent data, and closes the socket no later than the event loop's next iteration."""
         ...
 
 
 class SocketListener(Protocol):
-    """The callbacks of a connected socket, in the order in which the loop calls them."""
+    """The callbacks that receive a socket's events, listed in the order in which the event loop calls them."""
 
     def connection_made(self, writer: SocketWriter) -> None: ...
     def data_received(self, data: bytes) -> None: ...
@@ -39,25 +40,28 @@ class SocketListener(Protocol):
 
 
 class LoopTask(Protocol):
-    """A task that `EventLoop.spawn` has started."""
+    """A handle to a background task of asyncio or trio, as `EventLoop.spawn` returns it."""
 
     def is_done(self) -> bool: ...
 
     def cancel(self) -> None:
-        """Cancels the task. A task that has not begun still runs until its first wait, so its cleanup runs too."""
+        """Cancels the task. A task that has not started yet still runs until its first await, so its cleanup runs."""
         ...
 
     async def join(self, timeout: float) -> None:
-        """Waits for the task, even if the caller was cancelled. Cancels the task after `timeout` seconds."""
+        """Waits for the task to finish, even if the caller was cancelled. Cancels the task after `timeout` seconds."""
         ...
 
 
 class EventLoop(ABC):
-    """A running event loop. Only `call_soon` may be called from another thread."""
+    """A running event loop of asyncio or trio. Only the method `call_soon` may be called from another thread."""
 
     is_trio: bool
     identity: tuple[int, object]
-    """The process id and the library's own loop object. Tasks and sockets are useless under another identity."""
+    """The process id and the underlying asyncio loop or trio token.
+
+    Tasks and sockets work only in the process and the loop that created them, so users of a loop compare this value.
+    """
 
     @abstractmethod
     def time(self) -> float: ...
@@ -67,15 +71,21 @@ class EventLoop(ABC):
 
     @abstractmethod
     async def checkpoint(self) -> None:
-        """Lets a call that need not wait be cancelled, and other tasks run, if the library's programs expect that."""
+        """Under trio, checks for cancellation and lets other tasks run. Under asyncio, does nothing.
+
+        trio programs expect such a checkpoint even from an async call that does not need to wait.
+        """
 
     @abstractmethod
     def timeout(self, seconds: float | None) -> AbstractAsyncContextManager[object]:
-        """Cancels the block after this time, and raises TimeoutError. None: without limit."""
+        """Returns a context manager that cancels its block after `seconds`, and then raises TimeoutError.
+
+        None means no timeout.
+        """
 
     @abstractmethod
     def shield(self) -> AbstractContextManager[object]:
-        """Lets a cancelled task wait during the block."""
+        """Returns a context manager inside which a task that has been cancelled can still await."""
 
     @abstractmethod
     def new_event(self) -> AsyncEvent: ...
@@ -85,18 +95,22 @@ class EventLoop(ABC):
 
     @abstractmethod
     def call_soon(self, call: Callable[[], object]) -> None:
-        """Makes the loop call a function. Raises RuntimeError if the loop has ended."""
+        """Schedules a function to run in the event loop, from any thread. Raises RuntimeError if the loop has ended."""
 
     @abstractmethod
     def spawn(self, work: Callable[[], Awaitable[None]], context: Context | None = None) -> LoopTask:
-        """Starts a task, by default in a copy of the caller's context. An exception of the task is logged.
+        """Starts a background task, by default in a copy of the caller's context. Its exceptions are logged.
 
-        The task has no nursery or task group, which would wrap the exceptions of the program's block.
+        The task belongs to no nursery or task group, because those would wrap the exceptions of the user's `async with`
+        block in an exception group.
         """
 
     @abstractmethod
     async def attach(self, sock: socket.socket, listener: SocketListener) -> None:
-        """Takes over a connected, non-blocking socket. Returns after `listener.connection_made`."""
+        """Takes ownership of a connected, non-blocking socket, and delivers the socket's events to `listener`.
+
+        Returns after `listener.connection_made` has been called.
+        """
 
     async def wait_at_most(self, seconds: float, event: AsyncEvent) -> None:
         with contextlib.suppress(TimeoutError):

@@ -1,6 +1,7 @@
-"""The `EventLoop` of trio. It is imported only in a trio task.
+"""Implements the `EventLoop` interface for trio. This module is imported only from inside a trio task.
 
-Its tasks are system tasks, so a client needs no nursery, and `trio.run` ends those of a client that was left open.
+Background tasks are started as trio system tasks. So a client needs no nursery, and `trio.run` cancels the tasks of a
+client that was left open.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ _log = logging.getLogger("shoal.client")
 
 
 class TrioLoop(EventLoop):
-    """The trio loop that runs in this thread."""
+    """An adapter for the trio loop that runs in this thread."""
 
     is_trio: bool = True
 
@@ -70,6 +71,8 @@ class TrioLoop(EventLoop):
 
 
 class _TrioTask:
+    """Runs an async function as a trio system task, and implements the `LoopTask` interface for that task."""
+
     def __init__(self, work: Callable[[], Awaitable[None]], context: Context | None = None) -> None:
         self._scope = trio.CancelScope()
         self._done = trio.Event()
@@ -79,7 +82,7 @@ class _TrioTask:
         try:
             with self._scope:
                 await work()
-        except Exception:  # noqa: BLE001 - the exception of a system task would end the whole program
+        except Exception:  # noqa: BLE001 - an exception that escapes a trio system task would crash the whole program
             _log.exception("a background task of a client failed")
         finally:
             self._done.set()
@@ -99,22 +102,22 @@ class _TrioTask:
 
 
 class _TrioSocket:
-    """A `SocketWriter`, with a task that reads for the listener.
+    """A connected socket under trio, with a background task that passes received data to a listener.
 
-    Callers write straight to the socket, which saves a turn of the loop for each call. Only while the socket's buffer
-    is full, a second task sends the rest.
+    `write` sends directly on the socket, which saves one iteration of the event loop for each call. If the socket's
+    buffer is full, a second background task sends the remaining bytes.
     """
 
     def __init__(self, sock: socket.socket, listener: SocketListener) -> None:
         self._socket = sock
         self._listener = listener
         self._unsent = bytearray()
-        """The bytes that the socket has not taken yet. While there are any, `_send_rest` runs."""
+        """The bytes that did not fit into the socket's buffer. A background task sends them while there are any."""
         _TrioTask(self._receive)
 
     @property
     def _is_open(self) -> bool:
-        """False after `abort`, and in a forked child."""
+        """False once the socket has been closed, either by `abort` or because this process is a forked child."""
         return self._socket.fileno() >= 0
 
     @trio.lowlevel.enable_ki_protection
@@ -122,9 +125,9 @@ class _TrioSocket:
         is_congested = bool(self._unsent)
         self._unsent += data
         if not is_congested:
-            self._send_some()
+            self._send_without_blocking()
             if self._unsent:
-                _TrioTask(self._send_rest)
+                _TrioTask(self._flush_unsent_bytes)
 
     @trio.lowlevel.enable_ki_protection
     def abort(self) -> None:
@@ -132,24 +135,27 @@ class _TrioSocket:
             trio.lowlevel.notify_closing(self._socket)
             self._socket.close()
 
-    def _send_some(self) -> None:
+    def _send_without_blocking(self) -> None:
+        """Sends as many of the buffered bytes as the socket accepts without blocking."""
         try:
             del self._unsent[: self._socket.send(self._unsent)]
         except BlockingIOError:
             pass
         except OSError:
-            # `_receive` reports the end, after it has read any reason that the peer gave.
+            # Do not report the failure here. The receiving task reports the lost connection, after it has read any
+            # error message that the peer sent.
             self._unsent.clear()
             with contextlib.suppress(OSError):
                 self._socket.shutdown(socket.SHUT_RDWR)
 
-    async def _send_rest(self) -> None:
+    async def _flush_unsent_bytes(self) -> None:
         with contextlib.suppress(trio.ClosedResourceError):
             while self._unsent and self._is_open:
                 await trio.lowlevel.wait_writable(self._socket)
-                self._send_some()
+                self._send_without_blocking()
 
     async def _receive(self) -> None:
+        """Passes incoming data to the listener until the connection ends, then closes the socket and reports the loss."""
         try:
             while self._is_open:
                 await trio.lowlevel.wait_readable(self._socket)
@@ -161,7 +167,8 @@ class _TrioSocket:
                     break
                 self._listener.data_received(data)
         except (OSError, trio.ClosedResourceError):
-            pass  # callers get one error for every reason
+            # Discard the cause, because callers get the same error however the connection was lost.
+            pass
         finally:
             self.abort()
             self._listener.connection_lost()
