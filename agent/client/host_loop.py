@@ -52,11 +52,12 @@ class HostLoop:
     def run(self, awaitable: Awaitable[object], first: Callable[[], object] | None = None) -> object:
         """Runs an awaitable as a task of the event loop, blocks the calling thread, and returns the result.
 
-        Call this only from a thread other than the loop's. The task calls `on_task_start` first. It sees the context
-        variables that were set when this object was created, overlaid with those of the calling thread. Raises
+        Call this only from a thread other than the loop's. The task begins by calling `on_task_start`. Raises
         AgentClosed if `cancel` or `close` prevents or interrupts the task.
         """
-        outcome, context = Future[object](), self._context.copy()
+        outcome = Future[object]()
+        # Give the task the context variables from this object's creation, overlaid with those of the calling thread.
+        context = self._context.copy()
         for variable, value in contextvars.copy_context().items():
             context.run(variable.set, value)
 
@@ -73,6 +74,7 @@ class HostLoop:
             if not self._is_closed:
                 self._tasks[outcome] = self._loop.spawn(await_and_store_outcome, context)
                 return
+            # Close the unused coroutine, so that Python does not warn that it was never awaited.
             if isinstance(awaitable, Coroutine):
                 awaitable.close()
             outcome.set_exception(AgentClosed(_BLOCK_ENDED_MESSAGE))

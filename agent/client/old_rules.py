@@ -32,16 +32,19 @@ def _add_upgrade_advice_to_error(error: dict[str, Any], version: str, unsupporte
 
     The advice goes into the message rather than the hint, because a waiting job displays no hint.
     """
-    path = from_wire(error).details.get("path")
-    refused = [rule for rule in unsupported_rules if path == f"options.{rule.keyword}" and not rule.was_ignored]
+    rejected_argument = from_wire(error).details.get("path")
+    rejected_rules = [
+        rule for rule in unsupported_rules if rejected_argument == f"options.{rule.keyword}" and not rule.was_ignored
+    ]
     # The client sends an empty `same` option to make an old agent reject rules that it would otherwise silently ignore.
     # So name those ignored rules instead of `same`.
-    if not refused and path == "options.same":
-        refused = [rule for rule in unsupported_rules if rule.was_ignored]
-    if not refused:
+    if not rejected_rules and rejected_argument == "options.same":
+        rejected_rules = [rule for rule in unsupported_rules if rule.was_ignored]
+    if not rejected_rules:
         return error
-    flags = " and ".join(rule.flag for rule in refused)
-    message = f"the agent of this node has the older release {version}; upgrade it to {refused[0].since} for {flags}"
+    flags = " and ".join(rule.flag for rule in rejected_rules)
+    needed_release = rejected_rules[0].since
+    message = f"the agent of this node has the older release {version}; upgrade it to {needed_release} for {flags}"
     return {**error, "msg": message, "hint": None}
 
 

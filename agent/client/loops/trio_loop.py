@@ -155,7 +155,7 @@ class _TrioSocket:
                 self._send_without_blocking()
 
     async def _receive(self) -> None:
-        """Passes incoming data to the listener until the connection ends, then closes the socket and reports the loss."""
+        """Passes incoming data to the listener. When the connection ends, closes the socket and tells the listener."""
         try:
             while self._is_open:
                 await trio.lowlevel.wait_readable(self._socket)
