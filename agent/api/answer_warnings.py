@@ -1,6 +1,7 @@
-"""Adds the value warnings of a requirement to an answer.
+"""Adds warnings to a response about values in a requirement that probably do not mean what the user intends.
 
-Only calls import this module. It loads the review of requirements, which an agent without queries does not need.
+Only the modules in `calls/` import this module. It loads the code that reviews requirements, which an agent does not
+need until it gets a query.
 """
 
 from __future__ import annotations
@@ -12,13 +13,14 @@ from ...placement.request.options import NO_OPTIONS
 from ..protocol.frames import Answer
 
 
-def with_value_warnings(answer: Answer, view: View, requirement: PlacementRequirement) -> Answer:
-    """Returns the answer with the value warnings of the requirement, if there are any.
+def with_value_warnings(response: Answer, view: View, requirement: PlacementRequirement) -> Answer:
+    """Returns the response with warnings about values in the requirement that are probably mistakes.
 
-    They are added to `warnings`, and also form the field `value_warnings`, which a client logs if its result is a list.
+    The warnings go into the field `warnings`, and also into a separate field, `value_warnings`. A client method that
+    returns only a list logs that separate field.
     """
     texts = value_warnings(view, requirement, NO_OPTIONS)
     if not texts:
-        return answer
-    warnings = dict.fromkeys((*texts, *answer.get("warnings", ())))
-    return {**answer, "warnings": list(warnings), "value_warnings": list(texts)}
+        return response
+    warnings = dict.fromkeys((*texts, *response.get("warnings", ())))
+    return {**response, "warnings": list(warnings), "value_warnings": list(texts)}

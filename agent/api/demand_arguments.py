@@ -1,4 +1,8 @@
-"""The arguments of a demand, which several calls share: `cpus`, `memory`, `gpus`, `gpu_memory`, `resources`."""
+"""The arguments with which several API calls request resources.
+
+These are `cpus`, `memory`, `gpus`, `gpu_memory` and `resources`. Together they are called a demand. `resources`
+requests counters: named resources that a node declares in its configuration.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,10 @@ DEMAND = tuple(Argument(name, check, default=None) for name, check in DEMAND_ARG
 
 
 def demand_in(arguments: Mapping[str, Any], view: View) -> Demand | None:
-    """Returns the demand of a call; None if it has none. Raises BadArgument for a counter that no node has."""
+    """Returns the resources that the arguments of an API call request, or None if they request none.
+
+    Raises BadArgument if they request a named resource that no node has.
+    """
     demand = demand_from_arguments(arguments)
     if demand:
         check_counters(demand, view)
@@ -32,21 +39,31 @@ def _counters(record: NodeRecord) -> tuple[str, ...]:
 
 
 def check_counters(demand: Demand, view: View) -> None:
+    """Raises BadArgument if `demand` requests a named resource that no node in the cluster declares."""
     if not demand.counters:
         return
-    known = {
+    known_names = {
         name
         for names in view.index.group_cached(view.index.facets.nodes_with_record, "counters", _counters)
         for name in names
     }
     for name, _ in demand.counters:
-        if name not in known:
-            others = f"the cluster has {', '.join(sorted(known))}" if known else "a node declares one under [resources]"
-            raise refuse(f"resources.{name}", f"{UNKNOWN_RESOURCE} {name!r}", did_you_mean(name, known) or others)
+        if name not in known_names:
+            fallback_hint = (
+                f"the cluster has {', '.join(sorted(known_names))}"
+                if known_names
+                else "a node declares one under [resources]"
+            )
+            raise refuse(
+                f"resources.{name}", f"{UNKNOWN_RESOURCE} {name!r}", did_you_mean(name, known_names) or fallback_hint
+            )
 
 
 def task_in(arguments: Mapping[str, Any], view: View) -> Task | None:
-    """Returns the task of a call together with its demand; None if the call has neither."""
+    """Returns the argument `task`, with the resources that the call's other arguments request added to it.
+
+    Returns None if the call has no task and requests no resources.
+    """
     task: Task | None = arguments["task"]
     demand = demand_in(arguments, view)
     return task if demand is None else attrs.evolve(task or Task(), demand=demand)

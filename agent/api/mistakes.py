@@ -15,32 +15,35 @@ from .arguments import Signature
 
 log: Log = Log("shoal.api")
 
-# The names that other protocols use for the field `args`. Other unknown fields get no warning, because a later release
-# may define them.
-_GUESSES_FOR_ARGS = ("params", "arguments", "kwargs")
+# The names that other RPC protocols use for the request field `args`. A request with one of these fields gets a
+# warning. Other unknown fields get no warning, because a later release may define them.
+_WRONG_NAMES_FOR_ARGS = ("params", "arguments", "kwargs")
 _FRAME_FIELDS = ("id", "call", "args", "deadline_ms", "compact")
 
 
 def review_labels(labels: object) -> tuple[str, ...]:
-    """Returns a warning if `labels`, which should list label keys, contains a condition such as `rack=b`.
+    """Returns a warning if the argument `labels`, which should list label keys, has a condition such as `rack=b`.
 
-    The first such mistake is also written to the agent's log.
+    The first time that any client makes this mistake, it is also written to the agent's log.
     """
     warnings = labels_warnings(labels)
     if warnings:
-        _log_once()
+        _log_labels_mistake_once()
     return warnings
 
 
 @functools.cache
-def _log_once() -> None:
+def _log_labels_mistake_once() -> None:
     log.warning("api.labels_misread", hint=LABELS_SELECT_NO_NODES)
 
 
 def misplaced_arguments(message: Mapping[str, Any], call: Signature) -> str:
-    """Returns a warning if a socket request without `args` seems to have arguments elsewhere; otherwise ""."""
+    """Returns a warning if a request seems to have its arguments at the top level, and not in the field `args`.
+
+    Otherwise returns an empty string. Use this function only for a request whose `args` is missing or empty.
+    """
     declared = (argument.name for argument in call.arguments if argument.name not in _FRAME_FIELDS)
-    misplaced = [name for name in _GUESSES_FOR_ARGS if message.get(name)]
+    misplaced = [name for name in _WRONG_NAMES_FOR_ARGS if message.get(name)]
     misplaced += (name for name in declared if name in message)
     if not misplaced:
         return ""

@@ -1,12 +1,15 @@
-"""Limits the time that all clients together use in each turn of the event loop.
+"""Limits the time that all clients together use in each iteration of the event loop.
 
-With a limit for each connection, 200 busy clients would delay gossip by 0.4 s, and other nodes would suspect this node.
-So all connections share one time slice. When the slice is used up, further work waits: the users take turns, and the
-connections of one user wait in order. So a thousand connections of one user delay an administrator by one turn. Gossip
-and timers run between two turns. The connections of `socket` and `http` do their work through `Turns.take`.
+With a separate limit for each connection, 200 busy clients would delay gossip by 0.4 s, and other nodes would suspect
+that this node has failed. So all connections share one time slice per iteration. When the slice is used up, further
+work is queued. The queue is round-robin by user, and first-in, first-out among the connections of one user. A thousand
+connections of one user therefore delay an administrator by only one iteration. Gossip and timers run between two
+slices.
 
-Each slice is filled with waiting work. With one piece of work per turn, a starved agent, whose turns are long, would
-serve fewer calls with a queue than without one, and the queue would never drain.
+Each slice runs as much queued work as fits. If it ran only one piece of work, an agent that is starved of CPU, and
+whose iterations are long, would serve fewer calls with a queue than without. The queue would then never drain.
+
+The connections in `socket` and `http` do their work through `FairScheduler.run_in_turn`.
 """
 
 from __future__ import annotations
@@ -20,8 +23,8 @@ import trio
 
 T = TypeVar("T")
 
-# Limit in seconds of client work per turn of the event loop. The shortest probe deadline allows a delay of 40 ms, and
-# other tasks share each turn.
+# Maximum time in seconds to spend on client requests in one iteration of the event loop. The shortest deadline of a
+# gossip probe tolerates a delay of 40 ms, and other tasks also need time in each iteration.
 SLICE_SECONDS = 0.002
 
 
@@ -47,13 +50,17 @@ class ByUser(Generic[T]):
             items = self._items.pop(uid)
             item = items.popleft()
             if items:
-                self._items[uid] = items  # moves this user to the end of the rotation
+                # Reinsert the user, which moves the user to the end of the rotation.
+                self._items[uid] = items
             yield item
 
 
 @attrs.define
 class _QueuedWork:
-    """Work that waits for a slice. `Turns.run` does it, stores its `result` or `error`, and then sets `done`."""
+    """A client's work that waits for its share of event-loop time.
+
+    The scheduler runs `work`, stores its `result` or `error`, and then sets `done`.
+    """
 
     work: Callable[[], object]
     result: Any = None
@@ -62,20 +69,21 @@ class _QueuedWork:
 
 
 class Turns:
-    """Shares event-loop time fairly among an agent's clients. `run` must be running while `take` is used."""
+    """Shares event-loop time fairly among an agent's clients. A background task must be running the method `run`."""
 
     def __init__(self) -> None:
-        self._spent = 0.0
+        self._slice_used_s = 0.0
         self._waiting = ByUser[_QueuedWork]()
         self._wanted = trio.Event()
 
     async def take(self, uid: int, work: Callable[[], T]) -> T:
-        """Runs `work`, which must not wait, when it is this user's turn. Without other clients that is at once.
+        """Runs the synchronous function `work` when it is the turn of the user `uid`, and returns its result.
 
-        Work that has to wait runs in the task of `run`, and not at all if the caller is cancelled before its turn.
+        If no other work is queued and the current time slice is not used up, `work` runs at once. Otherwise it runs
+        later, in the scheduler's task. It does not run at all if the calling task is cancelled first.
         """
-        if self._spent < SLICE_SECONDS and not self._waiting:
-            return self._charge(work)
+        if self._slice_used_s < SLICE_SECONDS and not self._waiting:
+            return self._run_and_charge_time(work)
         queued = _QueuedWork(work)
         self._waiting.put(uid, queued)
         self._wanted.set()
@@ -84,36 +92,37 @@ class Turns:
             raise queued.error
         return queued.result
 
-    def _charge(self, work: Callable[[], T]) -> T:
-        """Runs `work`, and charges its time to the current slice."""
-        began = trio.current_time()
+    def _run_and_charge_time(self, work: Callable[[], T]) -> T:
+        """Runs `work`, and adds its duration to the time used in the current time slice."""
+        started_at = trio.current_time()
         try:
             return work()
         finally:
-            self._spent += trio.current_time() - began
-            if self._spent >= SLICE_SECONDS:
+            self._slice_used_s += trio.current_time() - started_at
+            if self._slice_used_s >= SLICE_SECONDS:
                 self._wanted.set()
 
     @trio.lowlevel.enable_ki_protection
     async def run(self) -> None:
-        """Starts a new slice in each turn of the loop, while clients wait."""
+        """Runs queued client work until cancelled, for one time slice in each iteration of the event loop."""
         while True:
             await self._wanted.wait()
             self._wanted = trio.Event()
-            while self._spent >= SLICE_SECONDS or self._waiting:
+            while self._slice_used_s >= SLICE_SECONDS or self._waiting:
                 await trio.lowlevel.checkpoint()
-                self._spent = 0.0
-                self._fill_slice()
+                self._slice_used_s = 0.0
+                self._run_queued_work()
 
-    def _fill_slice(self) -> None:
-        """Does waiting work until the slice is used up."""
+    def _run_queued_work(self) -> None:
+        """Runs queued client work until the queue is empty or the current time slice is used up."""
         for queued in self._waiting.drain():
-            if not queued.done.statistics().tasks_waiting:  # its client is gone
+            # Skip work that no task waits for any more, because its client has gone.
+            if not queued.done.statistics().tasks_waiting:
                 continue
             try:
-                queued.result = self._charge(queued.work)
+                queued.result = self._run_and_charge_time(queued.work)
             except Exception as error:  # noqa: BLE001 - `take` raises it in the client's task
                 queued.error = error
             queued.done.set()
-            if self._spent >= SLICE_SECONDS:
+            if self._slice_used_s >= SLICE_SECONDS:
                 return

@@ -1,1 +1,1 @@
-"""The Unix socket of the local API: listener, connections, running requests."""
+"""The server for the local API's Unix socket: its listener, its connections, and their running requests."""

@@ -1,8 +1,10 @@
 """Socket activation: takes over the local socket from systemd (sd_listen_fds(3)), and checks its type and path.
 
-The socket stays when the agent restarts, so that clients wait for the new agent instead of being refused. systemd owns
-the file: this module neither binds it again nor removes it. `daemon.process` takes the socket; an embedded agent must
-not, because inherited sockets belong to its host program.
+The socket stays open when the agent restarts, so that clients wait for the new agent instead of being refused. systemd
+owns the socket file, so this module neither rebinds nor removes it.
+
+`daemon.process` takes the socket. An embedded agent must not take it, because inherited sockets belong to its host
+program.
 """
 
 from __future__ import annotations
@@ -27,36 +29,41 @@ _HINT = "compare ListenStream= of shoal.socket (systemctl cat shoal.socket) with
 
 @attrs.define
 class ActivatedListener(Listening):
-    """A listening socket that systemd passed. systemd keeps the socket and its file after `close`.
+    """A listening socket that systemd passed to the agent. systemd keeps the socket and its file after `close`.
 
-    `group` is None when the file does not belong to the wanted group.
+    `group` is None if the socket file does not belong to the configured Unix group.
     """
 
     _file: tuple[int, int]
 
     @property
     def is_lost(self) -> bool:
-        """True if the path no longer leads to this socket."""
+        """True if the socket file was deleted or replaced, so that its path no longer leads to this socket."""
         return self.sock.fileno() >= 0 and file_identity(self.path) != self._file
 
     def find_group(self) -> bool:
-        """Returns True if the missing group exists now, and the socket belongs to it."""
-        found = group_id(self.missing_group)
-        if found is None or Path(self.path).stat().st_gid != found:
+        """Repeats the lookup of the configured Unix group, which did not exist earlier.
+
+        Returns True, and records the group, if the group exists now and owns the socket file.
+        """
+        gid = group_id(self.missing_group)
+        if gid is None or Path(self.path).stat().st_gid != gid:
             return False
-        self.group: int | None = found
+        self.group: int | None = gid
         self.missing_group: str = ""
         return True
 
     def rebind(self) -> NoReturn:
-        """Raises ShoalError: only systemd can make its socket again."""
+        """Always raises ShoalError, because only systemd can recreate a socket that systemd created."""
         raise ShoalError(
             f"{self.path} is gone, and only systemd can create it again", hint="systemctl restart shoal.socket"
         )
 
 
 def take_activated(environment: MutableMapping[str, str] = os.environ) -> socket.socket | None:
-    """Takes the socket that systemd passed to this process, if any; child processes do not inherit it.
+    """Returns the listening socket that systemd passed to this process, or None if it passed no socket.
+
+    Child processes inherit neither the socket nor the `LISTEN_*` environment variables.
 
     Raises:
         BadConfiguration: systemd passed anything other than exactly one listening Unix stream socket.
@@ -72,8 +79,8 @@ def take_activated(environment: MutableMapping[str, str] = os.environ) -> socket
         raise BadConfiguration(
             f"descriptor {_FIRST} from systemd is not a socket: {error.strerror}", hint=_HINT
         ) from error
-    listens = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN)
-    if (sock.family, sock.type, bool(listens)) != (socket.AF_UNIX, socket.SOCK_STREAM, True):
+    is_listening = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN)
+    if (sock.family, sock.type, bool(is_listening)) != (socket.AF_UNIX, socket.SOCK_STREAM, True):
         sock.close()
         raise BadConfiguration("the socket that systemd passed is not a listening Unix stream socket", hint=_HINT)
     sock.set_inheritable(False)
@@ -82,20 +89,26 @@ def take_activated(environment: MutableMapping[str, str] = os.environ) -> socket
 
 
 def activated_listener(sock: socket.socket, path: str, group: str) -> ActivatedListener:
-    """Serves `path` on a duplicate of the activated socket, so that the socket outlives an agent that cannot start.
+    """Returns a listener for the socket that systemd passed, after checking that the socket is bound to `path`.
+
+    The listener uses a duplicate of the descriptor, so that the socket stays open if the agent fails to start.
 
     Raises:
         BadConfiguration: `path` does not lead to this socket.
     """
-    bound = sock.getsockname()
-    file = file_identity(path)
-    if bound != path or file is None:
+    bound_path = sock.getsockname()
+    file_id = file_identity(path)
+    if bound_path != path or file_id is None:
         raise BadConfiguration(
-            f"systemd listens on {bound or 'no path'}, but api.socket is {path or 'off'}", hint=_HINT
+            f"systemd listens on {bound_path or 'no path'}, but api.socket is {path or 'off'}", hint=_HINT
         )
-    wanted = group_id(group)
-    owner = Path(path).stat().st_gid
-    missing = group if wanted is None else ""
+    configured_gid = group_id(group)
+    file_gid = Path(path).stat().st_gid
+    missing_group = group if configured_gid is None else ""
     return ActivatedListener(
-        path, close_socket_in_children(sock.dup()), wanted if owner == wanted else None, missing, file
+        path,
+        close_socket_in_children(sock.dup()),
+        configured_gid if file_gid == configured_gid else None,
+        missing_group,
+        file_id,
     )

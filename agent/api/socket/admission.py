@@ -1,8 +1,9 @@
-"""Decides which connections are accepted: a total limit, a share for each user, and a reserve for administrators.
+"""Decides which client connections are accepted.
 
-All servers of one agent use the same `Admission`, because they share the descriptors of the process.
+There is a total limit, a quota for each user, and some reserved connections for administrators. All servers of one
+agent share one `ConnectionLimiter`, because they share the file descriptors of the process.
 
-`server` calls `admit` for each new connection.
+The module `server` calls `admit` for each new connection.
 """
 
 from __future__ import annotations
@@ -15,26 +16,28 @@ import trio
 from ...callers.caller import Caller, Level
 from ...callers.shares import Shares
 
-# Limit of connections. One user can have half of them, enough for a runtime with 4096 workers. Each connection needs a
-# descriptor and about 8 KiB.
+# Maximum number of client connections. One user can have half of them, which is enough for a runtime such as Ray with
+# 4096 workers. Each connection needs a file descriptor and about 8 KiB.
 CONNECTIONS = 8192
 # Additional connections for root and the agent's user, so that an operator can always connect.
 RESERVED = 64
-# Descriptors that are kept for everything else: gossip, files, detection, libraries.
+# Number of file descriptors that client connections must leave free for gossip, files, hardware detection and
+# libraries.
 OTHER_DESCRIPTORS = 256
-# Lower bound of the connection limit, even with few descriptors. The server survives running out of descriptors.
+# The connection limit never falls below this number, even if the process has few file descriptors. This is safe because
+# the server survives running out of descriptors.
 FEWEST = 64
-# Age in seconds from which a connection may be evicted to admit an administrator. A younger connection may be in the
-# middle of its call.
-SETTLED_SECONDS = 1.0
+# Minimum age in seconds of a connection that is preferred for eviction when an administrator needs a slot. A younger
+# connection may be in the middle of its call.
+MIN_EVICTION_AGE_SECONDS = 1.0
 
 
 @attrs.define(eq=False)
 class AdmittedClient:
-    """One accepted connection.
+    """One accepted client connection.
 
-    `scope`: cancel it to close the connection. `since`: trio's time of admission. `is_evicted`: the connection was
-    evicted to admit an administrator.
+    Cancelling `scope` closes the connection. `since` is the time of admission on trio's clock. `is_evicted` is True if
+    the connection was closed to make room for an administrator.
     """
 
     uid: int
@@ -44,10 +47,10 @@ class AdmittedClient:
 
 
 class Admission:
-    """The connections of one agent by user, oldest first."""
+    """Tracks the client connections of one agent by user, and enforces the limits on their number."""
 
     def __init__(self, limit: int | None = None) -> None:
-        """`limit`: total of connections; by default as many as the descriptors of this process allow."""
+        """Allows `limit` connections in total. The default is derived from the process's file descriptor limit."""
         self._shares = Shares(connection_limit() if limit is None else limit)
         self._admitted: dict[int, dict[AdmittedClient, None]] = {}
 
@@ -60,17 +63,16 @@ class Admission:
         return self._shares.held
 
     def admit(self, caller: Caller, now: float) -> AdmittedClient | None:
-        """Returns a slot for the connection, or None. Release the slot with `leave`.
+        """Returns a slot for a new connection, or None if a limit is reached. Free the slot with `release_slot`.
 
-        An administrator always gets a slot. If the reserve is used up too, the user with the most connections loses the
-        youngest connection older than `SETTLED_SECONDS`. Older connections are spared, because they tend to be pools
-        and watches.
+        An administrator always gets a slot. If even the slots reserved for administrators are used up, another
+        connection is evicted.
         """
         is_admin = caller.level is Level.ADMIN
         if not self._shares.take(caller.uid, beyond=RESERVED if is_admin else 0):
             if not is_admin:
                 return None
-            victim = self._choose_victim(now)
+            victim = self._choose_client_to_evict(now)
             self._remove(victim)
             victim.is_evicted = True
             victim.scope.cancel()
@@ -84,9 +86,14 @@ class Admission:
         if client in self._admitted.get(client.uid, ()):
             self._remove(client)
 
-    def _choose_victim(self, now: float) -> AdmittedClient:
+    def _choose_client_to_evict(self, now: float) -> AdmittedClient:
+        """Returns the connection to evict, which belongs to the user with the most connections.
+
+        Picks that user's youngest connection that is at least `MIN_EVICTION_AGE_SECONDS` old, or else the oldest.
+        Long-lived connections are spared, because they tend to belong to connection pools and watches.
+        """
         clients = max(self._admitted.values(), key=len)
-        settled = (client for client in reversed(clients) if now - client.since >= SETTLED_SECONDS)
+        settled = (client for client in reversed(clients) if now - client.since >= MIN_EVICTION_AGE_SECONDS)
         return next(settled, next(iter(clients)))
 
     def _remove(self, client: AdmittedClient) -> None:
@@ -98,7 +105,7 @@ class Admission:
 
 
 def connection_limit() -> int:
-    """Returns how many connections this process may serve with its soft limit of descriptors."""
+    """Returns how many client connections this process can serve within its soft limit on file descriptors."""
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == resource.RLIM_INFINITY:
         return CONNECTIONS
@@ -106,6 +113,9 @@ def connection_limit() -> int:
 
 
 def pidfd_limit() -> int:
-    """Returns the limit of pidfds, which watch client processes: all spare descriptors, but at least `FEWEST`."""
+    """Returns the maximum number of pidfds to open for watching client processes.
+
+    This is the number of file descriptors left after all other uses, but at least `MIN_CONNECTION_LIMIT`.
+    """
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return max(FEWEST, soft - connection_limit() - OTHER_DESCRIPTORS - RESERVED)

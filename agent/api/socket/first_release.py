@@ -1,7 +1,10 @@
-"""Answers in the form that clients of the first release read. `connection` uses it for these clients alone.
+"""Converts responses to the format that clients of shoal's first release expect.
 
-That release left out what is unknown, and its command line refuses a null in its place. Later releases send null, so
-that an answer always has the same fields. Both speak protocol 1, so a request's own form has to tell them apart.
+The first release omitted fields with unknown values, and its command line refuses a null in their place. Later releases
+send null, so that a response always has the same fields. Both speak protocol version 1, so the old client can be
+recognised only by the fields of its requests.
+
+The module `connection` applies the conversion for those clients only.
 """
 
 from __future__ import annotations
@@ -11,56 +14,68 @@ from typing import Any
 
 from ...protocol.frames import Answer
 
-# The calls whose answer has changed its form, with the arguments that this client always sent.
-_ALWAYS_SENT = {
+# For each API call whose response format has changed, the arguments that the client of shoal's first release always
+# sent.
+_ARGUMENTS_ALWAYS_SENT = {
     "members": {"labels"},
     "show": {"node"},
     "find": {"requirement", "labels", "explain"},
     "place": {"task", "explain"},
     "watch": {"labels", "vitals", "credit"},
 }
-# The fields that were absent when they had no value: of an answer, and of a node.
-_OF_ANSWER = ("explanation", "node", "other")
-_OF_NODE = ("error", "labels", "vitals", "vitals_age_ms", "devices", "engines", "warnings")
-# The values that a node in a list did not state.
-_USUAL = (("here", False), ("schedulable", "yes"), ("udp_broken", False))
+# The top-level fields of a response that shoal's first release omitted when their value was null.
+_OPTIONAL_RESPONSE_FIELDS = ("explanation", "node", "other")
+# The fields of a node that shoal's first release omitted when their value was null.
+_OPTIONAL_NODE_FIELDS = ("error", "labels", "vitals", "vitals_age_ms", "devices", "engines", "warnings")
+# In a list of nodes, shoal's first release omitted these fields when they had these default values.
+_OMITTED_NODE_DEFAULTS = (("here", False), ("schedulable", "yes"), ("udp_broken", False))
 
 
 def is_from_first_release(message: Mapping[str, Any]) -> bool:
-    """Returns True for a request in the form of that client, to a call whose answer has changed.
+    """Returns True if a request seems to come from shoal's first release, and needs the old response format.
 
-    It has no `compact`, which later clients always send. Hand-written clients may lack that too. But they have no
-    reason to spell out default arguments, and to give a query a deadline, which it ignores.
+    Such a request lacks the field `compact`, which later clients always send. A hand-written client may lack that field
+    too. But unlike the first release, it has no reason to spell out default arguments, or to set a deadline on a query,
+    which ignores deadlines.
     """
     if "compact" in message:
         return False
-    always, args = _ALWAYS_SENT.get(message["call"]), message.get("args")
-    if always is None or args is None or not hasattr(args, "keys") or not always <= args.keys():
+    always_sent, args = _ARGUMENTS_ALWAYS_SENT.get(message["call"]), message.get("args")
+    if always_sent is None or args is None or not hasattr(args, "keys") or not always_sent <= args.keys():
         return False
-    return args.keys() == always and args["credit"] == 64 if message["call"] == "watch" else "deadline_ms" in message
+    return (
+        args.keys() == always_sent and args["credit"] == 64 if message["call"] == "watch" else "deadline_ms" in message
+    )
 
 
-def without_unknowns(answer: Answer) -> Answer:
-    """Returns an answer, or one part of it, without the nulls that the first release did not send."""
-    answer = _known(answer, _OF_ANSWER)
-    if "nodes" in answer:
-        answer["nodes"] = list(map(_node, answer["nodes"]))
-    return answer | {name: _node(answer[name]) for name in ("node", "other") if name in answer}
+def without_unknowns(response: Answer) -> Answer:
+    """Returns a response, or one page of it, without the null fields that shoal's first release did not send."""
+    response = _without_null_fields(response, _OPTIONAL_RESPONSE_FIELDS)
+    if "nodes" in response:
+        response["nodes"] = list(map(_node_to_first_release_format, response["nodes"]))
+    return response | {
+        name: _node_to_first_release_format(response[name]) for name in ("node", "other") if name in response
+    }
 
 
-def _node(row: Answer) -> Answer:
+def _node_to_first_release_format(row: Answer) -> Answer:
+    """Returns a node's dict without the fields that shoal's first release omitted."""
     is_detailed = "engines" in row
-    usual = () if is_detailed else _USUAL
+    omitted_defaults = () if is_detailed else _OMITTED_NODE_DEFAULTS
     row = row if is_detailed else {name: value for name, value in row.items() if name != "devices"}
-    row = {name: value for name, value in _known(row, _OF_NODE).items() if (name, value) not in usual}
-    row |= {name: _known(row[name]) for name in ("vitals", "engines") if name in row}
+    row = {
+        name: value
+        for name, value in _without_null_fields(row, _OPTIONAL_NODE_FIELDS).items()
+        if (name, value) not in omitted_defaults
+    }
+    row |= {name: _without_null_fields(row[name]) for name in ("vitals", "engines") if name in row}
     if "devices" in row:
-        row["devices"] = list(map(_known, row["devices"]))
+        row["devices"] = list(map(_without_null_fields, row["devices"]))
     if "engines" in row:
-        row["engines"]["models"] = list(map(_known, row["engines"]["models"]))
+        row["engines"]["models"] = list(map(_without_null_fields, row["engines"]["models"]))
     return row
 
 
-def _known(fields: Answer, names: tuple[str, ...] | None = None) -> Answer:
-    """Returns a copy without the nulls of these fields, or of all."""
+def _without_null_fields(fields: Answer, names: tuple[str, ...] | None = None) -> Answer:
+    """Returns a copy of `fields` without null values. If `names` is given, only nulls under those keys are dropped."""
     return {name: value for name, value in fields.items() if value is not None or (names and name not in names)}

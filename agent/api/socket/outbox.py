@@ -12,26 +12,30 @@ import trio
 
 from ...callers.shares import Hold
 
-# Limit of buffered bytes, so that a slow reader cannot fill the memory. Above it, its requests and streams wait.
+# Size in bytes at which a client's send buffer counts as full. The client's requests and streams then wait, so that a
+# slow reader cannot fill the agent's memory.
 HELD_BYTES = 1 << 20
-# Seconds after which a client that reads nothing is disconnected, and its buffer dropped.
+# Seconds after which a client that reads nothing is disconnected, and its send buffer is dropped.
 STALLED_SECONDS = 60.0
 
 
 class Outbox:
-    """The sending side of one non-blocking socket.
+    """The send buffer of one non-blocking client socket.
 
-    `put` never waits, so await `wait_for_space` between answers. `held` charges buffered bytes to the user's share. The
-    `connection` scope is cancelled when the client is gone, reads nothing, or exceeds that share; then call `close`.
+    `put` never waits, so await `wait_for_space` between responses. Buffered bytes are charged to the user's memory
+    quota.
+
+    The buffer cancels the connection's scope if the client disconnects, stops reading, or exceeds the quota. Call
+    `close` afterwards.
     """
 
-    def __init__(self, sock: socket.socket, held: Hold, connection: trio.CancelScope) -> None:
+    def __init__(self, sock: socket.socket, memory_account: Hold, connection_scope: trio.CancelScope) -> None:
         self._sock = sock
-        self._connection = connection
+        self._connection = connection_scope
         self.has_stalled: bool = False
         self._queue: deque[memoryview] = deque()
-        self._held = held
-        self._filled = trio.Event()
+        self._held = memory_account
+        self._has_data = trio.Event()
         self._waiting = trio.lowlevel.ParkingLot()
 
     @property
@@ -39,44 +43,45 @@ class Outbox:
         return self._held.amount >= HELD_BYTES
 
     def put(self, frame: bytes) -> None:
-        rest = memoryview(frame)
+        """Sends as much of the frame as the socket accepts now, and buffers the rest. Never waits."""
+        unsent = memoryview(frame)
         if not self._queue:
-            rest = rest[self._send(rest) :]
-        if not rest:
+            unsent = unsent[self._send(unsent) :]
+        if not unsent:
             return
-        if not self._held.resize(self._held.amount + len(rest)):
+        if not self._held.resize(self._held.amount + len(unsent)):
             self._connection.cancel()
             return
-        self._queue.append(rest)
-        self._filled.set()
+        self._queue.append(unsent)
+        self._has_data.set()
 
     async def send(self, frame: bytes) -> None:
-        """Puts one frame of a long answer, lets other tasks run, and waits if the client does not read."""
+        """Sends or buffers one frame, lets other tasks run, and then waits while the send buffer is full."""
         self.put(frame)
         await trio.lowlevel.checkpoint()
         await self.wait_for_space()
 
     def close(self) -> None:
-        """Drops the buffer."""
+        """Discards the unsent data, and returns its memory to the user's quota."""
         self._queue.clear()
         self._held.resize(0)
 
     async def wait_for_space(self) -> None:
-        """Waits until less than `HELD_BYTES` are buffered."""
+        """Waits until the send buffer is no longer full."""
         while self.full:
             await self._waiting.park()
 
     async def drained(self) -> None:
-        """Waits until the buffer is empty, because a client that sends no more may still read."""
+        """Waits until all buffered data is sent. A client that has stopped sending may still read its responses."""
         while self._queue:
             await self._waiting.park()
 
     @trio.lowlevel.enable_ki_protection
     async def run(self) -> None:
-        """Writes the buffer until cancelled."""
+        """Writes buffered data to the socket until cancelled. Disconnects a client that stops reading."""
         while True:
-            await self._filled.wait()
-            self._filled = trio.Event()
+            await self._has_data.wait()
+            self._has_data = trio.Event()
             while self._queue:
                 with trio.move_on_after(STALLED_SECONDS) as stalled:
                     await trio.lowlevel.wait_writable(self._sock)
@@ -84,9 +89,9 @@ class Outbox:
                     self.has_stalled = True
                     self._connection.cancel()
                     return
-                self._flush()
+                self._send_oldest_chunk()
 
-    def _flush(self) -> None:
+    def _send_oldest_chunk(self) -> None:
         first = self._queue[0]
         sent = self._send(first)
         self._held.resize(self._held.amount - sent)
@@ -97,6 +102,10 @@ class Outbox:
         self._waiting.unpark_all()
 
     def _send(self, data: memoryview) -> int:
+        """Sends data without blocking, and returns the number of bytes sent.
+
+        If the socket is broken, cancels the connection and reports all bytes as sent.
+        """
         try:
             return self._sock.send(data)
         except BlockingIOError:
