@@ -42,21 +42,18 @@ def check_counters(demand: Demand, view: View) -> None:
     """Raises BadArgument if `demand` requests a named resource that no node in the cluster declares."""
     if not demand.counters:
         return
-    known_names = {
-        name
-        for names in view.index.group_cached(view.index.facets.nodes_with_record, "counters", _counters)
-        for name in names
-    }
-    for name, _ in demand.counters:
-        if name not in known_names:
-            fallback_hint = (
-                f"the cluster has {', '.join(sorted(known_names))}"
-                if known_names
-                else "a node declares one under [resources]"
-            )
-            raise refuse(
-                f"resources.{name}", f"{UNKNOWN_RESOURCE} {name!r}", did_you_mean(name, known_names) or fallback_hint
-            )
+    # Group the nodes by their named resources, and collect the names from the keys of the groups.
+    nodes_by_resource_names = view.index.group_cached(view.index.facets.nodes_with_record, "counters", _counters)
+    known_names = {name for names in nodes_by_resource_names for name in names}
+    for name, _amount in demand.counters:
+        if name in known_names:
+            continue
+        if known_names:
+            fallback_hint = f"the cluster has {', '.join(sorted(known_names))}"
+        else:
+            fallback_hint = "a node declares one under [resources]"
+        hint = did_you_mean(name, known_names) or fallback_hint
+        raise refuse(f"resources.{name}", f"{UNKNOWN_RESOURCE} {name!r}", hint)
 
 
 def task_in(arguments: Mapping[str, Any], view: View) -> Task | None:

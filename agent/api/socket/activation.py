@@ -69,6 +69,7 @@ def take_activated(environment: MutableMapping[str, str] = os.environ) -> socket
         BadConfiguration: systemd passed anything other than exactly one listening Unix stream socket.
     """
     pid, count, _ = (environment.pop(f"LISTEN_{name}", "") for name in ("PID", "FDS", "FDNAMES"))
+    # Ignore variables that systemd set for another process.
     if pid != str(os.getpid()) or count in ("", "0"):
         return None
     if count != "1":
@@ -104,11 +105,8 @@ def activated_listener(sock: socket.socket, path: str, group: str) -> ActivatedL
         )
     configured_gid = group_id(group)
     file_gid = Path(path).stat().st_gid
+    # Use the configured Unix group only if it owns the socket file. A group that does not exist is looked up again
+    # later.
+    gid = configured_gid if file_gid == configured_gid else None
     missing_group = group if configured_gid is None else ""
-    return ActivatedListener(
-        path,
-        close_socket_in_children(sock.dup()),
-        configured_gid if file_gid == configured_gid else None,
-        missing_group,
-        file_id,
-    )
+    return ActivatedListener(path, close_socket_in_children(sock.dup()), gid, missing_group, file_id)

@@ -69,7 +69,8 @@ class Admission:
         connection is evicted.
         """
         is_admin = caller.level is Level.ADMIN
-        if not self._shares.take(caller.uid, beyond=RESERVED if is_admin else 0):
+        has_slot = self._shares.take(caller.uid, beyond=RESERVED if is_admin else 0)
+        if not has_slot:
             if not is_admin:
                 return None
             victim = self._choose_client_to_evict(now)
@@ -78,6 +79,7 @@ class Admission:
             victim.scope.cancel()
             self._shares.take(caller.uid, beyond=RESERVED)
         client = AdmittedClient(caller.uid, now)
+        # Each user's connections are stored as dict keys, to keep them in the order of admission.
         self._admitted.setdefault(caller.uid, {})[client] = None
         return client
 

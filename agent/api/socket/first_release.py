@@ -40,12 +40,14 @@ def is_from_first_release(message: Mapping[str, Any]) -> bool:
     """
     if "compact" in message:
         return False
-    always_sent, args = _ARGUMENTS_ALWAYS_SENT.get(message["call"]), message.get("args")
+    always_sent = _ARGUMENTS_ALWAYS_SENT.get(message["call"])
+    args = message.get("args")
     if always_sent is None or args is None or not hasattr(args, "keys") or not always_sent <= args.keys():
         return False
-    return (
-        args.keys() == always_sent and args["credit"] == 64 if message["call"] == "watch" else "deadline_ms" in message
-    )
+    if message["call"] == "watch":
+        # Recognise the old client's `watch` by its exact set of arguments and its fixed flow-control credit.
+        return args.keys() == always_sent and args["credit"] == 64
+    return "deadline_ms" in message
 
 
 def without_unknowns(response: Answer) -> Answer:
@@ -60,14 +62,16 @@ def without_unknowns(response: Answer) -> Answer:
 
 def _node_to_first_release_format(row: Answer) -> Answer:
     """Returns a node's dict without the fields that shoal's first release omitted."""
+    # Only the detailed description of a single node has the field `engines`. In a list of nodes, the first release also
+    # omitted `devices`, and some fields that had their default value.
     is_detailed = "engines" in row
     omitted_defaults = () if is_detailed else _OMITTED_NODE_DEFAULTS
-    row = row if is_detailed else {name: value for name, value in row.items() if name != "devices"}
-    row = {
-        name: value
-        for name, value in _without_null_fields(row, _OPTIONAL_NODE_FIELDS).items()
-        if (name, value) not in omitted_defaults
-    }
+    if not is_detailed:
+        row = {name: value for name, value in row.items() if name != "devices"}
+    row = _without_null_fields(row, _OPTIONAL_NODE_FIELDS)
+    row = {name: value for name, value in row.items() if (name, value) not in omitted_defaults}
+
+    # Drop all nulls from the nested dicts.
     row |= {name: _without_null_fields(row[name]) for name in ("vitals", "engines") if name in row}
     if "devices" in row:
         row["devices"] = list(map(_without_null_fields, row["devices"]))

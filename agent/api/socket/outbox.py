@@ -22,8 +22,8 @@ STALLED_SECONDS = 60.0
 class Outbox:
     """The send buffer of one non-blocking client socket.
 
-    `put` never waits, so await `wait_for_space` between responses. Buffered bytes are charged to the user's memory
-    quota.
+    `send_or_buffer` never waits, so await `wait_for_space` between responses. Buffered bytes are charged to the user's
+    memory quota.
 
     The buffer cancels the connection's scope if the client disconnects, stops reading, or exceeds the quota. Call
     `close` afterwards.
