@@ -1,8 +1,8 @@
-"""Calls about earlier runs and failures on nodes: observe, observe_own, fail, override, history.
+"""API calls that record and list past runs and failures of tasks: observe, observe_own, fail, override, history.
 
-All nodes use these records for placements.
+The records are shared with all nodes, which take them into account when they choose a node for a task.
 
-The registry loads these calls through `table`.
+The registry loads these calls through `table.py`.
 """
 
 from __future__ import annotations
@@ -30,11 +30,12 @@ from ..node_maps import NODE, OPTIONAL_NODE, find_node
 from ..registry import Answer, Pages, Request, command, query
 from ..task_arguments import OPTIONAL_TASK, TASK
 
-# Limit of names in bytes. They are stored, sent to every node, and compared in each placement.
-_NAME_BYTES = 128
-_MEASURES = ("success", "wall_ms", "peak_ram_mb", "peak_vram_mb", "samples")
-_NAME = text(_NAME_BYTES, empty=True)
-_RUN = (
+# Maximum size of a name in a history record, such as a tool's name. These names are stored, sent to every node, and
+# compared in each placement.
+_MAX_NAME_BYTES = 128
+_MEASUREMENT_NAMES = ("success", "wall_ms", "peak_ram_mb", "peak_vram_mb", "samples")
+_NAME = text(_MAX_NAME_BYTES, empty=True)
+_RUN_ARGUMENTS = (
     NODE,
     TASK,
     Argument("success", flag, default=True),
@@ -45,7 +46,7 @@ _RUN = (
 )
 
 
-@command(*_RUN)
+@command(*_RUN_ARGUMENTS)
 async def observe(request: Request) -> Answer:
     """Records the outcome, duration and peak memory of one run of a task on a node, for later placements.
 
@@ -54,24 +55,28 @@ async def observe(request: Request) -> Answer:
     return _record_run(request, is_own=False)
 
 
-@command(*_RUN, level=Level.WRITE)
+@command(*_RUN_ARGUMENTS, level=Level.WRITE)
 async def observe_own(request: Request) -> Answer:
     """Records a run as `observe` does, but only for the later placements of the calling user. Deletes no failures."""
     return _record_run(request, is_own=True)
 
 
 def _record_run(request: Request, *, is_own: bool) -> Answer:
+    """Records one run of a task, and returns the response to `observe` or `observe_own`.
+
+    With `for_caller_only`, the run affects only the calling user's placements, and deletes no recorded failures.
+    """
     arguments, agent = request.arguments, request.agent
     node = find_node(agent.view, arguments["node"])
-    measures = {name: arguments[name] for name in _MEASURES if arguments[name] is not None}
+    measures = {name: arguments[name] for name in _MEASUREMENT_NAMES if arguments[name] is not None}
     scope = recording_scope(node.node_id, arguments["task"])
-    _check_names(scope)
+    _validate_scope_names(scope)
     if is_own:
         scope = per_user_scope(scope, user_name_for_uid(request.caller.uid))
     run = Observation(scope=scope, observed_at=agent.unix_time(), uid=request.caller.uid, **measures)
     agent.histories.observe(run, lifts_failures=not is_own)
     merged = agent.histories.state(agent.now(), agent.unix_time()).observations.get(run.scope)
-    return {"observation": _run_map(merged or run, agent), **_warnings(agent)}
+    return {"observation": _format_run_entry(merged or run, agent), **_warnings(agent)}
 
 
 @command(
@@ -85,90 +90,94 @@ def _record_run(request: Request, *, is_own: bool) -> Answer:
 async def fail(request: Request) -> Answer:
     """Records that a task failed on a node. Later placements of similar tasks take the failure into account.
 
-    Tasks are similar if they have the same workload class; without a known class, the same words. `tool`, `backend`
-    and `surface` are stored, but placements do not compare them. The answer says when the record expires.
+    Two tasks are similar if they have the same workload class. Tasks without a known class are similar if their
+    descriptions have the same words. The arguments `tool`, `backend` and `surface` are stored, but placements do not
+    compare them. The response says when the record expires.
     """
     arguments, agent = request.arguments, request.agent
-    node, unix = find_node(agent.view, arguments["node"]), agent.unix_time()
-    broad = FailureScope(node=node.node_id, workload_class=arguments["task"].recorded_class)
-    narrow = attrs.evolve(broad, tool=arguments["tool"], backend=arguments["backend"], surface=arguments["surface"])
-    _check_names(narrow)
-    if narrow != broad:
-        agent.histories.fail(narrow, arguments["failure"], unix, request.caller.uid)
-    record = agent.histories.fail(broad, arguments["failure"], unix, request.caller.uid)
-    return {"failure": None if record is None else _failure_map(record, agent), **_warnings(agent)}
+    node, unix_now = find_node(agent.view, arguments["node"]), agent.unix_time()
+    class_scope = FailureScope(node=node.node_id, workload_class=arguments["task"].recorded_class)
+    detailed_scope = attrs.evolve(
+        class_scope, tool=arguments["tool"], backend=arguments["backend"], surface=arguments["surface"]
+    )
+    _validate_scope_names(detailed_scope)
+    if detailed_scope != class_scope:
+        agent.histories.fail(detailed_scope, arguments["failure"], unix_now, request.caller.uid)
+    record = agent.histories.fail(class_scope, arguments["failure"], unix_now, request.caller.uid)
+    return {"failure": None if record is None else _format_failure_entry(record, agent), **_warnings(agent)}
 
 
 @command(NODE, OPTIONAL_TASK)
 async def override(request: Request) -> Answer:
     """Makes placements ignore the recorded failures of a node, for example after a repair.
 
-    With a `task`, only the failures of its workload class are ignored. `lifted` lists the affected failures.
+    With a `task`, only the failures recorded for that task's workload class are ignored. The response field `lifted`
+    lists the failures that are now ignored.
     """
     arguments, agent = request.arguments, request.agent
-    node, unix = find_node(agent.view, arguments["node"]), agent.unix_time()
+    node, unix_now = find_node(agent.view, arguments["node"]), agent.unix_time()
     task: Task | None = arguments["task"]
     failures = (record for record in agent.histories.failures if record.scope.node == node.node_id)
     lifted = [
         record
         for record in failures
-        if record.is_active(unix)
+        if record.is_active(unix_now)
         and (task is None or strip_and_lowercase(task.recorded_class) == record.scope.workload_class)
     ]
     for record in lifted:
         agent.histories.lift(record.scope, request.caller.uid)
-    return {"lifted": [_failure_map(record, agent) for record in lifted], **_warnings(agent)}
+    return {"lifted": [_format_failure_entry(record, agent) for record in lifted], **_warnings(agent)}
 
 
 @query(OPTIONAL_NODE)
 def history(request: Request) -> Pages:
-    """Lists the records of `fail` and `observe` that have not expired, for all nodes or for one `node`.
+    """Lists the records of `fail` and `observe` that have not expired, for all nodes or for one `node_id`.
 
-    The failures come first. The runs follow, the latest first.
+    Failures are listed first, followed by runs from newest to oldest.
     """
     agent = request.agent
-    view, unix, wanted = agent.view, agent.unix_time(), request.arguments["node"]
-    node = None if wanted is None else find_node(view, wanted).node_id
-    state = agent.histories.state(agent.now(), unix)
+    view, unix_now, node_name_or_id = agent.view, agent.unix_time(), request.arguments["node"]
+    node_id = None if node_name_or_id is None else find_node(view, node_name_or_id).node_id
+    state = agent.histories.state(agent.now(), unix_now)
     failures = sorted(
-        (record for record in state.failures if record.expires_at > unix and node in (None, record.scope.node)),
+        (record for record in state.failures if record.expires_at > unix_now and node_id in (None, record.scope.node)),
         key=lambda record: (record.scope.fields, record.failure_class),
     )
-    runs = (run for run in state.observations.newest() if run.is_fresh(unix) and node in (None, run.scope.node))
+    runs = (run for run in state.observations.newest() if run.is_fresh(unix_now) and node_id in (None, run.scope.node))
     rows = chain(
-        ({"what": "failure", **_failure_map(record, agent)} for record in failures),
-        ({"what": "run", **_run_map(run, agent)} for run in runs),
+        ({"what": "failure", **_format_failure_entry(record, agent)} for record in failures),
+        ({"what": "run", **_format_run_entry(run, agent)} for run in runs),
     )
     return in_pages(rows, _warnings(agent), name="history")
 
 
-def _failure_map(record: FailureRecord, agent: AgentHandle) -> dict[str, Any]:
-    unix = agent.unix_time()
+def _format_failure_entry(record: FailureRecord, agent: AgentHandle) -> dict[str, Any]:
+    unix_now = agent.unix_time()
     return {
         **failure_to_map(record),
         "expires_at": int(record.expires_at + agent.wall_clock_offset),
-        "name": _node_name(agent.view, record.scope.node),
-        "active": record.is_active(unix),
-        "age_s": int(record.age(unix)),
-        "for_s": max(0, int(record.expires_at - unix)),
-        **_author(record, agent),
+        "name": _node_name_or_empty(agent.view, record.scope.node),
+        "active": record.is_active(unix_now),
+        "age_s": int(record.age(unix_now)),
+        "for_s": max(0, int(record.expires_at - unix_now)),
+        **_recorded_by_fields(record, agent),
     }
 
 
-def _run_map(run: Observation, agent: AgentHandle) -> dict[str, Any]:
+def _format_run_entry(run: Observation, agent: AgentHandle) -> dict[str, Any]:
     return {
         **observation_to_map(run),
         "observed_at": int(run.observed_at + agent.wall_clock_offset),
-        "name": _node_name(agent.view, run.scope.node),
+        "name": _node_name_or_empty(agent.view, run.scope.node),
         "age_s": max(0, int(agent.unix_time() - run.observed_at)),
-        **_author(run, agent),
+        **_recorded_by_fields(run, agent),
     }
 
 
-def _author(record: FailureRecord | Observation, agent: AgentHandle) -> dict[str, Any]:
-    """Returns the node and the user that made a record."""
-    node = record.recorded_by or agent.node_id
-    return {"recorded_by": node, "recorded_by_name": _node_name(agent.view, node), "uid": record.uid}
+def _recorded_by_fields(record: FailureRecord | Observation, agent: AgentHandle) -> dict[str, Any]:
+    """Returns the response fields that say which node and user recorded a run or failure."""
+    node_id = record.recorded_by or agent.node_id
+    return {"recorded_by": node_id, "recorded_by_name": _node_name_or_empty(agent.view, node_id), "uid": record.uid}
 
 
 def _warnings(agent: AgentHandle) -> Answer:
@@ -176,14 +185,15 @@ def _warnings(agent: AgentHandle) -> Answer:
     return {"warnings": [agent.clock_skew_warning] if agent.clock_skew_warning else []}
 
 
-def _node_name(view: View, node: str) -> str:
+def _node_name_or_empty(view: View, node: str) -> str:
     record = view.get(node)
     return "" if record is None else record.name
 
 
-def _check_names(scope: ObservationScope | FailureScope) -> None:
+def _validate_scope_names(scope: ObservationScope | FailureScope) -> None:
+    """Raises BadArgument if a name in the key of a history record is too long or has control characters."""
     for name, value in attrs.asdict(scope).items():
-        if (size := len(value.encode("utf-8", "replace"))) > _NAME_BYTES:
-            raise refuse(name, f"expected at most {_NAME_BYTES} bytes, got {size}", "use a shorter name")
+        if (size := len(value.encode("utf-8", "replace"))) > _MAX_NAME_BYTES:
+            raise refuse(name, f"expected at most {_MAX_NAME_BYTES} bytes, got {size}", "use a shorter name")
         if not value.isprintable():
             raise refuse(name, f"expected text without control characters, got {short_repr(value)}")

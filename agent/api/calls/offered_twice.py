@@ -1,4 +1,7 @@
-"""Finds the GPUs that two nodes offer, for `doctor`. It asks the nodes, because older releases gossip no uuids."""
+"""Finds GPUs that more than one node offers, which is a misconfiguration that `shoal doctor` reports.
+
+The nodes are asked directly for their GPUs' UUIDs, because older releases do not gossip the UUIDs.
+"""
 
 from __future__ import annotations
 
@@ -15,49 +18,53 @@ from ...errors import ShoalError
 from ...reserving.owner_client import NODE_TIMEOUT_SECONDS, run_concurrently
 from ..registry import Request
 
-# Limit of the nodes that are asked. Those that share their host's address with another come first.
-_MAX_ASKED = 128
+# Maximum number of nodes to ask for their GPUs. Nodes that share a host address with another node are asked first.
+_MAX_NODES_TO_ASK = 128
 
 
-async def with_gpus_offered_twice(request: Request, examine: Callable[[], Awaitable[DoctorFacts]]) -> DoctorFacts:
-    """Adds to the facts of `examine`. Both run at once, because a silent node delays each."""
-    found: dict[str, list[str]] = {}
+async def with_gpus_offered_twice(request: Request, collect_facts: Callable[[], Awaitable[DoctorFacts]]) -> DoctorFacts:
+    """Returns the result of `collect_facts`, extended with the GPUs that more than one node offers.
+
+    The two checks run concurrently, because an unresponsive node delays each of them.
+    """
+    nodes_by_gpu_uuid: dict[str, list[str]] = {}
 
     @trio.lowlevel.enable_ki_protection
-    async def ask() -> None:
-        found.update(await _offered_twice(request))
+    async def find_duplicate_gpus() -> None:
+        nodes_by_gpu_uuid.update(await _find_gpus_offered_twice(request))
 
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(ask)
+        nursery.start_soon(find_duplicate_gpus)
         try:
-            facts = await examine()
-        except ShoalError as error:  # the nursery would wrap it
+            facts = await collect_facts()
+        # Raise the error later, outside the nursery, which would wrap it in an exception group.
+        except ShoalError as error:
             facts = error
     if isinstance(facts, ShoalError):
         raise facts
-    return attrs.evolve(facts, offered_twice=found)
+    return attrs.evolve(facts, offered_twice=nodes_by_gpu_uuid)
 
 
-async def _offered_twice(request: Request) -> dict[str, list[str]]:
-    """Returns the names of the nodes for each uuid that several offer. Silent nodes are left out."""
+async def _find_gpus_offered_twice(request: Request) -> dict[str, list[str]]:
+    """Maps the UUID of each GPU that several nodes offer to the names of those nodes. Skips unresponsive nodes."""
     nodes = [
         node for node in request.agent.view if node.state.is_living and node.has_gpus and resource_stock_of(node).gpus
     ]
-    hosts = Counter(map(_host, nodes))
-    nodes.sort(key=lambda node: -hosts[_host(node)])
-    names: defaultdict[str, list[str]] = defaultdict(list)
+    node_count_by_host = Counter(map(_host_address_of, nodes))
+    nodes.sort(key=lambda node: -node_count_by_host[_host_address_of(node)])
+    node_names_by_uuid: defaultdict[str, list[str]] = defaultdict(list)
 
-    async def ask(node: NodeRecord) -> None:
-        for row in (await request.api.coordinator.owners.call_node(node.node_id, "gpus", {}, request.caller))["gpus"]:
-            # Other ids, such as a PCI address, are the same on many machines.
-            if (row["id"] or "").startswith(("GPU-", "MIG-")) and row["state"] != "reserved":
-                names[row["id"]].append(node.name)
+    async def collect_gpu_uuids(node: NodeRecord) -> None:
+        for gpu in (await request.api.coordinator.owners.call_node(node.node_id, "gpus", {}, request.caller))["gpus"]:
+            # Compare only NVIDIA UUIDs. Other GPU ids, such as PCI addresses, repeat on many machines.
+            if (gpu["id"] or "").startswith(("GPU-", "MIG-")) and gpu["state"] != "reserved":
+                node_names_by_uuid[gpu["id"]].append(node.name)
 
     if len(nodes) > 1:
         with trio.move_on_after(NODE_TIMEOUT_SECONDS):
-            await run_concurrently(nodes[:_MAX_ASKED], ask)
-    return {uuid: sorted(offering) for uuid, offering in sorted(names.items()) if len(offering) > 1}
+            await run_concurrently(nodes[:_MAX_NODES_TO_ASK], collect_gpu_uuids)
+    return {uuid: sorted(node_names) for uuid, node_names in sorted(node_names_by_uuid.items()) if len(node_names) > 1}
 
 
-def _host(node: NodeRecord) -> str:
+def _host_address_of(node: NodeRecord) -> str:
     return node.addr.rpartition(":")[0]

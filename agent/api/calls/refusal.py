@@ -1,7 +1,7 @@
-"""Builds two parts of the error that `reserve` returns when it refuses a request.
+"""Builds two parts of the response with which `reserve` refuses a request.
 
-One part is the first line of the message. The other applies to a group of claims whose nodes must share a label's value
-(the option `same`): it lists the free capacity for each value, for example for each rack.
+The first part is the one-line summary of the refusal. The second part applies to a group of claims whose nodes must
+share a label's value (the option `same`). It lists the free capacity for each value, for example for each rack.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from ...reserving.request import ReserveOutcome
 from ..registry import Answer
 
 # The reasons for excluding a node that have nothing to do with how many CPUs, GPUs or MiB the request needs.
-_NO_AMOUNTS = frozenset(
+_NON_CAPACITY_REASONS = frozenset(
     (
         ReasonKind.CONSTRAINT,
         ReasonKind.ONLY_FOR,
@@ -62,51 +62,59 @@ def first_line(
         cause = f"{nearest[0].name}: {reason_text(nearest[1][0])}"
     if named is not None and cause:
         return cause
-    head = _cut_short(decision, outcome, what) or _summary(decision, found, nearest, what)
+    head = _describe_incomplete_search(decision, outcome, what) or _summarise_why_no_node_fits(
+        decision, found, nearest, what
+    )
     return f"{head}; {cause}" if cause else head
 
 
-def _living_kinds(decision: Decision) -> list[list[ReasonKind]]:
+def _exclusion_kinds_per_living_node(decision: Decision) -> list[list[ReasonKind]]:
     """Returns, for each excluded node that is still alive, the kinds of the reasons for its exclusion."""
     excluded = decision.filtered.excluded
     return [[reason.kind for reason in reasons] for node, reasons in excluded if not node.state.is_gone]
 
 
-def _cut_short(decision: Decision, outcome: ReserveOutcome, what: str) -> str:
+def _describe_incomplete_search(decision: Decision, outcome: ReserveOutcome, demand_text: str) -> str:
     """Returns a message if the search for a node was incomplete; otherwise "".
 
     The search is incomplete if it gave up early, if a node has reached its maximum number of claims, or if a node did
     not answer. Some node may then have enough capacity, so the message must not say that none has.
     """
     if outcome.gave_up:
-        return f"the search for {what} gave up before it had asked every node{outcome.silent_nodes_text}"
-    if full := _living_kinds(decision).count([ReasonKind.CLAIM_LIMIT]):
+        return f"the search for {demand_text} gave up before it had asked every node{outcome.silent_nodes_text}"
+    if full := _exclusion_kinds_per_living_node(decision).count([ReasonKind.CLAIM_LIMIT]):
         return (
-            f"no node can give {what} now, with {pluralise(full, 'node')} at the limit of claims"
+            f"no node can give {demand_text} now, with {pluralise(full, 'node')} at the limit of claims"
             f"{outcome.silent_nodes_text}"
         )
     if outcome.silent:
-        return f"no node that answered has {what} free now{outcome.silent_nodes_text}"
+        return f"no node that answered has {demand_text} free now{outcome.silent_nodes_text}"
     return ""
 
 
-def _summary(decision: Decision, found: Verdict, nearest: ExcludedNode | None, what: str) -> str:
-    """Returns a summary of the refusal, such as "no node fits".
+def _summarise_why_no_node_fits(
+    decision: Decision, verdict: Verdict, closest_node: ExcludedNode | None, demand_text: str
+) -> str:
+    """Returns a short summary of the refusal, such as "no node fits".
 
-    `what` describes the requested resources. The summary omits it if the nodes fail for a reason other than capacity.
+    `demand_text` describes the requested resources. The summary omits that text if the nodes were excluded for a reason
+    other than their capacity.
     """
-    if found is Verdict.BUSY:
-        return f"no node has {what} free now"
-    if nearest is None:
-        return f"no node can give {what}"
-    node, reasons = nearest
+    if verdict is Verdict.BUSY:
+        return f"no node has {demand_text} free now"
+    if closest_node is None:
+        return f"no node can give {demand_text}"
+    node, reasons = closest_node
     if node.state.is_gone:
-        return "no living node is known to fit" if found is Verdict.UNKNOWN else "no living node fits"
-    if all(ReasonKind.CONSTRAINT in kinds for kinds in _living_kinds(decision)) and found is Verdict.INFEASIBLE:
+        return "no living node is known to fit" if verdict is Verdict.UNKNOWN else "no living node fits"
+    if (
+        all(ReasonKind.CONSTRAINT in kinds for kinds in _exclusion_kinds_per_living_node(decision))
+        and verdict is Verdict.INFEASIBLE
+    ):
         return "no node meets the requirement"
-    if reasons[0].kind in _NO_AMOUNTS:
+    if reasons[0].kind in _NON_CAPACITY_REASONS:
         return "no node fits"
-    return f"no node can give {what}"
+    return f"no node can give {demand_text}"
 
 
 def with_free_copies(places: Answer, decision: Decision, shape: GroupShape) -> Answer:

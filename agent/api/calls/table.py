@@ -1,8 +1,8 @@
-"""The table of all calls of the local API. `MODULES` says which module declares which calls.
+"""Lists all calls of the local API, and imports their handlers on demand. `MODULES` maps each module to its calls.
 
-A module is imported at the first use of one of its calls. On most nodes of a cluster, nobody ever asks for a placement
-or an explanation, and their agents start sooner and stay smaller without that code. The import blocks the event loop at
-the first use, so in a large cluster `daemon.agent` imports all these modules in advance.
+A module is imported when one of its calls is first used. Most agents are never asked for a placement or an explanation,
+so they start sooner and use less memory without that code. But an import blocks the event loop, so in a large cluster
+`daemon/agent.py` imports all these modules in advance.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ MODULES: dict[str, tuple[str, ...]] = {
     "keys": ("keys_list", "keys_install", "keys_rotate", "keys_use", "keys_remove", "keys_invite"),
 }
 _MODULE_OF = {name: module for module, names in MODULES.items() for name in names}
-# The calls that only agents make, and their modules.
+# Maps each call that only other agents may make to the module that declares the call.
 _OF_AGENTS = {"ticket": "line", "signal": "line", "renew_many": "leases"}
 
 

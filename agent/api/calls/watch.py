@@ -1,6 +1,8 @@
-"""The watch stream: a snapshot, then every change. A reader that is too slow gets a new snapshot instead.
+"""The streaming API call `watch`, which sends a snapshot of all nodes and then an event for every change.
 
-The registry loads this call through `table`. `replicate` and the watches of `embedding` reuse parts of this module.
+A client that reads too slowly gets a new snapshot in place of the events that it has missed.
+
+The registry loads this call through `table.py`. `replicate.py` and the package `embedding` reuse parts of this module.
 """
 
 from __future__ import annotations
@@ -21,11 +23,13 @@ from ..mistakes import review_labels
 from ..node_maps import LABELS, WORKER_NAME, NodeMaps, by_name, node_to_map
 from ..registry import Answer, Pages, Request, Send, stream
 
-# Limit in bytes of a resume token. Valid tokens have about 30 bytes, so longer input is refused before it is parsed.
-_TOKEN_BYTES = 64
-# Seconds without a change after which a bookmark is sent. As in Kubernetes, it shows that the reader is up to date.
+# Maximum size of a resume token. Valid tokens have about 30 bytes, so much longer input is refused without being
+# parsed.
+_MAX_TOKEN_BYTES = 64
+# A bookmark event is sent after this many seconds without a change. As in a Kubernetes watch, the bookmark tells the
+# client that it is up to date.
 BOOKMARK_SECONDS = 5.0
-RESUME = Argument("resume", text(_TOKEN_BYTES, empty=True), default="")
+RESUME = Argument("resume", text(_MAX_TOKEN_BYTES, empty=True), default="")
 _SERVICE = attrs.evolve(WORKER_NAME, name="service")
 
 
@@ -33,38 +37,47 @@ _SERVICE = attrs.evolve(WORKER_NAME, name="service")
 async def watch(request: Request, send: Send) -> None:
     """Sends a snapshot of all nodes, then one event for each change, until the client cancels.
 
-    A large snapshot comes in parts; all but the last have `partial`. Each complete answer has a `token`. To continue
-    after a lost connection, pass the last token as `resume`. The stream then begins with `resumed` and the missed
-    changes. If the agent no longer has them, it sends a new snapshot, named `resync`. With `bookmarks`, the agent sends
-    a `bookmark` with the token after each 5 s without a change.
+    A large snapshot is sent in parts, and all parts but the last have the field `partial`. Each complete response has a
+    `token`. To continue after a lost connection, pass the last token as `resume`. The stream then begins with the event
+    `resumed`, followed by the missed changes. If the agent no longer has those changes, it sends a new snapshot as the
+    event `resync`. With `bookmarks`, the agent sends a `bookmark` event with the current token after every 5 s without
+    a change.
 
-    With the name of a `service`, the events `claims`, `runtimes`, `load`, `history` and `engines` are left out, unless
-    they bring a change of that name's workers or supervisors.
+    With `service`, the events `claims`, `runtimes`, `load`, `history` and `engines` are sent only if they change the
+    workers or supervisors of the service with that name.
     """
     agent, token, service = request.agent, request.arguments["resume"], request.arguments["service"]
     # The events of a watch cannot carry warnings, so a mistake in the argument `labels` is only logged.
     review_labels(request.arguments["labels"])
     with agent.subscriptions.subscribe(vitals=request.arguments["vitals"], service=service) as subscription:
-        first = subscription.begin_watch(token, all_vitals(agent))
-        if first == "resumed":
-            await send({"event": first, "isolated": agent.view.isolated, "token": token})
+        first_event = subscription.begin_watch(token, all_vitals(agent))
+        if first_event == "resumed":
+            await send({"event": first_event, "isolated": agent.view.isolated, "token": token})
         else:
-            await _send_snapshot(first, request, send)
+            await _send_snapshot(first_event, request, send)
         await _send_changes(subscription, request, send)
 
 
 def all_vitals(agent: AgentHandle) -> Iterator[NodeEvent]:
-    """Returns the vitals of all nodes as changes, for a resumed watch. EventsLost vitals are not tracked."""
+    """Returns an event with the current vitals (load and free memory) of each node, for a watch that resumes.
+
+    The agent does not keep the vitals events that a disconnected client has missed.
+    """
     at = agent.unix_time() + agent.wall_clock_offset
     return (NodeEvent(kind=VITALS, node_id=record.node_id, record=record, at=at) for record in agent.view)
 
 
 async def _send_changes(subscription: Subscription, request: Request, send: Send) -> None:
+    """Sends the client an event for each change until the stream is cancelled.
+
+    Sends a new snapshot if events were lost, and a bookmark after a quiet period if the client asked for bookmarks.
+    """
     while True:
         change = None
         with trio.move_on_after(BOOKMARK_SECONDS if request.arguments["bookmarks"] else math.inf):
             change = await subscription.next_change()
-        # A change may have come together with the timeout. The token of a bookmark must not skip it.
+        # Check the queue again, because a change may have arrived together with the timeout. A bookmark's resume token
+        # must not skip that change.
         change = change or subscription.pop_event()
         if change is None:
             agent = request.agent
@@ -75,27 +88,29 @@ async def _send_changes(subscription: Subscription, request: Request, send: Send
             request.api.count("resync")
             await _send_snapshot("resync", request, send)
         else:
-            await send(_event_map(change, request))
+            await send(_node_event_to_map(change, request))
 
 
 async def _send_snapshot(event: str, request: Request, send: Send) -> None:
-    # All parts are from one view. Changes that happen meanwhile wait in the subscription's queue.
+    # Read the cluster state once, so that all parts of the snapshot are consistent. Changes that happen while the parts
+    # are sent wait in the subscription's queue.
     view, token = request.agent.view, request.agent.subscriptions.resume_token
     rows = NodeMaps(labels=request.arguments["labels"], now=request.agent.now(), here=view.here)
-    about = {"isolated": view.isolated, "token": token}
-    await send_parts(event, in_pages(by_name(view), {}, rows), send, about)
+    final_fields = {"isolated": view.isolated, "token": token}
+    await send_parts(event, in_pages(by_name(view), {}, rows), send, final_fields)
 
 
-async def send_parts(event: str, pages: Pages, send: Send, about: Answer) -> None:
-    """Sends an event, in parts if it has many nodes. The fields in `about` are sent only with the last part."""
+async def send_parts(event: str, pages: Pages, send: Send, final_fields: Answer) -> None:
+    """Sends an event, in several parts if it lists many nodes. Only the last part has the fields in `final_fields`."""
     for part in pages.parts:
         if part.more:
             await send({"event": event, "partial": True, **part.as_map()})
         else:
-            await send({"event": event, **part.as_map(), **about})
+            await send({"event": event, **part.as_map(), **final_fields})
 
 
-def _event_map(change: NodeEvent, request: Request) -> dict[str, Any]:
+def _node_event_to_map(change: NodeEvent, request: Request) -> dict[str, Any]:
+    """Converts a change of a node to the message that the `watch` stream sends."""
     labels, now, here = request.arguments["labels"], request.agent.now(), request.agent.view.here
     node, other = (
         None if record is None else node_to_map(record, labels=labels, now=now, here=here)
