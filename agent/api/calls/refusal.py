@@ -40,32 +40,37 @@ _NON_CAPACITY_REASONS = frozenset(
 
 
 def first_line(
-    decision: Decision, outcome: ReserveOutcome, found: Verdict, view: View, named: tuple[str, str] | None
+    decision: Decision, outcome: ReserveOutcome, verdict: Verdict, view: View, named_node: tuple[str, str] | None
 ) -> str:
     """Returns the first line of a refusal, which summarises the problem and says why the closest node does not fit.
 
-    `named` is None unless the request asks for one specific node. It then holds the node's name, as the caller wrote
-    it, and the node's id.
+    `named_node` is None unless the request asks for one specific node. It then holds the node's name, as the caller
+    wrote it, and the node's id.
     """
     task = decision.situation.task
-    what = str((task.model is None and task.demand) or "what the task needs")
-    if named is not None and ((node := view.get(named[1])) is None or node.state.is_gone):
-        state = "is dead" if node is not None and node.state is NodeState.DEAD else "has left the cluster"
-        return f"{named[0] if node is None else node.name} {state}, and cannot give {what}"
+    demand_text = str(task.demand) if task.model is None and task.demand else "what the task needs"
+    if named_node is not None:
+        typed_name, node_id = named_node
+        node = view.get(node_id)
+        if node is None or node.state.is_gone:
+            state = "is dead" if node is not None and node.state is NodeState.DEAD else "has left the cluster"
+            return f"{typed_name if node is None else node.name} {state}, and cannot give {demand_text}"
 
-    # Prefer the reason that a node itself gave for refusing, because the gossiped view may be out of date.
-    nearest = None
-    cause = next(
-        (f"{node.name}: {why}" for node, why in outcome.refusals if named or node.name not in outcome.silent), ""
+    # Prefer the reason that a node itself gave for refusing, because the gossiped data may be out of date.
+    stated_reasons = (
+        f"{node.name}: {reason}" for node, reason in outcome.refusals if named_node or node.name not in outcome.silent
     )
-    if not cause and (nearest := closest_excluded_node(decision.filtered.excluded, decision.situation)):
-        cause = f"{nearest[0].name}: {reason_text(nearest[1][0])}"
-    if named is not None and cause:
+    cause = next(stated_reasons, "")
+    closest = None if cause else closest_excluded_node(decision.filtered.excluded, decision.situation)
+    if closest:
+        closest_node, exclusion_reasons = closest
+        cause = f"{closest_node.name}: {reason_text(exclusion_reasons[0])}"
+    if named_node is not None and cause:
         return cause
-    head = _describe_incomplete_search(decision, outcome, what) or _summarise_why_no_node_fits(
-        decision, found, nearest, what
-    )
-    return f"{head}; {cause}" if cause else head
+    summary = _describe_incomplete_search(decision, outcome, demand_text)
+    if not summary:
+        summary = _summarise_why_no_node_fits(decision, verdict, closest, demand_text)
+    return f"{summary}; {cause}" if cause else summary
 
 
 def _exclusion_kinds_per_living_node(decision: Decision) -> list[list[ReasonKind]]:
@@ -117,24 +122,29 @@ def _summarise_why_no_node_fits(
     return f"no node can give {demand_text}"
 
 
-def with_free_copies(places: Answer, decision: Decision, shape: GroupShape) -> Answer:
-    """Adds the field `copies` to `places`, the part of an explanation that groups nodes by the values of a label.
+def with_free_copies(nodes_by_label: Answer, decision: Decision, shape: GroupShape) -> Answer:
+    """Adds the free capacity to the part of an explanation that counts the nodes for each value of a label.
 
-    `copies` is the number of copies of the requested resources that fit now on the nodes with one value, such as one
-    rack. It is added only for the labels in `shape.same`. A count of nodes alone would mislead, because one large node
-    can hold more copies than several small ones.
+    The new field `copies` says how many of the requested claims fit now on the nodes with one value, such as one rack.
+    It is added only for the labels whose value all claims must share (`shape.same`). A count of nodes alone would
+    mislead, because one large node can hold more claims than several small nodes.
     """
     if shape.copies == 1 or not shape.same:
-        return places
-    domains: dict[str, defaultdict[TypedValue, list[CopiesOnNode]]] = {label: defaultdict(list) for label in shape.same}
-    for part in capacity_now(decision, shape.copies, {}):
-        for label, value in part.domains.same:
-            domains[label][value].append(part)
-    counted_places = dict(places)
-    for label, by_value in domains.items():
-        rows = [(shape.max_copies_that_fit(parts), len(parts), value) for (_, value), parts in by_value.items()]
-        rows.sort(key=lambda row: (-row[0], str(row[2])))
-        counted_places[label] = [
-            {"value": value, "nodes": nodes, "copies": copies} for copies, nodes, value in rows[:DEFAULT_CAP]
+        return nodes_by_label
+    # Group the nodes' free capacities by label, and then by the label's value.
+    capacities: dict[str, defaultdict[TypedValue, list[CopiesOnNode]]] = {
+        label: defaultdict(list) for label in shape.same
+    }
+    for node_capacity in capacity_now(decision, shape.copies, {}):
+        for label, value in node_capacity.domains.same:
+            capacities[label][value].append(node_capacity)
+
+    result = dict(nodes_by_label)
+    for label, nodes_by_value in capacities.items():
+        rows: list[Answer] = [
+            {"value": value, "nodes": len(nodes), "copies": shape.max_copies_that_fit(nodes)}
+            for (_, value), nodes in nodes_by_value.items()
         ]
-    return counted_places
+        rows.sort(key=lambda row: (-row["copies"], str(row["value"])))
+        result[label] = rows[:DEFAULT_CAP]
+    return result
