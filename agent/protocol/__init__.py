@@ -1,5 +1,5 @@
 """The local protocol: the formats and rules on which an agent and its clients must agree.
 
-These are the frames of the socket, the shapes of answers, the terms of a claim, and the labels of workers. Commands
-import this package, so it uses only the standard library and msgpack.
+It covers the framing of the Unix socket, the schemas of responses, the options of a claim, and the labels of workers.
+Command-line tools import this package and must start quickly, so it uses only the standard library and msgpack.
 """

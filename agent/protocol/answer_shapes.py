@@ -1,6 +1,8 @@
-"""The shape of each call's answer. The OpenAPI document and the table in docs/reference/http.md are generated from it.
+"""The schema (*shape*) of the response to each API call.
 
-Another program may be behind the socket, so CLI commands check each answer before they read it.
+The OpenAPI document and the table in docs/reference/http.md are generated from these schemas. CLI commands also
+validate each response before they read it, because a program other than shoal may be listening on the socket.
+`shape_parts` has the building blocks, and `claim_shapes` the schemas of the calls about claims.
 """
 
 from __future__ import annotations
@@ -90,8 +92,8 @@ _PLACED = Fields(
 )
 _CHOSEN = _PLACED.also({"ok": FLAG.where(bool, "true")})
 _EXPLAINED = {"explanation": EXPLANATION}
-# The node and the user that recorded a run or failure.
-_RECORDED = {"recorded_by": TEXT, "recorded_by_name": TEXT, "uid": nullable(INT)}
+# The fields of a history entry that identify the node and the user that recorded it.
+_RECORDED_BY_FIELDS = {"recorded_by": TEXT, "recorded_by_name": TEXT, "uid": nullable(INT)}
 _RUN = Fields(
     {
         "node": TEXT,
@@ -107,7 +109,7 @@ _RUN = Fields(
         "samples": INT,
         "age_s": INT,
     },
-    _RECORDED,
+    _RECORDED_BY_FIELDS,
 )
 _FAILURE = Fields(
     {
@@ -124,7 +126,7 @@ _FAILURE = Fields(
         "age_s": INT,
         "for_s": INT,
     },
-    _RECORDED,
+    _RECORDED_BY_FIELDS,
 )
 _KEY = Fields(
     {
@@ -139,7 +141,7 @@ _KEY = Fields(
     {"not_using": TEXTS, "dead_lacking": TEXTS},
 )
 _REMOVED = Fields({"id": WORD, "accepted_s": INT, "cut_off": TEXTS})
-_RING = Fields(
+_KEYRING = Fields(
     {"target": nullable(WORD), "members": INT, "gone": TEXTS, "stored": FLAG, "keys": many(_KEY)},
     {"in_use": WORD, "dead": TEXTS, "not_awaited": TEXTS},
 )
@@ -164,19 +166,26 @@ _EVENT = any_of(
 )
 
 
-def _find(args: Mapping[str, Any]) -> Check:
-    """Returns the shape for `find`. An empty answer must have the explanation, if requested."""
+def _find_response_schema(args: Mapping[str, Any]) -> Check:
+    """Returns the schema of the `find` response for the given call arguments.
+
+    If the caller asked for an explanation, a response without nodes must contain one.
+    """
     if not args.get("explain"):
         return _FOUND
     return any_of(_FOUND.also({"nodes": many(NODE).where(bool, "nodes")}), _FOUND.also(_EXPLAINED))
 
 
-def _place(args: Mapping[str, Any]) -> Check:
-    """Returns the shape for `place`. The answer must have the explanation, if requested for its outcome."""
-    why = args.get("explain", "never")
-    if why == "never":
+def _place_response_schema(args: Mapping[str, Any]) -> Check:
+    """Returns the schema of the `place` response for the given call arguments.
+
+    With `explain="always"`, the response must contain an explanation. With any other value but "never", only a failed
+    placement must.
+    """
+    explain_mode = args.get("explain", "never")
+    if explain_mode == "never":
         return _PLACED
-    chosen = _CHOSEN.also(_EXPLAINED) if why == "always" else _CHOSEN
+    chosen = _CHOSEN.also(_EXPLAINED) if explain_mode == "always" else _CHOSEN
     return any_of(chosen, _PLACED.also({"ok": FLAG.where(lambda ok: not ok, "false"), **_EXPLAINED}))
 
 
@@ -270,16 +279,16 @@ _ANSWERS: dict[str, Check] = {
     "doctor": Fields(
         {"well": FLAG, "findings": many(Fields({"check": TEXT, "level": TEXT, "what": TEXT, "todo": TEXT}))}
     ),
-    "keys_list": _RING,
+    "keys_list": _KEYRING,
     "keys_install": Fields({"id": WORD, "stored": FLAG}),
     "keys_invite": Fields({"voucher": TEXT}),
     "keys_use": Fields({"id": WORD}),
     "keys_remove": _REMOVED,
-    "keys_rotate": _RING.also({"target": WORD}),
+    "keys_rotate": _KEYRING.also({"target": WORD}),
 }
 
 
-# Names of shapes in the API documentation.
+# The schemas that the API documentation defines once under a name, and refers to elsewhere.
 NAMED_SHAPES: dict[str, Check] = {
     "Node": NODE,
     "WholeNode": WHOLE_NODE,
@@ -294,11 +303,17 @@ NAMED_SHAPES: dict[str, Check] = {
 
 
 def answer_schema(call: str) -> Schema:
-    """Returns the JSON Schema of a call's answer, for any arguments."""
+    """Returns the JSON Schema of the response to an API call. The schema holds whatever arguments the call had."""
     return _ANSWERS[call].schema if call in _ANSWERS else {"type": "object"}
 
 
-def check_answer(call: str, args: Mapping[str, Any], answer: object) -> None:
-    """Raises ValueRefused if the answer does not have the shape that this call returns."""
-    shape = _find(args) if call == "find" else _place(args) if call == "place" else _ANSWERS.get(call, PLAIN)
-    shape(answer)
+def check_answer(call: str, args: Mapping[str, Any], response: object) -> None:
+    """Validates the agent's response to an API call, and raises ValueRefused if it does not match the call's schema."""
+    shape = (
+        _find_response_schema(args)
+        if call == "find"
+        else _place_response_schema(args)
+        if call == "place"
+        else _ANSWERS.get(call, PLAIN)
+    )
+    shape(response)

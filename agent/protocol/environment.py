@@ -1,6 +1,7 @@
-"""The environment of a program that runs under a claim. `shoal exec`, `Claim.environ` and the actors share it.
+"""Builds the environment of a program that runs under a claim, so that it sees only the claimed GPUs.
 
-A claim comes from another node, so only the variables of `OF_CLAIMS` are taken from it, and never PATH or LD_PRELOAD.
+`shoal exec`, `Claim.environ` and the actors all use this module. A claim comes from another node and is not trusted. So
+only an allowlist of variables is taken from it, and never PATH or LD_PRELOAD.
 """
 
 from __future__ import annotations
@@ -8,29 +9,35 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-_THREADS = "OMP_NUM_THREADS"
-# Repeats the number of threads that a claim has set, so that a job within that job does not take it for the user's.
-_CLAIMED_THREADS = "SHOAL_THREADS"
+_THREADS_VARIABLE = "OMP_NUM_THREADS"
+# This variable repeats the OMP_NUM_THREADS that a claim has set. A nested job can thus tell that the value came from
+# the outer claim, and not from the user.
+_CLAIMED_THREADS_VARIABLE = "SHOAL_THREADS"
 # Apptainer passes a variable with this prefix into its container, also with --cleanenv or --containall.
-_FOR_APPTAINER = "APPTAINERENV_"
-_SELECTORS = frozenset({
+_APPTAINER_PREFIX = "APPTAINERENV_"
+# The variables by which GPU libraries choose the devices that a program sees.
+_GPU_SELECTION_VARIABLES = frozenset({
     "CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ZE_AFFINITY_MASK",
     "GGML_VK_VISIBLE_DEVICES", "DRI_PRIME",
 })  # fmt: skip
 
-OF_CLAIMS = _SELECTORS | {"ZE_FLAT_DEVICE_HIERARCHY", "OLLAMA_VULKAN", _THREADS}
-"""The variables that the `env` of a claim may set."""
-_OF_GPUS = (OF_CLAIMS | {"CUDA_DEVICE_ORDER"}) - {_THREADS}
-NOT_INHERITED = _SELECTORS | {"GPU_DEVICE_ORDINAL", "SHOAL_GPU_UUIDS", _CLAIMED_THREADS}
-"""An earlier choice of GPUs. Runtimes apply these on top of each other, so one of them could hide the claimed GPU."""
-# The default range of `SHOAL_PORT`. It lies below the ports that the kernel gives to outgoing connections.
+OF_CLAIMS = _GPU_SELECTION_VARIABLES | {"ZE_FLAT_DEVICE_HIERARCHY", "OLLAMA_VULKAN", _THREADS_VARIABLE}
+"""The allowlist of environment variables that a claim may set through its field `env`."""
+_GPU_VARIABLES = (OF_CLAIMS | {"CUDA_DEVICE_ORDER"}) - {_THREADS_VARIABLE}
+NOT_INHERITED = _GPU_SELECTION_VARIABLES | {"GPU_DEVICE_ORDINAL", "SHOAL_GPU_UUIDS", _CLAIMED_THREADS_VARIABLE}
+"""The variables that a job does not inherit, mainly those that hold an earlier selection of GPUs.
+
+GPU libraries apply several selections on top of each other, so an inherited selection could hide the claimed GPU.
+"""
+# The default range from which a job's `SHOAL_PORT` is chosen. It lies below the kernel's ephemeral port range.
 JOB_PORTS = 20000, 29999
 
 
 def environment_for(claim: Mapping[str, Any], inherited: Mapping[str, str]) -> dict[str, str]:
-    """Returns the whole environment for a program on the claim's node: `inherited`, confined to the claimed GPUs.
+    """Returns the environment for a program that runs under the claim: `inherited`, restricted to the claimed GPUs.
 
-    The user's own OMP_NUM_THREADS stays. A claim without `env`, such as a refused one, changes nothing.
+    If the user has set OMP_NUM_THREADS, that value is kept. If the claim has no `env`, for example because it was
+    refused, the result equals `inherited`.
     """
     if not claim.get("env"):
         return dict(inherited)
@@ -39,32 +46,42 @@ def environment_for(claim: Mapping[str, Any], inherited: Mapping[str, str]) -> d
 
 
 def without_claim(inherited: Mapping[str, str]) -> dict[str, str]:
-    """Returns the variables without an earlier choice of GPUs, and without what an outer claim has set."""
-    kept = {name: value for name, value in inherited.items() if name.removeprefix(_FOR_APPTAINER) not in NOT_INHERITED}
-    if kept.get(_THREADS) in ("", inherited.get(_CLAIMED_THREADS)):
-        kept.pop(_THREADS, None)
-    if inherited.get("GGML_VK_VISIBLE_DEVICES") == "":  # an outer claim has closed Vulkan
+    """Returns the inherited environment without any GPU selection, or any variable set by an enclosing claim."""
+    kept = {
+        name: value for name, value in inherited.items() if name.removeprefix(_APPTAINER_PREFIX) not in NOT_INHERITED
+    }
+    # Drop OMP_NUM_THREADS if it is empty or was set by an enclosing claim. Keep a value that the user chose.
+    if kept.get(_THREADS_VARIABLE) in ("", inherited.get(_CLAIMED_THREADS_VARIABLE)):
+        kept.pop(_THREADS_VARIABLE, None)
+    # An empty device list means that an enclosing claim has disabled Vulkan, so drop its setting for ollama too.
+    if inherited.get("GGML_VK_VISIBLE_DEVICES") == "":
         kept.pop("OLLAMA_VULKAN", None)
-        kept.pop(f"{_FOR_APPTAINER}OLLAMA_VULKAN", None)
+        kept.pop(f"{_APPTAINER_PREFIX}OLLAMA_VULKAN", None)
     return kept
 
 
-def set_by_claim(claim: Mapping[str, Any], kept: Mapping[str, str]) -> dict[str, str]:
-    """Returns the variables that a claim adds to the result of `without_claim`."""
+def set_by_claim(claim: Mapping[str, Any], base_environment: Mapping[str, str]) -> dict[str, str]:
+    """Returns the environment variables to set for a claim: its GPU selection and its number of threads.
+
+    The second argument is the inherited environment, already cleared of the variables of any enclosing claim. An
+    OMP_NUM_THREADS in that environment takes precedence over the claim's value.
+    """
     assigned = {name: value for name, value in claim["env"].items() if name in OF_CLAIMS}
-    if _THREADS in kept:
-        assigned.pop(_THREADS, None)
-    elif _THREADS in assigned:
-        assigned[_CLAIMED_THREADS] = assigned[_THREADS]
+    if _THREADS_VARIABLE in base_environment:
+        assigned.pop(_THREADS_VARIABLE, None)
+    elif _THREADS_VARIABLE in assigned:
+        assigned[_CLAIMED_THREADS_VARIABLE] = assigned[_THREADS_VARIABLE]
     assigned["SHOAL_GPU_UUIDS"] = ",".join(claim.get("gpu_uuids") or ())
-    assigned |= _by_number(claim)
-    return assigned | {_FOR_APPTAINER + name: value for name, value in assigned.items() if name in _OF_GPUS}
+    assigned |= _select_cuda_gpus_by_number(claim)
+    return assigned | {_APPTAINER_PREFIX + name: value for name, value in assigned.items() if name in _GPU_VARIABLES}
 
 
-def _by_number(claim: Mapping[str, Any]) -> dict[str, str]:
-    """Selects NVIDIA cards by number where the owner is sure of it. DeepSpeed and vLLM up to 0.23 fail on a uuid.
+def _select_cuda_gpus_by_number(claim: Mapping[str, Any]) -> dict[str, str]:
+    """Returns the variables that select the claim's NVIDIA GPUs by number, or {} if the claim has no `cuda_numbers`.
 
-    The numbers are not in `env`, because release 0.2.0 would pass them on without the order that they count in.
+    Numbers are preferred because DeepSpeed, and vLLM up to 0.23, fail on a GPU UUID. The granting node sends numbers
+    only if it is sure of them. They are not part of the claim's `env`, because shoal 0.2.0 would pass them on without
+    the CUDA_DEVICE_ORDER on which they depend.
     """
     numbers = ",".join(str(int(number)) for number in claim.get("cuda_numbers") or ())
     return {"CUDA_VISIBLE_DEVICES": numbers, "CUDA_DEVICE_ORDER": "PCI_BUS_ID"} if numbers else {}

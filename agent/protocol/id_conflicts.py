@@ -1,6 +1,7 @@
-"""The reasons for which a node refuses a claim's id, whatever capacity it has free.
+"""The messages with which a node refuses a claim because of its id, regardless of free capacity.
 
-A refusal travels as text, and other releases send the same texts, so these must not be reworded.
+Callers recognise these refusals by comparing the text, and other releases send the same texts. So the messages must not
+be reworded.
 """
 
 OTHER_CLAIM = "this claim id is used for another claim; choose a new id"

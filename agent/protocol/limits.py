@@ -1,9 +1,12 @@
 """Limits that an agent enforces, and that its clients must know."""
 
-# Limit of a request's deadline in seconds. Longer timeouts are cut to this, because infinity cannot be sent.
+# The longest timeout of a request, in seconds. A longer timeout is reduced to this value, because the protocol cannot
+# express infinity.
 LONGEST_SECONDS = 24 * 3600
-# Limit of the workers, supervisors and other runtimes on a node. One ordinary user may take three quarters of it.
+# The maximum number of workers, supervisors and other runtimes (such as Ray) that can be published on one node.
 MAX_RUNTIMES = 64
+# The maximum number of workers, supervisors and other runtimes that one ordinary user can publish on a node.
 USER_RUNTIMES = MAX_RUNTIMES * 3 // 4
-# Limit of running commands and streams on one connection, because each needs a task in the agent. Queries need none.
+# The maximum number of commands and streams that may run at once on one connection, because each needs a task in the
+# agent. Queries need no task, so they do not count.
 IN_FLIGHT = 64

@@ -1,8 +1,9 @@
 """The labels by which proxies, supervisors and nodes share the state of an on-demand service.
 
-An on-demand service (`supervise --idle`) has a worker only while it is used. A proxy publishes a *note* while it has
-requests for the name. The supervisor starts the worker if a note says that a request is held, and publishes its
-`Phase`. The worker's node takes any note as use of the worker.
+An on-demand service (`supervise --idle`) has a worker only while it is used. A proxy publishes a *note*, which is a
+gossiped report, while it has requests for the service. A request is *held* while the proxy makes it wait for a worker.
+The supervisor starts the worker if a note reports a held request, and publishes the service's `Phase`. The worker's
+node treats any note as a sign that the worker is in use.
 """
 
 from __future__ import annotations
@@ -14,44 +15,50 @@ from typing import NamedTuple, Protocol
 from .acting import ListedSupervisor, acting_supervisor
 from .worker_labels import COUNT, FAILURE, IDLE, number_label, text_label
 
-# Of a supervisor that has the label `IDLE`.
+# Labels in which the supervisor of an on-demand service publishes the service's `Phase`, and a text with details.
 PHASE = "shoal.phase"
 PHASE_TEXT = "shoal.phase_text"
-LOAD_FAILED = "shoal.load_failed"  # present from a failed load until one succeeds, and while no node suits
+# The supervisor of an on-demand service sets this label from a worker's failure to load until a later worker loads
+# successfully. It also sets the label while no node is suitable for the worker.
+LOAD_FAILED = "shoal.load_failed"
 
-# Of a worker without an explicit `--drain-time`. While it drains, proxies close its quiet WebSockets and event streams.
+# An on-demand worker has this label unless the user gave `--drain-time`. While such a worker drains, proxies close its
+# idle WebSockets and event streams.
 CLOSES_QUIET_STREAMS = "shoal.closes_quiet"
 
-# Of a worker that shares its GPU with no other on-demand worker. A standby supervisor learns the need from it.
+# A worker has this label if it must not share its GPU with another on-demand worker. A standby supervisor learns of
+# that restriction from the label.
 ALONE = "shoal.alone"
 
-# How a node's reason for a stop begins, if other work needed the worker's resources.
+# When a node stops a worker because other work needs its resources, the reason that it reports begins with this text.
 EVICTED = "was evicted"
 
-# Of a proxy's note.
+# Labels in a proxy's report of demand for a service: the user who owns the service, and whether a request is waiting
+# for a worker.
 _FOR_USER = "shoal.for"
 _IS_HELD = "shoal.held"
-# The name that Linux shows for the thread that publishes a proxy's notes. An older proxy has no such thread.
+# The OS-level name of the thread that publishes a proxy's reports to the agent. Proxies of older releases have no such
+# thread.
 NOTES_THREAD = b"shoal-notes"
 
 
 class Phase(enum.StrEnum):
-    """The phase of an on-demand service, as its acting supervisor sees it."""
+    """The lifecycle phase of an on-demand service, as reported by its active supervisor."""
 
     ASLEEP = "asleep"
-    """It has no worker, and a held request would start one."""
+    """The service has no worker. A request that arrives at a proxy will start one."""
     WAKING = "waking"
-    """Its worker starts or loads, or waits only for other on-demand workers to stop."""
+    """The service's worker is starting or loading, or is waiting only for other on-demand workers to stop."""
     BLOCKED = "blocked"
-    """Its worker waits for something that may take hours, such as the end of a job."""
+    """The service's worker cannot start until something happens that may take hours, such as the end of a job."""
     FAILED = "failed"
-    """Its last load has failed, and the supervisor starts no worker until its backoff is over."""
+    """The last worker failed to load, and the supervisor starts no new worker until its backoff has elapsed."""
     AWAKE = "awake"
-    """Its worker has loaded."""
+    """The service's worker has finished loading."""
 
 
 class DemandState(NamedTuple):
-    """The state of an on-demand service. `text` says what it waits for, why it failed, or why it last stopped."""
+    """The phase of an on-demand service, with a `text` on what it waits for, or why it failed or last stopped."""
 
     phase: Phase
     text: str = ""
@@ -61,28 +68,33 @@ class DemandState(NamedTuple):
         return {PHASE: self.phase.value, PHASE_TEXT: self.text}
 
 
-class _Labelled(Protocol):
+class _HasLabels(Protocol):
     @property
     def labels(self) -> Mapping[str, object]: ...
 
 
 def demand_state(supervisors: Sequence[ListedSupervisor]) -> DemandState | None:
-    """Takes the supervisors of one name and user. Returns None if that service does not run on demand."""
-    acting = acting_supervisor(supervisors)
-    if acting is None or IDLE not in acting.labels:
+    """Returns the state of an on-demand service, given the supervisors of that one service.
+
+    Returns None if the service has no supervisor or does not run on demand.
+    """
+    active = acting_supervisor(supervisors)
+    if active is None or IDLE not in active.labels:
         return None
     try:
-        phase = Phase(text_label(acting.labels, PHASE))
-    except ValueError:  # of a later release
+        phase = Phase(text_label(active.labels, PHASE))
+    except ValueError:
+        # Treat an unknown phase, which a later release may publish, as blocked.
         phase = Phase.BLOCKED
     keys = (FAILURE, PHASE_TEXT) if phase is Phase.FAILED else (PHASE_TEXT,)
-    return DemandState(phase, "; ".join(filter(None, (text_label(acting.labels, key) for key in keys))))
+    return DemandState(phase, "; ".join(filter(None, (text_label(active.labels, key) for key in keys))))
 
 
-def count_of(supervisor: _Labelled, default: int = 0) -> int:
-    """Returns the count that a supervisor was given.
+def count_of(supervisor: _HasLabels, default: int = 0) -> int:
+    """Returns the number of workers that a supervisor was configured to run.
 
-    The label of a sleeping service says 0, so that standbys and agents of earlier releases miss no worker.
+    For an on-demand service this is always 1, although its label `count` is 0 while it sleeps. The label is 0 so that
+    standby supervisors and agents of earlier releases do not consider a worker missing.
     """
     if IDLE in supervisor.labels:
         return 1
@@ -90,15 +102,24 @@ def count_of(supervisor: _Labelled, default: int = 0) -> int:
 
 
 def note_labels(user: str, *, is_held: bool) -> dict[str, str | bool]:
-    """Returns the labels of a proxy's note on requests for this user's service. `is_held`: one waits for a worker."""
+    """Returns the labels with which a proxy reports that it has requests for a service of `user`.
+
+    `is_held` is True if at least one of the requests is waiting for a worker.
+    """
     return {_FOR_USER: user, _IS_HELD: is_held}
 
 
-def is_used(notes: Iterable[_Labelled], user: str) -> bool:
-    """Takes the notes on one name. Returns True if a request for this user's service is held or running."""
-    return any(note.labels.get(_FOR_USER) == user for note in notes)
+def is_used(notes: Iterable[_HasLabels], user: str) -> bool:
+    """Returns True if a proxy reports a waiting or running request for the service of `user`.
+
+    The first argument must contain only the proxies' reports about one service name.
+    """
+    return any(report.labels.get(_FOR_USER) == user for report in notes)
 
 
-def is_awaited(notes: Iterable[_Labelled], user: str) -> bool:
-    """Takes the notes on one name. Returns True if a request for this user's service is held."""
-    return is_used((note for note in notes if note.labels.get(_IS_HELD) is True), user)
+def is_awaited(notes: Iterable[_HasLabels], user: str) -> bool:
+    """Returns True if a proxy reports a request that is waiting for a worker of the service of `user`.
+
+    The first argument must contain only the proxies' reports about one service name.
+    """
+    return is_used((report for report in notes if report.labels.get(_IS_HELD) is True), user)

@@ -1,6 +1,8 @@
-"""`ServiceStatus`: sums up a service, which is the workers and supervisors of one user and name.
+"""Summarises the health of a service, which consists of the workers and supervisors with one user and name.
 
-`workers`, `top`, `doctor`, the status page and the metrics all show this value, so they agree.
+`shoal workers`, `shoal top`, `shoal doctor`, the status page and the metrics all show the same `ServiceStatus`, so they
+agree. The status is computed from the labels in `worker_labels`, and from the reports (*notes*) that proxies publish
+about workers.
 """
 
 from __future__ import annotations
@@ -45,7 +47,10 @@ SERVICE_STATES = "down", "short", "unsupervised", "updating", "starting", "ok", 
 
 
 class AvoidedWorker(NamedTuple):
-    """A ready worker that comes last for the proxy on the node `proxy`. `why` continues "it ..."."""
+    """A worker that is ready, but that the proxy on the node `proxy` uses only as a last resort.
+
+    `why` is the reason, worded as a phrase that follows the word "it".
+    """
 
     node: str
     handle: str
@@ -57,7 +62,11 @@ class AvoidedWorker(NamedTuple):
 
 
 class ServiceStatus(NamedTuple):
-    """One service. `ready`, `draining`, `suspect` and `starting` count its workers; draining ones still serve."""
+    """A summary of the health of one service.
+
+    `ready`, `draining`, `suspect` and `starting` are the numbers of its workers in each state. Draining workers still
+    serve requests.
+    """
 
     name: str
     user: str | None = None
@@ -66,41 +75,45 @@ class ServiceStatus(NamedTuple):
     suspect: int = 0
     starting: int = 0
     wanted: int | None = None
-    """The count of the acting supervisor, or else of the one that was lost with its node."""
+    """The desired number of workers, as set by the active supervisor, or else by a supervisor whose node was lost."""
     supervisor: str | None = None
-    """The node of the acting supervisor."""
+    """The name of the node on which the service's active supervisor runs."""
     is_supervised: bool = False
-    """It has a supervisor, or had one. Workers that were only published or submitted need none."""
+    """True if the service has or had a supervisor. False if its workers were only published or submitted as jobs."""
     lost_on: Sequence[str] = ()
-    """The nodes of its supervisors, if all of these are suspect, dead or have left."""
+    """The nodes of the service's supervisors if all those nodes are suspect, dead or have left; otherwise empty."""
     revision: int = 0
     outdated: int | None = None
-    """The workers that an update has yet to replace; None without an update."""
+    """The number of workers that a rolling update has yet to replace, or None if no update is in progress."""
     given_up: int | None = None
-    """The revision of the latest update, if that was given up."""
+    """The revision number of the latest rolling update if that update was rolled back; otherwise None."""
     failure: str | None = None
     failed_at: int | None = None
-    """Unix seconds, by the clock of the supervisor."""
+    """The time of the last failure in Unix seconds, by the supervisor's clock."""
     avoided: Sequence[AvoidedWorker] = ()
     old_standbys: Sequence[str] = ()
-    """The nodes of the standbys whose command an update has replaced. They do not change the `level`."""
+    """The nodes whose standby supervisor still has the command from before an update. This does not affect `level`."""
     on_cpu: str | None = None
-    """Says where its model runs on the CPU for want of a GPU, and why. That does not change the `level` either."""
+    """A message that says on which nodes the model runs on the CPU for lack of a GPU. It does not affect `level`."""
     on_one_node: str | None = None
-    """Says that too many of its workers share a node or a rack, and how to spread them. Only a remark."""
+    """A message that too many workers share a node or a rack, with advice. It does not affect `level`."""
     phase: str | None = None
-    """The `Phase` of an on-demand service that has a supervisor. `phase_text`: what it waits for, or why it stopped."""
+    """The `Phase` of an on-demand service, such as "asleep". None for other services, or without a supervisor."""
     phase_text: str | None = None
+    """A message that says what an on-demand service is waiting for, or why its worker stopped."""
     load_fails: bool = False
-    """True if it runs on demand, and its last load has failed or the loading worker names a mistake."""
+    """True if an on-demand service's last worker failed to load, or its loading worker reports a likely mistake."""
     unhealthy: str | None = None
-    """Says which of its actors fail their health check now. That replaces the last failure in texts for people."""
+    """A message that names the actors whose health check is failing. Users see it in place of the last failure."""
     slow: str | None = None
-    """Names the workers that start slowly, could have a faster GPU, or whose clients give up. Only a remark."""
+    """A message about workers that start slowly, could have a faster GPU, or make their clients time out.
+
+    It does not affect `level`.
+    """
 
     @property
     def is_resting(self) -> bool:
-        """True if it runs on demand, and has no ready worker only because it sleeps or wakes."""
+        """True if this is an on-demand service that has no serving worker only because it is asleep or waking up."""
         return self.phase in (Phase.ASLEEP, Phase.WAKING) and not self.ready + self.draining
 
     @property
@@ -109,6 +122,7 @@ class ServiceStatus(NamedTuple):
 
     @property
     def state(self) -> Literal["down", "short", "unsupervised", "updating", "starting", "ok", "asleep"]:
+        """The service's state in one word. "short" means that fewer workers are ready than desired."""
         if self.is_resting:
             return "asleep" if self.phase == Phase.ASLEEP else "starting"
         if not self.ready + self.draining:
@@ -121,7 +135,7 @@ class ServiceStatus(NamedTuple):
 
     @property
     def level(self) -> Literal["ok", "warning", "problem"]:
-        """The state in the terms of `doctor`."""
+        """The severity of the service's state, on the scale that `shoal doctor` uses."""
         if self.state == "down":
             return "problem" if self.is_supervised else "warning"
         if self.is_resting:
@@ -132,7 +146,7 @@ class ServiceStatus(NamedTuple):
 
     @property
     def text(self) -> str:
-        """All but the last failure, in words: `1 of 2 ready, 1 starting; no supervisor`."""
+        """A summary for users, such as `1 of 2 ready, 1 starting; no supervisor`. It omits the last failure."""
         if self.is_resting:
             counts = ["asleep until its next request" if self.state == "asleep" else "waking"]
         elif self.wanted is None:
@@ -147,7 +161,7 @@ class ServiceStatus(NamedTuple):
 
     @property
     def notes(self) -> list[str]:
-        """What is unusual about its supervisor, its update and its workers."""
+        """Messages for users about anything unusual in the service's supervisors, rolling update or workers."""
         parts = [self.phase_text] if self.phase_text else []
         if self.lost_on:
             parts.append(f"no supervisor (lost with {join_truncated(self.lost_on[:3], len(self.lost_on))})")
@@ -166,14 +180,17 @@ class ServiceStatus(NamedTuple):
 
     def to_map(self) -> dict[str, Any]:
         derived = {"state": self.state, "level": self.level, "text": self.text}
-        avoided = [each._asdict() for each in self.avoided]
+        avoided = [worker._asdict() for worker in self.avoided]
         lists = {"lost_on": list(self.lost_on), "old_standbys": list(self.old_standbys), "avoided": avoided}
         return {**self._asdict(), **lists, **derived}
 
     @classmethod
     def of(cls, row: Mapping[str, Any]) -> ServiceStatus:
-        """Reads one row of the `services` call. An older agent gives fewer fields."""
-        avoided = tuple(AvoidedWorker(*map(each.get, AvoidedWorker._fields)) for each in row.get("avoided", ()))
+        """Builds a status from one item of the `services` response.
+
+        Fields that an older agent omits get their defaults.
+        """
+        avoided = tuple(AvoidedWorker(*map(worker.get, AvoidedWorker._fields)) for worker in row.get("avoided", ()))
         status = cls(**{name: row[name] for name in cls._fields if name in row})
         return status._replace(lost_on=tuple(status.lost_on), old_standbys=tuple(status.old_standbys), avoided=avoided)
 
@@ -193,30 +210,44 @@ def service_statuses(
         if count_of(supervisor) > 0:  # `--count 0` and `--update` publish one with 0 for a moment
             by_service[supervisor.name, supervisor.user][1].append(supervisor)
     notes = list(proxy_notes)
-    found = (_status(name, user, *published, notes) for (name, user), published in by_service.items())
+    found = (_build_service_status(name, user, *published, notes) for (name, user), published in by_service.items())
     return sorted(found, key=lambda it: (SERVICE_STATES.index(it.state), not it.is_supervised, it.name, it.user or ""))
 
 
-def _noted(workers: Sequence[Worker], notes: Sequence[Worker], label: str) -> Iterator[tuple[Worker, Worker]]:
-    """Yields each ready worker that a proxy's note names in this label, with the note."""
-    if not notes:
+def _match_reports_to_ready_workers(
+    workers: Sequence[Worker], proxy_reports: Sequence[Worker], label: str
+) -> Iterator[tuple[Worker, Worker]]:
+    """Yields (worker, report) for each report from a proxy whose label `label` names one of the ready workers."""
+    if not proxy_reports:
         return
-    ready = {(each.name, f"{each.node_id}/{each.instance}"): each for each in workers if each.state == "ready"}
-    for note in notes:
-        if worker := ready.get((note.name, text_label(note.labels, label))):
-            yield worker, note
-
-
-def _avoided(workers: Sequence[Worker], notes: Sequence[Worker]) -> tuple[AvoidedWorker, ...]:
-    found = {
-        AvoidedWorker(worker.node, worker.handle, note.node, text_label(note.labels, WHY))
-        for worker, note in _noted(workers, notes, AVOIDED_WORKER)
+    ready = {
+        (candidate.name, f"{candidate.node_id}/{candidate.instance}"): candidate
+        for candidate in workers
+        if candidate.state == "ready"
     }
-    return tuple(sorted(found))
+    for report in proxy_reports:
+        if worker := ready.get((report.name, text_label(report.labels, label))):
+            yield worker, report
 
 
-def _silent(workers: Sequence[Worker], notes: Sequence[Worker]) -> str | None:
-    silent = sorted({f"{worker.handle} on {worker.node}" for worker, _ in _noted(workers, notes, SILENT_WORKER)})
+def _find_workers_avoided_by_proxies(
+    workers: Sequence[Worker], proxy_reports: Sequence[Worker]
+) -> tuple[AvoidedWorker, ...]:
+    avoided = {
+        AvoidedWorker(worker.node, worker.handle, report.node, text_label(report.labels, WHY))
+        for worker, report in _match_reports_to_ready_workers(workers, proxy_reports, AVOIDED_WORKER)
+    }
+    return tuple(sorted(avoided))
+
+
+def _describe_unresponsive_workers(workers: Sequence[Worker], proxy_reports: Sequence[Worker]) -> str | None:
+    """Returns a message naming the workers whose clients give up before any output, or None if proxies report none."""
+    silent = sorted(
+        {
+            f"{worker.handle} on {worker.node}"
+            for worker, _ in _match_reports_to_ready_workers(workers, proxy_reports, SILENT_WORKER)
+        }
+    )
     if not silent:
         return None
     if len(silent) == 1:
@@ -225,14 +256,23 @@ def _silent(workers: Sequence[Worker], notes: Sequence[Worker]) -> str | None:
     return f"the workers at {addresses} hang or are too slow: clients give up before any output"
 
 
-def _status(
-    name: str, user: str | None, workers: Sequence[Worker], supervisors: Sequence[Worker], notes: Sequence[Worker]
+def _build_service_status(
+    name: str,
+    user: str | None,
+    workers: Sequence[Worker],
+    supervisors: Sequence[Worker],
+    proxy_reports: Sequence[Worker],
 ) -> ServiceStatus:
     states = Counter(worker.state for worker in workers)
     status = ServiceStatus(name, user, states["ready"], states["draining"], states["suspect"], states["starting"])
     living = [each for each in supervisors if each.state != "suspect"]
-    status = status._replace(on_cpu=_on_cpu(workers, living), unhealthy=_unhealthy_actors(workers))
-    status = status._replace(avoided=_avoided(workers, notes), slow=_silent(workers, notes))
+    status = status._replace(
+        on_cpu=_describe_cpu_fallback(workers, living), unhealthy=_describe_unhealthy_actors(workers)
+    )
+    status = status._replace(
+        avoided=_find_workers_avoided_by_proxies(workers, proxy_reports),
+        slow=_describe_unresponsive_workers(workers, proxy_reports),
+    )
     if (acting := acting_supervisor(living or supervisors)) is None:
         is_supervised = any(REVISION in worker.labels for worker in workers)
         # Without a supervisor, no start time would ever turn the symptom into a failure.
@@ -259,44 +299,55 @@ def _status(
     outdated = number_label(labels, OUTDATED) if is_updating else None
     if status.revision and TRIAL not in labels:  # during a trial, the earlier command may be the one that stays
         status = status._replace(old_standbys=old_standbys(living, (status.revision, text_label(labels, DIGEST))))
-    on_one_node = _uneven_spread(workers, labels)
+    on_one_node = _describe_uneven_spread(workers, labels)
     return status._replace(supervisor=acting.node, outdated=outdated, given_up=given_up, on_one_node=on_one_node)
 
 
-def _uneven_spread(workers: Sequence[Worker], labels: Mapping[str, object]) -> str | None:
-    """`labels`: those of the acting supervisor. Before release 0.8, it names only the spare node."""
-    if lost_spread := text_label(labels, LOST_SPREAD):
+def _describe_uneven_spread(workers: Sequence[Worker], supervisor_labels: Mapping[str, object]) -> str | None:
+    """Returns a message if too many of a service's workers share a node or failure domain; otherwise None.
+
+    The message is based on the labels of the active supervisor. A supervisor older than shoal 0.8 names only the node
+    with spare capacity, and not the crowded node.
+    """
+    if lost_spread := text_label(supervisor_labels, LOST_SPREAD):
         return lost_spread
-    spare_node, crowded_id = text_label(labels, SPARE_NODE), text_label(labels, CROWDED_NODE)
-    crowded = [each for each in workers if each.node_id == crowded_id] if crowded_id else workers
-    claims = [each.claim_id for each in crowded if each.claim_id and each.state == "ready"]
-    if not spare_node or len(claims) < 2 or len({each.node_id for each in crowded}) > 1:
+    spare_node, crowded_id = text_label(supervisor_labels, SPARE_NODE), text_label(supervisor_labels, CROWDED_NODE)
+    crowded = [worker for worker in workers if worker.node_id == crowded_id] if crowded_id else workers
+    claims = [worker.claim_id for worker in crowded if worker.claim_id and worker.state == "ready"]
+    if not spare_node or len(claims) < 2 or len({worker.node_id for worker in crowded}) > 1:
         return None
     share = "all" if len(crowded) == len(workers) else f"{len(crowded)} of {len(workers)}"
     remedy = f"`shoal cancel {shlex.quote(claims[-1])}` restarts one on another node"
     return f"{share} workers are on {crowded[0].node}, although {spare_node} could take one; {remedy}"
 
 
-def _unhealthy_actors(workers: Sequence[Worker]) -> str | None:
-    # A server gets `HEALTH` from its keeper, and so with an `EDITION`. Its log says more than this text could.
-    actors = [it for it in workers if it.state == "starting" and HEALTH in it.labels and EDITION not in it.labels]
+def _describe_unhealthy_actors(workers: Sequence[Worker]) -> str | None:
+    """Returns a message about the actors among the workers that fail their health check, or None if there are none."""
+    # Leave out servers that run as jobs, whose logs say more than this message could. They are recognised by the label
+    # `EDITION`, which the job's keeper process publishes together with `HEALTH`.
+    actors = [
+        worker
+        for worker in workers
+        if worker.state == "starting" and HEALTH in worker.labels and EDITION not in worker.labels
+    ]
     if not actors:
         return None
-    nodes = sorted({each.node for each in actors})
+    nodes = sorted({actor.node for actor in actors})
     where = join_truncated(nodes[:3], len(nodes))
     text = f"{len(actors)} actors on {where} fail their health check"
     if len(actors) == 1:
         text = f"the actor {actors[0].instance} on {where} fails its health check"
-    if all(each.labels[HEALTH] == SILENT and PATIENT in each.labels for each in actors):
+    if all(actor.labels[HEALTH] == SILENT and PATIENT in actor.labels for actor in actors):
         text += " (no answer yet, but still within health_time)"
     return text
 
 
-def _on_cpu(workers: Sequence[Worker], supervisors: Sequence[Worker]) -> str | None:
-    if not (slow := [each for each in workers if ON_CPU in each.labels]):
+def _describe_cpu_fallback(workers: Sequence[Worker], supervisors: Sequence[Worker]) -> str | None:
+    """Returns a message that says where and why workers run their model on the CPU, or None if no worker does."""
+    if not (on_cpu := [worker for worker in workers if ON_CPU in worker.labels]):
         return None
-    nodes, acting = sorted({each.node for each in slow}), acting_supervisor(supervisors)
-    partly = "partly " if all(each.labels[ON_CPU] == "offload" for each in slow) else ""
+    nodes, acting = sorted({worker.node for worker in on_cpu}), acting_supervisor(supervisors)
+    partly = "partly " if all(worker.labels[ON_CPU] == "offload" for worker in on_cpu) else ""
     guess = "no GPU had room for it at its start"
     if acting and FAILURE in acting.labels:
         guess += ", or it failed on those that had"
@@ -305,22 +356,26 @@ def _on_cpu(workers: Sequence[Worker], supervisors: Sequence[Worker]) -> str | N
 
 
 def last_failure_of(supervisors: Sequence[Worker]) -> tuple[str, int]:
-    """Returns the text and the time of the latest failure that any of them reports; "" and 0 without one."""
+    """Returns the message and Unix time of the latest failure that any of the supervisors reports, or ("", 0)."""
     labels = max((each.labels for each in supervisors), key=lambda each: number_label(each, FAILED_AT))
     return text_label(labels, FAILURE), number_label(labels, FAILED_AT)
 
 
 def advice_of(workers: Iterable[Worker]) -> str:
-    """Returns why one of the workers does not become ready, or "". A supervisor reports that as its last failure."""
-    return _first_text(workers, ADVICE)
+    """Returns the likely reason why one of the workers does not become ready, or "" if no worker reports a reason.
+
+    A supervisor publishes this text as its last failure.
+    """
+    return _describe_first_labelled_worker(workers, ADVICE)
 
 
 def symptom_of(workers: Iterable[Worker]) -> str:
-    """Returns what the check finds for one of the workers that may still be loading, or ""."""
-    return _first_text(workers, SYMPTOM)
+    """Returns a message about the failing health check of a worker that may still be loading, or ""."""
+    return _describe_first_labelled_worker(workers, SYMPTOM)
 
 
-def _first_text(workers: Iterable[Worker], label: str) -> str:
+def _describe_first_labelled_worker(workers: Iterable[Worker], label: str) -> str:
+    """Returns "INSTANCE on NODE TEXT" for the first worker that has a text in the given label, or "" if none has."""
     for worker in workers:
         if text := text_label(worker.labels, label):
             return f"{worker.instance} on {worker.node} {text}"

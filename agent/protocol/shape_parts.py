@@ -1,9 +1,10 @@
-"""The parts that the answers of several calls share: plain values, nodes, the view, explanations, tasks.
+"""Building blocks for the schemas of API responses: plain values, nodes, workers, explanations and tasks.
 
-A shape is a check (see `capabilities.values.checks`) of an answer. Unlike arguments, answers may have unknown fields,
-because a later agent can add some. Unknown fields must still be plain values, so that a command can write them as JSON.
+A *shape* is a schema that can validate a response; it is a `Check` from `capabilities.values.checks`. Unlike arguments,
+responses may have unknown fields, because a later release of the agent can add fields. Unknown fields must still be
+plain values, so that a command can print them as JSON.
 
-`answer_shapes` builds the shape of each call from these parts.
+`answer_shapes` builds the schema of each call from these parts.
 """
 
 from __future__ import annotations
@@ -14,13 +15,17 @@ from typing import Any
 from ...capabilities.values.checks import Check, check_str_keyed_map, flag, list_of, map_of, of_type, switch_on_type
 from ...capabilities.values.errors import ValueRefused
 
-# Limit of nesting depth, far above that of real answers. Without it, a hostile answer could cause a RecursionError.
+# The maximum nesting depth of a response, far above that of real responses. Without this limit, a hostile response
+# could cause a RecursionError.
 DEPTH = 24
 ABSENT = object()
 
 
 class Fields(Check):
-    """A map with the fields in `must`, and possibly those in `may`. Others can have any plain value."""
+    """The schema of a map with required fields (`must`) and optional fields (`may`).
+
+    Unknown fields are accepted if their values can be written as JSON.
+    """
 
     def __init__(self, must: Mapping[str, Check], may: Mapping[str, Check] | None = None) -> None:
         self.must: Mapping[str, Check] = must
@@ -29,19 +34,21 @@ class Fields(Check):
         super().__init__(self._check, {"type": "object", "properties": properties, "required": sorted(must)})
 
     def also(self, must: Mapping[str, Check], may: Mapping[str, Check] | None = None) -> Fields:
+        """Returns a copy of this schema with additional required (`must`) and optional (`may`) fields."""
         return Fields({**self.must, **must}, {**self._may, **(may or {})})
 
     def _check(self, value: Any, path: str) -> Any:
-        below = f"{path}." if path else ""
+        path_prefix = f"{path}." if path else ""
         for key, item in check_str_keyed_map(value, path).items():
-            (self.must.get(key) or self._may.get(key) or PLAIN).run(item, below + key)
+            (self.must.get(key) or self._may.get(key) or PLAIN).run(item, path_prefix + key)
         for key in self.must:
             if key not in value:
-                raise ValueRefused(below + key, "a value", ABSENT)
+                raise ValueRefused(path_prefix + key, "a value", ABSENT)
         return value
 
 
-def _plain(value: Any, path: str, depth: int = DEPTH) -> Any:
+def _check_json_value(value: Any, path: str, depth: int = DEPTH) -> Any:
+    """Returns `value` if it can be written as JSON and has at most `depth` levels; otherwise raises ValueRefused."""
     kind = value.__class__
     if kind is float:
         NUMBER.run(value, path)
@@ -49,7 +56,7 @@ def _plain(value: Any, path: str, depth: int = DEPTH) -> Any:
         if depth == 0:
             raise ValueRefused(path, f"at most {DEPTH} levels", value)
         for item in value if kind is list else check_str_keyed_map(value, path).values():
-            _plain(item, path, depth - 1)
+            _check_json_value(item, path, depth - 1)
     return value
 
 
@@ -66,30 +73,34 @@ def nullable(shape: Check) -> Check:
 
 
 def mismatch(error: ValueRefused) -> str:
-    """Describes an answer's invalid field for an error message. Names only its type, because values can be hostile."""
+    """Returns a message such as "expected text at name, got int" for an invalid field of a response.
+
+    The message names only the type of the value, because the value itself could be hostile.
+    """
     kind = error.got if isinstance(error.got, type) else type(error.got)
     got = "nothing" if error.got is ABSENT else "null" if kind is type(None) else kind.__name__
     where = f" at {error.path}" if error.path and error.path.isprintable() else ""
     return f"expected {error.wanted}{where}, got {got}"
 
 
-PLAIN = Check(_plain)
+PLAIN = Check(_check_json_value)
 TEXT = of_type("text", str)
 FLAG: Check = flag
 INT = of_type("a whole number", int)
 COUNT = INT.where(lambda value: value >= 0, "a whole number of at least 0")
 NOTHING = of_type("null", type(None))
-# JSON has no form for infinity and NaN. Larger numbers come only from a hostile agent, and overflow when converted.
+# Accepts a finite number of at most 64 bits. JSON cannot express infinity or NaN. A larger number could only come from
+# a hostile agent, and would overflow when converted.
 NUMBER = of_type("a number", int, float).where(lambda value: abs(value) < 1 << 64, "a finite number of at most 64 bits")
 SCALAR = of_type("text, a whole number, true or false", str, int, bool)
 TEXTS = many(TEXT)
 AGE = nullable(NUMBER)
-# Text that is printed within a line.
+# Accepts text without control characters, which is safe to print within a line of output.
 WORD = TEXT.where(str.isprintable, "printable text")
-# Unix time within the range of calendars.
+# Accepts a Unix time that is small enough to be converted to a calendar date.
 MOMENT = NUMBER.where(lambda value: 0 <= value < 1 << 36, "a Unix time")
 
-# The origin of a label: its source, the uid of the user who set it, and the detected value that it replaces.
+# The schema of a label's origin: its source, the uid of the user who set it, and the detected value that it overrides.
 SOURCE = Fields({"source": TEXT, "uid": nullable(INT), "detected": nullable(SCALAR)})
 PEER = Fields({"address": TEXT}, {"name": TEXT, "node_id": TEXT, "died_at": INT})
 NAMED = Fields({"node_id": TEXT, "name": TEXT, "addr": nullable(TEXT), "state": nullable(TEXT)})

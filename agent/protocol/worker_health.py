@@ -1,10 +1,12 @@
-"""`WorkerHealth`: decides from a worker's checks if it is ready, and if it is past its limit. No I/O, and no clock.
+"""Decides from a worker's health checks whether it is ready, and whether it has been unhealthy for too long.
 
-Slow is not dead. An overloaded server answers late, and ending it would move its load to the others. So a check has no
-timeout that makes it a failure: any success counts, however late, and silence has a longer limit than errors have.
-A worker that has never served has no limit, because loading a model may take any time.
+The module does no I/O and reads no clock. A job's keeper process uses it for a server, and the agent uses it for a
+worker that has a health function.
 
-A keeper uses it for a server, and the agent for a worker with a health function.
+A slow worker is not treated as dead. An overloaded server responds late, and stopping it would move its load to the
+other workers. So a single check never fails by timeout: any success counts, however late. A worker that does not
+respond (is *silent*) also gets more time than a worker that returns errors. A worker past its time limit is *overdue*.
+A worker that has never been ready has no time limit, because loading a model may take arbitrarily long.
 """
 
 from __future__ import annotations
@@ -18,80 +20,104 @@ from .worker_labels import FAILING, HEALTH, OVERDUE, REVISION, SERVED, SILENT
 if TYPE_CHECKING:
     from ..client.values import Worker
 
-# Seconds between two checks of a worker that is ready.
+# The interval in seconds between health checks of a worker that is ready.
 CHECK_SECONDS = 2.0
-# Seconds without an answer after which a worker is no longer ready.
+# A worker stops counting as ready after this many seconds without a response to its health check.
 UNREADY_SECONDS = 10.0
-# The default limits in seconds of silence, and of refusals and errors.
-SILENT_SECONDS, FAILING_SECONDS = 120.0, 30.0
-# Failed checks in a row after which a worker is no longer ready. One error must not move all its keys.
-_FAILURES = 2
+# By default, a worker is due to be stopped after this many seconds without a response to its health check.
+SILENT_SECONDS = 120.0
+# By default, a worker is due to be stopped after its health checks have been refused or failed for this many seconds.
+FAILING_SECONDS = 30.0
+# A worker stops counting as ready after this many consecutive failed health checks. A single error is tolerated,
+# because it would reroute all requests that are pinned to the worker by key.
+_FAILURES_UNTIL_UNREADY = 2
 
 
 class WorkerHealth:
-    """The checks of one worker. `limit_s` replaces both default limits. `has_served`: it was ready once."""
+    """Tracks one worker's health checks, to decide whether it is ready or has been unhealthy for too long.
+
+    `limit_s` is the number of seconds for which the worker may be unresponsive or failing; it overrides both defaults.
+    The attribute `has_served` becomes True at the first successful check.
+    """
 
     def __init__(self, limit_s: float | None = None) -> None:
         self.has_served: bool = False
-        self._silent_s, self._failing_s = limit_s or SILENT_SECONDS, limit_s or FAILING_SECONDS
-        self._asked_at = self._failing_since = math.inf
-        self._failures, self._failed_for, self._error = 0, 0.0, ""
+        self._silent_limit_s, self._failing_limit_s = limit_s or SILENT_SECONDS, limit_s or FAILING_SECONDS
+        self._oldest_open_check_at = self._failing_since = math.inf
+        self._failures, self._failed_for_s, self._error = 0, 0.0, ""
 
     def asked(self, now: float) -> None:
-        """Notes that a check has begun. Silence counts from the first one since the last answer."""
-        self._asked_at = min(self._asked_at, now)
+        """Records that a health check has started.
+
+        Unresponsiveness is measured from the oldest check without a response.
+        """
+        self._oldest_open_check_at = min(self._oldest_open_check_at, now)
 
     def answered(self, now: float, error: str = "") -> None:
-        """Notes the result of a check: why it failed, or ""."""
-        if self._is_silent(now):  # the silence counts as a failure, so that a late error cannot make the worker ready
+        """Records the result of a health check. `error` says why the check failed, and is "" if it passed."""
+        # Count a long wait for this result as one more failure. Otherwise a single late error would make the
+        # unresponsive worker ready again.
+        if self._is_unresponsive(now):
             self._failures += 1
-        self._asked_at, self._error = math.inf, error
+        self._oldest_open_check_at, self._error = math.inf, error
         if error:
             self._failing_since = min(self._failing_since, now)
-            self._failures, self._failed_for = self._failures + 1, now - self._failing_since
+            self._failures, self._failed_for_s = self._failures + 1, now - self._failing_since
         else:
             self.has_served = True
-            self._failures, self._failed_for, self._failing_since = 0, 0.0, math.inf
+            self._failures, self._failed_for_s, self._failing_since = 0, 0.0, math.inf
 
     def excused(self) -> None:
-        """Notes that no check can be made, through no fault of the server. That time counts towards no limit."""
-        self._asked_at = self._failing_since = math.inf
+        """Records that a health check could not be made, for a reason that is not the worker's fault.
+
+        This resets the timers that measure how long the worker has been unresponsive or failing.
+        """
+        self._oldest_open_check_at = self._failing_since = math.inf
 
     def is_ready(self, now: float) -> bool:
-        return self.has_served and self._failures < _FAILURES and not self._is_silent(now)
+        return self.has_served and self._failures < _FAILURES_UNTIL_UNREADY and not self._is_unresponsive(now)
 
     def problem(self, now: float) -> str:
-        """Returns what is wrong at present, or ""."""
-        return "it does not answer its check" if self._is_silent(now) else self._error
+        """Returns a message that says why the worker's health check is currently failing, or "" if it is not."""
+        return "it does not answer its check" if self._is_unresponsive(now) else self._error
 
     def overdue(self, now: float) -> str:
-        """Returns why the worker is past its limit, or ""."""
-        if self.has_served and self._failed_for >= self._failing_s:
-            return f"the worker failed its check for {self._failing_s:g} s: {self._error}"
-        if self.has_served and now >= self._asked_at + self._silent_s:
-            return f"the worker did not answer its check for {self._silent_s:g} s"
+        """Returns a message if the worker has been failing or unresponsive for longer than allowed; otherwise ""."""
+        if self.has_served and self._failed_for_s >= self._failing_limit_s:
+            return f"the worker failed its check for {self._failing_limit_s:g} s: {self._error}"
+        if self.has_served and now >= self._oldest_open_check_at + self._silent_limit_s:
+            return f"the worker did not answer its check for {self._silent_limit_s:g} s"
         return ""
 
     def labels(self, now: float) -> dict[str, str | bool]:
-        """Returns the labels of the publication as `starting`, which shows whenever the worker is not ready."""
+        """Returns the health labels for the worker's entry in the state `starting`.
+
+        That entry is what the cluster sees whenever the worker is not ready.
+        """
         if not self.has_served:
             return {}
         if self.is_ready(now):
             return {SERVED: True}
         if self.overdue(now):
             return {SERVED: True, HEALTH: OVERDUE}
-        return {SERVED: True, HEALTH: SILENT if self._is_silent(now) else FAILING}
+        return {SERVED: True, HEALTH: SILENT if self._is_unresponsive(now) else FAILING}
 
-    def _is_silent(self, now: float) -> bool:
-        return now >= self._asked_at + min(UNREADY_SECONDS, self._silent_s)
+    def _is_unresponsive(self, now: float) -> bool:
+        return now >= self._oldest_open_check_at + min(UNREADY_SECONDS, self._silent_limit_s)
 
 
-def is_left_to_supervisor(own: Worker, workers: Iterable[Worker], supervisors: Iterable[Worker]) -> bool:
-    """Returns True if only a supervisor may stop an overdue worker. The other arguments are those of its name.
+def is_left_to_supervisor(unhealthy_worker: Worker, workers: Iterable[Worker], supervisors: Iterable[Worker]) -> bool:
+    """Returns True if a worker that has been unhealthy for too long must be left for its supervisor to stop.
 
-    If no worker serves, the cause is probably shared, and only a supervisor can end them one at a time.
+    That is the case if no other worker of the service is serving, and the service has a supervisor of shoal 0.5 or
+    later. The workers then probably fail for a common reason, and only a supervisor can stop them one at a time.
+    `workers` and `supervisors` must be those with the unhealthy worker's service name.
     """
-    others = [each for each in workers if each.user == own.user and each.instance != own.instance]
-    if any(each.state in ("ready", "draining") for each in others):
+    others = [
+        worker
+        for worker in workers
+        if worker.user == unhealthy_worker.user and worker.instance != unhealthy_worker.instance
+    ]
+    if any(worker.state in ("ready", "draining") for worker in others):
         return False
-    return any(each.user == own.user and REVISION in each.labels for each in supervisors)
+    return any(worker.user == unhealthy_worker.user and REVISION in worker.labels for worker in supervisors)

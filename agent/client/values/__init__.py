@@ -1,11 +1,12 @@
-"""The values in answers: nodes, query results, decisions, explanations, changes.
+"""The result types of queries: nodes, workers, placement decisions, explanations and change events.
 
-Clients and the embedded agent return the same classes, so a program can switch between them. All classes are
-immutable, and need only the standard library. `of` reads the plain map of the socket: unknown fields are ignored,
-missing ones are None or empty. Embedded agents and replicas return a private subclass of `Node`.
+Clients and the embedded agent return the same classes, so a program can switch between them. All classes are immutable,
+and need only the standard library. The class method `of` builds an object from the plain map that the agent sends:
+unknown fields are ignored, and missing fields become None or empty. Embedded agents and replicas return a private
+subclass of `Node`.
 
-Values are pickled into actor messages between programs with different versions of shoal. A pickle names the module of
-each class, so never move or rename one.
+These objects are pickled into actor messages between programs with different versions of shoal. A pickle names the
+module of each class, so never move or rename a class.
 """
 
 from .change import Change

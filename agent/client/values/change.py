@@ -1,4 +1,4 @@
-"""A change of the cluster, as a value. Every `watch` yields it."""
+"""Defines `Change`, the event that every `watch` method yields when something in the cluster changes."""
 
 from __future__ import annotations
 
@@ -34,7 +34,9 @@ class Change(NamedTuple):
     isolated: bool | None = None
     detail: str = ""
 
-    if not TYPE_CHECKING:  # to a type checker it stays a plain tuple
+    # Allow `change["key"]` at run time, for programs written for shoal's first release. Type checkers still see a plain
+    # tuple.
+    if not TYPE_CHECKING:
 
         def __getitem__(self, key):  # noqa: ANN001, ANN204
             return change_map(self)[key] if isinstance(key, str) else tuple.__getitem__(self, key)
@@ -44,16 +46,16 @@ class Change(NamedTuple):
 
     @property
     def record(self) -> Any:
-        """The name of `node` in an embedded agent of the first release."""
+        """An alias of `node`, kept for programs that used the embedded agent of shoal's first release."""
         return self.node
 
     def get(self, key: str, default: Any = None) -> Any:
-        """Reads the change as the map that it was in the first release (see `old_names`)."""
+        """Looks up a key like `dict.get`. Kept for programs from shoal's first release, where events were dicts."""
         return change_map(self).get(key, default)
 
     @classmethod
     def of(cls, event: Mapping[str, Any]) -> Change:
-        """Reads one event of the `watch` stream."""
+        """Builds a `Change` from one event that the agent sent in the `watch` stream."""
         node, other = event.get("node"), event.get("other")
         return cls(
             kind=event["event"],

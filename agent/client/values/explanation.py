@@ -1,6 +1,6 @@
-"""The reasons for an answer, as values.
+"""Defines `Explanation`, which says why a query or placement chose or excluded each node, and its parts.
 
-Clients, replicas and embedded agents return them from `explain`, and within `Found` and `Decision`.
+Clients, replicas and embedded agents return it from `explain`, and as a field of `Found` and `Decision`.
 """
 
 from __future__ import annotations
@@ -15,21 +15,21 @@ from .picture import OfPicture, Picture
 
 
 class Line(NamedTuple):
-    """A sentence for people, with a constant `kind` for programs."""
+    """One sentence of an explanation: `text` is for people, and `kind` is a stable identifier for programs."""
 
     kind: str
     text: str
 
 
 class Excluded(NamedTuple):
-    """A node that does not fit, with the reasons."""
+    """A node together with the reasons why it was excluded from a query or placement."""
 
     node: Node
     reasons: tuple[Line, ...]
 
 
 class Total(NamedTuple):
-    """One condition, the number of nodes that it excludes, and the names of the first few of these nodes."""
+    """A condition of a request (`text`), the number of `nodes` that it excludes, and the `names` of the first few."""
 
     text: str
     nodes: int
@@ -37,7 +37,7 @@ class Total(NamedTuple):
 
 
 class NearMiss(NamedTuple):
-    """A node that fails only one condition."""
+    """A node that meets all conditions of a request except one, which `text` describes."""
 
     node: Node
     kind: str
@@ -78,23 +78,23 @@ class Explanation(OfPicture, KeepsOrigin):
 
     @classmethod
     def of(cls, plain: Mapping[str, Any], picture: Picture) -> Explanation:
-        """Reads the `explanation` of an answer."""
-        one = plain.get("node")
+        """Builds an `Explanation` from the field `explanation` of an agent's response."""
+        asked_row = plain.get("node")
         return cls(
             verdict=plain["verdict"],
             lines=_lines(plain["lines"]),
             chosen=nodes_of(plain["chosen"]),
             eligible=nodes_of(plain["eligible"]),
             eligible_count=plain["eligible_count"],
-            excluded=tuple(_excluded(row) for row in plain["excluded"]),
+            excluded=tuple(_parse_excluded_node(row) for row in plain["excluded"]),
             excluded_count=plain["excluded_count"],
             totals=tuple(Total(row["text"], row["count"], tuple(row["names"])) for row in plain["totals"]),
             near_misses=tuple(NearMiss(Node.of(row), row["kind"], row["text"]) for row in plain["near_misses"]),
             relax=tuple(row["text"] for row in plain["relax"]),
             hints=tuple(plain["hints"]),
             picture=picture,
-            asked=None if one is None else _excluded(one),
-            rank=None if one is None else one.get("rank"),
+            asked=None if asked_row is None else _parse_excluded_node(asked_row),
+            rank=None if asked_row is None else asked_row.get("rank"),
         ).made_of(plain)
 
 
@@ -102,5 +102,5 @@ def _lines(rows: Sequence[Mapping[str, Any]]) -> tuple[Line, ...]:
     return tuple(Line(row.get("kind", ""), row["text"]) for row in rows)
 
 
-def _excluded(row: Mapping[str, Any]) -> Excluded:
+def _parse_excluded_node(row: Mapping[str, Any]) -> Excluded:
     return Excluded(Node.of(row), _lines(row["reasons"]))

@@ -1,7 +1,8 @@
-"""The answers of the first release, which were maps: `node["name"]`, `found["nodes"]`, `shoal.wait(3)["alive"]`.
+"""Keeps result objects usable as dicts, for programs written for shoal's first release.
 
-The values inherit from the classes here, so that programs written for that release keep working. Nothing in shoal
-reads a value in this way. Pickles hold only the fields of today, so that each release can read them.
+In that release, results were plain dicts: `node["name"]`, `found["nodes"]`, `shoal.wait(3)["alive"]`. Today's result
+classes inherit that access from the classes here. shoal itself never reads a result in this way. Pickles hold only
+today's fields, so that each release can read them.
 """
 
 from __future__ import annotations
@@ -10,15 +11,18 @@ from collections.abc import Mapping
 from operator import attrgetter
 from typing import Any, Self
 
-# The fields that a node's map had only sometimes, so that programs read them with `get`.
+# The keys that a node's dict had only sometimes in shoal's first release. Old programs read them with `node.get(key)`.
 OPTIONAL_OF_NODE = frozenset(
     {"labels", "vitals", "vitals_age_ms", "here", "schedulable", "udp_broken", "error", "devices", "engines"}
 )
-_ALWAYS_OF_NODE = ("node_id", "name", "addr", "state", "generation", "incarnation")
+_REQUIRED_NODE_KEYS = ("node_id", "name", "addr", "state", "generation", "incarnation")
 
 
 class _KeyWithHint(str):
-    """A key whose `repr` adds a hint. A KeyError prints that `repr`, while its `args` still equal `(key,)`."""
+    """A string key whose `repr` appends a hint.
+
+    A KeyError prints the `repr` of its key, so the error shows the hint while its `args` still equal `(key,)`.
+    """
 
     __slots__ = ("hint",)
     hint: str
@@ -31,22 +35,24 @@ class _KeyWithHint(str):
 
 
 def missing_key(key: str, hint: str) -> KeyError:
-    """Returns the error for a key that a value lacks, with a hint in its message."""
+    """Returns a KeyError for `key` whose message also shows `hint`."""
     with_hint = _KeyWithHint(key)
     with_hint.hint = hint
     return KeyError(with_hint)
 
 
 class ReadsAsMap:
-    """Gives a value the keys of the map that it once was."""
+    """A mixin that supports `result["key"]` and `"key" in result`, because shoal's first release returned dicts."""
 
     __slots__ = ()
 
     def _old_map(self) -> Mapping[str, Any]:
+        """Returns the dict that shoal's first release returned in place of this object."""
         raise NotImplementedError
 
     def __getitem__(self, key: str) -> Any:
-        if not isinstance(key, str):  # pyright: ignore[reportUnnecessaryIsInstance] - iteration asks for 0, 1, 2 ...
+        # Iteration falls back to `__getitem__` with 0, 1, 2 and so on, so reject integer keys with a clear error.
+        if not isinstance(key, str):  # pyright: ignore[reportUnnecessaryIsInstance]
             raise TypeError(f"a {type(self).__name__} is not a sequence")
         return self._old_map()[key]
 
@@ -55,12 +61,17 @@ class ReadsAsMap:
 
 
 class KeepsOrigin(ReadsAsMap):
-    """A value that remembers what it was made of: the socket's map, or in an embedded agent placement's own object."""
+    """A mixin for a result that keeps the raw data from which it was built, to support dict-style access.
+
+    The raw data is the agent's response map or, in an embedded agent, an object of `shoal.placement`.
+    """
 
     __slots__ = ("_origin",)
 
     def made_of(self, origin: object) -> Self:
-        object.__setattr__(self, "_origin", origin)  # the values are frozen
+        """Stores `origin` as the raw data from which this result was built, and returns the result itself."""
+        # Bypass the normal `__setattr__`, because the subclasses are frozen dataclasses.
+        object.__setattr__(self, "_origin", origin)
         return self
 
     def _old_map(self) -> Mapping[str, Any]:
@@ -72,7 +83,10 @@ class KeepsOrigin(ReadsAsMap):
 
 
 class WasPlacements(KeepsOrigin):
-    """The attributes that a decision had in an embedded agent. A decision from a socket does not have them."""
+    """A mixin with the attributes that a `Decision` had in the embedded agent of shoal's first release.
+
+    The attributes exist only on a decision from an embedded agent, not on a decision that came over a socket.
+    """
 
     __slots__ = ()
     chosen: Any = property(attrgetter("_origin.chosen"))
@@ -82,11 +96,15 @@ class WasPlacements(KeepsOrigin):
 
 
 def origin_of(value: object) -> object:
+    """Returns the raw response or placement object from which a result was built, or None if the result has none."""
     return getattr(value, "_origin", None)
 
 
 class Counted(int):
-    """The number that `wait` and `join` return. Its items are those of the agent's whole answer."""
+    """The node count that `wait` and `join` return: an int that can also be indexed like the agent's response.
+
+    For example, `shoal.wait(3)["alive"]` works as it did in shoal's first release, which returned a dict.
+    """
 
     answer: Mapping[str, Any]
 
@@ -104,13 +122,16 @@ class Counted(int):
 
 
 def known(fields: Mapping[str, Any], *names: str) -> dict[str, Any]:
-    """Returns the fields without the nulls of these names, or of all. The first release left out what is unknown."""
+    """Returns a copy of `fields` without the None values. If `names` are given, only those keys can be dropped.
+
+    shoal's first release omitted unknown fields from its results.
+    """
     return {name: value for name, value in fields.items() if value is not None or (names and name not in names)}
 
 
 def node_map(node: Any) -> dict[str, Any]:
-    """Returns the map that a `Node` was."""
-    row = {name: getattr(node, name) for name in (*_ALWAYS_OF_NODE, "weight", "error")}
+    """Converts a `Node` to the dict that shoal's first release returned for a node."""
+    row = {name: getattr(node, name) for name in (*_REQUIRED_NODE_KEYS, "weight", "error")}
     row |= {
         "here": node.here or None,
         "schedulable": None if node.schedulable == "yes" else node.schedulable,
@@ -123,7 +144,7 @@ def node_map(node: Any) -> dict[str, Any]:
 
 
 def change_map(change: Any) -> dict[str, Any]:
-    """Returns the event that a `Change` was."""
+    """Converts a `Change` to the event dict that `watch` yielded in shoal's first release."""
     if change.kind in ("snapshot", "resync"):
         return {"event": change.kind, "nodes": list(map(node_map, change.nodes)), "isolated": change.isolated}
     nodes = {name: node_map(node) for name in ("node", "other") if (node := getattr(change, name)) is not None}

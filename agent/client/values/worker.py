@@ -1,4 +1,4 @@
-"""A worker, and the answer of `workers`, as values."""
+"""Defines `Worker`, one published instance of a service, and `Workers`, the result of the `workers` query."""
 
 from __future__ import annotations
 
@@ -46,18 +46,19 @@ class Worker(NamedTuple):
 
     @classmethod
     def of(cls, row: Mapping[str, Any]) -> Worker:
-        """Reads one row of the `workers` call."""
+        """Builds a `Worker` from one item of the agent's response to the `workers` call."""
         fields = {name: row[name] for name in cls._fields if name in row}
         fields["labels"] = MappingProxyType(row.get("labels") or {})
         return cls(**fields)
 
 
 class Workers(tuple[Worker, ...], OfPicture):  # noqa: SLOT001 - a tuple cannot have a slot
-    """The workers, as a tuple in the order in which to try them.
+    """The result of `workers`: a tuple of workers, in the order in which a client should try them.
 
-    `supervisors`: the running supervisors of these workers, each with its `count` in `labels`. `changes_s`: seconds
-    until this answer changes without a change of the cluster, because a node did not come back; otherwise None.
-    `notes`: what proxies have published about these names, for supervisors and nodes.
+    `supervisors` lists the running supervisors of these workers; each has its desired number of workers in the label
+    `count`. `changes_s` is the number of seconds until this result changes by itself, because a missing node has not
+    returned; it is None if no such change is pending. `notes` lists the reports that proxies have published about these
+    services, which supervisors and nodes read.
     """
 
     supervisors: tuple[Worker, ...]
@@ -81,7 +82,7 @@ class Workers(tuple[Worker, ...], OfPicture):  # noqa: SLOT001 - a tuple cannot 
         raise AttributeError(f"cannot set {name!r}: the workers are immutable")
 
     def __reduce__(self) -> tuple[Any, ...]:
-        # Release 0.7 takes only these four arguments.
+        # Pickle `notes` as state and not as a fifth argument, because the constructor of shoal 0.7 takes only four.
         arguments = tuple(self), self.supervisors, self.changes_s, partial(Picture, *self.picture)
         return Workers, arguments, {"notes": self.notes}
 
@@ -91,17 +92,19 @@ class Workers(tuple[Worker, ...], OfPicture):  # noqa: SLOT001 - a tuple cannot 
 
     @classmethod
     def of(cls, answer: Mapping[str, Any]) -> Workers:
-        """Reads the answer of the `workers` call."""
+        """Builds `Workers` from the agent's response to the `workers` call."""
         supervisors, notes = (tuple(map(Worker.of, answer.get(key) or ())) for key in ("supervisors", "notes"))
         picture = partial(Picture.of, answer.get("view") or {})
         return cls(map(Worker.of, answer["workers"]), supervisors, answer.get("changes_s"), picture, notes)
 
 
 def of_user(workers: Workers, user: object) -> Workers:
-    """Returns one user's workers and supervisors in the same order, or all for None."""
+    """Returns only the workers and supervisors that belong to `user`, in the same order. None selects all users."""
     if user is None:
         return workers
     if not isinstance(user, str):
         raise BadArgument(f"argument user: expected a user's name, got {user!r}", path="user")
-    own, supervisors = (tuple(each for each in rows if each.user == user) for rows in (workers, workers.supervisors))
+    own, supervisors = (
+        tuple(worker for worker in rows if worker.user == user) for rows in (workers, workers.supervisors)
+    )
     return Workers(own, supervisors, workers.changes_s, lambda: workers.picture, workers.notes)
