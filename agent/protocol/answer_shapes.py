@@ -309,11 +309,10 @@ def answer_schema(call: str) -> Schema:
 
 def check_answer(call: str, args: Mapping[str, Any], response: object) -> None:
     """Validates the agent's response to an API call, and raises ValueRefused if it does not match the call's schema."""
-    shape = (
-        _find_response_schema(args)
-        if call == "find"
-        else _place_response_schema(args)
-        if call == "place"
-        else _ANSWERS.get(call, PLAIN)
-    )
-    shape(response)
+    if call == "find":
+        validate = _find_response_schema(args)
+    elif call == "place":
+        validate = _place_response_schema(args)
+    else:
+        validate = _ANSWERS.get(call, PLAIN)
+    validate(response)

@@ -125,7 +125,8 @@ class ServiceStatus(NamedTuple):
         """The service's state in one word. "short" means that fewer workers are ready than desired."""
         if self.is_resting:
             return "asleep" if self.phase == Phase.ASLEEP else "starting"
-        if not self.ready + self.draining:
+        serving_count = self.ready + self.draining
+        if not serving_count:
             return "down" if self.is_supervised or self.suspect else "starting"
         if self.ready < (self.wanted or 0):
             return "short"
@@ -198,20 +199,31 @@ class ServiceStatus(NamedTuple):
 def service_statuses(
     workers: Iterable[Worker], supervisors: Iterable[Worker], proxy_notes: Iterable[Worker] = ()
 ) -> list[ServiceStatus]:
-    """Returns the status of each service, worst first.
+    """Groups workers and supervisors by service name and user, and returns each service's status, worst first.
 
-    `supervisors` should include those of dead nodes, as suspect. Otherwise a service that ran on one node would vanish
-    just when it is down.
+    `supervisors` should include the supervisors on dead nodes, marked as suspect. Otherwise a service that ran on a
+    single node would vanish from the result just when it is down. `proxy_notes` are the reports that proxies publish
+    about workers.
     """
     by_service: defaultdict[tuple[str, str | None], tuple[list[Worker], list[Worker]]] = defaultdict(lambda: ([], []))
     for worker in workers:
-        by_service[worker.name, worker.user][0].append(worker)
+        service_workers, _ = by_service[worker.name, worker.user]
+        service_workers.append(worker)
     for supervisor in supervisors:
-        if count_of(supervisor) > 0:  # `--count 0` and `--update` publish one with 0 for a moment
-            by_service[supervisor.name, supervisor.user][1].append(supervisor)
-    notes = list(proxy_notes)
-    found = (_build_service_status(name, user, *published, notes) for (name, user), published in by_service.items())
-    return sorted(found, key=lambda it: (SERVICE_STATES.index(it.state), not it.is_supervised, it.name, it.user or ""))
+        # Skip the supervisors with a count of 0, which `--count 0` and `--update` publish for a moment.
+        if count_of(supervisor) > 0:
+            _, service_supervisors = by_service[supervisor.name, supervisor.user]
+            service_supervisors.append(supervisor)
+    proxy_reports = list(proxy_notes)
+    statuses = (
+        _build_service_status(name, user, service_workers, service_supervisors, proxy_reports)
+        for (name, user), (service_workers, service_supervisors) in by_service.items()
+    )
+    return sorted(statuses, key=_worst_first_sort_key)
+
+
+def _worst_first_sort_key(status: ServiceStatus) -> tuple[int, bool, str, str]:
+    return SERVICE_STATES.index(status.state), not status.is_supervised, status.name, status.user or ""
 
 
 def _match_reports_to_ready_workers(
@@ -263,62 +275,92 @@ def _build_service_status(
     supervisors: Sequence[Worker],
     proxy_reports: Sequence[Worker],
 ) -> ServiceStatus:
-    states = Counter(worker.state for worker in workers)
-    status = ServiceStatus(name, user, states["ready"], states["draining"], states["suspect"], states["starting"])
-    living = [each for each in supervisors if each.state != "suspect"]
-    status = status._replace(
-        on_cpu=_describe_cpu_fallback(workers, living), unhealthy=_describe_unhealthy_actors(workers)
-    )
-    status = status._replace(
+    """Builds the status of one service from its workers, its supervisors and the reports of proxies."""
+    counts = Counter(worker.state for worker in workers)
+    live_supervisors = [supervisor for supervisor in supervisors if supervisor.state != "suspect"]
+    status = ServiceStatus(
+        name,
+        user,
+        ready=counts["ready"],
+        draining=counts["draining"],
+        suspect=counts["suspect"],
+        starting=counts["starting"],
+        on_cpu=_describe_cpu_fallback(workers, live_supervisors),
+        unhealthy=_describe_unhealthy_actors(workers),
         avoided=_find_workers_avoided_by_proxies(workers, proxy_reports),
         slow=_describe_unresponsive_workers(workers, proxy_reports),
     )
-    if (acting := acting_supervisor(living or supervisors)) is None:
-        is_supervised = any(REVISION in worker.labels for worker in workers)
-        # Without a supervisor, no start time would ever turn the symptom into a failure.
-        return status._replace(is_supervised=is_supervised, failure=advice_of(workers) or symptom_of(workers) or None)
 
-    labels = acting.labels
-    on_small_gpu = text_label(labels, ON_SMALL_GPU) if living else ""
-    failure, failed_at = last_failure_of(living or supervisors)
+    # If all supervisors are lost, use what the lost supervisors last published.
+    active = acting_supervisor(live_supervisors or supervisors)
+    if active is None:
+        was_supervised = any(REVISION in worker.labels for worker in workers)
+        # Report a slow start as the failure, because no supervisor is there to time it out.
+        return status._replace(is_supervised=was_supervised, failure=advice_of(workers) or symptom_of(workers) or None)
+
+    small_gpu_message = text_label(active.labels, ON_SMALL_GPU) if live_supervisors else ""
+    failure, failed_at = last_failure_of(live_supervisors or supervisors)
     status = status._replace(
-        wanted=count_of(acting),
+        wanted=count_of(active),
         is_supervised=True,
-        revision=number_label(labels, REVISION),
+        revision=number_label(active.labels, REVISION),
         failure=failure or None,
         failed_at=failed_at or None,
-        slow="; ".join(filter(None, (status.slow, symptom_of(workers), on_small_gpu))) or None,
+        slow="; ".join(filter(None, (status.slow, symptom_of(workers), small_gpu_message))) or None,
     )
-    if not living:
-        return status._replace(lost_on=tuple(sorted({each.node for each in supervisors})))
-    if (demand := demand_state(living)) is not None:
-        status = status._replace(phase=demand.phase.value, phase_text=text_label(labels, PHASE_TEXT) or None)
-        status = status._replace(load_fails=LOAD_FAILED in labels or bool(advice_of(workers)))
-    given_up = max((number for number, _ in given_up_revisions(living) if number >= status.revision), default=None)
-    is_updating = given_up is None and OUTDATED in labels
-    outdated = number_label(labels, OUTDATED) if is_updating else None
-    if status.revision and TRIAL not in labels:  # during a trial, the earlier command may be the one that stays
-        status = status._replace(old_standbys=old_standbys(living, (status.revision, text_label(labels, DIGEST))))
-    on_one_node = _describe_uneven_spread(workers, labels)
-    return status._replace(supervisor=acting.node, outdated=outdated, given_up=given_up, on_one_node=on_one_node)
+    if not live_supervisors:
+        return status._replace(lost_on=tuple(sorted({supervisor.node for supervisor in supervisors})))
+    return _add_live_supervisor_state(status, active, live_supervisors, workers)
+
+
+def _add_live_supervisor_state(
+    status: ServiceStatus, active: Worker, live_supervisors: Sequence[Worker], workers: Sequence[Worker]
+) -> ServiceStatus:
+    """Returns `status` plus the fields that need a running supervisor: on-demand phase, update progress and spread."""
+    labels = active.labels
+    on_demand_state = demand_state(live_supervisors)
+    if on_demand_state is not None:
+        status = status._replace(
+            phase=on_demand_state.phase.value,
+            phase_text=text_label(labels, PHASE_TEXT) or None,
+            load_fails=LOAD_FAILED in labels or bool(advice_of(workers)),
+        )
+
+    # Report a rolled-back update only if no later update has superseded it.
+    rolled_back = (number for number, _ in given_up_revisions(live_supervisors) if number >= status.revision)
+    rolled_back_revision = max(rolled_back, default=None)
+    is_updating = rolled_back_revision is None and OUTDATED in labels
+
+    # Warn about standbys with an old command only after the update has proven stable. Until then, it may be rolled back
+    # to that command.
+    if status.revision and TRIAL not in labels:
+        active_revision = status.revision, text_label(labels, DIGEST)
+        status = status._replace(old_standbys=old_standbys(live_supervisors, active_revision))
+    return status._replace(
+        supervisor=active.node,
+        outdated=number_label(labels, OUTDATED) if is_updating else None,
+        given_up=rolled_back_revision,
+        on_one_node=_describe_uneven_spread(workers, labels),
+    )
 
 
 def _describe_uneven_spread(workers: Sequence[Worker], supervisor_labels: Mapping[str, object]) -> str | None:
-    """Returns a message if too many of a service's workers share a node or failure domain; otherwise None.
-
-    The message is based on the labels of the active supervisor. A supervisor older than shoal 0.8 names only the node
-    with spare capacity, and not the crowded node.
-    """
-    if lost_spread := text_label(supervisor_labels, LOST_SPREAD):
-        return lost_spread
-    spare_node, crowded_id = text_label(supervisor_labels, SPARE_NODE), text_label(supervisor_labels, CROWDED_NODE)
-    crowded = [worker for worker in workers if worker.node_id == crowded_id] if crowded_id else workers
-    claims = [worker.claim_id for worker in crowded if worker.claim_id and worker.state == "ready"]
-    if not spare_node or len(claims) < 2 or len({worker.node_id for worker in crowded}) > 1:
+    """Returns a message if the active supervisor reports that too many workers share a node or a rack; else None."""
+    if supervisor_message := text_label(supervisor_labels, LOST_SPREAD):
+        return supervisor_message
+    spare_node = text_label(supervisor_labels, SPARE_NODE)
+    crowded_node_id = text_label(supervisor_labels, CROWDED_NODE)
+    # A supervisor older than shoal 0.8 does not name the crowded node. In that case, consider all workers.
+    crowded_workers = (
+        [worker for worker in workers if worker.node_id == crowded_node_id] if crowded_node_id else workers
+    )
+    claim_ids = [worker.claim_id for worker in crowded_workers if worker.claim_id and worker.state == "ready"]
+    spans_several_nodes = len({worker.node_id for worker in crowded_workers}) > 1
+    if not spare_node or len(claim_ids) < 2 or spans_several_nodes:
         return None
-    share = "all" if len(crowded) == len(workers) else f"{len(crowded)} of {len(workers)}"
-    remedy = f"`shoal cancel {shlex.quote(claims[-1])}` restarts one on another node"
-    return f"{share} workers are on {crowded[0].node}, although {spare_node} could take one; {remedy}"
+    how_many = "all" if len(crowded_workers) == len(workers) else f"{len(crowded_workers)} of {len(workers)}"
+    remedy = f"`shoal cancel {shlex.quote(claim_ids[-1])}` restarts one on another node"
+    return f"{how_many} workers are on {crowded_workers[0].node}, although {spare_node} could take one; {remedy}"
 
 
 def _describe_unhealthy_actors(workers: Sequence[Worker]) -> str | None:

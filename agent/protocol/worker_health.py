@@ -42,9 +42,14 @@ class WorkerHealth:
 
     def __init__(self, limit_s: float | None = None) -> None:
         self.has_served: bool = False
-        self._silent_limit_s, self._failing_limit_s = limit_s or SILENT_SECONDS, limit_s or FAILING_SECONDS
-        self._oldest_open_check_at = self._failing_since = math.inf
-        self._failures, self._failed_for_s, self._error = 0, 0.0, ""
+        self._silent_limit_s = limit_s or SILENT_SECONDS
+        self._failing_limit_s = limit_s or FAILING_SECONDS
+        # These two timestamps are infinite while no check awaits a response, and while checks do not fail.
+        self._oldest_open_check_at = math.inf
+        self._failing_since = math.inf
+        self._failures = 0
+        self._failed_for_s = 0.0
+        self._error = ""
 
     def asked(self, now: float) -> None:
         """Records that a health check has started.
@@ -59,13 +64,17 @@ class WorkerHealth:
         # unresponsive worker ready again.
         if self._is_unresponsive(now):
             self._failures += 1
-        self._oldest_open_check_at, self._error = math.inf, error
+        self._oldest_open_check_at = math.inf
+        self._error = error
         if error:
             self._failing_since = min(self._failing_since, now)
-            self._failures, self._failed_for_s = self._failures + 1, now - self._failing_since
+            self._failures += 1
+            self._failed_for_s = now - self._failing_since
         else:
             self.has_served = True
-            self._failures, self._failed_for_s, self._failing_since = 0, 0.0, math.inf
+            self._failures = 0
+            self._failed_for_s = 0.0
+            self._failing_since = math.inf
 
     def excused(self) -> None:
         """Records that a health check could not be made, for a reason that is not the worker's fault.

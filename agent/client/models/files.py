@@ -61,18 +61,31 @@ def figures_of(model_path: str) -> Described:
     return _read_gguf_figures(folder, path.name)
 
 
-def repository_figures(folder: Folder, name: str, quantisation: str) -> Described:
-    """Returns the figures of a repository, at the hub or in its cache. An engine would fetch what the cache lacks."""
-    files = list(_iter_repository_gguf_models(folder))
-    if not quantisation and (not files or any(map(is_weights, folder.files))):
+def read_repository_figures(folder: Folder, name: str, quantisation: str) -> Described:
+    """Returns the size and dimensions of the model in a repository on the Hugging Face hub or in its local cache.
+
+    `quantisation` selects one of the repository's GGUF files, and may be empty. Weights that are not downloaded yet are
+    counted too, because the inference engine would download them.
+    """
+    gguf_models = list(_iter_repository_gguf_models(folder))
+    if not quantisation and (not gguf_models or any(map(is_weights, folder.files))):
         return _read_folder_figures(folder, name, may_lack=True)
-    word = re.compile(rf"(?<![a-z0-9]){re.escape(quantisation or _DEFAULT_QUANTISATION)}(?![a-z0-9_])", re.IGNORECASE)
-    chosen = sorted((pair for pair in files if word.search(pair[1])), key=lambda pair: len(pair[1]))
-    if chosen or (len(files) == 1 and not quantisation):
-        return _read_gguf_figures(*(chosen or files)[0]) | {"name": _name(f"{name}:{quantisation}".rstrip(":"))}
-    have = ", ".join(file for _, file in files[:_MAX_FILES_IN_ERROR]) + ", ..." * (len(files) > _MAX_FILES_IN_ERROR)
+
+    # Choose the shortest file name that has the quantisation as a whole word, or else the repository's only model.
+    escaped = re.escape(quantisation or _DEFAULT_QUANTISATION)
+    pattern = re.compile(rf"(?<![a-z0-9]){escaped}(?![a-z0-9_])", re.IGNORECASE)
+    matching = [(parent, file_name) for parent, file_name in gguf_models if pattern.search(file_name)]
+    if matching or (len(gguf_models) == 1 and not quantisation):
+        parent, file_name = min(matching or gguf_models, key=lambda model: len(model[1]))
+        return _read_gguf_figures(parent, file_name) | {"name": _name(f"{name}:{quantisation}".rstrip(":"))}
+
+    available = ", ".join(file_name for _, file_name in gguf_models[:_MAX_FILES_IN_ERROR])
+    if len(gguf_models) > _MAX_FILES_IN_ERROR:
+        available += ", ..."
     wanted = quantisation or f"{_DEFAULT_QUANTISATION}; name another as {name}:QUANT"
-    raise NoModelError(f"{folder.where()} has no GGUF file of {wanted}" + (f"; it has {have}" if have else ""))
+    raise NoModelError(
+        f"{folder.where()} has no GGUF file of {wanted}" + (f"; it has {available}" if available else "")
+    )
 
 
 def _read_folder_figures(folder: Folder, name: str, *, may_lack: bool = False) -> Described:
@@ -129,80 +142,111 @@ def _read_gguf_header(folder: Folder, name: str) -> GgufHeader:
             raise ValueError(f"{folder.where(name)} is not a valid GGUF file: {error}") from None
 
 
-def _read_gguf_figures(folder: Folder, name: str) -> Described:
-    headers = (_read_gguf_header(folder, part) for part in _parts(name))
-    metadata, parameters, size = next(headers)
+def _read_gguf_figures(folder: Folder, file_name: str) -> Described:
+    """Returns the size and dimensions of a GGUF model, given the name of its file or of any of its parts."""
+    # Take the metadata from the first part, and add up the parameters and sizes of all parts.
+    headers = (_read_gguf_header(folder, part) for part in _parts(file_name))
+    metadata, parameters, size_bytes = next(headers)
     for header in headers:
-        parameters, size = parameters + header.parameters, size + header.size
+        parameters += header.parameters
+        size_bytes += header.size
     if parameters > MAX_SUM:
-        raise ValueError(f"{folder.where(name)} is not a valid GGUF file: its tensors have {parameters} parameters")
-    keys, split = architecture_metadata(metadata), _GGUF_PART_NAME.fullmatch(name)
-    layers = min(keys.number("block_count"), MAX_LAYERS) or 1
-    heads = max(keys.numbers_by_layer("attention.head_count", layers))
-    length = keys.number("embedding_length") // heads if heads else 0
-    tokens = metadata.get("tokenizer.ggml.tokens")
+        raise ValueError(
+            f"{folder.where(file_name)} is not a valid GGUF file: its tensors have {parameters} parameters"
+        )
+
+    # Layers can differ, so use the largest number of heads, and the mean number of KV heads (rounded up).
+    architecture = architecture_metadata(metadata)
+    layer_count = min(architecture.number("block_count"), MAX_LAYERS) or 1
+    heads = max(architecture.numbers_by_layer("attention.head_count", layer_count))
+    total_kv_heads = sum(architecture.numbers_by_layer("attention.head_count_kv", layer_count, heads))
+    mean_kv_heads = -(-total_kv_heads // layer_count)
+    default_length = architecture.number("embedding_length") // heads if heads else 0
+    key_length = architecture.number("attention.key_length") or default_length
+    value_length = architecture.number("attention.value_length") or default_length
+
+    # The header parser has replaced the list of tokens with its length.
+    token_count = metadata.get("tokenizer.ggml.tokens")
+    vocabulary_size = token_count if isinstance(token_count, int) and 0 < token_count < _MAX_CONTEXT else 0
+    part_match = _GGUF_PART_NAME.fullmatch(file_name)
+    model_name = part_match[1] if part_match else file_name.removesuffix(".gguf")
     return _build_figures_map(
-        split[1] if split else name.removesuffix(".gguf"),
-        shape_from_gguf(metadata, tokens if isinstance(tokens, int) and 0 < tokens < _MAX_CONTEXT else 0),
-        (
-            keys.number("block_count"),
-            heads,
-            -(-sum(keys.numbers_by_layer("attention.head_count_kv", layers, heads)) // layers),
-            keys.number("attention.key_length") or length,
-            keys.number("attention.value_length") or length,
-        ),
-        weights_mb=_bytes_to_mib_rounded_up(size),
+        model_name,
+        shape_from_gguf(metadata, vocabulary_size),
+        (architecture.number("block_count"), heads, mean_kv_heads, key_length, value_length),
+        weights_mb=_bytes_to_mib_rounded_up(size_bytes),
         parameters=parameters,
         quantisation=FILE_TYPES.get(metadata.get("general.file_type", -1)),
-        max_context=keys.number("context_length"),
+        max_context=architecture.number("context_length"),
     )
 
 
 def _read_hugging_face_figures(folder: Folder, name: str, config_file: str, *, may_lack: bool = False) -> Described:
-    """Returns the size and dimensions of a model in Hugging Face's format."""
+    """Returns the size and dimensions of a model that is stored as a configuration file and weights files.
+
+    `config_file` is empty if the folder has no configuration. An incomplete download is an error, unless `may_lack` is
+    True; the weights then count with their full size.
+    """
     config = ModelConfig(folder.json(config_file) if config_file else {})
     try:
-        size = weights_bytes(folder)
+        size_bytes = weights_bytes(folder)
     except IncompleteError as error:
         if not may_lack:
             raise
-        size = error.size
-    parts = parameters_of(config)
-    parameters = 0 if size else min(MAX_SUM, sum(parts))
-    if not (size or parameters):
-        # Exports such as ONNX have a folder of their own. Folders with a configuration are other models.
-        others = (other for other in folder.folders.values() if not any(map(other.files.get, _CONFIG_FILE_NAMES)))
-        size = max(map(weights_bytes, others), default=0) if config_file else 0
-    if not (size or parameters):
-        if config_file:
+        size_bytes = error.size
+
+    # If the size of the weights is unknown, estimate the number of parameters from the configuration instead.
+    parameter_counts = parameters_of(config)
+    parameters = 0 if size_bytes else min(MAX_SUM, sum(parameter_counts))
+    if not (size_bytes or parameters):
+        if not config_file:
+            raise NoModelError(
+                f"the folder {folder.where()} has neither config.json nor a GGUF file, and no other weights"
+            )
+        size_bytes = _measure_largest_export_bytes(folder)
+        if not size_bytes:
             raise NoModelError(f"{folder.where(config_file)} gives no size of a model, and its folder has no weights")
-        raise NoModelError(f"the folder {folder.where()} has neither config.json nor a GGUF file, and no other weights")
+
     quantisation = quantisation_of(config, name)
     if parameters and not quantisation:
         quantisation = "F32" if parameters < _SMALL_MODEL_PARAMETERS else "BF16"
-    kv_heads, key, value = config.attention(LayerKind.FULL)
+    kv_heads, key_length, value_length = config.attention(LayerKind.FULL)
     return _build_figures_map(
         name,
         config.shape,
-        (len(config.kinds), config.heads, kv_heads, key, value or config.number("kv_lora_rank")),
-        weights_mb=_bytes_to_mib_rounded_up(size),
+        (len(config.kinds), config.heads, kv_heads, key_length, value_length or config.number("kv_lora_rank")),
+        weights_mb=_bytes_to_mib_rounded_up(size_bytes),
         parameters=parameters,
         quantisation=quantisation,
-        bits=parameters and mean_bits(config, parts, quantisation),
+        bits=mean_bits(config, parameter_counts, quantisation) if parameters else 0,
         max_context=min(config.max_context, _MAX_CONTEXT),
     )
+
+
+def _measure_largest_export_bytes(folder: Folder) -> int:
+    """Returns the size of the largest weights in a direct subfolder, where exports such as ONNX are kept, or 0.
+
+    Subfolders with their own configuration file are skipped, because they hold other models.
+    """
+    exports = (child for child in folder.folders.values() if not any(map(child.files.get, _CONFIG_FILE_NAMES)))
+    return max(map(weights_bytes, exports), default=0)
 
 
 def _build_figures_map(
     name: str, shape: ModelShape | None, attention: tuple[int, ...] = (), **figures: object
 ) -> Described:
-    """Returns the figures that are known. Agents of release 0.2 know no shape, and compute with `attention`."""
+    """Builds the map that describes a model to the agent, omitting all values that are zero or empty.
+
+    `attention` holds the numbers of layers, heads and KV heads, and the key and value lengths. Agents of shoal 0.2
+    estimate memory from these numbers, because they do not understand `shape`.
+    """
     if max(attention, default=0) <= _MAX_DIMENSION:
         figures |= zip(("layers", "heads", "kv_heads", "key_length", "value_length"), attention, strict=False)
-    known = {key: value for key, value in {"name": _name(name).strip(), **figures}.items() if value}
-    return (
-        known if shape is None else known | {"shape": {key: value for key, value in shape._asdict().items() if value}}
-    )
+    all_figures = {"name": _name(name).strip(), **figures}
+    result: Described = {key: value for key, value in all_figures.items() if value}
+    if shape is not None:
+        result["shape"] = {key: value for key, value in shape._asdict().items() if value}
+    return result
 
 
 def _model_name_from_folder(path: Path) -> str:
