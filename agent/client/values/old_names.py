@@ -76,7 +76,7 @@ class KeepsOrigin(ReadsAsMap):
 
     def _old_map(self) -> Mapping[str, Any]:
         origin: Any = origin_of(self)
-        return known(origin, "explanation") if hasattr(origin, "keys") else {}
+        return drop_none_values(origin, "explanation") if hasattr(origin, "keys") else {}
 
     def get(self, key: str, default: Any = None) -> Any:
         return self._old_map().get(key, default)
@@ -121,7 +121,7 @@ class Counted(int):
         return int, (int(self),)
 
 
-def known(fields: Mapping[str, Any], *names: str) -> dict[str, Any]:
+def drop_none_values(fields: Mapping[str, Any], *names: str) -> dict[str, Any]:
     """Returns a copy of `fields` without the None values. If `names` are given, only those keys can be dropped.
 
     shoal's first release omitted unknown fields from its results.
@@ -137,10 +137,10 @@ def node_map(node: Any) -> dict[str, Any]:
         "schedulable": None if node.schedulable == "yes" else node.schedulable,
         "udp_broken": node.udp_broken or None,
         "labels": dict(node.labels) or None,
-        "vitals": node.vitals and known(node.vitals._asdict()),
+        "vitals": node.vitals and drop_none_values(node.vitals._asdict()),
         "vitals_age_ms": None if node.age_s is None else round(node.age_s * 1000),
     }
-    return known(row)
+    return drop_none_values(row)
 
 
 def change_map(change: Any) -> dict[str, Any]:
