@@ -1,7 +1,7 @@
 """The async client, for asyncio and trio. `Client` needs only the standard library and msgpack.
 
-`Client` asks the machine's agent, `open_agent` starts an agent for the program, and `open_local_agent` does whichever
-is needed.
+`Client` talks to the agent that already runs on this machine. `open_agent` starts an agent for the calling program.
+`open_local_agent` uses the machine's agent if there is one, and otherwise starts an agent.
 """
 
 from .client import Client

@@ -1,8 +1,12 @@
-"""Dask: publishes workers, creates actors on reserved nodes, and offers `ShoalCluster`.
+"""The adapter for Dask: publishes Dask workers, creates actors on reserved nodes, and exports `ShoalCluster`.
 
-dask worker tcp://scheduler:8786 --preload shoal.agent.integrations.dask
+Start each Dask worker with this module as a preload:
 
-trainer = create_actor(dask_client, Trainer, gpus=1)
+    dask worker tcp://scheduler:8786 --preload shoal.agent.integrations.dask
+
+A program can then create actors:
+
+    trainer = create_actor(dask_client, Trainer, gpus=1)
 """
 
 from __future__ import annotations
@@ -32,7 +36,10 @@ __all__ = ["ShoalCluster", "ShoalPlugin", "create_actor", "dask_setup", "end_act
 
 
 class ShoalPlugin(WorkerPlugin):
-    """Publishes each worker through the agent of its node: `client.register_plugin(ShoalPlugin())`."""
+    """A Dask plugin that publishes each Dask worker through the shoal agent on the worker's node.
+
+    Install it with `client.register_plugin(ShoalPlugin())`.
+    """
 
     name: str = "shoal"
     idempotent: bool = True
@@ -42,25 +49,26 @@ class ShoalPlugin(WorkerPlugin):
         self._blocks: dict[str, contextlib.AsyncExitStack] = {}
 
     async def setup(self, worker: Any) -> None:
-        """Publishes the worker. Its role is the id of its scheduler, which tells several Dask clusters apart."""
+        """Publishes the Dask worker. Its role is set to the scheduler's id, to tell several Dask clusters apart."""
         scheduler = await worker.scheduler.identity()
         resources = {
             key: int(amount) for key, amount in worker.state.total_resources.items() if KEY_PATTERN.fullmatch(key)
         }
         labels = {"memory_mb": (worker.memory_manager.memory_limit or 0) >> 20, **resources}
-        about: dict[str, Any] = {"roles": [scheduler["id"]], "slots": worker.state.nthreads, "labels": labels}
-        async with contextlib.AsyncExitStack() as blocks:
-            shoal = await blocks.enter_async_context(AsyncClient(self._socket_path))
-            await blocks.enter_async_context(shoal.published("dask", worker.id, worker.address, **about))
-            self._blocks[worker.id] = blocks.pop_all()
+        details: dict[str, Any] = {"roles": [scheduler["id"]], "slots": worker.state.nthreads, "labels": labels}
+        async with contextlib.AsyncExitStack() as stack:
+            shoal = await stack.enter_async_context(AsyncClient(self._socket_path))
+            await stack.enter_async_context(shoal.published("dask", worker.id, worker.address, **details))
+            self._blocks[worker.id] = stack.pop_all()
 
     async def teardown(self, worker: Any) -> None:
+        """Withdraws the Dask worker from the shoal agent."""
         if worker.id in self._blocks:
             await self._blocks.pop(worker.id).aclose()
 
 
 async def dask_setup(worker: Any) -> None:
-    """Adds the plugin to a worker that has this module as a preload."""
+    """Installs `ShoalPlugin` in a Dask worker. Dask calls this function when the module is given as `--preload`."""
     await worker.plugin_add(ShoalPlugin(), catch_errors=False)
 
 
@@ -73,23 +81,28 @@ def create_actor(
     shoal: Client | None = None,
     **wanted: Unpack[ReserveKeywords],
 ) -> Any:
-    """Returns a Dask actor of `cls(*args, **kwargs)`, on a node where `wanted` is reserved for it.
+    """Reserves resources on a node, creates the Dask actor `cls(*args, **kwargs)` there, and returns its handle.
 
-    The actor has a process of its own, which sees only the claimed GPUs. The claim ends with the actor: by
-    `end_actor`, when its last handle is collected, or with its worker. `client`: a blocking `distributed.Client`.
+    `client` is a blocking `distributed.Client`. The remaining keywords, such as `gpus`, are those of `Client.reserve`.
+
+    The actor runs in its own process, which sees only the claimed GPUs. The claim is released when the actor ends:
+    through `end_actor`, when its last handle is garbage collected, or when its Dask worker stops.
 
     Raises:
-        NotReserved: no node with a worker of this cluster has the demand free.
+        NotReserved: no node with a worker of this Dask cluster has the requested resources free.
     """
-    recipe = actor_process.cloudpickle.dumps((cls, tuple(args), dict(kwargs or {})))
-    public = [name for name in dir(cls) if not name.startswith("_")]
-    methods = [name for name in public if callable(getattr(cls, name))]
-    attributes = [name for name in public if name not in methods]
+    pickled_constructor_call = actor_process.cloudpickle.dumps((cls, tuple(args), dict(kwargs or {})))
+    public_names = [name for name in dir(cls) if not name.startswith("_")]
+    methods = [name for name in public_names if callable(getattr(cls, name))]
+    attributes = [name for name in public_names if name not in methods]
     with reserved(shoal, "dask", client.scheduler_info()["id"], wanted) as (claim, worker):
-        arguments = (claim, recipe, methods, attributes, cls.__name__)
+        arguments = (claim, pickled_constructor_call, methods, attributes, cls.__name__)
         return client.submit(actor_process.start, *arguments, actor=True, pure=False, workers=[worker]).result()
 
 
 def end_actor(actor: Any) -> None:
-    """Ends an actor and its claim now. `del` is not enough: Dask's handles wait for the garbage collector."""
+    """Stops an actor and releases its claim now.
+
+    `del` is not enough, because Dask's actor handles are only freed by the garbage collector.
+    """
     actor.client.cancel(Future(actor.key, actor.client), force=True)

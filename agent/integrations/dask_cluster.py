@@ -1,4 +1,4 @@
-"""`ShoalCluster`: a Dask cluster with its scheduler in this process, and a job in the user's queue for each worker."""
+"""`ShoalCluster`: a Dask cluster whose scheduler runs in this process, and whose workers are shoal jobs."""
 
 from __future__ import annotations
 
@@ -35,30 +35,36 @@ if TYPE_CHECKING:
 
     from ..client.hints import DemandKeywords
 
-# Seconds after which a worker that finds no scheduler ends, so that a killed program leaves no GPU claimed.
-_DEATH_SECONDS = 60
-# Seconds between two looks at a worker's job, and the limit for its end after a cancel.
-_WATCH_SECONDS, _END_SECONDS = 5.0, 45.0
-_TLS = "DASK_DISTRIBUTED__COMM__TLS__"
-# The program's own logging shows these, beside Dask's.
+# A Dask worker exits after this many seconds without a scheduler, so that a killed program leaves no GPU claimed.
+_DEATH_TIMEOUT_SECONDS = 60
+# Seconds between checks of whether a Dask worker's job has ended.
+_JOB_POLL_SECONDS = 5.0
+# Maximum seconds to wait for a Dask worker's job to stop after it is cancelled.
+_JOB_STOP_TIMEOUT_SECONDS = 45.0
+_TLS_VARIABLE_PREFIX = "DASK_DISTRIBUTED__COMM__TLS__"
+# Log under Dask's own logger, so that the program's logging setup shows these messages together with Dask's.
 _log = logging.getLogger("distributed.deploy.shoal")
 
 
 class _WorkerJob(ProcessInterface):
-    """One worker. `batch` lacks the last arguments of its command. `options`: those of Dask's `Nanny`."""
+    """One Dask worker that runs as a shoal job.
+
+    `batch` describes the job. The scheduler's address and the `options` for Dask's `Nanny` are appended to the job's
+    command.
+    """
 
     def __init__(self, scheduler: str, *, batch: BatchJob, **options: Any) -> None:
         super().__init__()  # pyright: ignore[reportUnknownMemberType]
-        words = (scheduler, "--spec", json.dumps({"cls": "distributed.Nanny", "opts": options}))
+        extra_arguments = (scheduler, "--spec", json.dumps({"cls": "distributed.Nanny", "opts": options}))
         self._batch = batch.replace(
-            spec=batch.spec.replace(arguments=[*batch.spec.arguments, *map(os.fsencode, words)])
+            spec=batch.spec.replace(arguments=[*batch.spec.arguments, *map(os.fsencode, extra_arguments)])
         )
-        self._watch: asyncio.Task[None] | None = None
+        self._monitor_task: asyncio.Task[None] | None = None
         self.job: Job | None = None
 
     async def start(self) -> None:
         self.job = await asyncio.to_thread(self._submit)
-        self._watch = asyncio.create_task(self._report_failure(self.job))
+        self._monitor_task = asyncio.create_task(self._report_failure(self.job))
         await super().start()
 
     def _submit(self) -> Job:
@@ -66,29 +72,35 @@ class _WorkerJob(ProcessInterface):
             return submit_batch(agent, self._batch, None)
 
     async def _report_failure(self, job: Job) -> None:
-        """Dask would wait for ever, and silently, for a worker that fails before it connects."""
+        """Polls the Dask worker's job until it ends, and logs a warning if the job did not succeed.
+
+        Without the warning, Dask would wait silently and forever for a worker that fails before it connects.
+        """
         task: dict[str, Any] = {"ended_at": None}
         while task["ended_at"] is None:
-            await asyncio.sleep(_WATCH_SECONDS)
+            await asyncio.sleep(_JOB_POLL_SECONDS)
             with contextlib.suppress(ShoalError):
                 (task,) = await asyncio.to_thread(job.tasks)
         if task["state"] != "done":
             _log.warning("the worker of job %s has ended: %s; see shoal logs %s", job, task["reason"], job)
 
     async def close(self) -> None:
-        if self._watch is not None:
-            self._watch.cancel()
+        if self._monitor_task is not None:
+            self._monitor_task.cancel()
         if (job := self.job) is not None:
             try:
-                await _in_thread(job.cancel)
-                await _in_thread(job.wait, _END_SECONDS)
+                await _run_in_thread_if_possible(job.cancel)
+                await _run_in_thread_if_possible(job.wait, _JOB_STOP_TIMEOUT_SECONDS)
             except ShoalError as error:
                 _log.warning("the worker of job %s may still run: %s", job, error)
         await super().close()
 
 
-async def _in_thread(function: Any, *arguments: Any) -> None:
-    """Dask closes a forgotten cluster at the interpreter's exit, when no thread can be started any more."""
+async def _run_in_thread_if_possible(function: Any, *arguments: Any) -> None:
+    """Runs a blocking function in a thread, or directly if no thread can be started.
+
+    Dask closes a forgotten cluster during interpreter shutdown, when threads can no longer be started.
+    """
     try:
         running = asyncio.get_running_loop().run_in_executor(None, function, *arguments)
     except RuntimeError:
@@ -98,10 +110,13 @@ async def _in_thread(function: Any, *arguments: Any) -> None:
 
 
 class ShoalCluster(SpecCluster):
-    """Dask workers as jobs. The demand and the keywords of `submit` are those of one worker.
+    """A Dask cluster that runs each worker as a shoal job.
 
-    `security`: True makes keys for TLS that only this cluster has. `scheduler_options` and `worker_options` go to
-    Dask's `Scheduler` and `Nanny`; the latter must be plain values. A worker has a thread for each claimed CPU.
+    The requested resources, such as `gpus`, and the job options of `submit`, such as `require` and `time`, apply to
+    each worker. A worker has one thread for each claimed CPU.
+
+    `security=True` generates TLS keys that only this cluster has. `scheduler_options` are passed to Dask's `Scheduler`.
+    `worker_options` are passed to Dask's `Nanny`, and must be serializable as JSON.
 
     Raises:
         NotReserved: no node could ever fit a worker.
@@ -127,7 +142,7 @@ class ShoalCluster(SpecCluster):
         keys = security if isinstance(security, Security) else Security.temporary() if security else Security()  # pyright: ignore[reportUnknownMemberType]
         worker = parse_job_options(
             [sys.executable, "-m", "distributed.cli.dask_spec"],
-            env=os.environ | _variables_of(keys), name=name, time=time, ttl=ttl,
+            env=os.environ | _worker_tls_environment(keys), name=name, time=time, ttl=ttl,
             require=require, requirement=requirement, node=node, avoid=avoid, **requests.demand(demand),
         )  # fmt: skip
         with JobClient(None, AGENT_TIMEOUT_SECONDS) as agent:
@@ -137,7 +152,7 @@ class ShoalCluster(SpecCluster):
             host = host_of_address(agent.call("show", {})["node"]["addr"])
         options: dict[str, Any] = {
             "nthreads": max(1, parse_thousandths(spec.request.get("cpus", 1)) // 1000),
-            "death_timeout": _DEATH_SECONDS,
+            "death_timeout": _DEATH_TIMEOUT_SECONDS,
             "dashboard_address": "127.0.0.1:0",  # plain HTTP, by default on all interfaces
             **({"memory_limit": parse_size_mb(spec.request["memory"]) << 20} if "memory" in spec.request else {}),
             **(worker_options or {}),
@@ -156,12 +171,12 @@ class ShoalCluster(SpecCluster):
         )
 
 
-def _variables_of(keys: Any) -> dict[str, str]:
+def _worker_tls_environment(keys: Any) -> dict[str, str]:
     """Returns a worker's part of a `Security` as Dask's settings. Unlike arguments, other users cannot read them."""
     if not keys.require_encryption:
         return {}
     own = {"CA_FILE": keys.tls_ca_file, "WORKER__KEY": keys.tls_worker_key, "WORKER__CERT": keys.tls_worker_cert}
     own |= {"CLIENT__KEY": keys.tls_client_key, "CLIENT__CERT": keys.tls_client_cert}  # for tasks that start tasks
     return {"DASK_DISTRIBUTED__COMM__REQUIRE_ENCRYPTION": "True"} | {
-        _TLS + name: own[name] for name in own if own[name]
+        _TLS_VARIABLE_PREFIX + name: own[name] for name in own if own[name]
     }

@@ -1,11 +1,14 @@
-"""The error of an integration whose library is not installed."""
+"""Builds the import error that an adapter raises if its third-party library is not installed."""
 
 from __future__ import annotations
 
 from ..errors import missing_libraries_error
 
 
-def missing_library(what: str, package: str) -> ModuleNotFoundError:
-    """Returns `missing_libraries_error` as the error of a failed import, which programs with optional parts catch."""
-    error = missing_libraries_error(what, package)
+def missing_library(feature: str, package: str) -> ModuleNotFoundError:
+    """Returns an error which says that a feature needs `package`, and how to install the package.
+
+    The error is a ModuleNotFoundError, because that is what programs catch when they import optional modules.
+    """
+    error = missing_libraries_error(feature, package)
     return ModuleNotFoundError(f"{error.message}; {error.hint}", name=package)

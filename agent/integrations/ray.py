@@ -1,4 +1,4 @@
-"""Ray: publishes the nodes of a cluster, and creates actors on reserved nodes.
+"""The adapter for Ray: publishes the nodes of a Ray cluster, and creates actors on reserved nodes.
 
 ray.init("auto")
 join()
@@ -23,40 +23,41 @@ if TYPE_CHECKING:
 
 __all__ = ["create_actor", "join", "worker_of"]
 
-# Imported by name, because Ray is too large to be installed for the type checker.
+# Import Ray dynamically, because it is too large to install just for the type checker.
 _ray: Any = import_module("ray")
 _strategies: Any = import_module("ray.util.scheduling_strategies")
-# The options of Ray's actors that outlive their creator, and that any driver finds by name.
-_LASTING = {"namespace": "shoal", "lifetime": "detached"}
+# Ray options for an actor that outlives its creator, and that any Ray driver can look up by name.
+_DETACHED_ACTOR_OPTIONS = {"namespace": "shoal", "lifetime": "detached"}
 
 
 class _NodePublisher:
-    """An actor that keeps its Ray node published for as long as that node runs."""
+    """A Ray actor that keeps its Ray node published in shoal for as long as that Ray node runs."""
 
     def __init__(self) -> None:
         self._blocks = contextlib.ExitStack()
         self._node: str | None = None
 
     def publish(self, cluster: str, node: Mapping[str, Any]) -> str | None:
-        """Returns the name of the shoal node, or None if no agent runs here."""
+        """Publishes this Ray node, unless already done. Returns shoal's name for the node, or None without an agent."""
         resources = node["Resources"]
         labels = {"gpus": int(resources.get("GPU", 0)), "memory_mb": int(resources.get("memory", 0)) >> 20}
-        about: dict[str, Any] = {"roles": [cluster], "slots": int(resources.get("CPU", 0)), "labels": labels}
+        details: dict[str, Any] = {"roles": [cluster], "slots": int(resources.get("CPU", 0)), "labels": labels}
         if self._node is None:
             with contextlib.suppress(Unreachable):
                 shoal = Client()
                 name = shoal.show().name
-                self._blocks.enter_context(shoal.published("ray", node["NodeID"], node["NodeID"], **about))
+                self._blocks.enter_context(shoal.published("ray", node["NodeID"], node["NodeID"], **details))
                 self._node = name
         return self._node
 
 
-def _cluster() -> str:
-    """Returns a name of the Ray cluster that all its drivers agree on."""
+def _ray_cluster_name() -> str:
+    """Returns a name for the current Ray cluster that is the same in all Ray drivers."""
     return _ray.get_runtime_context().get_session_name()[:64]
 
 
-def _on(node_id: str) -> Any:
+def _pin_to_node_strategy(node_id: str) -> Any:
+    """Returns a Ray scheduling strategy that pins an actor to one Ray node."""
     return _strategies.NodeAffinitySchedulingStrategy(node_id, soft=False)
 
 
@@ -66,12 +67,12 @@ def join() -> list[str]:
     Call it again after nodes were added.
     """
     publisher = _ray.remote(num_cpus=0)(_NodePublisher)
-    lasting = {**_LASTING, "get_if_exists": True}
+    lasting = {**_DETACHED_ACTOR_OPTIONS, "get_if_exists": True}
     nodes = [node for node in _ray.nodes() if node["Alive"]]
     asked = [
-        publisher.options(name=node["NodeID"], scheduling_strategy=_on(node["NodeID"]), **lasting)
+        publisher.options(name=node["NodeID"], scheduling_strategy=_pin_to_node_strategy(node["NodeID"]), **lasting)
         .remote()
-        .publish.remote(_cluster(), node)
+        .publish.remote(_ray_cluster_name(), node)
         for node in nodes
     ]
     names = {node["NodeID"]: name for node, name in zip(nodes, _ray.get(asked), strict=True) if name is not None}
@@ -108,15 +109,17 @@ def create_actor(  # noqa: PLR0913 - each has a default
     if publish is not None and (clash := next(filter(options.get, ("name", "namespace")), None)):
         hint = "callers find a worker by its published name"
         raise BadArgument(f"with publish, shoal chooses the actor's {clash}", hint=hint, path="actor_options")
-    with reserved(shoal, "ray", _cluster(), wanted, publish, labels=labels) as (claim, node_id):
+    with reserved(shoal, "ray", _ray_cluster_name(), wanted, publish, labels=labels) as (claim, node_id):
         if publish is not None:
-            options |= {**_LASTING, "name": _name(claim)}
+            options |= {**_DETACHED_ACTOR_OPTIONS, "name": _worker_actor_name(claim)}
         runtime_env: dict[str, Any] = dict(options.get("runtime_env") or {})
         variables: dict[str, str] = runtime_env.get("env_vars") or {}
         # With a variable of its own, the actor gets a new worker, and not one in which a task has started CUDA.
         runtime_env["env_vars"] = {**variables, "SHOAL_CLAIM": claim.claim.claim_id}
-        options |= {"runtime_env": runtime_env, "scheduling_strategy": _on(node_id)}
-        remote = _ray.remote(_under_claim(base, claim, keeps_threads="OMP_NUM_THREADS" in variables)).options(**options)
+        options |= {"runtime_env": runtime_env, "scheduling_strategy": _pin_to_node_strategy(node_id)}
+        remote = _ray.remote(
+            _make_claim_holding_subclass(base, claim, keeps_threads="OMP_NUM_THREADS" in variables)
+        ).options(**options)
         actor = remote.remote(*args, **(kwargs or {}))
         try:
             _ray.get(actor.__ray_ready__.remote())
@@ -129,21 +132,25 @@ def create_actor(  # noqa: PLR0913 - each has a default
 
 
 def worker_of(actor: Any, *, shoal: Client | None = None) -> Worker:
-    """Returns the worker of an actor that was created with `publish`, with its `node` and `claim_id`.
+    """Returns shoal's entry for an actor that was created with `publish`, including its `node` and `claim_id`.
 
     Raises:
-        NoMatch: the actor is no worker now.
+        NoMatch: the actor has stopped, or was created without `publish`.
     """
     return find_worker(shoal, lambda worker: worker.labels.get("ray_actor") == actor._actor_id.hex())  # noqa: SLF001
 
 
-def _name(claim: ActorClaim) -> str:
-    """Returns the name of a worker's actor. The user may have chosen the claim's id, and used it before."""
+def _worker_actor_name(claim: ActorClaim) -> str:
+    """Returns the Ray name for an actor that is published as a worker.
+
+    The name contains the claim's fencing token and not the claim id, because the user may have chosen that id and used
+    it before.
+    """
     return f"{claim.claim.get('publish')}-{claim.claim.node_id[:8]}-{claim.claim.fence}"
 
 
-class _WhenLoaded:
-    """Calls a function in the process that unpickles it."""
+class _CallOnUnpickle:
+    """An object that calls a function in whichever process unpickles the object."""
 
     def __init__(self, function: Callable[[], None]) -> None:
         self._function = function
@@ -153,10 +160,11 @@ class _WhenLoaded:
 
 
 def _serve(claim: ActorClaim) -> None:
-    claim.serve(_name(claim), {"ray_actor": _ray.get_runtime_context().get_actor_id()})
+    """Publishes the current Ray actor as a ready worker. Runs in the actor's process, after its constructor."""
+    claim.serve(_worker_actor_name(claim), {"ray_actor": _ray.get_runtime_context().get_actor_id()})
 
 
-def _under_claim(base: Any, claim: ActorClaim, *, keeps_threads: bool) -> type:
+def _make_claim_holding_subclass(base: Any, claim: ActorClaim, *, keeps_threads: bool) -> type:
     """Returns a subclass that has the claim's environment before `base` is imported, and adopts the claim at its start.
 
     CUDA reads its variables once, often at an import. A `runtime_env` cannot select the GPUs, because the tasks that
@@ -170,5 +178,5 @@ def _under_claim(base: Any, claim: ActorClaim, *, keeps_threads: bool) -> type:
         if serve is not None:
             serve(claim)
 
-    first = type("Selecting", (), {"_shoal": _WhenLoaded(partial(claim.select, keeps_threads=keeps_threads))})
+    first = type("Selecting", (), {"_shoal": _CallOnUnpickle(partial(claim.select, keeps_threads=keeps_threads))})
     return type(base.__name__, (first, base), {"__init__": construct, "__module__": base.__module__})

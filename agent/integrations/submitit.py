@@ -1,7 +1,11 @@
-"""submitit: `AutoExecutor(folder, cluster="shoal")`. A map is an array in the user's queue.
+"""The plugin for submitit: `AutoExecutor(folder, cluster="shoal")`.
 
-submitit imports this module by its entry points in each of its programs and jobs, so the queue's code is imported late.
-It is also the command of each job.
+Each submission becomes a job in the user's job queue, and `map_array` becomes a job array. A job id has the form
+`17@alpha`, or `17_3@alpha` for a task of an array, where `alpha` is the node that runs the job queue. What submitit
+calls a task is a *copy* in shoal: one process of a gang-scheduled job.
+
+submitit imports this module through entry points in every program and job that uses submitit. The job queue's code is
+therefore imported only when needed. Each job also runs this module as its command.
 """
 
 from __future__ import annotations
@@ -35,63 +39,73 @@ if TYPE_CHECKING:
 
 __all__ = ["ShoalExecutor"]
 
-# The interface of submitit for plug-ins consists of names with an underscore.
+# Allow private names, because submitit's plugin interface consists of names with a leading underscore.
 # pyright: reportPrivateUsage=false
 # ruff: noqa: SLF001
 
-# The names of Slurm, which submitit and its users test for.
-_STATES = {
+# Maps shoal's job states to Slurm's state names, which submitit and its users test for.
+_SLURM_STATE_NAMES = {
     "waiting": "PENDING", "running": "RUNNING", "done": "COMPLETED", "failed": "FAILED", "timeout": "TIMEOUT",
     "cancelled": "CANCELLED", "lost": "NODE_FAIL",
 }  # fmt: skip
-# No name here may be a parameter of submitit's own executors: AutoExecutor would pass it to shoal instead of to them.
-_OF_REQUEST = ("require", "node", "avoid", "ttl")
-_AMOUNTS = ("gpus", "gpu_memory", "resources")
-_OTHERS = ("grace", "max_running")
-_SHARED = ("name", "timeout_min", "mem_gb", "nodes", "cpus_per_task", "gpus_per_node", "tasks_per_node")
-# The variable with the job's node of submission. It is part of each id, because two queues both have a job 1.
-_QUEUE = "SHOAL_SUBMITIT_QUEUE"
+# The executor's parameters that are specific to shoal. None of these names may be a parameter of submitit's built-in
+# executors, because AutoExecutor would then pass that parameter to shoal instead of to them.
+_PLACEMENT_PARAMETERS = ("require", "node", "avoid", "ttl")
+_RESOURCE_PARAMETERS = ("gpus", "gpu_memory", "resources")
+_OTHER_PARAMETERS = ("grace", "max_running")
+# The generic parameters that all of submitit's executors accept.
+_GENERIC_PARAMETERS = ("name", "timeout_min", "mem_gb", "nodes", "cpus_per_task", "gpus_per_node", "tasks_per_node")
+# The environment variable that names the node where the job was submitted. That name is part of each job id, because
+# job numbers are only unique within one node's job queue.
+_QUEUE_NODE_VARIABLE = "SHOAL_SUBMITIT_QUEUE"
 
 
 @functools.cache
-def _queues(node: str, _thread: int) -> QueueFinder:
-    """The queue of another node is an ssh connection. So the jobs of a thread share it."""
+def _cached_queue_finder(node: str, _thread_id: int) -> QueueFinder:
+    """Returns an object that finds and connects to the job queues on `node`.
+
+    The result is cached for each thread, so that the thread's jobs share one ssh connection to a remote queue.
+    """
     from ..jobs import JobClient, QueueFinder
 
     with JobClient(None) as agent:
         queues = QueueFinder(agent)
-        queues.all_queues_of_node(node)  # now they need the agent no more
+        # Look up the node's job queues now, because the agent client is closed after this block.
+        queues.all_queues_of_node(node)
     return queues
 
 
 @contextlib.contextmanager
-def _job(job_id: str) -> Generator[Job]:
+def _open_job(job_id: str) -> Generator[Job]:
+    """Yields shoal's handle for a job, which uses this thread's cached connection to the job queue."""
     from ..jobs import Job
 
     job = Job(job_id)
-    job._known = _queues(job_id.partition("@")[2], threading.get_ident()).queue_of_job(job._target)
+    job._known = _cached_queue_finder(job_id.partition("@")[2], threading.get_ident()).queue_of_job(job._target)
     try:
         yield job
-    except (Unreachable, KeyboardInterrupt):  # the connection is lost, or in the middle of an answer
-        _queues.cache_clear()
+    # Discard the cached connections, because this connection is lost, or was interrupted in the middle of a response.
+    except (Unreachable, KeyboardInterrupt):
+        _cached_queue_finder.cache_clear()
         raise
 
 
-def _whole(job_id: str) -> str:
-    """Returns `17@alpha` for `17_3@alpha`."""
+def _array_id_of_task(job_id: str) -> str:
+    """Returns the id of the job array that a task belongs to, such as `17@alpha` for `17_3@alpha`."""
     number, _, node = job_id.partition("@")
     return f"{number.partition('_')[0]}@{node}"
 
 
 class _QueueWatcher(core.InfoWatcher):
-    """Knows the states of all jobs of this program. It asks once for each array."""
+    """Caches the states of all jobs of this program. It sends one query to the job queue for each job array."""
 
     def update(self) -> None:
-        for whole in {_whole(job_id) for job_id in self._registered - self._finished}:
+        """Refreshes the cached states of all unfinished jobs. Logs a warning for a job that cannot be queried."""
+        for array_id in {_array_id_of_task(job_id) for job_id in self._registered - self._finished}:
             try:
-                self.learn(whole)
+                self.learn(array_id)
             except ShoalError as error:
-                logger.get_logger().warning("the state of job %s is not known: %s", whole, error)
+                logger.get_logger().warning("the state of job %s is not known: %s", array_id, error)
         self._num_calls += 1
         self._last_status_check = time.time()
 
@@ -99,15 +113,15 @@ class _QueueWatcher(core.InfoWatcher):
         """Notes the states of a job's tasks. A job that its queue has forgotten is not asked for again."""
         node = job_id.partition("@")[2]
         try:
-            with _job(job_id) as job:
+            with _open_job(job_id) as job:
                 if wait:
                     job.wait()
                 tasks = job.tasks()
         except NoMatch:
-            self._finished |= {each for each in self._registered if job_id in (each, _whole(each))}
+            self._finished |= {each for each in self._registered if job_id in (each, _array_id_of_task(each))}
             return
         for task in tasks:
-            own, state = f"{task['id'].partition('@')[0]}@{node}", _STATES.get(task["state"], "UNKNOWN")
+            own, state = f"{task['id'].partition('@')[0]}@{node}", _SLURM_STATE_NAMES.get(task["state"], "UNKNOWN")
             about = {"JobID": own, "State": state, "NodeList": task["node"], "Reason": task["reason"]}
             about |= {"NTasks": len(task["logs"]), "ExitCode": task["exit_code"]}
             self._info_dict[own] = {name: "" if value is None else str(value) for name, value in about.items()}
@@ -126,14 +140,20 @@ _WATCHER = _QueueWatcher(delay_s=1)
 
 
 class ShoalJob(core.Job[Any]):
-    """A job or a task of an array. The queue says when it is over: a result file may be an earlier attempt's."""
+    """submitit's handle for a shoal job, or for one task of a job array.
+
+    The handle asks the job queue whether the job has finished, because a result file may be left from an earlier
+    attempt.
+    """
 
     watcher: core.InfoWatcher = _WATCHER
 
     def done(self, force_check: bool = False) -> bool:  # noqa: FBT001, FBT002 - submitit's signature
         if self.watcher.is_done(self.job_id, "force" if force_check else "standard"):
             return True
-        return not self.get_info("cache") and super().done()  # without an agent, only the folder can tell
+        # If the job queue has never reported on this job, as on a machine without an agent, look for the result file
+        # instead.
+        return not self.get_info("cache") and super().done()
 
     def wait(self) -> None:
         try:
@@ -143,7 +163,7 @@ class ShoalJob(core.Job[Any]):
             super().wait()
 
     def cancel(self, check: bool = True) -> None:  # noqa: FBT001, FBT002 - submitit's signature
-        with contextlib.suppress(*() if check else (ShoalError,)), _job(self.job_id) as job:
+        with contextlib.suppress(*() if check else (ShoalError,)), _open_job(self.job_id) as job:
             job.cancel()
 
     def _get_outcome_and_result(self) -> tuple[str, Any]:
@@ -153,7 +173,7 @@ class ShoalJob(core.Job[Any]):
         if state not in (None, "COMPLETED") and not self.paths.result_pickle.exists():
             if state != "FAILED":
                 raise utils.UncompletedJobError(f"Job {self.job_id} has no result (state: {state}): {about['Reason']}")
-            if trace := self._trace_of_any_copy(int(about["NTasks"] or 0)):
+            if trace := self._find_traceback_of_any_rank(int(about["NTasks"] or 0)):
                 return "error", trace
             if about["ExitCode"] != "1":  # no exception, so no file is on its way through a file server
                 self._results_timeout_s = 0
@@ -166,8 +186,12 @@ class ShoalJob(core.Job[Any]):
             told += "" if self.paths.stdout.exists() else f"; all nodes must share {self.paths.folder}"
             raise utils.UncompletedJobError(told) from None
 
-    def _trace_of_any_copy(self, copies: int) -> str:
-        """Returns the error of the copy that has failed, for those that shoal has ended because of it."""
+    def _find_traceback_of_any_rank(self, copies: int) -> str:
+        """Returns the traceback of the first of the job's processes that recorded an error, or "" if none did.
+
+        When one process of a multi-process job fails, shoal stops the other processes, which then have no result of
+        their own.
+        """
         for rank in range(copies):
             with contextlib.suppress(FileNotFoundError):
                 outcome, trace = utils.pickle_load(utils.JobPaths(self.paths._folder, self.job_id, rank).result_pickle)
@@ -177,7 +201,11 @@ class ShoalJob(core.Job[Any]):
 
 
 class ShoalExecutor(core.Executor):
-    """Runs functions as jobs. `max_num_timeout`: how often one with a `checkpoint` method goes on after its limit."""
+    """A submitit executor that runs functions as shoal jobs.
+
+    `max_num_timeout` is how many times a function with a `checkpoint` method is requeued after it reaches its time
+    limit. `python` is the interpreter that the jobs run, by default the current one.
+    """
 
     job_class: type[core.Job[Any]] = ShoalJob
 
@@ -188,12 +216,18 @@ class ShoalExecutor(core.Executor):
 
     @classmethod
     def affinity(cls) -> int:
-        """Is 0, so that installing shoal does not move the jobs of a program that names no cluster."""
+        """Returns 0, so that merely installing shoal does not make AutoExecutor choose it by default."""
         return 0
 
     @classmethod
     def _valid_parameters(cls) -> set[str]:
-        return {*_SHARED, "stderr_to_stdout", *_OF_REQUEST, *_AMOUNTS, *_OTHERS}
+        return {
+            *_GENERIC_PARAMETERS,
+            "stderr_to_stdout",
+            *_PLACEMENT_PARAMETERS,
+            *_RESOURCE_PARAMETERS,
+            *_OTHER_PARAMETERS,
+        }
 
     def _internal_update_parameters(self, **kwargs: Any) -> None:
         if unknown := sorted(kwargs.keys() - self._valid_parameters()):
@@ -220,7 +254,7 @@ class ShoalExecutor(core.Executor):
         ids = [f"{number}@{node}"] if count == 1 else [f"{number}_{index}@{node}" for index in range(count)]
         jobs: list[core.Job[Any]] = [ShoalJob(self.folder, job_id, range(copies)) for job_id in ids]
         for index, job in enumerate(jobs):
-            _unstage(staging / str(index), job.paths)
+            _move_staged_pickle(staging / str(index), job.paths)
         shutil.rmtree(staging, ignore_errors=True)
         return jobs
 
@@ -229,11 +263,11 @@ class ShoalExecutor(core.Executor):
         from ..client.value_warnings import log_once, value_warnings
         from ..jobs import AGENT_TIMEOUT_SECONDS, BatchJob, JobClient, build_job_spec, parse_job_options, submit_batch
 
-        get, request = self.parameters.get, _request(self.parameters)
+        get, request = self.parameters.get, _job_options_from_parameters(self.parameters)
         with JobClient(None, AGENT_TIMEOUT_SECONDS) as agent:
             node = agent.show().name
             # Not arguments, in which `{}` would stand for the index.
-            own = {"SUBMITIT_EXECUTOR": self.name(), "SUBMITIT_FOLDER": str(self.folder), _QUEUE: node}
+            own = {"SUBMITIT_EXECUTOR": self.name(), "SUBMITIT_FOLDER": str(self.folder), _QUEUE_NODE_VARIABLE: node}
             options = parse_job_options(
                 [self.python, "-u", "-m", __name__, staging.name],
                 name=get("name") or "submitit",
@@ -245,15 +279,15 @@ class ShoalExecutor(core.Executor):
             )
             spec = build_job_spec(agent, options)
             log_once(value_warnings(agent, spec.request, typed=options.require))
-            job_id = f"{{job}}{'_{task}' * (count > 1)}@{_escaped(node)}"
-            paths = utils.JobPaths(_escaped(str(self.folder)), job_id, "{rank}")  # pyright: ignore[reportArgumentType]
+            job_id = f"{{job}}{'_{task}' * (count > 1)}@{_escape_braces(node)}"
+            paths = utils.JobPaths(_escape_braces(str(self.folder)), job_id, "{rank}")  # pyright: ignore[reportArgumentType]
             batch = BatchJob(spec=spec, max_running=get("max_running") or 0, retries=retries, retries_failures=False)
             errors = b"" if get("stderr_to_stdout") else os.fsencode(paths.stderr)
             batch = batch.replace(log=os.fsencode(paths.stdout), error_log=errors)
             return submit_batch(agent, batch, [*range(count)] if count > 1 else None).id, node, request.get("copies", 1)
 
 
-def _request(parameters: dict[str, Any]) -> dict[str, Any]:
+def _job_options_from_parameters(parameters: dict[str, Any]) -> dict[str, Any]:
     """Returns the options for one copy. Each of submitit's tasks is a copy, with its part of a node's amounts."""
     get = parameters.get
     nodes, tasks, gpus = get("nodes") or 1, get("tasks_per_node") or 1, get("gpus_per_node") or 0
@@ -264,15 +298,16 @@ def _request(parameters: dict[str, Any]) -> dict[str, Any]:
         "memory": f"{round(get('mem_gb', 0) * 1024 / tasks)}MiB" if get("mem_gb") else None,
         "gpus": gpus // tasks or (1000 * gpus // tasks) / 1000 or None,
     }
-    demand |= {name: parameters[name] for name in _AMOUNTS if name in parameters}
-    request = demand | {name: parameters[name] for name in _OF_REQUEST if name in parameters}
+    demand |= {name: parameters[name] for name in _RESOURCE_PARAMETERS if name in parameters}
+    request = demand | {name: parameters[name] for name in _PLACEMENT_PARAMETERS if name in parameters}
     if nodes * tasks > 1:
         strategy = "strict_pack" if nodes == 1 else "strict_spread" if tasks == 1 else "pack"
         request |= {"copies": nodes * tasks, "strategy": strategy}
     return request
 
 
-def _escaped(text: str) -> str:
+def _escape_braces(text: str) -> str:
+    """Doubles the braces in `text`, so that they are not read as placeholders in a log file's name."""
     return text.replace("{", "{{").replace("}", "}}")
 
 
@@ -280,15 +315,21 @@ def _has_checkpoint(function: object) -> bool:
     return hasattr(function, "checkpoint") or hasattr(function, "__submitit_checkpoint__")
 
 
-def _unstage(staged: Path, paths: utils.JobPaths) -> None:
-    """Gives a pickle its name. The submitter and the job both try, and one of them succeeds."""
+def _move_staged_pickle(staged: Path, paths: utils.JobPaths) -> None:
+    """Moves a pickled function from the staging folder to the path where submitit expects it.
+
+    Both the submitter and the job attempt this move, and whichever comes first succeeds.
+    """
     paths.submitted_pickle.parent.mkdir(parents=True, exist_ok=True)
     with contextlib.suppress(FileNotFoundError):
         staged.replace(paths.submitted_pickle)
 
 
 class ShoalJobEnvironment(job_environment.JobEnvironment):
-    """The inside of a job. A copy sees only its own GPUs, so it counts as a node, and its local rank is 0."""
+    """Tells code inside a submitit job about its job id, rank and hosts.
+
+    Each process of a job sees only its own GPUs. So each process counts as a separate node, and its local rank is 0.
+    """
 
     _env: ClassVar[dict[str, str]] = {
         "job_id": "SHOAL_JOB",
@@ -299,7 +340,7 @@ class ShoalJobEnvironment(job_environment.JobEnvironment):
 
     @property
     def job_id(self) -> str:
-        return f"{super().job_id}@{os.environ[_QUEUE]}"
+        return f"{super().job_id}@{os.environ[_QUEUE_NODE_VARIABLE]}"
 
     @property
     def array_job_id(self) -> str | None:
@@ -338,17 +379,20 @@ class ShoalJobEnvironment(job_environment.JobEnvironment):
             signal.signal(signal.SIGTERM, save_and_exit)
 
 
-def _keep_claimed_gpus() -> None:
-    """Keeps submitit's helper for PyTorch from selecting the machine's GPU 0, which is right only in a cgroup."""
+def _patch_torch_helper_to_keep_gpus() -> None:
+    """Patches submitit's PyTorch helper so that it leaves CUDA_VISIBLE_DEVICES alone.
+
+    The helper would select GPU 0, which is correct only if a cgroup hides the machine's other GPUs.
+    """
     export = helpers.TorchDistributedEnvironment.export
 
-    def within_claim(self: Any, *_arguments: bool, **_keywords: bool) -> Any:
+    def export_without_selecting_gpus(self: Any, *_arguments: bool, **_keywords: bool) -> Any:
         return export(self, set_cuda_visible_devices=False, overwrite=True)
 
-    helpers.TorchDistributedEnvironment.export = within_claim  # pyright: ignore[reportAttributeAccessIssue]
+    helpers.TorchDistributedEnvironment.export = export_without_selecting_gpus  # pyright: ignore[reportAttributeAccessIssue]
 
 
-def _notice_crashes_under_hydra() -> list[BaseException]:
+def _capture_hydra_task_errors() -> list[BaseException]:
     """Returns a list that gets the error of a task of Hydra's, which returns it in place of raising it.
 
     That result must reach the sweeper as it is: one such as Optuna's may go on after a failure.
@@ -371,17 +415,22 @@ def _notice_crashes_under_hydra() -> list[BaseException]:
     return errors
 
 
-def _run(staging: str) -> None:
+def _run_submitted_function(staging_folder_name: str) -> None:
+    """Runs the submitted function inside the job. Exits with status 1 if a Hydra task has failed."""
     folder, environment = os.environ["SUBMITIT_FOLDER"], ShoalJobEnvironment()
-    staged = utils.JobPaths.get_first_id_independent_folder(folder) / staging / (environment.array_task_id or "0")
-    _unstage(staged, environment.paths)
+    staged = (
+        utils.JobPaths.get_first_id_independent_folder(folder)
+        / staging_folder_name
+        / (environment.array_task_id or "0")
+    )
+    _move_staged_pickle(staged, environment.paths)
     environment.paths.result_pickle.unlink(missing_ok=True)
-    _keep_claimed_gpus()
-    errors = _notice_crashes_under_hydra()
+    _patch_torch_helper_to_keep_gpus()
+    errors = _capture_hydra_task_errors()
     process_job(folder)
     if errors:
         sys.exit(1)
 
 
 if __name__ == "__main__":
-    _run(sys.argv[1])
+    _run_submitted_function(sys.argv[1])

@@ -1,7 +1,9 @@
-"""Thespian: publishes an actor system, and creates actors on reserved nodes. It needs a `multiproc` system base.
+"""The adapter for Thespian: publishes an actor system, and creates actors on reserved nodes.
 
-join(system)
-trainer = create_actor(system, Trainer, gpus=1)
+The actor system must have a `multiproc` system base.
+
+    join(system)
+    trainer = create_actor(system, Trainer, gpus=1)
 """
 
 from __future__ import annotations
@@ -37,25 +39,29 @@ if TYPE_CHECKING:
 
 __all__ = ["address_of", "create_actor", "join", "worker_of"]
 
-# The capability that tells actor systems apart, and the requirement that names the class to create.
-_SYSTEM, _CLASS = "shoal.system", "shoal.class"
-# Limit in seconds for an actor to start and answer.
-_START_SECONDS = 60.0
-# Limit in seconds for the convention to learn of a system that has just joined. Gossip is often faster.
-_NEWS_SECONDS = 5.0
+# The name of the Thespian capability whose value identifies an actor system.
+_SYSTEM_CAPABILITY = "shoal.system"
+# The name of the Thespian requirement whose value is the class of the actor to create.
+_CLASS_REQUIREMENT = "shoal.class"
+# Timeout in seconds for an actor to start and to reply to its first message.
+_START_TIMEOUT_SECONDS = 60.0
+# Maximum seconds to wait until Thespian's convention (its cluster) knows an actor system that has just joined. shoal's
+# gossip often spreads that news sooner.
+_SYSTEM_DISCOVERY_SECONDS = 5.0
 
 
 class _SystemPublisher(Actor):
-    """Keeps its actor system published until that shuts down."""
+    """A Thespian actor that keeps its actor system published in shoal until that system shuts down."""
 
     @staticmethod
     def actorSystemCapabilityCheck(capabilities: Mapping[str, Any], requirements: Mapping[str, Any]) -> bool:  # noqa: N802
-        return capabilities.get(_SYSTEM) == requirements[_SYSTEM]
+        return capabilities.get(_SYSTEM_CAPABILITY) == requirements[_SYSTEM_CAPABILITY]
 
     def __init__(self) -> None:
         self._blocks = contextlib.ExitStack()
 
     def receiveMessage(self, message: Any, sender: Any) -> None:  # noqa: N802 # pyright: ignore[reportIncompatibleMethodOverride]
+        """Publishes the actor system on receiving `(socket_path, name)`. Replies with the agent's response or error."""
         me: Any = self
         if isinstance(message, ActorSystemMessage):
             return
@@ -68,12 +74,17 @@ class _SystemPublisher(Actor):
 
 
 class _ClaimHolder(Actor):
-    """The parent of an actor. It adopts the claim, passes its environment on to the actor, and exits after it."""
+    """A Thespian actor that takes over a claim, and creates the user's actor as its child.
+
+    The child inherits the environment variables that select the claimed GPUs. This parent exits when the child has
+    exited.
+    """
 
     @staticmethod
     def actorSystemCapabilityCheck(capabilities: Mapping[str, Any], requirements: Mapping[str, Any]) -> bool:  # noqa: N802
-        # This runs in the process that all actors are forked from, so it must not import the actor's module.
-        return capabilities.get(_SYSTEM) == requirements[_SYSTEM]
+        # Do not import the user's actor class here, because this check runs in the process from which all actors are
+        # forked.
+        return capabilities.get(_SYSTEM_CAPABILITY) == requirements[_SYSTEM_CAPABILITY]
 
     def __init__(self, capabilities: Mapping[str, Any]) -> None:
         self._capabilities = capabilities
@@ -91,7 +102,7 @@ class _ClaimHolder(Actor):
         try:
             self._claim.adopt(keeps_threads=True)
             # An actor that refuses this system would be created in another one, without a claim.
-            answer = self._refusal(requirements) or me.createActor(requirements[_CLASS], requirements)
+            answer = self._refusal(requirements) or me.createActor(requirements[_CLASS_REQUIREMENT], requirements)
         except ShoalError as error:
             answer = error
         me.send(creator[0] if creator else sender, answer)
@@ -101,14 +112,16 @@ class _ClaimHolder(Actor):
             me.send(answer, Thespian_StatusReq())
 
     def _serve(self, status: Any) -> None:
+        """Publishes the child actor as a ready worker, given Thespian's status report on the child."""
         try:
-            self._claim.serve(_handle(status.actorAddress))
-        except ShoalError:  # the claim has ended meanwhile
+            self._claim.serve(_format_actor_address(status.actorAddress))
+        # The claim has ended in the meantime, so stop the child actor.
+        except ShoalError:
             cast("Any", self).send(status.actorAddress, ActorExitRequest())
 
     def _refusal(self, requirements: Mapping[str, Any]) -> str:
         try:
-            check = getattr(pkgutil.resolve_name(requirements[_CLASS]), "actorSystemCapabilityCheck", None)
+            check = getattr(pkgutil.resolve_name(requirements[_CLASS_REQUIREMENT]), "actorSystemCapabilityCheck", None)
             return (
                 ""
                 if check is None or check(self._capabilities, requirements)
@@ -119,15 +132,16 @@ class _ClaimHolder(Actor):
 
 
 class _WorkerLauncher(Actor):
-    """Creates the claim holder of a worker, on the worker's node.
+    """A short-lived actor that runs on a worker's node, and creates the actor that holds the worker's claim.
 
-    An actor ends with its parent, and that of `createActor` is the creator's system. But the parent of an actor with a
-    global name is the system in which it was asked for.
+    This step lets the worker outlive the program that created it. A Thespian actor exits with its parent, which would
+    normally be that program's actor system. But an actor with a global name gets the actor system in which it was
+    requested as its parent.
     """
 
     @staticmethod
     def actorSystemCapabilityCheck(capabilities: Mapping[str, Any], requirements: Mapping[str, Any]) -> bool:  # noqa: N802
-        return capabilities.get(_SYSTEM) == requirements[_SYSTEM]
+        return capabilities.get(_SYSTEM_CAPABILITY) == requirements[_SYSTEM_CAPABILITY]
 
     def receiveMessage(self, message: Any, sender: Any) -> None:  # noqa: N802 # pyright: ignore[reportIncompatibleMethodOverride]
         me: Any = self
@@ -138,11 +152,16 @@ class _WorkerLauncher(Actor):
 
 
 def join(system: Any, socket_path: str | None = None) -> None:
-    """Publishes an `ActorSystem` of this machine, until it is shut down."""
+    """Publishes a Thespian `ActorSystem` of this machine in shoal, until the system is shut down.
+
+    `create_actor` can then place actors in this system. `socket_path` is the agent's socket.
+    """
     with Client(socket_path) as shoal:
         name = f"{shoal.hello()['node_id']}-{system.capabilities.get('Admin Port', 'main')}"
-    system.updateCapability(_SYSTEM, name)
-    _start(system, _SystemPublisher, {_SYSTEM: name}, (shoal.socket_path, name), global_name=f"shoal-{name}")
+    system.updateCapability(_SYSTEM_CAPABILITY, name)
+    _create_actor_and_ask(
+        system, _SystemPublisher, {_SYSTEM_CAPABILITY: name}, (shoal.socket_path, name), global_name=f"shoal-{name}"
+    )
 
 
 def create_actor(  # noqa: PLR0913 - each has a default
@@ -155,31 +174,36 @@ def create_actor(  # noqa: PLR0913 - each has a default
     labels: Mapping[str, Label] | None = None,
     **wanted: Unpack[ReserveKeywords],
 ) -> Any:
-    """Returns the address of a new actor of `cls`, on a node where `wanted` is reserved for it.
+    """Reserves resources on a node, creates a Thespian actor of class `cls` there, and returns its address.
 
-    The actor sees only the claimed GPUs, and the claim ends with it. `requirements`: for its capability check.
+    The actor sees only the claimed GPUs, and the claim is released when the actor exits. `requirements` are passed to
+    the actor's capability check. The remaining keywords, such as `gpus`, are those of `Client.reserve`.
 
-    With `publish`, the actor is a worker of that name, and outlives its creator's system. It is ready when its
-    constructor has ended, and `address_of(worker.handle)` is its address. That needs `multiprocTCPBase`.
-    `labels`: those of that worker.
+    With `publish`, the actor is published as a worker of that name with the given `labels`, and outlives the caller's
+    actor system. The worker is ready when its constructor has returned, and `address_of(worker.handle)` is its address.
+    Publishing needs `multiprocTCPBase`.
 
     Raises:
-        NotReserved: no node with an actor system has the demand free.
+        NotReserved: no node with a published actor system has the requested resources free.
     """
     name = cls if isinstance(cls, str) else f"{cls.__module__}.{cls.__name__}"
-    if publish is not None and (problem := _why_no_handles(system.capabilities)):
+    if publish is not None and (problem := _reason_system_cannot_publish(system.capabilities)):
         raise BadArgument(f"an actor of this system cannot be published: {problem}", path="publish")
     with reserved(shoal, "thespian", None, wanted, publish, labels=labels) as (claim, handle):
-        required = {**(requirements or {}), _SYSTEM: handle, _CLASS: name}
+        all_requirements = {**(requirements or {}), _SYSTEM_CAPABILITY: handle, _CLASS_REQUIREMENT: name}
         if publish is None:
-            return _start(system, _ClaimHolder, required, (claim, required))
-        actor = _start(system, _WorkerLauncher, required, (claim, required))
+            return _create_actor_and_ask(system, _ClaimHolder, all_requirements, (claim, all_requirements))
+        actor = _create_actor_and_ask(system, _WorkerLauncher, all_requirements, (claim, all_requirements))
         claim.await_ready(shoal)
         return actor
 
 
 def address_of(handle: str) -> Any:
-    """Returns the address of a worker's actor, for `ask` and `tell`. Raises BadArgument if the worker has none yet."""
+    """Converts a worker's handle to the Thespian address of its actor, for use with `ask` and `tell`.
+
+    Raises:
+        BadArgument: the handle is not HOST:PORT. A worker that is still starting has no handle yet.
+    """
     host, _, port = handle.rpartition(":")
     if not host or not port.isdecimal():
         hint = "a worker that is starting has no handle yet"
@@ -188,21 +212,24 @@ def address_of(handle: str) -> Any:
 
 
 def worker_of(actor: Any, *, shoal: Client | None = None) -> Worker:
-    """Returns the worker of an actor that was created with `publish`, with its `node` and `claim_id`.
+    """Returns shoal's entry for an actor that was created with `publish`, including its `node` and `claim_id`.
 
     Raises:
-        NoMatch: the actor is no worker now.
+        NoMatch: the actor has stopped, or was created without `publish`.
     """
-    return find_worker(shoal, lambda worker: worker.handle == _handle(actor))
+    return find_worker(shoal, lambda worker: worker.handle == _format_actor_address(actor))
 
 
-def _handle(address: Any) -> str:
-    """Thespian's addresses travel only as pickles, which nobody should load from gossip."""
+def _format_actor_address(address: Any) -> str:
+    """Formats an actor's Thespian address as HOST:PORT, for publishing by gossip.
+
+    Thespian itself serializes addresses only as pickles, which are unsafe to load from gossip.
+    """
     host, port = address.addressDetails.sockname
     return f"{host}:{port}"
 
 
-def _why_no_handles(capabilities: Mapping[str, Any]) -> str:
+def _reason_system_cannot_publish(capabilities: Mapping[str, Any]) -> str:
     if capabilities.get("Thespian ActorSystem Name", "multiprocTCPBase") != "multiprocTCPBase":
         return "its base is not multiprocTCPBase"
     return (
@@ -210,16 +237,17 @@ def _why_no_handles(capabilities: Mapping[str, Any]) -> str:
     )
 
 
-def _create(system: Any, *arguments: object) -> Any:
-    until = time.monotonic() + _NEWS_SECONDS
-    while time.monotonic() < until:
+def _create_actor_with_retries(system: Any, *arguments: object) -> Any:
+    """Calls `system.createActor`, and retries for a few seconds while Thespian knows no compatible actor system."""
+    deadline = time.monotonic() + _SYSTEM_DISCOVERY_SECONDS
+    while time.monotonic() < deadline:
         with contextlib.suppress(NoCompatibleSystemForActor):
             return system.createActor(*arguments)
         time.sleep(0.1)
     return system.createActor(*arguments)
 
 
-def _start(
+def _create_actor_and_ask(
     system: Any, cls: type, requirements: Mapping[str, Any], message: object, global_name: str | None = None
 ) -> Any:
     """Creates an actor, and returns its answer to the message. Ends the actor if it fails."""
@@ -228,16 +256,16 @@ def _start(
     own = private.__enter__()
     with contextlib.ExitStack() as stack:
         stack.callback(private.__exit__, None, None, None)  # it would stay open after an exception
-        actor = _create(own, cls, requirements, global_name)
+        actor = _create_actor_with_retries(own, cls, requirements, global_name)
         with contextlib.ExitStack() as ending:
             ending.callback(own.tell, actor, ActorExitRequest())
-            answer = own.ask(actor, message, _START_SECONDS)
+            answer = own.ask(actor, message, _START_TIMEOUT_SECONDS)
             if answer is None:
-                raise DeadlinePassed(f"the actor did not start within {_START_SECONDS:.0f} s")
+                raise DeadlinePassed(f"the actor did not start within {_START_TIMEOUT_SECONDS:.0f} s")
             if isinstance(answer, PoisonMessage):
                 raise ShoalError(f"the actor failed to start: {answer.details}")  # pyright: ignore[reportUnknownMemberType]
             if cls is not _SystemPublisher and isinstance(answer, str):
-                raise NoCompatibleSystemForActor(requirements[_CLASS], answer)
+                raise NoCompatibleSystemForActor(requirements[_CLASS_REQUIREMENT], answer)
             if isinstance(answer, ShoalError):
                 raise answer
             if cls is not _WorkerLauncher:

@@ -1,7 +1,9 @@
-"""Hydra: `python train.py -m lr=1,2,3 hydra/launcher=shoal`. Its launcher for submitit, with our executor.
+"""The launcher for Hydra: `python train.py -m lr=1,2,3 hydra/launcher=shoal`.
 
-Hydra finds launchers only in the namespace `hydra_plugins`, so this folder is installed under that name. Each program
-of Hydra's imports this module, also without the extra.
+It wraps Hydra's submitit launcher, and makes that launcher use shoal's submitit executor.
+
+Hydra finds launchers only in the namespace `hydra_plugins`, so this folder is installed under that name. Every Hydra
+program imports this module, even if shoal's extra for Hydra is not installed.
 """
 
 from collections.abc import Sequence
@@ -24,7 +26,7 @@ ConfigStore.instance().store(group="hydra/launcher", name="shoal", node=_DEFAULT
 
 
 class ShoalLauncher(Launcher):
-    """Runs each batch of a sweep as one array."""
+    """A Hydra launcher that submits each batch of a sweep as one shoal job array."""
 
     def __init__(self, **parameters: Any) -> None:
         try:
@@ -33,7 +35,7 @@ class ShoalLauncher(Launcher):
             missing_library = import_module("shoal.agent.integrations.extras").missing_library
             raise missing_library("hydra/launcher=shoal", "hydra-submitit-launcher") from error
         self._launcher = module.BaseSubmititLauncher(**parameters)
-        self._launcher._EXECUTOR = "shoal"  # noqa: SLF001 - the one thing that its subclasses set
+        self._launcher._EXECUTOR = "shoal"  # noqa: SLF001 - Hydra's own subclasses choose their executor this way
 
     def setup(self, **context: Any) -> None:
         self._launcher.setup(**context)
