@@ -139,44 +139,68 @@ class ShoalCluster(SpecCluster):
         asynchronous: bool = False,
         **demand: Unpack[DemandKeywords],
     ) -> None:
-        keys = security if isinstance(security, Security) else Security.temporary() if security else Security()  # pyright: ignore[reportUnknownMemberType]
-        worker = parse_job_options(
+        """Validates the workers' job with the agent, and then starts the scheduler and `n_workers` workers.
+
+        The class's docstring describes the other arguments.
+        """
+        if isinstance(security, Security):
+            tls = security
+        else:
+            tls = Security.temporary() if security else Security()  # pyright: ignore[reportUnknownMemberType]
+
+        # Describe the job of one worker, and have the agent validate it now, before any worker is submitted.
+        job_options = parse_job_options(
             [sys.executable, "-m", "distributed.cli.dask_spec"],
-            env=os.environ | _worker_tls_environment(keys), name=name, time=time, ttl=ttl,
+            env=os.environ | _worker_tls_environment(tls), name=name, time=time, ttl=ttl,
             require=require, requirement=requirement, node=node, avoid=avoid, **requests.demand(demand),
         )  # fmt: skip
         with JobClient(None, AGENT_TIMEOUT_SECONDS) as agent:
-            spec = build_job_spec(agent, worker)
-            log_once(value_warnings(agent, spec.request, typed=worker.require))
-            validate_request(agent, batch := BatchJob(spec=spec))
-            host = host_of_address(agent.call("show", {})["node"]["addr"])
-        options: dict[str, Any] = {
+            spec = build_job_spec(agent, job_options)
+            log_once(value_warnings(agent, spec.request, typed=job_options.require))
+            batch = BatchJob(spec=spec)
+            validate_request(agent, batch)
+            own_host = host_of_address(agent.call("show", {})["node"]["addr"])
+
+        # Limit each Dask worker to the CPUs and memory that its job claims.
+        nanny_options: dict[str, Any] = {
             "nthreads": max(1, parse_thousandths(spec.request.get("cpus", 1)) // 1000),
             "death_timeout": _DEATH_TIMEOUT_SECONDS,
-            "dashboard_address": "127.0.0.1:0",  # plain HTTP, by default on all interfaces
+            # Bind the dashboard to loopback, because Dask's default serves plain HTTP on all interfaces.
+            "dashboard_address": "127.0.0.1:0",
             **({"memory_limit": parse_size_mb(spec.request["memory"]) << 20} if "memory" in spec.request else {}),
             **(worker_options or {}),
         }
-        json.dumps(options)  # fails now, and not in the cluster's loop
-        worker = {"cls": _WorkerJob, "options": options | {"batch": batch}}
-        listening: dict[str, Any] = {} if "interface" in (scheduler_options or {}) else {"host": host}
-        listening |= {"port": 0, "security": keys, "dashboard": True, "dashboard_address": "127.0.0.1:8787"}
+        # Check that the options are serializable, so that an error is raised here and not in the cluster's event loop.
+        json.dumps(nanny_options)
+        worker_spec = {"cls": _WorkerJob, "options": nanny_options | {"batch": batch}}
+
+        # The scheduler listens on this node's cluster address, unless the user has chosen a network interface.
+        scheduler_defaults: dict[str, Any] = {} if "interface" in (scheduler_options or {}) else {"host": own_host}
+        scheduler_defaults |= {"port": 0, "security": tls, "dashboard": True, "dashboard_address": "127.0.0.1:8787"}
         super().__init__(  # pyright: ignore[reportUnknownMemberType]
-            workers=dict.fromkeys(range(n_workers), worker),
-            scheduler={"cls": Scheduler, "options": listening | dict(scheduler_options or {})},
-            worker=worker,
-            security=keys,
+            workers=dict.fromkeys(range(n_workers), worker_spec),
+            scheduler={"cls": Scheduler, "options": scheduler_defaults | dict(scheduler_options or {})},
+            worker=worker_spec,
+            security=tls,
             name=name,
             asynchronous=asynchronous,
         )
 
 
-def _worker_tls_environment(keys: Any) -> dict[str, str]:
-    """Returns a worker's part of a `Security` as Dask's settings. Unlike arguments, other users cannot read them."""
-    if not keys.require_encryption:
+def _worker_tls_environment(security: Any) -> dict[str, str]:
+    """Returns the environment variables that give a Dask worker its TLS keys from a Dask `Security` object.
+
+    The keys go in the environment because other users can read a process's command line.
+    """
+    if not security.require_encryption:
         return {}
-    own = {"CA_FILE": keys.tls_ca_file, "WORKER__KEY": keys.tls_worker_key, "WORKER__CERT": keys.tls_worker_cert}
-    own |= {"CLIENT__KEY": keys.tls_client_key, "CLIENT__CERT": keys.tls_client_cert}  # for tasks that start tasks
-    return {"DASK_DISTRIBUTED__COMM__REQUIRE_ENCRYPTION": "True"} | {
-        _TLS_VARIABLE_PREFIX + name: own[name] for name in own if own[name]
+    settings = {
+        "CA_FILE": security.tls_ca_file,
+        "WORKER__KEY": security.tls_worker_key,
+        "WORKER__CERT": security.tls_worker_cert,
+        # A worker also needs the client's key, so that a task can submit further tasks.
+        "CLIENT__KEY": security.tls_client_key,
+        "CLIENT__CERT": security.tls_client_cert,
     }
+    variables = {_TLS_VARIABLE_PREFIX + name: value for name, value in settings.items() if value}
+    return {"DASK_DISTRIBUTED__COMM__REQUIRE_ENCRYPTION": "True"} | variables

@@ -62,25 +62,28 @@ def _pin_to_node_strategy(node_id: str) -> Any:
 
 
 def join() -> list[str]:
-    """Publishes each Ray node that has an agent, until that node stops. Returns the names that shoal has for them.
+    """Publishes in shoal each Ray node whose machine runs an agent. Returns shoal's names for these nodes.
 
-    Call it again after nodes were added.
+    A Ray node stays published until it stops. Call this function again after adding nodes to the Ray cluster.
     """
-    publisher = _ray.remote(num_cpus=0)(_NodePublisher)
-    lasting = {**_DETACHED_ACTOR_OPTIONS, "get_if_exists": True}
-    nodes = [node for node in _ray.nodes() if node["Alive"]]
-    asked = [
-        publisher.options(name=node["NodeID"], scheduling_strategy=_pin_to_node_strategy(node["NodeID"]), **lasting)
-        .remote()
-        .publish.remote(_ray_cluster_name(), node)
-        for node in nodes
-    ]
-    names = {node["NodeID"]: name for node, name in zip(nodes, _ray.get(asked), strict=True) if name is not None}
-    await_published("ray", set(names))
-    return sorted(names.values())
+    # Run a detached publisher actor on each Ray node, or reuse the publisher of an earlier call.
+    publisher_class = _ray.remote(num_cpus=0)(_NodePublisher)
+    options = {**_DETACHED_ACTOR_OPTIONS, "get_if_exists": True}
+    ray_nodes = [node for node in _ray.nodes() if node["Alive"]]
+    pending_names: list[Any] = []
+    for node in ray_nodes:
+        strategy = _pin_to_node_strategy(node["NodeID"])
+        publisher = publisher_class.options(name=node["NodeID"], scheduling_strategy=strategy, **options).remote()
+        pending_names.append(publisher.publish.remote(_ray_cluster_name(), node))
+
+    # A publisher returns None if its machine has no agent.
+    results = zip(ray_nodes, _ray.get(pending_names), strict=True)
+    name_by_ray_id = {node["NodeID"]: name for node, name in results if name is not None}
+    await_published("ray", set(name_by_ray_id))
+    return sorted(name_by_ray_id.values())
 
 
-def create_actor(  # noqa: PLR0913 - each has a default
+def create_actor(  # noqa: PLR0913 - all arguments but the first are optional
     cls: Any,
     args: Sequence[Any] = (),
     kwargs: Mapping[str, Any] | None = None,
@@ -91,36 +94,48 @@ def create_actor(  # noqa: PLR0913 - each has a default
     labels: Mapping[str, Label] | None = None,
     **wanted: Unpack[ReserveKeywords],
 ) -> Any:
-    """Returns the handle of a Ray actor `cls(*args, **kwargs)`, on a node where `wanted` is reserved for it.
+    """Reserves resources on a node, creates the Ray actor `cls(*args, **kwargs)` there, and returns its handle.
 
-    The actor sees only the claimed GPUs, and the claim ends with it. `cls`: a class, with or without `@ray.remote`.
-    `actor_options`: those of Ray's `.options()`. The actor is never restarted, because its claim would be gone.
+    `cls` is a class, with or without `@ray.remote`. `actor_options` are passed to Ray's `.options()`. The remaining
+    keywords, such as `gpus`, are those of `Client.reserve`.
 
-    With `publish`, the actor is a worker of that name, and outlives its creator. It is ready when its constructor has
-    ended, and any driver gets it by `ray.get_actor(worker.handle, namespace="shoal")`.
-    `labels`: those of that worker.
+    The actor sees only the claimed GPUs, and the claim is released when the actor exits. Ray never restarts the actor,
+    because its claim would be gone.
+
+    With `publish`, the actor is published as a worker of that name with the given `labels`, and outlives the calling
+    program. The worker is ready when its constructor has returned. Any Ray driver can then get the actor with
+    `ray.get_actor(worker.handle, namespace="shoal")`.
 
     Raises:
-        NotReserved: no node of this Ray cluster has the demand free.
+        NotReserved: no node of this Ray cluster has the requested resources free.
     """
-    # Ray keeps the class and the options of its decorator in these attributes.
-    base, declared = getattr(cls, "__ray_actor_class__", cls), getattr(cls, "_default_options", {})
-    options: dict[str, Any] = {"num_cpus": 0, **declared, **(actor_options or {}), "num_gpus": 0, "max_restarts": 0}
-    if publish is not None and (clash := next(filter(options.get, ("name", "namespace")), None)):
+    # If the class is decorated with `@ray.remote`, Ray stores the plain class and the decorator's options in these
+    # attributes.
+    plain_class = getattr(cls, "__ray_actor_class__", cls)
+    decorator_options = getattr(cls, "_default_options", {})
+    # shoal assigns the GPUs, so Ray must not assign any.
+    forced_options = {"num_gpus": 0, "max_restarts": 0}
+    options: dict[str, Any] = {"num_cpus": 0, **decorator_options, **(actor_options or {}), **forced_options}
+    if publish is not None and (conflicting_option := next(filter(options.get, ("name", "namespace")), None)):
         hint = "callers find a worker by its published name"
-        raise BadArgument(f"with publish, shoal chooses the actor's {clash}", hint=hint, path="actor_options")
-    with reserved(shoal, "ray", _ray_cluster_name(), wanted, publish, labels=labels) as (claim, node_id):
+        raise BadArgument(
+            f"with publish, shoal chooses the actor's {conflicting_option}", hint=hint, path="actor_options"
+        )
+
+    with reserved(shoal, "ray", _ray_cluster_name(), wanted, publish, labels=labels) as (claim, ray_node_id):
         if publish is not None:
             options |= {**_DETACHED_ACTOR_OPTIONS, "name": _worker_actor_name(claim)}
         runtime_env: dict[str, Any] = dict(options.get("runtime_env") or {})
-        variables: dict[str, str] = runtime_env.get("env_vars") or {}
-        # With a variable of its own, the actor gets a new worker, and not one in which a task has started CUDA.
-        runtime_env["env_vars"] = {**variables, "SHOAL_CLAIM": claim.claim.claim_id}
-        options |= {"runtime_env": runtime_env, "scheduling_strategy": _pin_to_node_strategy(node_id)}
-        remote = _ray.remote(
-            _make_claim_holding_subclass(base, claim, keeps_threads="OMP_NUM_THREADS" in variables)
-        ).options(**options)
-        actor = remote.remote(*args, **(kwargs or {}))
+        user_variables: dict[str, str] = runtime_env.get("env_vars") or {}
+        # Add a unique environment variable, so that Ray starts a fresh process. In a reused process, a task may already
+        # have initialized CUDA.
+        runtime_env["env_vars"] = {**user_variables, "SHOAL_CLAIM": claim.claim.claim_id}
+        options |= {"runtime_env": runtime_env, "scheduling_strategy": _pin_to_node_strategy(ray_node_id)}
+
+        subclass = _make_claim_holding_subclass(plain_class, claim, keeps_threads="OMP_NUM_THREADS" in user_variables)
+        remote_class = _ray.remote(subclass).options(**options)
+        actor = remote_class.remote(*args, **(kwargs or {}))
+        # Wait for the constructor, which takes over the claim. Leaving the block earlier would release the claim.
         try:
             _ray.get(actor.__ray_ready__.remote())
             if publish is not None:
@@ -165,12 +180,14 @@ def _serve(claim: ActorClaim) -> None:
 
 
 def _make_claim_holding_subclass(base: Any, claim: ActorClaim, *, keeps_threads: bool) -> type:
-    """Returns a subclass that has the claim's environment before `base` is imported, and adopts the claim at its start.
+    """Returns a subclass of the actor class `base` whose constructor takes over the claim.
 
-    CUDA reads its variables once, often at an import. A `runtime_env` cannot select the GPUs, because the tasks that
-    the actor starts on other nodes would inherit it. But Ray's worker unpickles the bases of a class in their order.
+    The subclass also selects the claimed GPUs before the actor's process imports `base`, because CUDA reads its
+    environment variables only once, often during an import. Ray's `runtime_env` cannot select the GPUs, because tasks
+    that the actor starts on other nodes would inherit the selection.
     """
-    serve = _serve if "publish" in claim.claim else None  # a node of release 0.3 could not unpickle this function
+    # Refer to `_serve` only for a published worker, because a node with shoal 0.3 could not unpickle that function.
+    serve = _serve if "publish" in claim.claim else None
 
     def construct(self: object, *args: Any, **kwargs: Any) -> None:
         claim.adopt(keeps_threads=keeps_threads)
@@ -178,5 +195,7 @@ def _make_claim_holding_subclass(base: Any, claim: ActorClaim, *, keeps_threads:
         if serve is not None:
             serve(claim)
 
-    first = type("Selecting", (), {"_shoal": _CallOnUnpickle(partial(claim.select, keeps_threads=keeps_threads))})
-    return type(base.__name__, (first, base), {"__init__": construct, "__module__": base.__module__})
+    # Ray unpickles the bases of a class in order. Unpickling this first base selects the GPUs, before `base` is loaded.
+    select_gpus = _CallOnUnpickle(partial(claim.select, keeps_threads=keeps_threads))
+    first_base = type("Selecting", (), {"_shoal": select_gpus})
+    return type(base.__name__, (first_base, base), {"__init__": construct, "__module__": base.__module__})

@@ -110,23 +110,37 @@ class _QueueWatcher(core.InfoWatcher):
         self._last_status_check = time.time()
 
     def learn(self, job_id: str, *, wait: bool = False) -> None:
-        """Notes the states of a job's tasks. A job that its queue has forgotten is not asked for again."""
-        node = job_id.partition("@")[2]
+        """Fetches the states of a job's tasks from the job queue, and caches them in submitit's format.
+
+        With `wait`, first waits until the job has finished.
+        """
+        queue_node = job_id.partition("@")[2]
         try:
             with _open_job(job_id) as job:
                 if wait:
                     job.wait()
                 tasks = job.tasks()
         except NoMatch:
-            self._finished |= {each for each in self._registered if job_id in (each, _array_id_of_task(each))}
+            # The job queue has forgotten the job. Mark the job and its tasks as finished, so that they are not queried
+            # again.
+            self._finished |= {
+                task_id for task_id in self._registered if job_id in (task_id, _array_id_of_task(task_id))
+            }
             return
         for task in tasks:
-            own, state = f"{task['id'].partition('@')[0]}@{node}", _SLURM_STATE_NAMES.get(task["state"], "UNKNOWN")
-            about = {"JobID": own, "State": state, "NodeList": task["node"], "Reason": task["reason"]}
-            about |= {"NTasks": len(task["logs"]), "ExitCode": task["exit_code"]}
-            self._info_dict[own] = {name: "" if value is None else str(value) for name, value in about.items()}
+            task_id = f"{task['id'].partition('@')[0]}@{queue_node}"
+            state = _SLURM_STATE_NAMES.get(task["state"], "UNKNOWN")
+            info = {
+                "JobID": task_id,
+                "State": state,
+                "NodeList": task["node"],
+                "Reason": task["reason"],
+                "NTasks": len(task["logs"]),
+                "ExitCode": task["exit_code"],
+            }
+            self._info_dict[task_id] = {name: "" if value is None else str(value) for name, value in info.items()}
             if state not in ("PENDING", "RUNNING", "UNKNOWN"):
-                self._finished.add(own)
+                self._finished.add(task_id)
 
     def get_state(self, job_id: str, mode: str = "standard") -> str:
         return self.get_info(job_id, mode).get("State", "UNKNOWN")
@@ -167,24 +181,32 @@ class ShoalJob(core.Job[Any]):
             job.cancel()
 
     def _get_outcome_and_result(self) -> tuple[str, Any]:
-        """Says at once why shoal or a crash has ended the job. submitit would wait 15 s for a result file."""
-        about = self.get_info("cache")
-        state = about.get("State")
+        """Returns ("success", value) or ("error", traceback). Raises UncompletedJobError if there is no result.
+
+        If shoal has stopped the job or the job has crashed, reports that at once. submitit's own method would first
+        wait 15 s for a result file.
+        """
+        info = self.get_info("cache")
+        state = info.get("State")
         if state not in (None, "COMPLETED") and not self.paths.result_pickle.exists():
             if state != "FAILED":
-                raise utils.UncompletedJobError(f"Job {self.job_id} has no result (state: {state}): {about['Reason']}")
-            if trace := self._find_traceback_of_any_rank(int(about["NTasks"] or 0)):
+                raise utils.UncompletedJobError(f"Job {self.job_id} has no result (state: {state}): {info['Reason']}")
+            if trace := self._find_traceback_of_any_rank(int(info["NTasks"] or 0)):
                 return "error", trace
-            if about["ExitCode"] != "1":  # no exception, so no file is on its way through a file server
+            # A Python exception exits with code 1 and writes a result file, which a file server may delay. After any
+            # other exit code, no file will come.
+            if info["ExitCode"] != "1":
                 self._results_timeout_s = 0
         try:
             return super()._get_outcome_and_result()
         except utils.UncompletedJobError as error:
             if state is None:
                 raise
-            told = f"{error}\nOn {about['NodeList'] or 'no node'}: {about['Reason'] or 'done'}"
-            told += "" if self.paths.stdout.exists() else f"; all nodes must share {self.paths.folder}"
-            raise utils.UncompletedJobError(told) from None
+            # Add what the job queue knows to submitit's message.
+            message = f"{error}\nOn {info['NodeList'] or 'no node'}: {info['Reason'] or 'done'}"
+            if not self.paths.stdout.exists():
+                message += f"; all nodes must share {self.paths.folder}"
+            raise utils.UncompletedJobError(message) from None
 
     def _find_traceback_of_any_rank(self, copies: int) -> str:
         """Returns the traceback of the first of the job's processes that recorded an error, or "" if none did.
@@ -236,74 +258,110 @@ class ShoalExecutor(core.Executor):
         self.parameters.update(kwargs)
 
     def _internal_process_submissions(self, delayed_submissions: list[utils.DelayedSubmission]) -> list[core.Job[Any]]:
+        """Submits the function calls as one job, or as a job array. Returns a submitit job for each call."""
         import shutil
 
-        can_go_on = any(_has_checkpoint(each.function) for each in delayed_submissions)
-        retries, count = self.max_num_timeout * can_go_on, len(delayed_submissions)
-        # The names of the pickles hold the job's id. So they wait here, and a job that starts at once finds its own.
+        # Only a function that can save a checkpoint is requeued after its time limit.
+        can_checkpoint = any(_has_checkpoint(delayed.function) for delayed in delayed_submissions)
+        retries = self.max_num_timeout * can_checkpoint
+        count = len(delayed_submissions)
+
+        # The final file names of the pickled calls contain the job id, which is not known yet. So write the pickles to
+        # a staging folder first, where a job that starts at once can find its pickle.
         staging = utils.JobPaths.get_first_id_independent_folder(self.folder) / f".shoal-{uuid.uuid4().hex}"
         staging.mkdir(parents=True)
         try:
             for index, delayed in enumerate(delayed_submissions):
                 delayed.set_timeout(self.parameters.get("timeout_min") or 0, retries)
                 delayed.dump(staging / str(index))
-            number, node, copies = self._submit(staging, count, retries)
+            number, queue_node, process_count = self._submit(staging, count, retries)
         except BaseException:
             shutil.rmtree(staging)
             raise
-        ids = [f"{number}@{node}"] if count == 1 else [f"{number}_{index}@{node}" for index in range(count)]
-        jobs: list[core.Job[Any]] = [ShoalJob(self.folder, job_id, range(copies)) for job_id in ids]
+
+        ids = [f"{number}@{queue_node}"] if count == 1 else [f"{number}_{index}@{queue_node}" for index in range(count)]
+        jobs: list[core.Job[Any]] = [ShoalJob(self.folder, job_id, range(process_count)) for job_id in ids]
         for index, job in enumerate(jobs):
             _move_staged_pickle(staging / str(index), job.paths)
         shutil.rmtree(staging, ignore_errors=True)
         return jobs
 
     def _submit(self, staging: Path, count: int, retries: int) -> tuple[str, str, int]:
-        """Returns the job's number, the node of its queue, and the number of copies of each task."""
+        """Submits a job that runs the `count` pickled function calls in the folder `staging`.
+
+        Returns the job's number, the node that runs the job queue, and the number of processes for each function call.
+        """
         from ..client.value_warnings import log_once, value_warnings
         from ..jobs import AGENT_TIMEOUT_SECONDS, BatchJob, JobClient, build_job_spec, parse_job_options, submit_batch
 
-        get, request = self.parameters.get, _job_options_from_parameters(self.parameters)
+        parameters = self.parameters
+        request = _job_options_from_parameters(parameters)
         with JobClient(None, AGENT_TIMEOUT_SECONDS) as agent:
             node = agent.show().name
-            # Not arguments, in which `{}` would stand for the index.
-            own = {"SUBMITIT_EXECUTOR": self.name(), "SUBMITIT_FOLDER": str(self.folder), _QUEUE_NODE_VARIABLE: node}
+            # Pass these values in the environment, because in a command's arguments, `{}` would be replaced by the
+            # array index.
+            variables = {
+                "SUBMITIT_EXECUTOR": self.name(),
+                "SUBMITIT_FOLDER": str(self.folder),
+                _QUEUE_NODE_VARIABLE: node,
+            }
             options = parse_job_options(
                 [self.python, "-u", "-m", __name__, staging.name],
-                name=get("name") or "submitit",
-                time=(get("timeout_min") or 0) * 60 or None,
-                grace=get("grace"),
+                name=parameters.get("name") or "submitit",
+                time=(parameters.get("timeout_min") or 0) * 60 or None,
+                grace=parameters.get("grace"),
                 distributed="copies" in request,
-                env=os.environ | own,
+                env=os.environ | variables,
                 **request,
             )
             spec = build_job_spec(agent, options)
             log_once(value_warnings(agent, spec.request, typed=options.require))
-            job_id = f"{{job}}{'_{task}' * (count > 1)}@{_escape_braces(node)}"
-            paths = utils.JobPaths(_escape_braces(str(self.folder)), job_id, "{rank}")  # pyright: ignore[reportArgumentType]
-            batch = BatchJob(spec=spec, max_running=get("max_running") or 0, retries=retries, retries_failures=False)
-            errors = b"" if get("stderr_to_stdout") else os.fsencode(paths.stderr)
-            batch = batch.replace(log=os.fsencode(paths.stdout), error_log=errors)
-            return submit_batch(agent, batch, [*range(count)] if count > 1 else None).id, node, request.get("copies", 1)
+
+            # Write the logs where submitit expects them. shoal fills in the placeholders {job}, {task} and {rank}.
+            is_array = count > 1
+            job_id_pattern = ("{job}_{task}@" if is_array else "{job}@") + _escape_braces(node)
+            paths = utils.JobPaths(_escape_braces(str(self.folder)), job_id_pattern, "{rank}")  # pyright: ignore[reportArgumentType]
+            max_running = parameters.get("max_running") or 0
+            batch = BatchJob(spec=spec, max_running=max_running, retries=retries, retries_failures=False)
+            error_log = b"" if parameters.get("stderr_to_stdout") else os.fsencode(paths.stderr)
+            batch = batch.replace(log=os.fsencode(paths.stdout), error_log=error_log)
+
+            job = submit_batch(agent, batch, [*range(count)] if is_array else None)
+            return job.id, node, request.get("copies", 1)
 
 
 def _job_options_from_parameters(parameters: dict[str, Any]) -> dict[str, Any]:
-    """Returns the options for one copy. Each of submitit's tasks is a copy, with its part of a node's amounts."""
-    get = parameters.get
-    nodes, tasks, gpus = get("nodes") or 1, get("tasks_per_node") or 1, get("gpus_per_node") or 0
-    if gpus > 1 and gpus % tasks:
-        raise BadArgument(f"{tasks} tasks_per_node cannot have equal parts of {gpus} gpus_per_node")
-    demand = {
-        "cpus": get("cpus_per_task"),
-        "memory": f"{round(get('mem_gb', 0) * 1024 / tasks)}MiB" if get("mem_gb") else None,
-        "gpus": gpus // tasks or (1000 * gpus // tasks) / 1000 or None,
+    """Converts submitit's Slurm-style parameters to the resource and placement options of a shoal job.
+
+    submitit gives memory and GPUs per node. shoal requests them per process, so they are divided by `tasks_per_node`.
+    """
+    nodes = parameters.get("nodes") or 1
+    tasks_per_node = parameters.get("tasks_per_node") or 1
+    gpus_per_node = parameters.get("gpus_per_node") or 0
+    mem_gb = parameters.get("mem_gb")
+    if gpus_per_node > 1 and gpus_per_node % tasks_per_node:
+        raise BadArgument(f"{tasks_per_node} tasks_per_node cannot have equal parts of {gpus_per_node} gpus_per_node")
+    options: dict[str, Any] = {
+        "cpus": parameters.get("cpus_per_task"),
+        "memory": f"{round(mem_gb * 1024 / tasks_per_node)}MiB" if mem_gb else None,
+        # Request whole GPUs if possible, and otherwise a share of one GPU, rounded down to thousandths.
+        "gpus": gpus_per_node // tasks_per_node or (1000 * gpus_per_node // tasks_per_node) / 1000 or None,
     }
-    demand |= {name: parameters[name] for name in _RESOURCE_PARAMETERS if name in parameters}
-    request = demand | {name: parameters[name] for name in _PLACEMENT_PARAMETERS if name in parameters}
-    if nodes * tasks > 1:
-        strategy = "strict_pack" if nodes == 1 else "strict_spread" if tasks == 1 else "pack"
-        request |= {"copies": nodes * tasks, "strategy": strategy}
-    return request
+    # shoal's own parameters take precedence.
+    for name in (*_RESOURCE_PARAMETERS, *_PLACEMENT_PARAMETERS):
+        if name in parameters:
+            options[name] = parameters[name]
+
+    process_count = nodes * tasks_per_node
+    if process_count > 1:
+        if nodes == 1:
+            strategy = "strict_pack"
+        elif tasks_per_node == 1:
+            strategy = "strict_spread"
+        else:
+            strategy = "pack"
+        options |= {"copies": process_count, "strategy": strategy}
+    return options
 
 
 def _escape_braces(text: str) -> str:
@@ -355,25 +413,36 @@ class ShoalJobEnvironment(job_environment.JobEnvironment):
         return os.environ.get("SHOAL_ADDRESSES", self.hostname).split(",")
 
     def _handle_signals(self, paths: utils.JobPaths, submission: utils.DelayedSubmission) -> None:
-        """Saves a checkpoint at SIGTERM, which comes at the time limit, at a cancel and at a node's shutdown."""
-        declined, pid = paths.submitted_pickle.with_suffix(".declined"), os.getpid()
-        if declined.exists():
+        """Installs a SIGTERM handler that saves a checkpoint of the submitted function, and exits.
+
+        shoal sends SIGTERM at the time limit, at a cancellation, and when the node shuts down. Raises
+        UncompletedJobError if the job's previous attempt saved no checkpoint.
+        """
+        # The previous attempt leaves this marker file if it had no checkpoint to save. The job must then not run again.
+        no_checkpoint_marker = paths.submitted_pickle.with_suffix(".declined")
+        main_pid = os.getpid()
+        if no_checkpoint_marker.exists():
             if self.global_rank == 0:
-                declined.unlink()
+                no_checkpoint_marker.unlink()
             raise utils.UncompletedJobError("Job not requeued: it timed out, and gave no checkpoint.")
 
-        def save_and_exit(number: int, _frame: object) -> None:
-            if os.getpid() != pid:  # a forked worker has inherited the handler
-                os._exit(128 + number)
-            # The workers of a DataLoader have got the signal too, and PyTorch's handler would raise an error here.
+        def save_and_exit(signal_number: int, _frame: object) -> None:
+            # A forked child has inherited this handler, and must exit without saving.
+            if os.getpid() != main_pid:
+                os._exit(128 + signal_number)
+            # Ignore the exits of children. The workers of a PyTorch DataLoader also get SIGTERM, and PyTorch's SIGCHLD
+            # handler would raise an error during the checkpoint.
             signal.signal(signal.SIGCHLD, lambda _number, _frame: None)
-            if self.global_rank:  # the first copy may need the others for its checkpoint
+            # Only rank 0 saves. The other ranks keep running, because rank 0 may need them for its checkpoint.
+            if self.global_rank:
                 return
-            signal.signal(number, signal.SIG_IGN)
-            left = submission._timeout_countdown
-            if job_environment._checkpoint(submission, paths.submitted_pickle, left - 1) and left > 0:
-                declined.touch()
-            sys.exit(128 + number)
+            signal.signal(signal_number, signal.SIG_IGN)
+            requeues_left = submission._timeout_countdown
+            # submitit's `_checkpoint` returns a reason if it has saved no checkpoint.
+            refusal = job_environment._checkpoint(submission, paths.submitted_pickle, requeues_left - 1)
+            if refusal and requeues_left > 0:
+                no_checkpoint_marker.touch()
+            sys.exit(128 + signal_number)
 
         if submission._timeout_countdown > 0 or _has_checkpoint(submission.function):
             signal.signal(signal.SIGTERM, save_and_exit)
@@ -393,25 +462,30 @@ def _patch_torch_helper_to_keep_gpus() -> None:
 
 
 def _capture_hydra_task_errors() -> list[BaseException]:
-    """Returns a list that gets the error of a task of Hydra's, which returns it in place of raising it.
+    """Patches submitit to print and collect the exception of a failed Hydra task. Returns the collecting list.
 
-    That result must reach the sweeper as it is: one such as Optuna's may go on after a failure.
+    A Hydra task returns its exception in a result object instead of raising it. That result must still reach Hydra's
+    sweeper, because a sweeper such as Optuna may continue after a failure.
     """
-    result, errors = utils.DelayedSubmission.result, list[BaseException]()
+    original_result = utils.DelayedSubmission.result
+    errors: list[BaseException] = []
 
-    def noticing(self: utils.DelayedSubmission) -> Any:
-        value, hydra = result(self), sys.modules.get("hydra.core.utils")
+    def result_with_error_capture(self: utils.DelayedSubmission) -> Any:
+        value = original_result(self)
+        hydra = sys.modules.get("hydra.core.utils")
         if hydra is not None and isinstance(value, hydra.JobReturn) and value.status is hydra.JobStatus.FAILED:
             error: BaseException = value._return_value
             trace = "".join(traceback.format_exception(error))
             sys.stderr.write(trace)
-            if not os.path.sameopenfile(1, 2):  # `shoal logs` shows only the output
+            # If stdout is a separate file, write the traceback there too, because `shoal logs` shows only stdout.
+            if not os.path.sameopenfile(1, 2):
                 sys.stdout.write(trace)
-            error.add_note(f"In the job on {os.environ['SHOAL_NODE']}:\n{trace}")  # a pickle has no traceback
+            # Attach the traceback as text, because pickling an exception drops its traceback.
+            error.add_note(f"In the job on {os.environ['SHOAL_NODE']}:\n{trace}")
             errors.append(error)
         return value
 
-    utils.DelayedSubmission.result = noticing
+    utils.DelayedSubmission.result = result_with_error_capture
     return errors
 
 

@@ -91,6 +91,12 @@ class _ClaimHolder(Actor):
         self._claim: Any = None
 
     def receiveMessage(self, message: Any, sender: Any) -> None:  # noqa: N802 # pyright: ignore[reportIncompatibleMethodOverride]
+        """Takes over a claim and creates the user's actor as a child, and then follows the child's lifecycle.
+
+        The request is a tuple of the claim and the Thespian requirements. For a published worker, a third item is the
+        address to reply to. The reply is the child's address, an error, or a text that says why the child cannot run
+        here.
+        """
         me: Any = self
         if isinstance(message, ChildActorExited):
             me.send(me.myAddress, ActorExitRequest())
@@ -98,18 +104,23 @@ class _ClaimHolder(Actor):
             self._serve(message)
         if not isinstance(message, tuple):
             return
-        self._claim, requirements, *creator = cast("tuple[Any, ...]", message)
+
+        self._claim, requirements, *worker_reply_to = cast("tuple[Any, ...]", message)
         try:
             self._claim.adopt(keeps_threads=True)
-            # An actor that refuses this system would be created in another one, without a claim.
-            answer = self._refusal(requirements) or me.createActor(requirements[_CLASS_REQUIREMENT], requirements)
+            # Check first that the actor accepts this system. Otherwise Thespian would create it in another system,
+            # without a claim.
+            reply = self._refusal(requirements) or me.createActor(requirements[_CLASS_REQUIREMENT], requirements)
         except ShoalError as error:
-            answer = error
-        me.send(creator[0] if creator else sender, answer)
-        if not isinstance(answer, ActorAddress):
+            reply = error
+        me.send(worker_reply_to[0] if worker_reply_to else sender, reply)
+
+        if not isinstance(reply, ActorAddress):
             me.send(me.myAddress, ActorExitRequest())
-        elif creator:  # Thespian answers this for the actor, as soon as its constructor has ended
-            me.send(answer, Thespian_StatusReq())
+        elif worker_reply_to:
+            # Thespian answers a status request as soon as the child's constructor has returned. The worker is then
+            # ready.
+            me.send(reply, Thespian_StatusReq())
 
     def _serve(self, status: Any) -> None:
         """Publishes the child actor as a ready worker, given Thespian's status report on the child."""
@@ -120,15 +131,14 @@ class _ClaimHolder(Actor):
             cast("Any", self).send(status.actorAddress, ActorExitRequest())
 
     def _refusal(self, requirements: Mapping[str, Any]) -> str:
+        """Returns why the user's actor class cannot be loaded or refuses this actor system, or "" if it can run."""
         try:
-            check = getattr(pkgutil.resolve_name(requirements[_CLASS_REQUIREMENT]), "actorSystemCapabilityCheck", None)
-            return (
-                ""
-                if check is None or check(self._capabilities, requirements)
-                else "the capability check refuses the claimed node"
-            )
-        except Exception as error:  # noqa: BLE001 - the user's module; raised again in the creator
+            actor_class = pkgutil.resolve_name(requirements[_CLASS_REQUIREMENT])
+            check = getattr(actor_class, "actorSystemCapabilityCheck", None)
+            is_accepted = check is None or bool(check(self._capabilities, requirements))
+        except Exception as error:  # noqa: BLE001 - the user's module can raise anything; the caller reports the failure
             return f"loading on the claimed node fails with {error!r}"
+        return "" if is_accepted else "the capability check refuses the claimed node"
 
 
 class _WorkerLauncher(Actor):
@@ -230,11 +240,12 @@ def _format_actor_address(address: Any) -> str:
 
 
 def _reason_system_cannot_publish(capabilities: Mapping[str, Any]) -> str:
+    """Returns why this system's actors cannot be reached directly at HOST:PORT, or "" if they can."""
     if capabilities.get("Thespian ActorSystem Name", "multiprocTCPBase") != "multiprocTCPBase":
         return "its base is not multiprocTCPBase"
-    return (
-        "it routes messages through its admin" if any(map(capabilities.get, ("Admin Routing", "Outbound Only"))) else ""
-    )
+    if capabilities.get("Admin Routing") or capabilities.get("Outbound Only"):
+        return "it routes messages through its admin"
+    return ""
 
 
 def _create_actor_with_retries(system: Any, *arguments: object) -> Any:
@@ -250,24 +261,31 @@ def _create_actor_with_retries(system: Any, *arguments: object) -> Any:
 def _create_actor_and_ask(
     system: Any, cls: type, requirements: Mapping[str, Any], message: object, global_name: str | None = None
 ) -> Any:
-    """Creates an actor, and returns its answer to the message. Ends the actor if it fails."""
-    # An endpoint of our own takes no answer that is for the caller, and lets a supervisor start in several threads.
-    private = system.private()
-    own = private.__enter__()
+    """Creates one of shoal's own Thespian actors, sends it `message`, and returns the reply.
+
+    If the actor reports a failure or does not reply, stops the actor and raises an error.
+    """
+    # Use a private endpoint. It cannot consume replies that are meant for the user's code, and it lets a supervisor
+    # start actors from several threads.
+    private_context = system.private()
+    endpoint = private_context.__enter__()
     with contextlib.ExitStack() as stack:
-        stack.callback(private.__exit__, None, None, None)  # it would stay open after an exception
-        actor = _create_actor_with_retries(own, cls, requirements, global_name)
-        with contextlib.ExitStack() as ending:
-            ending.callback(own.tell, actor, ActorExitRequest())
-            answer = own.ask(actor, message, _START_TIMEOUT_SECONDS)
-            if answer is None:
+        # Exit the context as if there were no exception, because Thespian would otherwise leave the endpoint open.
+        stack.callback(private_context.__exit__, None, None, None)
+        actor = _create_actor_with_retries(endpoint, cls, requirements, global_name)
+        with contextlib.ExitStack() as stop_actor:
+            stop_actor.callback(endpoint.tell, actor, ActorExitRequest())
+            reply = endpoint.ask(actor, message, _START_TIMEOUT_SECONDS)
+            if reply is None:
                 raise DeadlinePassed(f"the actor did not start within {_START_TIMEOUT_SECONDS:.0f} s")
-            if isinstance(answer, PoisonMessage):
-                raise ShoalError(f"the actor failed to start: {answer.details}")  # pyright: ignore[reportUnknownMemberType]
-            if cls is not _SystemPublisher and isinstance(answer, str):
-                raise NoCompatibleSystemForActor(requirements[_CLASS_REQUIREMENT], answer)
-            if isinstance(answer, ShoalError):
-                raise answer
+            if isinstance(reply, PoisonMessage):
+                raise ShoalError(f"the actor failed to start: {reply.details}")  # pyright: ignore[reportUnknownMemberType]
+            # A text reply says why the user's actor cannot run on the claimed node.
+            if cls is not _SystemPublisher and isinstance(reply, str):
+                raise NoCompatibleSystemForActor(requirements[_CLASS_REQUIREMENT], reply)
+            if isinstance(reply, ShoalError):
+                raise reply
+            # On success, keep the actor running. Only a launcher is stopped, because its work is done.
             if cls is not _WorkerLauncher:
-                ending.pop_all()
-    return answer
+                stop_actor.pop_all()
+    return reply
