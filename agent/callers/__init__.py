@@ -1,1 +1,1 @@
-"""The users who call this agent: their identity, their permissions, and their shares of the agent's limits."""
+"""Identifies the users who call the agent's API, decides their permissions, and limits each user's resource use."""

@@ -1,8 +1,9 @@
-"""Identifies the caller of the local socket by credentials from the kernel, and decides what this user may do.
+"""Identifies the user behind a Unix socket connection, and decides which API calls that user may make.
 
-Only user and groups give permissions, never the pid, because a pid is reused after its process ends.
+The identity comes from the peer credentials that the kernel reports. Permissions depend only on the user and groups,
+never on the pid, because a pid is reused after its process exits.
 
-The listeners identify each connection; the registry and the handlers check the level.
+The socket listeners identify each connection. The call registry and the call handlers then check the permission level.
 """
 
 from __future__ import annotations
@@ -20,19 +21,20 @@ import attrs
 
 from .claim_watch import ClaimWatch
 
-# From Linux asm-generic/socket.h; Python's socket module has no name for it.
+# The number of this socket option comes from Linux's asm-generic/socket.h. Python's socket module does not define it.
 _SO_PEERGROUPS = 59
-# Largest buffer in bytes that Python's getsockopt accepts. If a user's groups do not fit, they are looked up by name.
-_OPTION_BYTES = 1024
+# The largest buffer, in bytes, that Python's getsockopt accepts. If a peer's group ids do not fit in it, they are
+# looked up in the system's group database instead.
+_MAX_SOCKET_OPTION_BYTES = 1024
 _NAME_CHARACTERS = 64
-# From macOS sys/un.h: SOL_LOCAL, LOCAL_PEERCRED, and struct xucred {version, uid, ngroups, groups[16]}.
+# These constants come from macOS's sys/un.h. The struct is `xucred {version, uid, ngroups, groups[16]}`.
 _SOL_LOCAL = 0
 _LOCAL_PEERCRED = 1
 _XUCRED = struct.Struct("=IIhxx16I")
 
 
 class Level(enum.IntEnum):
-    """Levels of permission; each includes those below it."""
+    """A user's permission level for the agent's API. Each level includes the permissions of the lower levels."""
 
     READ = 0
     WRITE = 1
@@ -41,47 +43,54 @@ class Level(enum.IntEnum):
 
 @attrs.frozen
 class Caller:
-    """The user of a connection. `groups` includes the primary group.
-
-    `calls`: calls that this user may make regardless of `level`, such as those in `api.group_calls`.
-    `node`: id of the node whose agent forwarded the call; empty for a user of this machine.
-    `pid`: the process that connected; 0 if unknown.
-    `attempt`: the id of one forwarded claim of this user (see `ForwardedAttempts` in `node.claims.attempts`).
-    """
+    """The user who makes an API call, with that user's permissions and some context about the call."""
 
     uid: int
     groups: frozenset[int]
+    """The ids of the user's Unix groups, including the primary group."""
     level: Level
     calls: frozenset[str] = frozenset()
+    """The API calls that this user may make at any permission level, such as those in the setting `api.group_calls`."""
     node: str = ""
+    """The id of the node whose agent forwarded the call. Empty if the user is on this machine."""
     pid: int = 0
+    """The id of the process that connected, or 0 if it is unknown."""
     attempt: str = ""
+    """The id of one attempt to get a claim from another node. See `ForwardedAttempts` in `node.claims.attempts`."""
     user: str = ""
-    """The name of a user of another node, as its agent says."""
+    """For a call forwarded from another node, the user name that the forwarding agent reported."""
     is_placed: bool = False
-    """True if this agent's placement has chosen the node of a claim, and not the user."""
+    """True if this agent chose the node for the requested claim. False if the user named the node."""
     skips_suspect: bool = False
-    """True if another node could grant the claim, so that the call gives up when gossip suspects its node."""
+    """If true, a claim request is abandoned as soon as gossip suspects that the target node has failed.
+
+    This is set when another node could grant the claim instead.
+    """
     watch: ClaimWatch | None = None
-    """Set during the search of a request that may wait."""
+    """Tracks which node has not yet responded to a claim request, so that a slow node can be skipped.
+
+    This is set only while the agent searches for nodes for a request that may wait for resources.
+    """
 
     @property
     def name(self) -> str:
-        """The user's name, for people; empty if unknown."""
+        """The user's login name for display, or an empty string if the name is unknown."""
         return self.user if self.node else _user_name(self.uid)
 
     def may(self, call: str, level: Level) -> bool:
-        """Returns True if this user may make a call that needs this level."""
+        """Returns True if this user has at least the required permission level, or is specifically allowed this call."""
         return self.level >= level or call in self.calls
 
 
 def identify(
     connection: socket.socket, *, agent_uid: int, group: int | None, group_calls: frozenset[str] = frozenset()
 ) -> Caller:
-    """Returns the caller of a connected Unix socket. Raises OSError if the peer's credentials are unavailable.
+    """Returns the user at the other end of a Unix socket, with that user's permissions.
 
-    Root and the agent's user get admin permission. Members of the socket's `group` get write permission, and may also
-    use `group_calls`. All other users get read permission.
+    Root and the agent's own user get admin permission. Members of `group` get write permission, and may also make the
+    API calls in `group_calls`. All other users get read permission.
+
+    Raises OSError if the peer's credentials are unavailable.
     """
     pid, uid, groups = (0, *_darwin_peer(connection)) if sys.platform == "darwin" else _linux_peer(connection)
     calls = group_calls if group is not None and group in groups else frozenset[str]()
@@ -103,12 +112,12 @@ def _user_name(uid: int) -> str:
 
 
 def printable_name(name: object) -> str:
-    """Returns a user's name if it is short and printable; otherwise an empty text."""
+    """Returns `name` if it is a short, printable string. Otherwise returns an empty string."""
     return name if isinstance(name, str) and name.isprintable() and len(name) <= _NAME_CHARACTERS else ""
 
 
 def group_id(name: str) -> int | None:
-    """Returns the id of a group, or None if it does not exist."""
+    """Returns the gid of the Unix group with this name, or None if there is no such group."""
     try:
         return grp.getgrnam(name).gr_gid
     except (KeyError, ValueError):
@@ -116,17 +125,18 @@ def group_id(name: str) -> int | None:
 
 
 def _linux_peer(connection: socket.socket) -> tuple[int, int, frozenset[int]]:
+    """Returns the pid, uid and group ids of the process at the other end of a Unix socket, on Linux."""
     option = getattr(socket, "SO_PEERCRED", 17)
     pid, uid, gid = struct.unpack("3i", connection.getsockopt(socket.SOL_SOCKET, option, 12))
     try:
-        found = connection.getsockopt(socket.SOL_SOCKET, _SO_PEERGROUPS, _OPTION_BYTES)
-        groups = struct.unpack(f"{len(found) // 4}I", found)
+        packed_groups = connection.getsockopt(socket.SOL_SOCKET, _SO_PEERGROUPS, _MAX_SOCKET_OPTION_BYTES)
+        groups = struct.unpack(f"{len(packed_groups) // 4}I", packed_groups)
     except OSError:
-        groups = _groups_by_name(uid, gid)
+        groups = _look_up_user_groups(uid, gid)
     return pid, uid, frozenset((gid, *groups))
 
 
-def _groups_by_name(uid: int, gid: int) -> tuple[int, ...]:
+def _look_up_user_groups(uid: int, gid: int) -> tuple[int, ...]:
     try:
         return tuple(os.getgrouplist(pwd.getpwuid(uid).pw_name, gid))
     except KeyError:
@@ -134,5 +144,6 @@ def _groups_by_name(uid: int, gid: int) -> tuple[int, ...]:
 
 
 def _darwin_peer(connection: socket.socket) -> tuple[int, frozenset[int]]:
+    """Returns the uid and group ids of the process at the other end of a Unix socket, on macOS."""
     _version, uid, count, *groups = _XUCRED.unpack(connection.getsockopt(_SOL_LOCAL, _LOCAL_PEERCRED, _XUCRED.size))
     return uid, frozenset(groups[:count])

@@ -1,6 +1,6 @@
-"""`ClaimWatch`: records which node has been asked for a claim and has not answered yet.
+"""Defines `ClaimWatch`, which records the node that has been asked for a claim and has not responded yet.
 
-`reserving/stalls` reads this record, and stops the wait for a node whose answer is overdue.
+The module `reserving.stalls` polls these objects, and cancels the wait for a node whose response is overdue.
 """
 
 from __future__ import annotations
@@ -9,28 +9,36 @@ from typing import TYPE_CHECKING
 
 import attrs
 
-if TYPE_CHECKING:  # a replica imports this module, and an asyncio program must not load trio
+# Import trio only for type checking, because asyncio clients also import this module and must not load trio.
+if TYPE_CHECKING:
     import trio
 
 
 @attrs.define(eq=False)
 class ClaimWatch:
-    """The unanswered claim of one search. The search runs in `scope`."""
+    """Tracks the outstanding claim request while the agent searches for a node that will grant a claim.
+
+    Cancelling `scope` aborts the search.
+    """
 
     scope: trio.CancelScope
     node_id: str = ""
-    """The node that was asked; empty between two claims."""
+    """The id of the node whose response is awaited. Empty while no claim request is outstanding."""
     polls: int = 0
-    """The number of polls that have found this claim unanswered."""
+    """The number of periodic checks that have found the current claim request still unanswered."""
     is_stalled: bool = False
-    """True if the answer is overdue."""
+    """True if the node's response to the claim request is overdue."""
 
     def reset(self, node_id: str = "") -> None:
+        """Starts tracking a new claim request to `node_id`. Without a node id, records that no request is outstanding."""
         self.node_id = node_id
         self.polls = 0
         self.is_stalled = False
 
     @property
     def is_abandoned(self) -> bool:
-        """True if the search has given up on a silent node. Waiting for the claim's withdrawal would be in vain."""
+        """True if the search was cancelled while a node's response to the claim request was overdue.
+
+        The caller should then not wait for that unresponsive node to confirm that the request is withdrawn.
+        """
         return self.is_stalled and self.scope.cancel_called

@@ -1,61 +1,66 @@
-"""Divides a limited amount among users, so that no user can take all of it.
+"""Divides a limited resource, such as connections or memory, among users, so that no user can take all of it.
 
-A user may hold as much as is still free (Choudhury and Hahne, "Dynamic Queue Length Thresholds", 1998, with alpha = 1).
-One user alone gets half, two get a third each, and something is always free for the next one. A fixed limit for each
-user would be too low for a single runtime, or would let two users take everything.
+A user may hold at most as much as is still free (Choudhury and Hahne, "Dynamic Queue Length Thresholds", 1998, with
+alpha = 1). A single user can get half, two users can get a third each, and some is always left for the next user. A
+fixed limit per user would either be too low for one busy program, or let two users take everything.
 
-`socket.admission` uses a `Shares` for connections, and the registry uses one for the bytes buffered for slow clients.
+The module `socket.admission` uses this for connections, and the call registry uses it for the bytes that are buffered
+for slow clients.
 """
 
 from __future__ import annotations
 
 
 class Shares:
-    """A limited amount, `total`, and how much of it each user holds, by uid."""
+    """Tracks how much of a limited resource each user holds, and keeps any one user from taking all of it."""
 
     def __init__(self, total: int) -> None:
         self.total = total
         self.held: int = 0
         self.users: dict[int, int] = {}
-        """The amount held, by uid. Users who hold nothing have no entry."""
+        """The amount that each user holds, keyed by uid. Users who hold nothing have no entry."""
 
     def take(self, user: int, amount: int = 1, *, beyond: int = 0) -> bool:
-        """Gives the user `amount` more, or nothing. Returns True when it was given.
+        """Allocates `amount` more of the resource to the user and returns True, or allocates nothing and returns False.
 
-        `beyond`: if not 0, the per-user limit does not apply, and the total may be exceeded by this much.
+        Normally the user's new total must not exceed the amount that is currently free. If `overdraft` is not 0, that
+        per-user limit is ignored, and all users together may exceed the resource's total by `overdraft`.
         """
         free = self.total - self.held
-        mine = self.users.get(user, 0)
-        if amount > free + beyond or (not beyond and mine + amount > free):
+        held_by_user = self.users.get(user, 0)
+        if amount > free + beyond or (not beyond and held_by_user + amount > free):
             return False
         self.held += amount
-        self.users[user] = mine + amount
+        self.users[user] = held_by_user + amount
         return True
 
-    def give_back(self, user: int, amount: int = 1) -> None:
-        """Releases `amount` of what the user holds."""
+    def give_back(self, uid: int, amount: int = 1) -> None:
+        """Releases `amount` of the resource that the user holds, making it available to all users."""
         self.held -= amount
-        rest = self.users[user] - amount
-        if rest:
-            self.users[user] = rest
+        still_held = self.users[uid] - amount
+        if still_held:
+            self.users[uid] = still_held
         else:
-            del self.users[user]
+            del self.users[uid]
 
 
 class Hold:
-    """The part of a shared amount that one holder has, for example a connection."""
+    """A resizable allocation from a resource that users share, such as the buffer memory of one connection."""
 
-    def __init__(self, shares: Shares, user: int) -> None:
+    def __init__(self, shares: Shares, uid: int) -> None:
         self._shares = shares
-        self._user = user
+        self._user = uid
         self.amount: int = 0
 
     def resize(self, amount: int) -> bool:
-        """Changes the held amount. Returns False, without a change, when the user's share does not allow it."""
-        more = amount - self.amount
-        if more > 0 and not self._shares.take(self._user, more):
+        """Grows or shrinks this allocation to `amount`, and returns True.
+
+        Returns False and changes nothing if growing would exceed the user's limit.
+        """
+        increase = amount - self.amount
+        if increase > 0 and not self._shares.take(self._user, increase):
             return False
-        if more < 0:
-            self._shares.give_back(self._user, -more)
+        if increase < 0:
+            self._shares.give_back(self._user, -increase)
         self.amount = amount
         return True

@@ -1,1 +1,1 @@
-"""The local API over HTTP/1.1 with JSON, on a Unix socket and on a loopback port."""
+"""Serves the agent's API as JSON over HTTP/1.1, on a Unix socket and on a loopback TCP port."""

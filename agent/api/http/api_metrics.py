@@ -1,6 +1,6 @@
-"""Metrics of the local API over all sockets: calls, errors, times, connections, and callers that wait.
+"""Declares the Prometheus metrics of the agent's API: calls, errors, latency, connections and waiting requests.
 
-`documents` adds them to `/metrics`.
+The metrics cover the clients of all sockets, not only HTTP clients. The `documents` module adds them to `/metrics`.
 """
 
 from __future__ import annotations
@@ -17,30 +17,36 @@ from ..registry import Api
 if TYPE_CHECKING:
     from ...reserving.waitlist import WaitingRequest
 
-# Everything that `Api.count` counts besides calls and errors.
+# The names of the API's counters that count neither a call nor an error. They are listed here so that each is exported
+# as 0 before its first event.
 INCIDENTS = (
     "connections ended for an administrator", "connections turned away", "late calls of nodes", "resync",
     "slow requests", "stalled clients",
 )  # fmt: skip
 
 
-def _calls(api: Api) -> Iterator[Reading]:
+def _read_call_counts(api: Api) -> Iterator[Reading]:
     return by_key({name: api.counters[name] for name in api.names})
 
 
-def _errors(api: Api) -> Iterator[Reading]:
+def _read_error_counts(api: Api) -> Iterator[Reading]:
     return by_key({kind: api.counters[kind] for kind in (ShoalError.kind, *ShoalError.by_kind)})
 
 
-def _incidents(api: Api) -> Iterator[Reading]:
-    known = {*api.names, ShoalError.kind, *ShoalError.by_kind}
-    return by_key({name: api.counters[name] for name in {*INCIDENTS, *api.counters} - known})
+def _read_incident_counts(api: Api) -> Iterator[Reading]:
+    """Yields the value of each API counter that counts neither a call nor an error, such as "slow requests"."""
+    call_and_error_names = {*api.names, ShoalError.kind, *ShoalError.by_kind}
+    return by_key({name: api.counters[name] for name in {*INCIDENTS, *api.counters} - call_and_error_names})
 
 
-def _waiting(api: Api, amount: Callable[[WaitingRequest], float]) -> Iterator[Reading]:
+def _sum_over_waiting_tasks_by_user(api: Api, amount_per_task: Callable[[WaitingRequest], float]) -> Iterator[Reading]:
+    """Sums an amount, such as requested GPUs, over the waiting tasks of each user.
+
+    `amount_per_task` returns the amount for a single task of a waiting request.
+    """
     by_user: dict[str, float] = defaultdict(float)
     for waiter in api.coordinator.waitlist.waiting_requests() if api.has_coordinator else ():
-        by_user[waiter.caller.name or str(waiter.caller.uid)] += waiter.tasks * amount(waiter)
+        by_user[waiter.caller.name or str(waiter.caller.uid)] += waiter.tasks * amount_per_task(waiter)
     return by_key(by_user)
 
 
@@ -50,28 +56,30 @@ METRICS: tuple[Metric[Api], ...] = (
         kind=MetricKind.GAUGE,
         help="Waiting requests and tasks that were submitted on this node. Each counts at one node only.",
         labels=("user",),
-        read=lambda api: _waiting(api, lambda _waiter: 1),
+        read=lambda api: _sum_over_waiting_tasks_by_user(api, lambda _waiter: 1),
     ),
     Metric(
         name="shoal_waiting_gpus",
         kind=MetricKind.GAUGE,
         help="Total GPUs that the waiting tasks request. A request for GPU memory alone counts as 0.",
         labels=("user",),
-        read=lambda api: _waiting(api, lambda waiter: waiter.copies * milli_to_units(waiter.demand.gpu_milli)),
+        read=lambda api: _sum_over_waiting_tasks_by_user(
+            api, lambda waiter: waiter.copies * milli_to_units(waiter.demand.gpu_milli)
+        ),
     ),
     Metric(
         name="shoal_api_calls_total",
         kind=MetricKind.COUNTER,
         help="Calls of the local API, by name.",
         labels=("call",),
-        read=_calls,
+        read=_read_call_counts,
     ),
     Metric(
         name="shoal_api_errors_total",
         kind=MetricKind.COUNTER,
         help="Calls that ended with an error, by kind of error.",
         labels=("kind",),
-        read=_errors,
+        read=_read_error_counts,
     ),
     Metric(
         name="shoal_api_call_seconds",
@@ -93,7 +101,7 @@ METRICS: tuple[Metric[Api], ...] = (
         kind=MetricKind.COUNTER,
         help="Refused, evicted, stalled or slow clients, resyncs of watches, and late calls from other nodes.",
         labels=("incident",),
-        read=_incidents,
+        read=_read_incident_counts,
     ),
     Metric(
         name="shoal_api_watchers",

@@ -1,7 +1,8 @@
-"""Encodes answers as JSON: complete ones, ones in parts, and the events of a stream.
+"""Encodes the results of API calls as JSON response bodies, and the events of streaming calls.
 
-An answer in parts is one JSON map. Its rows are written piece by piece, so that other tasks can run in between,
-and the whole text is never in memory. `connection` sends the pieces.
+A paged result (`Pages`) becomes a single JSON object that contains one long list. The list is encoded a few rows at a
+time, so that other tasks can run in between, and the whole text is never in memory. The `connection` module sends the
+chunks.
 """
 
 from __future__ import annotations
@@ -15,53 +16,60 @@ from ..registry import Answer, Pages
 
 JSON = "application/json"
 
-# Limit of rows that are encoded in one step, which blocks the event loop for about 1 ms with large records.
+# Maximum number of list items to encode per chunk. Encoding this many large items blocks the event loop for about 1 ms.
 _ROWS = 32
 
 
-def _json(value: Any) -> bytes:
-    """Returns compact JSON in UTF-8. Invalid characters are replaced."""
+def _encode_json(value: Any) -> bytes:
+    """Encodes a value as compact JSON in UTF-8. Characters that UTF-8 cannot encode are replaced."""
     return json.dumps(value, ensure_ascii=False, separators=(",", ":")).encode("utf-8", "replace")
 
 
 def json_line(value: Any) -> bytes:
-    return _json(value) + b"\n"
+    return _encode_json(value) + b"\n"
 
 
 def pieces(answer: Answer | Pages) -> Iterator[bytes]:
-    """Yields the JSON body of an answer in chunks. Only an answer with several pages has more than one chunk."""
+    """Yields the JSON response body for the result of an API call, in chunks.
+
+    A result that has several pages yields several chunks. Any other result yields exactly one chunk.
+    """
     if not isinstance(answer, Pages):
         yield json_line(answer)
         return
-    first = next(answer.parts)
-    if not first.more:
-        yield json_line(first.as_map())
+    first_page = next(answer.parts)
+    if not first_page.more:
+        yield json_line(first_page.as_map())
         return
-    head = _json(first.head)[:-1]
-    opening = head + (b"," if len(head) > 1 else b"") + _json(first.name) + b":["
-    for part in chain((first,), answer.parts):
-        for start in range(0, len(part.items), _ROWS):
-            yield opening + _json(part.rows(start, start + _ROWS))[1:-1]
-            opening = b","
+    head = _encode_json(first_page.head)[:-1]
+    prefix = head + (b"," if len(head) > 1 else b"") + _encode_json(first_page.name) + b":["
+    for page in chain((first_page,), answer.parts):
+        for start in range(0, len(page.items), _ROWS):
+            yield prefix + _encode_json(page.rows(start, start + _ROWS))[1:-1]
+            prefix = b","
     yield b"]}\n"
 
 
 class StreamFormat(NamedTuple):
-    """A format for the answers of a stream. `event` encodes one answer; readers ignore a `heartbeat`."""
+    """A wire format for streaming responses, such as JSON Lines or server-sent events."""
 
     media_type: str
     event: Callable[[Answer], bytes]
     heartbeat: bytes
+    """The bytes to send as a keep-alive. They contain no event, so clients ignore them."""
 
 
-def _server_sent_event(answer: Answer) -> bytes:
-    """Encodes an event (WHATWG HTML, 9.2). The token is its id, so browsers resume by themselves."""
-    token = answer.get("token")
+def _encode_server_sent_event(message: Answer) -> bytes:
+    """Encodes one message of a stream as a server-sent event (WHATWG HTML, 9.2).
+
+    The message's resume token becomes the event's id, so that a browser that reconnects continues where it stopped.
+    """
+    token = message.get("token")
     head = f"id: {token}\n" if token else ""
-    if "event" in answer:
-        head += f"event: {answer['event']}\n"
-    return head.encode() + b"data: " + _json(answer) + b"\n\n"
+    if "event" in message:
+        head += f"event: {message['event']}\n"
+    return head.encode() + b"data: " + _encode_json(message) + b"\n\n"
 
 
 JSON_LINES = StreamFormat("application/jsonl", json_line, b"\n")
-EVENT_STREAM = StreamFormat("text/event-stream", _server_sent_event, b": beat\n\n")
+EVENT_STREAM = StreamFormat("text/event-stream", _encode_server_sent_event, b": beat\n\n")

@@ -1,6 +1,7 @@
-"""Finds the call or document for an HTTP request, without using a socket.
+"""Routes an HTTP request to an API call or to a document. This module uses no sockets.
 
-`connection` calls `HttpDispatch.route` for each request.
+A *document* is a response that needs no API call, such as `/metrics`, `/healthz` or the status page. The `connection`
+module calls `HttpApiRouter.route` for each request.
 """
 
 from __future__ import annotations
@@ -27,112 +28,137 @@ from .origin import check_origin
 from .query_text import from_body, from_query, merge_arguments
 from .routes import GET, Routes, allow, no_such_method
 
-_Document = HttpResponse | Awaitable[HttpResponse]
-_MakeDocument = Callable[[HttpRequest], _Document]
-_USER = Argument("user", text(256), default=None)
+_ResponseOrAwaitable = HttpResponse | Awaitable[HttpResponse]
+_EndpointHandler = Callable[[HttpRequest], _ResponseOrAwaitable]
+_USER_ARGUMENT = Argument("user", text(256), default=None)
 
 
 @attrs.frozen
 class RoutedCall:
-    """The call of a request, with unchecked arguments. `deadline`: in trio's time; only commands have one."""
+    """The API call that an HTTP request asks for, with arguments that have not been validated yet."""
 
     call: Call
     arguments: Mapping[str, Any]
     deadline: float
+    """The time on trio's clock at which the call times out. Infinite for queries and streams."""
 
 
 class HttpDispatch:
-    """Routes HTTP requests to one `Api`. `loopback`: requests come by TCP, where every local user can connect."""
+    """Routes the HTTP requests for the agent's API.
+
+    `loopback` is true for the loopback TCP port, to which every local user can connect, and false for the Unix socket.
+    """
 
     def __init__(self, api: Api, *, loopback: bool) -> None:
         self.api = api
         self._loopback = loopback
         self._routes = Routes(api.calls)
-        self._documents = _monitoring_documents(api)
-        self._documents["v1", "openapi.json"] = lambda _: self._openapi
-        if loopback:  # the status page is only for browsers, which use TCP
+        self._documents = _build_monitoring_handlers(api)
+        self._documents["v1", "openapi.json"] = lambda _: self._openapi_response
+        # Serve the status page only over TCP, because browsers cannot use a Unix socket.
+        if loopback:
             self._documents["",] = lambda _: status_page()
 
     @functools.cached_property
-    def _openapi(self) -> HttpResponse:
+    def _openapi_response(self) -> HttpResponse:
         return HttpResponse(json_line(document(self._routes.routes)), JSON)
 
-    def route(self, request: HttpRequest) -> RoutedCall | _Document:
-        """Returns the call or document of a request.
+    def route(self, request: HttpRequest) -> RoutedCall | _ResponseOrAwaitable:
+        """Returns the API call that a request asks for, or the response itself for a path such as `/metrics`.
 
         Raises:
-            HttpFault, ShoalError: the origin, path, method or form of the arguments is refused.
+            HttpFault, ShoalError: the request is cross-origin, its path or method is unknown, or its arguments are
+            malformed.
         """
         check_origin(request.authority, request.headers, loopback=self._loopback)
-        make = self._documents.get(request.path)
-        if make is not None:
-            return _document(make, request)
+        handler = self._documents.get(request.path)
+        if handler is not None:
+            return _serve_read_only_endpoint(handler, request)
         if request.method == "OPTIONS":
-            return _options(self._routes.matches(request.path))
+            return _build_options_response(self._routes.matches(request.path))
         return self._call(request)
 
     def _call(self, request: HttpRequest) -> RoutedCall:
-        route, in_path = self._routes.find(request.method, request.path)
+        """Finds the API call for a request, and collects its arguments from the path, query string and body."""
+        route, path_arguments = self._routes.find(request.method, request.path)
         call, deadline = route.call, math.inf
-        pairs = request.query
+        query_pairs = request.query
         if isinstance(call, Command):
-            deadline = _deadline([pair for pair in pairs if pair[0] == DEADLINE.name])
-            pairs = tuple(pair for pair in pairs if pair[0] != DEADLINE.name)
-        arguments = merge_arguments(from_query(call.arguments, pairs), from_query(call.arguments, in_path.items()))
+            deadline = _parse_deadline_parameter([pair for pair in query_pairs if pair[0] == DEADLINE.name])
+            query_pairs = tuple(pair for pair in query_pairs if pair[0] != DEADLINE.name)
+        arguments = merge_arguments(
+            from_query(call.arguments, query_pairs), from_query(call.arguments, path_arguments.items())
+        )
         if request.body:
             arguments = merge_arguments(from_body(request.body, request.headers.get("content-type", "")), arguments)
         if (token := request.headers.get("last-event-id")) and route.can_resume:
-            # A browser reconnects to the same URL, so its `resume` is older than the header.
+            # Prefer the Last-Event-ID header to the `resume` argument. A browser reconnects with its original URL, so
+            # the argument in that URL is out of date.
             arguments["resume"] = token
         return RoutedCall(call, arguments, deadline)
 
 
 class MonitoringDispatch:
-    """Routes the requests on the port of `api.metrics`. Any machine can reach it, so it has no calls."""
+    """Routes the requests on the metrics port (setting `api.metrics`).
+
+    Any machine can reach that port, so it serves only monitoring endpoints and no API calls.
+    """
 
     def __init__(self, api: Api) -> None:
         self.api = api
-        self._documents = _monitoring_documents(api)
+        self._documents = _build_monitoring_handlers(api)
 
-    def route(self, request: HttpRequest) -> _Document:
-        """Returns the document of a request. Raises HttpFault or UnknownCall."""
+    def route(self, request: HttpRequest) -> _ResponseOrAwaitable:
+        """Returns the response for a monitoring endpoint, such as `/metrics`.
+
+        Raises UnknownCall for any other path, and HttpFault for a cross-origin request or an unsupported method.
+        """
         check_origin(request.authority, request.headers, loopback=False)
-        make = self._documents.get(request.path)
-        if make is None:
-            served = ", ".join("/" + "/".join(path) for path in self._documents)
-            raise UnknownCall(f"this port serves only {served}", hint="the API and the page are at api.http")
-        return _document(make, request)
+        handler = self._documents.get(request.path)
+        if handler is None:
+            served_paths = ", ".join("/" + "/".join(path) for path in self._documents)
+            raise UnknownCall(f"this port serves only {served_paths}", hint="the API and the page are at api.http")
+        return _serve_read_only_endpoint(handler, request)
 
 
-def _monitoring_documents(api: Api) -> dict[tuple[str, ...], _MakeDocument]:
+def _build_monitoring_handlers(api: Api) -> dict[tuple[str, ...], _EndpointHandler]:
+    """Returns the handlers of the monitoring endpoints, keyed by the segments of their URL paths."""
     return {
         ("metrics",): lambda request: metrics(api, request.headers.get("accept", "")),
         ("healthz",): lambda _: HttpResponse(b"ok\n"),
         ("readyz",): lambda _: readiness(api.agent),
         ("targets",): lambda _: HttpResponse(json_line(api.agent.scrape_targets()), JSON),
-        ("targets", "workers"): lambda request: _worker_targets(api, request),
+        ("targets", "workers"): lambda request: _serve_worker_scrape_targets(api, request),
     }
 
 
-def _worker_targets(api: Api, request: HttpRequest) -> HttpResponse:
-    agent, declared = api.agent, (WORKER_NAME, _USER)
-    asked = check_arguments(declared, from_query(declared, request.query))
-    listed = agent.saved_workers.list_workers(agent.view, asked["name"], agent.now()).workers
-    workers = (worker for worker in listed if asked["user"] in (None, worker.user))
+def _serve_worker_scrape_targets(api: Api, request: HttpRequest) -> HttpResponse:
+    """Lists workers as Prometheus scrape targets, filtered by the optional query parameters `name` and `user`."""
+    agent, declared = api.agent, (WORKER_NAME, _USER_ARGUMENT)
+    filters = check_arguments(declared, from_query(declared, request.query))
+    named_workers = agent.saved_workers.list_workers(agent.view, filters["name"], agent.now()).workers
+    workers = (worker for worker in named_workers if filters["user"] in (None, worker.user))
     return HttpResponse(json_line(worker_scrape_targets(workers, agent.view)), JSON)
 
 
-def _document(make: _MakeDocument, request: HttpRequest) -> _Document:
+def _serve_read_only_endpoint(handler: _EndpointHandler, request: HttpRequest) -> _ResponseOrAwaitable:
+    """Calls the handler of a read-only endpoint for GET and HEAD, and responds to OPTIONS.
+
+    Raises HttpFault for any other method.
+    """
     if request.method not in (GET, "HEAD", "OPTIONS"):
         raise no_such_method(request.method, [GET])
-    return _options([GET]) if request.method == "OPTIONS" else make(request)
+    return _build_options_response([GET]) if request.method == "OPTIONS" else handler(request)
 
 
-def _deadline(given: Sequence[tuple[str, str]]) -> float:
-    """Returns trio's time for the `deadline_ms` query parameter. Raises BadArgument if the value is invalid."""
-    checked = check_arguments((DEADLINE,), from_query((DEADLINE,), given))
+def _parse_deadline_parameter(query_pairs: Sequence[tuple[str, str]]) -> float:
+    """Converts the `deadline_ms` query parameter to an absolute time on trio's clock.
+
+    Raises BadArgument if the value is invalid.
+    """
+    checked = check_arguments((DEADLINE,), from_query((DEADLINE,), query_pairs))
     return trio.current_time() + checked[DEADLINE.name] / 1000
 
 
-def _options(methods: Iterable[str]) -> HttpResponse:
+def _build_options_response(methods: Iterable[str]) -> HttpResponse:
     return HttpResponse(b"", headers={"allow": allow(methods)})

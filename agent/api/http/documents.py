@@ -1,6 +1,6 @@
-"""HTTP responses that need no call of the API: the status page, the readiness check and the metrics.
+"""Builds the HTTP responses that need no API call: the status page, the readiness check and the metrics.
 
-`dispatch` routes requests to these functions.
+The `dispatch` module routes requests to these functions.
 """
 
 from __future__ import annotations
@@ -22,8 +22,9 @@ from ..registry import Api
 from .api_metrics import METRICS
 
 _PAGE = Path(__file__).with_name("page")
-# A reference of `page.html` to a file beside it, by the element that replaces it.
-_REFERENCES = {
+# Patterns that find the links to CSS and JavaScript files in `page.html`. Each key is the HTML tag in which the linked
+# file is inlined.
+_LINK_PATTERN_BY_TAG = {
     b"style": re.compile(rb'<link rel="stylesheet" href="([a-z]+\.css)">'),
     b"script": re.compile(rb'<script src="([a-z]+\.js)"></script>'),
 }
@@ -31,7 +32,7 @@ _REFERENCES = {
 
 @attrs.frozen
 class HttpResponse:
-    """A complete HTTP response."""
+    """An HTTP response whose whole body is known in advance."""
 
     body: bytes
     media_type: str = "text/plain; charset=utf-8"
@@ -41,22 +42,23 @@ class HttpResponse:
 
 @functools.cache
 def status_page() -> HttpResponse:
-    """Returns the page as one file, with a policy that allows only its scripts and style, and requests to the agent.
+    """Returns the status page as a single HTML file, with its scripts and style sheet inlined.
 
-    The policy lists the hashes of scripts and style, so it needs no `unsafe-inline`.
+    The Content-Security-Policy header allows only those scripts and that style sheet, and requests only to this agent.
+    The policy lists their hashes, so it does not need `unsafe-inline`.
     """
-    text, hashes = (_PAGE / "page.html").read_bytes(), {"script": "", "style": ""}
-    for tag, reference in _REFERENCES.items():
-        for found in reference.finditer(text):
-            content = (_PAGE / found[1].decode()).read_bytes()
-            text = text.replace(found[0], b"<%b>%b</%b>" % (tag, content, tag))
-            hashes[tag.decode()] += f" {_hash(content)}"
+    html, hashes = (_PAGE / "page.html").read_bytes(), {"script": "", "style": ""}
+    for tag, pattern in _LINK_PATTERN_BY_TAG.items():
+        for link in pattern.finditer(html):
+            content = (_PAGE / link[1].decode()).read_bytes()
+            html = html.replace(link[0], b"<%b>%b</%b>" % (tag, content, tag))
+            hashes[tag.decode()] += f" {_format_csp_hash(content)}"
     policy = (
         "default-src 'none'",
         f"script-src{hashes['script']}",
         f"style-src{hashes['style']}",
         "connect-src 'self'",
-        "img-src data:",  # the empty icon
+        "img-src data:",  # The page's empty favicon is a data URL.
         "base-uri 'none'",
         "form-action 'none'",
         "frame-ancestors 'none'",
@@ -68,21 +70,22 @@ def status_page() -> HttpResponse:
         "cross-origin-opener-policy": "same-origin",
         "x-frame-options": "DENY",
     }
-    return HttpResponse(text, "text/html; charset=utf-8", headers=headers)
+    return HttpResponse(html, "text/html; charset=utf-8", headers=headers)
 
 
-def _hash(content: bytes) -> str:
+def _format_csp_hash(content: bytes) -> str:
     return f"'sha256-{b64encode(hashlib.sha256(content).digest()).decode()}'"
 
 
 def readiness(agent: AgentHandle) -> HttpResponse:
-    """Answers `/readyz`: the status is 503 while placements should not use this agent."""
+    """Returns the response for `/readyz`. The status is 503 while clients should not rely on this agent to place work."""
     if reason := _why_not_ready(agent):
         return HttpResponse(f"not ready: {reason}\n".encode(), status=HTTPStatus.SERVICE_UNAVAILABLE)
     return HttpResponse(b"ready\n")
 
 
 def _why_not_ready(agent: AgentHandle) -> str:
+    """Returns the reason why the agent is not ready, or an empty string if the agent is ready."""
     status = agent.status()
     if status.get("leaving"):
         return "this node is leaving the cluster"
@@ -96,8 +99,9 @@ def _why_not_ready(agent: AgentHandle) -> str:
 
 
 async def metrics(api: Api, accept: str) -> HttpResponse:
-    """Answers `/metrics` in the format that the `Accept` header prefers."""
-    from ..calls.services import services_of  # an agent that nobody scrapes does not load these
+    """Returns the response for `/metrics`, in the format that the client's `Accept` header prefers."""
+    # Import lazily, so that an agent whose metrics are never scraped does not load these modules.
+    from ..calls.services import services_of
     from .service_metrics import service_families
 
     openmetrics = wants_openmetrics(accept)

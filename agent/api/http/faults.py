@@ -1,8 +1,8 @@
-"""Errors in HTTP: a status for each kind, with problem details (RFC 9457) as the body.
+"""Maps shoal's errors to HTTP error responses: a status code, and problem details (RFC 9457) as the body.
 
-The kinds are those of `agent.errors`. An error that only HTTP has (method, media type, host) uses one of these kinds
-too, in an `HttpFault` with a more specific status. The other modules of `http` raise faults, and `connection` sends
-them.
+Errors that occur only in HTTP, such as a wrong method, media type or host, also use a class from `agent.errors`. They
+are wrapped in an `HttpFault` that has a more specific status. The other modules of this package raise `HttpFault`, and
+the `connection` module sends the response.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from ... import errors
 
 PROBLEM = "application/problem+json"
 
-# An error has the status of its nearest base class in this table.
-_STATUSES: dict[type, HTTPStatus] = {
+# The HTTP status for each error class. A class that is not listed gets the status of its nearest listed base class.
+_STATUS_BY_ERROR_CLASS: dict[type, HTTPStatus] = {
     errors.UnknownCall: HTTPStatus.NOT_FOUND,
     errors.UsageError: HTTPStatus.BAD_REQUEST,
     errors.BadFrame: HTTPStatus.BAD_REQUEST,
@@ -34,7 +34,7 @@ _STATUSES: dict[type, HTTPStatus] = {
 
 
 class HttpFault(Exception):
-    """A refused request with its status. `headers` are added to the answer."""
+    """An error, together with the HTTP status and extra headers of the response that reports it."""
 
     def __init__(self, status: HTTPStatus, error: errors.ShoalError, headers: Mapping[str, str] | None = None) -> None:
         super().__init__(error.message)
@@ -43,25 +43,35 @@ class HttpFault(Exception):
         self.headers: dict[str, str] = dict(headers or {})
 
 
-def malformed(what: str, status: HTTPStatus = HTTPStatus.BAD_REQUEST) -> HttpFault:
-    """Returns the error for an invalid or too large request. The connection is closed after it."""
-    return HttpFault(status, errors.BadFrame(what))
+def malformed(message: str, status: HTTPStatus = HTTPStatus.BAD_REQUEST) -> HttpFault:
+    """Returns the error for a request that is malformed, too large or too slow.
+
+    The server closes the connection after it has responded with this error.
+    """
+    return HttpFault(status, errors.BadFrame(message))
 
 
 def fault_of(error: errors.ShoalError) -> HttpFault:
-    """Converts a call's error to an HTTP fault with the matching status, and `Retry-After` if the error has a delay."""
+    """Wraps an error from an API call in an `HttpFault` with the matching HTTP status.
+
+    If the error suggests a delay before retrying, the response gets a `Retry-After` header.
+    """
     headers: dict[str, str] = {}
     if error.retry_ms is not None:
         headers["retry-after"] = str(max(1, round(error.retry_ms / 1000)))
     return HttpFault(status_of(type(error)), error, headers)
 
 
-def status_of(kind: type[errors.ShoalError]) -> HTTPStatus:
-    return next(_STATUSES[base] for base in kind.__mro__ if base in _STATUSES)
+def status_of(error_class: type[errors.ShoalError]) -> HTTPStatus:
+    return next(_STATUS_BY_ERROR_CLASS[base] for base in error_class.__mro__ if base in _STATUS_BY_ERROR_CLASS)
 
 
 def problem(fault: HttpFault) -> bytes:
-    """Returns the body: the members of RFC 9457, and `kind`, `hint` and details as on the local socket."""
+    """Encodes an error as a JSON problem details body (RFC 9457).
+
+    Besides the standard members, the body has the fields that errors have on the agent's msgpack socket, such as `kind`
+    and `hint`.
+    """
     error = fault.error
     body: dict[str, Any] = {
         "type": f"urn:shoal:error:{error.kind}",

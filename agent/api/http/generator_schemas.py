@@ -1,6 +1,7 @@
-"""Rewrites JSON Schemas into the subset from which code generators make working types. `openapi` uses it.
+"""Simplifies JSON Schemas, so that OpenAPI code generators can make working types from them.
 
-Every value that was valid stays valid. The agent itself checks values against the exact shapes.
+A simplified schema accepts every value that the original accepts. Only the `openapi` module uses the simplified
+schemas; the agent itself validates values exactly.
 """
 
 from __future__ import annotations
@@ -8,57 +9,68 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-# Without a format, generators choose 32 bits, which cannot hold a `generation` or a Unix time.
-_FORMATS = {"integer": "int64", "number": "double"}
+# Declare all numbers as 64-bit. Without a `format`, code generators choose 32 bits, which is too small for values such
+# as Unix timestamps and node generation numbers.
+_FORMAT_BY_NUMBER_TYPE = {"integer": "int64", "number": "double"}
 _NULL = {"type": "null"}
 
 
-def for_generators(exact: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns a schema whose numbers have a width, and whose only unions are with null."""
-    schema = dict(exact)
+def for_generators(exact_schema: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns a simplified copy of a JSON Schema, which OpenAPI code generators can handle.
+
+    In the copy, numbers have an explicit 64-bit format, and the only unions are those of one type with null.
+    """
+    schema = dict(exact_schema)
     if "anyOf" in schema or isinstance(schema.get("type"), list):
         schema.pop("anyOf" if "anyOf" in schema else "type")
-        return _united(_choices(exact)) | schema
-    if schema.get("type") in _FORMATS:
-        schema["format"] = _FORMATS[schema["type"]]
+        return _merge_union_alternatives(_flatten_union_alternatives(exact_schema)) | schema
+    if schema.get("type") in _FORMAT_BY_NUMBER_TYPE:
+        schema["format"] = _FORMAT_BY_NUMBER_TYPE[schema["type"]]
     for keyword in ("items", "additionalProperties"):
         if isinstance(schema.get(keyword), dict):
             schema[keyword] = for_generators(schema[keyword])
     if schema.get("properties"):
         schema["properties"] = {name: for_generators(field) for name, field in schema["properties"].items()}
-        schema.setdefault("additionalProperties", True)  # or Go's client refuses the fields of a later release
+        # Allow unknown fields. Otherwise a generated Go client would reject fields that a later release adds.
+        schema.setdefault("additionalProperties", True)
     return schema
 
 
-def _choices(schema: Mapping[str, Any]) -> list[Mapping[str, Any]]:
+def _flatten_union_alternatives(schema: Mapping[str, Any]) -> list[Mapping[str, Any]]:
+    """Returns the alternatives of a union schema as a flat list. Any other schema is its own only alternative."""
     if "anyOf" in schema:
-        return [choice for part in schema["anyOf"] for choice in _choices(part)]
+        return [choice for part in schema["anyOf"] for choice in _flatten_union_alternatives(part)]
     if isinstance(schema.get("type"), list):
         return [{"type": kind} for kind in schema["type"]]
     return [schema]
 
 
-def _united(choices: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
-    """Objects become one object with the fields of all. Different types become "any value"."""
-    others = list({repr(choice): choice for choice in choices if choice != _NULL}.values())
-    kinds = {choice.get("type") for choice in others}
-    if len(others) == 1:
-        united = others[0]
-    elif others and all("properties" in choice for choice in others):
+def _merge_union_alternatives(alternatives: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+    """Merges the alternatives of a union into one JSON Schema, which is nullable if null is an alternative.
+
+    Several object schemas become one object schema that has all their fields. Alternatives that cannot be merged become
+    a schema that accepts any value.
+    """
+    non_null = list({repr(choice): choice for choice in alternatives if choice != _NULL}.values())
+    json_types = {choice.get("type") for choice in non_null}
+    if len(non_null) == 1:
+        merged = non_null[0]
+    elif non_null and all("properties" in choice for choice in non_null):
         fields: dict[str, Any] = {}
-        for choice in others:
+        for choice in non_null:
             for name, field in choice["properties"].items():
                 fields.setdefault(name, {"anyOf": []})["anyOf"].append(field)
-        required = [name for name in fields if all(name in choice.get("required", ()) for choice in others)]
-        united = {"type": "object", "properties": fields, "required": required}
-    elif kinds in ({"string"}, {"boolean"}):
-        united = {"type": kinds.pop()}
+        required = [name for name in fields if all(name in choice.get("required", ()) for choice in non_null)]
+        merged = {"type": "object", "properties": fields, "required": required}
+    elif json_types in ({"string"}, {"boolean"}):
+        merged = {"type": json_types.pop()}
     else:
-        return {"x-shoal-any-of": list(choices)}
-    schema = for_generators(united)
-    if _NULL not in choices:
+        return {"x-shoal-any-of": list(alternatives)}
+    schema = for_generators(merged)
+    if _NULL not in alternatives:
         return schema
     if "type" not in schema or "enum" in schema:
         return {"anyOf": [_NULL, schema]}
-    # With `anyOf` here, OpenAPI Generator would also make other fields of this type nullable.
+    # Express nullability as a list of types. With `anyOf`, OpenAPI Generator would also make other fields of the same
+    # type nullable.
     return schema | {"type": [schema["type"], "null"]}

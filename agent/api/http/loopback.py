@@ -1,7 +1,8 @@
-"""The TCP ports for HTTP: the API on loopback, and metrics on any address. `daemon.listeners` opens them.
+"""Opens the agent's TCP ports for HTTP: the API port on loopback, and the metrics port on any address.
 
-TCP does not show which user is connected, so all callers have only read permission, and share one user's limits. For
-the API from another machine use `ssh -L`, or a proxy with authentication.
+TCP does not reveal which user has connected. Therefore all TCP clients have only read permission, and together they get
+the resource limits of a single user. To reach the API from another machine, use `ssh -L` or a proxy with
+authentication. The module `daemon.listeners` calls this module.
 """
 
 from __future__ import annotations
@@ -18,24 +19,24 @@ from ...errors import AddressInUse, AddressUnusable
 from ...forks import close_socket_in_children
 from ..socket.listener import BACKLOG, Listening
 
-# The uid of an unknown user; no user has this number.
+# The uid given to TCP clients, whose user cannot be identified. No real user has this uid.
 UNKNOWN_UID = -1
-_ANYBODY = Caller(UNKNOWN_UID, frozenset(), Level.READ)
+_ANONYMOUS_CALLER = Caller(UNKNOWN_UID, frozenset(), Level.READ)
 
 
 @attrs.define
 class LoopbackListener(Listening):
-    """A listening TCP socket.
-
-    `missing`: the wanted address, if this machine does not have it yet. `sock` is then a placeholder, and the server
-    retries the bind periodically.
-    """
+    """A listening TCP socket for HTTP. Despite the class name, the metrics port may be on any address."""
 
     group: int | None = None
     missing_group: str = ""
     missing: Address | None = None
+    """The address to listen on, if this machine does not have that address yet. None once the socket is bound.
+
+    While the address is missing, `sock` is only a placeholder, and the server retries the bind periodically.
+    """
     purpose: str = "HTTP"
-    """The name of the port in errors; in lower case also that of its flag."""
+    """The port's name in error messages: "HTTP" or "metrics". In lower case, it is also the command-line flag."""
 
     @property
     def address(self) -> Address:
@@ -46,49 +47,58 @@ class LoopbackListener(Listening):
         return self.missing is not None
 
     def identify(self, _sock: socket.socket, _group_calls: frozenset[str], /) -> Caller:
-        return _ANYBODY
+        return _ANONYMOUS_CALLER
 
     def rebind(self) -> LoopbackListener:
-        """Returns a listener on the missing address. Raises AddressInUse or AddressUnusable."""
-        return self if self.missing is None else _bind(self.missing, self.purpose)
+        """Retries the bind if the address was unavailable before, and returns the bound listener.
+
+        Raises AddressInUse or AddressUnusable if the bind fails again.
+        """
+        return self if self.missing is None else _bind_and_listen(self.missing, self.purpose)
 
 
 def listen(address: Address, purpose: str = "HTTP") -> LoopbackListener:
-    """Listens on an address, now or once this machine has it. The `path` of the result is address and port.
+    """Returns a TCP listener for an address. If this machine lacks the address, the listener is bound later.
 
-    For example, ::1 is missing where IPv6 is off. The other sockets are served meanwhile.
+    For example, ::1 is missing while IPv6 is disabled. The agent serves its other sockets in the meantime. The `path`
+    attribute of the listener holds the address and port as text.
 
     Raises:
         AddressInUse: another process uses the port.
-        AddressUnusable: the system permanently refuses the address.
+        AddressUnusable: the operating system refuses the address permanently.
     """
     try:
-        return _bind(address, purpose)
+        return _bind_and_listen(address, purpose)
     except AddressUnusable as error:
         if not error.is_temporary:
             raise
-        # The placeholder is never readable, because it has no port.
+        # Use an unbound UDP socket as a placeholder. It has no port, so it never becomes readable.
         placeholder = close_socket_in_children(socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
         return LoopbackListener(address_text(address), placeholder, missing=address, purpose=purpose)
 
 
-def _bind(address: Address, purpose: str) -> LoopbackListener:
+def _bind_and_listen(address: Address, purpose: str) -> LoopbackListener:
+    """Opens a non-blocking TCP socket that listens on `address`. Raises AddressInUse or AddressUnusable.
+
+    `purpose` is the port's name for error messages, such as "HTTP".
+    """
     host, port = address
     sock = close_socket_in_children(
         socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_STREAM)
     )
     try:
-        # Allows binding while connections of the last run are in TIME_WAIT.
+        # Allow the bind even while connections from the agent's previous run are in TIME_WAIT.
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         if sock.family == socket.AF_INET6:
+            # Let a socket on [::] accept IPv4 connections as well.
             sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
         sock.setblocking(False)
         sock.bind((host, port))
         sock.listen(BACKLOG)
     except OSError as error:
         sock.close()
-        where = address_text(address)
+        printable_address = address_text(address)
         if error.errno == errno.EADDRINUSE:
-            raise AddressInUse(where, purpose, f"--{purpose.lower()}") from error
-        raise AddressUnusable(where, error.strerror or str(error), error.errno, purpose) from error
+            raise AddressInUse(printable_address, purpose, f"--{purpose.lower()}") from error
+        raise AddressUnusable(printable_address, error.strerror or str(error), error.errno, purpose) from error
     return LoopbackListener(address_text(sock.getsockname()[:2]), sock, purpose=purpose)

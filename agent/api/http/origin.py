@@ -1,17 +1,18 @@
-"""Checks `Host`, `Origin` and fetch metadata, so that other web sites cannot reach the agent through a browser.
+"""Rejects cross-site requests, so that other web sites cannot reach the agent through a user's browser.
 
-A browser sends requests for any page, also to loopback. Three headers reveal requests from other sites:
+A browser sends requests on behalf of any page, even to loopback. Three headers reveal a request from another site:
 
-- `Host`: with DNS rebinding, a site's name resolves to 127.0.0.1, and the browser treats it as the same origin. `Host`
-  then has the name of the site instead of a loopback address.
-- `Origin`: sent with every POST from another site, and with all requests of its scripts.
-- `Sec-Fetch-Site`: sent by browsers since 2023, also for images, but only over HTTPS or to loopback. Over plain HTTP
-  to another host, which a proxy may serve, another site's GET can therefore pass unnoticed.
+- `Host`: with DNS rebinding, a site's name resolves to 127.0.0.1, and the browser treats the agent as part of that
+  site.
+  The `Host` header then holds the site's name instead of a loopback address.
+- `Origin`: browsers send it with every POST from another site, and with all requests from that site's scripts.
+- `Sec-Fetch-Site`: browsers have sent it since 2023, even for images, but only over HTTPS or to loopback. So if a proxy
+  serves the agent over plain HTTP on another host, a GET request from another site can pass unnoticed.
 
 Browsers cannot reach a Unix socket, so that socket accepts any host (`curl --unix-socket PATH http://localhost/`). It
-refuses a request with an `Origin`, which can only have come through a relay that is open to browsers.
+rejects a request with an `Origin` header, which can only have come through a relay that is open to browsers.
 
-`dispatch` runs the check before it routes a request.
+The `dispatch` module runs the check before it routes a request.
 """
 
 from __future__ import annotations
@@ -23,14 +24,16 @@ from http import HTTPStatus
 from ...errors import NoPermission
 from .faults import HttpFault
 
-# Accepted values of `Sec-Fetch-Site`: requests of the status page, and URLs that a person typed.
-_OWN_SITES = frozenset({"same-origin", "none"})
+# The accepted values of the `Sec-Fetch-Site` header: "same-origin" for requests from the agent's status page, and
+# "none" for a URL that the user typed.
+_ALLOWED_FETCH_SITES = frozenset({"same-origin", "none"})
 
 
 def check_origin(authority: str, headers: Mapping[str, str], *, loopback: bool) -> None:
-    """Raises HttpFault for a request that another site made, or may have made.
+    """Raises HttpFault if a browser has sent, or may have sent, the request on behalf of another web site.
 
-    `authority`: the requested host and port. `loopback`: the request came by TCP.
+    `authority` is the requested host and port. `loopback` is true if the request arrived on the API's loopback TCP
+    port.
     """
     if loopback and not is_loopback(authority):
         raise HttpFault(
@@ -42,19 +45,20 @@ def check_origin(authority: str, headers: Mapping[str, str], *, loopback: bool) 
         )
     origin = headers.get("origin")
     if origin is not None and not (loopback and origin.lower() == f"http://{authority.lower()}"):
-        raise _foreign(f"a page from {origin[:100]!r}")
+        raise _cross_origin_error(f"a page from {origin[:100]!r}")
     if is_from_other_site(headers):
-        raise _foreign(f"a page from another site ({headers['sec-fetch-site'][:20]})")
+        raise _cross_origin_error(f"a page from another site ({headers['sec-fetch-site'][:20]})")
 
 
 def is_from_other_site(headers: Mapping[str, str]) -> bool:
-    return headers.get("sec-fetch-site", "none") not in _OWN_SITES and not _is_navigation(headers)
+    """Returns True if the `Sec-Fetch-Site` header shows a request from another site, except for a followed link."""
+    return headers.get("sec-fetch-site", "none") not in _ALLOWED_FETCH_SITES and not _is_top_level_navigation(headers)
 
 
 def is_loopback(authority: str) -> bool:
-    """Returns True if a host, with or without a port, is a loopback name or address.
+    """Returns True if `authority`, a host with an optional port, is "localhost" or a loopback address.
 
-    The port number is ignored: `ssh -L` changes it, and the host alone reveals a foreign site.
+    Any port number is accepted, because `ssh -L` changes the port, and the host alone reveals DNS rebinding.
     """
     host, _, port = authority.rpartition(":") if _has_port(authority) else (authority, "", "")
     if port and not (port.isascii() and port.isdigit()):
@@ -71,12 +75,15 @@ def _has_port(authority: str) -> bool:
     return ":" in authority.rpartition("]")[2]
 
 
-def _is_navigation(headers: Mapping[str, str]) -> bool:
-    """Returns True if a person followed a link to a page. The other site cannot read that answer."""
+def _is_top_level_navigation(headers: Mapping[str, str]) -> bool:
+    """Returns True if the browser is loading a top-level page, for example because the user followed a link.
+
+    Such a request is harmless, because the linking site cannot read the response.
+    """
     return headers.get("sec-fetch-mode") == "navigate" and headers.get("sec-fetch-dest") == "document"
 
 
-def _foreign(who: str) -> HttpFault:
+def _cross_origin_error(sender: str) -> HttpFault:
     return HttpFault(
-        HTTPStatus.FORBIDDEN, NoPermission(f"{who} sent this request; only the agent's own pages are allowed")
+        HTTPStatus.FORBIDDEN, NoPermission(f"{sender} sent this request; only the agent's own pages are allowed")
     )

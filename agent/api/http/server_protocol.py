@@ -1,8 +1,7 @@
-"""HTTP as a protocol for `socket.server.Server`.
+"""Adapts the HTTP implementation to the agent's generic socket server, `socket.server.Server`.
 
-The modules that speak HTTP are loaded for the first client, because many agents never have one.
-
-`daemon.listeners` passes the protocol to the HTTP servers.
+The modules that implement HTTP are imported only when the first client connects, because many agents never have an HTTP
+client. The module `daemon.listeners` passes these protocol objects to the servers.
 """
 
 from __future__ import annotations
@@ -23,39 +22,40 @@ if TYPE_CHECKING:
 
 
 def http(api: Api, *, loopback: bool) -> ServerProtocol:
-    """Returns the protocol for a Unix socket, or for a loopback port."""
+    """Returns the protocol that serves the HTTP API: on the loopback TCP port if `loopback`, else on a Unix socket."""
 
     def dispatch() -> HttpDispatch:
         from .dispatch import HttpDispatch
 
         return HttpDispatch(api, loopback=loopback)
 
-    return _protocol("tcp" if loopback else "http", dispatch)
+    return _build_server_protocol("tcp" if loopback else "http", dispatch)
 
 
 def monitoring(api: Api) -> ServerProtocol:
-    """Returns the protocol for the port of `api.metrics`."""
+    """Returns the protocol that serves metrics and health checks on the metrics port (setting `api.metrics`)."""
 
     def dispatch() -> MonitoringDispatch:
         from .dispatch import MonitoringDispatch
 
         return MonitoringDispatch(api)
 
-    return _protocol("metrics", dispatch)
+    return _build_server_protocol("metrics", dispatch)
 
 
-def _protocol(name: str, make_dispatch: Callable[[], HttpDispatch | MonitoringDispatch]) -> ServerProtocol:
-    dispatch = functools.cache(make_dispatch)
+def _build_server_protocol(name: str, create_router: Callable[[], HttpDispatch | MonitoringDispatch]) -> ServerProtocol:
+    """Returns an HTTP server protocol whose connections share one router, created when the first client connects."""
+    get_router = functools.cache(create_router)
 
     def connection(sock: socket.socket, _api: Api, caller: Caller) -> BaseConnection:
         from .connection import HttpConnection
 
-        return HttpConnection(sock, dispatch(), caller)
+        return HttpConnection(sock, get_router(), caller)
 
-    return ServerProtocol(name, connection, _refusal)
+    return ServerProtocol(name, connection, _encode_connection_refusal)
 
 
-def _refusal(error: ShoalError) -> bytes:
+def _encode_connection_refusal(error: ShoalError) -> bytes:
     """Returns the HTTP error response for a connection that is refused before its request is read."""
     from .faults import PROBLEM, fault_of, problem
     from .message import Exchange

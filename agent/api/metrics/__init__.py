@@ -1,1 +1,1 @@
-"""Metrics: their declarations, and their text formats for Prometheus."""
+"""Provides the classes for declaring metrics, and encodes metrics in the text formats of Prometheus."""

@@ -1,6 +1,6 @@
-"""Writes metrics in the two text formats of Prometheus: its own (0.0.4), and OpenMetrics (1.0.0).
+"""Encodes metrics in the Prometheus text format (0.0.4) or in the OpenMetrics format (1.0.0).
 
-`http.documents` uses this module to answer `/metrics`.
+The module `http.documents` uses this module to serve `/metrics`.
 """
 
 from __future__ import annotations
@@ -14,23 +14,24 @@ from .metric import Family, MetricKind
 PROMETHEUS = "text/plain; version=0.0.4; charset=utf-8"
 OPENMETRICS = "application/openmetrics-text; version=1.0.0; charset=utf-8"
 
-_TOTAL = "_total"
-_ESCAPED = str.maketrans({"\\": "\\\\", '"': '\\"', "\n": "\\n"})
-_ESCAPED_HELP = str.maketrans({"\\": "\\\\", "\n": "\\n"})
+_COUNTER_SUFFIX = "_total"
+_LABEL_VALUE_ESCAPES = str.maketrans({"\\": "\\\\", '"': '\\"', "\n": "\\n"})
+_HELP_ESCAPES = str.maketrans({"\\": "\\\\", "\n": "\\n"})
 
 
-def wants_openmetrics(accept: str) -> bool:
-    """Returns True if the client prefers OpenMetrics. By default it gets the older format."""
+def wants_openmetrics(accept_header: str) -> bool:
+    """Returns True if the `Accept` header ranks OpenMetrics above the plain Prometheus text format."""
     weights = {"application/openmetrics-text": 0.0, "text/plain": 0.0}
-    for item in accept.lower().split(","):
+    for item in accept_header.lower().split(","):
         media_type, *parameters = (part.strip() for part in item.split(";"))
         if media_type in weights:
-            given = next((text[2:] for text in parameters if text.startswith("q=")), "1")
-            weights[media_type] = max(weights[media_type], _weight(given))
+            quality = next((text[2:] for text in parameters if text.startswith("q=")), "1")
+            weights[media_type] = max(weights[media_type], _parse_quality_value(quality))
     return weights["application/openmetrics-text"] > weights["text/plain"]
 
 
-def _weight(text: str) -> float:
+def _parse_quality_value(text: str) -> float:
+    """Parses the `q` value of an item in an `Accept` header. An invalid or out-of-range value counts as 0."""
     try:
         weight = float(text)
     except ValueError:
@@ -39,44 +40,52 @@ def _weight(text: str) -> float:
 
 
 def encode_metrics(families: Iterable[Family], *, openmetrics: bool) -> bytes:
-    """Returns all metrics as text."""
-    lines = [line for family in families for line in _lines(family, openmetrics=openmetrics)]
+    """Encodes metrics as the body of a `/metrics` response, in the OpenMetrics or the Prometheus text format."""
+    lines = [line for family in families for line in _format_metric_lines(family, openmetrics=openmetrics)]
     if openmetrics:
         lines.append("# EOF")
     return ("\n".join(lines) + "\n").encode("utf-8", "replace")
 
 
-def _lines(family: Family, *, openmetrics: bool) -> Iterator[str]:
+def _format_metric_lines(family: Family, *, openmetrics: bool) -> Iterator[str]:
+    """Yields the text lines for one metric: its metadata, followed by its samples."""
     metric = family.metric
-    # OpenMetrics omits a counter's `_total` suffix in the HELP, TYPE and UNIT lines; the older format keeps it.
-    name = metric.name.removesuffix(_TOTAL) if openmetrics and metric.kind is MetricKind.COUNTER else metric.name
-    yield f"# HELP {name} {metric.help.translate(_ESCAPED_HELP)}"
+    # OpenMetrics omits a counter's `_total` suffix in the HELP, TYPE and UNIT lines. The Prometheus text format keeps
+    # the suffix.
+    name = (
+        metric.name.removesuffix(_COUNTER_SUFFIX) if openmetrics and metric.kind is MetricKind.COUNTER else metric.name
+    )
+    yield f"# HELP {name} {metric.help.translate(_HELP_ESCAPES)}"
     yield f"# TYPE {name} {metric.kind}"
     if openmetrics and metric.unit:
         yield f"# UNIT {name} {metric.unit}"
-    for values, reading in family.readings:
-        labels = [f'{label}="{value.translate(_ESCAPED)}"' for label, value in zip(metric.labels, values, strict=True)]
+    for label_values, reading in family.readings:
+        labels = [
+            f'{label}="{value.translate(_LABEL_VALUE_ESCAPES)}"'
+            for label, value in zip(metric.labels, label_values, strict=True)
+        ]
         if isinstance(reading, Histogram):
-            yield from _histogram(metric.name, labels, reading)
+            yield from _format_histogram_lines(metric.name, labels, reading)
         else:
-            yield f"{metric.name}{_braced(labels)} {_number(reading)}"
+            yield f"{metric.name}{_format_label_set(labels)} {_format_sample_value(reading)}"
 
 
-def _histogram(name: str, labels: Sequence[str], histogram: Histogram) -> Iterator[str]:
+def _format_histogram_lines(name: str, labels: Sequence[str], histogram: Histogram) -> Iterator[str]:
+    """Yields the cumulative `_bucket` lines of a histogram, followed by its `_count` and `_sum` lines."""
     count = 0
-    for bound, more in zip((*histogram.bounds, math.inf), histogram.counts, strict=True):
-        count += more
-        limit = f'le="{_number(bound)}"'
-        yield f"{name}_bucket{_braced([*labels, limit])} {count}"
-    yield f"{name}_count{_braced(labels)} {count}"
-    yield f"{name}_sum{_braced(labels)} {_number(histogram.total)}"
+    for bound, bucket_count in zip((*histogram.bounds, math.inf), histogram.counts, strict=True):
+        count += bucket_count
+        bound_label = f'le="{_format_sample_value(bound)}"'
+        yield f"{name}_bucket{_format_label_set([*labels, bound_label])} {count}"
+    yield f"{name}_count{_format_label_set(labels)} {count}"
+    yield f"{name}_sum{_format_label_set(labels)} {_format_sample_value(histogram.total)}"
 
 
-def _braced(labels: Sequence[str]) -> str:
+def _format_label_set(labels: Sequence[str]) -> str:
     return "{" + ",".join(labels) + "}" if labels else ""
 
 
-def _number(value: float) -> str:
+def _format_sample_value(value: float) -> str:
     if value == math.inf:
         return "+Inf"
     return str(value) if isinstance(value, float) else str(int(value))

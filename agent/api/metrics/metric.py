@@ -1,11 +1,14 @@
-"""The declaration of a metric, and its values at one time.
+"""Defines `Metric`, which declares a Prometheus metric, and `MetricFamily`, which holds its current samples.
 
-A metric is declared once, with name, kind, help, labels, and a function that reads its values. So tests can compare the
-table in `docs/reference/metrics.md`, the alert rules and the dashboard with the declarations. Names follow those of
-Prometheus: base units, the unit as a suffix, `_total` for counters. A counter has all its series from the start,
-because Prometheus computes an increase between two samples, and would miss the events before the first one.
+A metric is declared once, with its name, type, help text, labels, and a function that reads its values. Tests compare
+these declarations with the table in `docs/reference/metrics.md`, the alert rules and the dashboard.
 
-`daemon.metrics`, `daemon.capacity_metrics`, `http.api_metrics` and `http.service_metrics` declare the metrics.
+Names follow the Prometheus conventions: base units, the unit as a suffix, and `_total` for counters. A counter exports
+all its series from the start, because Prometheus computes the increase between two samples and would miss any events
+before the first sample.
+
+The modules `daemon.metrics`, `daemon.capacity_metrics`, `http.api_metrics` and `http.service_metrics` declare the
+metrics.
 """
 
 from __future__ import annotations
@@ -19,7 +22,8 @@ import attrs
 from ....gossip.values.histogram import Histogram
 
 Source = TypeVar("Source")
-# The values of the labels, in the order of their names, and the measured value.
+# One sample of a metric: the label values, in the order in which the metric declares its labels, and the measured
+# value.
 Reading = tuple[tuple[str, ...], float | Histogram]
 
 
@@ -33,7 +37,10 @@ class MetricKind(enum.StrEnum):
 
 @attrs.frozen(kw_only=True)
 class Metric(Generic[Source]):
-    """One metric. `name` ends with `_total` for a counter; `unit` is the name's suffix before any `_total`."""
+    """The declaration of a Prometheus metric, with a function that reads its samples from a `Source` object.
+
+    The name of a counter ends with `_total`. `unit` is the unit that appears in the name, such as "seconds".
+    """
 
     name: str
     kind: MetricKind
@@ -43,36 +50,39 @@ class Metric(Generic[Source]):
     read: Callable[[Source], Iterable[Reading]]
 
 
-def metric(name: str, about: str, read: Callable[[Source], Iterable[Reading]], *labels: str) -> Metric[Source]:
-    """Declares a counter if the name ends with `_total`, otherwise a gauge. The name also gives the unit."""
+def metric(name: str, help_text: str, read: Callable[[Source], Iterable[Reading]], *labels: str) -> Metric[Source]:
+    """Declares a counter if the name ends with `_total`, and otherwise a gauge.
+
+    If the name ends with `_seconds` or `_bytes`, apart from `_total`, that suffix becomes the metric's unit.
+    """
     kind = MetricKind.COUNTER if name.endswith("_total") else MetricKind.GAUGE
     suffix = name.removesuffix("_total").rpartition("_")[2]
     unit = suffix if suffix in ("seconds", "bytes") else ""
-    return Metric(name=name, kind=kind, help=about, labels=labels, unit=unit, read=read)
+    return Metric(name=name, kind=kind, help=help_text, labels=labels, unit=unit, read=read)
 
 
 @attrs.frozen
 class Family:
-    """A metric with its values at one time."""
+    """The declaration of a metric, together with the samples that were read for one scrape."""
 
     metric: Metric[object]
     readings: tuple[Reading, ...]
 
 
 def read_all(metrics: Iterable[Metric[Source]], source: Source) -> Iterator[Family]:
-    """Yields all metrics that have a value now."""
+    """Reads each metric's current samples from `source`. Metrics that have no samples are skipped."""
     for declared in metrics:
         readings = tuple(declared.read(source))
         if readings:
-            yield Family(declared, readings)  # pyright: ignore[reportArgumentType] - it is not read again
+            yield Family(declared, readings)  # pyright: ignore[reportArgumentType] - `read` is not called again
 
 
 def by_key(values: Mapping[str, float] | Mapping[str, Histogram]) -> Iterator[Reading]:
-    """Yields a value for each key, with the key as the only label."""
+    """Yields one sample for each entry of `values`, using the entry's key as the value of the metric's only label."""
     for key, value in sorted(values.items()):
         yield (key,), value
 
 
 def one(value: float) -> tuple[Reading]:
-    """Returns the value of a metric without labels."""
+    """Wraps a value as the only sample of a metric that has no labels."""
     return (((), value),)
