@@ -78,7 +78,7 @@ class Caller:
         return self.user if self.node else _user_name(self.uid)
 
     def may(self, call: str, level: Level) -> bool:
-        """Returns True if this user has at least the required permission level, or is specifically allowed this call."""
+        """Returns True if this user has the required permission level, or is specifically allowed to make this call."""
         return self.level >= level or call in self.calls
 
 

@@ -30,7 +30,7 @@ class ClaimWatch:
     """True if the node's response to the claim request is overdue."""
 
     def reset(self, node_id: str = "") -> None:
-        """Starts tracking a new claim request to `node_id`. Without a node id, records that no request is outstanding."""
+        """Starts tracking a new claim request to `node_id`. An empty id means that no request is outstanding."""
         self.node_id = node_id
         self.polls = 0
         self.is_stalled = False

@@ -41,10 +41,14 @@ def pieces(answer: Answer | Pages) -> Iterator[bytes]:
     if not first_page.more:
         yield json_line(first_page.as_map())
         return
-    head = _encode_json(first_page.head)[:-1]
-    prefix = head + (b"," if len(head) > 1 else b"") + _encode_json(first_page.name) + b":["
+
+    # Build one JSON object by hand: `{<fixed fields>,"<list name>":[<rows of all pages>]}`.
+    unclosed_object = _encode_json(first_page.head)[:-1]
+    comma = b"," if len(unclosed_object) > 1 else b""
+    prefix = unclosed_object + comma + _encode_json(first_page.name) + b":["
     for page in chain((first_page,), answer.parts):
         for start in range(0, len(page.items), _ROWS):
+            # Strip the brackets, so that the rows continue the list that is already open.
             yield prefix + _encode_json(page.rows(start, start + _ROWS))[1:-1]
             prefix = b","
     yield b"]}\n"

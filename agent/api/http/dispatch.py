@@ -80,21 +80,27 @@ class HttpDispatch:
 
     def _call(self, request: HttpRequest) -> RoutedCall:
         """Finds the API call for a request, and collects its arguments from the path, query string and body."""
-        route, path_arguments = self._routes.find(request.method, request.path)
-        call, deadline = route.call, math.inf
+        route, path_parameters = self._routes.find(request.method, request.path)
+        call = route.call
         query_pairs = request.query
+        deadline = math.inf
         if isinstance(call, Command):
+            # Take `deadline_ms` out of the query, because it is not an argument of the call itself.
             deadline = _parse_deadline_parameter([pair for pair in query_pairs if pair[0] == DEADLINE.name])
             query_pairs = tuple(pair for pair in query_pairs if pair[0] != DEADLINE.name)
-        arguments = merge_arguments(
-            from_query(call.arguments, query_pairs), from_query(call.arguments, path_arguments.items())
-        )
+
+        query_arguments = from_query(call.arguments, query_pairs)
+        path_arguments = from_query(call.arguments, path_parameters.items())
+        arguments = merge_arguments(query_arguments, path_arguments)
         if request.body:
-            arguments = merge_arguments(from_body(request.body, request.headers.get("content-type", "")), arguments)
-        if (token := request.headers.get("last-event-id")) and route.can_resume:
+            body_arguments = from_body(request.body, request.headers.get("content-type", ""))
+            arguments = merge_arguments(body_arguments, arguments)
+
+        last_event_id = request.headers.get("last-event-id")
+        if last_event_id and route.can_resume:
             # Prefer the Last-Event-ID header to the `resume` argument. A browser reconnects with its original URL, so
             # the argument in that URL is out of date.
-            arguments["resume"] = token
+            arguments["resume"] = last_event_id
         return RoutedCall(call, arguments, deadline)
 
 
@@ -134,8 +140,9 @@ def _build_monitoring_handlers(api: Api) -> dict[tuple[str, ...], _EndpointHandl
 
 def _serve_worker_scrape_targets(api: Api, request: HttpRequest) -> HttpResponse:
     """Lists workers as Prometheus scrape targets, filtered by the optional query parameters `name` and `user`."""
-    agent, declared = api.agent, (WORKER_NAME, _USER_ARGUMENT)
-    filters = check_arguments(declared, from_query(declared, request.query))
+    agent = api.agent
+    declared_arguments = (WORKER_NAME, _USER_ARGUMENT)
+    filters = check_arguments(declared_arguments, from_query(declared_arguments, request.query))
     named_workers = agent.saved_workers.list_workers(agent.view, filters["name"], agent.now()).workers
     workers = (worker for worker in named_workers if filters["user"] in (None, worker.user))
     return HttpResponse(json_line(worker_scrape_targets(workers, agent.view)), JSON)

@@ -47,16 +47,19 @@ def status_page() -> HttpResponse:
     The Content-Security-Policy header allows only those scripts and that style sheet, and requests only to this agent.
     The policy lists their hashes, so it does not need `unsafe-inline`.
     """
-    html, hashes = (_PAGE / "page.html").read_bytes(), {"script": "", "style": ""}
+    html = (_PAGE / "page.html").read_bytes()
+    hashes_by_tag = {"script": "", "style": ""}
     for tag, pattern in _LINK_PATTERN_BY_TAG.items():
         for link in pattern.finditer(html):
-            content = (_PAGE / link[1].decode()).read_bytes()
+            file_name = link[1].decode()
+            content = (_PAGE / file_name).read_bytes()
             html = html.replace(link[0], b"<%b>%b</%b>" % (tag, content, tag))
-            hashes[tag.decode()] += f" {_format_csp_hash(content)}"
+            hashes_by_tag[tag.decode()] += f" {_format_csp_hash(content)}"
+
     policy = (
         "default-src 'none'",
-        f"script-src{hashes['script']}",
-        f"style-src{hashes['style']}",
+        f"script-src{hashes_by_tag['script']}",
+        f"style-src{hashes_by_tag['style']}",
         "connect-src 'self'",
         "img-src data:",  # The page's empty favicon is a data URL.
         "base-uri 'none'",
@@ -78,13 +81,13 @@ def _format_csp_hash(content: bytes) -> str:
 
 
 def readiness(agent: AgentHandle) -> HttpResponse:
-    """Returns the response for `/readyz`. The status is 503 while clients should not rely on this agent to place work."""
-    if reason := _why_not_ready(agent):
+    """Returns the response for `/readyz`: 503 while clients should not use this agent to place work, or else 200."""
+    if reason := _find_reason_not_ready(agent):
         return HttpResponse(f"not ready: {reason}\n".encode(), status=HTTPStatus.SERVICE_UNAVAILABLE)
     return HttpResponse(b"ready\n")
 
 
-def _why_not_ready(agent: AgentHandle) -> str:
+def _find_reason_not_ready(agent: AgentHandle) -> str:
     """Returns the reason why the agent is not ready, or an empty string if the agent is ready."""
     status = agent.status()
     if status.get("leaving"):

@@ -21,9 +21,12 @@ def for_generators(exact_schema: Mapping[str, Any]) -> dict[str, Any]:
     In the copy, numbers have an explicit 64-bit format, and the only unions are those of one type with null.
     """
     schema = dict(exact_schema)
-    if "anyOf" in schema or isinstance(schema.get("type"), list):
+    is_union = "anyOf" in schema or isinstance(schema.get("type"), list)
+    if is_union:
+        # Replace the union by one merged schema, and keep the other keywords, such as `description`.
         schema.pop("anyOf" if "anyOf" in schema else "type")
         return _merge_union_alternatives(_flatten_union_alternatives(exact_schema)) | schema
+
     if schema.get("type") in _FORMAT_BY_NUMBER_TYPE:
         schema["format"] = _FORMAT_BY_NUMBER_TYPE[schema["type"]]
     for keyword in ("items", "additionalProperties"):
@@ -48,29 +51,35 @@ def _flatten_union_alternatives(schema: Mapping[str, Any]) -> list[Mapping[str, 
 def _merge_union_alternatives(alternatives: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     """Merges the alternatives of a union into one JSON Schema, which is nullable if null is an alternative.
 
-    Several object schemas become one object schema that has all their fields. Alternatives that cannot be merged become
-    a schema that accepts any value.
+    Alternatives that cannot be merged become a schema that accepts any value.
     """
-    non_null = list({repr(choice): choice for choice in alternatives if choice != _NULL}.values())
-    json_types = {choice.get("type") for choice in non_null}
+    # Drop the null alternative and any duplicates. Dicts are not hashable, so they are compared by their `repr`.
+    non_null = list({repr(schema): schema for schema in alternatives if schema != _NULL}.values())
+    json_types = {schema.get("type") for schema in non_null}
     if len(non_null) == 1:
         merged = non_null[0]
-    elif non_null and all("properties" in choice for choice in non_null):
-        fields: dict[str, Any] = {}
-        for choice in non_null:
-            for name, field in choice["properties"].items():
-                fields.setdefault(name, {"anyOf": []})["anyOf"].append(field)
-        required = [name for name in fields if all(name in choice.get("required", ()) for choice in non_null)]
-        merged = {"type": "object", "properties": fields, "required": required}
+    elif non_null and all("properties" in schema for schema in non_null):
+        merged = _merge_object_schemas(non_null)
     elif json_types in ({"string"}, {"boolean"}):
         merged = {"type": json_types.pop()}
     else:
         return {"x-shoal-any-of": list(alternatives)}
-    schema = for_generators(merged)
+
+    simplified = for_generators(merged)
     if _NULL not in alternatives:
-        return schema
-    if "type" not in schema or "enum" in schema:
-        return {"anyOf": [_NULL, schema]}
+        return simplified
+    if "type" not in simplified or "enum" in simplified:
+        return {"anyOf": [_NULL, simplified]}
     # Express nullability as a list of types. With `anyOf`, OpenAPI Generator would also make other fields of the same
     # type nullable.
-    return schema | {"type": [schema["type"], "null"]}
+    return simplified | {"type": [simplified["type"], "null"]}
+
+
+def _merge_object_schemas(schemas: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+    """Returns an object schema with the fields of all `schemas`. A field is required if every schema requires it."""
+    fields: dict[str, Any] = {}
+    for schema in schemas:
+        for name, field in schema["properties"].items():
+            fields.setdefault(name, {"anyOf": []})["anyOf"].append(field)
+    required = [name for name in fields if all(name in schema.get("required", ()) for schema in schemas)]
+    return {"type": "object", "properties": fields, "required": required}

@@ -35,6 +35,7 @@ def check_origin(authority: str, headers: Mapping[str, str], *, loopback: bool) 
     `authority` is the requested host and port. `loopback` is true if the request arrived on the API's loopback TCP
     port.
     """
+    # Reject other host names on the loopback port, because they indicate DNS rebinding.
     if loopback and not is_loopback(authority):
         raise HttpFault(
             HTTPStatus.MISDIRECTED_REQUEST,
@@ -44,8 +45,10 @@ def check_origin(authority: str, headers: Mapping[str, str], *, loopback: bool) 
             ),
         )
     origin = headers.get("origin")
-    if origin is not None and not (loopback and origin.lower() == f"http://{authority.lower()}"):
-        raise _cross_origin_error(f"a page from {origin[:100]!r}")
+    if origin is not None:
+        is_agents_own_page = loopback and origin.lower() == f"http://{authority.lower()}"
+        if not is_agents_own_page:
+            raise _cross_origin_error(f"a page from {origin[:100]!r}")
     if is_from_other_site(headers):
         raise _cross_origin_error(f"a page from another site ({headers['sec-fetch-site'][:20]})")
 

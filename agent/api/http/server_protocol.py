@@ -47,12 +47,12 @@ def _build_server_protocol(name: str, create_router: Callable[[], HttpDispatch |
     """Returns an HTTP server protocol whose connections share one router, created when the first client connects."""
     get_router = functools.cache(create_router)
 
-    def connection(sock: socket.socket, _api: Api, caller: Caller) -> BaseConnection:
+    def create_connection(sock: socket.socket, _api: Api, caller: Caller) -> BaseConnection:
         from .connection import HttpConnection
 
         return HttpConnection(sock, get_router(), caller)
 
-    return ServerProtocol(name, connection, _encode_connection_refusal)
+    return ServerProtocol(name, create_connection, _encode_connection_refusal)
 
 
 def _encode_connection_refusal(error: ShoalError) -> bytes:

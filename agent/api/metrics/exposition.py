@@ -50,15 +50,15 @@ def encode_metrics(families: Iterable[Family], *, openmetrics: bool) -> bytes:
 def _format_metric_lines(family: Family, *, openmetrics: bool) -> Iterator[str]:
     """Yields the text lines for one metric: its metadata, followed by its samples."""
     metric = family.metric
-    # OpenMetrics omits a counter's `_total` suffix in the HELP, TYPE and UNIT lines. The Prometheus text format keeps
-    # the suffix.
-    name = (
-        metric.name.removesuffix(_COUNTER_SUFFIX) if openmetrics and metric.kind is MetricKind.COUNTER else metric.name
-    )
-    yield f"# HELP {name} {metric.help.translate(_HELP_ESCAPES)}"
-    yield f"# TYPE {name} {metric.kind}"
+    metadata_name = metric.name
+    if openmetrics and metric.kind is MetricKind.COUNTER:
+        # OpenMetrics omits a counter's `_total` suffix in the HELP, TYPE and UNIT lines.
+        metadata_name = metadata_name.removesuffix(_COUNTER_SUFFIX)
+    yield f"# HELP {metadata_name} {metric.help.translate(_HELP_ESCAPES)}"
+    yield f"# TYPE {metadata_name} {metric.kind}"
     if openmetrics and metric.unit:
-        yield f"# UNIT {name} {metric.unit}"
+        yield f"# UNIT {metadata_name} {metric.unit}"
+
     for label_values, reading in family.readings:
         labels = [
             f'{label}="{value.translate(_LABEL_VALUE_ESCAPES)}"'
