@@ -1,45 +1,49 @@
 "use strict";
-// Draws the pools of a node, and the dialog with its GPUs, claims, workers and labels. The dialog asks that node.
+// Draws the resource bars of a node, and the dialog with the node's GPUs, claims, workers and labels. While the dialog
+// is open, it polls that node through the agent.
 
-const DETAILS_MS = 3000;
-let detailed = null;
+const DIALOG_POLL_MS = 3000;
+// The id and fetched data of the node whose dialog is open, or null.
+let openDialog = null;
 
-function poolBars(n) {
-  const { cpus, memory_mb: memory, ...counters } = stockOf(n).pools,
+function resourceBars(n) {
+  const { cpus, memory_mb: memory, ...counters } = capacityOf(n).pools,
     load = loadOf(n),
-    over = isOverloaded(n);
-  // The amount has a line of its own, because half a card is too narrow for it and the title.
-  const pool = (title, amount, parts, remark) =>
-    h("div.pool", pair(h("span.soft.cut", title), remark), bar(parts), h("span", amount));
+    overloaded = isOverloaded(n);
+  // Put the amount on its own line, because half a card is too narrow for both the amount and the title.
+  const pool = (title, amount, parts, note) =>
+    h("div.pool", leftAndRight(h("span.soft.cut", title), note), stackedBar(parts), h("span", amount));
   return h(
     "div.pools",
     cpus &&
       pool(
         "CPUs",
-        `${number(cpus.available)} of ${number(cpus.total)} unclaimed`,
-        over ? overloadedParts(n) : cpuParts(n),
-        load != null && h(over ? "strong.bad" : "span.soft", `load ${load.toFixed(1)}${over ? ", overloaded" : ""}`),
+        `${formatNumber(cpus.available)} of ${formatNumber(cpus.total)} unclaimed`,
+        overloaded ? overloadSegments(n) : cpuSegments(n),
+        load != null &&
+          h(overloaded ? "strong.bad" : "span.soft", `load ${load.toFixed(1)}${overloaded ? ", overloaded" : ""}`),
       ),
     memory &&
       pool(
         "RAM",
-        `${sizeOf(memory.available, memory.total)} free`,
-        poolParts(memory),
-        memory.claimed > 0 && h("span.soft", `${size(memory.claimed)} claimed`),
+        `${formatSizeFraction(memory.available, memory.total)} free`,
+        resourceSegments(memory),
+        memory.claimed > 0 && h("span.soft", `${formatSize(memory.claimed)} claimed`),
       ),
     Object.entries(counters).map(([name, counter]) =>
-      pool(name, `${counter.available} of ${counter.total} free`, poolParts(counter)),
+      pool(name, `${counter.available} of ${counter.total} free`, resourceSegments(counter)),
     ),
   );
 }
 
-function overloadedParts(n) {
-  const { claimed, total } = stockOf(n).pools.cpus;
+function overloadSegments(n) {
+  const { claimed, total } = capacityOf(n).pools.cpus;
   return { claimed, overloaded: Math.max(total - claimed, total / 4) };
 }
 
-// `columns`: the function for a cell, by title.
-const listing = (title, items, columns) =>
+// Describes a table with a heading, or nothing if there are no items. `columns` maps each column's title to a function
+// that returns an item's cell.
+const titledTable = (title, items, columns) =>
   items.length > 0 && [
     h("h3", title),
     h(
@@ -64,72 +68,86 @@ const listing = (title, items, columns) =>
   ];
 
 const GPU_STATES = { busy: "used without a claim", kept: "kept for a waiter" };
-const gpuState = (gpu) => joined([GPU_STATES[gpu.state] ?? gpu.state, gpu.fault], ": ");
-const claimText = (claim) => joined([userOf(claim), joined([jobOf(claim), claim.note, endOf(claim)], ", ")], ": ");
-const keptText = ({ kept_for: waiter }) => waiter && `kept for ${userOf(waiter)}, who waits for ${wantedBy(waiter)}`;
-const strayText = (p) => p.stray_of && `claim ${p.stray_of} was not given this GPU`;
-const processText = (p) => `${p.user ?? "?"}: ${joined([p.name, `pid ${p.pid}`, size(p.memory_mb), strayText(p)], ", ")}`;
+const formatGpuState = (gpu) => joinNonEmpty([GPU_STATES[gpu.state] ?? gpu.state, gpu.fault], ": ");
+const formatClaim = (claim) =>
+  joinNonEmpty([userOf(claim), joinNonEmpty([formatJob(claim), claim.note, formatTimeLeft(claim)], ", ")], ": ");
+const formatGpuReservation = ({ kept_for: waiter }) =>
+  waiter && `kept for ${userOf(waiter)}, who waits for ${formatDemand(waiter)}`;
+const formatStrayWarning = (process) => process.stray_of && `claim ${process.stray_of} was not given this GPU`;
+function formatProcess(process) {
+  const details = [process.name, `pid ${process.pid}`, formatSize(process.memory_mb), formatStrayWarning(process)];
+  return `${process.user ?? "?"}: ${joinNonEmpty(details, ", ")}`;
+}
 
 const GPU_COLUMNS = {
-  GPU: (gpu) => h("span", { title: gpu.id }, `${gpu.index} \u00b7 ${modelOf(gpu)}`),
-  State: gpuState,
+  GPU: (gpu) => h("span", { title: gpu.id }, `${gpu.index} \u00b7 ${gpuModelName(gpu)}`),
+  State: formatGpuState,
   Memory: (gpu) =>
-    h("div", gpu.memory_mb ? `${sizeOf(gpu.free_mb, gpu.memory_mb)} free` : "unknown", bar(gpuParts(gpu))),
-  Use: (gpu) => joined([gpu.utilisation != null && `${gpu.utilisation}%`, idleOf(gpu)], ", "),
-  "Held by": (gpu) => unique([...(gpu.claims ?? []).map(userOf), keptText(gpu)]).join(", "),
-  Processes: (gpu) => (gpu.processes ?? []).map((process) => h("div", processText(process))),
+    h(
+      "div",
+      gpu.memory_mb ? `${formatSizeFraction(gpu.free_mb, gpu.memory_mb)} free` : "unknown",
+      stackedBar(gpuSegments(gpu)),
+    ),
+  Use: (gpu) => joinNonEmpty([gpu.utilisation != null && `${gpu.utilisation}%`, formatIdleTime(gpu)], ", "),
+  "Held by": (gpu) => unique([...(gpu.claims ?? []).map(userOf), formatGpuReservation(gpu)]).join(", "),
+  Processes: (gpu) => (gpu.processes ?? []).map((process) => h("div", formatProcess(process))),
 };
 const CLAIM_COLUMNS = {
-  User: (claim) => joined([userOf(claim), claim.holder_name], "@"),
-  Note: (claim) => joined([jobOf(claim), claim.note]),
-  Holds: (claim) => holding([claim]),
+  User: (claim) => joinNonEmpty([userOf(claim), claim.holder_name], "@"),
+  Note: (claim) => joinNonEmpty([formatJob(claim), claim.note]),
+  Holds: (claim) => formatHeldResources([claim]),
   GPUs: (claim) => claim.gpus.join(", "),
-  For: (claim) => claim.since_s != null && time(claim.since_s),
-  "Ends in": (claim) => claim.ends_s != null && time(claim.ends_s),
+  For: (claim) => claim.since_s != null && formatDuration(claim.since_s),
+  "Ends in": (claim) => claim.ends_s != null && formatDuration(claim.ends_s),
   Id: (claim) => claim.claim_id,
 };
 const WORKER_COLUMNS = {
   Worker: (worker) => worker.name,
-  State: (worker) => h("span", worker.state, marksOf(worker) && h("span.warn", `, ${marksOf(worker)}`)),
+  State: (worker) => h("span", worker.state, workerWarnings(worker) && h("span.warn", `, ${workerWarnings(worker)}`)),
   Handle: (worker) => worker.handle,
   User: (worker) => worker.user && userOf(worker),
   Instance: (worker) => worker.instance,
 };
-const MODEL_COLUMNS = { Model: (m) => m.name, Engine: (m) => m.engine, "GPU memory": (m) => size(m.vram_mb) };
+const MODEL_COLUMNS = {
+  Model: (model) => model.name,
+  Engine: (model) => model.engine,
+  "GPU memory": (model) => formatSize(model.vram_mb),
+};
 
-function drawDetails() {
-  const n = detailed && cluster.nodes.get(detailed.id);
+function drawNodeDialog() {
+  const n = openDialog && cluster.nodes.get(openDialog.id);
   if (!n) return;
-  const { node, gpus, claims, problem } = detailed,
+  const { node, gpus, claims, problem } = openDialog,
     labels = node?.labels ?? {};
-  fill($("node-name"), nameOf(n));
-  fill(
+  renderChildren($("node-name"), nameOf(n));
+  renderChildren(
     $("facts"),
-    h("p.soft", joined([n.addr, labels.cpu_model, labels.os, labels.arch, n.here && "serves this page"])),
-    h(`p.flag.${n.state === "alive" ? "warn" : n.state}`, troubleOf(n)),
+    h("p.soft", joinNonEmpty([n.addr, labels.cpu_model, labels.os, labels.arch, n.here && "serves this page"])),
+    h(`p.flag.${n.state === "alive" ? "warn" : n.state}`, formatNodeProblems(n)),
     problem && h("p.bad", problem),
-    isLiving(n) &&
+    isAliveOrSuspect(n) &&
       [
-        poolBars(n),
-        listing("GPUs", gpus?.length ? gpus : stockOf(n).gpus, GPU_COLUMNS),
-        listing("Claims", claims ?? claimsOf(n), CLAIM_COLUMNS),
-        listing("Loaded models", node?.engines?.models ?? [], MODEL_COLUMNS),
+        resourceBars(n),
+        titledTable("GPUs", gpus?.length ? gpus : capacityOf(n).gpus, GPU_COLUMNS),
+        titledTable("Claims", claims ?? claimsOf(n), CLAIM_COLUMNS),
+        titledTable("Loaded models", node?.engines?.models ?? [], MODEL_COLUMNS),
       ].flat(),
-    listing("Workers", node?.workers ?? [], WORKER_COLUMNS),
+    titledTable("Workers", node?.workers ?? [], WORKER_COLUMNS),
   );
-  fill(
+  renderChildren(
     $("labels"),
-    values("Labels", labels),
-    values("Measurements", isLiving(n) && n.vitals),
-    values("Identity", { id: n.node_id, generation: n.generation }),
+    titledValueList("Labels", labels),
+    titledValueList("Measurements", isAliveOrSuspect(n) && n.vitals),
+    titledValueList("Identity", { id: n.node_id, generation: n.generation }),
   );
 }
 
-function values(title, map) {
+function titledValueList(title, map) {
   const entries = Object.entries(map || {})
     .filter(([, value]) => value != null)
-    .sort(([a], [b]) => byName(a, b));
-  const text = (key, value) => (key.endsWith("_mb") && value >= 1024 ? `${value} (${size(value)})` : String(value));
+    .sort(([a], [b]) => compareNames(a, b));
+  const text = (key, value) =>
+    key.endsWith("_mb") && value >= 1024 ? `${value} (${formatSize(value)})` : String(value);
   return (
     entries.length > 0 && [
       h("h3", title),
@@ -141,28 +159,29 @@ function values(title, map) {
   );
 }
 
-async function showDetails(id) {
-  const mine = (detailed = { id });
-  drawDetails();
+// Opens the dialog for a node, and refreshes it until it is closed or shows another node.
+async function openNodeDialog(id) {
+  const thisDialog = (openDialog = { id });
+  drawNodeDialog();
   $("node").showModal();
-  while (detailed === mine && $("node").open) {
-    if (!document.hidden) await readDetails(mine);
-    drawDetails();
-    await pause(DETAILS_MS);
+  while (openDialog === thisDialog && $("node").open) {
+    if (!document.hidden) await fetchNodeDetails(thisDialog);
+    drawNodeDialog();
+    await sleep(DIALOG_POLL_MS);
   }
-  if (detailed === mine) detailed = null;
+  if (openDialog === thisDialog) openDialog = null;
 }
 
-async function readDetails(into) {
+async function fetchNodeDetails(dialog) {
   try {
-    into.node = (await ask(`nodes/${encodeURIComponent(into.id)}`)).node;
-    drawDetails();
-    if (isLiving(into.node)) {
-      const gpus = gpusOf(stockOf(into.node).gpus.length ? [into.id] : []);
-      [{ claims: into.claims }, into.gpus] = await Promise.all([ask("claims", { node: into.id }), gpus]);
+    dialog.node = (await callAgent(`nodes/${encodeURIComponent(dialog.id)}`)).node;
+    drawNodeDialog();
+    if (isAliveOrSuspect(dialog.node)) {
+      const gpus = fetchGpus(capacityOf(dialog.node).gpus.length ? [dialog.id] : []);
+      [{ claims: dialog.claims }, dialog.gpus] = await Promise.all([callAgent("claims", { node: dialog.id }), gpus]);
     }
-    into.problem = "";
+    dialog.problem = "";
   } catch (error) {
-    into.problem = error.message;
+    dialog.problem = error.message;
   }
 }

@@ -1,31 +1,45 @@
 "use strict";
-// Formats amounts, and draws elements. Text may come from hostile nodes, so it only ever becomes a text node.
+// Formats amounts, and updates the DOM from element descriptions (a small virtual DOM). Text may come from hostile
+// nodes, so it is only ever inserted as a text node, never as markup.
 
 const $ = (id) => document.getElementById(id);
-const sum = (items, of) => items.reduce((total, item) => total + (of(item) || 0), 0);
+const sum = (items, amountOf) => items.reduce((total, item) => total + (amountOf(item) || 0), 0);
 const unique = (items) => [...new Set(items.filter(Boolean))];
-const joined = (parts, between = " \u00b7 ") => parts.filter(Boolean).join(between);
-const byName = new Intl.Collator("en", { numeric: true }).compare;
+const joinNonEmpty = (parts, separator = " \u00b7 ") => parts.filter(Boolean).join(separator);
+const compareNames = new Intl.Collator("en", { numeric: true }).compare;
 
-const NUMBERS = new Intl.NumberFormat("en", { maximumFractionDigits: 2 });
-const number = (amount) => NUMBERS.format(amount);
-const counted = (count, noun) => `${number(count)} ${noun}${count > 0 && count <= 1 ? "" : "s"}`;
-const powerOf = (mb) => (mb < 1024 ? 0 : mb < 1024 ** 2 ? 1 : 2);
-// Amounts have one decimal below `fine`.
-const scaled = (mb, power, fine = 10) => number(+(mb / 1024 ** power).toFixed(mb / 1024 ** power < fine ? 1 : 0));
-const size = (mb, fine) => (mb == null ? "" : `${scaled(mb, powerOf(mb), fine)} ${["MiB", "GiB", "TiB"][powerOf(mb)]}`);
-const sizeOf = (part, whole) =>
-  `${!part || powerOf(part) === powerOf(whole) ? scaled(part, powerOf(whole)) : size(part)} of ${size(whole)}`;
-const time = (s) =>
-  s < 90
-    ? `${Math.round(s)} s`
-    : s < 5400
-      ? `${Math.round(s / 60)} min`
-      : s < 172800
-        ? `${Math.round(s / 3600)} h`
-        : `${Math.round(s / 86400)} d`;
+const NUMBER_FORMAT = new Intl.NumberFormat("en", { maximumFractionDigits: 2 });
+const formatNumber = (amount) => NUMBER_FORMAT.format(amount);
+const formatCount = (count, noun) => `${formatNumber(count)} ${noun}${count > 0 && count <= 1 ? "" : "s"}`;
+// Returns the index of the unit in which to show a size: 0 for MiB, 1 for GiB, 2 for TiB.
+function sizeUnitIndex(mb) {
+  if (mb < 1024) return 0;
+  return mb < 1024 ** 2 ? 1 : 2;
+}
 
-function grouped(items, keyOf) {
+// Formats a size in the given unit, without the unit's name. Results below `decimalBelow` keep one decimal place.
+function formatInUnit(mb, unitIndex, decimalBelow = 10) {
+  const amount = mb / 1024 ** unitIndex;
+  return formatNumber(+amount.toFixed(amount < decimalBelow ? 1 : 0));
+}
+
+const formatSize = (mb, decimalBelow) =>
+  mb == null ? "" : `${formatInUnit(mb, sizeUnitIndex(mb), decimalBelow)} ${["MiB", "GiB", "TiB"][sizeUnitIndex(mb)]}`;
+
+// Formats two sizes as "3 of 16 GiB". The first size gets its own unit only if that unit differs.
+function formatSizeFraction(part, whole) {
+  const sharesUnit = !part || sizeUnitIndex(part) === sizeUnitIndex(whole);
+  return `${sharesUnit ? formatInUnit(part, sizeUnitIndex(whole)) : formatSize(part)} of ${formatSize(whole)}`;
+}
+
+function formatDuration(seconds) {
+  if (seconds < 90) return `${Math.round(seconds)} s`;
+  if (seconds < 5400) return `${Math.round(seconds / 60)} min`;
+  if (seconds < 172800) return `${Math.round(seconds / 3600)} h`;
+  return `${Math.round(seconds / 86400)} d`;
+}
+
+function groupBy(items, keyOf) {
   const groups = new Map();
   for (const item of items) {
     const key = keyOf(item);
@@ -35,29 +49,33 @@ function grouped(items, keyOf) {
   return groups;
 }
 
-// Describes an element: h("p.soft", {title: "..."}, "text", h(...)). Children that are false, null or "" are left out.
-// The attribute `key` keeps an element with its subject when others come and go; `grow` is its part of a bar.
+// Returns the description of an element, as in h("p.soft", {title: "..."}, "text", h(...)). Children that are false,
+// null or "" are left out. Two attributes are special: `key` identifies an element across redraws, and `grow` sets its
+// flex-grow.
 function h(selector, ...rest) {
   const [tag, ...classes] = selector.split(".");
-  const has = rest[0]?.constructor === Object && !rest[0].tag;
-  const attributes = { ...(has ? rest.shift() : {}), class: joined(classes, " ") || null };
+  const hasAttributes = rest[0]?.constructor === Object && !rest[0].tag;
+  const attributes = { ...(hasAttributes ? rest.shift() : {}), class: joinNonEmpty(classes, " ") || null };
   return { tag, attributes, children: rest.flat(2).filter((child) => child || child === 0) };
 }
 
-// Changes the children of an element to the described ones. It touches only what differs, so that the focus, a
-// selection and a tooltip survive, and screen readers announce nothing twice.
-function fill(parent, ...described) {
-  const children = described.flat(2).filter((child) => child || child === 0);
-  const keyed = new Map();
-  for (const old of parent.children) if (old.drawn?.attributes.key) keyed.set(old.drawn.attributes.key, old);
-  const wanted = new Set(children.map((child) => child.attributes?.key));
-  for (const [key, old] of keyed) if (!wanted.has(key)) old.remove();
+// Makes the children of a DOM element match the given descriptions. Only differences are applied, so that the focus,
+// selected text and tooltips survive a redraw, and screen readers announce nothing twice.
+function renderChildren(parent, ...descriptions) {
+  const children = descriptions.flat(2).filter((child) => child || child === 0);
+  const elementsByKey = new Map();
+  for (const old of parent.children) if (old.drawn?.attributes.key) elementsByKey.set(old.drawn.attributes.key, old);
+  const wantedKeys = new Set(children.map((child) => child.attributes?.key));
+  for (const [key, old] of elementsByKey) if (!wantedKeys.has(key)) old.remove();
+
+  // Reuse the existing child that has the same key, or, without a key, the child at the same position.
   let next = parent.firstChild;
   for (const child of children) {
-    const element = updated(child.attributes?.key ? keyed.get(child.attributes.key) : next, child);
+    const element = updateOrCreateNode(child.attributes?.key ? elementsByKey.get(child.attributes.key) : next, child);
     if (element === next) next = next.nextSibling;
     else parent.insertBefore(element, next);
   }
+  // Remove the leftover children.
   while (next) {
     const old = next;
     next = next.nextSibling;
@@ -65,30 +83,32 @@ function fill(parent, ...described) {
   }
 }
 
-function updated(old, child) {
-  if (!child.tag) {
-    if (old?.nodeType !== Node.TEXT_NODE) return document.createTextNode(child);
-    if (old.data !== String(child)) old.data = child;
+// Returns a DOM node that matches a description or a text. Updates and returns `old` if that node can be reused.
+// Each element remembers the description from which it was last drawn in its property `drawn`.
+function updateOrCreateNode(old, description) {
+  if (!description.tag) {
+    if (old?.nodeType !== Node.TEXT_NODE) return document.createTextNode(description);
+    if (old.data !== String(description)) old.data = description;
     return old;
   }
-  if (old?.drawn === child) return old;
-  const fits = old?.drawn?.tag === child.tag && old.drawn.attributes.key === child.attributes.key;
-  const element = fits ? old : document.createElement(child.tag),
-    before = element.drawn?.attributes ?? {};
-  for (const name of Object.keys({ ...before, ...child.attributes })) {
-    const value = child.attributes[name];
-    if (value === before[name] || name === "key") continue;
+  if (old?.drawn === description) return old;
+  const canReuse = old?.drawn?.tag === description.tag && old.drawn.attributes.key === description.attributes.key;
+  const element = canReuse ? old : document.createElement(description.tag);
+  const oldAttributes = element.drawn?.attributes ?? {};
+  for (const name of Object.keys({ ...oldAttributes, ...description.attributes })) {
+    const value = description.attributes[name];
+    if (value === oldAttributes[name] || name === "key") continue;
     if (name === "grow") element.style.flexGrow = value;
     else if (value == null) element.removeAttribute(name);
     else element.setAttribute(name, value);
   }
-  element.drawn = child;
-  fill(element, child.children);
+  element.drawn = description;
+  renderChildren(element, description.children);
   return element;
 }
 
-// `parts`: amounts by the class that colours them, such as {claimed: 3, free: 5}.
-function bar(parts) {
+// Describes a stacked bar. `parts` maps each segment's CSS class to its amount, such as {claimed: 3, free: 5}.
+function stackedBar(parts) {
   const shown = Object.entries(parts).filter(([, amount]) => amount > 0),
     whole = sum(shown, ([, amount]) => amount);
   return h(
@@ -97,4 +117,4 @@ function bar(parts) {
   );
 }
 
-const pair = (left, right) => h("div.pair", left, right);
+const leftAndRight = (left, right) => h("div.pair", left, right);

@@ -1,88 +1,91 @@
 "use strict";
-// Connects the controls, and redraws the page when the cluster changes.
+// Attaches the event handlers of the page's controls, and redraws the page when the cluster changes.
 
-// Up to this many nodes, the map begins as cards.
-const FEW_NODES = 48;
-const TYPING_MS = 250,
-  QUESTION_MS = 5000;
-// Drawing takes at most a fifth of the time, so that a large cluster or a slow phone still reacts to keys.
-const REST = 4,
-  SHORTEST_REST_MS = 50;
+// Unless the user has chosen a view, up to this many nodes are shown as cards, and more are shown as small tiles.
+const MAX_NODES_FOR_CARD_VIEW = 48;
+const TYPING_DEBOUNCE_MS = 250,
+  PLACEMENT_POLL_MS = 5000;
+// After each redraw, pause for this many times its duration. Drawing then takes at most a fifth of the time, so the
+// page still reacts to keys with a large cluster or on a slow phone.
+const REDRAW_PAUSE_FACTOR = 4,
+  MIN_REDRAW_PAUSE_MS = 50;
 let chosenView = ["cards", "tiles", "table"].find((view) => location.hash === `#${view}`);
-let drawing = 0,
-  restUntil = 0,
-  typing = 0;
+let redrawTimer = 0,
+  nextRedrawAt = 0,
+  typingTimer = 0;
 
-function matching(nodes) {
+function applyNodeFilter(nodes) {
   const words = $("filter").value.toLowerCase().split(/\s+/).filter(Boolean);
   const text = (n) =>
-    joined([
+    joinNonEmpty([
       nameOf(n),
       n.state,
       n.addr,
       labelsOf(n).arch,
-      troubleOf(n),
-      ...unique(stockOf(n).gpus.flatMap((gpu) => [gpu.model, gpu.state])),
+      formatNodeProblems(n),
+      ...unique(capacityOf(n).gpus.flatMap((gpu) => [gpu.model, gpu.state])),
       ...usersOf(n),
       ...claimsOf(n).map((claim) => claim.note),
     ]).toLowerCase();
-  return words.length
-    ? nodes.filter((n) => {
-        const all = text(n);
-        return words.every((word) => all.includes(word));
-      })
-    : nodes;
+  if (!words.length) return nodes;
+  return nodes.filter((n) => {
+    const searchableText = text(n);
+    return words.every((word) => searchableText.includes(word));
+  });
 }
 
 function drawNodes(all) {
-  const nodes = matching(all),
-    view = chosenView ?? (nodes.length > FEW_NODES ? "tiles" : "cards");
+  const nodes = applyNodeFilter(all),
+    view = chosenView ?? (nodes.length > MAX_NODES_FOR_CARD_VIEW ? "tiles" : "cards");
   document.querySelector(`#views [value=${view}]`).checked = true;
   $("table").hidden = view !== "table";
-  const drawn = view === "table" ? drawMap([], view) + drawTable(nodes) : drawTable([]) + drawMap(nodes, view);
-  fill(
+  // Draw the hidden view with no nodes, which empties it.
+  const drawnCount = view === "table" ? drawMap([], view) + drawTable(nodes) : drawTable([]) + drawMap(nodes, view);
+  renderChildren(
     $("shown"),
-    drawn < nodes.length
-      ? `${drawn} of ${counted(nodes.length, "node")}; use the filter to see the others`
-      : nodes.length < all.length && `${nodes.length} of ${counted(all.length, "node")}`,
+    drawnCount < nodes.length
+      ? `${drawnCount} of ${formatCount(nodes.length, "node")}; use the filter to see the others`
+      : nodes.length < all.length && `${nodes.length} of ${formatCount(all.length, "node")}`,
   );
 }
 
 function draw() {
-  const began = performance.now(),
+  const startedAt = performance.now(),
     nodes = [...cluster.nodes.values()];
   drawHeader(nodes);
-  if (!cluster.stocks.size) return; // without amounts, every node would appear as one without GPUs
+  // Wait for the first resource data. Without it, every node would appear to have no GPUs.
+  if (!cluster.capacityByNode.size) return;
   drawTotals(nodes);
   drawNodes(nodes);
   drawWaiters(nodes);
   drawUsers(nodes);
   drawWorkers();
   drawEvents();
-  drawDetails();
-  restUntil = performance.now() + Math.max(SHORTEST_REST_MS, REST * (performance.now() - began));
+  drawNodeDialog();
+  nextRedrawAt =
+    performance.now() + Math.max(MIN_REDRAW_PAUSE_MS, REDRAW_PAUSE_FACTOR * (performance.now() - startedAt));
 }
 
-cluster.changed = () => {
-  drawing ||= setTimeout(() => {
-    drawing = 0;
+cluster.requestRedraw = () => {
+  redrawTimer ||= setTimeout(() => {
+    redrawTimer = 0;
     if (!document.hidden) draw();
-  }, restUntil - performance.now());
+  }, nextRedrawAt - performance.now());
 };
 
 $("question").addEventListener("input", () => {
-  clearTimeout(typing);
-  typing = setTimeout(askQuestion, TYPING_MS);
+  clearTimeout(typingTimer);
+  typingTimer = setTimeout(refreshPlacement, TYPING_DEBOUNCE_MS);
 });
 $("examples").addEventListener("click", ({ target }) => {
   if (target.tagName !== "BUTTON") return;
   $("question").value = target.textContent;
-  askQuestion();
+  refreshPlacement();
 });
 $("filter").addEventListener("input", () => {
-  clearTimeout(drawing);
-  drawing = restUntil = 0; // someone is waiting for this one
-  cluster.changed();
+  clearTimeout(redrawTimer);
+  redrawTimer = nextRedrawAt = 0; // Redraw without the usual pause, because the user is waiting for the result.
+  cluster.requestRedraw();
 });
 $("views").addEventListener("click", ({ target }) => {
   if (!target.value) return;
@@ -92,7 +95,7 @@ $("views").addEventListener("click", ({ target }) => {
 });
 $("nodes").addEventListener("click", ({ target }) => {
   const { node, sort } = target.closest("[data-node], [data-sort]")?.dataset ?? {};
-  if (node) showDetails(node);
+  if (node) openNodeDialog(node);
   if (sort) {
     sortBy(sort);
     draw();
@@ -100,25 +103,26 @@ $("nodes").addEventListener("click", ({ target }) => {
 });
 $("map").addEventListener("keydown", moveFocus);
 $("map").addEventListener("focusin", ({ target }) => {
-  // At once, because the next Tab may come before the next drawing.
+  // Make the focused node the only tab stop now, because the user may press Tab again before the next redraw.
   for (const button of $("map").querySelectorAll("[tabindex='0']")) button.tabIndex = -1;
   target.tabIndex = 0;
-  tabStop = target.dataset.node;
+  tabStopNodeId = target.dataset.node;
 });
 document.addEventListener("keydown", (event) => {
-  const box = { "/": "filter", "?": "question" }[event.key];
-  if (!box || event.target.type === "search") return;
+  const inputId = { "/": "filter", "?": "question" }[event.key];
+  if (!inputId || event.target.type === "search") return;
   event.preventDefault();
-  $(box).focus();
+  $(inputId).focus();
 });
-document.addEventListener("visibilitychange", cluster.changed);
+document.addEventListener("visibilitychange", cluster.requestRedraw);
 
-connect();
-repeat(
-  async () => cluster.changed(),
+startFetching();
+// Redraw every second, so that the displayed ages advance even without events.
+repeatWhileVisible(
+  async () => cluster.requestRedraw(),
   () => 1000,
-); // times go on without news
-repeat(
-  async () => $("question").value && askQuestion(),
-  () => Math.max(QUESTION_MS, 4 * CAPACITY_NODE_MS * cluster.nodes.size),
+);
+repeatWhileVisible(
+  async () => $("question").value && refreshPlacement(),
+  () => Math.max(PLACEMENT_POLL_MS, 4 * POLL_MS_PER_NODE * cluster.nodes.size),
 );

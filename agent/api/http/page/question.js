@@ -1,69 +1,73 @@
 "use strict";
-// The question box: reads flags, a requirement or words, asks where that would run, and tells the map which nodes fit.
+// Implements the "Where can I run" box. It parses the input as flags, a requirement expression or plain words, asks the
+// agent where such work would be placed, and records which nodes fit so that the map can highlight them.
 
-const VERDICTS = {
+const VERDICT_TEXTS = {
   infeasible: ", and waiting will not help: ask for less, or add a node",
   busy: " now, but some may when other work ends",
   gone: " now; only dead or left nodes would fit: restart their agents",
   unknown: ", but some nodes could not be checked because their data is missing or stale",
 };
-const AMOUNTS = ["cpus", "memory", "gpus", "gpu_memory"];
-const FLAGS = [...AMOUNTS, "resource", "require", "model", "context"];
-// A flag with its value: `--gpus 2`, `--gpus=2`, `--memory 8 GiB`, `--require "a, b"`; also `gpus=2`.
-const FLAG = new RegExp(
-  `(?:^|[\\s,]+)(?:(?:--|\u2014)([\\w-]+)[=\\s]*|(${AMOUNTS.join("|")}|gpu-memory)\\s*=\\s*)` +
+const AMOUNT_FLAGS = ["cpus", "memory", "gpus", "gpu_memory"];
+const FLAGS = [...AMOUNT_FLAGS, "resource", "require", "model", "context"];
+// Matches a flag and its value: `--gpus 2`, `--gpus=2`, `--memory 8 GiB`, `--require "a, b"` or `gpus=2`.
+const FLAG_PATTERN = new RegExp(
+  `(?:^|[\\s,]+)(?:(?:--|\u2014)([\\w-]+)[=\\s]*|(${AMOUNT_FLAGS.join("|")}|gpu-memory)\\s*=\\s*)` +
     `("[^"]*"|'[^']*'|(?!--)\\S*[^\\s,](?:\\s[kmgt]i?b?(?![^\\s,]))?)?,?`,
   "gi",
 );
-// A requirement has an operator, or begins with a label such as gpu_nvidia. Anything else is words or a model's name.
-const REQUIREMENT = /[=<>[|]|^[!(]|^has\(|\bin \(|^[a-z]+(_[a-z0-9]+)+\s*(,|$)/;
-// The lines of an explanation that say why the best node is chosen, or that it is in doubt.
-const REASONS = ["demand", "packing", "suspect", "stale"];
-// Ways to run a model that are many times slower than on GPUs.
-const SLOW_WAYS = ["offload", "cpu"];
-// Limit of nodes that an answer names, because each comes with its reasons.
-const NAMED = 200,
+// Input is a requirement expression if it has an operator, or begins with a label such as gpu_nvidia. Any other input
+// is a description in words or a model's name.
+const REQUIREMENT_PATTERN = /[=<>[|]|^[!(]|^has\(|\bin \(|^[a-z]+(_[a-z0-9]+)+\s*(,|$)/;
+// These kinds of line in a placement's explanation say why the best node was chosen, or why that choice is uncertain.
+const REASON_KINDS = ["demand", "packing", "suspect", "stale"];
+// Running a model in these modes is many times slower than running it entirely on GPUs.
+const SLOW_RUN_MODES = ["offload", "cpu"];
+// Maximum number of nodes to request from the agent. The limit keeps the response small, because each node comes with
+// its reasons.
+const MAX_EXPLAINED_NODES = 200,
   SHOWN_NAMES = 6,
   SHOWN_LINES = 3;
 
-const answer = { fitting: new Set(), best: null, isComplete: false, asked: 0 };
+const placement = { fitting: new Set(), best: null, isComplete: false, queryCount: 0 };
 
-// Returns the arguments of `place`. Throws an Error for a flag that is unknown or has no value.
-function readQuestion(text) {
+// Parses the user's input into arguments for the `place` call. Throws if a flag is unknown or has no value.
+function parsePlacementInput(text) {
   const demand = {},
     task = {};
   const rest = text
-    .replace(FLAG, (_, flag, bare, given = "") => {
-      const name = (flag ?? bare).toLowerCase().replaceAll("-", "_"),
-        value = given.replace(/^(["'])(.*)\1$/, "$2");
+    .replace(FLAG_PATTERN, (_, flag, dashlessFlag, rawValue = "") => {
+      const name = (flag ?? dashlessFlag).toLowerCase().replaceAll("-", "_"),
+        value = rawValue.replace(/^(["'])(.*)\1$/, "$2");
       if (!FLAGS.includes(name)) {
         throw new Error(`there is no flag --${flag}; there are --${FLAGS.join(", --").replaceAll("_", "-")}`);
       }
-      if (!value) throw new Error(`--${flag ?? bare} needs a value`);
+      if (!value) throw new Error(`--${flag ?? dashlessFlag} needs a value`);
       if (name === "resource") {
         const [counter, count = "1"] = value.split("=");
         demand.resources = { ...demand.resources, [counter]: /^\d+$/.test(count) ? +count : count };
-      } else if (AMOUNTS.includes(name)) demand[name] = value;
+      } else if (AMOUNT_FLAGS.includes(name)) demand[name] = value;
       else task[{ require: "requirement", model: "model", context: "context_tokens" }[name]] = value;
       return " ";
     })
     .trim();
-  if (REQUIREMENT.test(rest)) task.requirement = joined([task.requirement, rest], ", ");
+  if (REQUIREMENT_PATTERN.test(rest)) task.requirement = joinNonEmpty([task.requirement, rest], ", ");
   else if (rest) task.description = rest;
   return { ...demand, task };
 }
 
-async function askQuestion() {
+// Asks the agent where the work in the input box would run, and shows the result or the error.
+async function refreshPlacement() {
   const text = $("question").value.trim(),
-    mine = ++answer.asked;
+    queryNumber = ++placement.queryCount;
   let args,
-    found,
+    result,
     lines = [];
   try {
     if (text) {
-      args = readQuestion(text);
-      found = await placed(args);
-      lines = answerLines(found);
+      args = parsePlacementInput(text);
+      result = await fetchPlacement(args);
+      lines = placementElements(result);
     }
   } catch ({ message, problem }) {
     const requirement = args?.task.requirement;
@@ -73,44 +77,53 @@ async function askQuestion() {
       problem?.hint && h("p", problem.hint),
     ];
   }
-  if (mine !== answer.asked) return;
-  const why = found?.explanation;
-  answer.fitting = new Set(why && asGood(why).map((n) => n.node_id));
-  answer.best = why?.chosen[0]?.node_id;
-  answer.isComplete = why?.eligible_count > 0 && (why.eligible_count === why.eligible.length || hasSlower(why));
-  fill($("answer"), lines);
-  cluster.changed();
+  if (queryNumber !== placement.queryCount) return; // Discard this result, because a newer query has started.
+  const explanation = result?.explanation;
+  placement.fitting = new Set(explanation && goodFits(explanation).map((n) => n.node_id));
+  placement.best = explanation?.chosen[0]?.node_id;
+  placement.isComplete =
+    explanation?.eligible_count > 0 &&
+    (explanation.eligible_count === explanation.eligible.length || hasSlowFits(explanation));
+  renderChildren($("answer"), lines);
+  cluster.requestRedraw();
 }
 
-// Returns the nodes that fit, without those that could run a model only slowly when the best one has GPUs for it.
-const asGood = ({ eligible }) =>
-  eligible.filter((n) => !SLOW_WAYS.includes(n.way) || SLOW_WAYS.includes(eligible[0].way));
-const hasSlower = (why) => asGood(why).length < why.eligible.length;
+// Returns the nodes that fit. If the best node can run the model on GPUs, nodes that would run it slowly are left out.
+const goodFits = ({ eligible }) =>
+  eligible.filter((n) => !SLOW_RUN_MODES.includes(n.way) || SLOW_RUN_MODES.includes(eligible[0].way));
+const hasSlowFits = (explanation) => goodFits(explanation).length < explanation.eligible.length;
 
-async function placed(args) {
-  // One seed for all questions, so that the choice among equal nodes does not jump with each refresh.
-  const found = await ask("place", { ...args, explain: "always", review: true, limit: NAMED, options: { seed: 1 } });
+async function fetchPlacement(args) {
+  // Use a fixed seed, so that the choice among equally good nodes does not change with each refresh.
+  const result = await callAgent("place", {
+    ...args,
+    explain: "always",
+    review: true,
+    limit: MAX_EXPLAINED_NODES,
+    options: { seed: 1 },
+  });
   const { description, requirement } = args.task;
-  // A single word that means nothing as a task is a label, such as `ssd`.
-  if (/^[a-z]\w*$/.test(description ?? "") && !requirement && !needsText(found)) {
+  // If the input is a single word from which the agent inferred no needs, retry with the word as a label, such as
+  // `ssd`.
+  if (/^[a-z]\w*$/.test(description ?? "") && !requirement && !formatInferredNeeds(result)) {
     args.task = { requirement: description };
-    return placed(args);
+    return fetchPlacement(args);
   }
-  return found;
+  return result;
 }
 
-// Says what the agent took the question to mean.
-function needsText({ task, need }) {
+// Formats the resources and requirements that the agent inferred from the user's input.
+function formatInferredNeeds({ task, need }) {
   const { gpus, gpu_memory: gpuMemory, cpus, memory, resources = {} } = task.demand ?? {};
-  return joined(
+  return joinNonEmpty(
     [
       need?.text,
-      gpus && joined([counted(gpus, "GPU"), gpuMemory && size(gpuMemory, 100)], " with "),
-      !gpus && gpuMemory && `${size(gpuMemory, 100)} on one GPU`,
-      cpus && counted(cpus, "CPU"),
-      memory && `${size(memory, 100)} of memory`,
+      gpus && joinNonEmpty([formatCount(gpus, "GPU"), gpuMemory && formatSize(gpuMemory, 100)], " with "),
+      !gpus && gpuMemory && `${formatSize(gpuMemory, 100)} on one GPU`,
+      cpus && formatCount(cpus, "CPU"),
+      memory && `${formatSize(memory, 100)} of memory`,
       ...Object.entries(resources).map(([name, count]) => `${count} ${name}`),
-      task.min_free_ram_mb && `${size(task.min_free_ram_mb)} of free memory`,
+      task.min_free_ram_mb && `${formatSize(task.min_free_ram_mb)} of free memory`,
       task.required_tools?.join(", "),
       task.requirement,
     ],
@@ -118,8 +131,9 @@ function needsText({ task, need }) {
   );
 }
 
-function answerLines(found) {
-  const { explanation: why, view, warnings } = found;
+// Describes the elements that show a placement result: the best node and its alternatives, or why no node fits.
+function placementElements(result) {
+  const { explanation, view, warnings } = result;
   const list = (title, texts) =>
     texts.length > 0 && [
       h("h3", title),
@@ -129,60 +143,68 @@ function answerLines(found) {
       ),
     ];
   const names = (shown, count) =>
-    joined([shown.join(", "), count > shown.length && `${count - shown.length} more`], " and ");
-  const needs = needsText(found),
-    count = hasSlower(why) ? asGood(why).length : why.eligible_count;
-  const read = [
+    joinNonEmpty([shown.join(", "), count > shown.length && `${count - shown.length} more`], " and ");
+  const needs = formatInferredNeeds(result),
+    count = hasSlowFits(explanation) ? goodFits(explanation).length : explanation.eligible_count;
+  const interpretation = [
     h(
       "p.soft",
       needs
-        ? `The task ${found.need ? "" : "needs "}${needs}`
+        ? `The task ${result.need ? "" : "needs "}${needs}`
         : "No amount, model or requirement was recognised in this.",
     ),
     warnings.map((text) => h("p.warn", text)),
   ];
-  if (why.chosen.length) {
-    const others = asGood(why)
-      .filter((n) => n.node_id !== why.chosen[0].node_id)
+  if (explanation.chosen.length) {
+    const others = goodFits(explanation)
+      .filter((n) => n.node_id !== explanation.chosen[0].node_id)
       .slice(0, SHOWN_NAMES)
       .map(nameOf);
-    const reasons = why.lines.filter((line) => REASONS.includes(line.kind)).map((line) => line.text);
+    const reasons = explanation.lines.filter((line) => REASON_KINDS.includes(line.kind)).map((line) => line.text);
     return [
-      h("p", h("strong.good", nameOf(why.chosen[0])), ` ${reasons.join("; ") || "fits best"}`),
+      h("p", h("strong.good", nameOf(explanation.chosen[0])), ` ${reasons.join("; ") || "fits best"}`),
       h(
         "p.soft",
-        `${number(count)} of ${counted(view.known, "node")} ${count === 1 ? "fits" : "fit"}`,
+        `${formatNumber(count)} of ${formatCount(view.known, "node")} ${count === 1 ? "fits" : "fit"}`,
         others.length > 0 && `; also ${names(others, count - 1)}`,
-        hasSlower(why) && `. ${why.eligible_count - count} more could run it slowly, from main memory`,
+        hasSlowFits(explanation) &&
+          `. ${explanation.eligible_count - count} more could run it slowly, from main memory`,
       ),
-      ...read,
+      ...interpretation,
     ];
   }
-  // Nodes that can fit later come before those that never can.
-  const nearest = [...why.near_misses].sort((one, other) => one.lasting - other.lasting);
+  // List the nodes that may fit later before the nodes that can never fit.
+  const nearest = [...explanation.near_misses].sort((a, b) => a.lasting - b.lasting);
   return [
     h(
-      `p.${why.verdict === "busy" ? "warn" : "bad"}`,
-      h("strong", `None of ${counted(view.known, "node")} fits`),
-      VERDICTS[why.verdict],
+      `p.${explanation.verdict === "busy" ? "warn" : "bad"}`,
+      h("strong", `None of ${formatCount(view.known, "node")} fits`),
+      VERDICT_TEXTS[explanation.verdict],
     ),
-    ...read,
+    ...interpretation,
     list(
       "Nearest",
       nearest.map((n) => `${nameOf(n)}: ${n.text}`),
     ) ||
       list(
         "Excluded by",
-        why.totals.map((t) => `${t.text}: ${names(t.names, t.count)}`),
+        explanation.totals.map((t) => `${t.text}: ${names(t.names, t.count)}`),
       ),
     list(
       "Would help",
-      [...why.lines.filter((line) => line.kind === "hint_model"), ...(why.verdict === "busy" ? [] : why.relax)]
+      [
+        ...explanation.lines.filter((line) => line.kind === "hint_model"),
+        ...(explanation.verdict === "busy" ? [] : explanation.relax),
+      ]
         .map((hint) => hint.text)
-        .concat(why.hints),
+        .concat(explanation.hints),
     ),
   ];
 }
 
-const answerClass = (n) =>
-  n.node_id === answer.best ? "fits.best" : answer.fitting.has(n.node_id) ? "fits" : answer.isComplete ? "unfit" : "";
+// Returns the CSS classes that show whether a node fits the work in the input box.
+function placementClass(n) {
+  if (n.node_id === placement.best) return "fits.best";
+  if (placement.fitting.has(n.node_id)) return "fits";
+  return placement.isComplete ? "unfit" : "";
+}
