@@ -1,4 +1,7 @@
-"""`DemoCaller`: calls the demo's workers through the proxy. It never retries, so one failed request fails the demo."""
+"""The demo's HTTP client, which sends requests to the workers through shoal's proxy.
+
+The client never retries, so a single failed request fails the demo.
+"""
 
 import contextlib
 import time
@@ -8,32 +11,36 @@ from http.client import HTTPConnection, HTTPException
 
 from .processes import DemoFailed
 
-# Limit in seconds for an answer. It must outlast gossip's verdict on a dead node.
-_ANSWER_SECONDS = 20.0
+# Timeout for the proxy's response. It must be longer than the time that gossip needs to declare a failed node dead.
+_RESPONSE_TIMEOUT_SECONDS = 20.0
 
 
 class DemoCaller:
-    """A caller of the proxy at `address`. `seconds` has the time that each of its requests took."""
+    """An HTTP client of the proxy at `address`, which records the latency of each successful request."""
 
     def __init__(self, address: str) -> None:
         self._address = address
         self.seconds: list[float] = []
 
     def ask(self, keys: Iterable[str]) -> dict[str, str]:
-        """Sends one request for each key, and returns the answers by key."""
+        """Sends one HTTP request for each routing key, and returns the response bodies by key."""
         return {key: self._get(key) for key in keys}
 
     def _get(self, key: str) -> str:
-        began = time.monotonic()
+        """Sends a GET request with a routing key to the proxy, and returns the response body.
+
+        Raises DemoFailed if the request fails, or if the status is not 200.
+        """
+        started_at = time.monotonic()
         try:
-            # urllib would obey the user's http_proxy.
-            with contextlib.closing(HTTPConnection(self._address, timeout=_ANSWER_SECONDS)) as connection:
+            # Use http.client, because urllib would send the request to the proxy in the user's `http_proxy` variable.
+            with contextlib.closing(HTTPConnection(self._address, timeout=_RESPONSE_TIMEOUT_SECONDS)) as connection:
                 connection.request("GET", "/", headers={"Shoal-Key": key})
-                answer = connection.getresponse()
-                text = answer.read().decode()
+                response = connection.getresponse()
+                body = response.read().decode()
         except (OSError, HTTPException) as error:
             raise DemoFailed(f"a request to the proxy failed: {error}") from None
-        if answer.status != HTTPStatus.OK:
-            raise DemoFailed(f"the proxy answered {answer.status}: {text}")
-        self.seconds.append(time.monotonic() - began)
-        return text
+        if response.status != HTTPStatus.OK:
+            raise DemoFailed(f"the proxy answered {response.status}: {body}")
+        self.seconds.append(time.monotonic() - started_at)
+        return body

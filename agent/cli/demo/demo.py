@@ -1,8 +1,8 @@
-"""`shoal demo`: starts five agents on this machine, asks questions, kills and restarts a node, runs jobs and workers.
+"""The steps of `shoal demo`: it starts five agents, queries them, kills a node, and runs jobs and workers.
 
-One agent shows this machine; four simulate other hardware by their labels. All files are in one temporary directory. At
-the end, also after Ctrl-C, the agents are stopped and the files removed. After SIGKILL the directory remains, and the
-agents stop by themselves.
+One agent, the local node, reports this machine's real hardware. The other four simulate hardware through their labels.
+All files are in one temporary directory. When the demo finishes or the user presses Ctrl-C, the agents are stopped and
+the files are removed. If the demo is killed with SIGKILL, the directory remains, and the agents stop by themselves.
 """
 
 import contextlib
@@ -25,7 +25,8 @@ from ...errors import ShoalError
 from .caller import DemoCaller
 from .processes import DemoCluster, DemoFailed
 
-# The simulated hardware. Amounts in MiB. As on real cards, the driver keeps some of `gpu_vram_mb` for itself.
+# The labels of the four simulated nodes, by node name. Memory is in MiB. As on real GPUs, the usable memory
+# (`gpu_memory_mb`) is less than the total (`gpu_vram_mb`), because the driver reserves some.
 HARDWARE: Mapping[str, Mapping[str, bool | int | str]] = MappingProxyType(
     {
         "gpu-box": {
@@ -52,21 +53,25 @@ QUESTIONS = (
     "gpu_nvidia, gpu_vram_mb>=20GiB, region=us-east",
     "(arch=arm64 | ram_mb>=500GiB)",
 )
-PLACED = ("--tool", "git", "run a 13b model")
-TOO_MUCH = "gpu_nvidia, gpu_count>=4"
+PLACE_ARGUMENTS = ("--tool", "git", "run a 13b model")
+UNSATISFIABLE_REQUIREMENT = "gpu_nvidia, gpu_count>=4"
 VICTIM = "gpu-box"
 LARGE_GPU = "gpu_vram_mb>=20GiB"
-_JOB = """\
+# This shell script is the demo's job. It prints its node and GPU, and then runs until its stdin is closed.
+_JOB_SCRIPT = """\
 echo "job $1 runs on $SHOAL_NODE with CUDA_VISIBLE_DEVICES=$CUDA_VISIBLE_DEVICES"
 cat >/dev/null
 echo "job $1 is done"
 """
-_TASK = """\
+# This shell script is one task of the demo's job array. Task 3 fails on its first attempt, to demonstrate a retry.
+_ARRAY_TASK_SCRIPT = """\
 echo "seed $1 on $SHOAL_NODE, attempt $SHOAL_ATTEMPT"
 if [ "$1" = 3 ] && [ "$SHOAL_ATTEMPT" = 1 ]; then echo "loss is NaN" >&2; exit 1; fi
 """
-# It answers with its handle, and ends with the demo. While its node has "no power" it is silent, and then it ends.
-_SERVER = """\
+# This Python program is the demo's worker: an HTTP server that responds with its own address. It exits when the demo
+# does. To simulate a power cut, it stops responding while the file `NODE.off` exists, and exits when that file is
+# removed.
+_WORKER_PROGRAM = """\
 import http.server, os, sys, time
 class Handler(http.server.BaseHTTPRequestHandler):
     def do_GET(self):
@@ -82,12 +87,13 @@ while os.path.exists("serve.py") and os.path.exists(off):
     os.kill({demo}, 0)
     time.sleep(0.1)
 """
+# The routing keys of the demo's HTTP requests. The proxy sends requests with the same key to the same worker.
 KEYS = tuple(f"user-{number}" for number in range(60))
 POLL_SECONDS = 0.02
 WAIT_SECONDS = 20.0
 # The exit code that shells use for Ctrl-C.
 INTERRUPTED = 128 + 2
-_STOPPING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+_STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 def main(*, keep: bool = False) -> int:
@@ -99,9 +105,9 @@ def main(*, keep: bool = False) -> int:
     try:
         try:
             interrupts.begin()
-            _show(cluster)
+            _run_demo_steps(cluster)
             if keep:
-                _print_usage(cluster)
+                _print_kept_cluster_instructions(cluster)
                 cluster.detach()
                 kept = True
         finally:
@@ -120,35 +126,39 @@ def main(*, keep: bool = False) -> int:
             finally:
                 shutil.rmtree(directory, ignore_errors=True)
     if not kept:
-        _print("All agents are stopped and their files removed. Next: docs/start/tutorial.md.")
+        _print_and_flush("All agents are stopped and their files removed. Next: docs/start/tutorial.md.")
     return 0
 
 
 class Interrupts:
-    """Raises Ctrl-C and other stop signals as KeyboardInterrupt, but never during a step that must be completed.
+    """Turns SIGINT, SIGTERM and SIGHUP into KeyboardInterrupt, but defers them during critical sections.
 
-    A signal before `begin` is delayed until then. Signals after `over` are ignored.
+    Signals are deferred from construction until the first call of `end_deferral`, and inside a `deferred` block. After
+    `ignore_signals`, they have no effect.
     """
 
     def __init__(self) -> None:
+        # Count the nested deferrals. The count starts at 1, so that signals are deferred until the caller is ready to
+        # catch KeyboardInterrupt.
         self._holding = 1
         self._pending = False
-        for number in _STOPPING:
+        for number in _STOP_SIGNALS:
             signal.signal(number, self._arrived)
 
-    def _arrived(self, _number: int, _frame: object) -> None:
+    def _arrived(self, _signal_number: int, _frame: object) -> None:
         self._pending = True
         if not self._holding:
             raise KeyboardInterrupt
 
     def begin(self) -> None:
+        """Ends one level of signal deferral. At the last level, raises KeyboardInterrupt if a signal has arrived."""
         self._holding -= 1
         if self._pending and not self._holding:
             raise KeyboardInterrupt
 
     @contextlib.contextmanager
     def held(self) -> Generator[None]:
-        """Delays signals until the end of the block."""
+        """Defers stop signals such as SIGINT until the end of the `with` block."""
         self._holding += 1
         try:
             yield
@@ -158,79 +168,89 @@ class Interrupts:
     def over(self) -> None:
         """Ignores further signals, so that a second Ctrl-C does not interrupt the cleanup."""
         self._holding += 1
-        for number in _STOPPING:  # at its exit, Python would put the default in the place of a handler
+        # Use SIG_IGN instead of a handler that does nothing, because Python restores the default action of handled
+        # signals while the interpreter exits.
+        for number in _STOP_SIGNALS:
             signal.signal(number, signal.SIG_IGN)
 
 
-def _show(cluster: DemoCluster) -> None:
-    _print("Starting five agents on 127.0.0.1: one shows this machine, four simulate other hardware ...")
+def _run_demo_steps(cluster: DemoCluster) -> None:
+    _print_and_flush("Starting five agents on 127.0.0.1: one shows this machine, four simulate other hardware ...")
     started = time.monotonic()
-    own = (platform.node().partition(".")[0] or "this-machine")[:63]
-    own = f"{own}-here" if own in HARDWARE else own
-    cluster.start(own, {"region": "us-east"}, simulated=False)
-    seed = cluster.address(own)
+    local_node = (platform.node().partition(".")[0] or "this-machine")[:63]
+    local_node = f"{local_node}-here" if local_node in HARDWARE else local_node
+    cluster.start(local_node, {"region": "us-east"}, simulated=False)
+    seed = cluster.address(local_node)
     for name, labels in HARDWARE.items():
         cluster.start(name, labels, simulated=True, seed=seed)
     for name in HARDWARE:
         cluster.address(name)
     ready = time.monotonic()
-    _wait("every agent to know all five with their records", lambda: all(_knows_all(c) for c in cluster.clients()))
-    _print(
+    _wait_until(
+        "every agent to know all five with their records", lambda: all(_knows_all_nodes(c) for c in cluster.clients())
+    )
+    _print_and_flush(
         f"All agents were ready after {ready - started:.1f} s, and {time.monotonic() - ready:.2f} s later "
         "every agent knew all five nodes and their hardware.\n"
     )
-    _run(cluster, own, "members")
+    _run_and_print_command(cluster, local_node, "members")
     for question in QUESTIONS:
-        _run(cluster, own, "find", question)
-    _run(cluster, own, "place", *PLACED)
-    _run(cluster, own, "explain", TOO_MUCH, "small-gpu")
-    _fail_and_return(cluster, own)
-    if cluster.client(own).show(own).get("gpu_count"):
-        _print("This machine has real GPUs, which the demo must not use.")
-        _run(cluster, own, "cordon")
-    _wait("the GPUs to be known again", lambda: bool(cluster.client(own).call("find", {"gpus": 2})["nodes"]))
-    _claim_half(cluster, own)
-    _run_jobs(cluster, own)
-    _sweep(cluster, own)
-    _supervise(cluster, own)
+        _run_and_print_command(cluster, local_node, "find", question)
+    _run_and_print_command(cluster, local_node, "place", *PLACE_ARGUMENTS)
+    _run_and_print_command(cluster, local_node, "explain", UNSATISFIABLE_REQUIREMENT, "small-gpu")
+    _demonstrate_node_failure(cluster, local_node)
+    if cluster.client(local_node).show(local_node).get("gpu_count"):
+        _print_and_flush("This machine has real GPUs, which the demo must not use.")
+        _run_and_print_command(cluster, local_node, "cordon")
+    _wait_until(
+        "the GPUs to be known again", lambda: bool(cluster.client(local_node).call("find", {"gpus": 2})["nodes"])
+    )
+    _demonstrate_half_gpu_claim(cluster, local_node)
+    _demonstrate_waiting_jobs(cluster, local_node)
+    _demonstrate_job_array(cluster, local_node)
+    _demonstrate_supervised_workers(cluster, local_node)
 
 
-def _fail_and_return(cluster: DemoCluster, own: str) -> None:
-    before = cluster.client(own).show(VICTIM)
+def _demonstrate_node_failure(cluster: DemoCluster, local_node: str) -> None:
+    before = cluster.client(local_node).show(VICTIM)
     survivors = [name for name in cluster.names() if name != VICTIM]
-    _print(f"Killing {VICTIM} with SIGKILL; the other agents must detect it ...")
+    _print_and_flush(f"Killing {VICTIM} with SIGKILL; the other agents must detect it ...")
     killed = time.monotonic()
     cluster.kill(VICTIM)
-    _wait("every other agent to detect the failure", lambda: all(_state(cluster, name) == "dead" for name in survivors))
-    _print(
+    _wait_until(
+        "every other agent to detect the failure",
+        lambda: all(_get_victim_node_state(cluster, name) == "dead" for name in survivors),
+    )
+    _print_and_flush(
         f"Every one of the {len(survivors)} other agents showed it as dead after {time.monotonic() - killed:.1f} s.\n"
     )
-    _run(cluster, own, "find", QUESTIONS[0])
-    _print(f"Starting {VICTIM} again with its state directory ...")
+    _run_and_print_command(cluster, local_node, "find", QUESTIONS[0])
+    _print_and_flush(f"Starting {VICTIM} again with its state directory ...")
     again = time.monotonic()
-    cluster.start(VICTIM, HARDWARE[VICTIM], simulated=True, seed=cluster.address(own))
-    _wait(
+    cluster.start(VICTIM, HARDWARE[VICTIM], simulated=True, seed=cluster.address(local_node))
+    _wait_until(
         "every agent to show the restarted node as alive",
-        lambda: all(_state(cluster, name) == "alive" for name in survivors),
+        lambda: all(_get_victim_node_state(cluster, name) == "alive" for name in survivors),
     )
-    after = cluster.client(own).show(VICTIM)
+    after = cluster.client(local_node).show(VICTIM)
     if after.node_id != before.node_id or after.generation <= before.generation:
         raise DemoFailed(
             f"{VICTIM} came back as {after.node_id} in generation {after.generation}; "
             f"expected {before.node_id} in a generation above {before.generation}"
         )
-    _print(
+    _print_and_flush(
         f"All agents showed it alive again after {time.monotonic() - again:.1f} s: the same node {after.node_id[:8]}, "
         f"generation {before.generation} -> {after.generation}.\n"
     )
 
 
-def _claim_half(cluster: DemoCluster, own: str) -> None:
-    _print("Claiming half a GPU, wherever one is free ...\n")
-    _run(cluster, own, "find", "--gpus", "2")
-    _run(
+def _demonstrate_half_gpu_claim(cluster: DemoCluster, local_node: str) -> None:
+    """Demonstrates a fractional claim: while half a GPU is claimed, no node has two free GPUs."""
+    _print_and_flush("Claiming half a GPU, wherever one is free ...\n")
+    _run_and_print_command(cluster, local_node, "find", "--gpus", "2")
+    _run_and_print_command(
         cluster,
-        own,
+        local_node,
         "claim",
         "--anywhere",
         "--id",
@@ -242,138 +262,154 @@ def _claim_half(cluster: DemoCluster, own: str) -> None:
         "--note",
         "notebook",
     )
-    _run(cluster, own, "gpus")
-    _wait("the claim to be known", lambda: not cluster.client(own).call("find", {"gpus": 2})["nodes"])
-    _run(cluster, own, "find", "--gpus", "2")
-    _run(cluster, own, "release", "half")
+    _run_and_print_command(cluster, local_node, "gpus")
+    _wait_until("the claim to be known", lambda: not cluster.client(local_node).call("find", {"gpus": 2})["nodes"])
+    _run_and_print_command(cluster, local_node, "find", "--gpus", "2")
+    _run_and_print_command(cluster, local_node, "release", "half")
 
 
-def _run_jobs(cluster: DemoCluster, own: str) -> None:
+def _demonstrate_waiting_jobs(cluster: DemoCluster, local_node: str) -> None:
     """Starts three jobs for two GPUs. Each runs until its input ends, so the order is the same on a slow machine."""
-    _print("Three jobs for the two large GPUs. Each job is a script that prints its GPU, and exits when told to ...\n")
-    (cluster.directory / "train.sh").write_text(_JOB, encoding="utf-8")
+    _print_and_flush(
+        "Three jobs for the two large GPUs. Each job is a script that prints its GPU, and exits when told to ...\n"
+    )
+    (cluster.directory / "train.sh").write_text(_JOB_SCRIPT, encoding="utf-8")
     jobs: list[Popen[str]] = []
     for number in "123":
         arguments = ("exec", "--gpus", "1", "--gpu-memory", "20GiB", "--wait", "--", "sh", "train.sh", number)
-        _print(f"$ shoal {shlex.join(arguments)} &")
-        jobs.append(cluster.ask(own, *arguments))
-        _print(jobs[-1].stdout.readline().rstrip())  # pyright: ignore[reportOptionalMemberAccess]
-    _print("")
-    _run(cluster, own, "claims", "--all")
+        _print_and_flush(f"$ shoal {shlex.join(arguments)} &")
+        jobs.append(cluster.ask(local_node, *arguments))
+        _print_and_flush(jobs[-1].stdout.readline().rstrip())  # pyright: ignore[reportOptionalMemberAccess]
+    _print_and_flush("")
+    _run_and_print_command(cluster, local_node, "claims", "--all")
     first, second, third = jobs
-    _print(cluster.finish(first).rstrip())
-    _print(third.stdout.readline().rstrip())  # pyright: ignore[reportOptionalMemberAccess]
-    _print(cluster.finish(second) + cluster.finish(third))
+    _print_and_flush(cluster.finish(first).rstrip())
+    _print_and_flush(third.stdout.readline().rstrip())  # pyright: ignore[reportOptionalMemberAccess]
+    _print_and_flush(cluster.finish(second) + cluster.finish(third))
     if codes := [job.returncode for job in jobs if job.returncode]:
         raise DemoFailed(f"a job ended with {codes[0]}")
 
 
-def _sweep(cluster: DemoCluster, own: str) -> None:
-    _print("A sweep of six seeds, which needs no terminal. Seed 3 fails at its first attempt ...\n")
-    (cluster.directory / "seed.sh").write_text(_TASK, encoding="utf-8")
-    _run(cluster, own, "submit", "--gpus", "1", "--array", "1-6", "--", "sh", "seed.sh", "{}")
-    for line in ("wait --job 1", "jobs", "logs 1_3", "retry 1"):
-        _run(cluster, own, *line.split())
-    if code := _run(cluster, own, "wait", "--job", "1"):
+def _demonstrate_job_array(cluster: DemoCluster, local_node: str) -> None:
+    """Demonstrates a job array: submits six tasks, shows that one fails, and retries the failed task."""
+    _print_and_flush("A sweep of six seeds, which needs no terminal. Seed 3 fails at its first attempt ...\n")
+    (cluster.directory / "seed.sh").write_text(_ARRAY_TASK_SCRIPT, encoding="utf-8")
+    _run_and_print_command(cluster, local_node, "submit", "--gpus", "1", "--array", "1-6", "--", "sh", "seed.sh", "{}")
+    for command in ("wait --job 1", "jobs", "logs 1_3", "retry 1"):
+        _run_and_print_command(cluster, local_node, *command.split())
+    if code := _run_and_print_command(cluster, local_node, "wait", "--job", "1"):
         raise DemoFailed(f"the wait for the sweep ended with {code}")
-    _run(cluster, own, "jobs", "1")
+    _run_and_print_command(cluster, local_node, "jobs", "1")
 
 
-def _supervise(cluster: DemoCluster, own: str) -> None:
-    _print("A supervisor keeps three workers running. Each is a small web server ...\n")
+def _demonstrate_supervised_workers(cluster: DemoCluster, local_node: str) -> None:
+    _print_and_flush("A supervisor keeps three workers running. Each is a small web server ...\n")
     server = cluster.directory / "serve.py"
-    server.write_text(_SERVER.format(demo=os.getpid()), encoding="utf-8")
-    arguments = ("supervise", "embed", "--count", "3", "--cpus", "1", "--avoid", own, "--")
-    _print(f"$ shoal {shlex.join(arguments)} python serve.py {{port}} &\n")
+    server.write_text(_WORKER_PROGRAM.format(demo=os.getpid()), encoding="utf-8")
+    arguments = ("supervise", "embed", "--count", "3", "--cpus", "1", "--avoid", local_node, "--")
+    _print_and_flush(f"$ shoal {shlex.join(arguments)} python serve.py {{port}} &\n")
     try:
-        supervisor = cluster.ask(own, *arguments, sys.executable, "-S", "serve.py", "{port}", until_eof=True)
-        _wait("three workers", lambda: len(_ready(cluster, own)) == 3)
-        _run(cluster, own, "workers", "embed")
+        supervisor = cluster.ask(local_node, *arguments, sys.executable, "-S", "serve.py", "{port}", until_eof=True)
+        _wait_until("three workers", lambda: len(_list_ready_workers(cluster, local_node)) == 3)
+        _run_and_print_command(cluster, local_node, "workers", "embed")
         arguments = ("proxy", "embed", "--listen", "127.0.0.1:0")
-        _print(f"$ shoal {shlex.join(arguments)} &")
-        proxy = cluster.ask(own, *arguments, until_eof=True)
-        _print(serving := proxy.stdout.readline())  # pyright: ignore[reportOptionalMemberAccess]
-        victim = _lose_power(cluster, own, DemoCaller(serving.partition("http://")[2].strip()))
-        _print(f"The proxy's log:\n{cluster.finish(proxy)}")
-        _print("The supervisor's log:")
+        _print_and_flush(f"$ shoal {shlex.join(arguments)} &")
+        proxy = cluster.ask(local_node, *arguments, until_eof=True)
+        _print_and_flush(serving := proxy.stdout.readline())  # pyright: ignore[reportOptionalMemberAccess]
+        victim = _demonstrate_power_cut(cluster, local_node, DemoCaller(serving.partition("http://")[2].strip()))
+        _print_and_flush(f"The proxy's log:\n{cluster.finish(proxy)}")
+        _print_and_flush("The supervisor's log:")
         said = cluster.finish(supervisor).splitlines()
         # The lost worker's job can tell of its end only because its node is simulated.
-        _print("\n".join(line for line in said if line and "shoal logs" not in line) + "\n")
-        _print(f"{victim.node} gets its power back, and the workers are stopped ...\n")
-        cluster.start(victim.node, HARDWARE[victim.node], simulated=True, seed=cluster.address(own))
-        _wait("all five nodes again", lambda: _knows_all(cluster.client(own)))
-        _wait("the lost worker's end", lambda: len(cluster.client(own).workers("embed")) == 3)
-        _run(cluster, own, "supervise", "embed", "--count", "0")
+        _print_and_flush("\n".join(line for line in said if line and "shoal logs" not in line) + "\n")
+        _print_and_flush(f"{victim.node} gets its power back, and the workers are stopped ...\n")
+        cluster.start(victim.node, HARDWARE[victim.node], simulated=True, seed=cluster.address(local_node))
+        _wait_until("all five nodes again", lambda: _knows_all_nodes(cluster.client(local_node)))
+        _wait_until("the lost worker's end", lambda: len(cluster.client(local_node).workers("embed")) == 3)
+        _run_and_print_command(cluster, local_node, "supervise", "embed", "--count", "0")
     finally:
         server.unlink()
 
 
-def _lose_power(cluster: DemoCluster, own: str, caller: DemoCaller) -> Worker:
+def _demonstrate_power_cut(cluster: DemoCluster, local_node: str, caller: DemoCaller) -> Worker:
     """Silences a worker and its agent while requests go through the proxy. Returns that worker."""
 
     def three_others_answer() -> bool:
         return len(set(caller.ask(KEYS).values()) - {victim.handle}) == 3
 
-    nodes = {worker.handle: worker.node for worker in _ready(cluster, own)}
-    before, victim = caller.ask(KEYS), _ready(cluster, own)[0]
-    _print(f"A client calls that URL with {len(KEYS)} keys, and never retries. Now {victim.node} loses power ...")
+    nodes = {worker.handle: worker.node for worker in _list_ready_workers(cluster, local_node)}
+    before, victim = caller.ask(KEYS), _list_ready_workers(cluster, local_node)[0]
+    _print_and_flush(
+        f"A client calls that URL with {len(KEYS)} keys, and never retries. Now {victim.node} loses power ..."
+    )
     began, off = time.monotonic(), cluster.directory / f"{victim.node}.off"
     with cluster.silenced(victim.node):
         off.touch()
-        _wait("the replacement", three_others_answer)
+        _wait_until("the replacement", three_others_answer)
     off.unlink()
     seconds, after = time.monotonic() - began, caller.ask(KEYS)
     stayed = [key for key in KEYS if after[key] == before[key]]
-    _print(
+    _print_and_flush(
         f"All {len(caller.seconds)} requests were answered. The slowest took {max(caller.seconds):.1f} s: "
         "the proxy retried it once gossip had declared the node dead.\n"
         f"A replacement answered after {seconds:.1f} s. Of {len(KEYS)} keys, {len(stayed)} stay where they were, "
         f"such as {stayed[0]} on {nodes[before[stayed[0]]]}.\n"
         "The other keys belonged to the lost worker, or moved to the new worker.\n"
     )
-    _run(cluster, own, "workers", "embed", "--key", stayed[0])
+    _run_and_print_command(cluster, local_node, "workers", "embed", "--key", stayed[0])
     return victim
 
 
-def _ready(cluster: DemoCluster, own: str) -> list[Worker]:
-    return [worker for worker in cluster.client(own).workers("embed") if worker.state == "ready"]
+def _list_ready_workers(cluster: DemoCluster, local_node: str) -> list[Worker]:
+    return [worker for worker in cluster.client(local_node).workers("embed") if worker.state == "ready"]
 
 
-def _run(cluster: DemoCluster, name: str, *arguments: str) -> int:
-    """Runs a `shoal` command against the agent `name`, and prints its line and its output. Returns its exit code."""
-    _print(f"$ shoal {shlex.join(arguments)}")
-    _print(cluster.finish(process := cluster.ask(name, *arguments)))
+def _run_and_print_command(cluster: DemoCluster, name: str, *arguments: str) -> int:
+    """Runs a `shoal` command against the named agent, and returns the exit code.
+
+    The command and its output are printed, as they would appear in a terminal.
+    """
+    _print_and_flush(f"$ shoal {shlex.join(arguments)}")
+    _print_and_flush(cluster.finish(process := cluster.ask(name, *arguments)))
     return process.returncode
 
 
-def _knows_all(client: Client) -> bool:
+def _knows_all_nodes(client: Client) -> bool:
+    """Returns True if the client's agent sees all five nodes as alive, and has received their labels."""
     nodes = client.members(labels=["arch"], states=["alive"])
     return len(nodes) == len(HARDWARE) + 1 and all(node.labels for node in nodes)
 
 
-def _state(cluster: DemoCluster, name: str) -> str:
+def _get_victim_node_state(cluster: DemoCluster, name: str) -> str:
+    """Returns the membership state, such as "alive" or "dead", that the named agent reports for the node that the demo
+    kills.
+    """
     return cluster.client(name).show(VICTIM).state
 
 
-def _wait(what: str, holds: Callable[[], bool]) -> None:
-    until = time.monotonic() + WAIT_SECONDS
-    while not holds():
-        if time.monotonic() > until:
-            raise DemoFailed(f"timed out after {WAIT_SECONDS:.0f} s waiting for {what}")
+def _wait_until(description: str, condition: Callable[[], bool]) -> None:
+    """Polls until the condition is true. Raises DemoFailed, with `description` in the message, on a timeout."""
+    deadline = time.monotonic() + WAIT_SECONDS
+    while not condition():
+        if time.monotonic() > deadline:
+            raise DemoFailed(f"timed out after {WAIT_SECONDS:.0f} s waiting for {description}")
         time.sleep(POLL_SECONDS)
 
 
-def _print_usage(cluster: DemoCluster) -> None:
-    _print(f"The cluster keeps running; its files are in {cluster.directory}. Use any of its agents:")
+def _print_kept_cluster_instructions(cluster: DemoCluster) -> None:
+    """Prints how to use and how to stop the cluster that `shoal demo --keep` leaves running."""
+    _print_and_flush(f"The cluster keeps running; its files are in {cluster.directory}. Use any of its agents:")
     for name in cluster.names():
-        _print(f"  shoal --socket {shlex.quote(cluster.socket(name))} members")
-    own = cluster.names()[0]
-    variables = " ".join(f"{name}={shlex.quote(value)}" for name, value in cluster.variables(own).items())
-    _print(f"To run jobs on its simulated nodes:\n  export {variables}\n  shoal exec --gpus 1 -- printenv SHOAL_NODE")
-    _print(f"Its status page:\n  http://{cluster.client(own).status()['http'][-1]}/")
+        _print_and_flush(f"  shoal --socket {shlex.quote(cluster.socket(name))} members")
+    local_node = cluster.names()[0]
+    variables = " ".join(f"{name}={shlex.quote(value)}" for name, value in cluster.variables(local_node).items())
+    _print_and_flush(
+        f"To run jobs on its simulated nodes:\n  export {variables}\n  shoal exec --gpus 1 -- printenv SHOAL_NODE"
+    )
+    _print_and_flush(f"Its status page:\n  http://{cluster.client(local_node).status()['http'][-1]}/")
     pids = " ".join(str(pid) for pid in cluster.pids())
-    _print(f"Stop it with:\n  kill {pids}; rm -r {shlex.quote(str(cluster.directory))}")
+    _print_and_flush(f"Stop it with:\n  kill {pids}; rm -r {shlex.quote(str(cluster.directory))}")
 
 
-def _print(text: str) -> None:
+def _print_and_flush(text: str) -> None:
     print(text, flush=True)

@@ -1,4 +1,8 @@
-"""Chooses the address of a new node from the kernel's tables. Sends no packet."""
+"""Chooses the gossip address of a new node from the kernel's address and routing tables.
+
+No packet is sent. The module also words the hints that `shoal init` shows if the seeds in a join token seem
+unreachable.
+"""
 
 from __future__ import annotations
 
@@ -16,10 +20,10 @@ from ...net.address_choice import address_with_port, choose_local_host
 from ...net.advertise import choose_advertised_address, routable_local_addresses
 from ...net.interfaces import LocalAddress, local_addresses, source_address_for
 
-# VirtualBox and QEMU give every virtual machine this address, behind a NAT of its own.
-_PRIVATE_NAT = "10.0.2.15"
-# Beginnings of the interfaces that lead only to this machine's own containers and virtual machines.
-_INNER = ("docker", "br-", "virbr", "podman", "cni", "lxcbr", "lxdbr")
+# VirtualBox and QEMU give every virtual machine this same address, each behind a separate NAT.
+_VM_NAT_ADDRESS = "10.0.2.15"
+# Network interfaces whose names have these prefixes lead only to containers and virtual machines on this host.
+_HOST_ONLY_INTERFACE_PREFIXES = ("docker", "br-", "virbr", "podman", "cni", "lxcbr", "lxdbr")
 
 
 def chosen_bind(seeds: Sequence[Address], port: int | None = None) -> str:
@@ -34,11 +38,13 @@ def chosen_bind(seeds: Sequence[Address], port: int | None = None) -> str:
     try:
         (host, _), _ = choose_advertised_address(None, ("::", GOSSIP_PORT), seeds)
     except NoRoute:
-        stable = dict.fromkeys(map(_stable, routable_local_addresses(v6=True)))
-        host = _only_address(routable_local_addresses(v6=False) or list(stable) or _self_assigned())
-    host = _stable(host)
-    if not seeds and host == _PRIVATE_NAT and (others := other_addresses(host)):
-        host = _only_address([str(address.host) for address in others])
+        stable = dict.fromkeys(map(_to_stable_address, routable_local_addresses(v6=True)))
+        host = _require_single_address(
+            routable_local_addresses(v6=False) or list(stable) or _list_link_local_addresses()
+        )
+    host = _to_stable_address(host)
+    if not seeds and host == _VM_NAT_ADDRESS and (others := other_addresses(host)):
+        host = _require_single_address([str(address.host) for address in others])
     for address in local_addresses() if is_non_loopback_ip(host) else ():
         rule = OwnAddress(network=address.network, port=port)
         if str(address.host) == host and address.network is not None and choose_local_host(rule).host == host:
@@ -53,8 +59,11 @@ def fallback_for(bind: str) -> str:
     return next((str(each.network or each.interface) for each in own), "")
 
 
-def _stable(host: str) -> str:
-    """Replaces a temporary IPv6 address, which routes prefer but which expires, by the stable one of its network."""
+def _to_stable_address(host: str) -> str:
+    """Returns the stable address in the same network if `host` is a temporary IPv6 address, and otherwise `host`.
+
+    The kernel prefers temporary addresses as the source of a route, but they expire.
+    """
     for address in local_addresses():
         if str(address.host) == host and address.host.version == 6 and address.is_secondary and address.network:
             return choose_local_host(OwnAddress(network=address.network)).host
@@ -65,7 +74,7 @@ def bind_on_route(gossip: GossipConfig, seeds: Sequence[Address]) -> str | None:
     """Returns another `gossip.bind` if the routes to the seeds all avoid the present one, as after a move to a VPN."""
     own = routable_local_addresses(v6=True)
     others = [seed for seed in seeds if seed[0] not in own and is_non_loopback_ip(seed[0])]
-    sources = {_stable(source) for host, _ in others if (source := source_address_for(host))}
+    sources = {_to_stable_address(source) for host, _ in others if (source := source_address_for(host))}
     if gossip.advertise is not None or not sources:
         return None
     with contextlib.suppress(AddressUnusable):  # its network is gone
@@ -75,15 +84,24 @@ def bind_on_route(gossip: GossipConfig, seeds: Sequence[Address]) -> str | None:
     return chosen_bind(others, None if port == GOSSIP_PORT else port)
 
 
-def _self_assigned() -> list[str]:
-    """Returns the addresses in 169.254/16, which are all that two machines on one cable may have."""
-    return [str(each.host) for each in local_addresses() if each.host.version == 4 and each.host.is_link_local]
+def _list_link_local_addresses() -> list[str]:
+    """Returns this machine's link-local IPv4 addresses (169.254/16).
+
+    Two machines that are connected directly by a cable may have no other addresses.
+    """
+    return [
+        str(address.host) for address in local_addresses() if address.host.version == 4 and address.host.is_link_local
+    ]
 
 
 def other_addresses(host: str) -> list[LocalAddress]:
-    """Returns the IPv4 addresses besides `host` at which other machines may reach this one."""
+    """Returns this machine's IPv4 addresses, except `host`, that other machines may be able to reach."""
     usable = set(routable_local_addresses(v6=False)) - {host}
-    return [each for each in local_addresses() if str(each.host) in usable and not each.interface.startswith(_INNER)]
+    return [
+        address
+        for address in local_addresses()
+        if str(address.host) in usable and not address.interface.startswith(_HOST_ONLY_INTERFACE_PREFIXES)
+    ]
 
 
 def same_address_hint(seeds: Sequence[Address], own_port: int) -> str | None:
@@ -102,7 +120,7 @@ def same_address_hint(seeds: Sequence[Address], own_port: int) -> str | None:
 
 def other_network_hint(seeds: Sequence[Address]) -> str | None:
     """Says what to do if the token's addresses lie in no network of this machine; None if one does, or is a name."""
-    cables = [each for each in local_addresses() if str(each.host) in _self_assigned()]
+    cables = [each for each in local_addresses() if str(each.host) in _list_link_local_addresses()]
     networks = [each.network for each in (*other_addresses(""), *cables) if each.network is not None]
     try:
         hosts = [ipaddress.ip_address(host) for host, _ in seeds]
@@ -117,7 +135,8 @@ def other_network_hint(seeds: Sequence[Address]) -> str | None:
     )
 
 
-def _only_address(hosts: Sequence[str]) -> str:
+def _require_single_address(hosts: Sequence[str]) -> str:
+    """Returns the only item of `hosts`. Raises UsageError, with advice on `--bind`, if there are none or several."""
     if not hosts:
         hint = "connect the network; for a cluster on this machine alone, add --bind 127.0.0.1"
         raise UsageError("this machine has no address that other machines can reach", hint=hint)
@@ -130,10 +149,16 @@ def _only_address(hosts: Sequence[str]) -> str:
 
 
 def bound_address(gossip: GossipConfig) -> Address:
-    """Returns the address that an agent would bind now. Raises AddressUnusable."""
+    """Returns the gossip address that an agent with this configuration would bind if it started now.
+
+    Raises AddressUnusable if `gossip.bind` matches no usable address of this machine.
+    """
     return address_with_port(choose_local_host(gossip.bind), gossip.bind, GOSSIP_PORT)
 
 
 def announced_address(gossip: GossipConfig) -> Address:
-    """Returns the address that an agent would announce now. Raises BadConfiguration."""
+    """Returns the address that an agent with this configuration would advertise to other nodes.
+
+    Raises BadConfiguration if no address can be chosen.
+    """
     return choose_advertised_address(gossip.advertise, bound_address(gossip), gossip.seeds)[0]

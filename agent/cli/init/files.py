@@ -1,7 +1,8 @@
-"""The files of a node as `shoal init` finds them, and the ones that it writes.
+"""Reads a node's existing configuration and key files, and writes the files that `shoal init` changes.
 
-It writes `shoal.toml` if there is none, and otherwise `conf.d/cluster.toml`, so that nobody's comments and settings are
-lost. A file that it replaces stays beside the new one, with the ending `.old`.
+`shoal init` writes its settings to `shoal.toml` if that file is missing or contains only what `shoal init` wrote.
+Otherwise it writes `conf.d/cluster.toml`, so that the user's comments and settings are not lost. A file that is
+replaced is kept as a backup with the suffix `.old`. `plan` decides which settings to write.
 """
 
 from __future__ import annotations
@@ -29,10 +30,12 @@ from ...service.file_writing import make_directory, write_temporary_sibling
 from .checks import acting_as_service, check_writable
 from .places import Places, service_account
 
-_OWN_FILE = "conf.d/cluster.toml"
-_HEAD = "# Written by shoal init. shoal config example lists all settings; shoal config check tests your changes.\n"
-# The settings that `shoal init` may write, in the order of the file.
-_WRITTEN = (
+_DROP_IN_FILE = "conf.d/cluster.toml"
+_FILE_HEADER = (
+    "# Written by shoal init. shoal config example lists all settings; shoal config check tests your changes.\n"
+)
+# `shoal init` may write these settings. They appear in the configuration file in this order.
+_INIT_SETTINGS = (
     "node.name", "node.state_dir", "gossip.cluster", "gossip.bind", "gossip.seeds", "gossip.key_file", "api.socket",
     "api.metrics",
 )  # fmt: skip
@@ -40,29 +43,35 @@ _WRITTEN = (
 
 @attrs.frozen
 class NodeFiles:
-    """The configuration in `places`, unchecked: it may be one that lacks only the key that `init` brings."""
+    """A node's configuration files as they are on disk, with methods to read its keys and to write changes.
+
+    The settings are not validated, because they may be invalid only for lack of the key file that `shoal init` is about
+    to write.
+    """
 
     places: Places
     by_file: Mapping[Path, tuple[RawSetting, ...]]
 
     @classmethod
     def read(cls, places: Places) -> NodeFiles:
-        """Raises BadConfiguration if a file is not TOML."""
+        """Reads the files in the configuration directory, if it exists. Raises BadConfiguration for invalid TOML."""
         files = find_config_files(str(places.config)) if os.path.lexists(places.config) else ()
         return cls(places, {file: tuple(read_file_settings(file, (*SETTINGS, *FREE_FORM_SECTIONS))) for file in files})
 
     @property
     def given(self) -> dict[str, RawSetting]:
-        """The value in effect for each `section.key`."""
+        """The effective value of each setting in the files, by `section.key`. Later files override earlier files."""
         return {_name(item): item for items in self.by_file.values() for item in items}
 
     def _path(self, name: str) -> Path | None:
+        """Returns the value of the named setting as a path, or None if the value is missing, empty or not a string."""
         value = self.given[name].value if name in self.given else None
         return Path(value) if isinstance(value, str) and value else None
 
     @property
     def state(self) -> Path:
-        # The unit of the service sets the state directory by a variable, which outranks the files.
+        # For the systemd service, ignore `node.state_dir` in the files, because the unit overrides it with an
+        # environment variable.
         return self.places.state if self.places.is_service else self._path("node.state_dir") or self.places.state
 
     @property
@@ -72,17 +81,17 @@ class NodeFiles:
     @property
     def target(self) -> Path:
         """The configuration file to write."""
-        main, own = self.places.config / MAIN_FILE, self.places.config / _OWN_FILE
+        main, own = self.places.config / MAIN_FILE, self.places.config / _DROP_IN_FILE
         if own in self.by_file:
             return own
         if main not in self.by_file:
             return main
-        is_plain = all(_name(item) in _WRITTEN for item in self.by_file[main])
-        return main if is_plain and main.read_bytes().startswith(_HEAD.encode()) else own
+        is_plain = all(_name(item) in _INIT_SETTINGS for item in self.by_file[main])
+        return main if is_plain and main.read_bytes().startswith(_FILE_HEADER.encode()) else own
 
-    def has_written(self, name: str) -> bool:
-        """Returns True if the value in effect stands in the file that `shoal init` writes."""
-        return self.given.get(name) in self.by_file.get(self.target, ())
+    def has_written(self, setting_name: str) -> bool:
+        """Returns True if the effective value of the named setting comes from the file that `shoal init` writes."""
+        return self.given.get(setting_name) in self.by_file.get(self.target, ())
 
     def overriding(self, name: str) -> RawSetting | None:
         """Returns the value of a setting in a file that is read after `target`."""
@@ -112,9 +121,9 @@ class NodeFiles:
         order = dict.fromkeys((*stored.document.ids, *map(key_id, in_file), *known))
         return [known[name] for name in order if name in known and name not in stored.removed]
 
-    def check_writable(self, state: Path) -> None:
-        """Raises NoPermission if `write` could not create its files."""
-        for directory in (self.target.parent, self.key_file.parent, state):
+    def check_writable(self, state_dir: Path) -> None:
+        """Raises NoPermission unless this user can write the configuration file, key file and state directory."""
+        for directory in (self.target.parent, self.key_file.parent, state_dir):
             try:
                 check_writable(directory)
             except OSError as error:
@@ -133,7 +142,7 @@ class NodeFiles:
         if key is not None:
             # The agent would keep the stored keys beside the new one, and so connect the old cluster with the new.
             for name in (KEYS_FILE, PEERS_FILE):
-                yield from _set_aside(state / f"{name}.json")
+                yield from _rename_to_backup(state / f"{name}.json")
             reader = None if self.key_file == self.places.credential else owner
             yield from _write(self.key_file, f"{key_text(key)}\n", 0o600, reader)
         if settings:
@@ -144,48 +153,61 @@ class NodeFiles:
 
 
 def give_key_to_service(places: Places) -> None:
-    """Lets the service read the key of a `shoal init` that ran before the service was installed."""
+    """Makes the user of the systemd service the owner of the cluster key file that `shoal init` has written.
+
+    This is needed if `shoal init` ran before the service was installed. A key file at any other path is left alone.
+    """
     with contextlib.suppress(BadConfiguration, FileNotFoundError):
         key_file, owner = places.config / CREDENTIAL_NAME, service_account()
-        given = NodeFiles.read(places).given.get("gossip.key_file")
-        if owner is not None and given is not None and given.value == str(key_file):
+        key_file_setting = NodeFiles.read(places).given.get("gossip.key_file")
+        if owner is not None and key_file_setting is not None and key_file_setting.value == str(key_file):
             os.chown(key_file, *owner, follow_symlinks=False)
 
 
-def _name(item: RawSetting) -> str:
-    return f"{item.section}.{item.key}"
+def _name(setting: RawSetting) -> str:
+    return f"{setting.section}.{setting.key}"
 
 
-def _stored_keys(state: Path) -> StoredKeys:
-    """Reads the stored keys without the lock of the state directory, which a running agent holds."""
+def _stored_keys(state_dir: Path) -> StoredKeys:
+    """Returns the cluster keys that the agent has saved in its state directory, or no keys if they are unreadable.
+
+    The state directory is not locked, because a running agent holds that lock.
+    """
     with contextlib.suppress(OSError, ValueError, LookupError, TypeError, KeyRefused, ValueRefused):
-        return StoredKeys.from_plain(json.loads((state / f"{KEYS_FILE}.json").read_bytes())["value"])
+        return StoredKeys.from_plain(json.loads((state_dir / f"{KEYS_FILE}.json").read_bytes())["value"])
     return StoredKeys()
 
 
-def _toml(settings: Mapping[str, object], fallback: str) -> str:
+def _toml(settings: Mapping[str, object], bind_fallback: str) -> str:
+    """Returns the contents of a configuration file with these settings, which are keyed by `section.key`.
+
+    A non-empty `bind_fallback` is written as a comment below `gossip.bind`, where the agent reads it.
+    """
     tables: dict[str, str] = {}
-    for name in dict.fromkeys((*_WRITTEN, *settings)):
+    for name in dict.fromkeys((*_INIT_SETTINGS, *settings)):
         if name in settings:
             section, _, key = name.partition(".")
-            # For these values JSON is TOML, unless it escapes a character as a surrogate pair.
+            # Format the value as JSON, which is valid TOML for these settings. Turn off ASCII escaping, because TOML
+            # rejects escaped surrogate pairs.
             value = json.dumps(settings[name], ensure_ascii=False)
             tables[section] = tables.get(section, f"\n[{section}]\n") + f"{key} = {value}\n"
-            if name == "gossip.bind" and fallback:
-                tables[section] += f"{FALLBACK_LINE.format(settings[name])}{fallback}\n"
-    return _HEAD + "".join(tables.values())
+            if name == "gossip.bind" and bind_fallback:
+                tables[section] += f"{FALLBACK_LINE.format(settings[name])}{bind_fallback}\n"
+    return _FILE_HEADER + "".join(tables.values())
 
 
 def _write(path: Path, text: str, mode: int, owner: tuple[int, int] | None = None) -> Iterator[str]:
-    draft = write_temporary_sibling(path, text, mode, owner)
-    replaced = [*_set_aside(path)]
-    draft.replace(path)
-    yield from (*replaced, f"written    {path}")
+    """Writes a file, and keeps any previous file as a backup. Yields a message for the user about each of the two."""
+    temporary_path = write_temporary_sibling(path, text, mode, owner)
+    backup_messages = [*_rename_to_backup(path)]
+    temporary_path.replace(path)
+    yield from (*backup_messages, f"written    {path}")
 
 
-def _set_aside(path: Path) -> Iterator[str]:
+def _rename_to_backup(path: Path) -> Iterator[str]:
+    """If `path` exists, renames it with the first free suffix of `.old`, `.old1`, ..., and yields a message saying so."""
     if os.path.lexists(path):
-        names = (path.with_name(f"{path.name}.old{number or ''}") for number in itertools.count())
-        aside = next(name for name in names if not os.path.lexists(name))
-        path.rename(aside)
-        yield f"kept       {aside}"
+        backup_paths = (path.with_name(f"{path.name}.old{number or ''}") for number in itertools.count())
+        backup_path = next(name for name in backup_paths if not os.path.lexists(name))
+        path.rename(backup_path)
+        yield f"kept       {backup_path}"

@@ -1,4 +1,7 @@
-"""Makes the invitation to the cluster of this node: from its files, and from its agent if that runs."""
+"""Collects what `shoal invite` puts into a join token: the cluster's name, key and seed addresses.
+
+The data comes from the running agent if there is one, and otherwise from the node's files. `token` encodes it.
+"""
 
 from __future__ import annotations
 
@@ -20,8 +23,8 @@ from .address import announced_address
 from .files import NodeFiles
 from .token import Invitation
 
-# Limit of seeds in a token. With more than one, the token still works while a node is down.
-_SEEDS = 3
+# Maximum number of seed addresses in a join token. With several seeds, the token still works while one node is down.
+_MAX_TOKEN_SEEDS = 3
 
 
 def invitation_of(
@@ -50,8 +53,8 @@ def invitation_of(
             raise Refused(f"a token cannot name the nodes of this cluster: {error}", hint=hint) from None
         key = in_use
         if expires_s is not None:
-            key = _new_voucher(socket or config.api.socket, expires_s, uses)
-        return Invitation(key=key, cluster=status["cluster"], seeds=tuple(seeds[:_SEEDS]))
+            key = _request_invitation_voucher(socket or config.api.socket, expires_s, uses)
+        return Invitation(key=key, cluster=status["cluster"], seeds=tuple(seeds[:_MAX_TOKEN_SEEDS]))
     if not keys:
         raise Refused(
             f"this node has no key to share: there is no {files.key_file}",
@@ -70,7 +73,8 @@ def invitation_of(
     return Invitation(key=keys[0], cluster=config.gossip.cluster, seeds=configured_seeds(config))
 
 
-def _new_voucher(socket: str, expires_s: float, uses: int | None) -> InvitationVoucher:
+def _request_invitation_voucher(socket: str, expires_s: float, uses: int | None) -> InvitationVoucher:
+    """Asks the running agent for a voucher: an expiring secret that a new machine exchanges for the cluster key."""
     try:
         with Client(socket or None) as client:
             voucher = client.keys_invite(math.ceil(expires_s), uses=uses)
@@ -81,13 +85,17 @@ def _new_voucher(socket: str, expires_s: float, uses: int | None) -> InvitationV
 
 
 def configured_seeds(config: Config) -> tuple[Address, ...]:
-    """Returns this node's address and its own seeds, without those that are lists of seeds."""
-    named = (given for given in config.gossip.seeds if isinstance(given, tuple))
-    return tuple(dict.fromkeys((announced_address(config.gossip), *named)))[:_SEEDS]
+    """Returns the seed addresses for a join token: this node's own address, followed by its configured seeds.
+
+    Entries of `gossip.seeds` that stand for a list of addresses, such as seed files, are left out. The result is cut to
+    the number of seeds that a token may hold.
+    """
+    seed_addresses = (seed for seed in config.gossip.seeds if isinstance(seed, tuple))
+    return tuple(dict.fromkeys((announced_address(config.gossip), *seed_addresses)))[:_MAX_TOKEN_SEEDS]
 
 
 def _ask(socket: str) -> tuple[Answer, list[Answer]]:
-    """Returns the agent's status and the nodes that are alive; nothing if no agent runs."""
+    """Returns the agent's status and the cluster members that are alive. Both are empty if no agent is running."""
     with contextlib.suppress(Unreachable), Client(socket or None) as client:
         return client.call("status"), client.call("members", {"states": ["alive"], "labels": False})["nodes"]
     return {}, []

@@ -1,4 +1,8 @@
-"""Decides what `shoal init` writes, and refuses before anything is written."""
+"""Decides which settings and which cluster key `shoal init` will write.
+
+Conflicts with the existing files, and invalid settings, are detected here, before anything is written. `files` then
+does the writing.
+"""
 
 from __future__ import annotations
 
@@ -21,19 +25,22 @@ from .checks import check_seeds_reachable, check_state_directory
 from .files import NodeFiles
 from .token import Invitation
 
-_FORCE = "add --force to replace it; the old file is kept with the ending .old"
+_FORCE_HINT = "add --force to replace it; the old file is kept with the ending .old"
 
 
 @attrs.frozen(kw_only=True)
 class Plan:
-    """The resulting configuration, the settings that change, and the key. `is_new_key`: it must be written."""
+    """The changes that `shoal init` will make to a node's files, and the configuration that results."""
 
     config: Config
     changes: Mapping[str, object]
+    """The settings that must be written, by `section.key`."""
     key: bytes | InvitationVoucher = attrs.field(repr=False)
+    """The cluster key, or a voucher that must first be exchanged for the key at the inviting node."""
     is_new_key: bool
+    """True if this machine does not have the cluster key yet, so that the key file must be written."""
     fallback: str
-    """The fallback of `gossip.bind`, if that is among the changes."""
+    """The network or interface that the agent uses if the new `gossip.bind` address disappears, or "" for none."""
 
     @property
     def state(self) -> Path:
@@ -56,13 +63,17 @@ def plan_for(files: NodeFiles, invitation: Invitation | None, flags: Mapping[str
     if files.places.config.is_file():
         raise UsageError(f"--config: expected a directory, got the file {files.places.config}")
     key = secrets.token_bytes(KEY_BYTES) if invitation is None else invitation.key
-    is_new_key = not _has_key(files, key, force=force)
+    is_new_key = not _has_cluster_key(files, key, force=force)
     if is_new_key and not force:
-        _refuse_other_key(files)
-    wanted = {**_defaults(files, invitation, flags), **_of_cluster(files, invitation, is_new_key=is_new_key), **flags}
+        _refuse_if_already_in_cluster(files)
+    wanted = {
+        **_defaults_for_missing_settings(files, invitation, flags),
+        **_cluster_settings_from_invitation(files, invitation, is_new_key=is_new_key),
+        **flags,
+    }
     given = files.given
     if force and invitation is not None and "gossip.bind" not in flags and files.has_written("gossip.bind"):
-        gossip = _built(files, wanted).gossip
+        gossip = _build_config_with_changes(files, wanted).gossip
         if (bind := bind_on_route(gossip, invitation.seeds)) is not None:
             wanted |= {"gossip.bind": bind, "gossip.seeds": [*map(address_text, invitation.seeds)]}
     changes = {name: value for name, value in wanted.items() if name not in given or given[name].value != value}
@@ -76,13 +87,23 @@ def plan_for(files: NodeFiles, invitation: Invitation | None, flags: Mapping[str
         if (later := files.overriding(name)) is not None:
             raise Refused(f"{later.location} sets {name}, and would override shoal init", hint="remove that line")
         if not force and name in given and given[name].value not in ("", []):
-            raise Refused(f"{given[name].location} already sets {name} to another value", hint=_FORCE)
+            raise Refused(f"{given[name].location} already sets {name} to another value", hint=_FORCE_HINT)
     if changes and not force and files.target in files.by_file:
-        raise Refused(f"{files.target} exists already, and lacks {', '.join(changes)}", hint=_FORCE)
-    return Plan(config=_checked(files, changes), changes=changes, key=key, is_new_key=is_new_key, fallback=fallback)
+        raise Refused(f"{files.target} exists already, and lacks {', '.join(changes)}", hint=_FORCE_HINT)
+    return Plan(
+        config=_build_and_check_config(files, changes),
+        changes=changes,
+        key=key,
+        is_new_key=is_new_key,
+        fallback=fallback,
+    )
 
 
-def _has_key(files: NodeFiles, key: bytes | InvitationVoucher, *, force: bool) -> bool:
+def _has_cluster_key(files: NodeFiles, key: bytes | InvitationVoucher, *, force: bool) -> bool:
+    """Returns True if this machine already has the cluster key `key`, or the key that the voucher `key` is for.
+
+    An invalid key file raises BadConfiguration. With `force`, such a file counts as having no key.
+    """
     try:
         keys = files.keys(files.state) if os.path.lexists(files.key_file) else []
     except BadConfiguration:
@@ -94,7 +115,8 @@ def _has_key(files: NodeFiles, key: bytes | InvitationVoucher, *, force: bool) -
     return key in keys
 
 
-def _refuse_other_key(files: NodeFiles) -> None:
+def _refuse_if_already_in_cluster(files: NodeFiles) -> None:
+    """Raises Refused if this machine has a key file or stored keys, and therefore already belongs to a cluster."""
     for path in (files.key_file, files.state / "keys.json"):
         if os.path.lexists(path):
             raise Refused(
@@ -104,18 +126,22 @@ def _refuse_other_key(files: NodeFiles) -> None:
             )
 
 
-def _defaults(files: NodeFiles, invitation: Invitation | None, flags: Mapping[str, str]) -> dict[str, object]:
-    """Returns the settings that a node needs, as far as neither a file nor a flag has them."""
-    have = {name for name, item in files.given.items() if item.value != ""} | flags.keys()
+def _defaults_for_missing_settings(
+    files: NodeFiles, invitation: Invitation | None, flags: Mapping[str, str]
+) -> dict[str, object]:
+    """Returns defaults for the state directory, key file and bind address, unless a file or a flag sets them."""
+    already_set = {name for name, item in files.given.items() if item.value != ""} | flags.keys()
     defaults: dict[str, object] = {"node.state_dir": str(files.state), "gossip.key_file": str(files.key_file)}
     if files.key_file == files.places.credential:
         del defaults["gossip.key_file"]
-    if "gossip.bind" not in have:
+    if "gossip.bind" not in already_set:
         defaults["gossip.bind"] = chosen_bind(() if invitation is None else invitation.seeds)
-    return {name: value for name, value in defaults.items() if name not in have}
+    return {name: value for name, value in defaults.items() if name not in already_set}
 
 
-def _of_cluster(files: NodeFiles, invitation: Invitation | None, *, is_new_key: bool) -> dict[str, object]:
+def _cluster_settings_from_invitation(
+    files: NodeFiles, invitation: Invitation | None, *, is_new_key: bool
+) -> dict[str, object]:
     given = files.given
     if invitation is None:
         return {"gossip.seeds": []} if "gossip.seeds" in given else {}
@@ -127,7 +153,8 @@ def _of_cluster(files: NodeFiles, invitation: Invitation | None, *, is_new_key: 
     return settings
 
 
-def _built(files: NodeFiles, changes: Mapping[str, object]) -> Config:
+def _build_config_with_changes(files: NodeFiles, changes: Mapping[str, object]) -> Config:
+    """Builds the configuration that would result from applying `changes` to the node's existing files."""
     items = [item for items in files.by_file.values() for item in items if f"{item.section}.{item.key}" not in changes]
     implied = {"node.state_dir": str(files.state), "gossip.key_file": str(files.key_file)}
     for name, value in {**implied, **changes}.items():
@@ -136,8 +163,9 @@ def _built(files: NodeFiles, changes: Mapping[str, object]) -> Config:
     return build_config(items)
 
 
-def _checked(files: NodeFiles, changes: Mapping[str, object]) -> Config:
-    config = _built(files, changes)
+def _build_and_check_config(files: NodeFiles, changes: Mapping[str, object]) -> Config:
+    """Builds the configuration that results from `changes`, and raises an error if it cannot work on this machine."""
+    config = _build_config_with_changes(files, changes)
     bind = config.gossip.bind
     if (bind[1] if isinstance(bind, tuple) else bind.port) == 0:
         raise UsageError("gossip.bind: expected a fixed port, got 0: other machines could not find this node again")

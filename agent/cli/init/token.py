@@ -1,7 +1,11 @@
-"""The token with which a machine joins: key or voucher, cluster name and seeds in one word, with a checksum.
+"""Encodes and decodes the join token, which `shoal invite` prints and `shoal init --join` reads.
 
-It has only letters, digits and an underscore, so that no shell needs quotes and a double click selects all of it. The
-token is a secret, so no message may repeat it.
+A token is a prefix followed by base32 text that holds the cluster key, the cluster's name, seed addresses and a
+checksum. An expiring token holds a voucher instead of the key: a secret that the new machine exchanges for the key at
+the inviting node.
+
+A token consists only of letters, digits and an underscore, so that no shell needs quotes and a double click selects all
+of it. The token is a secret, so error messages must never quote it.
 """
 
 from __future__ import annotations
@@ -25,11 +29,11 @@ PREFIX = "shoal1_"
 _EXPIRING_PREFIX = "shoal2_"
 PREFIXES: str = f"{PREFIX} or {_EXPIRING_PREFIX}"
 _CHECKSUM_BYTES = 4
-# Limit of the lines into which a mail program or terminal may have broken a token.
-_PIECES = 32
-_ANY_VERSION = re.compile(TOKEN_PREFIX)
+# A mail program or terminal may have wrapped a token. At most this many pieces are joined again.
+_MAX_TOKEN_PIECES = 32
+_ANY_VERSION_PREFIX = re.compile(TOKEN_PREFIX)
 _TOKEN = re.compile(rf"({PREFIX}|{_EXPIRING_PREFIX})([a-z2-7\s]*)")
-_AGAIN = "run shoal invite on a node of the cluster, and copy the whole command that it prints"
+_INVITE_AGAIN_HINT = "run shoal invite on a node of the cluster, and copy the whole command that it prints"
 
 
 @attrs.frozen(kw_only=True)
@@ -37,12 +41,13 @@ class Invitation:
     """Everything that a machine needs to join a cluster."""
 
     key: bytes | InvitationVoucher = attrs.field(repr=False)
-    """The cluster key, or a voucher for which the first seed hands out the key."""
+    """The cluster key, or a voucher that the new machine presents to the first seed node to obtain the key."""
     cluster: str
     seeds: tuple[Address, ...]
 
     @property
     def token(self) -> str:
+        """The invitation encoded as a join token, which `shoal init --join` accepts."""
         body = bytes(self.key) + "\n".join((self.cluster, *map(address_text, self.seeds))).encode()
         if isinstance(self.key, InvitationVoucher):
             return _encoded(_EXPIRING_PREFIX, body)
@@ -50,7 +55,7 @@ class Invitation:
 
 
 def looks_like_token(text: str) -> bool:
-    return _ANY_VERSION.search(text.lower()) is not None
+    return _ANY_VERSION_PREFIX.search(text.lower()) is not None
 
 
 def read_token(text: str, where: str) -> Invitation:
@@ -63,14 +68,16 @@ def read_token(text: str, where: str) -> Invitation:
     if found is None:
         if looks_like_token(text):
             raise UsageError(f"the token in {where} is of a later version of shoal", hint="update shoal here")
-        raise UsageError(f"{where} holds no token; a token begins with {PREFIXES}", hint=_AGAIN)
-    for letters in itertools.accumulate(found[2].split()[:_PIECES]):
-        if (invitation := _decoded(found[1], letters)) is not None:
+        raise UsageError(f"{where} holds no token; a token begins with {PREFIXES}", hint=_INVITE_AGAIN_HINT)
+    for letters in itertools.accumulate(found[2].split()[:_MAX_TOKEN_PIECES]):
+        if (invitation := _decode_token(found[1], letters)) is not None:
             return invitation
-    raise UsageError(f"the token in {where} is incomplete or mistyped: its checksum does not match", hint=_AGAIN)
+    raise UsageError(
+        f"the token in {where} is incomplete or mistyped: its checksum does not match", hint=_INVITE_AGAIN_HINT
+    )
 
 
-def _decoded(prefix: str, letters: str) -> Invitation | None:
+def _decode_token(prefix: str, letters: str) -> Invitation | None:
     key_end = VOUCHER_BYTES if prefix == _EXPIRING_PREFIX else KEY_BYTES
     try:
         body = base64.b32decode(letters + "=" * (-len(letters) % 8), casefold=True)[:-_CHECKSUM_BYTES]
@@ -89,9 +96,11 @@ def _decoded(prefix: str, letters: str) -> Invitation | None:
 
 
 def _encoded(prefix: str, body: bytes) -> str:
+    """Returns the text of a join token: the prefix, followed by `body` and its checksum in lower-case base32."""
     checksum = _checksum(body)
     if prefix == _EXPIRING_PREFIX:
-        # This checksum covers the prefix, so that a typo cannot turn one kind of token into the other.
+        # Include the prefix in the checksum, so that a typo in the prefix cannot turn an expiring token into a
+        # permanent token, or the reverse.
         checksum = _checksum(prefix.encode() + body)
     return prefix + base64.b32encode(body + checksum).decode().rstrip("=").lower()
 

@@ -1,7 +1,8 @@
-"""The public functions `install` and `uninstall`. They turn keywords into a command line, and run it in a child.
+"""The public Python functions `install` and `uninstall`.
 
-Python and the shell therefore install exactly the same command. Installing is not a keyword of `supervise` and similar
-methods, because those methods act only for the duration of a `with` block.
+They convert their keyword arguments to a `shoal` command line, and run that command in a child process. Python and the
+shell therefore install exactly the same command. Installing is not a keyword of `supervise` and similar methods,
+because those methods act only for the duration of a `with` block.
 """
 
 from __future__ import annotations
@@ -28,13 +29,16 @@ from ..parser import REPEATABLE
 
 ServiceKind = Literal["supervise", "proxy", "publish"]
 
-# The other flags have the name of their keyword.
+# These command-line flags correspond to a Python keyword with a different name. Every other keyword is named after its
+# flag.
 _KEYWORDS = {"--on": "node", "--resource": "resources", "--socket": "socket_path"}
-_NO_KEYWORDS = ("--install", "--uninstall", "--help", "--output")
+_FLAGS_WITHOUT_KEYWORD = ("--install", "--uninstall", "--help", "--output")
 _ONLY_IN_PYTHON = ("start", "labels", "version")
-# Lines of the output that an error repeats: enough for its cause, with the end of a worker's log.
+# An exception quotes this many of the child process's last output lines. That is enough for the cause of the failure,
+# including the end of a worker's log.
 _TAIL_LINES = 30
-# Limit in seconds for the child's end after SIGINT, which it ignores if this program does.
+# Time between SIGINT and SIGKILL when the child process is stopped. SIGKILL may be needed because the child ignores
+# SIGINT if the calling program does.
 _END_SECONDS = 3.0
 
 
@@ -87,8 +91,10 @@ def uninstall(
 ) -> None:
     """Removes an installed service from this machine, as `--uninstall` does. `count=0` also stops its workers.
 
+    `report` is called with each progress message. By default, the messages go to stderr.
+
     Raises:
-        NoMatch: no such unit is installed.
+        NoMatch: no service of this kind and name is installed.
     """
     if count:
         raise BadArgument(f"argument count: expected 0, which ends the workers, got {count!r}", path="count")
@@ -112,22 +118,23 @@ def command_line(kind: str, names: Sequence[str], action: str, options: Mapping[
     if "requirement" in given:
         given["require"] = requests.requirement_text(given.pop("requirement"))
     command = parse_job_options(given.pop("command", ())).command if kind == "supervise" else ()
-    rules = _rule_flags(given.pop("options", None)) if kind == "supervise" else ()
-    return [*words, *_flags(kind, given), *rules, *(["--", *command] if command else [])]
+    rules = _placement_rules_to_flags(given.pop("options", None)) if kind == "supervise" else ()
+    return [*words, *_keywords_to_flags(kind, given), *rules, *(["--", *command] if command else [])]
 
 
-def _rule_flags(options: object) -> list[str]:
+def _placement_rules_to_flags(options: object) -> list[str]:
+    """Validates the placement rules in `options`, and converts them to flags of `shoal supervise`."""
     rules = read_rules(options)
     check_for_workers(rules)
     return [f"{rule.flag}={text}" for rule in rules_in(rules) for text in rule.form.texts(rules[rule.keyword])]
 
 
-def _flags(kind: str, given: Mapping[str, Any]) -> list[str]:
+def _keywords_to_flags(kind: str, given: Mapping[str, Any]) -> list[str]:
     actions = command_of(kind).parser(kind).options_by_word()
     flags = {
         _KEYWORDS.get(flag, flag[2:].replace("-", "_")): flag
         for flag in actions
-        if flag.startswith("--") and flag not in _NO_KEYWORDS
+        if flag.startswith("--") and flag not in _FLAGS_WITHOUT_KEYWORD
     }
     words: list[str] = []
     for keyword, value in requests.demand(given, flags).items():
@@ -145,6 +152,10 @@ def _flags(kind: str, given: Mapping[str, Any]) -> list[str]:
 
 
 def _text(value: Any, *, is_time: bool) -> str:
+    """Formats a Python value as the value of a command-line flag.
+
+    With `is_time`, a number or timedelta becomes seconds, such as "90s".
+    """
     if is_time and not isinstance(value, str):
         return str(requests.duration(value, "time")).removesuffix(".0") + "s"
     return os.fsdecode(value) if hasattr(value, "__fspath__") else str(value)
@@ -171,7 +182,7 @@ def _run(
 
     def give_up() -> None:
         is_late.set()
-        _interrupt(child)
+        _interrupt_child(child)
 
     timer = threading.Timer(seconds or 0, give_up)
     with child:
@@ -180,24 +191,27 @@ def _run(
                 timer.start()
             for data in child.stdout or ():
                 tail.append(data.decode(errors="replace").rstrip("\n"))
-                (report or _to_stderr)(tail[-1])
+                (report or _print_to_stderr)(tail[-1])
             child.wait()
         finally:
             timer.cancel()
-            _interrupt(child)
+            _interrupt_child(child)
     if child.returncode and is_late.is_set():
         raise DeadlinePassed("\n".join([f"{words[1]} is not ready after {seconds:g} s", *tail]))
     if child.returncode:
         head = f"shoal {words[0]} {words[1]} has failed with exit code {child.returncode}"
-        raise _error_of(child.returncode)("\n".join([head, *tail]))
+        raise _error_class_for_exit_code(child.returncode)("\n".join([head, *tail]))
 
 
-def _to_stderr(text: str) -> None:
+def _print_to_stderr(text: str) -> None:
     sys.stderr.write(f"{text}\n")
 
 
-def _interrupt(child: subprocess.Popen[bytes]) -> None:
-    """Ends the display as Ctrl-C does, unless it has ended. The unit runs on."""
+def _interrupt_child(child: subprocess.Popen[bytes]) -> None:
+    """Stops the child process as Ctrl-C would, and kills it if it does not exit in time.
+
+    The child only displays the progress of the installed service, so the service's systemd unit keeps running.
+    """
     child.send_signal(signal.SIGINT)
     try:
         child.wait(_END_SECONDS)
@@ -205,7 +219,7 @@ def _interrupt(child: subprocess.Popen[bytes]) -> None:
         child.kill()
 
 
-def _error_of(exit_code: int) -> type[ShoalError]:
-    """Returns the most general class with this code."""
-    kinds = (ShoalError, *ShoalError.by_kind.values())
-    return next((kind for kind in kinds if kind.exit_code == exit_code), ShoalError)
+def _error_class_for_exit_code(exit_code: int) -> type[ShoalError]:
+    """Returns the most general ShoalError class that has this exit code, or ShoalError itself if no class has it."""
+    error_classes = (ShoalError, *ShoalError.by_kind.values())
+    return next((error_class for error_class in error_classes if error_class.exit_code == exit_code), ShoalError)

@@ -1,7 +1,11 @@
-"""The commands that `--install` has stored for one systemd unit, and their JSON file format. No I/O.
+"""The commands that `--install` has stored for one systemd unit, and their JSON file format.
 
-The file must stay readable after both an upgrade and a downgrade of Shoal. So give every new field a default. Increase
-`FORMAT`, which makes earlier releases reject the file, only if they would otherwise run the command wrongly.
+This module does no I/O; `unit` reads and writes the file. A command is on trial from its installation until it first
+works.
+
+The file must stay readable after both an upgrade and a downgrade of shoal, so give every new field a default.
+Increasing `FORMAT` makes earlier releases reject the file. Do that only if they would otherwise run the command
+wrongly.
 """
 
 from __future__ import annotations
@@ -28,38 +32,43 @@ class CommandRevision(PlainValue):
     number: int
     digest: str
     count: int
+    """The number of workers that the command asks for."""
     restart: int = 0
+    """Set by `--restart`. Workers with a lower revision number are replaced, even if their command is the same."""
     needs_proof: bool = False
+    """True until a new worker has shown that this revision works. Until then, the update can be rolled back."""
 
 
 class InstalledCommand(PlainValue):
-    """One installed command, with the directory and environment in which it was installed.
-
-    `words` are the command's arguments after `shoal`. `token` is a value that is unique to each run of `--install`.
-    `groups` are the group ids of the login session that installed the command.
-    """
+    """A shoal command that `--install` has stored, with the working directory and environment to run it in."""
 
     token: str
+    """A random id that is unique to each run of `--install`."""
     words: Sequence[str]
+    """The command-line arguments after `shoal`."""
     directory: str
     variables: Mapping[str, str]
     umask: int | None = None
     limits: Mapping[str, int] | None = None
+    """The resource limits (rlimits) of the process that installed the command."""
     groups: Sequence[int] = ()
+    """The Unix group ids of the login session that installed the command."""
     revision: CommandRevision | None = None
+    """The version of a `supervise` command. None for other commands."""
     is_trial: bool = True
+    """True until the command has worked for the first time."""
 
 
 class CommandStack(PlainValue):
-    """The installed commands of one systemd unit, oldest first.
+    """The commands that are stored for one systemd unit: the current command, and earlier ones for a rollback.
 
-    The last command in `lines` is the one that runs. Until that command has proved to work, the earlier commands are
-    kept so that the unit can roll back to them. `given_up` is the highest `CommandRevision.number` of any command that
-    was rolled back.
+    The earlier commands are kept only until the current command has worked for the first time.
     """
 
     lines: Sequence[InstalledCommand] = ()
+    """The stored commands, oldest first. The unit runs the last command."""
     given_up: int = 0
+    """The highest revision number of any command that was rolled back."""
 
     @property
     def current(self) -> InstalledCommand | None:
@@ -95,11 +104,13 @@ class CommandStack(PlainValue):
         return self.replace(lines=[*earlier, command])
 
     def proven(self) -> CommandStack:
+        """Returns a new stack that contains only the current command, marked as known to work."""
         command = self.lines[-1]
         revision = command.revision and command.revision.replace(needs_proof=False)
         return self.replace(lines=[command.replace(is_trial=False, revision=revision)])
 
     def popped(self) -> CommandStack:
+        """Returns a new stack without the current command, and records that its revision was rolled back."""
         *earlier, failed = self.lines
         return CommandStack(
             lines=earlier, given_up=max(self.given_up, failed.revision.number if failed.revision else 0)
@@ -119,13 +130,13 @@ class CommandStack(PlainValue):
                 raise BadConfiguration(f"{path} is damaged: its format is no whole number", hint=hint)
             if stored["format"] > FORMAT:
                 raise BadConfiguration(f"{path} is from a later release of shoal", hint=f"upgrade, or {hint}")
-            _check_types(stored, cls, "")
+            _check_json_types(stored, cls, "")
             return cls(lines=[InstalledCommand.from_map(each) for each in stored["lines"]], given_up=stored["given_up"])
         except (ValueError, KeyError, TypeError, BadFrame) as error:
             raise BadConfiguration(f"{path} is damaged: {error}", hint=hint) from None
 
 
-def _check_types(value: Any, annotation: Any, path: str) -> None:
+def _check_json_types(value: Any, annotation: Any, path: str) -> None:
     """Raises TypeError if a JSON value does not match its type annotation.
 
     A user may have edited the stored file. Without this check, a value of the wrong type would crash the systemd unit
@@ -139,8 +150,8 @@ def _check_types(value: Any, annotation: Any, path: str) -> None:
         raise TypeError(f"{path.lstrip('.')} must be {_JSON_NAMES[expected]}")
     if origin is not None:
         for key, item in enumerate(value) if expected is list else value.items():
-            _check_types(item, get_args(annotation)[-1], f"{path}[{key}]")
+            _check_json_types(item, get_args(annotation)[-1], f"{path}[{key}]")
     elif expected is dict:
         for name, field in inspect.get_annotations(annotation, eval_str=True).items():
             if name in value:
-                _check_types(value[name], field, f"{path}.{name}")
+                _check_json_types(value[name], field, f"{path}.{name}")

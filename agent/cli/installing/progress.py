@@ -1,6 +1,7 @@
-"""Carries a unit's output and outcome to the `--install` that waits for it, as lines of JSON on a private socket.
+"""Sends the output and result of a systemd unit to the `--install` process (the installer) that waits for them.
 
-The journal has that output too, but on many machines a user may not read it.
+The messages are lines of JSON on a private Unix socket. The journal receives the same output, but on many machines
+users may not read the journal.
 """
 
 from __future__ import annotations
@@ -17,24 +18,26 @@ from typing import TextIO
 
 from .unit import runtime_directory
 
-# Limit in seconds for which a stopped installer holds up the unit, and the time between its looks at the unit.
+# Timeout for socket operations at both ends. It limits how long a suspended `--install` process can block the systemd
+# unit. It is also the interval at which `--install` checks whether the unit has exited.
 _SECONDS = 1.0
 
 
-def _path(token: str) -> str:
-    return str(runtime_directory() / f"shoal-install-{token}")
+def _progress_socket_path(install_id: str) -> str:
+    return str(runtime_directory() / f"shoal-install-{install_id}")
 
 
 @contextlib.contextmanager
 def listening(token: str) -> Generator[socket.socket]:
+    """Listens on the Unix socket to which the systemd unit reports its progress, and removes the socket afterwards."""
     with socket.socket(socket.AF_UNIX) as listener:
-        listener.bind(_path(token))
+        listener.bind(_progress_socket_path(token))
         try:
             listener.listen()
             listener.settimeout(_SECONDS)
             yield listener
         finally:
-            os.unlink(_path(token))  # noqa: PTH108
+            os.unlink(_progress_socket_path(token))  # noqa: PTH108
 
 
 def show(listener: socket.socket, has_ended: Callable[[], bool]) -> int | None:
@@ -56,12 +59,16 @@ def show(listener: socket.socket, has_ended: Callable[[], bool]) -> int | None:
 
 
 class ProgressSender:
-    """The unit's end. It does nothing once no installer listens. `was_heard`: one did at the start."""
+    """Sends output and the exit code from inside a systemd unit to the waiting `--install` process.
 
-    def __init__(self, token: str) -> None:
+    If that process is not listening, or has gone away, the messages are dropped.
+    """
+
+    def __init__(self, install_id: str) -> None:
         self._socket, self._lock = socket.socket(socket.AF_UNIX), threading.RLock()
         self._socket.settimeout(_SECONDS)
-        self.was_heard: bool = self._socket.connect_ex(_path(token)) == 0
+        self.was_heard: bool = self._socket.connect_ex(_progress_socket_path(install_id)) == 0
+        """True if an `--install` process was listening when the unit started. False at boot, for example."""
 
     def send(self, **message: object) -> None:
         with self._lock:
@@ -71,13 +78,17 @@ class ProgressSender:
                 self._socket.close()
 
     def end(self, code: int) -> None:
+        """Sends the exit code for the waiting `--install` process, and closes the connection."""
         with self._lock:
             self.send(code=code)
             self._socket.close()
 
 
 class CopiedStream(io.TextIOWrapper):
-    """A standard stream that goes to the journal line by line, and to the installer."""
+    """A wrapper for stdout or stderr that also sends all written text to the waiting `--install` process.
+
+    The wrapper is line-buffered, so that each line reaches the journal at once.
+    """
 
     def __init__(self, stream: TextIO, sender: ProgressSender, *, is_error: bool) -> None:
         super().__init__(stream.buffer, encoding="utf-8", line_buffering=True)

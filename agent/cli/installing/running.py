@@ -22,13 +22,17 @@ from .installed_command import CommandStack, InstalledCommand
 from .progress import CopiedStream, ProgressSender
 from .unit import UserUnit
 
-# Seconds for which a command outside a unit waits for an agent, which may be starting too.
-_AGENT_SECONDS = 15.0
+# Time for which a command waits for the agent, which may still be starting. Inside a systemd unit, the command retries
+# forever instead.
+_AGENT_WAIT_SECONDS = 15.0
 _POLL_SECONDS = 0.25
 
 
 class UnitRun:
-    """One run of an installed command. The command receives this object as its option `unit_run`."""
+    """One run of an installed command inside its systemd unit, through which it reports success or failure.
+
+    The command finds this object in its parsed options, as `options.unit_run`.
+    """
 
     def __init__(self, unit: UserUnit, installed: InstalledCommand) -> None:
         self._unit = unit
@@ -49,14 +53,15 @@ class UnitRun:
     def prove(self) -> None:
         """Records that the command works, and drops the earlier commands that were kept for a rollback."""
         try:
-            if stack := self._on_trial():
+            if stack := self._read_stack_if_on_trial():
                 self._unit.store(stack.proven())
-        except (OSError, ShoalError) as error:  # a full disk must not end what serves; the next start tries again
+        # Only warn, because a full disk must not stop a service that works. The next start of the unit tries again.
+        except (OSError, ShoalError) as error:
             output.warn(f"cannot record that this command works: {error}")
 
     def has_earlier_command(self) -> bool:
-        """Returns True if `fail` would roll back to an earlier command."""
-        stack = self._on_trial()
+        """Returns True if this command is still on trial, and an earlier command is stored to roll back to."""
+        stack = self._read_stack_if_on_trial()
         return stack is not None and len(stack.lines) > 1
 
     def fail(self, code: int) -> None:
@@ -64,10 +69,10 @@ class UnitRun:
 
         systemd then starts the previously installed command. If there is no such command, the unit is removed.
         """
-        stack = self._on_trial() if self.failure_is_final else None
+        stack = self._read_stack_if_on_trial() if self.failure_is_final else None
         if stack is not None and len(stack.lines) > 1:
             self._unit.store(stack.popped())
-            # Scripts look for the end of this message.
+            # Keep the wording at the end of this message, because users' scripts search for it.
             text = f"rolling back to the previous command: {self._unit.name} returns to its earlier line"
             print(f"shoal: {text}", file=sys.stderr)
         elif stack is not None:
@@ -77,7 +82,7 @@ class UnitRun:
             print(f"shoal: {self._unit.name} is uninstalled, because it never became ready", file=sys.stderr)
         self.progress.end(code)
 
-    def _on_trial(self) -> CommandStack | None:
+    def _read_stack_if_on_trial(self) -> CommandStack | None:
         """Returns the unit's stored commands if this command is on trial: installed, but not yet known to work.
 
         Returns None once this command has worked, or if another command has replaced it.
@@ -103,7 +108,7 @@ def run_installed(folder: str, main: Callable[[Sequence[str], Mapping[str, objec
             f"your systemd lacks some of your groups, such as new ones; it gets them at a reboot, or by {restart}"
         )
     try:
-        _enter(installed)
+        _apply_stored_environment(installed)
     except OSError as error:
         code = output.report(
             Refused(f"cannot enter {installed.directory}, where the command was installed: {error.strerror}")
@@ -116,7 +121,8 @@ def run_installed(folder: str, main: Callable[[Sequence[str], Mapping[str, objec
     return code if unit.is_installed else 0  # systemd would list a removed unit as failed
 
 
-def _enter(installed: InstalledCommand) -> None:
+def _apply_stored_environment(installed: InstalledCommand) -> None:
+    """Applies the stored environment, rlimits, umask and working directory of a command to this process."""
     variables = replace_login_variables(encode_variables(installed.variables), os.environb)
     os.environb.clear()
     os.environb.update(variables)
@@ -130,7 +136,8 @@ def _enter(installed: InstalledCommand) -> None:
 def serves(run: UnitRun | None) -> None:
     """Reports that the installed command works. Safe to call from any thread.
 
-    The command then stays installed, and the `--install` process that waits for this report exits.
+    The command then stays installed, and the `--install` process that waits for this report exits. Does nothing if
+    `run` is None, which means that the command is not running as an installed service.
     """
     if run is not None:
         run.prove()
@@ -142,10 +149,12 @@ def await_agent(socket_path: str | None, run: UnitRun | None = None) -> None:
 
     A user's unit cannot be ordered after a unit of the system, such as the agent's.
     """
-    until, has_told = time.monotonic() + _AGENT_SECONDS, False
+    until, has_told = time.monotonic() + _AGENT_WAIT_SECONDS, False
     while True:
         try:
-            with Client(socket_path or None, timeout=_AGENT_SECONDS) as shoal:  # anew: the default socket may change
+            with Client(
+                socket_path or None, timeout=_AGENT_WAIT_SECONDS
+            ) as shoal:  # anew: the default socket may change
                 shoal.hello()
         except Unreachable as error:
             if run is None and time.monotonic() >= until:

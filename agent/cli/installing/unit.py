@@ -1,4 +1,4 @@
-"""`UserUnit`: the files of one installed command, and the calls to the user's systemd.
+"""Manages the files of an installed service, and controls its unit through `systemctl --user`.
 
 The unit file does not contain the command, so arguments need no escaping of systemd's quotes, `%` or `$`. The command
 is stored in a folder that is named after the machine's id. With a shared home directory, the unit therefore runs only
@@ -26,22 +26,24 @@ from ...jobs.queue.process.inheritance import queue_environment
 from ...jobs.system.ssh import shoal_command_line
 from .installed_command import CommandStack
 
-# In the home. The XDG variables do not move them, because systemd has not those of a login.
-_FOLDERS, _UNITS = ".local/state/shoal/installed", ".config/systemd/user"
-_COMMANDS, _START = "lines.json", "start"
-# Seconds after which a running unit is in no loop of failing starts.
+# These paths are relative to the home directory. They ignore the XDG variables, because systemd does not have the
+# variables of a login session.
+_INSTALLED_DIRECTORY, _UNIT_DIRECTORY = ".local/state/shoal/installed", ".config/systemd/user"
+_COMMANDS_FILE, _START_SCRIPT = "lines.json", "start"
+# A unit that has been running for this long is assumed not to be in a crash loop.
 _STEADY_SECONDS = 10.0
-# systemd.unit(5): %h is the home, %m the machine's id, and %N the unit's name.
-_TEXT = f"""\
+# In this unit file, systemd expands %h to the home directory, %m to the machine id, and %N to the unit's name (see
+# systemd.unit(5)).
+_UNIT_TEMPLATE = f"""\
 # Written by shoal's --install, and removed by --uninstall.
 [Unit]
 Description=%N
 Documentation=man:shoal(1)
-ConditionPathExists=%h/{_FOLDERS}/%m/%N/{_COMMANDS}
+ConditionPathExists=%h/{_INSTALLED_DIRECTORY}/%m/%N/{_COMMANDS_FILE}
 StartLimitIntervalSec=0
 
 [Service]
-ExecStart=/bin/sh %h/{_FOLDERS}/%m/%N/{_START}
+ExecStart=/bin/sh %h/{_INSTALLED_DIRECTORY}/%m/%N/{_START_SCRIPT}
 SyslogIdentifier=%N
 Restart=always
 RestartSec=2
@@ -52,12 +54,13 @@ OOMPolicy=continue
 [Install]
 WantedBy=default.target
 """
-# For `handover`. Other units go without it, because their workers would inherit NOTIFY_SOCKET.
-_OF_PROXY = "FileDescriptorStoreMax=1\nNotifyAccess=main\n"
+# These settings let systemd keep a proxy's listening socket open across restarts. Other units omit them, because their
+# workers would inherit NOTIFY_SOCKET.
+_PROXY_UNIT_SETTINGS = "FileDescriptorStoreMax=1\nNotifyAccess=main\n"
 
 
 class UserUnit:
-    """The unit whose files on this machine are in `folder`."""
+    """The systemd user unit of one installed service. `folder` holds its stored commands and its start script."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -67,14 +70,16 @@ class UserUnit:
 
     @classmethod
     def of(cls, command: str, name: str) -> UserUnit:
-        """Raises Refused if this machine has no systemd."""
-        return cls(_machine_folder() / f"shoal-{command}-{name}")
+        """Returns the unit `shoal-COMMAND-NAME`, which need not be installed. Raises Refused if systemd is not running."""
+        return cls(_installed_services_directory() / f"shoal-{command}-{name}")
 
     @classmethod
     def all_installed(cls) -> list[UserUnit]:
-        """Returns this user's units on this machine."""
-        with contextlib.suppress(Refused, OSError, KeyError):  # no systemd, or a user without an entry in passwd
-            return [cls(path.parent) for path in sorted(_machine_folder().glob(f"*/{_COMMANDS}"))]
+        """Returns the units of all services that this user has installed on this machine."""
+        # Return no units if systemd is not running (Refused), a file is unreadable (OSError), or the user has no passwd
+        # entry (KeyError).
+        with contextlib.suppress(Refused, OSError, KeyError):
+            return [cls(path.parent) for path in sorted(_installed_services_directory().glob(f"*/{_COMMANDS_FILE}"))]
         return []
 
     @property
@@ -82,11 +87,12 @@ class UserUnit:
         return self._folder.exists()
 
     def read(self) -> CommandStack:
-        path = self._folder / _COMMANDS
+        """Returns the commands that are stored for this unit. The stack is empty if nothing is installed."""
+        path = self._folder / _COMMANDS_FILE
         return CommandStack.of_json(path.read_bytes(), str(path)) if path.exists() else CommandStack()
 
     def store(self, stack: CommandStack) -> None:
-        _write(self._folder / _COMMANDS, stack.to_json())
+        _write(self._folder / _COMMANDS_FILE, stack.to_json())
 
     def enable(self) -> None:
         # The interpreter may need these to start at all, or to find shoal. The locale decides how it reads paths.
@@ -96,11 +102,11 @@ class UserUnit:
         argv = shoal_command_line(INSTALLED_FLAG, str(self._folder))
         if sys.flags.ignore_environment:  # so that a queue which the unit starts ignores the user's PYTHONHOME too
             argv.insert(1, "-E")
-        _write(self._folder / _START, f"{exports}exec {shlex.join(argv)}\n")
-        text = _TEXT.format(more=_OF_PROXY if self.name.startswith("shoal-proxy-") else "")
-        _write(_home() / _UNITS / self._service, text, mode=0o644)
+        _write(self._folder / _START_SCRIPT, f"{exports}exec {shlex.join(argv)}\n")
+        text = _UNIT_TEMPLATE.format(more=_PROXY_UNIT_SETTINGS if self.name.startswith("shoal-proxy-") else "")
+        _write(_home() / _UNIT_DIRECTORY / self._service, text, mode=0o644)
         systemctl("enable", self._service)
-        sync_directory(str(_home() / _UNITS / "default.target.wants"))
+        sync_directory(str(_home() / _UNIT_DIRECTORY / "default.target.wants"))
 
     def restart(self) -> None:
         systemctl("restart", "--no-block", self._service)
@@ -110,24 +116,31 @@ class UserUnit:
             systemctl("stop", *([] if waits else ["--no-block"]), self._service)
 
     def runs_steadily(self) -> bool:
+        """Returns True if the unit has been running for long enough to rule out a crash loop."""
         if self._property("SubState") != "running":
             return False
         return time.monotonic() - int(self._property("ExecMainStartTimestampMonotonic")) / 1e6 > _STEADY_SECONDS
 
     def note_version(self) -> None:
-        """Notes the release that runs in this unit, for `running_version`. The note lasts until a reboot."""
+        """Records which shoal release runs in this unit, so that `shoal doctor` can report it.
+
+        The file is in the user's runtime directory, so it does not survive a reboot.
+        """
         with contextlib.suppress(OSError):
             self._version_file.write_text(__version__)
 
     def running_version(self) -> str | None:
-        """Returns None if the unit does not run, and "" for a release before 0.7."""
+        """Returns the shoal version that runs in this unit, or None if the unit is not running.
+
+        Returns "" for releases before shoal 0.7, which did not record their version.
+        """
         with contextlib.suppress(ShoalError, OSError):
             if self._property("SubState") == "running":
                 return self._version_file.read_text() if self._version_file.exists() else ""
         return None
 
     def has_ended(self) -> bool:
-        """Returns True if its last start is over, and no process runs."""
+        """Returns True if the unit's process has exited, and systemd has no start or stop job pending for the unit."""
         return not self._property("Job") and self._property("SubState") in ("dead", "failed", "auto-restart")
 
     def remove(self) -> None:
@@ -137,27 +150,30 @@ class UserUnit:
         """
         shutil.rmtree(self._folder)
         self._version_file.unlink(missing_ok=True)
-        if not any(self._folder.parents[1].glob(f"*/{self.name}/{_COMMANDS}")):
-            for folder in (f"{_UNITS}/default.target.wants", _UNITS):
+        if not any(self._folder.parents[1].glob(f"*/{self.name}/{_COMMANDS_FILE}")):
+            for folder in (f"{_UNIT_DIRECTORY}/default.target.wants", _UNIT_DIRECTORY):
                 (_home() / folder / self._service).unlink(missing_ok=True)
 
     def _property(self, name: str) -> str:
         return systemctl("show", "--value", f"--property={name}", self._service).strip()
 
 
-def systemctl(*words: str) -> str:
-    """Calls the user's systemd. Raises ShoalError."""
-    argv = ["systemctl", "--user", *words]
+def systemctl(*arguments: str) -> str:
+    """Runs `systemctl --user` with these arguments, and returns its stdout. Raises ShoalError if it fails."""
+    argv = ["systemctl", "--user", *arguments]
     variables = {name: value for name, value in os.environ.items() if name != "DBUS_SESSION_BUS_ADDRESS"}
     variables["XDG_RUNTIME_DIR"] = str(runtime_directory())
-    done = subprocess.run(argv, env=variables, capture_output=True, text=True, check=False)  # noqa: S603 - checked names
-    if done.returncode:
-        raise ShoalError(f"{shlex.join(argv)} failed: {done.stderr.strip()}")
-    return done.stdout
+    result = subprocess.run(argv, env=variables, capture_output=True, text=True, check=False)  # noqa: S603 - checked names
+    if result.returncode:
+        raise ShoalError(f"{shlex.join(argv)} failed: {result.stderr.strip()}")
+    return result.stdout
 
 
 def manager_groups() -> set[int] | None:
-    """Returns the groups that the user's systemd got at its start, and gives to its units. None if it does not run."""
+    """Returns the Unix group ids of the user's systemd instance, or None if that instance is not running.
+
+    The instance got these groups when it started, and its units inherit them.
+    """
     argv = ["systemctl", "show", "--value", "--property=MainPID", f"user@{os.getuid()}.service"]
     with contextlib.suppress(OSError, ValueError):
         pid = int(subprocess.run(argv, capture_output=True, check=False).stdout)  # noqa: S603 - this user's id
@@ -167,17 +183,23 @@ def manager_groups() -> set[int] | None:
 
 
 def runtime_directory() -> Path:
-    """Returns the one that logind makes. After sudo or su, XDG_RUNTIME_DIR is missing or another user's."""
+    """Returns the runtime directory that logind creates for this user.
+
+    XDG_RUNTIME_DIR is not used, because after sudo or su it is missing or belongs to another user.
+    """
     return Path(f"/run/user/{os.getuid()}")
 
 
-def _machine_folder() -> Path:
-    """Raises Refused if this machine has no systemd (sd_booted(3))."""
+def _installed_services_directory() -> Path:
+    """Returns the directory that holds this user's installed services for this machine.
+
+    Raises Refused if this machine does not run systemd (see sd_booted(3)).
+    """
     if not Path("/run/systemd/system").exists():
         hint = "let your own service manager run the command without --install"
         raise Refused("this machine does not run systemd, so nothing is changed", hint=hint)
     machine = Path("/etc/machine-id").read_text().strip()
-    return _home() / _FOLDERS / machine
+    return _home() / _INSTALLED_DIRECTORY / machine
 
 
 def _home() -> Path:
@@ -185,16 +207,16 @@ def _home() -> Path:
 
 
 def _write(path: Path, text: str, mode: int = 0o600) -> None:
-    """Replaces a file, so that a power cut leaves the old content or the new."""
+    """Replaces a file atomically, so that a power cut leaves either the old content or the new content."""
     make_private_directory(str(path.parent))
-    descriptor, draft = tempfile.mkstemp(dir=path.parent, prefix=".")
+    descriptor, temporary_path = tempfile.mkstemp(dir=path.parent, prefix=".")
     try:
         with open(descriptor, "wb") as file:  # noqa: PTH123 - no path
             os.fchmod(descriptor, mode)
             file.write(os.fsencode(text))
             file.flush()
             os.fsync(descriptor)
-        Path(draft).replace(path)
+        Path(temporary_path).replace(path)
     finally:
-        Path(draft).unlink(missing_ok=True)
+        Path(temporary_path).unlink(missing_ok=True)
     sync_directory(str(path.parent))
