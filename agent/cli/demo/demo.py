@@ -97,21 +97,22 @@ _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 def main(*, keep: bool = False) -> int:
-    """Runs the demo. Returns 0 when everything worked. `keep`: leave the cluster running."""
-    interrupts = Interrupts()
+    """Runs the demo, and returns its exit code. With `keep`, a successful demo leaves the cluster running."""
+    stop_signals = Interrupts()
     directory = Path(tempfile.mkdtemp(prefix="shoal-demo-"))
-    cluster = DemoCluster(directory, defer_signals=interrupts.held)
-    kept = False
+    cluster = DemoCluster(directory, defer_signals=stop_signals.held)
+    is_left_running = False
     try:
         try:
-            interrupts.begin()
+            # Allow Ctrl-C only from here on, where the cleanup below is sure to run.
+            stop_signals.begin()
             _run_demo_steps(cluster)
             if keep:
                 _print_kept_cluster_instructions(cluster)
                 cluster.detach()
-                kept = True
+                is_left_running = True
         finally:
-            interrupts.over()
+            stop_signals.over()
     except DemoFailed as failure:
         print(f"shoal demo: {failure}", file=sys.stderr)
         return ShoalError.exit_code
@@ -119,13 +120,14 @@ def main(*, keep: bool = False) -> int:
         print("\nstopping the five agents ...", file=sys.stderr)
         return INTERRUPTED
     finally:
-        interrupts.over()
-        if not kept:
+        # Repeat this call, in case a signal has interrupted the call above.
+        stop_signals.over()
+        if not is_left_running:
             try:
                 cluster.stop()
             finally:
                 shutil.rmtree(directory, ignore_errors=True)
-    if not kept:
+    if not is_left_running:
         _print_and_flush("All agents are stopped and their files removed. Next: docs/start/tutorial.md.")
     return 0
 
@@ -175,71 +177,95 @@ class Interrupts:
 
 
 def _run_demo_steps(cluster: DemoCluster) -> None:
-    _print_and_flush("Starting five agents on 127.0.0.1: one shows this machine, four simulate other hardware ...")
-    started = time.monotonic()
-    local_node = (platform.node().partition(".")[0] or "this-machine")[:63]
-    local_node = f"{local_node}-here" if local_node in HARDWARE else local_node
-    cluster.start(local_node, {"region": "us-east"}, simulated=False)
-    seed = cluster.address(local_node)
-    for name, labels in HARDWARE.items():
-        cluster.start(name, labels, simulated=True, seed=seed)
-    for name in HARDWARE:
-        cluster.address(name)
-    ready = time.monotonic()
-    _wait_until(
-        "every agent to know all five with their records", lambda: all(_knows_all_nodes(c) for c in cluster.clients())
-    )
-    _print_and_flush(
-        f"All agents were ready after {ready - started:.1f} s, and {time.monotonic() - ready:.2f} s later "
-        "every agent knew all five nodes and their hardware.\n"
-    )
+    """Starts the cluster, and then demonstrates queries, a node failure, claims, jobs and workers."""
+    local_node = _start_five_agents(cluster)
+
     _run_and_print_command(cluster, local_node, "members")
-    for question in QUESTIONS:
-        _run_and_print_command(cluster, local_node, "find", question)
+    for requirement in QUESTIONS:
+        _run_and_print_command(cluster, local_node, "find", requirement)
     _run_and_print_command(cluster, local_node, "place", *PLACE_ARGUMENTS)
     _run_and_print_command(cluster, local_node, "explain", UNSATISFIABLE_REQUIREMENT, "small-gpu")
+
     _demonstrate_node_failure(cluster, local_node)
+
     if cluster.client(local_node).show(local_node).get("gpu_count"):
         _print_and_flush("This machine has real GPUs, which the demo must not use.")
         _run_and_print_command(cluster, local_node, "cordon")
-    _wait_until(
-        "the GPUs to be known again", lambda: bool(cluster.client(local_node).call("find", {"gpus": 2})["nodes"])
-    )
+    _wait_until("the GPUs to be known again", lambda: _has_node_with_two_free_gpus(cluster.client(local_node)))
     _demonstrate_half_gpu_claim(cluster, local_node)
     _demonstrate_waiting_jobs(cluster, local_node)
     _demonstrate_job_array(cluster, local_node)
     _demonstrate_supervised_workers(cluster, local_node)
 
 
-def _demonstrate_node_failure(cluster: DemoCluster, local_node: str) -> None:
-    before = cluster.client(local_node).show(VICTIM)
-    survivors = [name for name in cluster.names() if name != VICTIM]
-    _print_and_flush(f"Killing {VICTIM} with SIGKILL; the other agents must detect it ...")
-    killed = time.monotonic()
-    cluster.kill(VICTIM)
+def _start_five_agents(cluster: DemoCluster) -> str:
+    """Starts the local agent and four simulated agents, and waits until they know each other.
+
+    Returns the name of the local node, which reports this machine's real hardware.
+    """
+    _print_and_flush("Starting five agents on 127.0.0.1: one shows this machine, four simulate other hardware ...")
+    started_at = time.monotonic()
+    short_host_name = platform.node().partition(".")[0] or "this-machine"
+    local_node = short_host_name[:63]
+    if local_node in HARDWARE:
+        # Avoid a clash with the name of a simulated node.
+        local_node = f"{local_node}-here"
+
+    cluster.start(local_node, {"region": "us-east"}, simulated=False)
+    seed_address = cluster.address(local_node)
+    for name, labels in HARDWARE.items():
+        cluster.start(name, labels, simulated=True, seed=seed_address)
+    for name in HARDWARE:
+        cluster.address(name)
+    ready_at = time.monotonic()
+
     _wait_until(
-        "every other agent to detect the failure",
-        lambda: all(_get_victim_node_state(cluster, name) == "dead" for name in survivors),
+        "every agent to know all five with their records",
+        lambda: all(_knows_all_nodes(client) for client in cluster.clients()),
     )
     _print_and_flush(
-        f"Every one of the {len(survivors)} other agents showed it as dead after {time.monotonic() - killed:.1f} s.\n"
+        f"All agents were ready after {ready_at - started_at:.1f} s, and {time.monotonic() - ready_at:.2f} s later "
+        "every agent knew all five nodes and their hardware.\n"
     )
+    return local_node
+
+
+def _has_node_with_two_free_gpus(client: Client) -> bool:
+    return bool(client.call("find", {"gpus": 2})["nodes"])
+
+
+def _demonstrate_node_failure(cluster: DemoCluster, local_node: str) -> None:
+    """Kills one agent and restarts it, and prints how quickly the other agents notice each change.
+
+    Raises DemoFailed unless the node returns with the same node id and a higher generation (start counter).
+    """
+    before = cluster.client(local_node).show(VICTIM)
+    survivors = [name for name in cluster.names() if name != VICTIM]
+
+    def all_survivors_report(state: str) -> bool:
+        return all(_get_victim_node_state(cluster, name) == state for name in survivors)
+
+    _print_and_flush(f"Killing {VICTIM} with SIGKILL; the other agents must detect it ...")
+    killed_at = time.monotonic()
+    cluster.kill(VICTIM)
+    _wait_until("every other agent to detect the failure", lambda: all_survivors_report("dead"))
+    detection_s = time.monotonic() - killed_at
+    _print_and_flush(f"Every one of the {len(survivors)} other agents showed it as dead after {detection_s:.1f} s.\n")
     _run_and_print_command(cluster, local_node, "find", QUESTIONS[0])
+
     _print_and_flush(f"Starting {VICTIM} again with its state directory ...")
-    again = time.monotonic()
+    restarted_at = time.monotonic()
     cluster.start(VICTIM, HARDWARE[VICTIM], simulated=True, seed=cluster.address(local_node))
-    _wait_until(
-        "every agent to show the restarted node as alive",
-        lambda: all(_get_victim_node_state(cluster, name) == "alive" for name in survivors),
-    )
+    _wait_until("every agent to show the restarted node as alive", lambda: all_survivors_report("alive"))
     after = cluster.client(local_node).show(VICTIM)
     if after.node_id != before.node_id or after.generation <= before.generation:
         raise DemoFailed(
             f"{VICTIM} came back as {after.node_id} in generation {after.generation}; "
             f"expected {before.node_id} in a generation above {before.generation}"
         )
+    recovery_s = time.monotonic() - restarted_at
     _print_and_flush(
-        f"All agents showed it alive again after {time.monotonic() - again:.1f} s: the same node {after.node_id[:8]}, "
+        f"All agents showed it alive again after {recovery_s:.1f} s: the same node {after.node_id[:8]}, "
         f"generation {before.generation} -> {after.generation}.\n"
     )
 
@@ -248,46 +274,39 @@ def _demonstrate_half_gpu_claim(cluster: DemoCluster, local_node: str) -> None:
     """Demonstrates a fractional claim: while half a GPU is claimed, no node has two free GPUs."""
     _print_and_flush("Claiming half a GPU, wherever one is free ...\n")
     _run_and_print_command(cluster, local_node, "find", "--gpus", "2")
-    _run_and_print_command(
-        cluster,
-        local_node,
-        "claim",
-        "--anywhere",
-        "--id",
-        "half",
-        "--gpus",
-        "0.5",
-        "--require",
-        LARGE_GPU,
-        "--note",
-        "notebook",
-    )
+    claim_flags = ("--anywhere", "--id", "half", "--gpus", "0.5", "--require", LARGE_GPU, "--note", "notebook")
+    _run_and_print_command(cluster, local_node, "claim", *claim_flags)
     _run_and_print_command(cluster, local_node, "gpus")
-    _wait_until("the claim to be known", lambda: not cluster.client(local_node).call("find", {"gpus": 2})["nodes"])
+    _wait_until("the claim to be known", lambda: not _has_node_with_two_free_gpus(cluster.client(local_node)))
     _run_and_print_command(cluster, local_node, "find", "--gpus", "2")
     _run_and_print_command(cluster, local_node, "release", "half")
 
 
 def _demonstrate_waiting_jobs(cluster: DemoCluster, local_node: str) -> None:
-    """Starts three jobs for two GPUs. Each runs until its input ends, so the order is the same on a slow machine."""
+    """Starts three jobs that compete for two GPUs, so that the third job has to wait for the first.
+
+    Each job runs until its stdin is closed, so the order of events is the same on a slow machine.
+    """
     _print_and_flush(
         "Three jobs for the two large GPUs. Each job is a script that prints its GPU, and exits when told to ...\n"
     )
     (cluster.directory / "train.sh").write_text(_JOB_SCRIPT, encoding="utf-8")
     jobs: list[Popen[str]] = []
-    for number in "123":
-        arguments = ("exec", "--gpus", "1", "--gpu-memory", "20GiB", "--wait", "--", "sh", "train.sh", number)
+    for job_number in "123":
+        arguments = ("exec", "--gpus", "1", "--gpu-memory", "20GiB", "--wait", "--", "sh", "train.sh", job_number)
         _print_and_flush(f"$ shoal {shlex.join(arguments)} &")
         jobs.append(cluster.ask(local_node, *arguments))
         _print_and_flush(jobs[-1].stdout.readline().rstrip())  # pyright: ignore[reportOptionalMemberAccess]
     _print_and_flush("")
     _run_and_print_command(cluster, local_node, "claims", "--all")
+
+    # Finish the first job, which frees a GPU, and show that the third job then starts.
     first, second, third = jobs
     _print_and_flush(cluster.finish(first).rstrip())
     _print_and_flush(third.stdout.readline().rstrip())  # pyright: ignore[reportOptionalMemberAccess]
     _print_and_flush(cluster.finish(second) + cluster.finish(third))
-    if codes := [job.returncode for job in jobs if job.returncode]:
-        raise DemoFailed(f"a job ended with {codes[0]}")
+    if failure_codes := [job.returncode for job in jobs if job.returncode]:
+        raise DemoFailed(f"a job ended with {failure_codes[0]}")
 
 
 def _demonstrate_job_array(cluster: DemoCluster, local_node: str) -> None:
@@ -303,60 +322,77 @@ def _demonstrate_job_array(cluster: DemoCluster, local_node: str) -> None:
 
 
 def _demonstrate_supervised_workers(cluster: DemoCluster, local_node: str) -> None:
+    """Runs three HTTP workers behind a proxy, and shows that no request fails when a node loses power."""
     _print_and_flush("A supervisor keeps three workers running. Each is a small web server ...\n")
-    server = cluster.directory / "serve.py"
-    server.write_text(_WORKER_PROGRAM.format(demo=os.getpid()), encoding="utf-8")
-    arguments = ("supervise", "embed", "--count", "3", "--cpus", "1", "--avoid", local_node, "--")
-    _print_and_flush(f"$ shoal {shlex.join(arguments)} python serve.py {{port}} &\n")
+    worker_script = cluster.directory / "serve.py"
+    worker_script.write_text(_WORKER_PROGRAM.format(demo=os.getpid()), encoding="utf-8")
+    supervise_arguments = ("supervise", "embed", "--count", "3", "--cpus", "1", "--avoid", local_node, "--")
+    _print_and_flush(f"$ shoal {shlex.join(supervise_arguments)} python serve.py {{port}} &\n")
     try:
-        supervisor = cluster.ask(local_node, *arguments, sys.executable, "-S", "serve.py", "{port}", until_eof=True)
+        worker_command = (sys.executable, "-S", "serve.py", "{port}")
+        supervisor = cluster.ask(local_node, *supervise_arguments, *worker_command, until_eof=True)
         _wait_until("three workers", lambda: len(_list_ready_workers(cluster, local_node)) == 3)
         _run_and_print_command(cluster, local_node, "workers", "embed")
-        arguments = ("proxy", "embed", "--listen", "127.0.0.1:0")
-        _print_and_flush(f"$ shoal {shlex.join(arguments)} &")
-        proxy = cluster.ask(local_node, *arguments, until_eof=True)
-        _print_and_flush(serving := proxy.stdout.readline())  # pyright: ignore[reportOptionalMemberAccess]
-        victim = _demonstrate_power_cut(cluster, local_node, DemoCaller(serving.partition("http://")[2].strip()))
+
+        # Start the proxy on a free port. Its first line of output contains its URL.
+        proxy_arguments = ("proxy", "embed", "--listen", "127.0.0.1:0")
+        _print_and_flush(f"$ shoal {shlex.join(proxy_arguments)} &")
+        proxy = cluster.ask(local_node, *proxy_arguments, until_eof=True)
+        first_line = proxy.stdout.readline()  # pyright: ignore[reportOptionalMemberAccess]
+        _print_and_flush(first_line)
+        proxy_address = first_line.partition("http://")[2].strip()
+
+        lost_node = _demonstrate_power_cut(cluster, local_node, DemoCaller(proxy_address)).node
         _print_and_flush(f"The proxy's log:\n{cluster.finish(proxy)}")
         _print_and_flush("The supervisor's log:")
-        said = cluster.finish(supervisor).splitlines()
-        # The lost worker's job can tell of its end only because its node is simulated.
-        _print_and_flush("\n".join(line for line in said if line and "shoal logs" not in line) + "\n")
-        _print_and_flush(f"{victim.node} gets its power back, and the workers are stopped ...\n")
-        cluster.start(victim.node, HARDWARE[victim.node], simulated=True, seed=cluster.address(local_node))
+        supervisor_log = cluster.finish(supervisor).splitlines()
+        # Hide the message about the lost worker's exit, which a node that had really lost power could not report.
+        _print_and_flush("\n".join(line for line in supervisor_log if line and "shoal logs" not in line) + "\n")
+
+        _print_and_flush(f"{lost_node} gets its power back, and the workers are stopped ...\n")
+        cluster.start(lost_node, HARDWARE[lost_node], simulated=True, seed=cluster.address(local_node))
         _wait_until("all five nodes again", lambda: _knows_all_nodes(cluster.client(local_node)))
         _wait_until("the lost worker's end", lambda: len(cluster.client(local_node).workers("embed")) == 3)
         _run_and_print_command(cluster, local_node, "supervise", "embed", "--count", "0")
     finally:
-        server.unlink()
+        # Any remaining workers exit when their script is deleted.
+        worker_script.unlink()
 
 
 def _demonstrate_power_cut(cluster: DemoCluster, local_node: str, caller: DemoCaller) -> Worker:
-    """Silences a worker and its agent while requests go through the proxy. Returns that worker."""
+    """Simulates a power cut on one worker's node while requests go through the proxy. Returns the lost worker."""
+    node_by_address = {worker.handle: worker.node for worker in _list_ready_workers(cluster, local_node)}
+    # Each worker responds with its own address, so the responses show which worker serves each routing key.
+    address_before = caller.ask(KEYS)
+    victim = _list_ready_workers(cluster, local_node)[0]
 
-    def three_others_answer() -> bool:
+    def do_three_other_workers_respond() -> bool:
         return len(set(caller.ask(KEYS).values()) - {victim.handle}) == 3
 
-    nodes = {worker.handle: worker.node for worker in _list_ready_workers(cluster, local_node)}
-    before, victim = caller.ask(KEYS), _list_ready_workers(cluster, local_node)[0]
     _print_and_flush(
         f"A client calls that URL with {len(KEYS)} keys, and never retries. Now {victim.node} loses power ..."
     )
-    began, off = time.monotonic(), cluster.directory / f"{victim.node}.off"
+    power_cut_at = time.monotonic()
+    # The worker stops responding while this file exists.
+    power_off_file = cluster.directory / f"{victim.node}.off"
     with cluster.silenced(victim.node):
-        off.touch()
-        _wait_until("the replacement", three_others_answer)
-    off.unlink()
-    seconds, after = time.monotonic() - began, caller.ask(KEYS)
-    stayed = [key for key in KEYS if after[key] == before[key]]
+        power_off_file.touch()
+        _wait_until("the replacement", do_three_other_workers_respond)
+    power_off_file.unlink()
+    replacement_s = time.monotonic() - power_cut_at
+
+    address_after = caller.ask(KEYS)
+    unmoved_keys = [key for key in KEYS if address_after[key] == address_before[key]]
+    example_key = unmoved_keys[0]
+    example_node = node_by_address[address_before[example_key]]
     _print_and_flush(
         f"All {len(caller.seconds)} requests were answered. The slowest took {max(caller.seconds):.1f} s: "
         "the proxy retried it once gossip had declared the node dead.\n"
-        f"A replacement answered after {seconds:.1f} s. Of {len(KEYS)} keys, {len(stayed)} stay where they were, "
-        f"such as {stayed[0]} on {nodes[before[stayed[0]]]}.\n"
+        f"A replacement answered after {replacement_s:.1f} s. "
+        f"Of {len(KEYS)} keys, {len(unmoved_keys)} stay where they were, such as {example_key} on {example_node}.\n"
         "The other keys belonged to the lost worker, or moved to the new worker.\n"
     )
-    _run_and_print_command(cluster, local_node, "workers", "embed", "--key", stayed[0])
+    _run_and_print_command(cluster, local_node, "workers", "embed", "--key", example_key)
     return victim
 
 
@@ -381,9 +417,7 @@ def _knows_all_nodes(client: Client) -> bool:
 
 
 def _get_victim_node_state(cluster: DemoCluster, name: str) -> str:
-    """Returns the membership state, such as "alive" or "dead", that the named agent reports for the node that the demo
-    kills.
-    """
+    """Returns the membership state (such as "dead") that one agent reports for the node that the demo kills."""
     return cluster.client(name).show(VICTIM).state
 
 

@@ -27,36 +27,49 @@ _HOST_ONLY_INTERFACE_PREFIXES = ("docker", "br-", "virbr", "podman", "cni", "lxc
 
 
 def chosen_bind(seeds: Sequence[Address], port: int | None = None) -> str:
-    """Returns `gossip.bind` for the address on the route to the seeds, else on the default route, else the only one.
+    """Chooses the value of the setting `gossip.bind` for a new node.
 
-    The result is the address's network, if that selects this address. The address itself can change with the next DHCP
-    lease, and the name of its interface with the next PCI card.
+    The node uses the local address on the route to the seeds, or else on the default route, or else its only address.
+
+    The result names that address's network, provided that the network selects the same address. A network is the most
+    stable choice: an address can change with the next DHCP lease, and an interface name with the next PCI card.
 
     Raises:
-        UsageError: this machine has no address, or several and no route.
+        UsageError: this machine has no address, or has several addresses and no route that decides between them.
     """
     try:
         (host, _), _ = choose_advertised_address(None, ("::", GOSSIP_PORT), seeds)
     except NoRoute:
-        stable = dict.fromkeys(map(_to_stable_address, routable_local_addresses(v6=True)))
-        host = _require_single_address(
-            routable_local_addresses(v6=False) or list(stable) or _list_link_local_addresses()
-        )
+        stable_hosts = dict.fromkeys(map(_to_stable_address, routable_local_addresses(v6=True)))
+        # Prefer IPv4 to IPv6, and use a link-local address only as a last resort.
+        candidates = routable_local_addresses(v6=False) or list(stable_hosts) or _list_link_local_addresses()
+        host = _require_single_address(candidates)
     host = _to_stable_address(host)
-    if not seeds and host == _VM_NAT_ADDRESS and (others := other_addresses(host)):
-        host = _require_single_address([str(address.host) for address in others])
-    for address in local_addresses() if is_non_loopback_ip(host) else ():
-        rule = OwnAddress(network=address.network, port=port)
-        if str(address.host) == host and address.network is not None and choose_local_host(rule).host == host:
-            return str(rule)
+
+    # For the first node of a cluster, avoid the address behind a virtual machine's NAT, which no other node can reach.
+    if not seeds and host == _VM_NAT_ADDRESS and (alternatives := other_addresses(host)):
+        host = _require_single_address([str(address.host) for address in alternatives])
+
+    if is_non_loopback_ip(host):
+        for address in local_addresses():
+            network_rule = OwnAddress(network=address.network, port=port)
+            is_network_of_host = str(address.host) == host and address.network is not None
+            if is_network_of_host and choose_local_host(network_rule).host == host:
+                return str(network_rule)
     return address_text((host, port or GOSSIP_PORT))
 
 
 def fallback_for(bind: str) -> str:
-    """Returns the network of an address that `chosen_bind` has pinned, or for a VPN's /32 its interface; else ""."""
+    """Returns the network in which the agent should pick an address if the fixed address in `bind` disappears.
+
+    For an address without a network, such as a VPN's /32, returns the name of its interface. Returns "" unless `bind`
+    is a non-loopback address of this machine.
+    """
     host = host_text(parse_bind_setting(bind))
-    own = (each for each in local_addresses() if str(each.host) == host and not each.host.is_loopback)
-    return next((str(each.network or each.interface) for each in own), "")
+    for address in local_addresses():
+        if str(address.host) == host and not address.host.is_loopback:
+            return str(address.network or address.interface)
+    return ""
 
 
 def _to_stable_address(host: str) -> str:
@@ -71,17 +84,22 @@ def _to_stable_address(host: str) -> str:
 
 
 def bind_on_route(gossip: GossipConfig, seeds: Sequence[Address]) -> str | None:
-    """Returns another `gossip.bind` if the routes to the seeds all avoid the present one, as after a move to a VPN."""
-    own = routable_local_addresses(v6=True)
-    others = [seed for seed in seeds if seed[0] not in own and is_non_loopback_ip(seed[0])]
-    sources = {_to_stable_address(source) for host, _ in others if (source := source_address_for(host))}
-    if gossip.advertise is not None or not sources:
+    """Returns a better `gossip.bind` if no route to a seed uses the configured address, and otherwise None.
+
+    That happens, for example, after the cluster has moved to a VPN. If `gossip.advertise` is set, the result is None.
+    """
+    own_hosts = routable_local_addresses(v6=True)
+    remote_seeds = [(host, port) for host, port in seeds if host not in own_hosts and is_non_loopback_ip(host)]
+    route_sources = {_to_stable_address(source) for host, _ in remote_seeds if (source := source_address_for(host))}
+    if gossip.advertise is not None or not route_sources:
         return None
-    with contextlib.suppress(AddressUnusable):  # its network is gone
-        if is_wildcard(host := choose_local_host(gossip.bind).host) or host in sources:
+    # AddressUnusable means that the configured network is gone, which also calls for a new address.
+    with contextlib.suppress(AddressUnusable):
+        bound_host = choose_local_host(gossip.bind).host
+        if is_wildcard(bound_host) or bound_host in route_sources:
             return None
     port = gossip.bind.port if isinstance(gossip.bind, OwnAddress) else gossip.bind[1]
-    return chosen_bind(others, None if port == GOSSIP_PORT else port)
+    return chosen_bind(remote_seeds, None if port == GOSSIP_PORT else port)
 
 
 def _list_link_local_addresses() -> list[str]:
@@ -105,32 +123,37 @@ def other_addresses(host: str) -> list[LocalAddress]:
 
 
 def same_address_hint(seeds: Sequence[Address], own_port: int) -> str | None:
-    """Says what to do if the token's addresses lead to this very node; None if they do not."""
-    own = routable_local_addresses(v6=True)
-    if not all(host in own and port == own_port for host, port in seeds):
+    """Returns advice for the user if every seed in a join token is this node's own address, and otherwise None."""
+    own_hosts = routable_local_addresses(v6=True)
+    if not all(host in own_hosts and port == own_port for host, port in seeds):
         return None
     host = seeds[0][0]
-    shared = " or ".join(str(each.network or each.host) for each in other_addresses(host))
+    networks = " or ".join(str(address.network or address.host) for address in other_addresses(host))
     return (
         f"the token's address {host} is this machine's own too, as behind the NAT of virtual machines. Run shoal init"
-        f" --force --bind {shared or 'NETWORK'} on the first machine, with a network that both share; then join here"
+        f" --force --bind {networks or 'NETWORK'} on the first machine, with a network that both share; then join here"
         f" with the new token, --force and the same --bind. On the first machine itself, add --force --bind {host}"
     )
 
 
 def other_network_hint(seeds: Sequence[Address]) -> str | None:
-    """Says what to do if the token's addresses lie in no network of this machine; None if one does, or is a name."""
-    cables = [each for each in local_addresses() if str(each.host) in _list_link_local_addresses()]
-    networks = [each.network for each in (*other_addresses(""), *cables) if each.network is not None]
+    """Returns advice for the user if no seed in a join token is in one of this machine's networks.
+
+    Returns None if a seed is in such a network, is a loopback address, or is a host name.
+    """
+    link_local = [address for address in local_addresses() if str(address.host) in _list_link_local_addresses()]
+    own_addresses = (*other_addresses(""), *link_local)
+    networks = [address.network for address in own_addresses if address.network is not None]
     try:
-        hosts = [ipaddress.ip_address(host) for host, _ in seeds]
+        seed_ips = [ipaddress.ip_address(host) for host, _ in seeds]
     except ValueError:
         return None
-    if not networks or any(host.is_loopback or host in network for host in hosts for network in networks):
+    if not networks or any(ip.is_loopback or ip in network for ip in seed_ips for network in networks):
         return None
-    shared = " or ".join(map(str, networks))
+    networks_text = " or ".join(map(str, networks))
     return (
-        f"the token's address {hosts[0]} is in no network of this machine. If the first machine is in {shared} too,"
+        f"the token's address {seed_ips[0]} is in no network of this machine."
+        f" If the first machine is in {networks_text} too,"
         f" run shoal init --force --bind {networks[0]} there; then join here with the new token and --force"
     )
 

@@ -80,46 +80,68 @@ class NodeFiles:
 
     @property
     def target(self) -> Path:
-        """The configuration file to write."""
-        main, own = self.places.config / MAIN_FILE, self.places.config / _DROP_IN_FILE
-        if own in self.by_file:
-            return own
-        if main not in self.by_file:
-            return main
-        is_plain = all(_name(item) in _INIT_SETTINGS for item in self.by_file[main])
-        return main if is_plain and main.read_bytes().startswith(_FILE_HEADER.encode()) else own
+        """The configuration file that `shoal init` writes: `shoal.toml`, or the drop-in `conf.d/cluster.toml`.
+
+        The drop-in file is chosen if it exists already, or if `shoal.toml` has content that `shoal init` did not write.
+        """
+        main_file = self.places.config / MAIN_FILE
+        drop_in_file = self.places.config / _DROP_IN_FILE
+        if drop_in_file in self.by_file:
+            return drop_in_file
+        if main_file not in self.by_file:
+            return main_file
+        has_only_init_settings = all(_name(setting) in _INIT_SETTINGS for setting in self.by_file[main_file])
+        if has_only_init_settings and main_file.read_bytes().startswith(_FILE_HEADER.encode()):
+            return main_file
+        return drop_in_file
 
     def has_written(self, setting_name: str) -> bool:
         """Returns True if the effective value of the named setting comes from the file that `shoal init` writes."""
         return self.given.get(setting_name) in self.by_file.get(self.target, ())
 
     def overriding(self, name: str) -> RawSetting | None:
-        """Returns the value of a setting in a file that is read after `target`."""
+        """Returns the named setting from a file that takes precedence over the file that `shoal init` writes.
+
+        Returns None if no such file has the setting.
+        """
         target = self.target
-        later = (file for file in self.by_file if file.name != MAIN_FILE or file.parent != self.places.config)
-        items = (item for file in later if target.name == MAIN_FILE or file > target for item in self.by_file[file])
-        return next((item for item in items if _name(item) == name), None)
+        for file, settings in self.by_file.items():
+            # The main file is read first, and then the drop-in files in the order of their names.
+            is_drop_in = file.name != MAIN_FILE or file.parent != self.places.config
+            if is_drop_in and (target.name == MAIN_FILE or file > target):
+                for setting in settings:
+                    if _name(setting) == name:
+                        return setting
+        return None
 
     def keys(self, state: Path) -> list[bytes]:
-        """Returns the keys of this node, first the one that encrypts. After a rotation, only `state` has the latest.
+        """Returns this node's cluster keys from the key file and the state directory, with the encryption key first.
+
+        After a key rotation, only the state directory `state` has the latest key.
 
         Raises:
-            BadConfiguration, NoPermission: the key file exists, and cannot be used.
+            BadConfiguration, NoPermission: the key file exists, but cannot be used.
         """
-        path, in_file = self.key_file, list[bytes]()
-        if os.path.lexists(path):
-            if not os.access(path, os.R_OK):
-                raise NoPermission(f"this user cannot read the key file {path}", hint="use sudo")
-            with acting_as_service(self.places, when=path.stat().st_uid != 0):
-                lines = read_key_lines(str(path), {})
-            try:
-                in_file = [parse_key(line) for _, line in lines]
-            except KeyRefused as error:
-                raise BadConfiguration(f"the key file {path}: {error}") from None
+        file_keys = self._read_key_file()
         stored = _stored_keys(state)
-        known = {key_id(key): key for key in (*stored.document.carried, *stored.own, *in_file)}
-        order = dict.fromkeys((*stored.document.ids, *map(key_id, in_file), *known))
-        return [known[name] for name in order if name in known and name not in stored.removed]
+        key_by_id = {key_id(key): key for key in (*stored.document.carried, *stored.own, *file_keys)}
+        # The order that the agent has stored takes precedence over the order in the key file.
+        ordered_ids = dict.fromkeys((*stored.document.ids, *map(key_id, file_keys), *key_by_id))
+        return [key_by_id[id_] for id_ in ordered_ids if id_ in key_by_id and id_ not in stored.removed]
+
+    def _read_key_file(self) -> list[bytes]:
+        """Returns the cluster keys in the key file, or an empty list if that file does not exist."""
+        path = self.key_file
+        if not os.path.lexists(path):
+            return []
+        if not os.access(path, os.R_OK):
+            raise NoPermission(f"this user cannot read the key file {path}", hint="use sudo")
+        with acting_as_service(self.places, when=path.stat().st_uid != 0):
+            numbered_lines = read_key_lines(str(path), {})
+        try:
+            return [parse_key(line) for _, line in numbered_lines]
+        except KeyRefused as error:
+            raise BadConfiguration(f"the key file {path}: {error}") from None
 
     def check_writable(self, state_dir: Path) -> None:
         """Raises NoPermission unless this user can write the configuration file, key file and state directory."""
@@ -130,26 +152,35 @@ class NodeFiles:
                 raise NoPermission(f"{directory}: {error.strerror}", hint="use sudo, or another --config") from error
 
     def write(self, settings: Mapping[str, object], key: bytes | None, state: Path, fallback: str) -> Iterator[str]:
-        """Writes the changed settings, and the key unless it is None. Yields a line for each file."""
-        owner = service_account() if self.places.is_service else None
-        target = self.target
-        make_directory(target.parent)
+        """Creates the state directory `state`, and writes the changed `settings` and the cluster key, if any.
+
+        Yields a message for the user about each file. `fallback` is the network or interface that the agent uses if the
+        new `gossip.bind` address disappears.
+        """
+        service_owner = service_account() if self.places.is_service else None
+        config_file = self.target
+        make_directory(config_file.parent)
         if not state.exists():
             make_directory(state, 0o750)
-            if owner is not None:
-                os.chown(state, *owner)
+            if service_owner is not None:
+                os.chown(state, *service_owner)
             yield f"made       {state}"
+
         if key is not None:
-            # The agent would keep the stored keys beside the new one, and so connect the old cluster with the new.
+            # Move the old cluster's keys and peers away. Otherwise the agent would use the old keys as well as the new
+            # key, and would connect the two clusters.
             for name in (KEYS_FILE, PEERS_FILE):
                 yield from _rename_to_backup(state / f"{name}.json")
-            reader = None if self.key_file == self.places.credential else owner
-            yield from _write(self.key_file, f"{key_text(key)}\n", 0o600, reader)
+            # A systemd credential keeps its owner, because systemd reads it on behalf of the service.
+            key_owner = None if self.key_file == self.places.credential else service_owner
+            yield from _write(self.key_file, f"{key_text(key)}\n", 0o600, key_owner)
+
         if settings:
-            kept = {_name(item): item.value for item in self.by_file.get(target, ())}
+            existing_settings = {_name(setting): setting.value for setting in self.by_file.get(config_file, ())}
+            # An unchanged bind address keeps its existing fallback.
             if "gossip.bind" not in settings and self.has_written("gossip.bind"):
                 fallback = self.given["gossip.bind"].fallback
-            yield from _write(target, _toml({**kept, **settings}, fallback), 0o644)
+            yield from _write(config_file, _toml({**existing_settings, **settings}, fallback), 0o644)
 
 
 def give_key_to_service(places: Places) -> None:
@@ -169,7 +200,7 @@ def _name(setting: RawSetting) -> str:
 
 
 def _stored_keys(state_dir: Path) -> StoredKeys:
-    """Returns the cluster keys that the agent has saved in its state directory, or no keys if they are unreadable.
+    """Returns the cluster keys that the agent has saved in its state directory. An unreadable file yields none.
 
     The state directory is not locked, because a running agent holds that lock.
     """
@@ -205,7 +236,7 @@ def _write(path: Path, text: str, mode: int, owner: tuple[int, int] | None = Non
 
 
 def _rename_to_backup(path: Path) -> Iterator[str]:
-    """If `path` exists, renames it with the first free suffix of `.old`, `.old1`, ..., and yields a message saying so."""
+    """If `path` exists, renames it with an unused suffix such as `.old` or `.old1`, and yields a message saying so."""
     if os.path.lexists(path):
         backup_paths = (path.with_name(f"{path.name}.old{number or ''}") for number in itertools.count())
         backup_path = next(name for name in backup_paths if not os.path.lexists(name))

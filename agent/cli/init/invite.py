@@ -30,37 +30,38 @@ _MAX_TOKEN_SEEDS = 3
 def invitation_of(
     files: NodeFiles, socket: str | None, expires_s: float | None = None, uses: int | None = None
 ) -> Invitation:
-    """Returns the invitation. `socket`: that of the agent, if the user named it.
+    """Returns the key, cluster name and seed addresses that another machine needs to join this node's cluster.
 
-    With `expires_s`, the invitation holds a voucher of the running agent, and never the key.
+    `socket` is the path of the agent's API socket, if the user has specified it. With `expires_s`, the invitation never
+    holds the key. It holds a voucher instead: an expiring secret that the running agent exchanges for the key.
 
     Raises:
         ShoalError: this node has no key or no address, or this user cannot read the key.
     """
-    key_file = RawSetting("gossip", "key_file", str(files.key_file), "file", str(files.key_file))
-    config = build_config([*(item for items in files.by_file.values() for item in items), key_file])
+    key_file_setting = RawSetting("gossip", "key_file", str(files.key_file), "file", str(files.key_file))
+    file_settings = [setting for settings in files.by_file.values() for setting in settings]
+    config = build_config([*file_settings, key_file_setting])
     keys = files.keys(files.state)
-    status, members = _ask(socket or config.api.socket)
+    socket_path = socket or config.api.socket
+    status, members = _ask(socket_path)
+    # The running agent may use another state directory than the files say, so read the keys stored there too.
     if status.get("state_dir") and os.path.lexists(files.key_file):
         keys += files.keys(Path(status["state_dir"]))
-    in_use = next((key for key in keys if status.get("encryption") == f"key {key_id(key)}"), None)
-    if in_use is not None and status.get("addr"):
-        others = (row["addr"] for row in sorted(members, key=lambda row: row["name"]) if not row["unreachable"])
-        try:
-            seeds = [*map(parse_seed_address, dict.fromkeys((status["addr"], *others)))]
-        except InvalidAddress as error:
-            hint = "set gossip.bind to an address that is not link-local"
-            raise Refused(f"a token cannot name the nodes of this cluster: {error}", hint=hint) from None
-        key = in_use
-        if expires_s is not None:
-            key = _request_invitation_voucher(socket or config.api.socket, expires_s, uses)
-        return Invitation(key=key, cluster=status["cluster"], seeds=tuple(seeds[:_MAX_TOKEN_SEEDS]))
+
+    # Prefer the data of the running agent, if it encrypts with one of this node's keys.
+    active_key = next((key for key in keys if status.get("encryption") == f"key {key_id(key)}"), None)
+    if active_key is not None and status.get("addr"):
+        seeds = _choose_seeds_among_members(status["addr"], members)
+        secret = active_key if expires_s is None else _request_invitation_voucher(socket_path, expires_s, uses)
+        return Invitation(key=secret, cluster=status["cluster"], seeds=seeds)
+
+    # Otherwise build the invitation from the files alone.
     if not keys:
         raise Refused(
             f"this node has no key to share: there is no {files.key_file}",
             hint="set up the first machine with shoal init, or name this node's configuration with --config",
         )
-    if socket and in_use is None and status:
+    if socket and active_key is None and status:
         raise Refused(
             f"the agent at {socket} does not use a key of {files.key_file}",
             hint="name the configuration of that agent with --config",
@@ -71,6 +72,18 @@ def invitation_of(
             hint=f"start the agent with {files.places.start_line}",
         )
     return Invitation(key=keys[0], cluster=config.gossip.cluster, seeds=configured_seeds(config))
+
+
+def _choose_seeds_among_members(own_address: str, members: list[Answer]) -> tuple[Address, ...]:
+    """Returns the seed addresses for a join token: this node first, and then reachable members in order of name."""
+    members_by_name = sorted(members, key=lambda member: member["name"])
+    member_addresses = (member["addr"] for member in members_by_name if not member["unreachable"])
+    try:
+        seeds = [*map(parse_seed_address, dict.fromkeys((own_address, *member_addresses)))]
+    except InvalidAddress as error:
+        hint = "set gossip.bind to an address that is not link-local"
+        raise Refused(f"a token cannot name the nodes of this cluster: {error}", hint=hint) from None
+    return tuple(seeds[:_MAX_TOKEN_SEEDS])
 
 
 def _request_invitation_voucher(socket: str, expires_s: float, uses: int | None) -> InvitationVoucher:

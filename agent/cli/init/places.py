@@ -56,14 +56,20 @@ class Places:
 
 
 def places_for(flag: str | None) -> Places:
-    """Returns the places for the option `--config`. A user's own places apply only on a machine without the service."""
-    from ...service.service_files import LOCAL_PATHS, PACKAGE_PATHS  # `shoal run` does not need it
+    """Returns the node's configuration and state directories, given the value of `--config` as `flag`.
 
-    given = config_path_from_flag_or_env(flag)
+    By default, these are the system directories. A user other than root gets directories in their home instead, but
+    only on a machine where the agent's systemd service is not installed.
+    """
+    # Import this module lazily, because `shoal run` does not need it.
+    from ...service.service_files import LOCAL_PATHS, PACKAGE_PATHS
+
+    requested_path = config_path_from_flag_or_env(flag)
     has_service = any(Path("/", paths.units, "shoal.service").exists() for paths in (LOCAL_PATHS, PACKAGE_PATHS))
-    if given is None and os.geteuid() != 0 and not has_service:
-        return _locate_user_directories(is_new=_belongs_to_other_machine(_locate_user_directories().state))
-    config = Path(os.path.abspath(os.path.expanduser(given or DEFAULT_DIRECTORY)))  # noqa: PTH100, PTH111 - keeps links
+    if requested_path is None and os.geteuid() != 0 and not has_service:
+        is_taken_by_other_machine = _belongs_to_other_machine(_locate_user_directories().state)
+        return _locate_user_directories(force_per_machine=is_taken_by_other_machine)
+    config = Path(os.path.abspath(os.path.expanduser(requested_path or DEFAULT_DIRECTORY)))  # noqa: PTH100, PTH111 - keeps links
     if config == Path(DEFAULT_DIRECTORY):
         return Places(config=config, state=_SYSTEM_STATE, is_service=has_service)
     return Places(config=config, state=config / "state")
@@ -72,13 +78,16 @@ def places_for(flag: str | None) -> Places:
 def path_to_read(flag: str | None) -> str | None:
     """Returns the configuration path that commands such as `shoal run` read, or None for the system default.
 
-    A path from `--config` or the environment takes precedence. Otherwise a user other than root gets the configuration
-    directory in their home, if it contains configuration files.
+    A path from `--config` (`flag`) or the environment takes precedence. Otherwise a user other than root gets the
+    configuration directory in their home, if it contains configuration files.
     """
-    given = config_path_from_flag_or_env(flag)
-    if given is None and os.geteuid() != 0 and os.path.isdir(own := _locate_user_directories().config):  # noqa: PTH112 - never raises
-        return str(own) if find_config_files(str(own)) else None
-    return given
+    requested_path = config_path_from_flag_or_env(flag)
+    if requested_path is not None or os.geteuid() == 0:
+        return requested_path
+    user_config = str(_locate_user_directories().config)
+    if os.path.isdir(user_config) and find_config_files(user_config):  # noqa: PTH112 - never raises
+        return user_config
+    return None
 
 
 def service_account() -> tuple[int, int] | None:
@@ -89,15 +98,17 @@ def service_account() -> tuple[int, int] | None:
     return None
 
 
-def _locate_user_directories(*, is_new: bool = False) -> Places:
-    """Returns a user's own places. In a home that machines share, `init` gives each after the first its own folders."""
-    config, state = (
-        _xdg_shoal_directory("XDG_CONFIG_HOME", ".config"),
-        _xdg_shoal_directory("XDG_STATE_HOME", ".local/state"),
-    )
-    below = Path("machines", os.uname().nodename.replace("/", "_"))
-    if is_new or os.path.isdir(config / below):  # noqa: PTH112 - never raises
-        return Places(config=config / below, state=state / below)
+def _locate_user_directories(*, force_per_machine: bool = False) -> Places:
+    """Returns the configuration and state directories in the current user's home.
+
+    If several machines share the home, every machine after the first uses the subdirectories `machines/HOSTNAME`. These
+    are returned if they exist already, or if `force_per_machine` is True.
+    """
+    config = _xdg_shoal_directory("XDG_CONFIG_HOME", ".config")
+    state = _xdg_shoal_directory("XDG_STATE_HOME", ".local/state")
+    machine_subdirectory = Path("machines", os.uname().nodename.replace("/", "_"))
+    if force_per_machine or os.path.isdir(config / machine_subdirectory):  # noqa: PTH112 - never raises
+        return Places(config=config / machine_subdirectory, state=state / machine_subdirectory)
     return Places(config=config, state=state)
 
 

@@ -52,9 +52,10 @@ class Plan:
 
 
 def plan_for(files: NodeFiles, invitation: Invitation | None, flags: Mapping[str, str], *, force: bool) -> Plan:
-    """Returns the plan for joining by an invitation, or for a new cluster. `flags`: settings by `section.key`.
+    """Decides what `shoal init` must write to join the cluster of `invitation`, or to create a cluster if None.
 
-    Joining the cluster that the node is in changes nothing, so that configuration management can repeat the command.
+    `flags` holds the settings from the command line, by `section.key`. Joining the cluster that the node is already in
+    changes nothing, so that configuration management tools can repeat the command.
 
     Raises:
         Refused: a key or setting would be replaced, and `force` is False.
@@ -66,37 +67,47 @@ def plan_for(files: NodeFiles, invitation: Invitation | None, flags: Mapping[str
     is_new_key = not _has_cluster_key(files, key, force=force)
     if is_new_key and not force:
         _refuse_if_already_in_cluster(files)
+
     wanted = {
         **_defaults_for_missing_settings(files, invitation, flags),
         **_cluster_settings_from_invitation(files, invitation, is_new_key=is_new_key),
         **flags,
     }
-    given = files.given
+    current = files.given
+    # With --force, replace the bind address from an earlier `shoal init` if no route to the seeds uses it.
     if force and invitation is not None and "gossip.bind" not in flags and files.has_written("gossip.bind"):
         gossip = _build_config_with_changes(files, wanted).gossip
-        if (bind := bind_on_route(gossip, invitation.seeds)) is not None:
-            wanted |= {"gossip.bind": bind, "gossip.seeds": [*map(address_text, invitation.seeds)]}
-    changes = {name: value for name, value in wanted.items() if name not in given or given[name].value != value}
-    fallback = ""
+        if (new_bind := bind_on_route(gossip, invitation.seeds)) is not None:
+            wanted |= {"gossip.bind": new_bind, "gossip.seeds": [*map(address_text, invitation.seeds)]}
+    changes = {name: value for name, value in wanted.items() if name not in current or current[name].value != value}
+
+    # Only an automatically chosen bind address gets a fallback network, for use if the address disappears.
+    bind_fallback = ""
     if "gossip.bind" in flags:
-        if force and "gossip.bind" in given and given["gossip.bind"].fallback:  # a typed address has no fallback
+        # Write the user's address even if it is unchanged, in order to remove the existing fallback.
+        if force and "gossip.bind" in current and current["gossip.bind"].fallback:
             changes["gossip.bind"] = flags["gossip.bind"]
     elif "gossip.bind" in changes:
-        fallback = fallback_for(str(changes["gossip.bind"]))
+        bind_fallback = fallback_for(str(changes["gossip.bind"]))
+
+    _refuse_conflicting_changes(files, changes, force=force)
+    config = _build_and_check_config(files, changes)
+    return Plan(config=config, changes=changes, key=key, is_new_key=is_new_key, fallback=bind_fallback)
+
+
+def _refuse_conflicting_changes(files: NodeFiles, changes: Mapping[str, object], *, force: bool) -> None:
+    """Raises Refused if another configuration file would override one of the changed settings.
+
+    Without `force`, also refuses to replace an existing value or to rewrite an existing file.
+    """
+    current = files.given
     for name in changes:
-        if (later := files.overriding(name)) is not None:
-            raise Refused(f"{later.location} sets {name}, and would override shoal init", hint="remove that line")
-        if not force and name in given and given[name].value not in ("", []):
-            raise Refused(f"{given[name].location} already sets {name} to another value", hint=_FORCE_HINT)
+        if (override := files.overriding(name)) is not None:
+            raise Refused(f"{override.location} sets {name}, and would override shoal init", hint="remove that line")
+        if not force and name in current and current[name].value not in ("", []):
+            raise Refused(f"{current[name].location} already sets {name} to another value", hint=_FORCE_HINT)
     if changes and not force and files.target in files.by_file:
         raise Refused(f"{files.target} exists already, and lacks {', '.join(changes)}", hint=_FORCE_HINT)
-    return Plan(
-        config=_build_and_check_config(files, changes),
-        changes=changes,
-        key=key,
-        is_new_key=is_new_key,
-        fallback=fallback,
-    )
 
 
 def _has_cluster_key(files: NodeFiles, key: bytes | InvitationVoucher, *, force: bool) -> bool:
@@ -142,13 +153,16 @@ def _defaults_for_missing_settings(
 def _cluster_settings_from_invitation(
     files: NodeFiles, invitation: Invitation | None, *, is_new_key: bool
 ) -> dict[str, object]:
-    given = files.given
+    """Returns the seeds and cluster name to configure. For a new cluster (no invitation), old seeds are cleared."""
+    current = files.given
     if invitation is None:
-        return {"gossip.seeds": []} if "gossip.seeds" in given else {}
+        return {"gossip.seeds": []} if "gossip.seeds" in current else {}
     settings: dict[str, object] = {"gossip.seeds": [*map(address_text, invitation.seeds)]}
-    if not is_new_key and "gossip.bind" in given:
-        settings = {}  # tokens of one cluster differ in their seeds
-    if invitation.cluster != Config().gossip.cluster or "gossip.cluster" in given:
+    if not is_new_key and "gossip.bind" in current:
+        # Keep the seeds of a node that has joined already, because tokens for the same cluster may list different
+        # seeds.
+        settings = {}
+    if invitation.cluster != Config().gossip.cluster or "gossip.cluster" in current:
         settings["gossip.cluster"] = invitation.cluster
     return settings
 

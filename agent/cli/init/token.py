@@ -59,37 +59,46 @@ def looks_like_token(text: str) -> bool:
 
 
 def read_token(text: str, where: str) -> Invitation:
-    """Finds the token in a text, such as the whole output of `shoal invite`. `where`: the text's source, for errors.
+    """Finds and decodes the join token in `text`, which may be the whole output of `shoal invite`.
+
+    `where` names the source of the text in error messages.
 
     Raises:
-        UsageError: there is no token, or it is damaged.
+        UsageError: there is no token, or the token is damaged or comes from a later release.
     """
-    found = _TOKEN.search(text.lower())
-    if found is None:
+    match = _TOKEN.search(text.lower())
+    if match is None:
         if looks_like_token(text):
             raise UsageError(f"the token in {where} is of a later version of shoal", hint="update shoal here")
         raise UsageError(f"{where} holds no token; a token begins with {PREFIXES}", hint=_INVITE_AGAIN_HINT)
-    for letters in itertools.accumulate(found[2].split()[:_MAX_TOKEN_PIECES]):
-        if (invitation := _decode_token(found[1], letters)) is not None:
+    prefix, following_text = match.groups()
+    # The token may be wrapped over several lines and followed by other words. Join one more piece at a time, until the
+    # checksum matches.
+    for base32_text in itertools.accumulate(following_text.split()[:_MAX_TOKEN_PIECES]):
+        if (invitation := _decode_token(prefix, base32_text)) is not None:
             return invitation
     raise UsageError(
         f"the token in {where} is incomplete or mistyped: its checksum does not match", hint=_INVITE_AGAIN_HINT
     )
 
 
-def _decode_token(prefix: str, letters: str) -> Invitation | None:
-    key_end = VOUCHER_BYTES if prefix == _EXPIRING_PREFIX else KEY_BYTES
+def _decode_token(prefix: str, base32_text: str) -> Invitation | None:
+    """Decodes a join token from its prefix and the text after the prefix. Returns None if the token is invalid."""
+    secret_length = VOUCHER_BYTES if prefix == _EXPIRING_PREFIX else KEY_BYTES
+    padding = "=" * (-len(base32_text) % 8)
     try:
-        body = base64.b32decode(letters + "=" * (-len(letters) % 8), casefold=True)[:-_CHECKSUM_BYTES]
-        cluster, *addresses = body[key_end:].decode().split("\n")
-        # Before 0.17, a token that was pasted into `gossip.seeds` passed as a host name, and went into invitations.
+        body = base64.b32decode(base32_text + padding, casefold=True)[:-_CHECKSUM_BYTES]
+        cluster, *addresses = body[secret_length:].decode().split("\n")
+        # Skip any seed that is itself a join token. Before shoal 0.17, a token pasted into `gossip.seeds` was accepted
+        # as a host name, and was copied into new tokens.
         seeds = tuple(parse_seed_address(address) for address in addresses if not contains_token(address))
     except ValueError:
         return None
-    # Comparing the whole text also finds a typo in the last letter, some bits of which are not decoded.
-    if not seeds or _encoded(prefix, body) != prefix + letters:
+    # Verify the checksum by encoding the token again. This also detects a typo in the last letter, some of whose bits
+    # base32 decoding ignores.
+    if not seeds or _encoded(prefix, body) != prefix + base32_text:
         return None
-    key = body[:key_end]
+    key = body[:secret_length]
     if prefix == _EXPIRING_PREFIX:
         key = InvitationVoucher.from_bytes(key)
     return Invitation(key=key, cluster=cluster, seeds=seeds)

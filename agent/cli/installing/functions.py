@@ -74,7 +74,9 @@ def install(
             raise BadArgument(
                 f"argument env: expected text for {name}, got {type(value).__name__}", path="env"
             ) from None
-    if env is not None:  # these choose the agent and the user's queue
+    # Keep this process's SHOAL_ and XDG_ variables unless `env` overrides them, because they select the agent and the
+    # user's job queue.
+    if env is not None:
         env = {name: value for name, value in os.environ.items() if name.startswith(("SHOAL_", "XDG_"))} | dict(env)
     seconds = None if timeout is None else requests.seconds(requests.duration(timeout, "timeout"))
     _run(command_line(kind, names, "--install", options), report, cwd=cwd, env=env, seconds=seconds)
@@ -91,8 +93,6 @@ def uninstall(
 ) -> None:
     """Removes an installed service from this machine, as `--uninstall` does. `count=0` also stops its workers.
 
-    `report` is called with each progress message. By default, the messages go to stderr.
-
     Raises:
         NoMatch: no service of this kind and name is installed.
     """
@@ -102,24 +102,37 @@ def uninstall(
 
 
 def command_line(kind: str, names: Sequence[str], action: str, options: Mapping[str, Any]) -> list[str]:
-    """Returns the words after `shoal`. Raises BadArgument, and TypeError for an unknown keyword."""
+    """Converts a call of `install` or `uninstall` to the command-line arguments that follow `shoal`.
+
+    `action` is "--install" or "--uninstall". Raises BadArgument for an invalid value, and TypeError for an unknown
+    keyword in `options`.
+    """
     if kind not in get_args(ServiceKind):
         raise BadArgument(f"argument kind: expected 'supervise', 'proxy' or 'publish', got {kind!r}", path="kind")
-    if not (names or options.get("on_demand")) or (len(names) > 1 and kind != "proxy"):
+    lacks_name = not (names or options.get("on_demand"))
+    has_too_many_names = len(names) > 1 and kind != "proxy"
+    if lacks_name or has_too_many_names:
         raise BadArgument(f"expected a name after {kind!r}, got {len(names)} names", path="name")
     try:
-        words = [kind, *(check_name(name, "name") for name in names), action]
+        checked_names = [check_name(name, "name") for name in names]
     except ValueRefused as error:
         raise BadArgument(f"argument {error}", path="name") from None
-    given = {keyword: value for keyword, value in requests.with_requirement(options).items() if value is not None}
-    if stray := next((keyword for keyword in _ONLY_IN_PYTHON if keyword in given), None):
-        hint = "leave it out, or run this program under a unit of your own"
-        raise BadArgument(f"argument {stray}: an installed service cannot have it", hint=hint, path=stray)
-    if "requirement" in given:
-        given["require"] = requests.requirement_text(given.pop("requirement"))
-    command = parse_job_options(given.pop("command", ())).command if kind == "supervise" else ()
-    rules = _placement_rules_to_flags(given.pop("options", None)) if kind == "supervise" else ()
-    return [*words, *_keywords_to_flags(kind, given), *rules, *(["--", *command] if command else [])]
+
+    keywords = {keyword: value for keyword, value in requests.with_requirement(options).items() if value is not None}
+    for keyword in _ONLY_IN_PYTHON:
+        if keyword in keywords:
+            hint = "leave it out, or run this program under a unit of your own"
+            raise BadArgument(f"argument {keyword}: an installed service cannot have it", hint=hint, path=keyword)
+    if "requirement" in keywords:
+        keywords["require"] = requests.requirement_text(keywords.pop("requirement"))
+
+    # Only a supervisor takes a worker command and placement rules.
+    worker_command = parse_job_options(keywords.pop("command", ())).command if kind == "supervise" else ()
+    rule_flags = _placement_rules_to_flags(keywords.pop("options", None)) if kind == "supervise" else ()
+    arguments = [kind, *checked_names, action, *_keywords_to_flags(kind, keywords), *rule_flags]
+    if worker_command:
+        arguments += ["--", *worker_command]
+    return arguments
 
 
 def _placement_rules_to_flags(options: object) -> list[str]:
@@ -129,32 +142,38 @@ def _placement_rules_to_flags(options: object) -> list[str]:
     return [f"{rule.flag}={text}" for rule in rules_in(rules) for text in rule.form.texts(rules[rule.keyword])]
 
 
-def _keywords_to_flags(kind: str, given: Mapping[str, Any]) -> list[str]:
-    actions = command_of(kind).parser(kind).options_by_word()
-    flags = {
+def _keywords_to_flags(kind: str, keywords: Mapping[str, Any]) -> list[str]:
+    """Converts Python keyword arguments to flags of the subcommand `kind`, such as `count=3` to "--count=3"."""
+    action_by_flag = command_of(kind).parser(kind).options_by_word()
+    flag_by_keyword = {
         _KEYWORDS.get(flag, flag[2:].replace("-", "_")): flag
-        for flag in actions
+        for flag in action_by_flag
         if flag.startswith("--") and flag not in _FLAGS_WITHOUT_KEYWORD
     }
-    words: list[str] = []
-    for keyword, value in requests.demand(given, flags).items():
-        flag = flags[keyword]
-        if actions[flag].nargs == 0:
-            words += [flag] if value else []
+    arguments: list[str] = []
+    for keyword, value in requests.demand(keywords, flag_by_keyword).items():
+        flag = flag_by_keyword[keyword]
+        action = action_by_flag[flag]
+        if action.nargs == 0:
+            if value:
+                arguments.append(flag)
             continue
-        values = [f"{name}={count}" for name, count in value.items()] if hasattr(value, "items") else as_list(value)
+        is_mapping = hasattr(value, "items")
+        values = [f"{name}={count}" for name, count in value.items()] if is_mapping else as_list(value)
         # Reject several values for an option that cannot be repeated, because the parser would keep only the last one.
-        if len(values) > 1 and not isinstance(actions[flag], REPEATABLE):
-            raise BadArgument(f"argument {keyword}: expected one text or number, got {given[keyword]!r}", path=keyword)
-        # Joined by "=", a value that begins with a dash is no option.
-        words += [f"{flag}={_text(each, is_time=actions[flag].metavar == 'TIME')}" for each in values]
-    return words
+        if len(values) > 1 and not isinstance(action, REPEATABLE):
+            raise BadArgument(
+                f"argument {keyword}: expected one text or number, got {keywords[keyword]!r}", path=keyword
+            )
+        # Join flag and value with "=", so that a value with a leading dash is not parsed as another flag.
+        arguments += [f"{flag}={_text(item, is_time=action.metavar == 'TIME')}" for item in values]
+    return arguments
 
 
 def _text(value: Any, *, is_time: bool) -> str:
     """Formats a Python value as the value of a command-line flag.
 
-    With `is_time`, a number or timedelta becomes seconds, such as "90s".
+    With `is_time`, a number or timedelta is formatted in seconds, such as "90s".
     """
     if is_time and not isinstance(value, str):
         return str(requests.duration(value, "time")).removesuffix(".0") + "s"
@@ -162,26 +181,33 @@ def _text(value: Any, *, is_time: bool) -> str:
 
 
 def _run(
-    words: Sequence[str],
+    arguments: Sequence[str],
     report: Callable[[str], object] | None,
     *,
     cwd: str | os.PathLike[str] | None = None,
     env: Mapping[str, str] | None = None,
     seconds: float | None = None,
 ) -> None:
-    argv = shoal_command_line(*words)
+    """Runs `shoal` with `arguments` in a child process, and passes each output line to `report` or to stderr.
+
+    Raises DeadlinePassed if the child has not finished after `seconds`. If the child fails, raises the error class that
+    corresponds to its exit code. Both errors quote the end of the output.
+    """
+    argv = shoal_command_line(*arguments)
     if sys.flags.ignore_environment:
         argv.insert(1, "-E")
     try:
         child = subprocess.Popen(  # noqa: S603 - this interpreter
             argv, cwd=cwd, env=env, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
         )
-    except (OSError, ValueError) as error:  # no such directory, or a NUL character
+    except (OSError, ValueError) as error:
+        # Popen raises these errors if `cwd` does not exist, or if an argument contains a NUL character.
         raise BadArgument(f"cannot run the command: {error}") from None
-    tail, is_late = collections.deque[str](maxlen=_TAIL_LINES), threading.Event()
+    output_tail = collections.deque[str](maxlen=_TAIL_LINES)
+    timed_out = threading.Event()
 
     def give_up() -> None:
-        is_late.set()
+        timed_out.set()
         _interrupt_child(child)
 
     timer = threading.Timer(seconds or 0, give_up)
@@ -189,18 +215,21 @@ def _run(
         try:
             if seconds is not None:
                 timer.start()
-            for data in child.stdout or ():
-                tail.append(data.decode(errors="replace").rstrip("\n"))
-                (report or _print_to_stderr)(tail[-1])
+            for raw_line in child.stdout or ():
+                line = raw_line.decode(errors="replace").rstrip("\n")
+                output_tail.append(line)
+                (report or _print_to_stderr)(line)
             child.wait()
         finally:
             timer.cancel()
             _interrupt_child(child)
-    if child.returncode and is_late.is_set():
-        raise DeadlinePassed("\n".join([f"{words[1]} is not ready after {seconds:g} s", *tail]))
+
     if child.returncode:
-        head = f"shoal {words[0]} {words[1]} has failed with exit code {child.returncode}"
-        raise _error_class_for_exit_code(child.returncode)("\n".join([head, *tail]))
+        subcommand, service_name = arguments[:2]
+        if timed_out.is_set():
+            raise DeadlinePassed("\n".join([f"{service_name} is not ready after {seconds:g} s", *output_tail]))
+        summary = f"shoal {subcommand} {service_name} has failed with exit code {child.returncode}"
+        raise _error_class_for_exit_code(child.returncode)("\n".join([summary, *output_tail]))
 
 
 def _print_to_stderr(text: str) -> None:

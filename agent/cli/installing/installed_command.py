@@ -75,32 +75,34 @@ class CommandStack(PlainValue):
         return self.lines[-1] if self.lines else None
 
     def has_proven(self, command: InstalledCommand) -> bool:
-        """Returns True if the current command has proved to work, and installing `command` would change nothing.
+        """Returns True if the current command is known to work, and installing `command` would change nothing.
 
-        When the two commands' environments are compared, only the `SHOAL_` variables count, because most commands read
-        no others. A `supervise` command is the exception: it passes every variable on to its workers, so this method
-        always returns False for it.
+        Of the environment, only the `SHOAL_` variables are compared, because most commands read no others. The
+        exception is `supervise`, which passes every variable on to its workers. For `supervise`, the result is
+        therefore always False.
         """
 
-        def meaning(each: InstalledCommand) -> object:
-            return [*each.words], each.directory, {k: v for k, v in each.variables.items() if k.startswith("SHOAL_")}
+        def comparison_key(installed: InstalledCommand) -> object:
+            shoal_variables = {name: value for name, value in installed.variables.items() if name.startswith("SHOAL_")}
+            return [*installed.words], installed.directory, shoal_variables
 
         current = self.current
-        return (
-            current is not None and not (current.is_trial or command.revision) and meaning(current) == meaning(command)
-        )
+        is_supervise_command = bool(command.revision)
+        if current is None or current.is_trial or is_supervise_command:
+            return False
+        return comparison_key(current) == comparison_key(command)
 
     def pushed(self, command: InstalledCommand) -> CommandStack:
         """Returns a new stack with `command` on top.
 
-        If the stack already contains the same command, and that entry has not proved to work, the entry is dropped.
-        Keeping it would make a rollback from `command` run the same failing command again.
+        An earlier entry for the same command is dropped if it has never worked. Otherwise a rollback from `command`
+        would run the same failing command again.
         """
-        earlier = [
-            each
-            for each in self.lines
-            if not (each.is_trial and (each.revision or each.words) == (command.revision or command.words))
-        ]
+
+        def is_unverified_duplicate(entry: InstalledCommand) -> bool:
+            return entry.is_trial and (entry.revision or entry.words) == (command.revision or command.words)
+
+        earlier = [entry for entry in self.lines if not is_unverified_duplicate(entry)]
         return self.replace(lines=[*earlier, command])
 
     def proven(self) -> CommandStack:
@@ -137,21 +139,32 @@ class CommandStack(PlainValue):
 
 
 def _check_json_types(value: Any, annotation: Any, path: str) -> None:
-    """Raises TypeError if a JSON value does not match its type annotation.
+    """Raises TypeError if a JSON value, or any value nested in it, does not match its type annotation.
 
-    A user may have edited the stored file. Without this check, a value of the wrong type would crash the systemd unit
-    every time it starts.
+    `path` locates the value in the error message. The check is needed because a user may have edited the stored file,
+    and a value of the wrong type would crash the systemd unit at every start.
     """
-    if get_origin(annotation) is UnionType:  # for `X | None`, check against X, because None is never stored
+    if get_origin(annotation) is UnionType:
+        # For `X | None`, check against X, because None is never stored.
         annotation = get_args(annotation)[0]
-    origin = get_origin(annotation)
-    expected: Any = list if origin is Sequence else annotation if annotation in _JSON_NAMES else dict
-    if value.__class__ is not expected:
-        raise TypeError(f"{path.lstrip('.')} must be {_JSON_NAMES[expected]}")
-    if origin is not None:
-        for key, item in enumerate(value) if expected is list else value.items():
-            _check_json_types(item, get_args(annotation)[-1], f"{path}[{key}]")
-    elif expected is dict:
-        for name, field in inspect.get_annotations(annotation, eval_str=True).items():
+    container_type = get_origin(annotation)
+    expected_type: Any
+    if container_type is Sequence:
+        expected_type = list
+    elif annotation in _JSON_NAMES:
+        expected_type = annotation
+    else:
+        # Mappings and classes with fields are both stored as JSON objects.
+        expected_type = dict
+    if value.__class__ is not expected_type:
+        raise TypeError(f"{path.lstrip('.')} must be {_JSON_NAMES[expected_type]}")
+
+    if container_type is not None:
+        item_annotation = get_args(annotation)[-1]
+        items = enumerate(value) if expected_type is list else value.items()
+        for key, item in items:
+            _check_json_types(item, item_annotation, f"{path}[{key}]")
+    elif expected_type is dict:
+        for name, field_annotation in inspect.get_annotations(annotation, eval_str=True).items():
             if name in value:
-                _check_json_types(value[name], field, f"{path}.{name}")
+                _check_json_types(value[name], field_annotation, f"{path}.{name}")

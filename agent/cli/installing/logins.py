@@ -18,15 +18,21 @@ _MAX_PROBED_NODES = 3
 
 
 def agent_only_logins(shoal: Client, requirement: str) -> list[str]:
-    """Returns a warning if a node needs this login's ssh agent. It stops at a refusal, which counts towards a ban."""
+    """Returns a warning if ssh to a node that matches `requirement` works only with this session's ssh-agent.
+
+    The test stops at the first node that denies the login, because failed logins can get the user banned.
+    """
     if not os.environb.get(_SSH_AGENT_VARIABLE):
         return []
-    without = {name: value for name, value in os.environb.items() if name != _SSH_AGENT_VARIABLE}
-    here, nodes = shoal.show().node_id, shoal.find(requirement, labels=False)
-    for node in [each for each in nodes if each.node_id != here][:_MAX_PROBED_NODES]:
-        if ssh.is_login_denied(probe_login(shoal, node, without)):
-            if probe_login(shoal, node, dict(os.environb)):
-                return []  # the supervisor says that, with the reason
+    env_without_ssh_agent = {name: value for name, value in os.environb.items() if name != _SSH_AGENT_VARIABLE}
+    local_node_id = shoal.show().node_id
+    remote_nodes = [node for node in shoal.find(requirement, labels=False) if node.node_id != local_node_id]
+    for node in remote_nodes[:_MAX_PROBED_NODES]:
+        if ssh.is_login_denied(probe_login(shoal, node, env_without_ssh_agent)):
+            error_with_ssh_agent = probe_login(shoal, node, dict(os.environb))
+            if error_with_ssh_agent:
+                # Do not warn if the login fails with the ssh-agent too. The supervisor reports that error itself.
+                return []
             advice = f"use a key without a passphrase, so that `SSH_AUTH_SOCK= ssh {node.name} true` works"
             return [f"ssh to {node.name} works only through this login's ssh agent, which the unit lacks; {advice}"]
     return []

@@ -41,15 +41,22 @@ def listening(token: str) -> Generator[socket.socket]:
 
 
 def show(listener: socket.socket, has_ended: Callable[[], bool]) -> int | None:
-    """Prints what the unit prints. Returns 0 when it serves, its exit code, or None if it has ended without a word."""
-    connection, is_over = None, False
+    """Waits for the systemd unit to connect, and prints its output until it reports a result.
+
+    Returns 0 if the installed command is ready, or its exit code if it has failed. Returns None if the unit exits
+    without reporting a result.
+    """
+    connection = None
+    has_unit_exited = False
     while connection is None:
         try:
             connection = listener.accept()[0]
         except TimeoutError:
-            if is_over:
+            # Try once more after the unit has exited, because it may have connected just before its exit.
+            if has_unit_exited:
                 return None
-            is_over = has_ended()
+            has_unit_exited = has_ended()
+
     with connection, connection.makefile() as lines:
         for message in (json.loads(line) for line in lines if line.endswith("\n")):
             if "code" in message:

@@ -88,37 +88,48 @@ class UnitRun:
         Returns None once this command has worked, or if another command has replaced it.
         """
         stack = self._unit.read()
-        return (
-            stack if stack.current and stack.current.token == self.installed.token and stack.current.is_trial else None
-        )
+        current = stack.current
+        if current and current.token == self.installed.token and current.is_trial:
+            return stack
+        return None
 
 
 def run_installed(folder: str, main: Callable[[Sequence[str], Mapping[str, object]], int]) -> int:
-    """Runs a unit's current command through `main`, in the directory and environment in which it was installed."""
+    """Runs the command stored in `folder` as the main process of its systemd unit, and returns the exit code.
+
+    The command runs in the directory and environment in which it was installed. `main` is the entry point of the CLI,
+    which takes the arguments and overrides for the parsed options.
+    """
     unit = UserUnit(Path(folder))
     if (installed := unit.read().current) is None:
         raise NoMatch(f"no service is installed in {folder}")
     unit.note_version()
     run = UnitRun(unit, installed)
+    # Copy all output to the `--install` process, if one is waiting in the user's terminal.
     sys.stdout = CopiedStream(sys.stdout, run.progress, is_error=False)
     sys.stderr = CopiedStream(sys.stderr, run.progress, is_error=True)
     if run.progress.was_heard and set(installed.groups) - {os.getgid(), *os.getgroups()}:
-        restart = f"sudo systemctl restart user@{os.getuid()}"
+        restart_command = f"sudo systemctl restart user@{os.getuid()}"
         output.warn(
-            f"your systemd lacks some of your groups, such as new ones; it gets them at a reboot, or by {restart}"
+            "your systemd lacks some of your groups, such as new ones;"
+            f" it gets them at a reboot, or by {restart_command}"
         )
+
     try:
         _apply_stored_environment(installed)
     except OSError as error:
-        code = output.report(
+        exit_code = output.report(
             Refused(f"cannot enter {installed.directory}, where the command was installed: {error.strerror}")
         )
     else:
         # The stored arguments still contain `--install`, so override that flag.
-        code = main(installed.words, {"install": False, "unit_run": run})
-    if 0 < code < SIGNAL_EXIT_BASE:
-        run.fail(code)
-    return code if unit.is_installed else 0  # systemd would list a removed unit as failed
+        exit_code = main(installed.words, {"install": False, "unit_run": run})
+
+    # An exit that a signal has caused does not count as a failure of the command.
+    if 0 < exit_code < SIGNAL_EXIT_BASE:
+        run.fail(exit_code)
+    # Return 0 if the unit has been uninstalled, because systemd would otherwise keep listing it as failed.
+    return exit_code if unit.is_installed else 0
 
 
 def _apply_stored_environment(installed: InstalledCommand) -> None:
@@ -145,23 +156,24 @@ def serves(run: UnitRun | None) -> None:
 
 
 def await_agent(socket_path: str | None, run: UnitRun | None = None) -> None:
-    """Returns when the agent answers. Outside a unit, it raises Unreachable after some seconds.
+    """Waits until the agent responds on its socket.
 
-    A user's unit cannot be ordered after a unit of the system, such as the agent's.
+    An installed service passes `run`, and waits without a limit. It must poll, because systemd cannot order a user unit
+    after a system unit such as the agent's. Without `run`, raises Unreachable after a timeout.
     """
-    until, has_told = time.monotonic() + _AGENT_WAIT_SECONDS, False
+    deadline = time.monotonic() + _AGENT_WAIT_SECONDS
+    has_printed_notice = False
     while True:
         try:
-            with Client(
-                socket_path or None, timeout=_AGENT_WAIT_SECONDS
-            ) as shoal:  # anew: the default socket may change
+            # Create a new client for each attempt, because the default socket path may change.
+            with Client(socket_path or None, timeout=_AGENT_WAIT_SECONDS) as shoal:
                 shoal.hello()
         except Unreachable as error:
-            if run is None and time.monotonic() >= until:
+            if run is None and time.monotonic() >= deadline:
                 raise
-            if not has_told:
+            if not has_printed_notice:
                 print(f"shoal: waiting for the agent: {output.escaped(error.message)}", file=sys.stderr, flush=True)
-            has_told = True
+            has_printed_notice = True
             time.sleep(_POLL_SECONDS)
         else:
             return

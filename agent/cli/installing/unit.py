@@ -28,8 +28,10 @@ from .installed_command import CommandStack
 
 # These paths are relative to the home directory. They ignore the XDG variables, because systemd does not have the
 # variables of a login session.
-_INSTALLED_DIRECTORY, _UNIT_DIRECTORY = ".local/state/shoal/installed", ".config/systemd/user"
-_COMMANDS_FILE, _START_SCRIPT = "lines.json", "start"
+_INSTALLED_DIRECTORY = ".local/state/shoal/installed"
+_UNIT_DIRECTORY = ".config/systemd/user"
+_COMMANDS_FILE = "lines.json"
+_START_SCRIPT = "start"
 # A unit that has been running for this long is assumed not to be in a crash loop.
 _STEADY_SECONDS = 10.0
 # In this unit file, systemd expands %h to the home directory, %m to the machine id, and %N to the unit's name (see
@@ -70,7 +72,7 @@ class UserUnit:
 
     @classmethod
     def of(cls, command: str, name: str) -> UserUnit:
-        """Returns the unit `shoal-COMMAND-NAME`, which need not be installed. Raises Refused if systemd is not running."""
+        """Returns the unit `shoal-COMMAND-NAME`, whether installed or not. Raises Refused without systemd."""
         return cls(_installed_services_directory() / f"shoal-{command}-{name}")
 
     @classmethod
@@ -95,17 +97,25 @@ class UserUnit:
         _write(self._folder / _COMMANDS_FILE, stack.to_json())
 
     def enable(self) -> None:
-        # The interpreter may need these to start at all, or to find shoal. The locale decides how it reads paths.
-        needed = (b"PYTHON", b"LD_LIBRARY_PATH", b"LANG", b"LC_")
-        pairs = (b"=".join(pair) for pair in queue_environment().items() if pair[0].startswith(needed))
-        exports = "".join(f"export {shlex.quote(os.fsdecode(pair))}\n" for pair in pairs)
+        """Writes the start script and the unit file, and enables the unit without starting it."""
+        # Export the variables that Python may need in order to start and to find shoal. Include the locale, which
+        # determines how Python decodes paths.
+        needed_prefixes = (b"PYTHON", b"LD_LIBRARY_PATH", b"LANG", b"LC_")
+        assignments = (
+            name + b"=" + value for name, value in queue_environment().items() if name.startswith(needed_prefixes)
+        )
+        exports = "".join(f"export {shlex.quote(os.fsdecode(assignment))}\n" for assignment in assignments)
         argv = shoal_command_line(INSTALLED_FLAG, str(self._folder))
-        if sys.flags.ignore_environment:  # so that a queue which the unit starts ignores the user's PYTHONHOME too
+        if sys.flags.ignore_environment:
+            # Pass on Python's -E flag, so that a job queue process that the unit starts also ignores PYTHONHOME.
             argv.insert(1, "-E")
         _write(self._folder / _START_SCRIPT, f"{exports}exec {shlex.join(argv)}\n")
-        text = _UNIT_TEMPLATE.format(more=_PROXY_UNIT_SETTINGS if self.name.startswith("shoal-proxy-") else "")
-        _write(_home() / _UNIT_DIRECTORY / self._service, text, mode=0o644)
+
+        is_proxy = self.name.startswith("shoal-proxy-")
+        unit_text = _UNIT_TEMPLATE.format(more=_PROXY_UNIT_SETTINGS if is_proxy else "")
+        _write(_home() / _UNIT_DIRECTORY / self._service, unit_text, mode=0o644)
         systemctl("enable", self._service)
+        # Flush the symlink that `systemctl enable` has created to disk.
         sync_directory(str(_home() / _UNIT_DIRECTORY / "default.target.wants"))
 
     def restart(self) -> None:
