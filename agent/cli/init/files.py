@@ -99,7 +99,7 @@ class NodeFiles:
         """Returns True if the effective value of the named setting comes from the file that `shoal init` writes."""
         return self.given.get(setting_name) in self.by_file.get(self.target, ())
 
-    def overriding(self, name: str) -> RawSetting | None:
+    def overriding(self, setting_name: str) -> RawSetting | None:
         """Returns the named setting from a file that takes precedence over the file that `shoal init` writes.
 
         Returns None if no such file has the setting.
@@ -110,14 +110,14 @@ class NodeFiles:
             is_drop_in = file.name != MAIN_FILE or file.parent != self.places.config
             if is_drop_in and (target.name == MAIN_FILE or file > target):
                 for setting in settings:
-                    if _name(setting) == name:
+                    if _name(setting) == setting_name:
                         return setting
         return None
 
     def keys(self, state: Path) -> list[bytes]:
         """Returns this node's cluster keys from the key file and the state directory, with the encryption key first.
 
-        After a key rotation, only the state directory `state` has the latest key.
+        After a key rotation, only the state directory has the latest key.
 
         Raises:
             BadConfiguration, NoPermission: the key file exists, but cannot be used.
@@ -152,10 +152,10 @@ class NodeFiles:
                 raise NoPermission(f"{directory}: {error.strerror}", hint="use sudo, or another --config") from error
 
     def write(self, settings: Mapping[str, object], key: bytes | None, state: Path, fallback: str) -> Iterator[str]:
-        """Creates the state directory `state`, and writes the changed `settings` and the cluster key, if any.
+        """Creates the state directory, and writes the changed `settings` and the cluster key, if any.
 
-        Yields a message for the user about each file. `fallback` is the network or interface that the agent uses if the
-        new `gossip.bind` address disappears.
+        Yields a message for the user about each file. `bind_fallback` is the network or interface that the agent uses
+        if the new `gossip.bind` address disappears.
         """
         service_owner = service_account() if self.places.is_service else None
         config_file = self.target

@@ -55,8 +55,8 @@ class Places:
         return path if self.is_service and os.path.exists(path) else None  # noqa: PTH110 - False without permission
 
 
-def places_for(flag: str | None) -> Places:
-    """Returns the node's configuration and state directories, given the value of `--config` as `flag`.
+def places_for(config_flag: str | None) -> Places:
+    """Returns the node's configuration and state directories, given the value of `--config` as `config_flag`.
 
     By default, these are the system directories. A user other than root gets directories in their home instead, but
     only on a machine where the agent's systemd service is not installed.
@@ -64,7 +64,7 @@ def places_for(flag: str | None) -> Places:
     # Import this module lazily, because `shoal run` does not need it.
     from ...service.service_files import LOCAL_PATHS, PACKAGE_PATHS
 
-    requested_path = config_path_from_flag_or_env(flag)
+    requested_path = config_path_from_flag_or_env(config_flag)
     has_service = any(Path("/", paths.units, "shoal.service").exists() for paths in (LOCAL_PATHS, PACKAGE_PATHS))
     if requested_path is None and os.geteuid() != 0 and not has_service:
         is_taken_by_other_machine = _belongs_to_other_machine(_locate_user_directories().state)
@@ -75,13 +75,13 @@ def places_for(flag: str | None) -> Places:
     return Places(config=config, state=config / "state")
 
 
-def path_to_read(flag: str | None) -> str | None:
+def path_to_read(config_flag: str | None) -> str | None:
     """Returns the configuration path that commands such as `shoal run` read, or None for the system default.
 
-    A path from `--config` (`flag`) or the environment takes precedence. Otherwise a user other than root gets the
-    configuration directory in their home, if it contains configuration files.
+    A path from `--config` (`config_flag`) or the environment takes precedence. Otherwise a user other than root gets
+    the configuration directory in their home, if it contains configuration files.
     """
-    requested_path = config_path_from_flag_or_env(flag)
+    requested_path = config_path_from_flag_or_env(config_flag)
     if requested_path is not None or os.geteuid() == 0:
         return requested_path
     user_config = str(_locate_user_directories().config)

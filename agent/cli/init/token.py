@@ -58,10 +58,10 @@ def looks_like_token(text: str) -> bool:
     return _ANY_VERSION_PREFIX.search(text.lower()) is not None
 
 
-def read_token(text: str, where: str) -> Invitation:
+def read_token(text: str, source_name: str) -> Invitation:
     """Finds and decodes the join token in `text`, which may be the whole output of `shoal invite`.
 
-    `where` names the source of the text in error messages.
+    `source_name` names the source of the text in error messages.
 
     Raises:
         UsageError: there is no token, or the token is damaged or comes from a later release.
@@ -69,8 +69,8 @@ def read_token(text: str, where: str) -> Invitation:
     match = _TOKEN.search(text.lower())
     if match is None:
         if looks_like_token(text):
-            raise UsageError(f"the token in {where} is of a later version of shoal", hint="update shoal here")
-        raise UsageError(f"{where} holds no token; a token begins with {PREFIXES}", hint=_INVITE_AGAIN_HINT)
+            raise UsageError(f"the token in {source_name} is of a later version of shoal", hint="update shoal here")
+        raise UsageError(f"{source_name} holds no token; a token begins with {PREFIXES}", hint=_INVITE_AGAIN_HINT)
     prefix, following_text = match.groups()
     # The token may be wrapped over several lines and followed by other words. Join one more piece at a time, until the
     # checksum matches.
@@ -78,7 +78,7 @@ def read_token(text: str, where: str) -> Invitation:
         if (invitation := _decode_token(prefix, base32_text)) is not None:
             return invitation
     raise UsageError(
-        f"the token in {where} is incomplete or mistyped: its checksum does not match", hint=_INVITE_AGAIN_HINT
+        f"the token in {source_name} is incomplete or mistyped: its checksum does not match", hint=_INVITE_AGAIN_HINT
     )
 
 
