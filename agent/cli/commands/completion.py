@@ -1,9 +1,10 @@
-"""Completion scripts for bash, zsh and fish.
+"""The command `shoal completion`, and the completion scripts for bash, zsh and fish.
 
-A script passes the words of the command line to `shoal completion words`, and inserts the resulting lines. It never
-evaluates them, because names come from other machines. So `compgen -W` is not used: it expands each word again, and
-would run a command hidden in a node's name. `shoal completion` prints the scripts; `shoal system install` installs
-them.
+`shoal completion SHELL` prints a script, and `shoal system install` installs the scripts. When the user presses Tab,
+the script passes the typed words to `shoal completion words`, and offers the lines that this command prints.
+
+A script never evaluates those lines, because they can contain names that come from other machines. For that reason the
+bash script avoids `compgen -W`, which expands each word again and would run a command hidden in a node's name.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from ..command import Subcommand
 from ..completer import completions
 from ..parser import positional
 
-_BASH = """\
+_BASH_SCRIPT = """\
 _shoal() {
     local -a found
     mapfile -t found < <(shoal completion words -- "${COMP_WORDS[@]:1:COMP_CWORD}" 2>/dev/null)
@@ -29,7 +30,7 @@ _shoal() {
 }
 complete -F _shoal shoal
 """
-_ZSH = """\
+_ZSH_SCRIPT = """\
 #compdef shoal
 _shoal() {
     local -a found
@@ -48,7 +49,7 @@ else
     compdef _shoal shoal
 fi
 """
-_FISH = """\
+_FISH_SCRIPT = """\
 function __shoal_words
     set -l found (shoal completion words -- (commandline -opc)[2..-1] (commandline -ct) 2>/dev/null)
     if test "$found[1]" = files
@@ -59,27 +60,32 @@ function __shoal_words
 end
 complete -c shoal -f -a '(__shoal_words)'
 """
-SCRIPTS = {"bash": _BASH, "zsh": _ZSH, "fish": _FISH}
-# The arguments with which the completion scripts ask for completions.
-_WORDS_ARGUMENTS = ("words", "--")
+SCRIPTS = {"bash": _BASH_SCRIPT, "zsh": _ZSH_SCRIPT, "fish": _FISH_SCRIPT}
+# The shell scripts request completions by running `shoal completion` with these first two arguments.
+_COMPLETION_REQUEST_PREFIX = ("words", "--")
 
 
-class _Completion(Subcommand):
-    """The `completion` command. It handles `completion words` without argparse, which would interpret `--`."""
+class _CompletionCommand(Subcommand):
+    """The command `shoal completion`, which prints a shell's completion script or the completions for typed words.
+
+    The form `shoal completion words -- ...` bypasses argparse, because argparse would interpret the `--`.
+    """
 
     def main(self, name: str, words: Sequence[str]) -> int:
-        if tuple(words[:2]) != _WORDS_ARGUMENTS:
+        if tuple(words[:2]) != _COMPLETION_REQUEST_PREFIX:
             return super().main(name, words)
-        kind, offers = completions(words[2:])
-        output.write("\n".join([kind, *offers]))
+        kind, candidates = completions(words[2:])
+        output.write("\n".join([kind, *candidates]))
         return 0
 
 
-def _print_script(options: argparse.Namespace) -> None:
+def _print_completion_script(options: argparse.Namespace) -> None:
     output.write(SCRIPTS[options.shell].rstrip())
 
 
-_SHELL = positional(
+_SHELL_ARGUMENT = positional(
     "shell", "shell to print the script for; try it with `source <(shoal completion bash)`", choices=tuple(SCRIPTS)
 )
-completion: Subcommand = _Completion(_print_script, [_SHELL], prints_text=True, asks_agent=False)
+completion: Subcommand = _CompletionCommand(
+    _print_completion_script, [_SHELL_ARGUMENT], prints_text=True, asks_agent=False
+)

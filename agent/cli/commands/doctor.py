@@ -1,6 +1,10 @@
-"""`shoal doctor`: finds problems of a node and its cluster, and says what to do.
+"""The command `shoal doctor`, which finds problems of a node and its cluster, and suggests fixes.
 
-The agent checks the node and its gossip. This process adds the checks that need a caller's view, or the user's ssh.
+The agent checks its own node and the gossip. This process adds the checks in the `doctor_*` modules, which need a
+client's point of view or the user's ssh credentials.
+
+The result of a check is a "finding". A finding has a level ("ok", "warning" or "problem"), a description (`what`) and a
+suggested fix (`todo`), which may be empty.
 """
 
 from __future__ import annotations
@@ -18,7 +22,7 @@ from .doctor_ssh import check_logins
 from .doctor_versions import check_versions
 from .doctor_workers import check_ports, check_services
 
-_COLUMNS: Sequence[output.Column] = (
+_FINDING_COLUMNS: Sequence[output.Column] = (
     ("CHECK", lambda row: row["check"]),
     ("STATE", lambda row: row["level"]),
     ("FOUND", lambda row: row["what"]),
@@ -33,12 +37,12 @@ _COLUMNS: Sequence[output.Column] = (
 def doctor(options: argparse.Namespace) -> int:
     """Prints the findings and their remedies. Returns 1 if there is a problem or no agent answers, otherwise 0."""
     if options.gpus:
-        return _try_gpus(options)
+        return _run_gpu_isolation_test(options)
     answer = _answer(options)
     if options.output == "json":
         output.write_json(answer)
     else:
-        output.write_table(answer["findings"], _COLUMNS)
+        output.write_table(answer["findings"], _FINDING_COLUMNS)
         todo = dict.fromkeys((finding["check"], finding["todo"]) for finding in answer["findings"] if finding["todo"])
         if todo:
             output.write("\nwhat to do")
@@ -47,7 +51,7 @@ def doctor(options: argparse.Namespace) -> int:
     return 0 if answer["well"] else 1
 
 
-def _try_gpus(options: argparse.Namespace) -> int:
+def _run_gpu_isolation_test(options: argparse.Namespace) -> int:
     from .resources.gpu_trial import trial, write_report
 
     shoal = client(options)
@@ -65,20 +69,27 @@ def _answer(options: argparse.Namespace) -> TableRow:
         todo = error.hint or "start an agent with shoal run"
         finding = {"check": "agent", "level": "problem", "what": error.message, "todo": todo}
         return {"well": False, "findings": [finding]}
-    added = [*_findings("workers", check_services(shoal)), *_findings("ports", check_ports(shoal))]
+    added = [
+        *_collect_check_findings("workers", check_services(shoal)),
+        *_collect_check_findings("ports", check_ports(shoal)),
+    ]
     is_well = answer["well"] and all(finding["level"] == "ok" for finding in added)
-    added = [*_findings("versions", check_versions(shoal)), *added]
+    added = [*_collect_check_findings("versions", check_versions(shoal)), *added]
     if not options.no_ssh:  # it does not count for `well`, because many clusters need no ssh
-        added += _findings("ssh", check_logins(shoal, insists=options.ssh))
+        added += _collect_check_findings("ssh", check_logins(shoal, insists=options.ssh))
     return {**answer, "well": is_well, "findings": [*answer["findings"], *added]}
 
 
-def _findings(check: str, found: Iterator[tuple[str, str, str]]) -> Iterator[TableRow]:
-    """Runs a check. An error becomes a finding, so that the other findings are still shown."""
+def _collect_check_findings(check_name: str, check_results: Iterator[tuple[str, str, str]]) -> Iterator[TableRow]:
+    """Runs a check by consuming its generator, and converts each (level, description, fix) to a row of the report.
+
+    If the check raises a ShoalError, the error becomes the check's only row, so that the other checks are still
+    reported.
+    """
     try:
-        rows = list(found)
+        rows = list(check_results)
     except UnknownCall:
         rows = [("ok", "not checked: the agent's release is too old", "")]
     except ShoalError as error:
         rows = [("warning", error.message, error.hint or "")]
-    return ({"check": check, "level": level, "what": what, "todo": todo} for level, what, todo in rows)
+    return ({"check": check_name, "level": level, "what": what, "todo": todo} for level, what, todo in rows)

@@ -1,7 +1,8 @@
-"""The check `ssh` of `shoal doctor`: logs in at other nodes as a job would.
+"""The `ssh` check of `shoal doctor`, which logs in to other nodes in the same way as a job does.
 
-It must never get this machine banned. All nodes may share one jump host, and a monitor may run the doctor each minute.
-So it logs in at one node at a time, stops at the first refusal, and remembers that refusal for later runs.
+The check must never get this machine banned for failed logins. All nodes may share one jump host, and a monitoring
+system may run the doctor every minute. So the check logs in to one node at a time, stops at the first refused login,
+and stores that refusal in a file for later runs.
 """
 
 from __future__ import annotations
@@ -24,13 +25,16 @@ from ...jobs.queue.remote_process import probe_login
 from ...jobs.system import ssh
 from .. import output
 
-# Limit of the logins of one run. The nodes are drawn at random, so further runs try others.
-_MOST_LOGINS = 8
-# Limit in seconds of one login, and the time after which no further one begins. It is above ssh's ConnectTimeout.
+# Maximum number of ssh logins in one run of `shoal doctor`. The nodes are chosen at random, so later runs test other
+# nodes.
+_MAX_LOGINS = 8
+# Timeout for one ssh login, which is longer than ssh's own ConnectTimeout. The check also starts no further login once
+# it has run for this long.
 _SECONDS = 15.0
-# Seconds without logins after a refusal. A queue slows down to the same rate.
-_PAUSE_SECONDS = 600.0
-_INSIST = "shoal doctor --ssh"
+# After a refused ssh login, the doctor tries no login for this long. The job queue slows its own logins to the same
+# rate.
+_PAUSE_AFTER_REFUSAL_S = 600.0
+_FORCE_CHECK_COMMAND = "shoal doctor --ssh"
 
 
 def check_logins(shoal: Client, *, insists: bool) -> Iterator[tuple[str, str, str]]:
@@ -39,47 +43,55 @@ def check_logins(shoal: Client, *, insists: bool) -> Iterator[tuple[str, str, st
     refusal = Path(state_dirs.jobs_directory()).with_name(f"ssh-refused.{os.uname().nodename}")
     if not nodes:
         yield "ok", "not tried: no other node is alive", ""
-    elif not insists and (why := _why_needless(nodes)):
+    elif not insists and (why := _reason_to_skip_ssh_check(nodes)):
         yield "ok", f"not tried: {why}; --ssh tries it", ""
-    elif not insists and (earlier := _recent(refusal)):
-        yield "warning", earlier, f"a refused login is not repeated soon, to avoid a ban; `{_INSIST}` tries now"
+    elif not insists and (earlier := _read_recent_login_refusal(refusal)):
+        yield (
+            "warning",
+            earlier,
+            f"a refused login is not repeated soon, to avoid a ban; `{_FORCE_CHECK_COMMAND}` tries now",
+        )
     else:
-        yield from _try_logins(shoal, nodes, refusal)
+        yield from _try_ssh_logins(shoal, nodes, refusal)
 
 
-def _why_needless(nodes: Sequence[Node]) -> str:
-    """Returns why this user probably starts no job by ssh, or "". Such a login would only alarm an administrator."""
+def _reason_to_skip_ssh_check(nodes: Sequence[Node]) -> str:
+    """Returns the reason why this user probably never starts jobs over ssh, or "" if there is no such reason.
+
+    For a user who does not need ssh, a test login would only alarm an administrator.
+    """
     if os.environ.get(ssh.PROGRAM_VARIABLE):
         return ""
     if all(node.addr.startswith("127.") or host_of_address(node.addr) == "::1" for node in nodes):
         return "all nodes are on this machine"
     if os.geteuid() == 0:
         return "you are root"
-    if not os.environ.get("SSH_AUTH_SOCK") and not os.access(os.path.expanduser("~/.ssh"), os.F_OK):  # noqa: PTH111 - Path raises without a home
+    # Use os.path, because Path.expanduser raises an error if the user has no home directory.
+    if not os.environ.get("SSH_AUTH_SOCK") and not os.access(os.path.expanduser("~/.ssh"), os.F_OK):  # noqa: PTH111
         return "you have neither ~/.ssh nor an ssh agent"
     return ""
 
 
-def _try_logins(shoal: Client, nodes: Sequence[Node], refusal: Path) -> Iterator[tuple[str, str, str]]:
+def _try_ssh_logins(shoal: Client, nodes: Sequence[Node], refusal_file: Path) -> Iterator[tuple[str, str, str]]:
     ssh.client_command(os.environb)  # a missing ssh is one finding, and not one for each node
     deadline, tried, reached = time.monotonic() + _SECONDS, 0, 0
     with contextlib.suppress(OSError):
-        refusal.unlink()
+        refusal_file.unlink()
     for node in random.SystemRandom().sample(nodes, len(nodes)):
-        if tried == _MOST_LOGINS or time.monotonic() > deadline:
+        if tried == _MAX_LOGINS or time.monotonic() > deadline:
             break
-        if not _takes_jobs(shoal, node):
+        if not _can_node_run_jobs(shoal, node):
             continue
         tried += 1
         failure = probe_login(shoal, node, dict(os.environb), _SECONDS)
         if not failure:
             reached += 1
             continue
-        yield "warning", failure, _next_step(node, failure)
+        yield "warning", failure, _suggest_fix_for_failed_login(node, failure)
         if ssh.is_login_denied(failure):
             with contextlib.suppress(OSError, ShoalError):
-                state_dirs.make_private_directory(str(refusal.parent))
-                refusal.write_text(failure, encoding="utf-8")
+                state_dirs.make_private_directory(str(refusal_file.parent))
+                refusal_file.write_text(failure, encoding="utf-8")
             break
     if not tried:
         yield "ok", "not tried: found no other node that takes jobs", ""
@@ -88,29 +100,34 @@ def _try_logins(shoal: Client, nodes: Sequence[Node], refusal: Path) -> Iterator
         yield "ok" if reached else "warning", f"logged in at {pluralise(reached, 'node')}{rest}", ""
 
 
-def _next_step(node: Node, failure: str) -> str:
+def _suggest_fix_for_failed_login(node: Node, ssh_error: str) -> str:
+    """Returns advice on how to fix a failed ssh login, based on ssh's error message."""
     name = shlex.quote(node.name)
-    if "Host key verification failed" in failure:
+    if "Host key verification failed" in ssh_error:
         step = f"run `ssh {name} true`, and check the host key that it shows"
-    elif "Permission denied (" in failure:
+    elif "Permission denied (" in ssh_error:
         step = f"install your key with `ssh-copy-id {name}`"
     else:
         step = f"check that `ssh {name} true` works without a question, and that you may use shoal there"
-    return f"for jobs and workers on {node.name}, {step}; then run `{_INSIST}`"
+    return f"for jobs and workers on {node.name}, {step}; then run `{_FORCE_CHECK_COMMAND}`"
 
 
-def _takes_jobs(shoal: Client, node: Node) -> bool:
-    """Returns False for an embedded agent without a socket, and for one that is too old or answers no calls."""
+def _can_node_run_jobs(shoal: Client, node: Node) -> bool:
+    """Returns True if the node's agent reports a local socket through which jobs can be started.
+
+    Returns False for an embedded agent without a socket, and for an agent that is too old or does not respond.
+    """
     try:
         return bool(shoal.call("claims", {"node": node.node_id}).get("launch", {}).get("socket"))
     except ShoalError:
         return False
 
 
-def _recent(refusal: Path) -> str:
-    """Returns the stored refusal while its pause lasts, or ""."""
+def _read_recent_login_refusal(refusal_file: Path) -> str:
+    """Returns the age and the error message of a refused ssh login in the last 10 minutes, or "" if there was none."""
     with contextlib.suppress(OSError):
-        age = time.time() - refusal.stat().st_mtime
-        if abs(age) < _PAUSE_SECONDS:  # the clock of a file server may be ahead
-            return f"{output.age(max(0, int(1000 * age)))} ago: {refusal.read_text('utf-8', 'replace')}"
+        age = time.time() - refusal_file.stat().st_mtime
+        # Allow a negative age, because the file may be on a file server whose clock is ahead.
+        if abs(age) < _PAUSE_AFTER_REFUSAL_S:
+            return f"{output.age(max(0, int(1000 * age)))} ago: {refusal_file.read_text('utf-8', 'replace')}"
     return ""

@@ -1,4 +1,8 @@
-"""Commands about earlier runs and failures on nodes: observe, fail, override, history."""
+"""The commands `observe`, `fail`, `override` and `history`, which record and list past runs and failures.
+
+Placement uses this history to choose nodes. A failure applies to one kind of work on a node, or to all work there. A
+"blocking" failure excludes the node, and any other failure only lowers the node's score.
+"""
 
 from __future__ import annotations
 
@@ -13,12 +17,13 @@ from ..output import Answer, TableRow
 from ..parser import duration, flag, option, positional, positive
 from ..tasks import BACKENDS, WORK, work_argument
 
-# The kinds of failure; those that exclude a node come first. The agent checks them.
-_FAILURES = (
+# The failure classes that `shoal fail` accepts, which the agent also validates. The classes that exclude a node from
+# placement are listed first.
+_FAILURE_CLASSES = (
     "exec-crash", "thermal-failure", "battery-failure", "backend-misfit", "tool-missing", "resource-exhaustion",
     "network-failure", "timeout", "operator-abort", "unknown",
 )  # fmt: skip
-# Shown as the kind of work for a failure that applies to all kinds.
+# The output shows this text in place of a kind of work if a failure applies to every kind of work.
 _ALL_WORK = "all work"
 _NODE = positional("node", "name, id or id prefix of the node")
 
@@ -48,35 +53,48 @@ def observe(options: argparse.Namespace) -> None:
     answer = ask(options, "observe", node=options.node, task=task, **measures)
     output.warn_of(answer)
     run = answer["observation"]
-    output.write_outcome(options.output, answer, f"{output.printable(run['name'])}, {_work(run)}: {_measures(run)}")
+    output.write_outcome(
+        options.output,
+        answer,
+        f"{output.printable(run['name'])}, {_format_kind_of_work(run)}: {_format_run_measurements(run)}",
+    )
 
 
-@command(_NODE, positional("failure", f"one of: {', '.join(_FAILURES)}", choices=_FAILURES, metavar="FAILURE"), *WORK)
+@command(
+    _NODE,
+    positional("failure", f"one of: {', '.join(_FAILURE_CLASSES)}", choices=_FAILURE_CLASSES, metavar="FAILURE"),
+    *WORK,
+)
 def fail(options: argparse.Namespace) -> None:
-    answer = ask(options, "fail", node=options.node, failure=options.failure, task=work_argument(options) or None)
-    output.warn_of(answer)
-    output.write_outcome(options.output, answer, _effect(answer["failure"]))
+    """Records that work failed on a node, so that placement avoids the node for that kind of work."""
+    response = ask(options, "fail", node=options.node, failure=options.failure, task=work_argument(options) or None)
+    output.warn_of(response)
+    output.write_outcome(options.output, response, _describe_failure_effect(response["failure"]))
 
 
-def _effect(failure: TableRow | None) -> str:
-    """Describes how a new failure affects placement."""
+def _describe_failure_effect(failure: TableRow | None) -> str:
+    """Describes how a newly recorded failure affects placement. `failure` is None if the history was too full."""
     if failure is None:
         return "the failure was not recorded: the history is full of failures that expire later"
-    work = _work(failure)
+    work = _format_kind_of_work(failure)
     effect = f"{work} is not placed on that node" if failure["blocking"] else f"{work} goes to other nodes first"
     if failure["blocking"] and work == _ALL_WORK:
         effect = "no work is placed on that node"
     cause = f"{failure['failure_class']}, {format_times(failure['count'])}"
-    return output.printable(f"{failure['name']}: {effect} for {_hours(failure['for_s'])} ({cause})")
+    return output.printable(f"{failure['name']}: {effect} for {_format_hours_or_days(failure['for_s'])} ({cause})")
 
 
 @command(_NODE, *WORK)
 def override(options: argparse.Namespace) -> int:
-    answer = ask(options, "override", node=options.node, task=work_argument(options) or None)
-    output.warn_of(answer)
-    lines = (f"{output.printable(row['name'])}: {_work(row)} may run on that node again" for row in answer["lifted"])
-    output.write_outcome(options.output, answer, *lines)
-    if answer["lifted"]:
+    """Cancels the effect of a node's recorded failures on placement. Exits with 3 if no failure matches."""
+    response = ask(options, "override", node=options.node, task=work_argument(options) or None)
+    output.warn_of(response)
+    lines = (
+        f"{output.printable(row['name'])}: {_format_kind_of_work(row)} may run on that node again"
+        for row in response["lifted"]
+    )
+    output.write_outcome(options.output, response, *lines)
+    if response["lifted"]:
         return 0
     return output.report(
         NoMatch(f"no failures are recorded for {options.node}", hint="shoal history lists all failures")
@@ -89,54 +107,63 @@ def override(options: argparse.Namespace) -> int:
     formats=FORMATS,
 )
 def history(options: argparse.Namespace) -> None:
-    answer = ask(options, "history", node=options.node)
-    output.warn_of(answer)
+    """Lists the recorded runs and failures of all nodes, or of one node."""
+    response = ask(options, "history", node=options.node)
+    output.warn_of(response)
     if options.since is not None:
-        answer["history"] = [row for row in answer["history"] if row["age_s"] <= options.since]
-    output.write_rows(answer, answer["history"], options.output, _COLUMNS)
+        response["history"] = [row for row in response["history"] if row["age_s"] <= options.since]
+    output.write_rows(response, response["history"], options.output, _HISTORY_COLUMNS)
 
 
-def _work(row: TableRow) -> str:
-    """Returns the kind of work of a row. A tool and its backend often have the same name, which is shown once."""
-    names = [row[key] for key in ("workload_class", "tool", "backend", "model_name", "surface") if row.get(key)]
+def _format_kind_of_work(history_entry: TableRow) -> str:
+    """Formats the kind of work that a history entry is about, such as `inference (ollama)`.
+
+    A tool and its backend often have the same name, so repeated names are shown only once.
+    """
+    names = [
+        history_entry[key]
+        for key in ("workload_class", "tool", "backend", "model_name", "surface")
+        if history_entry.get(key)
+    ]
     first, *rest = dict.fromkeys(names) or [_ALL_WORK]
     return output.printable(first + (f" ({', '.join(rest)})" if rest else ""))
 
 
-def _measures(run: TableRow) -> str:
+def _format_run_measurements(run: TableRow) -> str:
     runs = pluralise(run["samples"], "run")
     took = f", {run['wall_ms'] / 1000:g} s each" if run["wall_ms"] > 1 else ""
-    peaks = [f", up to {output.amount(run[key])} of {what}" for key, what in _PEAKS if run[key]]
+    peaks = [f", up to {output.amount(run[key])} of {what}" for key, what in _PEAK_MEMORY_FIELDS if run[key]]
     return runs + took + "".join(peaks) + ("" if run["success"] else ", the last one failed")
 
 
-def _state(row: TableRow) -> str:
-    if row["what"] == "run":
-        return _measures(row)
-    verb = "blocks" if row["blocking"] else "lowers the score"
-    effect = f"{verb} for {_hours(row['for_s'])}" if row["active"] else "overridden"
-    return f"{row['failure_class']}, {format_times(row['count'])}: {effect}"
+def _state(history_entry: TableRow) -> str:
+    """Formats the outcome of a history entry: the measurements of a run, or the effect of a failure on placement."""
+    if history_entry["what"] == "run":
+        return _format_run_measurements(history_entry)
+    verb = "blocks" if history_entry["blocking"] else "lowers the score"
+    effect = f"{verb} for {_format_hours_or_days(history_entry['for_s'])}" if history_entry["active"] else "overridden"
+    return f"{history_entry['failure_class']}, {format_times(history_entry['count'])}: {effect}"
 
 
-def _recorded(row: TableRow) -> str:
+def _format_recording_user_and_node(history_entry: TableRow) -> str:
     """Returns the user and node that recorded a row. The user is a uid, because only that node knows the user name."""
-    node = row.get("recorded_by_name") or short_id(str(row.get("recorded_by", "")))
-    uid = row.get("uid")
+    node = history_entry.get("recorded_by_name") or short_id(str(history_entry.get("recorded_by", "")))
+    uid = history_entry.get("uid")
     return (f"uid {uid} on " if uid is not None else "on ") + node if node else "-"
 
 
-def _hours(seconds: int) -> str:
+def _format_hours_or_days(seconds: int) -> str:
     """Formats a duration in hours, rounded up; above 48 hours, in days."""
     hours = -(-seconds // 3600)
     return f"{hours} h" if hours <= 48 else f"{hours / 24:.1f} days".replace(".0", "")
 
 
-_PEAKS = (("peak_ram_mb", "memory"), ("peak_vram_mb", "GPU memory"))
-_COLUMNS: Sequence[output.Column] = (
+_PEAK_MEMORY_FIELDS = (("peak_ram_mb", "memory"), ("peak_vram_mb", "GPU memory"))
+_HISTORY_COLUMNS: Sequence[output.Column] = (
     ("NODE", lambda row: row["name"] or short_id(row["node"])),
     ("WHAT", lambda row: row["what"]),
-    ("WORK", _work),
+    ("WORK", _format_kind_of_work),
     ("SEEN", lambda row: f"{output.age(row['age_s'] * 1000)} ago"),
     ("HOW", _state),
-    ("RECORDED", _recorded),
+    ("RECORDED", _format_recording_user_and_node),
 )

@@ -1,6 +1,7 @@
-"""Generates the manual pages shoal(1) and shoal.toml(5) from the parsers and the table of settings.
+"""Generates the manual pages shoal(1) and shoal.toml(5) from the argument parsers and the table of settings.
 
-They use plain man(7), for groff and mandoc. `shoal manual shoal.1 | man -l -` shows one.
+The pages use only plain man(7) macros, so that both groff and mandoc can render them. To view a page, run
+`shoal manual shoal.1 | man -l -`.
 """
 
 from __future__ import annotations
@@ -16,16 +17,17 @@ from ..command import command, command_of
 from ..parser import positional
 from ..table import COMMANDS
 
-# Column at which the roff source is wrapped. It leaves room for the backslash that escapes each hyphen.
-_WIDTH = 72
+# Column at which the roff source is wrapped. The lines are kept short because escaping later adds a backslash before
+# each hyphen.
+_WRAP_COLUMN = 72
 COMMANDS_PAGE, SETTINGS_PAGE = "shoal.1", "shoal.toml.5"
 _SYNOPSIS = r""".B shoal
 [\fB\-\-socket\fR \fIPATH\fR] [\fB\-o\fR \fIFORMAT\fR] \fICOMMAND\fR ..."""
-_ABOUT = """\
+_COMMANDS_DESCRIPTION = """\
 One shoal agent runs on each machine of a cluster. It detects the machine's hardware and software, and tracks the other
 nodes by gossip. From this data, it lists the nodes that satisfy a requirement, and explains why the others do not. The
 commands ask the agent of this machine over its local socket."""
-_ABOUT_SETTINGS = """\
+_SETTINGS_DESCRIPTION = """\
 Settings are read from the TOML file /etc/shoal/shoal.toml, then from conf.d/*.toml beside it; later files win.
 A variable SHOAL_SECTION_KEY overrides the files, and a flag of shoal run overrides both. Run shoal config check to find
 mistakes: it names the file, the line and the nearest valid key. Run shoal config example to print every setting."""
@@ -36,7 +38,7 @@ _FILES = (
     ("/var/lib/shoal", "the state of the service: node id, labels set at run time, keys"),
     ("/run/shoal/api.sock, http.sock", "the local sockets of the service"),
 )
-_VARIABLES = (
+_ENVIRONMENT_VARIABLES = (
     ("SHOAL_API_SOCKET", "the socket of the agent that commands ask"),
     ("SHOAL_CONFIG", "the file or directory of the configuration"),
     ("SHOAL_SECTION_KEY", "any setting of shoal.toml(5), such as SHOAL_GOSSIP_BIND"),
@@ -44,7 +46,7 @@ _VARIABLES = (
 )
 
 
-_EXITS = (
+_EXIT_CODES = (
     ("0", "success"),
     ("1", "an error occurred, or doctor found a problem"),
     ("2", "the command, a requirement or a task is invalid"),
@@ -65,22 +67,23 @@ _EXITS = (
     asks_agent=False,
 )
 def manual(options: argparse.Namespace) -> None:
+    """Prints the roff source of the manual page shoal(1) or shoal.toml(5)."""
     output.write((command_page() if options.page == COMMANDS_PAGE else settings_page()).rstrip())
 
 
 def command_page() -> str:
-    """Returns the roff source of shoal(1)."""
+    """Returns the roff source of the manual page shoal(1), which describes every command."""
     parts = [
-        _title("shoal", 1),
-        _section("NAME", r"shoal \- track the machines of a cluster, and choose the best one for a task"),
-        _section("SYNOPSIS", _SYNOPSIS),
-        _section("DESCRIPTION", _text(_ABOUT)),
+        _format_man_page_title("shoal", 1),
+        _format_man_section("NAME", r"shoal \- track the machines of a cluster, and choose the best one for a task"),
+        _format_man_section("SYNOPSIS", _SYNOPSIS),
+        _format_man_section("DESCRIPTION", _text(_COMMANDS_DESCRIPTION)),
         ".SH COMMANDS",
-        *map(_command, COMMANDS),
-        _section("EXIT STATUS", _tagged(_EXITS)),
-        _section("ENVIRONMENT", _tagged(_VARIABLES)),
-        _section("FILES", _tagged(_FILES)),
-        _section("SEE ALSO", ".BR shoal.toml (5)"),
+        *map(_format_command_subsection, COMMANDS),
+        _format_man_section("EXIT STATUS", _format_tagged_paragraphs(_EXIT_CODES)),
+        _format_man_section("ENVIRONMENT", _format_tagged_paragraphs(_ENVIRONMENT_VARIABLES)),
+        _format_man_section("FILES", _format_tagged_paragraphs(_FILES)),
+        _format_man_section("SEE ALSO", ".BR shoal.toml (5)"),
     ]
     return "\n".join(parts) + "\n"
 
@@ -99,60 +102,77 @@ def settings_page() -> str:
             value = "" if key in ("socket", "http_socket") else format_toml_value(default.written(section, key))
             known = f" Default: {value}." if value else ""
             about = f"{setting.help}.{known} Flag: {cli_flag_for(section, key)}."
-            parts.append(f".TP\n.B {_roff(key)}\n{_text(about)}")
+            parts.append(f".TP\n.B {_escape_roff(key)}\n{_text(about)}")
     head = [
-        _title("shoal.toml", 5),
-        _section("NAME", r"shoal.toml \- configuration of the shoal agent"),
-        _section("DESCRIPTION", _text(_ABOUT_SETTINGS)),
+        _format_man_page_title("shoal.toml", 5),
+        _format_man_section("NAME", r"shoal.toml \- configuration of the shoal agent"),
+        _format_man_section("DESCRIPTION", _text(_SETTINGS_DESCRIPTION)),
     ]
-    parts.append(_section("[resources]", _text("Counters that claims can take, as NAME = NUMBER, such as matlab = 4.")))
-    labels = _section(
+    parts.append(
+        _format_man_section(
+            "[resources]", _text("Counters that claims can take, as NAME = NUMBER, such as matlab = 4.")
+        )
+    )
+    labels = _format_man_section(
         "[labels]", _text('Labels of this node, as KEY = VALUE. Values have types: "true" in quotes is text.')
     )
-    return "\n".join([*head, *parts, labels, _section("SEE ALSO", ".BR shoal (1)")]) + "\n"
+    return "\n".join([*head, *parts, labels, _format_man_section("SEE ALSO", ".BR shoal (1)")]) + "\n"
 
 
-def _command(name: str) -> str:
+def _format_command_subsection(name: str) -> str:
+    """Returns the roff subsection for one command, with its summary, usage, arguments and example."""
     parser = command_of(name).parser(name)
     usage = " ".join(parser.format_usage().removeprefix("usage: ").split())
-    lines = [f".SS {_roff(name)}", _text(str(parser.description)), ".PP", f".B {_roff(usage)}"]
+    lines = [f".SS {_escape_roff(name)}", _text(str(parser.description)), ".PP", f".B {_escape_roff(usage)}"]
     options = [*parser.positionals(), *parser.shown_options()]
-    lines += [_option(action) for action in options if action.dest != "help" and action.help != argparse.SUPPRESS]
-    return "\n".join([*lines, ".PP", f"Example: \\fB{_roff(COMMANDS[name][2])}\\fR"])
+    lines += [
+        _format_argument_as_roff(action)
+        for action in options
+        if action.dest != "help" and action.help != argparse.SUPPRESS
+    ]
+    return "\n".join([*lines, ".PP", f"Example: \\fB{_escape_roff(COMMANDS[name][2])}\\fR"])
 
 
-def _option(action: argparse.Action) -> str:
+def _format_argument_as_roff(action: argparse.Action) -> str:
     words = ", ".join(action.option_strings) or str(action.metavar or action.dest)
     takes = action.option_strings and action.nargs != 0
     metavar = action.metavar or (f"{{{','.join(map(str, action.choices))}}}" if action.choices else action.dest.upper())
-    return f".TP\n.B {_roff(words)}{f' {_roff(str(metavar))}' if takes else ''}\n{_text(action.help or '')}"
+    return (
+        f".TP\n.B {_escape_roff(words)}{f' {_escape_roff(str(metavar))}' if takes else ''}\n{_text(action.help or '')}"
+    )
 
 
-def _title(name: str, section: int) -> str:
+def _format_man_page_title(name: str, section: int) -> str:
     return f'.TH "{name.upper()}" {section} "" "shoal {__version__}" "shoal"'
 
 
-def _section(name: str, body: str) -> str:
-    return f".SH {_roff(name)}\n{body}"
+def _format_man_section(name: str, body: str) -> str:
+    return f".SH {_escape_roff(name)}\n{body}"
 
 
-def _tagged(rows: Iterable[tuple[str, str]]) -> str:
-    return "\n".join(f".TP\n.B {_roff(tag)}\n{_text(about)}" for tag, about in rows)
+def _format_tagged_paragraphs(terms_and_descriptions: Iterable[tuple[str, str]]) -> str:
+    """Formats (term, description) pairs as a roff list of tagged paragraphs."""
+    return "\n".join(
+        f".TP\n.B {_escape_roff(tag)}\n{_text(description)}" for tag, description in terms_and_descriptions
+    )
 
 
 def _text(text: str) -> str:
-    """Returns text with one sentence on each line, as groff expects."""
-    return "\n".join(_lines(" ".join(text.split()).replace("%%", "%")))
+    """Converts plain text to escaped roff in which each sentence starts on a new line, as groff expects."""
+    return "\n".join(_wrap_sentences_as_roff(" ".join(text.split()).replace("%%", "%")))
 
 
-def _lines(text: str) -> Iterator[str]:
+def _wrap_sentences_as_roff(text: str) -> Iterator[str]:
     for sentence in re.split(r"(?<=\.) (?=[A-Z])", text):
-        for line in textwrap.wrap(sentence, _WIDTH, break_long_words=False, break_on_hyphens=False):
-            # A dot or quote at the beginning of a line would be a command.
-            escaped = _roff(line)
+        for line in textwrap.wrap(sentence, _WRAP_COLUMN, break_long_words=False, break_on_hyphens=False):
+            escaped = _escape_roff(line)
+            # Protect a leading dot or apostrophe with `\&`, because roff would read the line as a command.
             yield rf"\&{escaped}" if escaped[:1] in (".", "'") else escaped
 
 
-def _roff(text: str) -> str:
-    """Escapes text. Hyphens become minus signs, so that copied commands work."""
+def _escape_roff(text: str) -> str:
+    """Escapes backslashes and hyphens for roff.
+
+    Hyphens become minus signs, so that a command that is copied from the rendered page works in a shell.
+    """
     return text.replace("\\", r"\e").replace("-", r"\-")

@@ -1,4 +1,7 @@
-"""The command `models`: one row for each model and node, with the URL that serves it."""
+"""The command `shoal models`, which lists the AI models on each node with the URLs that serve them.
+
+An "engine" is a model server that an agent has detected on its machine: ollama, llama-server or vLLM.
+"""
 
 from __future__ import annotations
 
@@ -13,8 +16,11 @@ from ..output import TableRow
 from ..parser import condition, positional
 from ..requirement_hints import requirement_hints
 
-_TO_OPEN = {"ollama": "OLLAMA_HOST=0.0.0.0", "llama-server": "--host 0.0.0.0", "vllm": "--host 0.0.0.0"}
-_NONE_HINT = "agents look every 30 s, and believe only engines of root, of their own user and of detect.engine_users"
+# For each model server, the setting that makes the server listen on all addresses instead of only on loopback.
+_LISTEN_ON_ALL_SETTINGS = {"ollama": "OLLAMA_HOST=0.0.0.0", "llama-server": "--host 0.0.0.0", "vllm": "--host 0.0.0.0"}
+_NO_MODELS_HINT = (
+    "agents look every 30 s, and believe only engines of root, of their own user and of detect.engine_users"
+)
 
 
 @command(
@@ -33,32 +39,35 @@ def models(options: argparse.Namespace) -> int:
     output.warn(*dict.fromkeys([*requirement_hints(options.require), *answer.get("warnings", ())]))
     rows: list[TableRow] = answer["models"]
     if rows or options.output in output.FOR_PROGRAMS:
-        output.write_rows(answer, rows, options.output, _WIDE if options.output == "wide" else _COLUMNS)
+        output.write_rows(answer, rows, options.output, _WIDE_COLUMNS if options.output == "wide" else _COLUMNS)
     closed = {row["engine"] for row in rows if row["loopback_only"]}
-    hints = ", ".join(f"{engine} with {how}" for engine, how in _TO_OPEN.items() if engine in closed)
+    hints = ", ".join(f"{engine} with {how}" for engine, how in _LISTEN_ON_ALL_SETTINGS.items() if engine in closed)
     if hints and options.output not in output.FOR_PROGRAMS:
         print(f"other nodes cannot reach a server on loopback; to open it, start {hints}", file=sys.stderr)
     if rows:
         return 0
     is_selected = bool(options.name or options.require)
-    output.report(NoMatch("no engine has such a model" if is_selected else "no engine has a model", hint=_NONE_HINT))
+    output.report(
+        NoMatch("no engine has such a model" if is_selected else "no engine has a model", hint=_NO_MODELS_HINT)
+    )
     return NoMatch.exit_code if is_selected else 0
 
 
-def _tokens(count: int) -> str:
+def _format_token_count(count: int) -> str:
     return str(count) if count % 1024 else f"{count // 1024}k"
 
 
-def _context(row: TableRow) -> str:
-    if row["context"]:
-        return _tokens(row["context"])
-    return f"<={_tokens(row['max_context'])}" if row["max_context"] else "-"
+def _context(model: TableRow) -> str:
+    """Formats a model's context length. If only the maximum is known, the text starts with `<=`."""
+    if model["context"]:
+        return _format_token_count(model["context"])
+    return f"<={_format_token_count(model['max_context'])}" if model["max_context"] else "-"
 
 
-def _url(row: TableRow) -> str:
-    if row["loopback_only"]:
-        return f"{row['url']} (only on loopback)" if row["url"] else f"only on loopback, at {row['listens']}"
-    return row["url"] or "-"
+def _format_model_url(model: TableRow) -> str:
+    if model["loopback_only"]:
+        return f"{model['url']} (only on loopback)" if model["url"] else f"only on loopback, at {model['listens']}"
+    return model["url"] or "-"
 
 
 _COLUMNS: Sequence[output.Column] = (
@@ -68,9 +77,9 @@ _COLUMNS: Sequence[output.Column] = (
     ("STATE", lambda row: "loaded" if row["loaded"] else "on-disk"),
     ("SIZE", lambda row: "-" if row["size_mb"] is None else output.amount(row["size_mb"])),
     ("CONTEXT", _context),
-    ("URL", _url),
+    ("URL", _format_model_url),
 )
-_WIDE: Sequence[output.Column] = (
+_WIDE_COLUMNS: Sequence[output.Column] = (
     *_COLUMNS[:-1],
     ("ALIASES", lambda row: ",".join(row["aliases"]) or "-"),
     _COLUMNS[-1],

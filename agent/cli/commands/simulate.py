@@ -1,4 +1,7 @@
-"""`shoal simulate`: simulates a cluster in virtual time: start-up, a quiet period, crashes and their detection."""
+"""The command `shoal simulate`, which runs the gossip protocol on a simulated cluster in virtual time.
+
+The simulation covers the start of the cluster, a quiet period, and then crashes and their detection.
+"""
 
 from __future__ import annotations
 
@@ -14,13 +17,14 @@ from .. import output
 from ..command import command
 from ..parser import between, option
 
-# Limit of nodes. Each simulated node has a table of all others, so memory grows with the square of their number.
+# Maximum number of simulated nodes. Each node keeps a table of all other nodes, so memory use grows quadratically.
 MAX_NODES = 10_000
 
-_count = between(0, 1_000_000)
+_parse_count = between(0, 1_000_000)
 
 
-def _share(text: str) -> float:
+def _parse_fraction(text: str) -> float:
+    """Parses a fraction that is at least 0 and below 1, written as `0.05`, `0,05` or `5%`."""
     try:
         number = text.strip().replace(",", ".")
         value = float(number[:-1]) / 100 if number.endswith("%") else float(number)
@@ -35,10 +39,15 @@ def _share(text: str) -> float:
 
 @command(
     option("--nodes N", f"number of nodes, at most {MAX_NODES} [default: 64]", type=between(1, MAX_NODES), default=64),
-    option("--loss SHARE", "fraction of packets that are lost, such as 0.05 [default: 0]", type=_share, default=0.0),
-    option("--crash N", "number of nodes that crash at once [default: 1; 0 with --nodes 1]", type=_count),
+    option(
+        "--loss SHARE",
+        "fraction of packets that are lost, such as 0.05 [default: 0]",
+        type=_parse_fraction,
+        default=0.0,
+    ),
+    option("--crash N", "number of nodes that crash at once [default: 1; 0 with --nodes 1]", type=_parse_count),
     option("--profile", "timings of gossip [default: lan]", choices=PROFILES, default="lan"),
-    option("--seed N", "random seed; the same seed gives the same run [default: a new seed]", type=_count),
+    option("--seed N", "random seed; the same seed gives the same run [default: a new seed]", type=_parse_count),
     asks_agent=False,
 )
 def simulate(options: argparse.Namespace) -> int:
@@ -54,7 +63,7 @@ def simulate(options: argparse.Namespace) -> int:
     plan = trial.TrialParameters(nodes=options.nodes, settings=settings, loss=options.loss, crashes=crashes, seed=seed)
     report = None
     with contextlib.suppress(MemoryError):  # the error is raised outside, when the simulation's memory is free again
-        report = trial.run_trial(plan, _Progress())
+        report = trial.run_trial(plan, _SimulationProgressPrinter())
     if report is None:
         raise ShoalError(f"there is not enough memory to simulate {options.nodes} nodes", hint="use fewer --nodes")
     if sys.stderr.isatty():
@@ -70,8 +79,12 @@ def simulate(options: argparse.Namespace) -> int:
     return ShoalError.exit_code if report.unnoticed or report.false_failures else 0
 
 
-class _Progress:
-    """Shows the progress: on a terminal in one line, otherwise one line for each phase."""
+class _SimulationProgressPrinter:
+    """A callback that prints the simulation's progress to stderr.
+
+    On a terminal, the callback keeps overwriting one line. Otherwise it prints one line for each phase of the
+    simulation.
+    """
 
     def __init__(self) -> None:
         self._phase = ""

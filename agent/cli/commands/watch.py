@@ -1,4 +1,8 @@
-"""`shoal watch`: shows changes as they happen, with old and new values."""
+"""The command `shoal watch`, which prints changes in the cluster as they happen, with old and new values.
+
+An event from the agent is either a snapshot of all nodes, which has the key `nodes`, or a change of one node.
+`shoal top` uses the same formatting for its list of events.
+"""
 
 from __future__ import annotations
 
@@ -13,18 +17,20 @@ from ..command import FORMATS, client, command
 from ..output import TableRow
 from ..parser import flag
 
-# Limit of changed labels in one line. A driver update can change so many that the line would be unreadable.
+# Maximum number of label changes shown in one line. A driver update can change so many labels that the line would be
+# unreadable.
 _MAX_LABELS = 8
 
 
 @command(flag("--vitals", "also show changes of load and free memory"), formats=FORMATS)
 def watch(options: argparse.Namespace) -> None:
-    form = options.output
+    """Prints changes in the cluster as they happen, until the user interrupts the command."""
+    output_format = options.output
     last_seen = LastSeen(painted=output.colours())
-    for event in client(options).events(labels=form != "name", vitals=options.vitals):
-        if form in ("json", "jsonl"):
+    for event in client(options).events(labels=output_format != "name", vitals=options.vitals):
+        if output_format in ("json", "jsonl"):
             output.write_json(event, indent=None)
-        elif form == "name":
+        elif output_format == "name":
             output.write_words(_nodes(event))
         else:
             output.write(*last_seen.lines(event))
@@ -32,7 +38,10 @@ def watch(options: argparse.Namespace) -> None:
 
 
 class LastSeen:
-    """The last known state of each node. Events contain only the new state, so the old values come from here."""
+    """Formats cluster events as lines of text, and remembers the last known state of each node.
+
+    An event contains only a node's new state, so the old values that a line shows come from the remembered state.
+    """
 
     def __init__(self, *, painted: bool) -> None:
         self._painted = painted
@@ -47,69 +56,81 @@ class LastSeen:
         node = event.get("node")
         if node is not None:
             self._rows[event["node_id"]] = node
-        detail = "" if node is None else _detail(event, before or {}, node)
+        detail = "" if node is None else _describe_node_change(event, before or {}, node)
         return [self._line(event, node or before or {"node_id": event["node_id"]}, detail)]
 
     def _line(self, event: TableRow, node: TableRow, detail: str) -> str:
-        stamp = time.strftime("%H:%M:%S", time.localtime(event.get("at")))
-        word = output.printable(f"{event['event']:<10}")
+        timestamp = time.strftime("%H:%M:%S", time.localtime(event.get("at")))
+        event_type = output.printable(f"{event['event']:<10}")
         cells = (f"{output.node_name(node):<20}", f"{node.get('state', ''):<8}", f"{node.get('addr', ''):<21}", detail)
-        rest = output.printable("  ".join(cells).rstrip())
-        return f"{stamp}  {output.paint(word) if self._painted else word}  {rest}"
+        node_text = output.printable("  ".join(cells).rstrip())
+        return f"{timestamp}  {output.paint(event_type) if self._painted else event_type}  {node_text}"
 
 
-def _detail(event: TableRow, was: TableRow, node: TableRow) -> str:
-    """Returns what changed, as one line for people. `was`: the node before the event; empty if unknown."""
+def _describe_node_change(event: TableRow, old_node: TableRow, node: TableRow) -> str:
+    """Describes in one line what an event changed about a node.
+
+    `old_node` is the node's state before the event, and is empty if that state is unknown.
+    """
     kind = event["event"]
     if kind == "record":
-        return _record(was, node)
+        return _describe_name_and_label_changes(old_node, node)
     if kind == "vitals":
         return f"load {output.load(node)}, {output.free(node)} free"
     if kind in ("load", "claim-lost"):
         return output.printable(event.get("detail") or "")
     if kind == "schedule":
-        return _schedule(was, node)
+        return _describe_scheduling_change(old_node, node)
     if kind == "address":
-        return f"was {was.get('addr', 'unknown')}"
+        return f"was {old_node.get('addr', 'unknown')}"
     if kind == "replaced":
-        return f"generation {was.get('generation', 'unknown')} -> {node['generation']}"
+        return f"generation {old_node.get('generation', 'unknown')} -> {node['generation']}"
     if kind == "name-conflict" and (other := event["other"]):
         return f"{node['node_id'][:8]} has the same name as {other['node_id'][:8]} at {other['addr']}"
     return ""
 
 
-def _schedule(was: TableRow, node: TableRow) -> str:
-    old_weight = was.get("weight", node["weight"])
-    weight = f"weight {old_weight} -> {node['weight']}" if old_weight != node["weight"] else ""
-    if was.get("schedulable") == node["schedulable"] and weight:
+def _describe_scheduling_change(old_node: TableRow, new_node: TableRow) -> str:
+    """Describes a change in whether a node takes new work, or in its weight, as `old -> new`."""
+    old_weight = old_node.get("weight", new_node["weight"])
+    weight = f"weight {old_weight} -> {new_node['weight']}" if old_weight != new_node["weight"] else ""
+    if old_node.get("schedulable") == new_node["schedulable"] and weight:
         return weight
-    detail = f"schedulable {was.get('schedulable', 'unknown')} -> {schedule_text(node)}"
+    detail = f"schedulable {old_node.get('schedulable', 'unknown')} -> {schedule_text(new_node)}"
     return f"{detail}, {weight}" if weight else detail
 
 
-def _record(was: TableRow, node: TableRow) -> str:
-    if node["error"] is not None:
-        return f"record unreadable: {node['error']}"
-    old, new = output.labels(was), output.labels(node)
-    if was.get("labels") is None:
-        return f"{len(new)} labels"
-    changes = [f"name {was['name']} -> {node['name']}"] if was["name"] not in ("", node["name"]) else []
-    changes += [_label(key, old, new) for key in sorted({**old, **new}) if _differs(old.get(key), new.get(key))]
+def _describe_name_and_label_changes(old_node: TableRow, new_node: TableRow) -> str:
+    """Describes the changes to a node's name and labels. If the old labels are unknown, gives only the label count."""
+    if new_node["error"] is not None:
+        return f"record unreadable: {new_node['error']}"
+    old_labels, new_labels = output.labels(old_node), output.labels(new_node)
+    if old_node.get("labels") is None:
+        return f"{len(new_labels)} labels"
+    changes = (
+        [f"name {old_node['name']} -> {new_node['name']}"] if old_node["name"] not in ("", new_node["name"]) else []
+    )
+    changes += [
+        _format_label_change(key, old_labels, new_labels)
+        for key in sorted({**old_labels, **new_labels})
+        if _differs_in_value_or_type(old_labels.get(key), new_labels.get(key))
+    ]
     return join_truncated(changes[:_MAX_LABELS], len(changes))
 
 
-def _differs(old: object, new: object) -> bool:
-    """Returns True if the value or its type changed."""
+def _differs_in_value_or_type(old: object, new: object) -> bool:
+    """Returns True if two label values differ in value or in type, so that `True` and `1` count as different."""
     return old != new or type(old) is not type(new)
 
 
-def _label(key: str, old: TableRow, new: TableRow) -> str:
-    if key not in new:
+def _format_label_change(key: str, old_labels: TableRow, new_labels: TableRow) -> str:
+    if key not in new_labels:
         return f"-{key}"
-    if key not in old:
-        return f"+{key}={output.printable(new[key])}"
-    return f"{key} {output.printable(old[key])} -> {output.printable(new[key])}"
+    if key not in old_labels:
+        return f"+{key}={output.printable(new_labels[key])}"
+    return f"{key} {output.printable(old_labels[key])} -> {output.printable(new_labels[key])}"
 
 
 def _nodes(event: TableRow) -> list[TableRow]:
+    """Returns the nodes that an event is about: all nodes of a snapshot, or else the one node that changed."""
     return event["nodes"] if "nodes" in event else [event.get("node") or {"node_id": event["node_id"]}]
