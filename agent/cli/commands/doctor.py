@@ -35,49 +35,64 @@ _FINDING_COLUMNS: Sequence[output.Column] = (
     flag("--no-ssh", "do not test ssh to other nodes; overrides --ssh"),
 )
 def doctor(options: argparse.Namespace) -> int:
-    """Prints the findings and their remedies. Returns 1 if there is a problem or no agent answers, otherwise 0."""
+    """Checks this node and its cluster, and prints the findings with suggested fixes.
+
+    Returns the exit code, which is 1 if there is a problem or the agent does not respond, and 0 otherwise.
+    """
     if options.gpus:
         return _run_gpu_isolation_test(options)
-    answer = _answer(options)
+    report = _answer(options)
     if options.output == "json":
-        output.write_json(answer)
+        output.write_json(report)
     else:
-        output.write_table(answer["findings"], _FINDING_COLUMNS)
-        todo = dict.fromkeys((finding["check"], finding["todo"]) for finding in answer["findings"] if finding["todo"])
-        if todo:
+        findings = report["findings"]
+        output.write_table(findings, _FINDING_COLUMNS)
+        unique_fixes = dict.fromkeys((finding["check"], finding["todo"]) for finding in findings if finding["todo"])
+        if unique_fixes:
             output.write("\nwhat to do")
-        for check, what in todo:
-            output.write(output.printable(f"  {check}: {what}"))
-    return 0 if answer["well"] else 1
+        for check_name, fix in unique_fixes:
+            output.write(output.printable(f"  {check_name}: {fix}"))
+    return 0 if report["well"] else 1
 
 
 def _run_gpu_isolation_test(options: argparse.Namespace) -> int:
+    """Claims each free GPU of this node, and checks that CUDA or HIP then sees only that GPU. Returns the exit code."""
     from .resources.gpu_trial import trial, write_report
 
     shoal = client(options)
     require_support(shoal, "shoal doctor --gpus")
-    answer = trial(shoal)
-    (output.write_json if options.output == "json" else write_report)(answer)
-    return 0 if answer["well"] else 1
+    report = trial(shoal)
+    if options.output == "json":
+        output.write_json(report)
+    else:
+        write_report(report)
+    return 0 if report["well"] else 1
 
 
 def _answer(options: argparse.Namespace) -> TableRow:
+    """Runs the agent's checks and this process's checks, and returns one combined report.
+
+    In the report, `findings` lists the results, and `well` is True if the node and its cluster are healthy.
+    """
     try:
         shoal = client(options)
-        answer = shoal.doctor()
+        agent_report = shoal.doctor()
     except (Unreachable, NoPermission) as error:
-        todo = error.hint or "start an agent with shoal run"
-        finding = {"check": "agent", "level": "problem", "what": error.message, "todo": todo}
+        fix = error.hint or "start an agent with shoal run"
+        finding = {"check": "agent", "level": "problem", "what": error.message, "todo": fix}
         return {"well": False, "findings": [finding]}
-    added = [
+
+    worker_findings = [
         *_collect_check_findings("workers", check_services(shoal)),
         *_collect_check_findings("ports", check_ports(shoal)),
     ]
-    is_well = answer["well"] and all(finding["level"] == "ok" for finding in added)
-    added = [*_collect_check_findings("versions", check_versions(shoal)), *added]
-    if not options.no_ssh:  # it does not count for `well`, because many clusters need no ssh
-        added += _collect_check_findings("ssh", check_logins(shoal, insists=options.ssh))
-    return {**answer, "well": is_well, "findings": [*answer["findings"], *added]}
+    is_healthy = agent_report["well"] and all(finding["level"] == "ok" for finding in worker_findings)
+    version_findings = _collect_check_findings("versions", check_versions(shoal))
+    findings = [*agent_report["findings"], *version_findings, *worker_findings]
+    if not options.no_ssh:
+        # The ssh findings do not affect the overall health, because many clusters do not need ssh.
+        findings += _collect_check_findings("ssh", check_logins(shoal, insists=options.ssh))
+    return {**agent_report, "well": is_healthy, "findings": findings}
 
 
 def _collect_check_findings(check_name: str, check_results: Iterator[tuple[str, str, str]]) -> Iterator[TableRow]:

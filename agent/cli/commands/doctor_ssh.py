@@ -38,21 +38,22 @@ _FORCE_CHECK_COMMAND = "shoal doctor --ssh"
 
 
 def check_logins(shoal: Client, *, insists: bool) -> Iterator[tuple[str, str, str]]:
-    """Yields the level, the text and the next step of each finding. `insists`: the user has asked for this check."""
-    nodes = [node for node in shoal.members(labels=False, states=["alive"]) if not node.here]
-    refusal = Path(state_dirs.jobs_directory()).with_name(f"ssh-refused.{os.uname().nodename}")
-    if not nodes:
+    """Tests ssh logins to other nodes, and yields each result as (level, description, suggested fix).
+
+    The test is skipped if the user probably does not need ssh, or if a login was refused recently. The flag `--ssh`
+    forces the test in both cases.
+    """
+    other_nodes = [node for node in shoal.members(labels=False, states=["alive"]) if not node.here]
+    refusal_file = Path(state_dirs.jobs_directory()).with_name(f"ssh-refused.{os.uname().nodename}")
+    if not other_nodes:
         yield "ok", "not tried: no other node is alive", ""
-    elif not insists and (why := _reason_to_skip_ssh_check(nodes)):
-        yield "ok", f"not tried: {why}; --ssh tries it", ""
-    elif not insists and (earlier := _read_recent_login_refusal(refusal)):
-        yield (
-            "warning",
-            earlier,
-            f"a refused login is not repeated soon, to avoid a ban; `{_FORCE_CHECK_COMMAND}` tries now",
-        )
+    elif not insists and (skip_reason := _reason_to_skip_ssh_check(other_nodes)):
+        yield "ok", f"not tried: {skip_reason}; --ssh tries it", ""
+    elif not insists and (recent_refusal := _read_recent_login_refusal(refusal_file)):
+        advice = f"a refused login is not repeated soon, to avoid a ban; `{_FORCE_CHECK_COMMAND}` tries now"
+        yield "warning", recent_refusal, advice
     else:
-        yield from _try_ssh_logins(shoal, nodes, refusal)
+        yield from _try_ssh_logins(shoal, other_nodes, refusal_file)
 
 
 def _reason_to_skip_ssh_check(nodes: Sequence[Node]) -> str:
@@ -73,31 +74,44 @@ def _reason_to_skip_ssh_check(nodes: Sequence[Node]) -> str:
 
 
 def _try_ssh_logins(shoal: Client, nodes: Sequence[Node], refusal_file: Path) -> Iterator[tuple[str, str, str]]:
-    ssh.client_command(os.environb)  # a missing ssh is one finding, and not one for each node
-    deadline, tried, reached = time.monotonic() + _SECONDS, 0, 0
+    """Logs in to randomly chosen nodes one at a time, and yields each failure as (level, description, suggested fix).
+
+    A summary follows, unless every node was tried and failed. The first refused login ends the test, and its error is
+    saved in `refusal_file`.
+    """
+    # Raise now if ssh is not installed, so that the error is reported once and not for each node.
+    ssh.client_command(os.environb)
+    deadline = time.monotonic() + _SECONDS
+    attempts = 0
+    successes = 0
     with contextlib.suppress(OSError):
         refusal_file.unlink()
+
     for node in random.SystemRandom().sample(nodes, len(nodes)):
-        if tried == _MAX_LOGINS or time.monotonic() > deadline:
+        if attempts == _MAX_LOGINS or time.monotonic() > deadline:
             break
         if not _can_node_run_jobs(shoal, node):
             continue
-        tried += 1
-        failure = probe_login(shoal, node, dict(os.environb), _SECONDS)
-        if not failure:
-            reached += 1
+        attempts += 1
+        ssh_error = probe_login(shoal, node, dict(os.environb), _SECONDS)
+        if not ssh_error:
+            successes += 1
             continue
-        yield "warning", failure, _suggest_fix_for_failed_login(node, failure)
-        if ssh.is_login_denied(failure):
+        yield "warning", ssh_error, _suggest_fix_for_failed_login(node, ssh_error)
+        if ssh.is_login_denied(ssh_error):
+            # Stop, and make later runs pause too, because repeated refusals could get this machine banned.
             with contextlib.suppress(OSError, ShoalError):
                 state_dirs.make_private_directory(str(refusal_file.parent))
-                refusal_file.write_text(failure, encoding="utf-8")
+                refusal_file.write_text(ssh_error, encoding="utf-8")
             break
-    if not tried:
+
+    untried_count = len(nodes) - attempts
+    if not attempts:
         yield "ok", "not tried: found no other node that takes jobs", ""
-    elif reached or tried < len(nodes):
-        rest = f"; {len(nodes) - tried} not tried" if tried < len(nodes) else ""
-        yield "ok" if reached else "warning", f"logged in at {pluralise(reached, 'node')}{rest}", ""
+    elif successes or untried_count:
+        level = "ok" if successes else "warning"
+        untried_suffix = f"; {untried_count} not tried" if untried_count else ""
+        yield level, f"logged in at {pluralise(successes, 'node')}{untried_suffix}", ""
 
 
 def _suggest_fix_for_failed_login(node: Node, ssh_error: str) -> str:

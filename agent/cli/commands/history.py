@@ -40,7 +40,8 @@ _NODE = positional("node", "name, id or id prefix of the node")
     option("--samples N", "number of runs that these values summarise [default: 1]", type=positive),
 )
 def observe(options: argparse.Namespace) -> None:
-    measures: Answer = {
+    """Records the outcome, duration and peak memory of a run on a node, for use in later placements."""
+    measurements: Answer = {
         "success": not options.failed,
         "wall_ms": None if options.took is None else int(options.took * 1000),
         "peak_ram_mb": options.peak_ram,
@@ -50,14 +51,11 @@ def observe(options: argparse.Namespace) -> None:
     task = work_argument(options)
     if not task:
         raise UsageError("no task was given", hint=f"say what ran: shoal observe {options.node} 'run a 7b model'")
-    answer = ask(options, "observe", node=options.node, task=task, **measures)
-    output.warn_of(answer)
-    run = answer["observation"]
-    output.write_outcome(
-        options.output,
-        answer,
-        f"{output.printable(run['name'])}, {_format_kind_of_work(run)}: {_format_run_measurements(run)}",
-    )
+    response = ask(options, "observe", node=options.node, task=task, **measurements)
+    output.warn_of(response)
+    run = response["observation"]
+    summary = f"{output.printable(run['name'])}, {_format_kind_of_work(run)}: {_format_run_measurements(run)}"
+    output.write_outcome(options.output, response, summary)
 
 
 @command(
@@ -146,14 +144,19 @@ def _state(history_entry: TableRow) -> str:
 
 
 def _format_recording_user_and_node(history_entry: TableRow) -> str:
-    """Returns the user and node that recorded a row. The user is a uid, because only that node knows the user name."""
+    """Formats who recorded a history entry, such as `uid 1000 on gpu-box`.
+
+    The user is shown as a uid, because only the recording node knows the user's name.
+    """
     node = history_entry.get("recorded_by_name") or short_id(str(history_entry.get("recorded_by", "")))
+    if not node:
+        return "-"
     uid = history_entry.get("uid")
-    return (f"uid {uid} on " if uid is not None else "on ") + node if node else "-"
+    return f"on {node}" if uid is None else f"uid {uid} on {node}"
 
 
 def _format_hours_or_days(seconds: int) -> str:
-    """Formats a duration in hours, rounded up; above 48 hours, in days."""
+    """Formats a duration in whole hours, rounded up, or in days if the duration is over 48 hours."""
     hours = -(-seconds // 3600)
     return f"{hours} h" if hours <= 48 else f"{hours / 24:.1f} days".replace(".0", "")
 

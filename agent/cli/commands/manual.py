@@ -89,34 +89,34 @@ def command_page() -> str:
 
 
 def settings_page() -> str:
-    """Returns the roff source of shoal.toml(5)."""
+    """Returns the roff source of the manual page shoal.toml(5), which describes every setting."""
     from ...config.config import Config
     from ...config.example import format_toml_value
     from ...config.settings import SETTINGS, cli_flag_for
 
-    default = Config()
-    parts: list[str] = []
-    for section, keys in SETTINGS.items():
-        parts.append(f".SH [{section}]")
-        for key, setting in keys.items():
-            value = "" if key in ("socket", "http_socket") else format_toml_value(default.written(section, key))
-            known = f" Default: {value}." if value else ""
-            about = f"{setting.help}.{known} Flag: {cli_flag_for(section, key)}."
-            parts.append(f".TP\n.B {_escape_roff(key)}\n{_text(about)}")
-    head = [
+    defaults = Config()
+    parts = [
         _format_man_page_title("shoal.toml", 5),
         _format_man_section("NAME", r"shoal.toml \- configuration of the shoal agent"),
         _format_man_section("DESCRIPTION", _text(_SETTINGS_DESCRIPTION)),
     ]
-    parts.append(
-        _format_man_section(
-            "[resources]", _text("Counters that claims can take, as NAME = NUMBER, such as matlab = 4.")
-        )
-    )
-    labels = _format_man_section(
-        "[labels]", _text('Labels of this node, as KEY = VALUE. Values have types: "true" in quotes is text.')
-    )
-    return "\n".join([*head, *parts, labels, _format_man_section("SEE ALSO", ".BR shoal (1)")]) + "\n"
+    for section, section_settings in SETTINGS.items():
+        parts.append(f".SH [{section}]")
+        for key, setting in section_settings.items():
+            # Show no default for the socket paths, because their defaults depend on the user who runs the agent.
+            default = "" if key in ("socket", "http_socket") else format_toml_value(defaults.written(section, key))
+            default_sentence = f" Default: {default}." if default else ""
+            description = f"{setting.help}.{default_sentence} Flag: {cli_flag_for(section, key)}."
+            parts.append(f".TP\n.B {_escape_roff(key)}\n{_text(description)}")
+
+    resources_description = "Counters that claims can take, as NAME = NUMBER, such as matlab = 4."
+    labels_description = 'Labels of this node, as KEY = VALUE. Values have types: "true" in quotes is text.'
+    parts += [
+        _format_man_section("[resources]", _text(resources_description)),
+        _format_man_section("[labels]", _text(labels_description)),
+        _format_man_section("SEE ALSO", ".BR shoal (1)"),
+    ]
+    return "\n".join(parts) + "\n"
 
 
 def _format_command_subsection(name: str) -> str:
@@ -134,12 +134,17 @@ def _format_command_subsection(name: str) -> str:
 
 
 def _format_argument_as_roff(action: argparse.Action) -> str:
-    words = ", ".join(action.option_strings) or str(action.metavar or action.dest)
-    takes = action.option_strings and action.nargs != 0
-    metavar = action.metavar or (f"{{{','.join(map(str, action.choices))}}}" if action.choices else action.dest.upper())
-    return (
-        f".TP\n.B {_escape_roff(words)}{f' {_escape_roff(str(metavar))}' if takes else ''}\n{_text(action.help or '')}"
-    )
+    """Formats one option or positional argument, with its help text, as a tagged roff paragraph."""
+    heading = ", ".join(action.option_strings) or str(action.metavar or action.dest)
+    is_option_with_value = action.option_strings and action.nargs != 0
+    if is_option_with_value:
+        if action.metavar:
+            heading += f" {action.metavar}"
+        elif action.choices:
+            heading += " {" + ",".join(map(str, action.choices)) + "}"
+        else:
+            heading += f" {action.dest.upper()}"
+    return f".TP\n.B {_escape_roff(heading)}\n{_text(action.help or '')}"
 
 
 def _format_man_page_title(name: str, section: int) -> str:

@@ -29,28 +29,41 @@ _NO_MODELS_HINT = (
     formats=("table", "wide", "json", "jsonl"),
 )
 def models(options: argparse.Namespace) -> int:
+    """Lists the AI models on the cluster's model servers, with one row for each model and node.
+
+    Exits with 3 if a name or a requirement was given and no model matches.
+    """
     shoal = client(options)
-    if "models" not in (hello := shoal.hello())["calls"]:
-        raise Refused(f"the agent (version {hello['version']}) is too old for shoal models", hint="upgrade the agent")
+    agent_info = shoal.hello()
+    if "models" not in agent_info["calls"]:
+        message = f"the agent (version {agent_info['version']}) is too old for shoal models"
+        raise Refused(message, hint="upgrade the agent")
     try:
-        answer = shoal.call("models", {"name": options.name, "requirement": options.require or ""})
+        response = shoal.call("models", {"name": options.name, "requirement": options.require or ""})
     except BadRequirement as error:
         raise output.with_caret(error, options.require) from None
-    output.warn(*dict.fromkeys([*requirement_hints(options.require), *answer.get("warnings", ())]))
-    rows: list[TableRow] = answer["models"]
-    if rows or options.output in output.FOR_PROGRAMS:
-        output.write_rows(answer, rows, options.output, _WIDE_COLUMNS if options.output == "wide" else _COLUMNS)
-    closed = {row["engine"] for row in rows if row["loopback_only"]}
-    hints = ", ".join(f"{engine} with {how}" for engine, how in _LISTEN_ON_ALL_SETTINGS.items() if engine in closed)
-    if hints and options.output not in output.FOR_PROGRAMS:
-        print(f"other nodes cannot reach a server on loopback; to open it, start {hints}", file=sys.stderr)
+    unique_warnings = dict.fromkeys([*requirement_hints(options.require), *response.get("warnings", ())])
+    output.warn(*unique_warnings)
+
+    rows: list[TableRow] = response["models"]
+    is_machine_readable = options.output in output.FOR_PROGRAMS
+    if rows or is_machine_readable:
+        output.write_rows(response, rows, options.output, _WIDE_COLUMNS if options.output == "wide" else _COLUMNS)
+
+    # For servers that listen only on loopback, tell the user how to make them reachable from other nodes.
+    loopback_engines = {row["engine"] for row in rows if row["loopback_only"]}
+    fixes = [
+        f"{engine} with {setting}" for engine, setting in _LISTEN_ON_ALL_SETTINGS.items() if engine in loopback_engines
+    ]
+    if fixes and not is_machine_readable:
+        print(f"other nodes cannot reach a server on loopback; to open it, start {', '.join(fixes)}", file=sys.stderr)
+
     if rows:
         return 0
-    is_selected = bool(options.name or options.require)
-    output.report(
-        NoMatch("no engine has such a model" if is_selected else "no engine has a model", hint=_NO_MODELS_HINT)
-    )
-    return NoMatch.exit_code if is_selected else 0
+    has_filter = bool(options.name or options.require)
+    message = "no engine has such a model" if has_filter else "no engine has a model"
+    output.report(NoMatch(message, hint=_NO_MODELS_HINT))
+    return NoMatch.exit_code if has_filter else 0
 
 
 def _format_token_count(count: int) -> str:

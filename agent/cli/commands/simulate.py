@@ -51,7 +51,10 @@ def _parse_fraction(text: str) -> float:
     asks_agent=False,
 )
 def simulate(options: argparse.Namespace) -> int:
-    """Runs the simulation and prints its report. Returns 1 if a crash was missed or a living node was declared dead."""
+    """Simulates gossip in a cluster with packet loss and crashes, and prints a report.
+
+    Exits with 1 if a crash went undetected, or if a running node was declared dead.
+    """
     from ....gossip.simulator import trial
 
     crashes: int = min(1, options.nodes - 1) if options.crash is None else options.crash
@@ -61,13 +64,17 @@ def simulate(options: argparse.Namespace) -> int:
     print(f"{pluralise(options.nodes, 'node')}, seed {seed} ...", file=sys.stderr)
     settings = settings_of(options.profile)
     plan = trial.TrialParameters(nodes=options.nodes, settings=settings, loss=options.loss, crashes=crashes, seed=seed)
+
     report = None
-    with contextlib.suppress(MemoryError):  # the error is raised outside, when the simulation's memory is free again
+    # Report a MemoryError only after leaving this block, when the simulation's memory has been freed.
+    with contextlib.suppress(MemoryError):
         report = trial.run_trial(plan, _SimulationProgressPrinter())
     if report is None:
         raise ShoalError(f"there is not enough memory to simulate {options.nodes} nodes", hint="use fewer --nodes")
     if sys.stderr.isatty():
+        # End the progress line, which has no newline on a terminal.
         print(file=sys.stderr)
+
     inputs = {"nodes": options.nodes, "profile": options.profile, "loss": options.loss, "seed": seed}
     summary = {**inputs, **trial.summarize_report(report)}
     if options.output == "json":

@@ -48,16 +48,23 @@ class LastSeen:
         self._rows: dict[str, TableRow] = {}
 
     def lines(self, event: TableRow) -> list[str]:
-        """Remembers an event. Returns one line for a change, or one for each node of a snapshot."""
-        if "nodes" in event:
+        """Updates the remembered node states from an event, and returns the lines to print for the event.
+
+        A change of one node gives one line. A snapshot of the cluster gives one line for each node.
+        """
+        is_snapshot = "nodes" in event
+        if is_snapshot:
             self._rows = {node["node_id"]: node for node in event["nodes"]}
             return [self._line(event, node, "") for node in event["nodes"]]
-        before = self._rows.pop(event["node_id"], None)
-        node = event.get("node")
-        if node is not None:
-            self._rows[event["node_id"]] = node
-        detail = "" if node is None else _describe_node_change(event, before or {}, node)
-        return [self._line(event, node or before or {"node_id": event["node_id"]}, detail)]
+
+        old_node = self._rows.pop(event["node_id"], None)
+        new_node = event.get("node")
+        change_text = ""
+        if new_node is not None:
+            self._rows[event["node_id"]] = new_node
+            change_text = _describe_node_change(event, old_node or {}, new_node)
+        shown_node = new_node or old_node or {"node_id": event["node_id"]}
+        return [self._line(event, shown_node, change_text)]
 
     def _line(self, event: TableRow, node: TableRow, detail: str) -> str:
         timestamp = time.strftime("%H:%M:%S", time.localtime(event.get("at")))
