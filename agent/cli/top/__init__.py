@@ -1,1 +1,4 @@
-"""`shoal top`: shows the cluster in a terminal. State and frames are pure; only `screen` uses the terminal."""
+"""The full-screen terminal interface of `shoal top`.
+
+`state` holds the data and handles keys, `frame` and `amounts` render text, and only `screen` touches the terminal.
+"""

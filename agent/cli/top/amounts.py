@@ -1,6 +1,10 @@
-"""Draws claimed, foreign and free amounts as marks and bars. Pure.
+"""Renders the usage of GPUs, CPUs and memory as symbols and bars for `shoal top`. Does no I/O.
 
-A row of `shoal top` is a row of `members` with two more fields: `stock`, its row of `capacity`, and `claims`.
+Each symbol stands for one kind of usage: claimed, partly claimed, in use without a claim ("foreign"), kept for a
+waiting request, free, or reserved. A pool is one kind of resource on a node, such as its CPUs.
+
+A node's row is its entry in the response to the `members` call, with two more fields. `stock` is the node's entry in
+the response to `capacity`, and `claims` lists the node's claims.
 """
 
 from __future__ import annotations
@@ -12,17 +16,18 @@ from ..columns import LIVING_STATES
 from ..output import Answer, TableRow
 
 CLAIMED, SHARED, FOREIGN, KEPT, FREE, RESERVED = "■◧▒◇□░"
-# The colour (SGR) of each mark, and its form in a terminal without UTF-8.
+# The ANSI colour code (SGR) of each usage symbol.
 COLOURS = {CLAIMED: "94", SHARED: "94", FOREIGN: "33", KEPT: "35", FREE: "32", RESERVED: "90"}
+# Replacements for the usage symbols and the ellipsis, for terminals without UTF-8.
 ASCII = str.maketrans({CLAIMED: "#", SHARED: "+", FOREIGN: "!", KEPT: "k", FREE: ".", RESERVED: "x", "…": "~"})
 LEGEND = f"{FREE} free  {CLAIMED} claimed  {SHARED} partly  {FOREIGN} no claim  {KEPT} kept  {RESERVED} reserved"
 
 _OF_STATE = {"claimed": CLAIMED, "shared": SHARED, "busy": FOREIGN, "kept": KEPT, "free": FREE}
-# Limit of GPUs that get one mark each. More are drawn as a bar of this length.
+# A node with up to this many GPUs is drawn with one symbol for each GPU. A node with more gets a bar of this width.
 _MAX_MARKS = 16
 
 Parts = Mapping[str, float]
-"""Amounts by their mark."""
+"""Maps each usage symbol, such as `FREE` or `CLAIMED`, to the amount of a resource that is in that state."""
 
 
 def gpus_of(row: TableRow) -> list[Answer]:
@@ -30,17 +35,21 @@ def gpus_of(row: TableRow) -> list[Answer]:
 
 
 def pool_of(row: TableRow, name: str) -> Answer | None:
+    """Returns the node's total, claimed and available amounts of the resource `name`, or None if unknown."""
     return row["stock"]["pools"].get(name) if row.get("stock") else None
 
 
 def user_of(claim: TableRow) -> str:
-    """Returns who holds a claim or waits. A user whose name the node does not know comes as a number."""
+    """Returns the name of the user who made a claim or a waiting request.
+
+    Returns `uid N` if the node reported a numeric id because it does not know the user's name.
+    """
     user: str = claim["user"] or "unknown"
     return f"uid {user}" if user.isdecimal() else user
 
 
 def is_open(row: TableRow) -> bool:
-    """Returns True if the node takes new work."""
+    """Returns True if the node accepts new work."""
     is_offered = row["schedulable"] == "yes" and row["weight"] > 0
     return is_offered and row["state"] in LIVING_STATES and not row.get("unreachable")
 
@@ -50,6 +59,7 @@ def mark(gpu: Answer) -> str:
 
 
 def marks(gpus: list[Answer]) -> str:
+    """Returns one usage symbol for each GPU, or a proportional bar if there are too many GPUs."""
     each = "".join(map(mark, gpus))
     return each if len(each) <= _MAX_MARKS else bar(Counter(each), _MAX_MARKS)
 
@@ -59,12 +69,21 @@ def pool_parts(pool: Answer) -> Parts:
 
 
 def memory_parts(gpu: Answer) -> Parts:
+    """Splits a GPU's memory into claimed, free and other amounts, for drawing a bar.
+
+    If the memory size is unknown, or the GPU is held for a waiting request, the whole bar shows the GPU's state.
+    """
     if not gpu["memory_mb"] or gpu["state"] == "kept":
         return {mark(gpu): 1}
     return _parts(gpu["memory_mb"], gpu["claimed_mb"], gpu["foreign_mb"], gpu["free_mb"])
 
 
 def _parts(total: float, claimed: float, foreign: float, free: float) -> Parts:
+    """Splits `total` into the amounts for a usage bar.
+
+    What is neither claimed nor free counts as used without a claim, up to the amount `foreign`. Any remainder counts as
+    reserved.
+    """
     rest = max(0, total - claimed - free)
     return {CLAIMED: claimed, FOREIGN: min(foreign, rest), FREE: free, RESERVED: max(0, rest - foreign)}
 

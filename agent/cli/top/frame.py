@@ -1,4 +1,7 @@
-"""Draws `shoal top` as lines for a terminal of a given size. Pure: uses no terminal, clock or agent."""
+"""Renders the screen of `shoal top` as lines of text for a terminal of a given size.
+
+The functions here only read the state that they are given. They use no terminal, clock or agent.
+"""
 
 from __future__ import annotations
 
@@ -13,16 +16,18 @@ from .state import BUSY, SHOWN, USED, TopState, count_text, memory_text
 
 # Minimum terminal size in columns and lines. A smaller terminal shows only a message.
 MIN_WIDTH, MIN_HEIGHT = 40, 8
+# The ANSI style codes (SGR) for bold, reverse video, dim, red and yellow.
 _TITLE, _HEAD, _DIM, _BAD, _WARN = "1", "7", "2", "31", "33"
 _LEVELS = {"ok": "", "warning": _WARN, "problem": _BAD}
-# Columns that are left out in a narrow terminal, in this order. Only the first and the last column are shortened.
+# If the terminal is too narrow for the table, columns are dropped in this order until the table fits.
 _DROPPED = (
     *("address", "ram", "since", "gpu", "cpus", "free", "note", "mem", "cpu", "model"),
     *("load", "use", "who", "mem-free", "cpus-free"),
 )
 _MAX_WIDTHS = {"name": 24, "node": 24, "state": 24, "gpu": 56, "model": 20, "note": 30}
 _MIN_NAME_WIDTH, _MIN_WHO_WIDTH = 8, 14
-# Terminals with fewer lines show one total instead of three.
+# A terminal needs this many lines to show the totals of GPUs, CPUs and memory. A shorter one shows only the first
+# total.
 _TALL = 16
 _TOTALS = (("GPUs", "gpus", count_text), ("CPUs", "cpus", count_text), ("memory", "memory_mb", memory_text))
 _MEMORY_BAR_WIDTH = 12
@@ -30,7 +35,7 @@ _UNHELD = {"busy": "in use, no claim", "kept": "kept for a waiter"}
 _RIGHT_ALIGNED = frozenset({"since", "use", "cpu", "load", "cpus", "mem", "free", "ram"})
 # CPU or memory use in percent at which a node's row is highlighted.
 _FULL_PERCENT = 90
-# Load in percent of the CPUs above which a node is overloaded.
+# A node is shown as overloaded if its load average exceeds this percentage of its CPU count.
 _OVERLOAD_PERCENT = 125
 _KEYS = "q quit  g GPUs  s sort  r reverse  / filter  Esc all  p pause  h help"
 _HELP = (
@@ -51,7 +56,7 @@ _HELP = (
 )
 
 StyledLine = tuple[str, str]
-"""A line, and its SGR colour code or ""."""
+"""A line of text and its ANSI style code (SGR). The code is "" for the default style."""
 
 
 def frame(state: TopState, width: int, height: int, clock: str) -> list[StyledLine]:
@@ -77,6 +82,7 @@ def frame(state: TopState, width: int, height: int, clock: str) -> list[StyledLi
 
 
 def _filled(lines: list[StyledLine], width: int, height: int) -> list[StyledLine]:
+    """Pads or truncates `lines` to exactly `height` lines, each at most `width` characters long."""
     return _cut([*lines, *[("", "")] * (height - len(lines))][:height], width)
 
 
@@ -93,6 +99,7 @@ def _title(state: TopState, clock: str) -> str:
 
 
 def _notice(state: TopState) -> list[StyledLine]:
+    """Returns at most one line for below the totals: an error, an isolation warning, or the active filter."""
     if state.problem:
         return [(state.problem, _BAD)]
     if state.status.get("isolated"):
@@ -101,13 +108,19 @@ def _notice(state: TopState) -> list[StyledLine]:
 
 
 def _outage(state: TopState) -> list[StyledLine]:
-    """Names the services that are down. Their rows may find no room in a small terminal."""
+    """Returns a header line that names the services that are down, if there are any.
+
+    The list of services further down may not fit in a small terminal.
+    """
     down = [service_texts.title(service) for service in state.services if service.level == "problem"]
     return [(f"DOWN: {', '.join(down)}", _BAD)] if down else []
 
 
 def _totals(rows: Sequence[TableRow], width: int) -> list[str]:
-    """Returns a line for each pool of the shown nodes; from an agent without `capacity`, one line of measurements."""
+    """Returns one line each for the total GPUs, CPUs and memory of the given nodes, with a usage bar.
+
+    An older agent does not report resource capacity. The result is then a single line with load and free memory.
+    """
     lines: list[str] = []
     for title, name, text in _TOTALS:
         parts = amounts.total_parts(rows, name)
@@ -120,6 +133,7 @@ def _totals(rows: Sequence[TableRow], width: int) -> list[str]:
 
 
 def _measured(living: Sequence[TableRow]) -> str:
+    """Returns one line with the total CPU count, load average and memory of the given nodes."""
     cpus, ram = (sum(_int(labels(row).get(key)) for row in living) for key in ("cpu_count", "ram_mb"))
     free = sum(_int(vital(row, "ram_available_mb")) for row in living)
     load = sum(_int(vital(row, "load1_centi")) for row in living) / 100
@@ -131,6 +145,7 @@ def _int(value: object) -> int:
 
 
 def _prompt(state: TopState) -> StyledLine:
+    """Returns the bottom line: the filter that the user is typing, or else the list of keys."""
     return (_KEYS, _DIM) if state.typing is None else (f"filter: {state.typing}_", _TITLE)
 
 
@@ -181,6 +196,7 @@ def _workers(state: TopState, spare: int) -> list[StyledLine]:
 
 
 def _events(state: TopState, height: int) -> list[StyledLine]:
+    """Returns the EVENTS panel, which lists the latest changes in the cluster, padded to `height` lines."""
     if height < 2:
         return []
     latest = state.events[-(height - 1) :]
@@ -192,6 +208,10 @@ def _events(state: TopState, height: int) -> list[StyledLine]:
 
 
 def _gpu_rows(state: TopState, rows: Sequence[TableRow]) -> Iterator[TableRow]:
+    """Yields a table row for each GPU of the given nodes.
+
+    Each row is the node's row, plus `device` for the GPU and `activity` for its utilisation and processes.
+    """
     for row in rows:
         for gpu in amounts.gpus_of(row):
             yield {**row, "device": gpu, "activity": state.activity.get((row["node_id"], gpu["index"]), {})}
@@ -235,6 +255,10 @@ _GPU_COLUMNS = (
 def _table(
     all_columns: Sequence[NodeColumn], rows: Sequence[TableRow], offset: int, size: tuple[int, int]
 ) -> list[StyledLine]:
+    """Renders the header and the visible rows of the table, scrolled down by `offset` rows.
+
+    `size` is the width and height that the table may use. The result is padded to that height.
+    """
     width, height = size
     offset = max(0, min(offset, len(rows) - (height - 1)))
     shown = rows[offset : offset + height - 1]
@@ -272,7 +296,7 @@ def _cell(column: NodeColumn, row: TableRow) -> str:
 
 
 def _line(cells: Sequence[str], widths: Sequence[int], columns: Sequence[NodeColumn]) -> str:
-    """Returns a row with aligned cells, numbers to the right."""
+    """Joins the cells into one table line. Numeric columns are right-aligned, and the others left-aligned."""
     placed = [
         (str.rjust if column.key in _RIGHT_ALIGNED else str.ljust)(_shortened(cell, width), width)
         for cell, width, column in zip(cells, widths, columns, strict=True)
@@ -285,6 +309,11 @@ def _shortened(text: str, width: int) -> str:
 
 
 def _paint(row: TableRow) -> str:
+    """Returns the ANSI style code for a table row.
+
+    A row is red if its node is dead or overloaded, and dim if the node is gone for another reason. It is yellow if the
+    node is suspect, unschedulable or nearly out of CPU or memory. The rows of GPUs ignore the node's load.
+    """
     if row["state"] in GONE_STATES:
         return _BAD if row["state"] == "dead" else _DIM
     if row["state"] == "suspect" or row["schedulable"] != "yes":

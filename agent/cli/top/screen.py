@@ -1,6 +1,7 @@
-"""The terminal of `shoal top`: alternate screen, keys and size. Restores the terminal on every exit.
+"""Controls the terminal for `shoal top`: switches to the alternate screen, draws lines and reads keys.
 
-Keys are read without Enter. The terminal still sends signals, so Ctrl-C, Ctrl-Z and a hang-up work.
+The terminal is put into cbreak mode, so keys arrive without Enter, while Ctrl-C, Ctrl-Z and a hang-up still send
+signals. The terminal is restored on every exit.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from .frame import StyledLine
 
 # Switches to the alternate screen, hides the cursor and turns line wrapping off.
 _ENTER = "\x1b[?1049h\x1b[?25l\x1b[?7l"
-# Resets the colours and undoes `_ENTER`.
+# Resets the colours, turns line wrapping on, shows the cursor and leaves the alternate screen.
 _LEAVE = "\x1b[0m\x1b[?7h\x1b[?25h\x1b[?1049l"
 _KEYS = {
     "\x1b[A": "up", "\x1b[B": "down", "\x1bOA": "up", "\x1bOB": "down", "\x1b[5~": "page-up", "\x1b[6~": "page-down",
@@ -31,19 +32,26 @@ _KEYS = {
     "\r": "enter", "\n": "enter", "\x7f": "backspace", "\b": "backspace", "\x15": "clear", "\x04": "eof",
     "\x1b": "escape",
 }  # fmt: skip
-# One key press: a control sequence up to its final letter or `~`, or any other character.
+# Matches one key press: an escape sequence up to its final letter or `~`, or any single character.
 _PRESS = re.compile(r"\x1b[\[O][^A-Za-z~]*[A-Za-z~]?|.", re.DOTALL)
+# Matches a run of identical usage symbols, such as `■■■`, which is coloured as a whole.
 _MARKS = re.compile(f"([{''.join(COLOURS)}])\\1*")
 _READ_BYTES = 1024
 
 
 def keys(text: str) -> list[str]:
-    """Splits terminal input into keys: characters, or names such as `up`. Skips unknown control sequences."""
+    """Splits terminal input into key presses. Unknown escape sequences are skipped.
+
+    Each key press is a printable character, or the name of a special key such as `up`.
+    """
     return [_KEYS.get(press) or press for press in _PRESS.findall(text) if press in _KEYS or press.isprintable()]
 
 
 class Screen:
-    """A context manager that puts the terminal into full-screen mode and restores it. For the main thread only."""
+    """A context manager that puts the terminal into full-screen mode, and restores it on exit.
+
+    It installs signal handlers, so it works only in the main thread.
+    """
 
     def __init__(self, *, painted: bool) -> None:
         self._painted = painted
@@ -51,10 +59,12 @@ class Screen:
         self._in, self._out = sys.stdin.fileno(), sys.stdout.fileno()
         self._saved_modes: list[Any] | None = None
         self._handlers: dict[int, Any] = {}
+        # Signals write to this pipe, which wakes up the `select` call that waits for key presses.
         self._woken, self._wake = os.pipe()
         self._stopping = False
 
     def __enter__(self) -> Self:
+        """Installs the signal handlers and enters full-screen mode. Undoes both if a step fails."""
         try:
             os.set_blocking(self._wake, False)
             os.set_blocking(self._woken, False)
@@ -73,7 +83,7 @@ class Screen:
         return self
 
     def __exit__(self, *_exception: object) -> None:
-        # A second Ctrl-C must not interrupt restoring the terminal.
+        # Ignore SIGINT while the terminal is restored, so that a second Ctrl-C cannot interrupt the cleanup.
         on_interrupt = signal.signal(signal.SIGINT, signal.SIG_IGN)
         try:
             self._restore()
@@ -93,17 +103,18 @@ class Screen:
     def _restore(self) -> None:
         if self._saved_modes is None:
             return
-        with contextlib.suppress(OSError, termios.error):  # the terminal may be gone
+        with contextlib.suppress(OSError, termios.error):  # The terminal may have been closed.
             self._write(_LEAVE)
-            # Drops unread input, so that the shell does not get it.
+            # TCSAFLUSH discards unread key presses, so that they do not reach the user's shell.
             termios.tcsetattr(self._in, termios.TCSAFLUSH, self._saved_modes)
         self._saved_modes = None
 
     def _stop_soon(self, _number: int, _frame: FrameType | None) -> None:
+        """Handles SIGTSTP (Ctrl-Z) by setting a flag. The process suspends itself when it next waits for keys."""
         self._stopping = True
 
     def _stop(self) -> None:
-        """Handles Ctrl-Z: restores the terminal for the shell, and continues after `fg`."""
+        """Restores the terminal and suspends this process, for Ctrl-Z. Re-enters full-screen mode after `fg`."""
         self._stopping = False
         self._restore()
         handler = signal.signal(signal.SIGTSTP, signal.SIG_DFL)
@@ -113,7 +124,7 @@ class Screen:
 
     @property
     def size(self) -> tuple[int, int]:
-        """The terminal's columns and lines; 80 x 24 if unknown."""
+        """The terminal's width and height in characters, or 80 x 24 if the size is unknown."""
         try:
             size = os.get_terminal_size(self._out)
         except OSError:
@@ -121,7 +132,7 @@ class Screen:
         return size.columns or 80, size.lines or 24
 
     def show(self, lines: Sequence[StyledLine]) -> None:
-        """Writes all lines at once over the old ones."""
+        """Redraws the whole screen with `lines`, in a single write."""
         text = "\r\n".join(f"{_in_colour(text, paint) if self._painted else text}\x1b[K" for text, paint in lines)
         self._write(f"\x1b[H{text if self._has_utf8 else text.translate(ASCII)}\x1b[J")
 
@@ -133,7 +144,7 @@ class Screen:
     def wait(self, timeout: float) -> list[str]:
         """Waits up to `timeout` seconds for key presses, and returns them.
 
-        A resize ends the wait early. A closed terminal gives the key `eof`.
+        Resizing the terminal ends the wait early. If the terminal was closed, the result is `["eof"]`.
         """
         ready, _, _ = select.select([self._in, self._woken], [], [], max(0.0, timeout))
         if self._woken in ready:
@@ -149,7 +160,7 @@ class Screen:
 
 
 def _in_colour(text: str, paint: str) -> str:
-    """Gives a line its colour, and each mark the colour of its meaning."""
+    """Adds ANSI escape codes that draw `text` in the style `paint`, and each usage symbol in its own colour."""
     text = _MARKS.sub(lambda run: f"\x1b[0;{COLOURS[run[1]]}m{run[0]}\x1b[0;{paint or 0}m", text)
     return f"\x1b[{paint}m{text}\x1b[0m" if paint else text
 

@@ -1,1 +1,1 @@
-"""The commands that run jobs, and show and control them."""
+"""The commands that run, list and control jobs, and the commands that publish and supervise workers."""

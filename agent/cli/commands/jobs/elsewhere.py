@@ -1,4 +1,9 @@
-"""What `jobs` and `cancel` do about the user's queues on other nodes."""
+"""Finds and reads the user's job queues on other nodes, for `shoal jobs`, `shoal logs` and `shoal cancel`.
+
+A job queue is the process that stores and starts the jobs that one user has submitted on one node. Its database is in
+the user's home directory. If another node shares that directory, the database can be read from here even while the node
+is down. Any other queue can be reached only by ssh.
+"""
 
 from __future__ import annotations
 
@@ -18,21 +23,25 @@ from ... import output
 from ...command import TIMEOUT_S
 
 T = TypeVar("T")
-# Limit in seconds for the queues of other nodes to answer. A queue that has just started takes up to 5 s.
+# Timeout for reading the job queues of other nodes. A queue that has just started takes up to 5 s to respond.
 _ANSWER_SECONDS = 12.0
-# Limit of the queues that are read at once. Each needs descriptors for a store, the agent or ssh.
+# Maximum number of job queues to read in parallel. Each read uses file descriptors for a database, the agent or ssh.
 _READERS = 64
-# Limit of the ids that a message names.
+# Maximum number of job ids or names to list in one message.
 _NAMED = 8
 
 
 def listed(ids: Sequence[str]) -> str:
+    """Joins the items with commas. A long list is cut short, and ends with a count such as `and 3 more`."""
     more = f" and {len(ids) - _NAMED} more" if len(ids) > _NAMED else ""
     return ", ".join(ids[:_NAMED]) + more
 
 
 def _readable(queues: QueueFinder) -> list[SharedHomeQueue]:
-    """Returns the other queues of the home that may still have jobs, and warns of those that cannot be read."""
+    """Returns the other job queues in the shared home directory whose jobs have not all expired.
+
+    Prints a warning for each queue whose database cannot be read.
+    """
     found: list[SharedHomeQueue] = []
     for queue in queues.home_queues:
         try:
@@ -44,12 +53,19 @@ def _readable(queues: QueueFinder) -> list[SharedHomeQueue]:
 
 
 def home_queues(queues: QueueFinder) -> list[QueueClient]:
-    """Returns the other queues of the home. One that has finished is read from its store, which needs no login."""
+    """Returns a client for each of the user's other job queues in the shared home directory.
+
+    If all jobs of a queue have finished, its client reads the database directly, which avoids an ssh login.
+    """
     return [queue if queue.has_unfinished_jobs() else queue.as_offline_client("") for queue in _readable(queues)]
 
 
 def other_queues(queues: QueueFinder, *, logs_in: bool) -> list[QueueClient]:
-    """Returns the queues to list besides this node's. Without `logs_in`, it only names those outside the home."""
+    """Returns the job queues of other nodes whose jobs `shoal jobs` should list.
+
+    Nodes that do not share this home directory need an ssh login. Their queues are included only if `logs_in` is true.
+    Otherwise a warning names those nodes.
+    """
     found = home_queues(queues)
     nodes = sorted(queues.claims_of_queues_outside_shared_home())
     if nodes and not logs_in:
@@ -97,7 +113,10 @@ def from_each(queues: Sequence[QueueClient], read: Callable[[QueueClient], T]) -
 
 
 def warn_of_problems(queues: Iterable[QueueClient]) -> None:
-    """Says which unfinished jobs are shown without their queue, and what to do."""
+    """Warns about each job queue that has unfinished jobs but could not be reached.
+
+    The jobs of such a queue are shown from its database, so their state may be out of date.
+    """
     for queue in queues:
         if (
             isinstance(queue, SharedHomeQueue)

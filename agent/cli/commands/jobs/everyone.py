@@ -1,6 +1,7 @@
-"""What the claims of all nodes say about jobs: `jobs --everyone`, and whether the GPUs of a task are idle.
+"""Derives job information from the claims of all nodes: the table of `shoal jobs --everyone`, and idle GPUs.
 
-A queue is its user's secret. So other users' jobs are known only by their claims, and by their requests in line.
+Only its owner can read a user's job queue. So the jobs of other users are known only from their claims and from their
+waiters, which are the requests in the wait queue.
 """
 
 from __future__ import annotations
@@ -15,11 +16,14 @@ from ...demand import knows_limits, require_support
 from ...output import Answer, Column, TableRow
 from ..resources import texts
 
+# Matches the task index in a job id, such as `_3` in `17_3@node`.
 _TASK = re.compile(r"_[0-9]+(?=@)")
+# Matches the suffix, such as `.0`, that distinguishes the claim ids of a gang-scheduled job.
 _COPY = re.compile(r"\.[0-9]+$")
 
 
 def show_everyone(options: argparse.Namespace) -> int:
+    """Prints the running and waiting jobs of all users. Returns the exit code."""
     shoal = client(options)
     require_support(shoal, "jobs --everyone")
     answer = shoal.call("claims", present(all=True, fold=knows_limits(shoal.hello()) or None))
@@ -61,7 +65,11 @@ def _job(user: str, name: str, claims: Sequence[TableRow], waiters: Sequence[Tab
 
 
 def idle_tasks(claims: Iterable[TableRow]) -> dict[str, float]:
-    """Returns for how long the GPUs of each task have been idle, by `17_3` or its claim. All its copies must be."""
+    """Returns the number of seconds for which each task's GPUs have been idle. Tasks with busy GPUs are omitted.
+
+    The key is the task's id, such as `17_3`, or the claim id if the claim has no job id. A task with several claims
+    counts as idle only while the GPUs of all its claims are idle.
+    """
     copies: dict[str, list[float]] = {}
     for claim in claims:
         if claim["gpus"]:
@@ -71,12 +79,16 @@ def idle_tasks(claims: Iterable[TableRow]) -> dict[str, float]:
 
 
 def idle_text(seconds: float | None) -> str:
-    """Is empty for a pause, as while a job loads its data."""
+    """Returns a text such as `GPU idle for 20m`, or "" if the GPU has been idle only briefly.
+
+    Short pauses are normal, for example while a job loads its data.
+    """
     time = claim_texts.idle({"idle_s": seconds})
     return time and f"GPU idle for {time}"
 
 
 def _state(row: TableRow) -> str:
+    """Returns `running` or `waiting` for a single task, or counts such as `3 running, 5 waiting`."""
     counts = {state: row[state] for state in ("running", "waiting") if row[state]}
     if sum(counts.values()) == 1:
         return next(iter(counts))

@@ -1,4 +1,4 @@
-"""The command `extend`: gives a job or a claim more time."""
+"""Implements `shoal extend`, which raises the time limit of a job or a claim."""
 
 from __future__ import annotations
 
@@ -23,16 +23,22 @@ _TYPED_TIME = re.compile(r"\+?(([0-9.]+(s|m|min|h|d))+|[0-9-]+(:[0-9]+)+)")
 
 
 def _added(text: str) -> float:
-    """Reads `2h`, also as Slurm's `+2:00:00`. A bare number would be minutes to some, and seconds to others."""
+    """Parses a duration such as `2h`, or `+2:00:00` as in Slurm, and returns seconds.
+
+    A number without a unit is rejected, because some users would mean minutes and others seconds.
+    """
     if lacks_unit(text := text.strip().removeprefix("+")):
         raise argparse.ArgumentTypeError(f"{text} needs a unit, such as {text}m or {text}h")
     return duration(text)
 
 
 class _Extend(Subcommand):
+    """The `shoal extend` command. It rejects a negative time or swapped arguments with a helpful message."""
+
     def main(self, name: str, words: Sequence[str]) -> int:
         for word, following in zip(words, (*words[1:], ""), strict=False):
-            if re.match("-[0-9]", word):  # argparse would take it for an option, and miss the time
+            # Catch a negative time here. argparse would treat it as an option, and report that the time is missing.
+            if re.match("-[0-9]", word):
                 hint = "to end a job sooner, use shoal cancel JOB"
                 raise UsageError(f"a time limit can only be made longer, and {word} would shorten it", hint=hint)
             if _TYPED_TIME.fullmatch(word) and _TYPED_JOB.fullmatch(following):
@@ -41,6 +47,7 @@ class _Extend(Subcommand):
 
 
 def _extend(options: argparse.Namespace) -> None:
+    """Extends the time limit of the given job or claim, and prints the new limit."""
     agent = JobClient(options.socket or None, TIMEOUT_S)
     check_agent_supports_time_extension(agent)
     found = _of_job(agent, options.id, options.time) or _of_claim(agent, options.id, options.time)
@@ -53,7 +60,11 @@ def _extend(options: argparse.Namespace) -> None:
 
 
 def _of_job(agent: JobClient, word: str, by_s: float) -> Answer | None:
-    """Returns None if the word is no job of this user, and so may be a claim."""
+    """Extends the time limit of one of the user's jobs by `by_s` seconds, and returns the new limit.
+
+    Returns None if the id may be a claim id instead: if it has no job id's form, if the user has no job queue, or if it
+    has no `@NODE` suffix and matches no job.
+    """
     try:
         target = parse_job_id(word)
     except UsageError:
@@ -68,6 +79,7 @@ def _of_job(agent: JobClient, word: str, by_s: float) -> Answer | None:
 
 
 def _of_claim(agent: JobClient, word: str, by_s: float) -> Answer:
+    """Extends the time limit of a claim by `by_s` seconds. The result has the same fields as for a job."""
     try:
         answer = agent.call("extend", {"claim_id": word, "by_s": by_s})
     except NoMatch:

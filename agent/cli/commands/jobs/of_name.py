@@ -1,6 +1,7 @@
-"""`NamedJobs`: finds the jobs that `logs` means by a name.
+"""Finds the jobs whose logs `shoal logs NAME` should print.
 
-A worker's claim names its job. After its end only the queue that submitted it knows it, on the supervisor's node.
+While a worker runs, its claim contains its job id. After the worker has exited, its job is known only to the job queue
+that started it, which is on the supervisor's node.
 """
 
 from __future__ import annotations
@@ -23,19 +24,23 @@ from ...output import TableRow
 from ...service_texts import last_failure
 from .elsewhere import from_each, home_queues, listed
 
-# Limit of the finished jobs that are searched in each queue, newest first.
+# Maximum number of finished jobs to search in each job queue, starting with the newest.
 _SEARCHED_JOBS = 1000
 
 
 class NamedJobs:
-    """The user's jobs that are workers of a name, or are called so."""
+    """Looks up the user's jobs by name, which may be the name of their workers or the job name (`--name`)."""
 
     def __init__(self, agent: JobClient, queues: QueueFinder, name: str) -> None:
         self._agent, self._queues, self._name = agent, queues, name
+        # The claim ids of the workers already seen. None is included so that workers without a claim are skipped.
         self._known_claims: set[str | None] = {None}
 
     def find(self) -> list[JobId]:
-        """Returns those that run, or else the last that failed. Raises ShoalError if there is none."""
+        """Returns the running jobs with this name. Raises ShoalError if no job is found.
+
+        If no job is running, returns the job that failed last, or else the jobs that are still waiting.
+        """
         if found := self.new_workers():
             self._warn_if_down()
             return found
@@ -51,7 +56,7 @@ class NamedJobs:
         raise self._why_none()
 
     def new_workers(self) -> list[JobId]:
-        """Returns the jobs of the workers that no earlier call has seen."""
+        """Returns the job ids of the user's workers that have appeared since the previous call."""
         found: set[str] = set()
         for worker in filter(belongs_to_current_user, self._published()["workers"]):
             if worker["claim_id"] in self._known_claims:
@@ -66,17 +71,23 @@ class NamedJobs:
         return [parse_job_id(each) for each in sorted(found)]
 
     def is_published(self) -> bool:
+        """Returns True if the user currently has a worker or a supervisor with this name."""
         answer = self._published()
         return any(map(belongs_to_current_user, (*answer["workers"], *answer["supervisors"])))
 
     def _warn_if_down(self) -> None:
-        """While workers fail in a row, the log of the one that runs does not have the error yet."""
+        """Warns, with the latest failure, if the service is down because its workers keep failing.
+
+        The log of the newest worker does not contain that error yet.
+        """
         for service in ask_services(self._agent, self._name):
             if service.state == "down" and service.failure and belongs_to_current_user(service.to_map()):
                 output.warn(f"{self._name} is down; {service.unhealthy or last_failure(service, time.time())}")
 
     def _published(self) -> TableRow:
-        with contextlib.suppress(UnknownCall, BadArgument):  # an old agent, or a name that only a job can have
+        """Returns the workers and supervisors of all users that are published under this name."""
+        # The call fails if the agent is too old, or if the name is valid for a job but not for a worker.
+        with contextlib.suppress(UnknownCall, BadArgument):
             return self._agent.call("workers", {"name": self._name})
         return {"workers": [], "supervisors": []}
 
@@ -84,6 +95,11 @@ class NamedJobs:
         return sorted({row["node"] for row in self._published()["supervisors"] if belongs_to_current_user(row)})
 
     def _in_queues(self) -> list[tuple[JobId, TableRow]]:
+        """Searches the user's job queues for jobs with this name, and returns the id and summary of each.
+
+        It searches the local queue, the queues in the shared home directory, and the queues on the nodes where the user
+        has a supervisor with this name.
+        """
         queues = [self._queues.local_queue, *home_queues(self._queues)]
         for node in self._supervisor_nodes():
             try:
@@ -125,8 +141,9 @@ class NamedJobs:
 
 
 def _failed_at(task: TableRow) -> float:
-    """Returns the time by which the last failure is chosen; 0 for a job that has nothing to tell.
+    """Returns the timestamp by which tasks are compared to find the latest failure, or 0 if there is none.
 
-    A supervisor cancels a worker that hangs, but also a sound one. So that counts only if it began after all failures.
+    This is normally the time at which the task ended. For a cancelled task it is the start time, because a supervisor
+    cancels healthy workers as well as hung ones. A cancelled task is thus chosen only if it started after all failures.
     """
     return (task["state"] != CANCELLED and task["ended_at"]) or task["started_at"] or 0

@@ -1,6 +1,7 @@
-"""An administrator's `cancel` of another user's job, by the id that `shoal gpus` shows, or of all that user's work.
+"""Lets an administrator cancel another user's job, or all work of that user, with `shoal cancel`.
 
-That user's queue is out of reach. So the job is ended through the agents, by its waiter and its claims.
+The job is named by the id that `shoal gpus` shows. The other user's job queue cannot be reached. So the job is stopped
+through the agents, by cancelling its claims and its waiters, which are its requests in the wait queue.
 """
 
 from __future__ import annotations
@@ -17,20 +18,23 @@ from ... import claim_texts, output
 from ...output import Answer, TableRow
 from .elsewhere import listed
 
-# Seconds for which the next task of an array is awaited, after the last one that was cancelled, and between two looks.
-_QUIET_SECONDS, _PAUSE_SECONDS = 2.0, 0.25
-# Limit in seconds of all that. A queue could put tasks into the line as fast as they are cancelled.
+# After cancelling a task of an array job, wait this long for the owner's job queue to start another task.
+_QUIET_SECONDS = 2.0
+# Interval between checks for further tasks of an array job that is being cancelled.
+_PAUSE_SECONDS = 0.25
+# Timeout for cancelling an array job. The owner's job queue could start new tasks as fast as they are cancelled.
 _LONGEST_SECONDS = 30.0
 
 
 def _shown_as(agent: JobClient, target: JobId) -> list[TableRow]:
-    """Returns the waiters and then the claims of all users that have this id, or that of one of its tasks.
+    """Returns the waiting requests, followed by the claims, that have the job id `target`, for all users.
 
-    An id without a node stands for that number on every node.
+    The id of an array job also matches its tasks. An id without `@NODE` matches that job number on every node.
     """
     answer, rows = agent.call("claims", {"all": True}), list[TableRow]()
     for row in (*answer.get("waiters", ()), *answer["claims"]):
-        with contextlib.suppress(UsageError):  # any program may give its claim a text as `job`
+        # Skip a row whose `job` field is not a job id. Any program may put arbitrary text in that field.
+        with contextlib.suppress(UsageError):
             shown = parse_job_id(claim_texts.job(row))
             shown = shown if target.node else shown.replace(node="")
             if target in (shown, shown.replace(task=None)):
@@ -39,7 +43,10 @@ def _shown_as(agent: JobClient, target: JobId) -> list[TableRow]:
 
 
 def is_only_of_others(agent: JobClient, target: JobId) -> bool:
-    """Returns True if the caller is an administrator, and the cluster shows this id for other users alone."""
+    """Returns True if the caller is an administrator, and only other users have an active job with this id.
+
+    A job is active if it has a claim or a waiting request.
+    """
     with contextlib.suppress(ShoalError):
         rows = _shown_as(agent, target) if agent.hello()["level"] == "admin" else []
         return bool(rows) and not any(map(belongs_to_current_user, rows))
@@ -47,7 +54,10 @@ def is_only_of_others(agent: JobClient, target: JobId) -> bool:
 
 
 def owner_hint(agent: JobClient, target: JobId) -> str | None:
-    """Says whose job an id is and how to cancel it, if the cluster shows it for other users alone."""
+    """Returns a hint that names the owner of the job `target`, and the command that cancels the job.
+
+    Returns None unless the job has claims or waiting requests, and all of them belong to other users.
+    """
     try:
         rows, is_admin = _shown_as(agent, target), agent.hello()["level"] == "admin"
     except ShoalError:
@@ -127,8 +137,11 @@ def cancel_all_of(agent: JobClient, user: str) -> tuple[list[Answer], int]:
 
 
 def _what_goes_on(agent: JobClient, user: str, rows: list[TableRow]) -> Iterator[str]:
-    """Names the nodes on which the user's own processes may start new work. No agent can end those."""
-    with contextlib.suppress(UnknownCall):  # an agent before 0.4.0
+    """Yields warnings about the user's supervisors and job queues, which may start new work after a cancel.
+
+    These processes run under the user's own account, so no agent can stop them.
+    """
+    with contextlib.suppress(UnknownCall):  # Agents before shoal 0.4.0 cannot list workers.
         for each in agent.workers().supervisors:
             if each.user == user:
                 yield f"{user}'s supervisor of {each.name} on {each.node} starts its workers again; end it there"

@@ -1,4 +1,4 @@
-"""The command `publish`: makes a server that already runs here a worker."""
+"""Implements `shoal publish`, which registers a server that already runs on this node as a worker."""
 
 from __future__ import annotations
 
@@ -21,6 +21,10 @@ from ...parser import between, option, positional
     *INSTALL_OPTIONS,
 )
 def publish(options: argparse.Namespace) -> int:
+    """Publishes a local server as a worker until this process is stopped.
+
+    With `--install` or `--uninstall`, it instead adds or removes a systemd user unit that runs this command.
+    """
     from ....jobs import publishing
 
     if options.uninstall:
@@ -37,6 +41,7 @@ def publish(options: argparse.Namespace) -> int:
         report=lambda text: output.write_event(text, options.output),
         socket_path=options.socket or None,
     ) as server:
+        # Wait until the server is ready. If this command runs in a systemd unit, then report that it works.
         server.wait()
         serves(options.unit_run)
         while True:

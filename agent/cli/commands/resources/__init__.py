@@ -1,1 +1,1 @@
-"""Commands that take and show resources: exec, gpus, claim, renew, release, claims."""
+"""The commands that claim and show resources: `claim`, `renew`, `release`, `claims` and `gpus`."""

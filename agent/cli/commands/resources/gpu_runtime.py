@@ -1,7 +1,8 @@
-"""A program that asks CUDA or HIP which devices it sees, and prints the answer as JSON: `gpu_runtime.py VENDOR`.
+"""A standalone program that asks CUDA or HIP which GPUs it sees, and prints the result as JSON.
 
-`gpu_trial` runs it in the environment of a claim. It is a process of its own, because a runtime reads its variables
-only once, and may crash or hang. It imports nothing of shoal.
+`shoal doctor --gpus` runs it as `gpu_runtime.py VENDOR`, with the environment variables of a GPU claim. It needs a
+separate process, because a GPU runtime reads its variables only once, and may crash or hang. It imports nothing from
+shoal.
 """
 
 from __future__ import annotations
@@ -23,13 +24,17 @@ class _CallFailed(Exception):
 
 
 class _GpuLibrary:
-    """CUDA's driver API or HIP, which names most functions alike."""
+    """A ctypes wrapper for the CUDA driver API or for HIP.
+
+    Most functions have the same name in both libraries, apart from the prefix `cu` or `hip`.
+    """
 
     def __init__(self, library: ctypes.CDLL, prefix: str) -> None:
         self._library, self.prefix = library, prefix
 
     def call(self, name: str, *arguments: object) -> None:
-        # Only the second version of cuDeviceGetUuid tells MIG instances apart.
+        """Calls the library function whose name is the prefix plus `name`. Raises if it is missing or fails."""
+        # Prefer the `_v2` function, because only cuDeviceGetUuid_v2 returns a distinct UUID for each MIG instance.
         names = (f"{self.prefix}{name}_v2", f"{self.prefix}{name}")
         function = next(filter(None, (getattr(self._library, each, None) for each in names)), None)
         if function is None:
@@ -38,6 +43,7 @@ class _GpuLibrary:
             raise _CallFailed(f"{names[1]} failed with error {code}{self._error_name(code)}")
 
     def _error_name(self, code: int) -> str:
+        """Returns the symbolic name of an error code as a suffix, ` (NAME)`, or "" if the name is unavailable."""
         name = ctypes.c_char_p()
         function = getattr(self._library, "cuGetErrorName" if self.prefix == "cu" else "hipDrvGetErrorName", None)
         if function is None or function(code, ctypes.byref(name)) or not name.value:
@@ -45,11 +51,13 @@ class _GpuLibrary:
         return f" ({name.value.decode(errors='replace')})"
 
     def number(self, name: str, *arguments: object) -> int:
+        """Calls a library function whose first parameter is an `int *` for the result, and returns that result."""
         answer = ctypes.c_int()
         self.call(name, ctypes.byref(answer), *arguments)
         return answer.value
 
     def text(self, name: str, device: int) -> str:
+        """Calls a library function that writes a string about `device` into a buffer, and returns the string."""
         answer = ctypes.create_string_buffer(_TEXT_BYTES)
         self.call(name, answer, _TEXT_BYTES, device)
         return answer.value.decode(errors="replace")
@@ -58,16 +66,19 @@ class _GpuLibrary:
         answer = ctypes.create_string_buffer(16)
         with contextlib.suppress(_CallFailed):
             self.call("DeviceGetUuid", answer, device)
-            # HIP gives the 16 hexadecimal digits as text.
+            # CUDA returns the UUID as 16 raw bytes, while HIP returns 16 hexadecimal digits as text.
             return str(uuid.UUID(bytes=answer.raw)) if self.prefix == "cu" else answer.value.decode(errors="replace")
         return None
 
 
 def _devices(runtime: _GpuLibrary) -> list[dict[str, str | None]]:
+    """Returns the UUID and PCI address of each GPU that the CUDA or HIP library sees."""
     runtime.call("Init", 0)
     count = runtime.number("DeviceGetCount" if runtime.prefix == "cu" else "GetDeviceCount")
     devices = [runtime.number("DeviceGet", ordinal) for ordinal in range(count)]
-    if count == 1:  # a card can be listed and yet admit no process. With more, the others may be somebody's.
+    # Create a context on the GPU, because a GPU can be listed and still refuse new processes. Skip this if several GPUs
+    # are visible, because some of them may belong to other users.
+    if count == 1:
         runtime.call("DevicePrimaryCtxRetain", ctypes.byref(ctypes.c_void_p()), devices[0])
     return [
         {"uuid": runtime.uuid(device), "address": runtime.text("DeviceGetPCIBusId", device).lower()}
@@ -76,7 +87,11 @@ def _devices(runtime: _GpuLibrary) -> list[dict[str, str | None]]:
 
 
 def ask(vendor: str) -> dict[str, Any]:
-    """Returns the `devices`, or an `error`, or the name of the library that is `missing`."""
+    """Loads the vendor's GPU library, and lists the GPUs that it sees.
+
+    The result has one key: `devices` on success, `error` if a library call failed, or `missing` with the library's name
+    if it could not be loaded.
+    """
     prefix, names = ("hip", _HIP) if vendor == "amd" else ("cu", ("libcuda.so.1",))
     for name in names:
         try:
@@ -89,7 +104,8 @@ def ask(vendor: str) -> dict[str, Any]:
 
 
 def _main() -> None:
-    # What a runtime prints stays in C's buffer until the exit, and would then follow the answer.
+    # Write the JSON to a duplicate of stdout, and redirect stdout to stderr. Otherwise anything that the GPU library
+    # prints would be flushed at exit, and corrupt the JSON.
     with os.fdopen(os.dup(1), "w") as answer:
         os.dup2(2, 1)
         json.dump(ask(sys.argv[1]), answer)

@@ -1,4 +1,7 @@
-"""`shoal doctor --gpus`: claims each free GPU of this node, and checks that a job would get exactly that one."""
+"""Implements `shoal doctor --gpus`, which checks that a job would see exactly the GPU that it has claimed.
+
+It claims each free GPU of this node in turn, and runs `gpu_runtime.py` with the claim's environment variables.
+"""
 
 from __future__ import annotations
 
@@ -15,13 +18,14 @@ from ....client.client import Client
 from ... import output
 from ...output import Answer, TableRow
 
-# Limit in seconds for a runtime to start. Without the persistence daemon, that takes several seconds for each card.
+# Timeout for CUDA or HIP to initialise. Without NVIDIA's persistence daemon, that takes several seconds for each GPU.
 _RUNTIME_SECONDS = 60.0
 _RUNTIMES = {"nvidia": "CUDA", "amd": "HIP"}
 _SHOWN = ("CUDA_VISIBLE_DEVICES", "CUDA_DEVICE_ORDER", "ROCR_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES")
 _LABELS = ("os", "kernel", "arch", "container", "nvidia_driver", "gpu_error")
 _OK, _PROBLEM, _SKIPPED = "ok", "problem", "skipped"
-# CUDA's "unknown error", as `gpu_runtime` words it. After a suspend it comes from the kernel module nvidia_uvm.
+# The text with which `gpu_runtime.py` reports CUDA's "unknown error". After the machine has been suspended, the kernel
+# module nvidia_uvm causes this error.
 _UNKNOWN_ERROR = "failed with error 999"
 _RELOAD_UVM = (
     "CUDA often fails with error 999 after a suspend. Stop the programs that use CUDA, and run"
@@ -40,7 +44,7 @@ _COLUMNS: tuple[output.Column, ...] = (
 
 
 def trial(shoal: Client) -> Answer:
-    """Returns the facts of the machine, and a finding for each of its GPUs."""
+    """Checks each GPU of this node. Returns a report with a description of the machine and a row for each GPU."""
     node = shoal.show()
     machine = {"shoal": shoal.status()["version"]} | {key: node.labels[key] for key in _LABELS if node.get(key)}
     rows: list[TableRow] = [
@@ -52,6 +56,7 @@ def trial(shoal: Client) -> Answer:
 
 
 def write_report(answer: Answer) -> None:
+    """Prints the results of `shoal doctor --gpus` as a table, followed by advice on any problems."""
     output.write(output.printable(", ".join(f"{key} {value}" for key, value in answer["machine"].items())))
     if not answer["gpus"]:
         output.write("this node offers no GPU; shoal doctor and shoal detect --explain may say why")
@@ -59,7 +64,9 @@ def write_report(answer: Answer) -> None:
     output.write_table(answer["gpus"], _COLUMNS)
     for todo in {row["todo"] for row in answer["gpus"] if "todo" in row}:
         output.write(f"\nwhat to do\n  {todo}")
-    if any(row["level"] == _PROBLEM and row["variables"] for row in answer["gpus"]):  # a faulty GPU got no claim
+    # A row has `variables` only if its GPU was claimed. A GPU with a known fault is never claimed, so it needs no
+    # warning.
+    if any(row["level"] == _PROBLEM and row["variables"] for row in answer["gpus"]):
         output.warn(_STILL_GRANTED)
 
 
@@ -84,8 +91,12 @@ def _tried(shoal: Client, gpu: TableRow) -> dict[str, Any]:
 
 
 def _ask_runtime(vendor: str, environment: Mapping[str, str]) -> Answer:
+    """Runs `gpu_runtime.py` in a child process with the given environment, and returns its JSON output.
+
+    If the child crashes or times out, the result has an `error` key.
+    """
     command = [sys.executable, "-I", os.fspath(Path(__file__).with_name("gpu_runtime.py")), vendor]
-    child = subprocess.Popen(  # noqa: S603 - this interpreter
+    child = subprocess.Popen(  # noqa: S603 - the program is the current Python interpreter
         command, env=environment, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True, errors="replace"
     )
     try:
@@ -96,13 +107,19 @@ def _ask_runtime(vendor: str, environment: Mapping[str, str]) -> Answer:
     except ValueError:
         return {"error": f"it crashed with status {child.returncode}"}
     finally:
-        child.kill()  # without waiting: a process that hangs in a driver may never end
+        # Do not wait for the child to exit, because a process that hangs in a GPU driver may never exit.
+        child.kill()
 
 
 def _judged(gpu: TableRow, seen: Answer) -> tuple[str, str]:
+    """Compares the GPUs that CUDA or HIP reported with the claimed `gpu`.
+
+    Returns the result (`ok`, `problem` or `skipped`) and a message for the user.
+    """
     runtime = _RUNTIMES[gpu["vendor"]]
     if "missing" in seen:
-        # libcuda is a part of the driver. HIP is not: PyTorch and ollama bring their own.
+        # A missing libcuda is a problem, because it is part of the NVIDIA driver. A missing HIP library is not, because
+        # PyTorch and ollama ship their own copies.
         return _SKIPPED if runtime == "HIP" else _PROBLEM, f"{seen['missing']} cannot be loaded"
     if "error" in seen:
         return _PROBLEM, f"{runtime}: {seen['error']}"
@@ -116,7 +133,9 @@ def _judged(gpu: TableRow, seen: Answer) -> tuple[str, str]:
 
 
 def _is_same(identity: str, device: Mapping[str, Any]) -> bool:
+    """Returns True if the `device` that CUDA or HIP reported is the GPU with this UUID or PCI address."""
     if identity.startswith(("GPU-", "MIG-")):
         return identity[4:].lower() == (device["uuid"] or "").lower()
-    # The identity is a PCI address. AMD's partitions differ in its last digit. A Jetson's GPU has neither.
+    # Compare PCI addresses without the last digit, in which the partitions of an AMD GPU differ. A Jetson's GPU has no
+    # UUID or PCI address, so it matches any device.
     return ":" not in identity or identity.rpartition(".")[0] == device["address"].rpartition(".")[0]

@@ -1,4 +1,7 @@
-"""Words for claims that several commands print. Agents of older releases send only memory and whole GPUs."""
+"""Formats the fields of claims for the commands that print them.
+
+Most fields are treated as optional, because agents of older releases report only memory and whole GPUs.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ from ...output import Answer, TableRow
 
 
 def holding(claim: TableRow, *, identities: bool = True) -> str:
-    """Returns the amounts of a claim, such as `2 CPUs, 8.0G, 0.5 of GPU 1 (12.0G, GPU-5d3c...)`."""
+    """Formats the resources that a claim holds, such as `2 CPUs, 8.0G, 0.5 of GPU 1 (12.0G, GPU-5d3c...)`."""
     cpus = claim.get("cpus")
     parts = (
         f"{cpus:g} {'CPU' if cpus == 1 else 'CPUs'}" if cpus else "",
@@ -38,16 +41,20 @@ def gpu_ids(claim: TableRow) -> str:
 
 
 def counters(claim: TableRow) -> str:
+    """Formats the custom resources that a claim holds as `name=count` pairs."""
     resources: Answer = claim.get("resources") or {}
     return ", ".join(f"{name}={count}" for name, count in resources.items())
 
 
 def user(row: TableRow) -> str:
-    """Returns who made a claim or waits, and on which node: `ada@gpu1`."""
+    """Returns the user and the node from which a claim was requested, such as `ada@gpu1`."""
     return "@".join(filter(None, (row.get("user") or f"uid {row.get('uid', '?')}", row.get("holder_name"))))
 
 
 def report_unanswered(answer: Answer, consequence: str) -> int:
-    """Names the nodes that did not answer for a list of the whole cluster. Returns the exit code."""
+    """Prints an error that names the nodes that did not respond to a cluster-wide query.
+
+    `consequence` tells the user how that affects the output. Returns the exit code, which is 0 if all nodes responded.
+    """
     missing = [f"{output.node_name(node)} ({node['reason']})" for node in answer.get("unanswered", ())]
     return output.report(Partial(f"no answer from {', '.join(missing)}; {consequence}")) if missing else 0
