@@ -88,26 +88,42 @@ def _parts(total: float, claimed: float, foreign: float, free: float) -> Parts:
     return {CLAIMED: claimed, FOREIGN: min(foreign, rest), FREE: free, RESERVED: max(0, rest - foreign)}
 
 
-def total_parts(rows: Iterable[TableRow], name: str) -> Parts:
-    """Adds up one pool, or the `gpus`. What is free on a node that takes no work counts as reserved."""
-    total: dict[str, float] = dict.fromkeys(COLOURS, 0)
+def total_parts(rows: Iterable[TableRow], resource: str) -> Parts:
+    """Sums the claimed, free and other amounts of one resource, such as `cpus` or `gpus`, over the given nodes.
+
+    Free resources on a node that accepts no work are counted as reserved.
+    """
+    totals: dict[str, float] = dict.fromkeys(COLOURS, 0)
     for row in rows:
-        pool = pool_of(row, name)
-        parts: Parts = Counter(map(mark, gpus_of(row))) if name == "gpus" else pool_parts(pool) if pool else {}
-        for kind, amount in parts.items():
-            total[RESERVED if kind == FREE and not is_open(row) else kind] += amount
-    return total
+        pool = pool_of(row, resource)
+        node_amounts: Parts
+        if resource == "gpus":
+            node_amounts = Counter(map(mark, gpus_of(row)))
+        else:
+            node_amounts = pool_parts(pool) if pool else {}
+        for symbol, amount in node_amounts.items():
+            is_free_but_unusable = symbol == FREE and not is_open(row)
+            totals[RESERVED if is_free_but_unusable else symbol] += amount
+    return totals
 
 
-def bar(parts: Parts, width: int) -> str:
-    """Returns `width` marks in proportion to the parts. A claimed or free part is shown however small it is."""
-    whole = sum(parts.values())
-    if whole <= 0:
+def bar(amounts: Parts, width: int) -> str:
+    """Draws a bar of `width` characters, in which each usage symbol gets a share proportional to its amount.
+
+    A claimed or free amount gets at least one character, however small it is.
+    """
+    total = sum(amounts.values())
+    if total <= 0:
         return " " * width
-    exact = {kind: width * parts.get(kind, 0) / whole for kind in COLOURS}
-    counts = {kind: max(int(size), size > 0 and kind in (CLAIMED, FREE)) for kind, size in exact.items()}
-    while (missing := width - sum(counts.values())) > 0:
-        counts[max(counts, key=lambda kind: exact[kind] - counts[kind])] += 1
-    for _ in range(-missing):
-        counts[max(counts, key=counts.__getitem__)] -= 1
-    return "".join(kind * count for kind, count in counts.items())
+    exact_widths = {symbol: width * amounts.get(symbol, 0) / total for symbol in COLOURS}
+    widths: dict[str, int] = {}
+    for symbol, exact_width in exact_widths.items():
+        min_width = 1 if exact_width > 0 and symbol in (CLAIMED, FREE) else 0
+        widths[symbol] = max(int(exact_width), min_width)
+    # If rounding down has left the bar too short, widen the segments with the largest remainders.
+    while sum(widths.values()) < width:
+        widths[max(widths, key=lambda symbol: exact_widths[symbol] - widths[symbol])] += 1
+    # If the minimum widths have made the bar too long, narrow the widest segments.
+    for _ in range(sum(widths.values()) - width):
+        widths[max(widths, key=widths.__getitem__)] -= 1
+    return "".join(symbol * count for symbol, count in widths.items())

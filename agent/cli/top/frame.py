@@ -60,25 +60,34 @@ StyledLine = tuple[str, str]
 
 
 def frame(state: TopState, width: int, height: int, clock: str) -> list[StyledLine]:
-    """Returns `height` lines of at most `width` printable characters."""
+    """Renders the whole screen of `shoal top` as `height` lines of at most `width` printable characters.
+
+    From top to bottom, the screen has a header, the table of nodes or GPUs, some panels, and a prompt line.
+    """
     if width < MIN_WIDTH or height < MIN_HEIGHT:
         text = f"needs at least {MIN_WIDTH} x {MIN_HEIGHT}"
         return _filled([(text, _WARN)], width, height)
-    rows = state.in_order
-    totals = _totals(rows, width)[: None if height >= _TALL else 1]
-    head = [(_title(state, clock), _TITLE), *((line, "") for line in totals), *_notice(state), *_outage(state)]
-    foot = [_prompt(state)]
-    middle = height - len(head) - len(foot)
+
+    node_rows = state.in_order
+    totals = _totals(node_rows, width)
+    if height < _TALL:
+        totals = totals[:1]
+    header = [(_title(state, clock), _TITLE), *((line, "") for line in totals), *_notice(state), *_outage(state)]
+    footer = [_prompt(state)]
     if state.shows_help:
-        return _filled([*head, *((line, "") for line in _HELP)][: height - 1], width, height - 1) + _cut(foot, width)
-    columns, rows = (_GPU_COLUMNS, list(_gpu_rows(state, rows))) if state.shows_gpus else (SHOWN, rows)
-    # The lists below the table share a third of the lines, and the lines that the table does not need.
-    spare = max(min(8, middle // 3), middle - len(rows) - 2)
-    below = _waiting(state, spare)
-    below += _workers(state, spare - len(below))
-    below += _events(state, spare - len(below))
-    table = _table(columns, rows, state.offset, (width, middle - len(below)))
-    return _cut([*head, *table, *below, *foot], width)
+        help_screen = [*header, *((line, "") for line in _HELP)]
+        return _filled(help_screen[: height - 1], width, height - 1) + _cut(footer, width)
+
+    columns = _GPU_COLUMNS if state.shows_gpus else SHOWN
+    rows = list(_gpu_rows(state, node_rows)) if state.shows_gpus else node_rows
+    # The panels below the table get a third of the body (up to 8 lines), or all lines that the table does not need.
+    body_height = height - len(header) - len(footer)
+    panels_height = max(min(8, body_height // 3), body_height - len(rows) - 2)
+    panels = _waiting(state, panels_height)
+    panels += _workers(state, panels_height - len(panels))
+    panels += _events(state, panels_height - len(panels))
+    table = _table(columns, rows, state.offset, (width, body_height - len(panels)))
+    return _cut([*header, *table, *panels, *footer], width)
 
 
 def _filled(lines: list[StyledLine], width: int, height: int) -> list[StyledLine]:
@@ -149,48 +158,71 @@ def _prompt(state: TopState) -> StyledLine:
     return (_KEYS, _DIM) if state.typing is None else (f"filter: {state.typing}_", _TITLE)
 
 
-def _waiting(state: TopState, spare: int) -> list[StyledLine]:
-    """Returns the waiting line, oldest first, in about half of the spare lines."""
-    if not state.waiters or spare < 2:
+def _waiting(state: TopState, available_lines: int) -> list[StyledLine]:
+    """Renders the WAITING panel, which lists the oldest requests in the wait queue.
+
+    The panel uses about half of `available_lines`, and is omitted if nothing is waiting.
+    """
+    if not state.waiters or available_lines < 2:
         return []
-    shown = state.waiters[: max(1, spare // 2)]
+    visible_waiters = state.waiters[: max(1, available_lines // 2)]
     rows = [
         (
-            claim_texts.time_text(row["waited_s"]),
-            amounts.user_of(row),
-            claim_texts.wanted(row),
-            _whose(row),
-            row.get("prospect") or "",
+            claim_texts.time_text(waiter["waited_s"]),
+            amounts.user_of(waiter),
+            claim_texts.wanted(waiter),
+            _whose(waiter),
+            waiter.get("prospect") or "",  # The agent's estimate of when the request will be granted.
         )
-        for row in shown
+        for waiter in visible_waiters
     ]
-    count = sum(waiter.get("count", 1) for waiter in state.waiters)
-    return [(f"WAITING: {count}", _HEAD), *((line, "") for line in aligned(rows))]
+    # One row may stand for several identical requests.
+    request_count = sum(waiter.get("count", 1) for waiter in state.waiters)
+    return [(f"WAITING: {request_count}", _HEAD), *((line, "") for line in aligned(rows))]
 
 
 def _whose(waiter: TableRow) -> str:
-    first = " ".join(filter(None, (claim_texts.job(waiter) and f"job {claim_texts.job(waiter)}", waiter["note"])))
-    more = waiter.get("count", 1) - 1
-    return first if not more else f"{first} and {more} more" if first else f"{more + 1} times"
+    """Returns the job id and note of a waiting request, and says how many identical requests it stands for."""
+    job_id = claim_texts.job(waiter)
+    description = " ".join(filter(None, (job_id and f"job {job_id}", waiter["note"])))
+    count = waiter.get("count", 1)
+    if count == 1:
+        return description
+    return f"{description} and {count - 1} more" if description else f"{count} times"
 
 
-def _workers(state: TopState, spare: int) -> list[StyledLine]:
-    """Returns the services that are unwell or have workers on the shown nodes, in about half of the spare lines."""
-    shown = {row["node_id"] for row in state.rows}
-    workers = [worker for worker in state.workers if worker["node_id"] in shown]
-    nodes: dict[tuple[str, str | None], set[str]] = {}
+def _workers(state: TopState, available_lines: int) -> list[StyledLine]:
+    """Renders the WORKERS panel, in about half of `available_lines`.
+
+    The panel lists each service that is unhealthy, or that has workers on the nodes that match the filter.
+    """
+    listed_node_ids = {row["node_id"] for row in state.rows}
+    workers = [worker for worker in state.workers if worker["node_id"] in listed_node_ids]
+    # A service is identified by its name and its user.
+    nodes_by_service: dict[tuple[str, str | None], set[str]] = {}
     for worker in workers:
-        nodes.setdefault((worker["name"], worker["user"]), set()).add(worker["node"])
-    room = spare // 2
-    services = [each for each in state.services if each.level != "ok" or (each.name, each.user) in nodes][:room]
-    if not services or spare < 2:
+        nodes_by_service.setdefault((worker["name"], worker["user"]), set()).add(worker["node"])
+
+    max_lines = available_lines // 2
+    services = [
+        service
+        for service in state.services
+        if service.level != "ok" or (service.name, service.user) in nodes_by_service
+    ][:max_lines]
+    if not services or available_lines < 2:
         return []
-    rows = [(it.name, it.user or "-", it.text, ", ".join(sorted(nodes.get((it.name, it.user), ())))) for it in services]
-    explained = [each for each in services if each.failure and not each.unhealthy][: room - len(services)]
+    rows: list[tuple[str, ...]] = []
+    for service in services:
+        node_names = sorted(nodes_by_service.get((service.name, service.user), ()))
+        rows.append((service.name, service.user or "-", service.text, ", ".join(node_names)))
+
+    # Use any remaining lines to show the last failure below a service's row.
+    failed_services = [service for service in services if service.failure and not service.unhealthy]
+    services_with_failure_line = failed_services[: max_lines - len(services)]
     lines: list[StyledLine] = [(f"WORKERS: {len(workers)}", _HEAD)]
     for service, line in zip(services, aligned(rows), strict=True):
         lines.append((line, _LEVELS[service.level]))
-        if service in explained:
+        if service in services_with_failure_line:
             lines.append((f"  {service_texts.last_failure(service, state.asked_at)}", _DIM))
     return lines
 
@@ -229,17 +261,24 @@ def _gpu_memory(row: TableRow) -> str:
 
 
 def _gpu_holders(row: TableRow) -> str:
+    """Returns the WHO cell of a GPU's row: the users who have claimed the GPU, or else the GPU's state."""
     gpu = row["device"]
     claims = [claim for claim in row["claims"] if gpu["index"] in claim["gpus"] and gpu["claimed_share"]]
-    held = ", ".join(
-        dict.fromkeys(amounts.user_of(claim) + claim_texts.about({**claim, "gpu_share": 1}) for claim in claims)
-    )
-    unheld = _UNHELD.get(gpu["state"]) or ": ".join(filter(None, (gpu["state"], gpu.get("fault"))))
+    # Setting `gpu_share` to 1 keeps the claimed fraction of the GPU out of the text.
+    claim_descriptions = (amounts.user_of(claim) + claim_texts.about({**claim, "gpu_share": 1}) for claim in claims)
+    claimed_text = ", ".join(dict.fromkeys(claim_descriptions))
+
+    unclaimed_text = _UNHELD.get(gpu["state"]) or ": ".join(filter(None, (gpu["state"], gpu.get("fault"))))
     if gpu["state"] == "busy":
-        unheld = ", ".join(dict.fromkeys(map(claim_texts.unclaimed, row["activity"].get("processes", ())))) or unheld
-    idle = claims and claim_texts.idle(claims[0])  # the oldest claim has seen most of it
-    closed = "" if amounts.is_open(row) else "; the node takes no work"
-    return (f"idle {idle}: " if idle else "") + (held or unheld) + closed
+        # The GPU is in use without a claim, so describe its processes if they are known.
+        process_descriptions = map(claim_texts.unclaimed, row["activity"].get("processes", ()))
+        unclaimed_text = ", ".join(dict.fromkeys(process_descriptions)) or unclaimed_text
+
+    # Take the idle time from the oldest claim, which has observed the GPU for longest.
+    idle_time = claim_texts.idle(claims[0]) if claims else ""
+    prefix = f"idle {idle_time}: " if idle_time else ""
+    suffix = "" if amounts.is_open(row) else "; the node takes no work"
+    return prefix + (claimed_text or unclaimed_text) + suffix
 
 
 _GPU_COLUMNS = (
@@ -270,25 +309,33 @@ def _table(
 
 
 def _widths(columns: Sequence[NodeColumn], rows: Sequence[TableRow], width: int) -> dict[NodeColumn, int]:
-    """Returns the columns that have any content and fit, with their widths."""
-    longest = {column: max((len(_cell(column, row)) for row in rows), default=1) for column in columns}
-    needed = {
-        column: max(len(column.header), min(size, _MIN_WHO_WIDTH) if column.key == "who" else size)
-        for column, size in longest.items()
-        if size or column is columns[0]
-    }
+    """Chooses the columns that fit into a table of `width` characters, and returns the width of each.
 
-    def spare() -> int:
-        return width - sum(needed.values()) - 2 * (len(needed) - 1)
+    Empty columns are left out, except the first column.
+    """
+    widths: dict[NodeColumn, int] = {}
+    for column in columns:
+        content_width = max((len(_cell(column, row)) for row in rows), default=1)
+        if not content_width and column is not columns[0]:
+            continue
+        if column.key == "who":  # The WHO column comes last, and is given any leftover width below.
+            content_width = min(content_width, _MIN_WHO_WIDTH)
+        widths[column] = max(len(column.header), content_width)
 
+    def leftover_width() -> int:
+        gaps = 2 * (len(widths) - 1)
+        return width - sum(widths.values()) - gaps
+
+    # Drop the least important columns until the table fits.
     for key in _DROPPED:
-        if spare() < 0:
-            needed = {column: size for column, size in needed.items() if column.key != key}
-    if spare() < 0:
-        needed[columns[0]] = max(_MIN_NAME_WIDTH, needed[columns[0]] + spare())
-    elif columns[-1] in needed:
-        needed[columns[-1]] += spare()
-    return needed
+        if leftover_width() < 0:
+            widths = {column: size for column, size in widths.items() if column.key != key}
+    # If the table is still too wide, narrow the first column. Otherwise give the leftover width to the last column.
+    if leftover_width() < 0:
+        widths[columns[0]] = max(_MIN_NAME_WIDTH, widths[columns[0]] + leftover_width())
+    elif columns[-1] in widths:
+        widths[columns[-1]] += leftover_width()
+    return widths
 
 
 def _cell(column: NodeColumn, row: TableRow) -> str:

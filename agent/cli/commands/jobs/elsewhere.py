@@ -80,36 +80,46 @@ def other_queues(queues: QueueFinder, *, logs_in: bool) -> list[QueueClient]:
 
 
 def from_each(queues: Sequence[QueueClient], read: Callable[[QueueClient], T]) -> list[tuple[QueueClient, T]]:
-    """Reads all queues side by side. A node that is slow or fails gets a warning, and its store answers if it can."""
+    """Calls `read` on all job queues in parallel, and returns each queue that succeeded with its result.
+
+    If a queue does not respond in time, its database in the shared home directory is read instead, where possible. A
+    queue that cannot be read at all is left out with a warning.
+    """
+    # A successful result is wrapped in a 1-tuple, to distinguish it from an error.
     outcomes: dict[QueueClient, tuple[T] | ShoalError] = {}
 
-    def work(queue: QueueClient) -> None:
+    def read_queue(queue: QueueClient) -> None:
         try:
             outcomes[queue] = (read(queue),)
         except ShoalError as error:
             outcomes[queue] = error
 
-    def work_through() -> None:
-        while time.monotonic() < until and (queue := next(unread, None)):
-            work(queue)
+    def read_queues_until_deadline() -> None:
+        while time.monotonic() < deadline and (queue := next(unread, None)):
+            read_queue(queue)
 
-    # Queues without a store in the home go first, because nothing can answer for them after the deadline.
+    # Start with the queues outside the shared home directory, because they have no database to fall back on.
     unread = iter(sorted(queues, key=lambda queue: isinstance(queue, SharedHomeQueue)))
-    until = time.monotonic() + _ANSWER_SECONDS
-    for thread in [start_daemon_thread(work_through) for _ in queues[:_READERS]]:
-        thread.join(max(0.0, until - time.monotonic()))
-    found: list[tuple[QueueClient, T]] = []
-    for asked in queues:
-        queue, node = asked, asked.job_id_suffix.removeprefix("@")
+    deadline = time.monotonic() + _ANSWER_SECONDS
+    threads = [start_daemon_thread(read_queues_until_deadline) for _ in queues[:_READERS]]
+    for thread in threads:
+        thread.join(max(0.0, deadline - time.monotonic()))
+
+    results: list[tuple[QueueClient, T]] = []
+    for original_queue in queues:
+        queue = original_queue
+        node = queue.job_id_suffix.removeprefix("@")
         if queue not in outcomes and isinstance(queue, SharedHomeQueue):
-            work(queue := queue.as_offline_client(f"{node} does not answer"))
+            # The queue has timed out, so read its database directly.
+            queue = queue.as_offline_client(f"{node} does not answer")
+            read_queue(queue)
         outcome = outcomes.get(queue, Unreachable("it does not answer"))
         if isinstance(outcome, ShoalError):
             output.warn(f"your jobs of {node} are left out: {outcome.message}")
         else:
-            found.append((queue, outcome[0]))
-    warn_of_problems(queue for queue, _ in found)
-    return found
+            results.append((queue, outcome[0]))
+    warn_of_problems(queue for queue, _ in results)
+    return results
 
 
 def warn_of_problems(queues: Iterable[QueueClient]) -> None:
@@ -128,44 +138,59 @@ def warn_of_problems(queues: Iterable[QueueClient]) -> None:
 
 
 def unfinished_elsewhere(queues: QueueFinder, name: str | None) -> list[tuple[list[str], Callable[[], QueueClient]]]:
-    """Returns for each other queue the ids of its unfinished jobs, or of those with a name, and a way to reach it."""
-    found: list[tuple[list[str], Callable[[], QueueClient]]] = []
+    """Finds the user's unfinished jobs that were submitted on other nodes, optionally only those called `name`.
+
+    Returns one pair for each job queue: the job ids, and a function that returns a client for that queue.
+    """
+    jobs_by_queue: list[tuple[list[str], Callable[[], QueueClient]]] = []
+    # Queues in the shared home directory are read from their databases.
     for queue in _readable(queues):
-        ids = [
-            f"{job}{queues.node_suffix_for_job_id(queue, job)}" for job in queue.snapshot.store.unfinished_job_ids(name)
-        ]
+        job_numbers = queue.snapshot.store.unfinished_job_ids(name)
+        ids = [f"{number}{queues.node_suffix_for_job_id(queue, number)}" for number in job_numbers]
         if ids:
-            found.append((ids, lambda queue=queue: queue))
-    for node, rows in sorted(queues.claims_of_queues_outside_shared_home().items()):
-        if jobs := sorted({parse_job_id(row["job"]).job for row in rows if name in (None, row["note"])}):
-            found.append(([f"{job}@{node}" for job in jobs], functools.partial(queues.current_queue_of_node, node)))
-    return found
+            jobs_by_queue.append((ids, lambda queue=queue: queue))
+    # The jobs of all other queues are known only from their claims, whose `note` field is the job's name.
+    for node, claims in sorted(queues.claims_of_queues_outside_shared_home().items()):
+        claimed_numbers = {parse_job_id(claim["job"]).job for claim in claims if name in (None, claim["note"])}
+        if claimed_numbers:
+            ids = [f"{number}@{node}" for number in sorted(claimed_numbers)]
+            jobs_by_queue.append((ids, functools.partial(queues.current_queue_of_node, node)))
+    return jobs_by_queue
 
 
 def take_over_from(node: str, queues: QueueFinder, options: argparse.Namespace) -> str:
-    """Takes over each store whose ids end with the node, or whose queue that node ran. Returns the name in the ids."""
+    """Moves the user's job queues from `node` to this node, for `shoal jobs --take-over NODE`.
+
+    A queue is moved if its job ids end in `@NODE`, or if `node` currently hosts it. Returns the node name that appears
+    in the job ids of the first moved queue.
+    """
     from ....jobs.queue.multi_node.takeover import take_over_queue
 
     node = node.removeprefix("@")
-    meant = [
+    matching = [
         queue
         for queue in queues.home_queues
         if queue.matches_node(node) or queue.store.host_id == queues.current_node_id(node)
     ]
-    if not meant:
+    if not matching:
         hint = "a takeover needs a home that both nodes share; shoal jobs lists the jobs in yours"
         raise NoMatch(f"your home has no jobs of {node} that this node could take over", hint=hint)
-    taken = [queue for queue in meant if queue.store.host_id == queues.local_queue.node_id]
+
+    hosted_here = [queue for queue in matching if queue.store.host_id == queues.local_queue.node_id]
     errors: list[ShoalError] = []
     with JobClient(options.socket or None, TIMEOUT_S) as agent:
-        for queue in (queue for queue in meant if queue not in taken):
+        for queue in matching:
+            if queue in hosted_here:
+                continue
             try:
                 take_over_queue(agent, queues.local_queue.node_id, queue)
-                taken.append(queue)
+                hosted_here.append(queue)
             except ShoalError as error:
                 errors.append(error)
-    # A node that came back with a new id may have a new store too, which is refused and needs no word.
+
+    # Ignore refusals if some queue was moved. A node that came back with a new id may also have a new queue, and the
+    # takeover of that queue is expected to be refused. Sorting puts any other error first.
     errors.sort(key=lambda error: isinstance(error, Refused))
-    if errors and not (taken and isinstance(errors[0], Refused)):
+    if errors and not (hosted_here and isinstance(errors[0], Refused)):
         raise errors[0]
-    return taken[0].name
+    return hosted_here[0].name

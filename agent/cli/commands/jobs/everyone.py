@@ -36,31 +36,39 @@ def show_everyone(options: argparse.Namespace) -> int:
 
 
 def jobs_of(claims: Iterable[TableRow], waiters: Iterable[TableRow]) -> list[Answer]:
-    """Returns a row for each job, by user. The tasks of an array share one, and so do the copies of a group."""
-    found: dict[tuple[str, str], tuple[list[TableRow], list[TableRow]]] = {}
-    for at, rows in enumerate((claims, waiters)):
+    """Groups claims and waiting requests by job, and returns one summary row for each job, sorted by user.
+
+    All tasks of an array job share one row. So do all claims of a gang-scheduled job.
+    """
+    # Maps (user, job id) to the job's claims and the job's waiting requests.
+    rows_by_job: dict[tuple[str, str], tuple[list[TableRow], list[TableRow]]] = {}
+    for list_index, rows in enumerate((claims, waiters)):
         for row in rows:
-            array = _TASK.sub("", claim_texts.job(row))
-            found.setdefault((row["user"], array or _COPY.sub("", row["claim_id"])), ([], []))[at].append(row)
-    return [_job(user, name, *both) for (user, name), both in sorted(found.items(), key=lambda pair: pair[0][0])]
+            job_id = _TASK.sub("", claim_texts.job(row)) or _COPY.sub("", row["claim_id"])
+            rows_by_job.setdefault((row["user"], job_id), ([], []))[list_index].append(row)
+    sorted_by_user = sorted(rows_by_job.items(), key=lambda item: item[0][0])
+    return [_job(user, job_id, *job_rows) for (user, job_id), job_rows in sorted_by_user]
 
 
-def _job(user: str, name: str, claims: Sequence[TableRow], waiters: Sequence[TableRow]) -> Answer:
-    ends = [claim.get("ends_s") for claim in claims]
-    next_one: TableRow = waiters[0] if waiters else {}
+def _job(user: str, job_id: str, claims: Sequence[TableRow], waiters: Sequence[TableRow]) -> Answer:
+    """Summarises the claims and waiting requests of one job as a row for `shoal jobs --everyone`."""
+    # An entry is None if that claim has no time limit. The job then has no known end either.
+    seconds_until_end = [claim.get("ends_s") for claim in claims]
+    first_waiter: TableRow = waiters[0] if waiters else {}
     return {
         "user": user,
-        "id": name,
+        "id": job_id,
         "name": (claims or waiters)[0]["note"],
+        # The claims of one gang-scheduled task differ only in their suffix, and count as one running task.
         "running": len({_COPY.sub("", claim["claim_id"]) for claim in claims}),
         "waiting": sum(waiter.get("count", 1) for waiter in waiters),
         "gpus": round(sum(len(claim["gpus"]) * claim["gpu_share"] for claim in claims), 3),
         "nodes": sorted({claim["name"] for claim in claims}),
         "run_s": max((claim["since_s"] or 0 for claim in claims), default=None),
-        "ends_s": None if None in ends else max(filter(None, ends), default=None),
+        "ends_s": None if None in seconds_until_end else max(filter(None, seconds_until_end), default=None),
         "idle_s": max(idle_tasks(claims).values(), default=None),
-        "starts_within_s": next_one.get("starts_within_s"),
-        "reason": next_one.get("prospect"),
+        "starts_within_s": first_waiter.get("starts_within_s"),
+        "reason": first_waiter.get("prospect"),
     }
 
 

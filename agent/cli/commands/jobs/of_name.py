@@ -119,25 +119,32 @@ class NamedJobs:
         ]
 
     def _why_none(self) -> ShoalError:
-        name, services = self._name, list[ServiceStatus]()
+        """Returns the error that best explains why no job was found for the name."""
+        name = self._name
+        services: list[ServiceStatus] = []
         with contextlib.suppress(UnknownCall):
             services = ask_services(self._agent)
-        named = [each for each in services if each.name == name]
-        own = next((each for each in named if belongs_to_current_user(each.to_map())), None)
-        if own and own.lost_on:
-            return Unreachable(f"the jobs of {name} were started from {listed(own.lost_on)}, which does not answer")
-        if own and own.supervisor:
-            hint = f"its supervisor starts them from {own.supervisor}; shoal workers {name} shows its last failure"
+        same_name = [service for service in services if service.name == name]
+        own_service = next((service for service in same_name if belongs_to_current_user(service.to_map())), None)
+
+        if own_service and own_service.lost_on:
+            lost_nodes = listed(own_service.lost_on)
+            return Unreachable(f"the jobs of {name} were started from {lost_nodes}, which does not answer")
+        if own_service and own_service.supervisor:
+            node = own_service.supervisor
+            hint = f"its supervisor starts them from {node}; shoal workers {name} shows its last failure"
             return Refused(f"found no jobs of {name}", hint=hint)
-        if own:
+        if own_service:
             return Refused(f"found no submitted jobs among the workers of {name}, and only those have a log")
-        if named:
-            users = listed([each.user or "another user" for each in named])
+        if same_name:
+            users = listed([service.user or "another user" for service in same_name])
             return Refused(f"{name} belongs to {users}, and you can read only your own logs")
-        close = closest_match(name, sorted({each.name for each in services}))
+
+        # No service has this name, so it is probably mistyped.
+        suggestion = closest_match(name, sorted({service.name for service in services}))
         hint = "ids are 17, 17_3 or 17@NODE; shoal jobs lists them, and shoal jobs @NODE those submitted on that node"
-        text = f"{name!r} is no id of a job, and no name of your workers or of your jobs here"
-        return UsageError(text, hint=f"did you mean {close}?" if close else hint)
+        message = f"{name!r} is no id of a job, and no name of your workers or of your jobs here"
+        return UsageError(message, hint=f"did you mean {suggestion}?" if suggestion else hint)
 
 
 def _failed_at(task: TableRow) -> float:

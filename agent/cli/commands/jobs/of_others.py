@@ -70,70 +70,100 @@ def owner_hint(agent: JobClient, target: JobId) -> str | None:
 
 
 def cancel_shown(agent: JobClient, target: JobId, user: str | None) -> Answer:
-    """Cancels the job of `user`, or of the only user who has this id. Returns its row for `cancel`."""
+    """Cancels another user's job through its claims and waiting requests, and returns its output row.
+
+    If `user` is None, exactly one user must have a job with this id.
+    """
     rows = [row for row in _shown_as(agent, target) if user in (None, row["user"])]
-    if not (users := sorted({row["user"] for row in rows})):
+    owners = sorted({row["user"] for row in rows})
+    if not owners:
         raise NoMatch(f"{user} has no job {target} that runs or waits in line", hint="shoal claims --all lists the ids")
-    if len(users) > 1:
-        raise UsageError(f"{' and '.join(users)} each have a job {target}", hint=f"add --user {users[0]}, or another")
+    if len(owners) > 1:
+        raise UsageError(f"{' and '.join(owners)} each have a job {target}", hint=f"add --user {owners[0]}, or another")
+    # A single task cannot be cancelled if its waiting request also stands for other tasks of the array.
     if target.task is not None and any(row.get("count", 1) > 1 for row in rows):
-        whole = target.replace(task=None)
-        raise UsageError(f"{target} waits for its whole array", hint=f"to cancel all its tasks, write {whole}")
-    tasks: dict[str, int] = {}
-    seen, is_ending = set[str](), False
-    give_up, quiet_at = time.monotonic() + _LONGEST_SECONDS, 0.0
+        array_id = target.replace(task=None)
+        raise UsageError(f"{target} waits for its whole array", hint=f"to cancel all its tasks, write {array_id}")
+    return _cancel_tasks_until_none_appear(agent, target, owners[0], rows)
+
+
+def _cancel_tasks_until_none_appear(agent: JobClient, target: JobId, owner: str, rows: list[TableRow]) -> Answer:
+    """Cancels the claims and waiting requests in `rows` that belong to `owner`, and returns the job's output row.
+
+    The owner's job queue may start further tasks of an array job. So for a whole array, this function keeps polling and
+    cancelling until no new task has appeared for a while, or until a timeout.
+    """
+    task_counts: dict[str, int] = {}
+    seen_claim_ids: set[str] = set()
+    is_still_stopping = False
+    deadline = time.monotonic() + _LONGEST_SECONDS
+    poll_until = 0.0
     while True:
-        for row in (row for row in rows if row["user"] == users[0] and row["claim_id"] not in seen):
-            seen.add(row["claim_id"])
-            with contextlib.suppress(NoMatch):  # it has ended meanwhile
-                is_ending |= bool(agent.call("cancel", {"claim_id": row["claim_id"]})["limit_s"])
-                tasks[row["job"]] = row.get("count", 1)
+        for row in rows:
+            if row["user"] != owner or row["claim_id"] in seen_claim_ids:
+                continue
+            seen_claim_ids.add(row["claim_id"])
+            with contextlib.suppress(NoMatch):  # The claim has ended since it was listed.
+                response = agent.call("cancel", {"claim_id": row["claim_id"]})
+                is_still_stopping |= bool(response["limit_s"])
+                task_counts[row["job"]] = row.get("count", 1)
+            # The id of an array task has the form `17_3@NODE`.
             if target.task is None and "_" in row["job"].partition("@")[0]:
-                quiet_at = time.monotonic() + _QUIET_SECONDS
-        if time.monotonic() >= min(quiet_at, give_up):
+                poll_until = time.monotonic() + _QUIET_SECONDS
+        if time.monotonic() >= min(poll_until, deadline):
             return {
                 "id": str(target),
                 "was": "job",
-                "user": users[0],
-                "tasks": sum(tasks.values()),
-                "is_ending": is_ending,
+                "user": owner,
+                "tasks": sum(task_counts.values()),
+                "is_ending": is_still_stopping,
             }
         time.sleep(_PAUSE_SECONDS)
         rows = _shown_as(agent, target)
 
 
 def cancel_all_of(agent: JobClient, user: str) -> tuple[list[Answer], int]:
-    """Cancels a user's waiters and claims, once. Returns their rows for `cancel`, and the exit code.
+    """Cancels all current waiting requests and claims of a user. Returns their output rows and the exit code.
 
-    The waiters go first, so that none of them gets what the claims free.
+    The waiting requests are cancelled first, so that they are not granted the resources that the claims release.
     """
     if agent.hello()["level"] != "admin" and not belongs_to_current_user({"user": user}):
         raise NoPermission(f"only an administrator can cancel the work of {user}", hint="use sudo")
-    answer, rows, code = agent.call("claims", {"all": True}), list[Answer](), 0
-    # A waiter is ended by the agent of its caller, and a claim by the node that has granted it.
-    found = [(row.get("holder") or row["holder_name"], row) for row in answer.get("waiters", ())]
-    found += [(row["node_id"], row) for row in answer["claims"]]
-    others = [(node, f"{row['claim_id']}.") for node, row in found if row["user"] != user]
-    for node, row in ((node, row) for node, row in found if row["user"] == user):
+    listing = agent.call("claims", {"all": True})
+
+    # Pair each row with the node that can cancel it. For a waiting request, that is the node that sent the request. For
+    # a claim, it is the node that granted the claim.
+    all_work = [(row.get("holder") or row["holder_name"], row) for row in listing.get("waiters", ())]
+    all_work += [(row["node_id"], row) for row in listing["claims"]]
+    user_work = [(node, row) for node, row in all_work if row["user"] == user]
+    other_users_ids = [(node, f"{row['claim_id']}.") for node, row in all_work if row["user"] != user]
+
+    cancelled: list[Answer] = []
+    exit_code = 0
+    for node, row in user_work:
         claim_id = row["claim_id"]
         try:
-            if any(at == node and other.startswith(f"{claim_id}.") for at, other in others):
+            # Do not cancel the id if it also matches another user's claim on that node, either `ID` itself or `ID.N`.
+            prefix = f"{claim_id}."
+            if any(other_node == node and other_id.startswith(prefix) for other_node, other_id in other_users_ids):
                 raise Refused(f"{claim_id} is left alone, because another user has this id there too")
-            ended = agent.call("cancel", {"claim_id": claim_id, "node": node})
-        except NoMatch:  # it has ended meanwhile, as with another copy of its group
+            response = agent.call("cancel", {"claim_id": claim_id, "node": node})
+        except NoMatch:
+            # The claim has already ended, for example together with another claim of its gang-scheduled job.
             continue
         except ShoalError as error:
             output.report(error)
-            code = Partial.exit_code
+            exit_code = Partial.exit_code
         else:
-            shown = {"id": claim_texts.job(row) or claim_id, "was": ended["was"], "user": user}
-            rows.append({**shown, "tasks": row.get("count", 1), "is_ending": bool(ended["limit_s"])})
-    if silent := [row["name"] for row in answer.get("unanswered", ())]:
-        code = output.report(Partial(f"{listed(silent)} did not answer, and may have more work of {user}"))
-    if not rows and not code:
+            identity = {"id": claim_texts.job(row) or claim_id, "was": response["was"], "user": user}
+            cancelled.append({**identity, "tasks": row.get("count", 1), "is_ending": bool(response["limit_s"])})
+
+    if silent_nodes := [row["name"] for row in listing.get("unanswered", ())]:
+        exit_code = output.report(Partial(f"{listed(silent_nodes)} did not answer, and may have more work of {user}"))
+    if not cancelled and not exit_code:
         output.warn(f"{user} has no claims or waiters")
-    output.warn(*_what_goes_on(agent, user, [row for _, row in found if row["user"] == user]))
-    return rows, code
+    output.warn(*_what_goes_on(agent, user, [row for _, row in user_work]))
+    return cancelled, exit_code
 
 
 def _what_goes_on(agent: JobClient, user: str, rows: list[TableRow]) -> Iterator[str]:

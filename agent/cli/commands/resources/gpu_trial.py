@@ -71,21 +71,28 @@ def write_report(answer: Answer) -> None:
 
 
 def _tried(shoal: Client, gpu: TableRow) -> dict[str, Any]:
+    """Claims one GPU, and checks that CUDA or HIP sees only that GPU under the claim's environment variables.
+
+    The result has a `level` (ok, problem or skipped) and a message in `what`. It may also have the `variables` that
+    were used, and advice in `todo`.
+    """
     if gpu.get("fault"):
         return {"level": _PROBLEM, "what": gpu["fault"]}
     if gpu["vendor"] not in _RUNTIMES:
         return {"level": _SKIPPED, "what": "only GPUs of NVIDIA and AMD can be tried"}
     if gpu["state"] != "free":
         return {"level": _SKIPPED, "what": f"it is {gpu['state']}"}
+
     with shoal.hold(f"doctor-{secrets.token_hex(4)}", gpus=[gpu["index"]], note="shoal doctor --gpus") as claim:
         if not claim.granted:
             return {"level": _SKIPPED, "what": f"it was not granted: {claim.reason}"}
         environment = claim.environ()
-        level, what = _judged(gpu, _ask_runtime(gpu["vendor"], environment))
+        level, message = _judged(gpu, _ask_runtime(gpu["vendor"], environment))
+
     variables = {name: environment[name] for name in _SHOWN if environment.get(name)}
-    under = " ".join(f"{name}={value}" for name, value in variables.items())
-    finding = {"level": level, "what": f"{what}, with {under}", "variables": variables}
-    if gpu["vendor"] == "nvidia" and _UNKNOWN_ERROR in what:
+    assignments = " ".join(f"{name}={value}" for name, value in variables.items())
+    finding = {"level": level, "what": f"{message}, with {assignments}", "variables": variables}
+    if gpu["vendor"] == "nvidia" and _UNKNOWN_ERROR in message:
         finding["todo"] = _RELOAD_UVM
     return finding
 
