@@ -22,21 +22,21 @@ COLOURS = {CLAIMED: "94", SHARED: "94", FOREIGN: "33", KEPT: "35", FREE: "32", R
 ASCII = str.maketrans({CLAIMED: "#", SHARED: "+", FOREIGN: "!", KEPT: "k", FREE: ".", RESERVED: "x", "…": "~"})
 LEGEND = f"{FREE} free  {CLAIMED} claimed  {SHARED} partly  {FOREIGN} no claim  {KEPT} kept  {RESERVED} reserved"
 
-_OF_STATE = {"claimed": CLAIMED, "shared": SHARED, "busy": FOREIGN, "kept": KEPT, "free": FREE}
+_SYMBOL_BY_GPU_STATE = {"claimed": CLAIMED, "shared": SHARED, "busy": FOREIGN, "kept": KEPT, "free": FREE}
 # A node with up to this many GPUs is drawn with one symbol for each GPU. A node with more gets a bar of this width.
-_MAX_MARKS = 16
+_MAX_GPU_SYMBOLS = 16
 
 Parts = Mapping[str, float]
 """Maps each usage symbol, such as `FREE` or `CLAIMED`, to the amount of a resource that is in that state."""
 
 
-def gpus_of(row: TableRow) -> list[Answer]:
-    return row["stock"]["gpus"] if row.get("stock") else []
+def gpus_of(node_row: TableRow) -> list[Answer]:
+    return node_row["stock"]["gpus"] if node_row.get("stock") else []
 
 
-def pool_of(row: TableRow, name: str) -> Answer | None:
-    """Returns the node's total, claimed and available amounts of the resource `name`, or None if unknown."""
-    return row["stock"]["pools"].get(name) if row.get("stock") else None
+def pool_of(node_row: TableRow, resource: str) -> Answer | None:
+    """Returns the node's total, claimed and available amounts of the resource `resource`, or None if unknown."""
+    return node_row["stock"]["pools"].get(resource) if node_row.get("stock") else None
 
 
 def user_of(claim: TableRow) -> str:
@@ -48,20 +48,20 @@ def user_of(claim: TableRow) -> str:
     return f"uid {user}" if user.isdecimal() else user
 
 
-def is_open(row: TableRow) -> bool:
+def is_open(node_row: TableRow) -> bool:
     """Returns True if the node accepts new work."""
-    is_offered = row["schedulable"] == "yes" and row["weight"] > 0
-    return is_offered and row["state"] in LIVING_STATES and not row.get("unreachable")
+    is_offered = node_row["schedulable"] == "yes" and node_row["weight"] > 0
+    return is_offered and node_row["state"] in LIVING_STATES and not node_row.get("unreachable")
 
 
 def mark(gpu: Answer) -> str:
-    return _OF_STATE.get(gpu["state"], RESERVED)
+    return _SYMBOL_BY_GPU_STATE.get(gpu["state"], RESERVED)
 
 
 def marks(gpus: list[Answer]) -> str:
     """Returns one usage symbol for each GPU, or a proportional bar if there are too many GPUs."""
-    each = "".join(map(mark, gpus))
-    return each if len(each) <= _MAX_MARKS else bar(Counter(each), _MAX_MARKS)
+    symbols = "".join(map(mark, gpus))
+    return symbols if len(symbols) <= _MAX_GPU_SYMBOLS else bar(Counter(symbols), _MAX_GPU_SYMBOLS)
 
 
 def pool_parts(pool: Answer) -> Parts:

@@ -18,9 +18,9 @@ from .state import BUSY, SHOWN, USED, TopState, count_text, memory_text
 MIN_WIDTH, MIN_HEIGHT = 40, 8
 # The ANSI style codes (SGR) for bold, reverse video, dim, red and yellow.
 _TITLE, _HEAD, _DIM, _BAD, _WARN = "1", "7", "2", "31", "33"
-_LEVELS = {"ok": "", "warning": _WARN, "problem": _BAD}
+_STYLE_BY_SERVICE_LEVEL = {"ok": "", "warning": _WARN, "problem": _BAD}
 # If the terminal is too narrow for the table, columns are dropped in this order until the table fits.
-_DROPPED = (
+_COLUMN_DROP_ORDER = (
     *("address", "ram", "since", "gpu", "cpus", "free", "note", "mem", "cpu", "model"),
     *("load", "use", "who", "mem-free", "cpus-free"),
 )
@@ -28,10 +28,10 @@ _MAX_WIDTHS = {"name": 24, "node": 24, "state": 24, "gpu": 56, "model": 20, "not
 _MIN_NAME_WIDTH, _MIN_WHO_WIDTH = 8, 14
 # A terminal needs this many lines to show the totals of GPUs, CPUs and memory. A shorter one shows only the first
 # total.
-_TALL = 16
+_MIN_HEIGHT_FOR_ALL_TOTALS = 16
 _TOTALS = (("GPUs", "gpus", count_text), ("CPUs", "cpus", count_text), ("memory", "memory_mb", memory_text))
 _MEMORY_BAR_WIDTH = 12
-_UNHELD = {"busy": "in use, no claim", "kept": "kept for a waiter"}
+_UNCLAIMED_GPU_TEXTS = {"busy": "in use, no claim", "kept": "kept for a waiter"}
 _RIGHT_ALIGNED = frozenset({"since", "use", "cpu", "load", "cpus", "mem", "free", "ram"})
 # CPU or memory use in percent at which a node's row is highlighted.
 _FULL_PERCENT = 90
@@ -66,40 +66,47 @@ def frame(state: TopState, width: int, height: int, clock: str) -> list[StyledLi
     """
     if width < MIN_WIDTH or height < MIN_HEIGHT:
         text = f"needs at least {MIN_WIDTH} x {MIN_HEIGHT}"
-        return _filled([(text, _WARN)], width, height)
+        return _pad_to_screen_size([(text, _WARN)], width, height)
 
     node_rows = state.in_order
-    totals = _totals(node_rows, width)
-    if height < _TALL:
+    totals = _render_resource_totals(node_rows, width)
+    if height < _MIN_HEIGHT_FOR_ALL_TOTALS:
         totals = totals[:1]
-    header = [(_title(state, clock), _TITLE), *((line, "") for line in totals), *_notice(state), *_outage(state)]
-    footer = [_prompt(state)]
+    header = [
+        (_render_title_line(state, clock), _TITLE),
+        *((line, "") for line in totals),
+        *_render_notice_line(state),
+        *_render_down_services_line(state),
+    ]
+    footer = [_render_prompt_line(state)]
     if state.shows_help:
         help_screen = [*header, *((line, "") for line in _HELP)]
-        return _filled(help_screen[: height - 1], width, height - 1) + _cut(footer, width)
+        return _pad_to_screen_size(help_screen[: height - 1], width, height - 1) + _truncate_lines_to_width(
+            footer, width
+        )
 
     columns = _GPU_COLUMNS if state.shows_gpus else SHOWN
-    rows = list(_gpu_rows(state, node_rows)) if state.shows_gpus else node_rows
+    rows = list(_expand_nodes_to_gpu_rows(state, node_rows)) if state.shows_gpus else node_rows
     # The panels below the table get a third of the body (up to 8 lines), or all lines that the table does not need.
     body_height = height - len(header) - len(footer)
     panels_height = max(min(8, body_height // 3), body_height - len(rows) - 2)
     panels = _waiting(state, panels_height)
-    panels += _workers(state, panels_height - len(panels))
+    panels += _render_workers_panel(state, panels_height - len(panels))
     panels += _events(state, panels_height - len(panels))
-    table = _table(columns, rows, state.offset, (width, body_height - len(panels)))
-    return _cut([*header, *table, *panels, *footer], width)
+    table = _render_table(columns, rows, state.offset, (width, body_height - len(panels)))
+    return _truncate_lines_to_width([*header, *table, *panels, *footer], width)
 
 
-def _filled(lines: list[StyledLine], width: int, height: int) -> list[StyledLine]:
+def _pad_to_screen_size(lines: list[StyledLine], width: int, height: int) -> list[StyledLine]:
     """Pads or truncates `lines` to exactly `height` lines, each at most `width` characters long."""
-    return _cut([*lines, *[("", "")] * (height - len(lines))][:height], width)
+    return _truncate_lines_to_width([*lines, *[("", "")] * (height - len(lines))][:height], width)
 
 
-def _cut(lines: Sequence[StyledLine], width: int) -> list[StyledLine]:
-    return [(printable(text)[:width], paint) for text, paint in lines]
+def _truncate_lines_to_width(lines: Sequence[StyledLine], width: int) -> list[StyledLine]:
+    return [(printable(text)[:width], style) for text, style in lines]
 
 
-def _title(state: TopState, clock: str) -> str:
+def _render_title_line(state: TopState, clock: str) -> str:
     counts: dict[str, int] = state.status.get("members") or {}
     summary = ", ".join(f"{count} {kind}" for kind, count in counts.items() if count)
     paused = "  PAUSED" if state.paused else ""
@@ -107,7 +114,7 @@ def _title(state: TopState, clock: str) -> str:
     return f"shoal top  {state.status.get('name', '')}  {clock}  {summary}{paused}  {order}"
 
 
-def _notice(state: TopState) -> list[StyledLine]:
+def _render_notice_line(state: TopState) -> list[StyledLine]:
     """Returns at most one line for below the totals: an error, an isolation warning, or the active filter."""
     if state.problem:
         return [(state.problem, _BAD)]
@@ -116,7 +123,7 @@ def _notice(state: TopState) -> list[StyledLine]:
     return [(f"{len(state.rows)} shown: {state.wanted}", _WARN)] if state.wanted else []
 
 
-def _outage(state: TopState) -> list[StyledLine]:
+def _render_down_services_line(state: TopState) -> list[StyledLine]:
     """Returns a header line that names the services that are down, if there are any.
 
     The list of services further down may not fit in a small terminal.
@@ -125,35 +132,35 @@ def _outage(state: TopState) -> list[StyledLine]:
     return [(f"DOWN: {', '.join(down)}", _BAD)] if down else []
 
 
-def _totals(rows: Sequence[TableRow], width: int) -> list[str]:
+def _render_resource_totals(rows: Sequence[TableRow], width: int) -> list[str]:
     """Returns one line each for the total GPUs, CPUs and memory of the given nodes, with a usage bar.
 
     An older agent does not report resource capacity. The result is then a single line with load and free memory.
     """
     lines: list[str] = []
-    for title, name, text in _TOTALS:
+    for title, name, format_amount in _TOTALS:
         parts = amounts.total_parts(rows, name)
-        if whole := sum(parts.values()):
+        if total := sum(parts.values()):
             used = {"claimed": parts[CLAIMED] + parts[SHARED], "kept": parts[KEPT], "without a claim": parts[FOREIGN]}
-            rest = "".join(f", {text(size)} {what}" for what, size in used.items() if size)
+            usage_text = "".join(f", {format_amount(size)} {usage}" for usage, size in used.items() if size)
             bar = amounts.bar(parts, max(8, min(40, width - 64)))
-            lines.append(f"{title:<7}{bar} {text(parts[FREE])} of {text(whole)} free{rest}")
-    return lines or [_measured([row for row in rows if row["state"] in LIVING_STATES])]
+            lines.append(f"{title:<7}{bar} {format_amount(parts[FREE])} of {format_amount(total)} free{usage_text}")
+    return lines or [_render_load_and_memory_totals([row for row in rows if row["state"] in LIVING_STATES])]
 
 
-def _measured(living: Sequence[TableRow]) -> str:
+def _render_load_and_memory_totals(live_nodes: Sequence[TableRow]) -> str:
     """Returns one line with the total CPU count, load average and memory of the given nodes."""
-    cpus, ram = (sum(_int(labels(row).get(key)) for row in living) for key in ("cpu_count", "ram_mb"))
-    free = sum(_int(vital(row, "ram_available_mb")) for row in living)
-    load = sum(_int(vital(row, "load1_centi")) for row in living) / 100
+    cpus, ram = (sum(_int_or_zero(labels(row).get(key)) for row in live_nodes) for key in ("cpu_count", "ram_mb"))
+    free = sum(_int_or_zero(vital(row, "ram_available_mb")) for row in live_nodes)
+    load = sum(_int_or_zero(vital(row, "load1_centi")) for row in live_nodes) / 100
     return f"{cpus} CPUs, load {load:.1f}  memory {amount(ram)}, {amount(free)} free"
 
 
-def _int(value: object) -> int:
+def _int_or_zero(value: object) -> int:
     return value if type(value) is int else 0
 
 
-def _prompt(state: TopState) -> StyledLine:
+def _render_prompt_line(state: TopState) -> StyledLine:
     """Returns the bottom line: the filter that the user is typing, or else the list of keys."""
     return (_KEYS, _DIM) if state.typing is None else (f"filter: {state.typing}_", _TITLE)
 
@@ -171,7 +178,7 @@ def _waiting(state: TopState, available_lines: int) -> list[StyledLine]:
             claim_texts.time_text(waiter["waited_s"]),
             amounts.user_of(waiter),
             claim_texts.wanted(waiter),
-            _whose(waiter),
+            _describe_waiting_request(waiter),
             waiter.get("prospect") or "",  # The agent's estimate of when the request will be granted.
         )
         for waiter in visible_waiters
@@ -181,7 +188,7 @@ def _waiting(state: TopState, available_lines: int) -> list[StyledLine]:
     return [(f"WAITING: {request_count}", _HEAD), *((line, "") for line in aligned(rows))]
 
 
-def _whose(waiter: TableRow) -> str:
+def _describe_waiting_request(waiter: TableRow) -> str:
     """Returns the job id and note of a waiting request, and says how many identical requests it stands for."""
     job_id = claim_texts.job(waiter)
     description = " ".join(filter(None, (job_id and f"job {job_id}", waiter["note"])))
@@ -191,7 +198,7 @@ def _whose(waiter: TableRow) -> str:
     return f"{description} and {count - 1} more" if description else f"{count} times"
 
 
-def _workers(state: TopState, available_lines: int) -> list[StyledLine]:
+def _render_workers_panel(state: TopState, available_lines: int) -> list[StyledLine]:
     """Renders the WORKERS panel, in about half of `available_lines`.
 
     The panel lists each service that is unhealthy, or that has workers on the nodes that match the filter.
@@ -221,7 +228,7 @@ def _workers(state: TopState, available_lines: int) -> list[StyledLine]:
     services_with_failure_line = failed_services[: max_lines - len(services)]
     lines: list[StyledLine] = [(f"WORKERS: {len(workers)}", _HEAD)]
     for service, line in zip(services, aligned(rows), strict=True):
-        lines.append((line, _LEVELS[service.level]))
+        lines.append((line, _STYLE_BY_SERVICE_LEVEL[service.level]))
         if service in services_with_failure_line:
             lines.append((f"  {service_texts.last_failure(service, state.asked_at)}", _DIM))
     return lines
@@ -239,7 +246,7 @@ def _events(state: TopState, height: int) -> list[StyledLine]:
     return lines + [("", "")] * (height - len(lines))
 
 
-def _gpu_rows(state: TopState, rows: Sequence[TableRow]) -> Iterator[TableRow]:
+def _expand_nodes_to_gpu_rows(state: TopState, rows: Sequence[TableRow]) -> Iterator[TableRow]:
     """Yields a table row for each GPU of the given nodes.
 
     Each row is the node's row, plus `device` for the GPU and `activity` for its utilisation and processes.
@@ -249,18 +256,18 @@ def _gpu_rows(state: TopState, rows: Sequence[TableRow]) -> Iterator[TableRow]:
             yield {**row, "device": gpu, "activity": state.activity.get((row["node_id"], gpu["index"]), {})}
 
 
-def _gpu_load(row: TableRow) -> str:
+def _format_gpu_utilisation(row: TableRow) -> str:
     percent = row["activity"].get("utilisation")
     return "" if percent is None else f"{percent}%"
 
 
-def _gpu_memory(row: TableRow) -> str:
+def _format_gpu_memory_bar(row: TableRow) -> str:
     gpu = row["device"]
     sizes = f"{amount(gpu['free_mb']):>5}/{amount(gpu['memory_mb'])}" if gpu["memory_mb"] else ""
     return f"{amounts.bar(amounts.memory_parts(gpu), _MEMORY_BAR_WIDTH)} {sizes}"
 
 
-def _gpu_holders(row: TableRow) -> str:
+def _format_gpu_users(row: TableRow) -> str:
     """Returns the WHO cell of a GPU's row: the users who have claimed the GPU, or else the GPU's state."""
     gpu = row["device"]
     claims = [claim for claim in row["claims"] if gpu["index"] in claim["gpus"] and gpu["claimed_share"]]
@@ -268,7 +275,7 @@ def _gpu_holders(row: TableRow) -> str:
     claim_descriptions = (amounts.user_of(claim) + claim_texts.about({**claim, "gpu_share": 1}) for claim in claims)
     claimed_text = ", ".join(dict.fromkeys(claim_descriptions))
 
-    unclaimed_text = _UNHELD.get(gpu["state"]) or ": ".join(filter(None, (gpu["state"], gpu.get("fault"))))
+    unclaimed_text = _UNCLAIMED_GPU_TEXTS.get(gpu["state"]) or ": ".join(filter(None, (gpu["state"], gpu.get("fault"))))
     if gpu["state"] == "busy":
         # The GPU is in use without a claim, so describe its processes if they are known.
         process_descriptions = map(claim_texts.unclaimed, row["activity"].get("processes", ()))
@@ -285,13 +292,13 @@ _GPU_COLUMNS = (
     NodeColumn("node", node_name),
     NodeColumn("#", lambda row: row["device"]["index"]),
     NodeColumn("model", lambda row: (row["device"]["model"] or "-").removeprefix("NVIDIA ").removeprefix("GeForce ")),
-    NodeColumn("mem-free", _gpu_memory),
-    NodeColumn("use", _gpu_load),
-    NodeColumn("who", _gpu_holders),
+    NodeColumn("mem-free", _format_gpu_memory_bar),
+    NodeColumn("use", _format_gpu_utilisation),
+    NodeColumn("who", _format_gpu_users),
 )
 
 
-def _table(
+def _render_table(
     all_columns: Sequence[NodeColumn], rows: Sequence[TableRow], offset: int, size: tuple[int, int]
 ) -> list[StyledLine]:
     """Renders the header and the visible rows of the table, scrolled down by `offset` rows.
@@ -301,21 +308,29 @@ def _table(
     width, height = size
     offset = max(0, min(offset, len(rows) - (height - 1)))
     shown = rows[offset : offset + height - 1]
-    fitted = _widths(all_columns, shown, width)
+    fitted = _fit_column_widths(all_columns, shown, width)
     columns, widths = list(fitted), list(fitted.values())
-    lines: list[StyledLine] = [(_line([column.header for column in columns], widths, columns).ljust(width), _HEAD)]
-    lines += [(_line([_cell(column, row) for column in columns], widths, columns), _paint(row)) for row in shown]
+    lines: list[StyledLine] = [
+        (_join_aligned_cells([column.header for column in columns], widths, columns).ljust(width), _HEAD)
+    ]
+    lines += [
+        (
+            _join_aligned_cells([_format_table_cell(column, row) for column in columns], widths, columns),
+            _choose_row_style(row),
+        )
+        for row in shown
+    ]
     return lines + [("", "")] * (height - len(lines))
 
 
-def _widths(columns: Sequence[NodeColumn], rows: Sequence[TableRow], width: int) -> dict[NodeColumn, int]:
+def _fit_column_widths(columns: Sequence[NodeColumn], rows: Sequence[TableRow], width: int) -> dict[NodeColumn, int]:
     """Chooses the columns that fit into a table of `width` characters, and returns the width of each.
 
     Empty columns are left out, except the first column.
     """
     widths: dict[NodeColumn, int] = {}
     for column in columns:
-        content_width = max((len(_cell(column, row)) for row in rows), default=1)
+        content_width = max((len(_format_table_cell(column, row)) for row in rows), default=1)
         if not content_width and column is not columns[0]:
             continue
         if column.key == "who":  # The WHO column comes last, and is given any leftover width below.
@@ -327,7 +342,7 @@ def _widths(columns: Sequence[NodeColumn], rows: Sequence[TableRow], width: int)
         return width - sum(widths.values()) - gaps
 
     # Drop the least important columns until the table fits.
-    for key in _DROPPED:
+    for key in _COLUMN_DROP_ORDER:
         if leftover_width() < 0:
             widths = {column: size for column, size in widths.items() if column.key != key}
     # If the table is still too wide, narrow the first column. Otherwise give the leftover width to the last column.
@@ -338,24 +353,24 @@ def _widths(columns: Sequence[NodeColumn], rows: Sequence[TableRow], width: int)
     return widths
 
 
-def _cell(column: NodeColumn, row: TableRow) -> str:
+def _format_table_cell(column: NodeColumn, row: TableRow) -> str:
     return printable(column.cell(row))[: _MAX_WIDTHS.get(column.key)]
 
 
-def _line(cells: Sequence[str], widths: Sequence[int], columns: Sequence[NodeColumn]) -> str:
+def _join_aligned_cells(cells: Sequence[str], widths: Sequence[int], columns: Sequence[NodeColumn]) -> str:
     """Joins the cells into one table line. Numeric columns are right-aligned, and the others left-aligned."""
     placed = [
-        (str.rjust if column.key in _RIGHT_ALIGNED else str.ljust)(_shortened(cell, width), width)
+        (str.rjust if column.key in _RIGHT_ALIGNED else str.ljust)(_truncate_with_ellipsis(cell, width), width)
         for cell, width, column in zip(cells, widths, columns, strict=True)
     ]
     return "  ".join(placed).rstrip()
 
 
-def _shortened(text: str, width: int) -> str:
+def _truncate_with_ellipsis(text: str, width: int) -> str:
     return text if len(text) <= width else f"{text[: width - 1]}…"
 
 
-def _paint(row: TableRow) -> str:
+def _choose_row_style(row: TableRow) -> str:
     """Returns the ANSI style code for a table row.
 
     A row is red if its node is dead or overloaded, and dim if the node is gone for another reason. It is yellow if the
@@ -369,6 +384,6 @@ def _paint(row: TableRow) -> str:
         return ""
     full = any(isinstance(value := column.value(row), float) and value >= _FULL_PERCENT for column in (BUSY, USED))
     cpus = amounts.pool_of(row, "cpus")
-    if cpus and _int(vital(row, "load1_centi")) > _OVERLOAD_PERCENT * cpus["total"]:
+    if cpus and _int_or_zero(vital(row, "load1_centi")) > _OVERLOAD_PERCENT * cpus["total"]:
         return _BAD
     return _WARN if full else ""

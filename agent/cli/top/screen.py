@@ -23,9 +23,9 @@ from .amounts import ASCII, COLOURS
 from .frame import StyledLine
 
 # Switches to the alternate screen, hides the cursor and turns line wrapping off.
-_ENTER = "\x1b[?1049h\x1b[?25l\x1b[?7l"
+_ENTER_FULL_SCREEN = "\x1b[?1049h\x1b[?25l\x1b[?7l"
 # Resets the colours, turns line wrapping on, shows the cursor and leaves the alternate screen.
-_LEAVE = "\x1b[0m\x1b[?7h\x1b[?25h\x1b[?1049l"
+_LEAVE_FULL_SCREEN = "\x1b[0m\x1b[?7h\x1b[?25h\x1b[?1049l"
 _KEYS = {
     "\x1b[A": "up", "\x1b[B": "down", "\x1bOA": "up", "\x1bOB": "down", "\x1b[5~": "page-up", "\x1b[6~": "page-down",
     "\x1b[H": "home", "\x1b[F": "end", "\x1b[1~": "home", "\x1b[4~": "end", "\x1bOH": "home", "\x1bOF": "end",
@@ -33,9 +33,9 @@ _KEYS = {
     "\x1b": "escape",
 }  # fmt: skip
 # Matches one key press: an escape sequence up to its final letter or `~`, or any single character.
-_PRESS = re.compile(r"\x1b[\[O][^A-Za-z~]*[A-Za-z~]?|.", re.DOTALL)
+_KEY_PRESS_PATTERN = re.compile(r"\x1b[\[O][^A-Za-z~]*[A-Za-z~]?|.", re.DOTALL)
 # Matches a run of identical usage symbols, such as `■■■`, which is coloured as a whole.
-_MARKS = re.compile(f"([{''.join(COLOURS)}])\\1*")
+_SYMBOL_RUN_PATTERN = re.compile(f"([{''.join(COLOURS)}])\\1*")
 _READ_BYTES = 1024
 
 
@@ -44,7 +44,9 @@ def keys(text: str) -> list[str]:
 
     Each key press is a printable character, or the name of a special key such as `up`.
     """
-    return [_KEYS.get(press) or press for press in _PRESS.findall(text) if press in _KEYS or press.isprintable()]
+    return [
+        _KEYS.get(press) or press for press in _KEY_PRESS_PATTERN.findall(text) if press in _KEYS or press.isprintable()
+    ]
 
 
 class Screen:
@@ -70,8 +72,8 @@ class Screen:
             os.set_blocking(self._woken, False)
             signal.set_wakeup_fd(self._wake, warn_on_full_buffer=False)
             for number, handler in (
-                (signal.SIGWINCH, _wake_only),
-                (signal.SIGTSTP, self._stop_soon),
+                (signal.SIGWINCH, _handle_resize_signal),
+                (signal.SIGTSTP, self._request_suspend),
                 (signal.SIGTERM, _exit_on_signal),
                 (signal.SIGHUP, _exit_on_signal),
             ):
@@ -86,7 +88,7 @@ class Screen:
         # Ignore SIGINT while the terminal is restored, so that a second Ctrl-C cannot interrupt the cleanup.
         on_interrupt = signal.signal(signal.SIGINT, signal.SIG_IGN)
         try:
-            self._restore()
+            self._restore_terminal()
             for number, handler in self._handlers.items():
                 signal.signal(number, handler)
             signal.set_wakeup_fd(-1)
@@ -98,25 +100,25 @@ class Screen:
     def _enter_full_screen(self) -> None:
         self._saved_modes = termios.tcgetattr(self._in)
         tty.setcbreak(self._in)
-        self._write(_ENTER)
+        self._write(_ENTER_FULL_SCREEN)
 
-    def _restore(self) -> None:
+    def _restore_terminal(self) -> None:
         if self._saved_modes is None:
             return
         with contextlib.suppress(OSError, termios.error):  # The terminal may have been closed.
-            self._write(_LEAVE)
+            self._write(_LEAVE_FULL_SCREEN)
             # TCSAFLUSH discards unread key presses, so that they do not reach the user's shell.
             termios.tcsetattr(self._in, termios.TCSAFLUSH, self._saved_modes)
         self._saved_modes = None
 
-    def _stop_soon(self, _number: int, _frame: FrameType | None) -> None:
+    def _request_suspend(self, _number: int, _frame: FrameType | None) -> None:
         """Handles SIGTSTP (Ctrl-Z) by setting a flag. The process suspends itself when it next waits for keys."""
         self._stopping = True
 
     def _stop(self) -> None:
         """Restores the terminal and suspends this process, for Ctrl-Z. Re-enters full-screen mode after `fg`."""
         self._stopping = False
-        self._restore()
+        self._restore_terminal()
         handler = signal.signal(signal.SIGTSTP, signal.SIG_DFL)
         os.kill(os.getpid(), signal.SIGTSTP)
         signal.signal(signal.SIGTSTP, handler)
@@ -133,7 +135,9 @@ class Screen:
 
     def show(self, lines: Sequence[StyledLine]) -> None:
         """Redraws the whole screen with `lines`, in a single write."""
-        text = "\r\n".join(f"{_in_colour(text, paint) if self._painted else text}\x1b[K" for text, paint in lines)
+        text = "\r\n".join(
+            f"{_add_colour_codes(text, style) if self._painted else text}\x1b[K" for text, style in lines
+        )
         self._write(f"\x1b[H{text if self._has_utf8 else text.translate(ASCII)}\x1b[J")
 
     def _write(self, text: str) -> None:
@@ -159,13 +163,13 @@ class Screen:
         return keys(data.decode("utf-8", "ignore")) if data else ["eof"]
 
 
-def _in_colour(text: str, paint: str) -> str:
-    """Adds ANSI escape codes that draw `text` in the style `paint`, and each usage symbol in its own colour."""
-    text = _MARKS.sub(lambda run: f"\x1b[0;{COLOURS[run[1]]}m{run[0]}\x1b[0;{paint or 0}m", text)
-    return f"\x1b[{paint}m{text}\x1b[0m" if paint else text
+def _add_colour_codes(text: str, style: str) -> str:
+    """Adds ANSI escape codes that draw `text` in the style `style`, and each usage symbol in its own colour."""
+    text = _SYMBOL_RUN_PATTERN.sub(lambda run: f"\x1b[0;{COLOURS[run[1]]}m{run[0]}\x1b[0;{style or 0}m", text)
+    return f"\x1b[{style}m{text}\x1b[0m" if style else text
 
 
-def _wake_only(_number: int, _frame: FrameType | None) -> None:
+def _handle_resize_signal(_number: int, _frame: FrameType | None) -> None:
     """Handles SIGWINCH by doing nothing. With a handler set, the signal wakes `Screen.wait` through the wakeup fd."""
 
 

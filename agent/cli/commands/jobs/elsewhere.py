@@ -24,32 +24,32 @@ from ...command import TIMEOUT_S
 
 T = TypeVar("T")
 # Timeout for reading the job queues of other nodes. A queue that has just started takes up to 5 s to respond.
-_ANSWER_SECONDS = 12.0
+_READ_TIMEOUT_SECONDS = 12.0
 # Maximum number of job queues to read in parallel. Each read uses file descriptors for a database, the agent or ssh.
-_READERS = 64
+_MAX_PARALLEL_READS = 64
 # Maximum number of job ids or names to list in one message.
-_NAMED = 8
+_MAX_LISTED_ITEMS = 8
 
 
 def listed(ids: Sequence[str]) -> str:
     """Joins the items with commas. A long list is cut short, and ends with a count such as `and 3 more`."""
-    more = f" and {len(ids) - _NAMED} more" if len(ids) > _NAMED else ""
-    return ", ".join(ids[:_NAMED]) + more
+    more = f" and {len(ids) - _MAX_LISTED_ITEMS} more" if len(ids) > _MAX_LISTED_ITEMS else ""
+    return ", ".join(ids[:_MAX_LISTED_ITEMS]) + more
 
 
-def _readable(queues: QueueFinder) -> list[SharedHomeQueue]:
+def _readable_shared_home_queues(queues: QueueFinder) -> list[SharedHomeQueue]:
     """Returns the other job queues in the shared home directory whose jobs have not all expired.
 
     Prints a warning for each queue whose database cannot be read.
     """
-    found: list[SharedHomeQueue] = []
+    readable: list[SharedHomeQueue] = []
     for queue in queues.home_queues:
         try:
             if not queue.are_all_jobs_past_retention:
-                found.append(queue)
+                readable.append(queue)
         except ShoalError as error:
             output.warn(f"your jobs of {queue.name} are left out: {error.message}")
-    return found
+    return readable
 
 
 def home_queues(queues: QueueFinder) -> list[QueueClient]:
@@ -57,7 +57,10 @@ def home_queues(queues: QueueFinder) -> list[QueueClient]:
 
     If all jobs of a queue have finished, its client reads the database directly, which avoids an ssh login.
     """
-    return [queue if queue.has_unfinished_jobs() else queue.as_offline_client("") for queue in _readable(queues)]
+    return [
+        queue if queue.has_unfinished_jobs() else queue.as_offline_client("")
+        for queue in _readable_shared_home_queues(queues)
+    ]
 
 
 def other_queues(queues: QueueFinder, *, logs_in: bool) -> list[QueueClient]:
@@ -66,17 +69,17 @@ def other_queues(queues: QueueFinder, *, logs_in: bool) -> list[QueueClient]:
     Nodes that do not share this home directory need an ssh login. Their queues are included only if `logs_in` is true.
     Otherwise a warning names those nodes.
     """
-    found = home_queues(queues)
+    clients = home_queues(queues)
     nodes = sorted(queues.claims_of_queues_outside_shared_home())
     if nodes and not logs_in:
         output.warn(f"you also have jobs that were submitted on {listed(nodes)}; to list them, add --everywhere")
-        return found
+        return clients
     for node in nodes:
         try:
-            found.append(queues.current_queue_of_node(node))
+            clients.append(queues.current_queue_of_node(node))
         except ShoalError as error:
             output.warn(f"your jobs of {node} are left out: {error.message}")
-    return found
+    return clients
 
 
 def from_each(queues: Sequence[QueueClient], read: Callable[[QueueClient], T]) -> list[tuple[QueueClient, T]]:
@@ -100,8 +103,8 @@ def from_each(queues: Sequence[QueueClient], read: Callable[[QueueClient], T]) -
 
     # Start with the queues outside the shared home directory, because they have no database to fall back on.
     unread = iter(sorted(queues, key=lambda queue: isinstance(queue, SharedHomeQueue)))
-    deadline = time.monotonic() + _ANSWER_SECONDS
-    threads = [start_daemon_thread(read_queues_until_deadline) for _ in queues[:_READERS]]
+    deadline = time.monotonic() + _READ_TIMEOUT_SECONDS
+    threads = [start_daemon_thread(read_queues_until_deadline) for _ in queues[:_MAX_PARALLEL_READS]]
     for thread in threads:
         thread.join(max(0.0, deadline - time.monotonic()))
 
@@ -144,7 +147,7 @@ def unfinished_elsewhere(queues: QueueFinder, name: str | None) -> list[tuple[li
     """
     jobs_by_queue: list[tuple[list[str], Callable[[], QueueClient]]] = []
     # Queues in the shared home directory are read from their databases.
-    for queue in _readable(queues):
+    for queue in _readable_shared_home_queues(queues):
         job_numbers = queue.snapshot.store.unfinished_job_ids(name)
         ids = [f"{number}{queues.node_suffix_for_job_id(queue, number)}" for number in job_numbers]
         if ids:

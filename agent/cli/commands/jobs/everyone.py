@@ -17,22 +17,22 @@ from ...output import Answer, Column, TableRow
 from ..resources import texts
 
 # Matches the task index in a job id, such as `_3` in `17_3@node`.
-_TASK = re.compile(r"_[0-9]+(?=@)")
+_TASK_INDEX_PATTERN = re.compile(r"_[0-9]+(?=@)")
 # Matches the suffix, such as `.0`, that distinguishes the claim ids of a gang-scheduled job.
-_COPY = re.compile(r"\.[0-9]+$")
+_GANG_SUFFIX_PATTERN = re.compile(r"\.[0-9]+$")
 
 
 def show_everyone(options: argparse.Namespace) -> int:
     """Prints the running and waiting jobs of all users. Returns the exit code."""
     shoal = client(options)
     require_support(shoal, "jobs --everyone")
-    answer = shoal.call("claims", present(all=True, fold=knows_limits(shoal.hello()) or None))
-    rows = jobs_of(answer["claims"], answer.get("waiters", ()))
+    response = shoal.call("claims", present(all=True, fold=knows_limits(shoal.hello()) or None))
+    rows = jobs_of(response["claims"], response.get("waiters", ()))
     if options.output == "name":
         output.write(*(output.printable(row["id"]) for row in rows))
     else:
         output.write_rows({"jobs": rows}, rows, options.output, _COLUMNS)
-    return texts.report_unanswered(answer, "the list has only the other nodes")
+    return texts.report_unanswered(response, "the list has only the other nodes")
 
 
 def jobs_of(claims: Iterable[TableRow], waiters: Iterable[TableRow]) -> list[Answer]:
@@ -44,13 +44,13 @@ def jobs_of(claims: Iterable[TableRow], waiters: Iterable[TableRow]) -> list[Ans
     rows_by_job: dict[tuple[str, str], tuple[list[TableRow], list[TableRow]]] = {}
     for list_index, rows in enumerate((claims, waiters)):
         for row in rows:
-            job_id = _TASK.sub("", claim_texts.job(row)) or _COPY.sub("", row["claim_id"])
+            job_id = _TASK_INDEX_PATTERN.sub("", claim_texts.job(row)) or _GANG_SUFFIX_PATTERN.sub("", row["claim_id"])
             rows_by_job.setdefault((row["user"], job_id), ([], []))[list_index].append(row)
     sorted_by_user = sorted(rows_by_job.items(), key=lambda item: item[0][0])
-    return [_job(user, job_id, *job_rows) for (user, job_id), job_rows in sorted_by_user]
+    return [_build_job_summary_row(user, job_id, *job_rows) for (user, job_id), job_rows in sorted_by_user]
 
 
-def _job(user: str, job_id: str, claims: Sequence[TableRow], waiters: Sequence[TableRow]) -> Answer:
+def _build_job_summary_row(user: str, job_id: str, claims: Sequence[TableRow], waiters: Sequence[TableRow]) -> Answer:
     """Summarises the claims and waiting requests of one job as a row for `shoal jobs --everyone`."""
     # An entry is None if that claim has no time limit. The job then has no known end either.
     seconds_until_end = [claim.get("ends_s") for claim in claims]
@@ -60,7 +60,7 @@ def _job(user: str, job_id: str, claims: Sequence[TableRow], waiters: Sequence[T
         "id": job_id,
         "name": (claims or waiters)[0]["note"],
         # The claims of one gang-scheduled task differ only in their suffix, and count as one running task.
-        "running": len({_COPY.sub("", claim["claim_id"]) for claim in claims}),
+        "running": len({_GANG_SUFFIX_PATTERN.sub("", claim["claim_id"]) for claim in claims}),
         "waiting": sum(waiter.get("count", 1) for waiter in waiters),
         "gpus": round(sum(len(claim["gpus"]) * claim["gpu_share"] for claim in claims), 3),
         "nodes": sorted({claim["name"] for claim in claims}),
@@ -78,26 +78,26 @@ def idle_tasks(claims: Iterable[TableRow]) -> dict[str, float]:
     The key is the task's id, such as `17_3`, or the claim id if the claim has no job id. A task with several claims
     counts as idle only while the GPUs of all its claims are idle.
     """
-    copies: dict[str, list[float]] = {}
+    idle_seconds_by_claim: dict[str, list[float]] = {}
     for claim in claims:
         if claim["gpus"]:
-            task = claim.get("job") or _COPY.sub("", claim["claim_id"])
-            copies.setdefault(task, []).append(claim.get("idle_s") or 0.0)
-    return {task: min(seconds) for task, seconds in copies.items() if min(seconds)}
+            task = claim.get("job") or _GANG_SUFFIX_PATTERN.sub("", claim["claim_id"])
+            idle_seconds_by_claim.setdefault(task, []).append(claim.get("idle_s") or 0.0)
+    return {task: min(seconds) for task, seconds in idle_seconds_by_claim.items() if min(seconds)}
 
 
-def idle_text(seconds: float | None) -> str:
+def idle_text(idle_seconds: float | None) -> str:
     """Returns a text such as `GPU idle for 20m`, or "" if the GPU has been idle only briefly.
 
     Short pauses are normal, for example while a job loads its data.
     """
-    time = claim_texts.idle({"idle_s": seconds})
+    time = claim_texts.idle({"idle_s": idle_seconds})
     return time and f"GPU idle for {time}"
 
 
-def _state(row: TableRow) -> str:
+def _format_job_state(job_row: TableRow) -> str:
     """Returns `running` or `waiting` for a single task, or counts such as `3 running, 5 waiting`."""
-    counts = {state: row[state] for state in ("running", "waiting") if row[state]}
+    counts = {state: job_row[state] for state in ("running", "waiting") if job_row[state]}
     if sum(counts.values()) == 1:
         return next(iter(counts))
     return ", ".join(f"{count} {state}" for state, count in counts.items())
@@ -107,7 +107,7 @@ _COLUMNS: Sequence[Column] = (
     ("USER", lambda row: row["user"]),
     ("ID", lambda row: row["id"]),
     ("NAME", lambda row: row["name"] or "-"),
-    ("STATE", _state),
+    ("STATE", _format_job_state),
     ("GPUS", lambda row: f"{row['gpus']:g}" if row["gpus"] else "-"),
     ("NODES", lambda row: ",".join(row["nodes"]) or "-"),
     ("TIME", lambda row: claim_texts.time_text(row["run_s"])),

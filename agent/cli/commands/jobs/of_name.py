@@ -25,7 +25,7 @@ from ...service_texts import last_failure
 from .elsewhere import from_each, home_queues, listed
 
 # Maximum number of finished jobs to search in each job queue, starting with the newest.
-_SEARCHED_JOBS = 1000
+_MAX_SEARCHED_JOBS = 1000
 
 
 class NamedJobs:
@@ -41,14 +41,14 @@ class NamedJobs:
 
         If no job is running, returns the job that failed last, or else the jobs that are still waiting.
         """
-        if found := self.new_workers():
-            self._warn_if_down()
-            return found
-        jobs = self._in_queues()
+        if worker_jobs := self.new_workers():
+            self._warn_if_service_is_down()
+            return worker_jobs
+        jobs = self._search_job_queues()
         if running := [target for target, job in jobs if "running" in job["counts"]]:
             return running
-        if ended := [(target, job["shown"]) for target, job in jobs if _failed_at(job["shown"])]:
-            target, task = max(ended, key=lambda each: _failed_at(each[1]))
+        if ended := [(target, job["shown"]) for target, job in jobs if _failure_timestamp(job["shown"])]:
+            target, task = max(ended, key=lambda pair: _failure_timestamp(pair[1]))
             output.warn(f"no job of {self._name} runs; this is job {target} ({task['state']})")
             return [target]
         if waiting := [target for target, job in jobs if not job["is_over"]]:
@@ -57,25 +57,25 @@ class NamedJobs:
 
     def new_workers(self) -> list[JobId]:
         """Returns the job ids of the user's workers that have appeared since the previous call."""
-        found: set[str] = set()
+        job_ids: set[str] = set()
         for worker in filter(belongs_to_current_user, self._published()["workers"]):
             if worker["claim_id"] in self._known_claims:
                 continue
             self._known_claims.add(worker["claim_id"])
             try:
-                answer = self._agent.call("claims", {"claim_id": worker["claim_id"], "node": worker["node_id"]})
+                response = self._agent.call("claims", {"claim_id": worker["claim_id"], "node": worker["node_id"]})
             except ShoalError as error:
                 output.warn(f"the worker on {worker['node']} is left out: {error.message}")
             else:
-                found |= {claim_texts.job(claim) for claim in answer["claims"] if claim.get("job")}
-        return [parse_job_id(each) for each in sorted(found)]
+                job_ids |= {claim_texts.job(claim) for claim in response["claims"] if claim.get("job")}
+        return [parse_job_id(job_id) for job_id in sorted(job_ids)]
 
     def is_published(self) -> bool:
         """Returns True if the user currently has a worker or a supervisor with this name."""
-        answer = self._published()
-        return any(map(belongs_to_current_user, (*answer["workers"], *answer["supervisors"])))
+        response = self._published()
+        return any(map(belongs_to_current_user, (*response["workers"], *response["supervisors"])))
 
-    def _warn_if_down(self) -> None:
+    def _warn_if_service_is_down(self) -> None:
         """Warns, with the latest failure, if the service is down because its workers keep failing.
 
         The log of the newest worker does not contain that error yet.
@@ -91,17 +91,17 @@ class NamedJobs:
             return self._agent.call("workers", {"name": self._name})
         return {"workers": [], "supervisors": []}
 
-    def _supervisor_nodes(self) -> list[str]:
+    def _own_supervisor_node_names(self) -> list[str]:
         return sorted({row["node"] for row in self._published()["supervisors"] if belongs_to_current_user(row)})
 
-    def _in_queues(self) -> list[tuple[JobId, TableRow]]:
+    def _search_job_queues(self) -> list[tuple[JobId, TableRow]]:
         """Searches the user's job queues for jobs with this name, and returns the id and summary of each.
 
         It searches the local queue, the queues in the shared home directory, and the queues on the nodes where the user
         has a supervisor with this name.
         """
         queues = [self._queues.local_queue, *home_queues(self._queues)]
-        for node in self._supervisor_nodes():
+        for node in self._own_supervisor_node_names():
             try:
                 if isinstance(queue := self._queues.current_queue_of_node(node), RemoteQueue):
                     queues.append(queue)
@@ -109,7 +109,7 @@ class NamedJobs:
                 output.warn(f"your jobs of {node} are left out: {error.message}")
 
         def read(queue: QueueClient) -> Sequence[TableRow]:
-            return queue.call(ListJobs(limit=_SEARCHED_JOBS))["jobs"] if queue.exists else ()
+            return queue.call(ListJobs(limit=_MAX_SEARCHED_JOBS))["jobs"] if queue.exists else ()
 
         return [
             (parse_job_id(job["id"] + self._queues.node_suffix_for_job_id(queue, job["shown"]["job"])), job)
@@ -147,7 +147,7 @@ class NamedJobs:
         return UsageError(message, hint=f"did you mean {suggestion}?" if suggestion else hint)
 
 
-def _failed_at(task: TableRow) -> float:
+def _failure_timestamp(task: TableRow) -> float:
     """Returns the timestamp by which tasks are compared to find the latest failure, or 0 if there is none.
 
     This is normally the time at which the task ended. For a cancelled task it is the start time, because a supervisor

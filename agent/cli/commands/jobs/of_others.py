@@ -19,25 +19,25 @@ from ...output import Answer, TableRow
 from .elsewhere import listed
 
 # After cancelling a task of an array job, wait this long for the owner's job queue to start another task.
-_QUIET_SECONDS = 2.0
+_NEXT_TASK_WAIT_SECONDS = 2.0
 # Interval between checks for further tasks of an array job that is being cancelled.
-_PAUSE_SECONDS = 0.25
+_POLL_INTERVAL_SECONDS = 0.25
 # Timeout for cancelling an array job. The owner's job queue could start new tasks as fast as they are cancelled.
-_LONGEST_SECONDS = 30.0
+_CANCEL_TIMEOUT_SECONDS = 30.0
 
 
-def _shown_as(agent: JobClient, target: JobId) -> list[TableRow]:
+def _find_job_waiters_and_claims(agent: JobClient, target: JobId) -> list[TableRow]:
     """Returns the waiting requests, followed by the claims, that have the job id `target`, for all users.
 
     The id of an array job also matches its tasks. An id without `@NODE` matches that job number on every node.
     """
-    answer, rows = agent.call("claims", {"all": True}), list[TableRow]()
-    for row in (*answer.get("waiters", ()), *answer["claims"]):
+    response, rows = agent.call("claims", {"all": True}), list[TableRow]()
+    for row in (*response.get("waiters", ()), *response["claims"]):
         # Skip a row whose `job` field is not a job id. Any program may put arbitrary text in that field.
         with contextlib.suppress(UsageError):
-            shown = parse_job_id(claim_texts.job(row))
-            shown = shown if target.node else shown.replace(node="")
-            if target in (shown, shown.replace(task=None)):
+            job_id = parse_job_id(claim_texts.job(row))
+            job_id = job_id if target.node else job_id.replace(node="")
+            if target in (job_id, job_id.replace(task=None)):
                 rows.append(row)
     return rows
 
@@ -48,7 +48,7 @@ def is_only_of_others(agent: JobClient, target: JobId) -> bool:
     A job is active if it has a claim or a waiting request.
     """
     with contextlib.suppress(ShoalError):
-        rows = _shown_as(agent, target) if agent.hello()["level"] == "admin" else []
+        rows = _find_job_waiters_and_claims(agent, target) if agent.hello()["level"] == "admin" else []
         return bool(rows) and not any(map(belongs_to_current_user, rows))
     return False
 
@@ -59,14 +59,14 @@ def owner_hint(agent: JobClient, target: JobId) -> str | None:
     Returns None unless the job has claims or waiting requests, and all of them belong to other users.
     """
     try:
-        rows, is_admin = _shown_as(agent, target), agent.hello()["level"] == "admin"
+        rows, is_admin = _find_job_waiters_and_claims(agent, target), agent.hello()["level"] == "admin"
     except ShoalError:
         return None
     if not rows or any(map(belongs_to_current_user, rows)):
         return None
-    user, shown = rows[0]["user"], target.replace(node=parse_job_id(claim_texts.job(rows[0])).node)
+    user, full_id = rows[0]["user"], target.replace(node=parse_job_id(claim_texts.job(rows[0])).node)
     how = "to cancel it: shoal" if is_admin else f"only {user} or an administrator can cancel it: sudo shoal"
-    return f"{user} has a job {shown}; {how} cancel {shown}"
+    return f"{user} has a job {full_id}; {how} cancel {full_id}"
 
 
 def cancel_shown(agent: JobClient, target: JobId, user: str | None) -> Answer:
@@ -74,7 +74,7 @@ def cancel_shown(agent: JobClient, target: JobId, user: str | None) -> Answer:
 
     If `user` is None, exactly one user must have a job with this id.
     """
-    rows = [row for row in _shown_as(agent, target) if user in (None, row["user"])]
+    rows = [row for row in _find_job_waiters_and_claims(agent, target) if user in (None, row["user"])]
     owners = sorted({row["user"] for row in rows})
     if not owners:
         raise NoMatch(f"{user} has no job {target} that runs or waits in line", hint="shoal claims --all lists the ids")
@@ -96,7 +96,7 @@ def _cancel_tasks_until_none_appear(agent: JobClient, target: JobId, owner: str,
     task_counts: dict[str, int] = {}
     seen_claim_ids: set[str] = set()
     is_still_stopping = False
-    deadline = time.monotonic() + _LONGEST_SECONDS
+    deadline = time.monotonic() + _CANCEL_TIMEOUT_SECONDS
     poll_until = 0.0
     while True:
         for row in rows:
@@ -109,7 +109,7 @@ def _cancel_tasks_until_none_appear(agent: JobClient, target: JobId, owner: str,
                 task_counts[row["job"]] = row.get("count", 1)
             # The id of an array task has the form `17_3@NODE`.
             if target.task is None and "_" in row["job"].partition("@")[0]:
-                poll_until = time.monotonic() + _QUIET_SECONDS
+                poll_until = time.monotonic() + _NEXT_TASK_WAIT_SECONDS
         if time.monotonic() >= min(poll_until, deadline):
             return {
                 "id": str(target),
@@ -118,8 +118,8 @@ def _cancel_tasks_until_none_appear(agent: JobClient, target: JobId, owner: str,
                 "tasks": sum(task_counts.values()),
                 "is_ending": is_still_stopping,
             }
-        time.sleep(_PAUSE_SECONDS)
-        rows = _shown_as(agent, target)
+        time.sleep(_POLL_INTERVAL_SECONDS)
+        rows = _find_job_waiters_and_claims(agent, target)
 
 
 def cancel_all_of(agent: JobClient, user: str) -> tuple[list[Answer], int]:
@@ -162,18 +162,19 @@ def cancel_all_of(agent: JobClient, user: str) -> tuple[list[Answer], int]:
         exit_code = output.report(Partial(f"{listed(silent_nodes)} did not answer, and may have more work of {user}"))
     if not cancelled and not exit_code:
         output.warn(f"{user} has no claims or waiters")
-    output.warn(*_what_goes_on(agent, user, [row for _, row in user_work]))
+    output.warn(*_warnings_that_work_may_restart(agent, user, [row for _, row in user_work]))
     return cancelled, exit_code
 
 
-def _what_goes_on(agent: JobClient, user: str, rows: list[TableRow]) -> Iterator[str]:
+def _warnings_that_work_may_restart(agent: JobClient, user: str, claims_and_waiters: list[TableRow]) -> Iterator[str]:
     """Yields warnings about the user's supervisors and job queues, which may start new work after a cancel.
 
     These processes run under the user's own account, so no agent can stop them.
     """
     with contextlib.suppress(UnknownCall):  # Agents before shoal 0.4.0 cannot list workers.
-        for each in agent.workers().supervisors:
-            if each.user == user:
-                yield f"{user}'s supervisor of {each.name} on {each.node} starts its workers again; end it there"
-    if nodes := sorted({row["holder_name"] for row in rows if row.get("job")}):
+        for supervisor in agent.workers().supervisors:
+            if supervisor.user == user:
+                name, node = supervisor.name, supervisor.node
+                yield f"{user}'s supervisor of {name} on {node} starts its workers again; end it there"
+    if nodes := sorted({row["holder_name"] for row in claims_and_waiters if row.get("job")}):
         yield f"{user}'s queue on {listed(nodes)} may start jobs that were not in line yet; end it there"

@@ -15,7 +15,13 @@ import sys
 import uuid
 from typing import Any
 
-_HIP = ("libamdhip64.so", "libamdhip64.so.7", "libamdhip64.so.6", "libamdhip64.so.5", "/opt/rocm/lib/libamdhip64.so")
+_HIP_LIBRARY_NAMES = (
+    "libamdhip64.so",
+    "libamdhip64.so.7",
+    "libamdhip64.so.6",
+    "libamdhip64.so.5",
+    "/opt/rocm/lib/libamdhip64.so",
+)
 _TEXT_BYTES = 256
 
 
@@ -36,13 +42,13 @@ class _GpuLibrary:
         """Calls the library function whose name is the prefix plus `name`. Raises if it is missing or fails."""
         # Prefer the `_v2` function, because only cuDeviceGetUuid_v2 returns a distinct UUID for each MIG instance.
         names = (f"{self.prefix}{name}_v2", f"{self.prefix}{name}")
-        function = next(filter(None, (getattr(self._library, each, None) for each in names)), None)
+        function = next(filter(None, (getattr(self._library, symbol, None) for symbol in names)), None)
         if function is None:
             raise _CallFailed(f"the library has no {names[1]}")
         if code := function(*arguments):
-            raise _CallFailed(f"{names[1]} failed with error {code}{self._error_name(code)}")
+            raise _CallFailed(f"{names[1]} failed with error {code}{self._format_error_name(code)}")
 
-    def _error_name(self, code: int) -> str:
+    def _format_error_name(self, code: int) -> str:
         """Returns the symbolic name of an error code as a suffix, ` (NAME)`, or "" if the name is unavailable."""
         name = ctypes.c_char_p()
         function = getattr(self._library, "cuGetErrorName" if self.prefix == "cu" else "hipDrvGetErrorName", None)
@@ -52,26 +58,26 @@ class _GpuLibrary:
 
     def number(self, name: str, *arguments: object) -> int:
         """Calls a library function whose first parameter is an `int *` for the result, and returns that result."""
-        answer = ctypes.c_int()
-        self.call(name, ctypes.byref(answer), *arguments)
-        return answer.value
+        result = ctypes.c_int()
+        self.call(name, ctypes.byref(result), *arguments)
+        return result.value
 
     def text(self, name: str, device: int) -> str:
         """Calls a library function that writes a string about `device` into a buffer, and returns the string."""
-        answer = ctypes.create_string_buffer(_TEXT_BYTES)
-        self.call(name, answer, _TEXT_BYTES, device)
-        return answer.value.decode(errors="replace")
+        buffer = ctypes.create_string_buffer(_TEXT_BYTES)
+        self.call(name, buffer, _TEXT_BYTES, device)
+        return buffer.value.decode(errors="replace")
 
     def uuid(self, device: int) -> str | None:
-        answer = ctypes.create_string_buffer(16)
+        buffer = ctypes.create_string_buffer(16)
         with contextlib.suppress(_CallFailed):
-            self.call("DeviceGetUuid", answer, device)
+            self.call("DeviceGetUuid", buffer, device)
             # CUDA returns the UUID as 16 raw bytes, while HIP returns 16 hexadecimal digits as text.
-            return str(uuid.UUID(bytes=answer.raw)) if self.prefix == "cu" else answer.value.decode(errors="replace")
+            return str(uuid.UUID(bytes=buffer.raw)) if self.prefix == "cu" else buffer.value.decode(errors="replace")
         return None
 
 
-def _devices(runtime: _GpuLibrary) -> list[dict[str, str | None]]:
+def _list_visible_gpus(runtime: _GpuLibrary) -> list[dict[str, str | None]]:
     """Returns the UUID and PCI address of each GPU that the CUDA or HIP library sees."""
     runtime.call("Init", 0)
     count = runtime.number("DeviceGetCount" if runtime.prefix == "cu" else "GetDeviceCount")
@@ -92,10 +98,10 @@ def ask(vendor: str) -> dict[str, Any]:
     The result has one key: `devices` on success, `error` if a library call failed, or `missing` with the library's name
     if it could not be loaded.
     """
-    prefix, names = ("hip", _HIP) if vendor == "amd" else ("cu", ("libcuda.so.1",))
+    prefix, names = ("hip", _HIP_LIBRARY_NAMES) if vendor == "amd" else ("cu", ("libcuda.so.1",))
     for name in names:
         try:
-            return {"devices": _devices(_GpuLibrary(ctypes.CDLL(name), prefix))}
+            return {"devices": _list_visible_gpus(_GpuLibrary(ctypes.CDLL(name), prefix))}
         except OSError:
             continue
         except _CallFailed as failure:
@@ -106,9 +112,9 @@ def ask(vendor: str) -> dict[str, Any]:
 def _main() -> None:
     # Write the JSON to a duplicate of stdout, and redirect stdout to stderr. Otherwise anything that the GPU library
     # prints would be flushed at exit, and corrupt the JSON.
-    with os.fdopen(os.dup(1), "w") as answer:
+    with os.fdopen(os.dup(1), "w") as json_output:
         os.dup2(2, 1)
-        json.dump(ask(sys.argv[1]), answer)
+        json.dump(ask(sys.argv[1]), json_output)
 
 
 if __name__ == "__main__":

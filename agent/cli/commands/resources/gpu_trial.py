@@ -19,19 +19,19 @@ from ... import output
 from ...output import Answer, TableRow
 
 # Timeout for CUDA or HIP to initialise. Without NVIDIA's persistence daemon, that takes several seconds for each GPU.
-_RUNTIME_SECONDS = 60.0
+_RUNTIME_TIMEOUT_SECONDS = 60.0
 _RUNTIMES = {"nvidia": "CUDA", "amd": "HIP"}
-_SHOWN = ("CUDA_VISIBLE_DEVICES", "CUDA_DEVICE_ORDER", "ROCR_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES")
+_GPU_SELECTION_VARIABLES = ("CUDA_VISIBLE_DEVICES", "CUDA_DEVICE_ORDER", "ROCR_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES")
 _LABELS = ("os", "kernel", "arch", "container", "nvidia_driver", "gpu_error")
 _OK, _PROBLEM, _SKIPPED = "ok", "problem", "skipped"
 # The text with which `gpu_runtime.py` reports CUDA's "unknown error". After the machine has been suspended, the kernel
 # module nvidia_uvm causes this error.
-_UNKNOWN_ERROR = "failed with error 999"
-_RELOAD_UVM = (
+_CUDA_UNKNOWN_ERROR_TEXT = "failed with error 999"
+_RELOAD_UVM_ADVICE = (
     "CUDA often fails with error 999 after a suspend. Stop the programs that use CUDA, and run"
     " sudo rmmod nvidia_uvm && sudo modprobe nvidia_uvm. If that does not help, reboot the machine"
 )
-_STILL_GRANTED = (
+_STILL_GRANTED_WARNING = (
     "shoal still grants a GPU that has failed this check. To keep work off the node, run sudo shoal cordon;"
     " to withhold only that GPU, add it to the setting reserve.gpus"
 )
@@ -48,29 +48,35 @@ def trial(shoal: Client) -> Answer:
     node = shoal.show()
     machine = {"shoal": shoal.status()["version"]} | {key: node.labels[key] for key in _LABELS if node.get(key)}
     rows: list[TableRow] = [
-        {"index": gpu["index"], "id": gpu["id"], "model": gpu["model"], "variables": {}, **_tried(shoal, gpu)}
+        {
+            "index": gpu["index"],
+            "id": gpu["id"],
+            "model": gpu["model"],
+            "variables": {},
+            **_claim_and_check_gpu(shoal, gpu),
+        }
         for gpu in shoal.call("gpus", {"node": node.node_id})["gpus"]
     ]
     is_well = "gpu_error" not in machine and all(row["level"] != _PROBLEM for row in rows)
     return {"well": is_well, "machine": machine, "gpus": rows}
 
 
-def write_report(answer: Answer) -> None:
+def write_report(report: Answer) -> None:
     """Prints the results of `shoal doctor --gpus` as a table, followed by advice on any problems."""
-    output.write(output.printable(", ".join(f"{key} {value}" for key, value in answer["machine"].items())))
-    if not answer["gpus"]:
+    output.write(output.printable(", ".join(f"{key} {value}" for key, value in report["machine"].items())))
+    if not report["gpus"]:
         output.write("this node offers no GPU; shoal doctor and shoal detect --explain may say why")
         return
-    output.write_table(answer["gpus"], _COLUMNS)
-    for todo in {row["todo"] for row in answer["gpus"] if "todo" in row}:
+    output.write_table(report["gpus"], _COLUMNS)
+    for todo in {row["todo"] for row in report["gpus"] if "todo" in row}:
         output.write(f"\nwhat to do\n  {todo}")
     # A row has `variables` only if its GPU was claimed. A GPU with a known fault is never claimed, so it needs no
     # warning.
-    if any(row["level"] == _PROBLEM and row["variables"] for row in answer["gpus"]):
-        output.warn(_STILL_GRANTED)
+    if any(row["level"] == _PROBLEM and row["variables"] for row in report["gpus"]):
+        output.warn(_STILL_GRANTED_WARNING)
 
 
-def _tried(shoal: Client, gpu: TableRow) -> dict[str, Any]:
+def _claim_and_check_gpu(shoal: Client, gpu: TableRow) -> dict[str, Any]:
     """Claims one GPU, and checks that CUDA or HIP sees only that GPU under the claim's environment variables.
 
     The result has a `level` (ok, problem or skipped) and a message in `what`. It may also have the `variables` that
@@ -89,11 +95,11 @@ def _tried(shoal: Client, gpu: TableRow) -> dict[str, Any]:
         environment = claim.environ()
         level, message = _judged(gpu, _ask_runtime(gpu["vendor"], environment))
 
-    variables = {name: environment[name] for name in _SHOWN if environment.get(name)}
+    variables = {name: environment[name] for name in _GPU_SELECTION_VARIABLES if environment.get(name)}
     assignments = " ".join(f"{name}={value}" for name, value in variables.items())
     finding = {"level": level, "what": f"{message}, with {assignments}", "variables": variables}
-    if gpu["vendor"] == "nvidia" and _UNKNOWN_ERROR in message:
-        finding["todo"] = _RELOAD_UVM
+    if gpu["vendor"] == "nvidia" and _CUDA_UNKNOWN_ERROR_TEXT in message:
+        finding["todo"] = _RELOAD_UVM_ADVICE
     return finding
 
 
@@ -107,10 +113,10 @@ def _ask_runtime(vendor: str, environment: Mapping[str, str]) -> Answer:
         command, env=environment, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True, errors="replace"
     )
     try:
-        said, _ = child.communicate(timeout=_RUNTIME_SECONDS)
-        return json.loads(said)
+        stdout_text, _ = child.communicate(timeout=_RUNTIME_TIMEOUT_SECONDS)
+        return json.loads(stdout_text)
     except subprocess.TimeoutExpired:
-        return {"error": f"no answer within {_RUNTIME_SECONDS:.0f} s"}
+        return {"error": f"no answer within {_RUNTIME_TIMEOUT_SECONDS:.0f} s"}
     except ValueError:
         return {"error": f"it crashed with status {child.returncode}"}
     finally:
@@ -118,31 +124,31 @@ def _ask_runtime(vendor: str, environment: Mapping[str, str]) -> Answer:
         child.kill()
 
 
-def _judged(gpu: TableRow, seen: Answer) -> tuple[str, str]:
+def _judged(gpu: TableRow, runtime_output: Answer) -> tuple[str, str]:
     """Compares the GPUs that CUDA or HIP reported with the claimed `gpu`.
 
     Returns the result (`ok`, `problem` or `skipped`) and a message for the user.
     """
     runtime = _RUNTIMES[gpu["vendor"]]
-    if "missing" in seen:
+    if "missing" in runtime_output:
         # A missing libcuda is a problem, because it is part of the NVIDIA driver. A missing HIP library is not, because
         # PyTorch and ollama ship their own copies.
-        return _SKIPPED if runtime == "HIP" else _PROBLEM, f"{seen['missing']} cannot be loaded"
-    if "error" in seen:
-        return _PROBLEM, f"{runtime}: {seen['error']}"
-    devices = seen["devices"]
-    if len(devices) == 1 and _is_same(gpu["id"], devices[0]):
+        return _SKIPPED if runtime == "HIP" else _PROBLEM, f"{runtime_output['missing']} cannot be loaded"
+    if "error" in runtime_output:
+        return _PROBLEM, f"{runtime}: {runtime_output['error']}"
+    devices = runtime_output["devices"]
+    if len(devices) == 1 and _gpu_id_matches_device(gpu["id"], devices[0]):
         return _OK, f"{runtime} sees only this GPU and opens it"
     if len(devices) == 1 and not devices[0]["uuid"] and gpu["id"].startswith(("GPU-", "MIG-")):
         return _SKIPPED, f"{runtime} sees one GPU, at {devices[0]['address']}, but does not tell its uuid"
-    names = ", ".join(f"{each['uuid'] or '?'} at {each['address']}" for each in devices)
+    names = ", ".join(f"{device['uuid'] or '?'} at {device['address']}" for device in devices)
     return _PROBLEM, f"{runtime} should see only {gpu['id']}, but sees {names or 'no GPU'}"
 
 
-def _is_same(identity: str, device: Mapping[str, Any]) -> bool:
+def _gpu_id_matches_device(gpu_id: str, device: Mapping[str, Any]) -> bool:
     """Returns True if the `device` that CUDA or HIP reported is the GPU with this UUID or PCI address."""
-    if identity.startswith(("GPU-", "MIG-")):
-        return identity[4:].lower() == (device["uuid"] or "").lower()
+    if gpu_id.startswith(("GPU-", "MIG-")):
+        return gpu_id[4:].lower() == (device["uuid"] or "").lower()
     # Compare PCI addresses without the last digit, in which the partitions of an AMD GPU differ. A Jetson's GPU has no
     # UUID or PCI address, so it matches any device.
-    return ":" not in identity or identity.rpartition(".")[0] == device["address"].rpartition(".")[0]
+    return ":" not in gpu_id or gpu_id.rpartition(".")[0] == device["address"].rpartition(".")[0]

@@ -17,13 +17,13 @@ def holding(claim: TableRow, *, identities: bool = True) -> str:
     parts = (
         f"{cpus:g} {'CPU' if cpus == 1 else 'CPUs'}" if cpus else "",
         output.amount(claim["memory_mb"]) if claim["memory_mb"] else "",
-        _gpus(claim, identities=identities),
+        _format_claimed_gpus(claim, identities=identities),
         counters(claim),
     )
     return output.printable(", ".join(filter(None, parts)) or "no resources")
 
 
-def _gpus(claim: TableRow, *, identities: bool) -> str:
+def _format_claimed_gpus(claim: TableRow, *, identities: bool) -> str:
     if not claim["gpus"]:
         return ""
     part = share(claim)
@@ -51,10 +51,10 @@ def user(row: TableRow) -> str:
     return "@".join(filter(None, (row.get("user") or f"uid {row.get('uid', '?')}", row.get("holder_name"))))
 
 
-def report_unanswered(answer: Answer, consequence: str) -> int:
+def report_unanswered(response: Answer, consequence: str) -> int:
     """Prints an error that names the nodes that did not respond to a cluster-wide query.
 
     `consequence` tells the user how that affects the output. Returns the exit code, which is 0 if all nodes responded.
     """
-    missing = [f"{output.node_name(node)} ({node['reason']})" for node in answer.get("unanswered", ())]
+    missing = [f"{output.node_name(node)} ({node['reason']})" for node in response.get("unanswered", ())]
     return output.report(Partial(f"no answer from {', '.join(missing)}; {consequence}")) if missing else 0
