@@ -1,1 +1,1 @@
-"""This node: identity, hardware, labels, schedule, claims, history and keys, and how they are stored and published."""
+"""Stores and publishes the local node's own state: identity, hardware, labels, schedule, claims, history and keys."""

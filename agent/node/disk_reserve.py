@@ -13,16 +13,17 @@ from ...capabilities.support.phrases import FOR_DISK_RESERVE
 from ...placement.resources.demand import format_memory
 from .disks import DiskSpace
 
-# Seconds between two measurements.
+# The interval in seconds between measurements of the free disk space.
 MEASURE_SECONDS = 5.0
-# A full disk must regain this percentage of the reserve, so that the node does not close and open with each file.
+# A full disk counts as usable again once its free space reaches this percentage of `reserve.disk`. The margin keeps the
+# node from being cordoned and uncordoned with every file that is written or deleted.
 _REOPEN_PERCENT = 110
 # A disk with fewer free inodes than this counts as full, because each job creates several files. On a tiny file system,
 # the threshold is 1 % of all inodes instead. The disk stops counting as full when its free inodes reach twice the
 # threshold.
-_FEW_INODES = 100
-# Limit of the path in a reason. Other nodes drop a reason of more than `sections.REASON_CHARACTERS`.
-_PATH_CHARACTERS = 100
+_MIN_FREE_INODES = 100
+# The maximum length of a path that is quoted in the reason for a cordon. Other nodes discard a reason that is too long.
+_MAX_PATH_CHARACTERS = 100
 
 
 class _ShortageKind(enum.Enum):
@@ -31,7 +32,7 @@ class _ShortageKind(enum.Enum):
 
 
 class DiskReserve:
-    """Remembers which paths are short of space or inodes."""
+    """Tracks which monitored paths are low on disk space or inodes, so that the node can stop taking new work."""
 
     def __init__(self, reserve_mb: int) -> None:
         self._reserve_mb = reserve_mb
@@ -40,17 +41,17 @@ class DiskReserve:
         """Each path whose disk is full, and whether space or inodes ran out. The oldest shortage comes first."""
 
     def observe(self, disks: Mapping[str, DiskSpace]) -> None:
-        """Updates the shortages from new measurements of all watched paths. Unknown amounts (None) are ignored."""
-        # Forget the paths that a reload of the settings has removed.
-        self._shortages = [(path, lack) for path, lack in self._shortages if path in disks]
+        """Updates which disks count as full, given new measurements of all monitored paths. Ignores unknown amounts."""
+        # Forget the paths that are no longer monitored after a reload of the settings.
+        self._shortages = [(path, kind) for path, kind in self._shortages if path in disks]
         if not self._reserve_mb:
             return
         for path, space in disks.items():
             if space.free_mb is not None:
                 self._update_shortage((path, _ShortageKind.SPACE), space.free_mb, self._reserve_mb, self._reopen_mb)
             if space.inodes is not None and space.free_inodes is not None:
-                few = max(1, min(_FEW_INODES, space.inodes // 100))
-                self._update_shortage((path, _ShortageKind.INODES), space.free_inodes, few, 2 * few)
+                min_inodes = max(1, min(_MIN_FREE_INODES, space.inodes // 100))
+                self._update_shortage((path, _ShortageKind.INODES), space.free_inodes, min_inodes, 2 * min_inodes)
 
     def _update_shortage(self, shortage: tuple[str, _ShortageKind], free: int, begins_below: int, ends_at: int) -> None:
         if shortage in self._shortages:
@@ -61,14 +62,17 @@ class DiskReserve:
 
     @property
     def cordon_reason(self) -> str:
-        """The reason for the cordon, or "". It has no measured amount, because each new text is gossiped."""
+        """A message that says which disk is too full for the node to take new work, or "" if no disk is.
+
+        The message omits the current free space, because every change of the text would have to be gossiped.
+        """
         if not self._shortages:
             return ""
-        full_path, lack = self._shortages[0]
+        full_path, kind = self._shortages[0]
         path = "".join(letter if letter.isprintable() else "?" for letter in full_path)
-        if len(path) > _PATH_CHARACTERS:
-            path = "..." + path[-_PATH_CHARACTERS:]
-        if lack is _ShortageKind.INODES:
+        if len(path) > _MAX_PATH_CHARACTERS:
+            path = "..." + path[-_MAX_PATH_CHARACTERS:]
+        if kind is _ShortageKind.INODES:
             return f"{path} has run out of inodes; delete files that are no longer needed {FOR_DISK_RESERVE}"
         return (
             f"{path} is too full; free up space until {format_memory(self._reopen_mb)} are available {FOR_DISK_RESERVE}"

@@ -1,4 +1,8 @@
-"""Encodes and decodes the servers in the section of the engines."""
+"""Encodes and decodes the list of inference servers, with their models, that a node gossips.
+
+Each server and each model is sent as a *row*: a msgpack array of its fields in a fixed order. `sections.EnginesPayload`
+embeds the rows in the gossiped description of the node's inference engines.
+"""
 
 import contextlib
 from collections.abc import Callable, Iterable
@@ -8,43 +12,50 @@ from ...capabilities.engines.state import MAX_MODEL_FIGURE, SERVER_URL, EngineSe
 from ...capabilities.values.checks import flag, integer, list_of, or_null, row_of, text
 from ...capabilities.values.errors import ValueRefused
 
-# Limits that only a forged section exceeds: bytes of a name, and items of a list.
+# Limit the bytes of a name and the length of a list. Only forged gossip data exceeds these limits.
 _NAME = text(512).where(str.isprintable, "a name without control characters")
 _MAX_ITEMS = 256
-_FIGURE = or_null(integer(0, MAX_MODEL_FIGURE))
-_FIELDS = {
+_OPTIONAL_NUMBER = or_null(integer(0, MAX_MODEL_FIGURE))
+_MODEL_FIELDS = {
     "name": _NAME,
     "loaded": flag,
-    "size_mb": _FIGURE,
-    "context": _FIGURE,
+    "size_mb": _OPTIONAL_NUMBER,
+    "context": _OPTIONAL_NUMBER,
     "aliases": list_of(_NAME, max_items=_MAX_ITEMS),
 }
 _SERVER = row_of(
     {
         "engine": _NAME,
         "url": _NAME.where(SERVER_URL.fullmatch, "the URL of a server"),
-        "models": list_of(row_of(_FIELDS), max_items=_MAX_ITEMS),
+        "models": list_of(row_of(_MODEL_FIELDS), max_items=_MAX_ITEMS),
     }
 )
 
 
-def encode_server_rows(servers: Iterable[EngineServer], left: int, size: Callable[[object], int]) -> list[list[Any]]:
-    """Returns rows of at most `left` bytes. Loaded models come before those on disk, of which a router has many."""
+def encode_server_rows(
+    servers: Iterable[EngineServer], bytes_left: int, encoded_size: Callable[[object], int]
+) -> list[list[Any]]:
+    """Converts inference servers and their models to lists for gossip, leaving out what exceeds the byte budget.
+
+    Loaded models take priority over models that are only on disk, because a server that routes between models may list
+    many of the latter.
+    """
     rows: dict[EngineServer, list[Any]] = {}
     for server in servers:
         row: list[Any] = [server.engine, server.url, []]
-        if (left := left - size(row) - 2) >= 0:  # a long list has a longer header
+        # Allow 2 more bytes, because the msgpack header of the list of models grows when the list gets long.
+        if (bytes_left := bytes_left - encoded_size(row) - 2) >= 0:
             rows[server] = row
     models = ((model, row) for server, row in rows.items() for model in server.models)
     for model, row in sorted(models, key=lambda pair: not pair[0].loaded):
-        fields = [getattr(model, name) for name in _FIELDS]
-        if (left := left - size(fields)) >= 0:
+        fields = [getattr(model, name) for name in _MODEL_FIELDS]
+        if (bytes_left := bytes_left - encoded_size(fields)) >= 0:
             row[2].append(fields)
     return list(rows.values())
 
 
 def decode_server_rows(value: object) -> tuple[EngineServer, ...]:
-    """Decodes the rows. Skips invalid ones, so that the rest of the section stays known."""
+    """Decodes a gossiped list of inference servers. Skips invalid entries instead of rejecting the whole message."""
     servers: list[EngineServer] = []
     for row in cast("list[object]", value) if type(value) is list else ():
         with contextlib.suppress(ValueRefused):

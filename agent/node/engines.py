@@ -1,4 +1,7 @@
-"""Watches the inference engines of this machine, and publishes changes. `daemon/parts` runs it as a task."""
+"""Monitors this machine's inference engines, such as Ollama and llama-server, and gossips changes in their state.
+
+`daemon/parts` runs `watch_engines` as a background task.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,8 @@ from .sections import EnginesPayload
 
 log: Log = Log("shoal.detect")
 
-# Seconds between two checks. Models stay loaded for minutes, and each check must list all processes.
+# The interval in seconds between checks of the inference engines. It is long because models stay loaded for minutes,
+# and each check must list all processes.
 CHECK_SECONDS = 30.0
 
 
@@ -25,44 +29,45 @@ CHECK_SECONDS = 30.0
 async def watch_engines(
     publish: Callable[[bytes], None],
     clock: Clock,
-    settings: Callable[[], DetectConfig],
+    get_settings: Callable[[], DetectConfig],
     logged_warnings: Callable[[], Iterable[object]],
 ) -> None:
-    """Checks the engines every `CHECK_SECONDS`, in a thread, because they may answer slowly.
+    """Periodically checks this machine's inference engines, such as Ollama, and publishes their state when it changes.
 
-    Publishes nothing before the first engine was seen. Logs each warning once. `logged_warnings`: returns the warnings
-    of detection, which are in the log already. `settings` is called for each check, because a reload can change them.
+    Nothing is published until an engine has been found. Each warning is logged only once, and not at all if
+    `logged_warnings` shows that hardware detection has logged it. `get_settings` is called for each check, because the
+    settings can be reloaded.
     """
     published = Engines()
     warned: set[str] = set()
     facts: survey.EngineFacts | None = None
     while True:
-        facts = await trio.to_thread.run_sync(_sample_engines, settings(), facts, abandon_on_cancel=True)
-        of_detection = set(map(str, logged_warnings()))
+        facts = await trio.to_thread.run_sync(_detect_inference_engines, get_settings(), facts, abandon_on_cancel=True)
+        logged_by_detection = set(map(str, logged_warnings()))
         for warning in facts.warnings:
-            if (what := str(warning)) not in warned | of_detection and len(warned) < survey.MAX_WARNINGS:
-                warned.add(what)
+            if (message := str(warning)) not in warned | logged_by_detection and len(warned) < survey.MAX_WARNINGS:
+                warned.add(message)
                 if isinstance(warning, survey.IgnoredEngine):
-                    log.info("engines.ignored", what=what)
+                    log.info("engines.ignored", what=message)
                 else:
-                    log.warning("engines.warning", what=what)
+                    log.warning("engines.warning", what=message)
         current = engines_from_sample(facts, round(clock.wall_step))
-        is_any_seen = current.ollama_running or current.llama_server_running or current.models or current.servers
-        if current != published and (is_any_seen or published != Engines()):
+        has_any_engine = current.ollama_running or current.llama_server_running or current.models or current.servers
+        if current != published and (has_any_engine or published != Engines()):
             published = current
             publish(EnginesPayload(current).encode())
         await trio.sleep(CHECK_SECONDS)
 
 
-def _sample_engines(detect: DetectConfig, before: survey.EngineFacts | None) -> survey.EngineFacts:
-    return survey.sample_engines(facades=probe_facades(detect), before=before)
+def _detect_inference_engines(config: DetectConfig, before: survey.EngineFacts | None) -> survey.EngineFacts:
+    return survey.sample_engines(facades=probe_facades(config), before=before)
 
 
 def engines_from_sample(sample: survey.EngineFacts, wall_step: int = 0) -> Engines:
-    """Converts detected engines for publishing, with times of the agent's `Clock`.
+    """Converts the detected state of the inference engines, such as Ollama, to the form that is gossiped.
 
-    Engines report in wall time when a model is unloaded. `wall_step`: seconds by which wall time is ahead of the
-    `Clock`.
+    Engines report in wall time when a loaded model will be unloaded, but gossip uses the agent's own clock. `wall_step`
+    is the number of seconds by which the wall clock is ahead of the agent's clock.
     """
     ollama, llama_server = sample.facts.get("ollama_running"), sample.facts.get("llama_server_running")
     port = sample.facts.get("llama_server_port")

@@ -1,8 +1,7 @@
-"""The single GPUs of this node that can be claimed, and the environment variables that select them.
+"""Describes the individual GPUs of this node that can be claimed, and the environment variables that select them.
 
-A node's record lists groups of identical devices, which is enough to match requirements. A claim takes single devices.
-
-`NodeRecordManager` lists them, and the ledger chooses among them.
+A node gossips its GPUs as groups of identical devices, which is enough to match requirements. A claim, however, is
+granted on individual devices. `NodeRecordManager` lists those devices, and `claims/ledger` chooses among them.
 """
 
 from __future__ import annotations
@@ -15,69 +14,77 @@ from ...capabilities.gpu_check import Condition
 from ...capabilities.support.phrases import format_mb
 from ...capabilities.values.devices import DeviceGroup, minor_cards
 
-# Level Zero reads an empty mask as "all devices", and skips numbers that no device has.
+# A device number that matches no Intel GPU, used to hide them all. An empty ZE_AFFINITY_MASK would not work, because
+# Level Zero reads it as "all devices".
 _NO_INTEL_DEVICE = "9999"
 _NO_VULKAN = {"GGML_VK_VISIBLE_DEVICES": "", "OLLAMA_VULKAN": "0"}
 
 
-def _default_identity(device: GpuDevice) -> str:
+def _default_gpu_identity(device: GpuDevice) -> str:
     return device.uuid or f"gpu-{device.index}"
 
 
-def _default_selector(device: GpuDevice) -> str:
+def _default_visible_devices_value(device: GpuDevice) -> str:
     return device.uuid or str(device.index)
 
 
 @attrs.frozen
 class GpuDevice:
-    """One GPU, or one slice of a card. `group` describes its hardware, as a `DeviceGroup` with a count of 1."""
+    """One GPU, or one partition of a GPU (such as a MIG slice). `group` describes its hardware, and has a count of 1."""
 
     index: int
-    """The driver's number, where that is unique on the node. It does not change while the agent runs."""
+    """The GPU's index, which is the driver's if that is unique on the node. It is stable while the agent runs."""
     group: DeviceGroup
     uuid: str | None = None
-    identity: str = attrs.field(default=attrs.Factory(_default_identity, takes_self=True), kw_only=True)
-    """The uuid, else the PCI address (and partition), else vendor and number. It outlives the agent."""
+    identity: str = attrs.field(default=attrs.Factory(_default_gpu_identity, takes_self=True), kw_only=True)
+    """An id that is stable across restarts: the UUID, else the PCI address and partition, else vendor and index."""
     name: str | None = attrs.field(default=None, kw_only=True)
-    """The model, as the driver names it."""
+    """The GPU's model name, as the driver reports it."""
     parent: str | None = attrs.field(default=None, kw_only=True)
-    """The identity of the card, if this device is a slice."""
-    selector: str = attrs.field(default=attrs.Factory(_default_selector, takes_self=True), kw_only=True)
-    """The device's name in the environment variable of its vendor."""
+    """If this device is a partition of a GPU, the identity of the whole GPU."""
+    selector: str = attrs.field(default=attrs.Factory(_default_visible_devices_value, takes_self=True), kw_only=True)
+    """The value that selects this device in its vendor's environment variable, such as CUDA_VISIBLE_DEVICES."""
     used_mb: int | None = attrs.field(default=None, kw_only=True)
-    """The part of `group.memory_mb` that was in use at the last measurement; None if unknown."""
+    """The GPU memory in MiB that was in use at the last measurement; None if unknown."""
     own_mb: int = attrs.field(default=0, kw_only=True)
-    """The part of a unified GPU's memory that the firmware has set aside for it."""
+    """For a GPU that shares system memory, the MiB that the firmware has set aside for the GPU alone."""
     is_lost: bool = attrs.field(default=False, kw_only=True)
-    """True for a GPU that no longer answers. It is listed only so that users see its fault."""
+    """True if the GPU no longer responds. Such a GPU stays listed only so that users can see its fault."""
     condition: Condition = attrs.field(factory=Condition, kw_only=True)
-    """Health, load and processes at the last measurement."""
+    """The GPU's health, load and processes at the last measurement."""
     address: str | None = attrs.field(default=None, kw_only=True)
-    """The card's place on the PCI bus."""
+    """The GPU's PCI bus address."""
     cuda_number: int | None = attrs.field(default=None, kw_only=True)
     links: tuple[tuple[str, int], ...] = attrs.field(default=(), kw_only=True)
-    """The identities of other cards, each with a score of the link to it."""
+    """The identities of other GPUs of the machine, each with a score for the interconnect from this GPU to it."""
     machine_vendors: tuple[str | None, ...] = attrs.field(default=(), kw_only=True)
-    """The vendor of each GPU of the machine, also of this one, and of those that cannot be claimed."""
+    """The vendor of every GPU in the machine, including this GPU and GPUs that cannot be claimed."""
 
     def matches_name(self, name: int | str) -> bool:
-        """Returns True if the given number, uuid or identity names this device."""
+        """Returns True if `name` is this device's index, UUID or identity."""
         return name == self.index if isinstance(name, int) else name in (self.uuid, self.identity)
 
     def matches_any_name(self, names: Sequence[int | str]) -> bool:
-        """Returns True if one of the names means this device, or the card of this slice. A uuid may be shortened."""
-        is_begun = any(is_uuid_prefix(name, (self.uuid, self.parent)) for name in names)
-        return is_begun or self.parent in names or any(map(self.matches_name, names))
+        """Returns True if any of `names` refers to this device, or to the GPU of which this device is a partition.
+
+        A UUID may be abbreviated to a prefix.
+        """
+        matches_uuid_prefix = any(is_uuid_prefix(name, (self.uuid, self.parent)) for name in names)
+        return matches_uuid_prefix or self.parent in names or any(map(self.matches_name, names))
 
 
 def is_uuid_prefix(name: int | str, uuids: Iterable[str | None]) -> bool:
-    """Returns True if the name is the beginning of one of these uuids, as CUDA_VISIBLE_DEVICES allows."""
+    """Returns True if `name` is a prefix of one of the GPU UUIDs. CUDA_VISIBLE_DEVICES accepts such abbreviations."""
     text = str(name).upper()
     return text.startswith(("GPU-", "MIG-")) and any(uuid.upper().startswith(text) for uuid in uuids if uuid)
 
 
 def describe_minor_gpus(devices: Sequence[GpuDevice], reserved: Sequence[int | str]) -> str:
-    """Names the minor cards that can be claimed, and how to keep them out; "" without any. `reserved`: the setting."""
+    """Returns a hint about GPUs that are far smaller than the node's largest, such as a display card; "" if none is.
+
+    The hint says how to keep work off these GPUs. GPUs that are already in `reserved`, the setting `reserve.gpus`, are
+    not mentioned.
+    """
     minor = minor_cards(device.group for device in devices if not device.is_lost)
     cards = [device for device in devices if device.group in minor and not device.matches_any_name(reserved)]
     if not cards:
@@ -90,36 +97,41 @@ def describe_minor_gpus(devices: Sequence[GpuDevice], reserved: Sequence[int | s
 
 
 def gpu_environment(devices: Sequence[GpuDevice]) -> dict[str, str]:
-    """Returns the variables that show a program these devices, which are of one vendor, and hide other GPUs."""
-    # Ray refuses ROCR_VISIBLE_DEVICES without HIP_VISIBLE_DEVICES, and PyTorch counts it as one GPU if it is empty.
-    no_amd = {"ROCR_VISIBLE_DEVICES": "", "HIP_VISIBLE_DEVICES": ""}
-    no_intel = {"ZE_AFFINITY_MASK": _NO_INTEL_DEVICE}
+    """Returns the environment variables that let a program see only the given GPUs, which must all have one vendor."""
+    # Set both AMD variables, because Ray refuses ROCR_VISIBLE_DEVICES without HIP_VISIBLE_DEVICES. Also, PyTorch counts
+    # an empty ROCR_VISIBLE_DEVICES as one GPU.
+    hide_amd = {"ROCR_VISIBLE_DEVICES": "", "HIP_VISIBLE_DEVICES": ""}
+    hide_intel = {"ZE_AFFINITY_MASK": _NO_INTEL_DEVICE}
     if not devices:
-        return {"CUDA_VISIBLE_DEVICES": "", **no_amd, **no_intel, **_NO_VULKAN}
+        return {"CUDA_VISIBLE_DEVICES": "", **hide_amd, **hide_intel, **_NO_VULKAN}
     selectors = ",".join(device.selector for device in devices)
-    # Programs that support both vendors may compare HIP's variable with CUDA's, so it is set only where it is needed.
-    hidden = {"CUDA_VISIBLE_DEVICES": "", "ROCR_VISIBLE_DEVICES": "", **no_intel}
-    hidden |= no_amd if "amd" in devices[0].machine_vendors else {}
+    # Start by hiding all GPUs. Set HIP_VISIBLE_DEVICES only if the machine has an AMD GPU, because programs that
+    # support both vendors may compare it with CUDA_VISIBLE_DEVICES.
+    hide_all = {"CUDA_VISIBLE_DEVICES": "", "ROCR_VISIBLE_DEVICES": "", **hide_intel}
+    hide_all |= hide_amd if "amd" in devices[0].machine_vendors else {}
     match devices[0].group.vendor:
         case "nvidia" | None:
-            own = hidden | {"CUDA_VISIBLE_DEVICES": selectors}
+            variables = hide_all | {"CUDA_VISIBLE_DEVICES": selectors}
         case "amd":
-            # HIP's numbers count within what ROCr has left. HIP also reads CUDA_VISIBLE_DEVICES, so that is not set.
-            within = ",".join(map(str, range(len(devices))))
-            own = {"ROCR_VISIBLE_DEVICES": selectors, "HIP_VISIBLE_DEVICES": within, **no_intel}
+            # Number the GPUs from 0 for HIP, which sees only the GPUs that ROCR_VISIBLE_DEVICES selects. Leave
+            # CUDA_VISIBLE_DEVICES unset, because HIP reads that variable too.
+            hip_indexes = ",".join(map(str, range(len(devices))))
+            variables = {"ROCR_VISIBLE_DEVICES": selectors, "HIP_VISIBLE_DEVICES": hip_indexes, **hide_intel}
         case "intel":
-            # In the other hierarchies, the mask numbers tiles and not cards.
-            own = hidden | {"ZE_AFFINITY_MASK": selectors, "ZE_FLAT_DEVICE_HIERARCHY": "COMPOSITE"}
+            # Select the COMPOSITE hierarchy, because otherwise ZE_AFFINITY_MASK numbers a GPU's tiles instead of whole
+            # GPUs.
+            variables = hide_all | {"ZE_AFFINITY_MASK": selectors, "ZE_FLAT_DEVICE_HIERARCHY": "COMPOSITE"}
         case _:
-            own = hidden
-    return own | _vulkan_environment(devices)
+            variables = hide_all
+    return variables | _vulkan_visibility_env_vars(devices)
 
 
-def _vulkan_environment(devices: Sequence[GpuDevice]) -> dict[str, str]:
-    """Keeps Vulkan, which ignores the vendors' variables, away from the GPUs of others.
+def _vulkan_visibility_env_vars(devices: Sequence[GpuDevice]) -> dict[str, str]:
+    """Returns the environment variables that keep a program from reaching any GPU but `devices` through Vulkan.
 
-    Its numbers depend on the loader and the display, so they cannot be used. Mesa, which has the drivers for AMD and
-    Intel, can show one card by its address. Otherwise ollama and llama.cpp must use the vendor's own runtime.
+    Vulkan ignores variables such as CUDA_VISIBLE_DEVICES. Its own device numbers are unusable, because they depend on
+    the loader and the display. For a single AMD or Intel GPU, the Mesa drivers can select the GPU by PCI address.
+    Otherwise Vulkan is turned off for Ollama and llama.cpp, which must then use the vendor's own runtime.
     """
     first = devices[0]
     if len(devices) >= len(first.machine_vendors) and first.parent is None:
@@ -130,13 +142,13 @@ def _vulkan_environment(devices: Sequence[GpuDevice]) -> dict[str, str]:
 
 
 def cuda_numbers(devices: Sequence[GpuDevice]) -> list[int] | None:
-    """Returns the numbers of these devices for CUDA, in the order of the PCI bus; None unless all are certain."""
+    """Returns CUDA's index for each device, with CUDA sorting by PCI address; None unless every index is known."""
     numbers = [device.cuda_number for device in devices if device.cuda_number is not None]
     return numbers if numbers and len(numbers) == len(devices) else None
 
 
 def expand_gpu_groups(groups: Iterable[DeviceGroup], name: str | None = None) -> tuple[GpuDevice, ...]:
-    """Expands the GPU groups of a record into single devices. Used for simulated nodes, which detect no GPUs."""
-    single = [attrs.evolve(group, count=1) for group in groups if group.kind == "gpu" for _ in range(group.count)]
-    machine = tuple(group.vendor for group in single)
-    return tuple(GpuDevice(index, group, name=name, machine_vendors=machine) for index, group in enumerate(single))
+    """Expands groups of identical GPUs into individual devices. This is for simulated nodes, which detect no GPUs."""
+    single_gpus = [attrs.evolve(group, count=1) for group in groups if group.kind == "gpu" for _ in range(group.count)]
+    vendors = tuple(group.vendor for group in single_gpus)
+    return tuple(GpuDevice(index, group, name=name, machine_vendors=vendors) for index, group in enumerate(single_gpus))

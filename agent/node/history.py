@@ -1,10 +1,11 @@
-"""The history of runs and failures: recorded here, stored on disk, published, and merged with those of other nodes.
+"""Records the runs and failures of workloads, stores and gossips them, and merges them with those of other nodes.
 
-Each node publishes only what was recorded on it. To override a failure that another node recorded, this node publishes
-the same record as overridden, with a slightly later expiry (`FailureRecord.lifted`). A later failure expires later
-still. Times are those of the agent's `Clock`; the state file has wall time.
+Each node gossips only what was recorded on it. To cancel a failure that another node recorded, this node gossips the
+same failure marked as overridden, with a slightly later expiry (`FailureRecord.lifted`). The later expiry wins in a
+merge, so a new failure in turn replaces the override. Timestamps come from the agent's `Clock`, except in the state
+file, which has wall time.
 
-`daemon/parts` runs it; the API and embedding programs record runs in it, and read it for placements.
+`daemon/parts` runs `Histories`. The API and programs that embed an agent add runs to it, and read it to place work.
 """
 
 from __future__ import annotations
@@ -29,18 +30,21 @@ from .state.threads import write_in_thread
 
 log: Log = Log("shoal.agent")
 
-_HISTORY = "history"
-# Seconds for which records are collected before they are stored and published together. The first record after a pause
-# is published at once.
+_HISTORY_FILE = "history"
+# The seconds for which new runs and failures are batched before they are saved and gossiped. The first one after a
+# quiet period is gossiped at once.
 PUBLISH_SECONDS = 2.0
-# Seconds for which the merged history is cached, because a merge reads the history of every node. Records made on this
-# node enter the cache at once.
+# The seconds for which the merged run history of all nodes is cached, because a merge reads every node's history. Runs
+# and failures that are recorded on this node are added to the cache at once.
 JOIN_SECONDS = 1.0
 
 
 @attrs.frozen
 class _MergedHistory:
-    """The merged history. `others`: the other nodes' histories that it includes. `at`: the time of the merge."""
+    """A cached merge of the run histories of all nodes.
+
+    `others` has the other nodes' histories that went into the merge, and `at` is the time of the merge.
+    """
 
     others: Mapping[str, History]
     state: ClusterState
@@ -48,10 +52,10 @@ class _MergedHistory:
 
 
 class Histories:
-    """This node's history, and the merged state for placements. `others` returns the histories of other nodes.
+    """Keeps this node's history of runs and failures, and merges it with other nodes' histories for placing work.
 
-    The mapping from `others` must be immutable. Record only in trio's thread; `state` may be called in any thread.
-    Times are whole seconds of `clock`.
+    The callback `others` must return the other nodes' histories as an immutable mapping. Runs and failures may be
+    recorded only in trio's thread, but `state` may be called in any thread. Timestamps are whole seconds of `clock`.
     """
 
     def __init__(
@@ -66,48 +70,57 @@ class Histories:
         self._publish = publish
         self._others = others
         self._lock = threading.Lock()
-        self._saving = threading.Lock()
-        """Held from reading the history until it is stored, so that no write undoes a later one."""
+        self._save_lock = threading.Lock()
+        """A lock held from reading the history until it is on disk, so that an old copy cannot overwrite a new one."""
         self._own = _load_history(state, self.clock)
         self._pending: list[Observation] = []
         self._merged: _MergedHistory | None = None
-        self._unpublished = trio.Event()
+        self._has_unpublished_changes = trio.Event()
         self._published: bytes | None = None
 
     @property
     def own(self) -> History:
-        """The history that was recorded on this node."""
+        """The runs and failures that were recorded on this node."""
         with self._lock:
-            return self._merge_pending()
+            return self._merge_pending_runs()
 
     def state(self, now: float, unix: float) -> ClusterState:
-        """Returns the merged state for a placement.
+        """Returns the runs and failures that all nodes have recorded, for use in a placement decision.
 
-        `now`: time of the view's clock; `unix`: the same moment in `Clock`. This node's records are included at once,
-        and those of other nodes after at most `JOIN_SECONDS`.
+        `now` is the current monotonic time, and `unix` is the same moment on the agent's Unix clock. What this node
+        records is included at once. What other nodes record is included after at most `JOIN_SECONDS`.
         """
-        return attrs.evolve(self._merged_state(now), epoch=unix - now)
+        return attrs.evolve(self._get_merged_history(now), epoch=unix - now)
 
     def observe(self, seen: Observation, *, lifts_failures: bool = True) -> None:
-        """Records a run. A successful run deletes the failures of exactly this node and class of work."""
+        """Records one run of a workload.
+
+        If the run succeeded and `lifts_failures` is True, this also clears the failures that were recorded for exactly
+        the same node and workload class.
+        """
         with self._lock:
             self._pending.append(attrs.evolve(seen.normalised(), observed_at=float(int(seen.observed_at))))
         if seen.success and lifts_failures:
             self._clear_failures_after_success(
                 FailureScope(node=seen.scope.node, workload_class=seen.scope.workload_class), seen.observed_at
             )
-        self._unpublished.set()
+        self._has_unpublished_changes.set()
 
     def fail(
         self, scope: FailureScope, failure_class: str, unix: float, uid: int | None = None
     ) -> FailureRecord | None:
-        """Records a failure, and returns the merged record of its scope."""
+        """Records a failure for a node and kind of work (`scope`).
+
+        Returns the failure record that applies to that scope after merging with the records of other nodes.
+        """
         failures = self.own.failures.recorded(scope, failure_class, float(int(unix)), uid)
         self._replace_failures(failures, failures.get(scope))
         return self.failures.get(scope)
 
     def lift(self, scope: FailureScope, uid: int | None = None) -> None:
-        """Overrides the failures of exactly this scope, including those that other nodes recorded."""
+        """Cancels the failures recorded for exactly this node and kind of work, including those that other nodes
+        recorded.
+        """
         record = self.failures.get(scope)
         if record is not None:
             lifted = record.lifted(uid)
@@ -116,10 +129,10 @@ class Histories:
     @property
     def failures(self) -> Failures:
         """The failures that all nodes recorded."""
-        return self._merged_state(None).failures
+        return self._get_merged_history(None).failures
 
     def announce(self) -> None:
-        """Publishes this node's history if it changed. An empty history is published only to replace an earlier one."""
+        """Gossips this node's history if it has changed. An empty history is gossiped only to replace an earlier one."""
         own = self.own
         payload = HistoryPayload(own).encode()
         if payload != self._published and (self._published is not None or own.observations or own.failures):
@@ -127,37 +140,37 @@ class Histories:
             self._publish(payload)
 
     async def close(self) -> None:
-        """Saves the history if it has records that `run` has not saved yet."""
-        if self._state is not None and self._unpublished.is_set():
+        """Saves the history to disk if it has changes that the background task has not saved yet."""
+        if self._state is not None and self._has_unpublished_changes.is_set():
             await write_in_thread(self.save)
 
     def save(self) -> None:
-        """Stores the history. An error of the disk is logged; the history stays in memory."""
+        """Writes this node's history to disk. If the write fails, logs the error and keeps the history in memory."""
         if self._state is None:
             return
-        with self._saving:
+        with self._save_lock:
             value = [*history_to_plain(self.own.shifted(round(self.clock.wall_step))), self.clock.wall_clock_mark()]
-            self._state.queue_for_retry(_HISTORY, value)
+            self._state.queue_for_retry(_HISTORY_FILE, value)
             try:
-                self._state.save(_HISTORY, value)
+                self._state.save(_HISTORY_FILE, value)
             except StateUnusable as error:
                 log.warning("history.not_stored", error=error.message)
 
     @trio.lowlevel.enable_ki_protection
     async def run(self) -> None:
-        """Publishes and stores new records, collected for `PUBLISH_SECONDS`."""
+        """Gossips and saves new runs and failures, at most once every `PUBLISH_SECONDS`, until cancelled."""
         while True:
-            await self._unpublished.wait()
-            self._unpublished = trio.Event()
+            await self._has_unpublished_changes.wait()
+            self._has_unpublished_changes = trio.Event()
             with self._lock:
-                self._own = self._merge_pending().pruned(self.clock.unix())
+                self._own = self._merge_pending_runs().pruned(self.clock.unix())
             self.announce()
             if self._state is not None:
                 await write_in_thread(self.save)
             await trio.sleep(PUBLISH_SECONDS)
 
-    def _merge_pending(self) -> History:
-        """Merges the pending observations into this node's history, and returns it. The caller must hold the lock."""
+    def _merge_pending_runs(self) -> History:
+        """Adds the buffered runs to this node's history, and returns that history. The caller must hold `_lock`."""
         if self._pending:
             runs, self._pending = self._pending, []
             self._own = attrs.evolve(self._own, observations=self._own.observations.merged(runs))
@@ -167,31 +180,38 @@ class Histories:
                 self._merged = attrs.evolve(self._merged, state=state)
         return self._own
 
-    def _replace_failures(self, failures: Failures, new: FailureRecord | None) -> None:
-        """Replaces this node's failures. `new`: the added record, or None if records were removed."""
+    def _replace_failures(self, failures: Failures, added_record: FailureRecord | None) -> None:
+        """Replaces this node's failure records, and updates or drops the cached merge of all nodes' histories.
+
+        `added_record` is the record that was added to `failures`, or None if records were removed.
+        """
         with self._lock:
-            self._own = attrs.evolve(self._merge_pending(), failures=failures)
+            self._own = attrs.evolve(self._merge_pending_runs(), failures=failures)
             cached = self._merged
-            if cached is not None and new is not None:
-                state = attrs.evolve(cached.state, failures=cached.state.failures.merged((new,)))
+            if cached is not None and added_record is not None:
+                state = attrs.evolve(cached.state, failures=cached.state.failures.merged((added_record,)))
                 self._merged = attrs.evolve(cached, state=state)
             else:
                 self._merged = None
-        self._unpublished.set()
+        self._has_unpublished_changes.set()
 
-    def _merged_state(self, now: float | None) -> ClusterState:
-        """Returns the merged history of all nodes. With `now`, other nodes' records may be up to `JOIN_SECONDS` old."""
+    def _get_merged_history(self, now: float | None) -> ClusterState:
+        """Returns the merged runs and failures of all nodes, from the cache if possible.
+
+        The cache is valid while the other nodes' histories are unchanged. If `now` is given, an outdated cache is also
+        accepted for up to `JOIN_SECONDS`.
+        """
         others = self._others()
         with self._lock:
-            own, cached = self._merge_pending(), self._merged
+            own, cached = self._merge_pending_runs(), self._merged
         if cached is not None and (cached.others is others or (now is not None and now - cached.at < JOIN_SECONDS)):
             return cached.state
         merged = _MergedHistory(
             others, _merge_histories([*others.values(), own]), float("-inf") if now is None else now
         )
         with self._lock:
-            # If something was recorded during the merge, the result is not cached.
-            if self._merge_pending() is own:
+            # Cache the result only if no run or failure was recorded on this node during the merge.
+            if self._merge_pending_runs() is own:
                 self._merged = merged
         return merged.state
 
@@ -212,10 +232,10 @@ def _merge_histories(histories: Iterable[History]) -> ClusterState:
 
 
 def _load_history(state: StateDirectory | None, clock: Clock) -> History:
-    """Returns the stored history with impossible times corrected, because the wall clock may have been wrong."""
+    """Loads this node's history from disk. Corrects impossible timestamps, because the wall clock may have been wrong."""
 
     def decode(value: Any) -> History:
         now, history = clock.unix(), history_from_plain(value)
         return history.shifted(round(clock.wall_step_since(value[-1]))).bounded(now).pruned(now)
 
-    return load_checked(state, _HISTORY, decode) or History()
+    return load_checked(state, _HISTORY_FILE, decode) or History()

@@ -1,6 +1,6 @@
-"""The identity of this node: its id, stored in the state directory, and a generation that is larger in each run.
+"""Loads and saves this node's identity: a persistent node id, and a *generation* that increases with each agent start.
 
-`daemon/parts` loads it at the start, and `cluster/node_observer` stores later changes.
+`daemon/parts` loads the identity at startup, and `cluster/node_observer` saves later changes.
 """
 
 from __future__ import annotations
@@ -20,14 +20,15 @@ from ..errors import StateUnusable
 from .state.directory import StateDirectory, load_checked
 
 IDENTITY_FILE = "identity"
-# Largest generation (63 bits). At this value the node takes a new id (docs/internals/protocol.md).
+# The largest possible generation (the counter that increases with each agent start). A node that reaches this value
+# takes a new node id; see docs/internals/protocol.md.
 GENERATION_CAP = 2**63 - 1
 MACHINE_ID_FILES = ("/etc/machine-id", "/var/lib/dbus/machine-id")
 
 
 @attrs.frozen
 class StoredIdentity:
-    """The content of `identity.json`. `machine` shows whether the directory was copied from another machine."""
+    """The content of `identity.json`. `machine` is the OS machine id, which reveals a copy from another machine."""
 
     node_id: bytes
     generation: int
@@ -36,26 +37,31 @@ class StoredIdentity:
 
 
 def may_be_clone(state: StateDirectory | None, *, has_peers: bool) -> bool:
-    """Returns True if the stored id may be another machine's too. Call it before `next_run_identity`.
+    """Returns True if another machine may have the same stored node id, as happens when a disk image is cloned.
 
-    A disk image often keeps the machine id. So only a node that was a member in this very boot is sure of its id.
+    A cloned image often keeps the OS machine id too. So the node id is certainly unique only if the node has had peers
+    since the current boot. Call this before `next_run_identity`, which overwrites the stored boot id.
     """
     stored = load_checked(state, IDENTITY_FILE, _parse_stored_identity)
     return stored is not None and not (has_peers and stored.boot == _boot_fingerprint())
 
 
 def _boot_fingerprint() -> str:
-    """Containers have the boot id of their host, and a name of their own."""
+    """Returns a string that identifies the current boot of this machine or container.
+
+    The string includes the host name, because containers share the boot id of their host.
+    """
     return f"{boot_id()} {socket.gethostname()!a}"
 
 
 def next_run_identity(state: StateDirectory | None, unix_ms: int) -> Identity:
-    """Returns the identity for this run: the stored node id with a new generation, written to disk before it is used.
+    """Returns and saves the identity for this run of the agent: the stored node id, with a higher generation number.
 
-    A write that the disk refuses is repeated later. The generation is above the stored one and at least the wall
-    clock, so the next run still has a larger one, unless the clock goes back.
+    A new node id is created if the identity file is missing or damaged, if it was copied from another machine, or if
+    the generation has reached its maximum.
 
-    A missing or damaged file, a directory from another machine, or the largest generation lead to a new node id.
+    If saving fails temporarily, it is retried later. The generation is at least `unix_ms`, so the next run gets a
+    higher generation even if this one is never saved, unless the wall clock goes back.
     """
     stored = load_checked(state, IDENTITY_FILE, _parse_stored_identity)
     machine = machine_id()
@@ -79,7 +85,7 @@ def next_run_identity(state: StateDirectory | None, unix_ms: int) -> Identity:
 
 
 def save_identity(state: StateDirectory | None, identity: Identity) -> None:
-    """Stores the identity. Without a state directory it is only in memory."""
+    """Writes the node id and generation to the state directory. Does nothing if there is no state directory."""
     if state is not None:
         value = {
             "node_id": identity.node_id.hex(),
@@ -92,11 +98,15 @@ def save_identity(state: StateDirectory | None, identity: Identity) -> None:
 
 
 def machine_id() -> str:
-    """Returns the machine id of the operating system, or "". Without an id, a copied state directory goes unnoticed."""
+    """Returns the operating system's machine id, or "" if there is none.
+
+    The id is used to notice that a state directory was copied from another machine.
+    """
     for path in MACHINE_ID_FILES:
         with contextlib.suppress(OSError, UnicodeDecodeError):
             content = Path(path).read_text(encoding="ascii").strip()
-            # Container images have an empty file; systemd writes this word until the first boot has ended.
+            # Skip placeholders. Container images have an empty file, and systemd writes "uninitialized" until the first
+            # boot is complete.
             if content not in ("", "uninitialized"):
                 return content
     return ""

@@ -1,17 +1,21 @@
-"""The forms in which other nodes learn of the setting `node.only_for`. `placement/nodes/only_for` has its rule.
+"""Defines how other nodes learn that the setting `node.only_for` dedicates this node to certain work.
 
-    form                  for whom
-    in the record         all who know the node's labels. In another section, the setting could arrive after them.
-    a high incarnation    those who know that the node is alive, but lack the record of this run
-    a cordon              agents and replicas before release 0.15; later fields tell newer ones to ignore it
+`placement/nodes/only_for` decides which work such a node admits. The setting is announced in three ways:
 
-A member without a record satisfies the empty requirement, and a restarted member keeps its last record until the new
-one arrives. Only the member status is sure to be known in that time, so it must carry the mark. A new flag would not
-do, because older agents drop it when they relay the status. If another node ever reaches such an incarnation, it merely
-gets no work until its record has arrived.
+1. It is gossiped in the same message as the node's labels. In a separate message, it could arrive after the labels.
+2. The node starts at a high SWIM incarnation number. This warns the nodes that know that the node is alive, but have
+   not yet received its labels since it started.
+3. The node appears cordoned to agents and replicas before shoal 0.15. Extra fields tell newer releases to ignore the
+   cordon.
+
+The second way is needed because a member with unknown labels still matches work without requirements, and a restarted
+member keeps its old labels until the new ones arrive. During that time, only the SWIM member status is sure to be
+known. A new flag in the status would not work, because older agents drop unknown flags when they relay a status. If an
+ordinary node ever reaches such a high incarnation, it merely gets no work until its labels have arrived.
 """
 
-# The first incarnation of each run of a node with the setting. Other nodes begin at 0, and add 1 for each refutation.
+# The SWIM incarnation number at which a node with the setting `node.only_for` starts, so that peers can recognize such
+# a node. Other nodes start at 0, and add 1 each time they refute a suspicion.
 FIRST_INCARNATION = 1_000_000
 
 

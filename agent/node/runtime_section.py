@@ -1,10 +1,13 @@
-"""The section of gossip with the runtimes of one node.
+"""Encodes and decodes the gossiped list of a node's *runtimes*: its workers, supervisors and instances of Ray or Dask.
 
-It has four arrays of rows: the runtimes that serve, those that are starting, supervisors, and the notes of proxies.
-Releases up to 0.3 read only the first array, and the first seven fields of a row. So they never send a caller to a
-worker that does not serve. Releases up to 0.5 ignore the last array.
+The list is one *section*, a separately versioned part of what a node gossips. Each runtime is a *row*, an array of its
+fields. There are four arrays of rows: ready runtimes, starting runtimes, supervisors, and the reports of proxies about
+workers that they avoid.
 
-`runtimes` encodes it, and `cluster/section_fields` decodes those of all nodes.
+Releases up to shoal 0.3 read only the first array, and only the first seven fields of a row. So they never route a
+client to a worker that is not ready. Releases up to shoal 0.5 ignore the last array.
+
+`runtimes` builds this node's list, and `cluster/section_fields` decodes the lists of all nodes.
 """
 
 from __future__ import annotations
@@ -25,42 +28,44 @@ from .sections import decode_msgpack, encode_msgpack
 _TEXT_CHARACTERS = 256
 _MAX_NAMES = 256
 MAX_LABELS = 32
-# Limit of rows to decode, so that a forged section costs little time. A node publishes far fewer.
+# The maximum number of entries to decode in a gossiped array of workers, so that forged data cannot take much CPU time.
+# A real node publishes far fewer.
 _MAX_ROWS = 256
 
 
 @as_check({"type": "string", "minLength": 1, "maxLength": _TEXT_CHARACTERS})
-def _check_printable(value: object, path: str) -> str:
+def _check_printable_text(value: object, path: str) -> str:
     if type(value) is not str or not value.isprintable() or not 0 < len(value) <= _TEXT_CHARACTERS:
         raise ValueRefused(path, f"printable text of 1 to {_TEXT_CHARACTERS} characters", value)
     return value
 
 
-_names = list_of(check_name, max_items=_MAX_NAMES)
-_value = Check(check_value, {"type": ["string", "integer", "boolean"]})
-_pairs = map_of(Check(check_key, {"type": "string"}), _value, max_items=MAX_LABELS)
+_NAME_LIST = list_of(check_name, max_items=_MAX_NAMES)
+_LABEL_VALUE = Check(check_value, {"type": ["string", "integer", "boolean"]})
+_LABEL_MAP = map_of(Check(check_key, {"type": "string"}), _LABEL_VALUE, max_items=MAX_LABELS)
 
 
-@as_check(_pairs.schema)
+@as_check(_LABEL_MAP.schema)
 def _check_labels(value: object, path: str) -> Mapping[str, CapValue]:
-    return MappingProxyType(_pairs(value, path))
+    return MappingProxyType(_LABEL_MAP(value, path))
 
 
-# The checks for the fields of a `Runtime` that describe it, in the order of a row.
+# The validators for the fields of a `Runtime` that the publishing client supplies, in their order on the wire.
 FIELDS: Mapping[str, Check] = {
     "name": check_name,
     "instance": check_name,
-    "handle": _check_printable,
-    "roles": _names,
-    "actors": _names,
+    "handle": _check_printable_text,
+    "roles": _NAME_LIST,
+    "actors": _NAME_LIST,
     "labels": _check_labels,
     "slots": or_null(integer(0, (1 << 31) - 1)),
 }
-# All fields of a row. The agent adds those after `FIELDS`.
+# The validators for all fields of a `Runtime` on the wire: those that the client supplies, then those that the agent
+# adds.
 ROW_FIELDS: Mapping[str, Check] = {
     **FIELDS,
-    "user": or_null(_check_printable),
-    "claim_id": or_null(_check_printable),
+    "user": or_null(_check_printable_text),
+    "claim_id": or_null(_check_printable_text),
     "started": or_null(integer(-INT_MAX, INT_MAX)),
     "is_unconfirmed": flag,
     "ends_with_agent": flag,
@@ -70,7 +75,11 @@ _ROW = row_of(ROW_FIELDS, required=len(FIELDS))
 
 @attrs.frozen
 class RuntimesPayload:
-    """The decoded section. `decode` leaves out invalid rows, and ignores additional fields of later versions."""
+    """The gossiped list of the workers and other runtimes on one node, grouped by state.
+
+    `runtimes` has those that are ready. `avoiding` has the reports of proxies about workers that they send no requests
+    to.
+    """
 
     runtimes: tuple[Runtime, ...] = ()
     starting: tuple[Runtime, ...] = ()
@@ -83,13 +92,16 @@ class RuntimesPayload:
 
     @classmethod
     def decode(cls, data: bytes) -> RuntimesPayload:
-        """Decodes the section. Raises PayloadError when it does not hold arrays of rows."""
+        """Decodes the gossiped bytes, skipping invalid entries and any fields that later releases have added.
+
+        Raises PayloadError if the data does not consist of arrays of entries.
+        """
         arrays: Mapping[str, Iterable[Runtime | None]] = decode_msgpack(_SECTION, data, "runtimes")
         return cls(**{name: tuple(filter(None, rows)) for name, rows in arrays.items()})
 
 
 def description_size_bytes(runtimes: Iterable[Runtime]) -> int:
-    """Returns the bytes that these runtimes take in the section, without the fields that the agent adds."""
+    """Returns the encoded size of the runtimes in gossip, counting only the fields that their clients supplied."""
     return len(encode_msgpack([[encode_runtime_row(runtime)[: len(FIELDS)] for runtime in runtimes]]))
 
 
@@ -98,19 +110,21 @@ def encode_runtime_row(runtime: Runtime) -> list[Any]:
 
 
 def decode_runtime_row(row: object, path: str) -> Runtime:
-    """Reads the result of `encode_runtime_row`. Raises ValueRefused."""
+    """Builds a `Runtime` from the list of its fields, as gossiped or stored. Raises ValueRefused if it is invalid."""
     return Runtime(**_ROW(row, path))
 
 
-def _decode_row_or_none(row: object, path: str) -> Runtime | None:
+def _decode_runtime_row_or_none(row: object, path: str) -> Runtime | None:
     try:
         key = encode_msgpack(row)
-        return _DECODED.get(key) or _DECODED.setdefault(key, decode_runtime_row(row, path))
-    except (ValueRefused, ValueError):  # msgpack reads deeper nesting than it writes
+        return _RUNTIME_CACHE.get(key) or _RUNTIME_CACHE.setdefault(key, decode_runtime_row(row, path))
+    # Catch ValueError too, because msgpack can decode values that are nested too deeply for it to encode again.
+    except (ValueRefused, ValueError):
         return None
 
 
-# The rows in use, by their bytes. A new version of a section repeats most rows, which need no second check.
-_DECODED: WeakValueDictionary[bytes, Runtime] = WeakValueDictionary()
-_ROWS = list_of(Check(_decode_row_or_none), max_items=_MAX_ROWS)
+# A cache of the decoded runtimes that are still in use, keyed by their encoded bytes. A node's updated list repeats
+# most entries, and these need not be validated again.
+_RUNTIME_CACHE: WeakValueDictionary[bytes, Runtime] = WeakValueDictionary()
+_ROWS = list_of(Check(_decode_runtime_row_or_none), max_items=_MAX_ROWS)
 _SECTION = row_of(dict.fromkeys(attrs.fields_dict(RuntimesPayload), _ROWS), required=1)

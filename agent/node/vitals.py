@@ -1,6 +1,7 @@
-"""Samples the changing load of this node, and converts it to the vitals that gossip carries.
+"""Samples this node's *vitals*, such as load and free memory, and converts them to and from their gossiped form.
 
-`daemon/parts` runs the sampling, `NodeRecordManager` measures, and `cluster/section_fields` converts received vitals.
+`daemon/parts` runs the sampling loop, `NodeRecordManager` takes the measurements, and `cluster/section_fields` converts
+the vitals received from other nodes.
 """
 
 from collections.abc import Callable, Mapping
@@ -14,44 +15,53 @@ from ...capabilities.values.vital_levels import POWER_SOURCES, PRESSURES, THERMA
 from ...gossip.values.vitals import Vitals
 from ...placement.nodes.node_record import NodeVitals
 
-# Seconds between two samples. Averages of load and pressure change more slowly.
+# The interval in seconds between samples of the node's load. The averages of load and pressure change more slowly than
+# this.
 SAMPLE_SECONDS = 1.0
-# Gossip carries the vitals in `_WORDS` as an index into a list of level names. All other vitals are plain numbers.
-_WORDS = {"thermal_state": THERMAL_STATES, "pressure": PRESSURES, "power_source": POWER_SOURCES}
-_NUMBERS = tuple(field.name for field in attrs.fields(NodeVitals) if field.name not in _WORDS)
+# These measurements have named levels, and are gossiped as an index into the list of names. All other measurements are
+# plain numbers.
+_LEVEL_NAMES = {"thermal_state": THERMAL_STATES, "pressure": PRESSURES, "power_source": POWER_SOURCES}
+_NUMERIC_FIELDS = tuple(field.name for field in attrs.fields(NodeVitals) if field.name not in _LEVEL_NAMES)
 
 
 @trio.lowlevel.enable_ki_protection
-async def sample_periodically(sample: Callable[[], None], next_due: Callable[[float], float]) -> None:
+async def sample_periodically(sample: Callable[[], None], next_wakeup_time: Callable[[float], float]) -> None:
     """Calls `sample` now, and then about once a second. A sample takes less than 1 ms, so it needs no thread.
 
-    `next_due`: converts a delay to a nearby time at which the process wakes up anyway, which saves CPU time.
+    `next_wakeup_time` converts a delay to a nearby time at which the process wakes up anyway, which saves CPU time.
     """
     while True:
         sample()
-        await trio.sleep_until(next_due(SAMPLE_SECONDS))
+        await trio.sleep_until(next_wakeup_time(SAMPLE_SECONDS))
 
 
 def to_gossip_vitals(samples: Mapping[str, CapValue], reserved_mb: int) -> Vitals:
-    """Converts detected vitals to gossip's fields; missing values become None."""
-    pressure = pressure_level(_int_sample(samples, "psi_memory_some_avg10_centi")) or samples.get("pressure")
+    """Converts this node's measurements, such as load and free memory, to their gossiped form. Missing ones are None."""
+    pressure = pressure_level(_int_sample_or_none(samples, "psi_memory_some_avg10_centi")) or samples.get("pressure")
     fields: dict[str, Any] = {**samples, "pressure": pressure, "reserved_mb": reserved_mb}
-    numbers = {name: _int_sample(fields, name) for name in _NUMBERS}
-    levels = {name: words.index(fields[name]) for name, words in _WORDS.items() if fields.get(name) in words}
+    numbers = {name: _int_sample_or_none(fields, name) for name in _NUMERIC_FIELDS}
+    levels = {
+        name: level_names.index(fields[name])
+        for name, level_names in _LEVEL_NAMES.items()
+        if fields.get(name) in level_names
+    }
     return Vitals(**numbers, **levels)
 
 
 def to_placement_vitals(vitals: Vitals) -> NodeVitals:
-    """Converts gossip's vitals to those of placement. A level that only newer versions know becomes None."""
-    fields: dict[str, Any] = {name: getattr(vitals, name) for name in _NUMBERS}
-    for name, words in _WORDS.items():
+    """Converts a node's gossiped measurements, such as load and free memory, to the form used for placing work.
+
+    A level, such as a thermal state, that only newer releases know becomes None.
+    """
+    fields: dict[str, Any] = {name: getattr(vitals, name) for name in _NUMERIC_FIELDS}
+    for name, level_names in _LEVEL_NAMES.items():
         level = getattr(vitals, name)
-        fields[name] = words[level] if level is not None and level < len(words) else None
+        fields[name] = level_names[level] if level is not None and level < len(level_names) else None
     return NodeVitals(**fields)
 
 
 def simulated_vitals(labels: Mapping[str, CapValue]) -> dict[str, CapValue]:
-    """Returns the vitals of a simulated node: an idle machine with the memory in its labels."""
+    """Returns made-up load measurements for a simulated node: it is idle, and all the memory in its labels is free."""
     vitals: dict[str, CapValue] = {
         "load1_centi": 0,
         "cpu_busy_permille": 0,
@@ -65,6 +75,6 @@ def simulated_vitals(labels: Mapping[str, CapValue]) -> dict[str, CapValue]:
     return vitals
 
 
-def _int_sample(samples: Mapping[str, CapValue], key: str) -> int | None:
+def _int_sample_or_none(samples: Mapping[str, CapValue], key: str) -> int | None:
     value = samples.get(key)
     return value if type(value) is int else None

@@ -1,7 +1,8 @@
-"""Decides which of the agents of one machine owns a GPU. Pure.
+"""Decides which of the agents on one machine owns a GPU, and so may grant claims on it. This module does no I/O.
 
-Each agent decides for itself, from what the others have published. A handover has two steps: the owner lets go, and the
-next one takes the GPU when it has heard of that. So late news leaves a GPU without an owner, and not with two.
+Each agent decides for itself, from what the other agents have gossiped. Ownership moves in two steps: the old owner
+gives the GPU up, and the new owner takes the GPU only after hearing of that. So delayed gossip leaves a GPU with no
+owner rather than with two.
 """
 
 from __future__ import annotations
@@ -14,7 +15,11 @@ import attrs
 
 
 class GpuContender(NamedTuple):
-    """An agent that has detected the GPU. The smaller one comes first: a service, and then the one that began first."""
+    """One of the agents on a machine that have detected the same GPU, and that compete to own it.
+
+    Instances sort by priority: system agents come before agents embedded in a program, and within each kind the agent
+    that started first comes first.
+    """
 
     is_embedded: bool
     generation: int
@@ -24,13 +29,16 @@ class GpuContender(NamedTuple):
 
 
 def preferred_other_owner(me: GpuContender, others: Sequence[GpuContender]) -> GpuContender | None:
-    """Returns the agent to which this one leaves the GPU; None if it owns the GPU from now on."""
+    """Returns the other agent on this machine that should own the GPU, or None if this agent (`me`) should own it."""
     if me.is_in_use:
         return None
     owners = [other for other in others if other.owns]
-    if not me.is_embedded:  # several services are the operator's choice
+    # A system agent yields only to an embedded agent that owns the GPU. If several system agents share a GPU, the
+    # operator has chosen so.
+    if not me.is_embedded:
         return min((other for other in owners if other.is_embedded), default=None)
-    if me.owns:  # two owners meet when their clusters merge
+    # This agent may not be the GPU's only owner, because two clusters may have merged.
+    if me.owns:
         owners = [other for other in owners if other.is_in_use or other < me]
         return min(owners or [other for other in others if not other.is_embedded], default=None)
     return min(owners or [other for other in others if other < me], default=None)
@@ -38,13 +46,17 @@ def preferred_other_owner(me: GpuContender, others: Sequence[GpuContender]) -> G
 
 @attrs.define
 class ClaimProcesses:
-    """The `pids` that began to compute on one GPU while it was claimed, and that are still there."""
+    """Tracks the processes on one GPU that started while the GPU was claimed, and so are attributed to a claim.
+
+    `pids` contains those of the processes that are still computing on the GPU.
+    """
 
     pids: AbstractSet[int] = frozenset[int]()
     _bystanders: AbstractSet[int] = frozenset[int]()
     _was_claimed: bool = False
 
-    def observe(self, computing: AbstractSet[int], *, is_claimed: bool) -> None:
-        # A process may first show in the measurement that follows the end of its claim.
-        self.pids = computing - self._bystanders if is_claimed or self._was_claimed else computing & self.pids
-        self._bystanders, self._was_claimed = computing - self.pids, is_claimed
+    def observe(self, computing_pids: AbstractSet[int], *, is_claimed: bool) -> None:
+        # Attribute new processes to a claim also in the first measurement after the claim has ended, because a process
+        # may not have shown up earlier.
+        self.pids = computing_pids - self._bystanders if is_claimed or self._was_claimed else computing_pids & self.pids
+        self._bystanders, self._was_claimed = computing_pids - self.pids, is_claimed

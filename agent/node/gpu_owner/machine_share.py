@@ -1,4 +1,8 @@
-"""The rest of what the agents of one machine share: its CPUs and memory, and the rules of its service. Pure."""
+"""Decides how the agents on one machine share its CPUs and memory, and which system agent an embedded agent obeys.
+
+An agent that is embedded in a program adopts the cordon, the drain and the reserved GPUs of the machine's system agent.
+This module does no I/O; `daemon/machine_sharing` applies its results.
+"""
 
 from __future__ import annotations
 
@@ -13,16 +17,18 @@ from ....placement.resources.demand import CPUS, MEMORY, MILLI_PER_UNIT, PoolAmo
 from ..sections import LabelSource
 from .neighbours import NeighbourAgent
 
-# The labels by which an operator states a node's capacity.
-_CAPACITY = frozenset(("cpu_count", "cpu_usable_milli", "ram_mb", "ram_limit_mb"))
+# The labels with which an operator can override a node's detected CPU and memory capacity.
+_CAPACITY_LABELS = frozenset(("cpu_count", "cpu_usable_milli", "ram_mb", "ram_limit_mb"))
+# The first release in which the agents on one machine coordinate their CPUs, memory and reserved GPUs.
 SHARING_SINCE = "0.6.0"
 
 
 class MachineShare(NamedTuple):
-    """What the neighbours mean for this agent's books.
+    """The corrections that this agent makes to its resource accounting because other agents run on the same machine.
 
-    `granted`: the CPUs and memory that they have granted out of this agent's. `foreign_mb`: the memory in use without
-    a claim, as those with claims know it. `named_only`: the numbers of the GPUs that the service reserves.
+    `granted` is the part of this agent's CPUs and memory that the other agents have granted to claims. `foreign_mb` is
+    the memory used by processes without a claim, as reported by the agents that have memory claims. `named_only` has
+    the indexes of the GPUs that the machine's system agent has reserved.
     """
 
     granted: PoolAmounts = ()
@@ -31,7 +37,7 @@ class MachineShare(NamedTuple):
 
 
 class MachineAgent(NamedTuple):
-    """An agent of this machine with its record, and the sources of its labels."""
+    """One of the agents on this machine, with its gossiped node data and the origin of its operator-set labels."""
 
     neighbour: NeighbourAgent
     node: NodeRecord
@@ -39,7 +45,10 @@ class MachineAgent(NamedTuple):
 
     @property
     def hostname(self) -> object:
-        """The detected host name; None for a simulated node. A container with a name of its own is another machine."""
+        """The host name that the agent detected, ignoring any override by an operator; None for a simulated node.
+
+        A container with its own host name counts as a separate machine.
+        """
         source = self.sources.get("hostname")
         return self.node.get("hostname") if source is None else source.detected
 
@@ -56,7 +65,11 @@ class MachineAgent(NamedTuple):
         return self.hostname is not None and self.hostname == other.hostname
 
     def reserves_gpu(self, key: str, me: MachineAgent) -> bool:
-        """Returns True if this service reserves a GPU. An older one tells only that it does not compete for it."""
+        """Returns True if this system agent has excluded the GPU `gpu_key` from claims with the setting `reserve.gpus`.
+
+        Agents before shoal 0.6.0 do not gossip which GPUs they reserve. For such an agent, the GPU counts as reserved
+        if the agent runs on the same host as `me`, has some reserved GPU, and does not compete to own this GPU.
+        """
         if not is_older(self.node.version, SHARING_SINCE):
             return key in self.neighbour.ownership.reserved
         gpus = (self.node.usage and self.node.usage.gpus) or ()
@@ -65,27 +78,31 @@ class MachineAgent(NamedTuple):
 
 
 def agents_sharing_capacity(me: MachineAgent, others: Sequence[MachineAgent]) -> list[MachineAgent]:
-    """Returns the living agents whose grants this one subtracts. Several services are the operator's choice."""
+    """Returns the other running agents on this host whose grants reduce the CPUs and memory that `me` can grant.
+
+    Two system agents never share capacity, because running several on one host is the operator's choice. Nor do two
+    agents if an operator has set the capacity of either with labels.
+    """
     return [
         other
         for other in others
         if other.is_on_same_host(me)
         and (me.is_embedded or other.is_embedded)
-        and _CAPACITY.isdisjoint((*me.sources, *other.sources))
+        and _CAPACITY_LABELS.isdisjoint((*me.sources, *other.sources))
         and other.neighbour.is_living
         and other.neighbour.ended_at is None
-        and other.node.addr != me.node.addr  # an earlier run
+        and other.node.addr != me.node.addr  # An agent with the same address is an earlier run of this agent.
     ]
 
 
-def sum_neighbour_grants(me: MachineAgent, sharers: Sequence[MachineAgent]) -> MachineShare:
-    """Adds up the grants of the `agents_sharing_capacity`.
+def sum_neighbour_grants(me: MachineAgent, neighbours: Sequence[MachineAgent]) -> MachineShare:
+    """Returns how much of this agent's CPUs and memory the other agents on the machine have granted to claims.
 
-    An agent under a limit, as in a container, has only a part of the machine. Grants from outside of that limit fill
-    the rest of the machine first.
+    An agent under a cgroup limit, as in a container, has only part of the machine. Grants by agents outside that limit
+    count against this agent only once they exceed the remainder of the machine.
     """
     inside, outside, foreign = Counter[str](), Counter[str](), list[int]()
-    for other in sharers:
+    for other in neighbours:
         if (usage := other.node.usage) is not None:
             is_inside = other.capacity == me.capacity and other.neighbour.ownership.cgroups in (
                 "",
@@ -94,26 +111,35 @@ def sum_neighbour_grants(me: MachineAgent, sharers: Sequence[MachineAgent]) -> M
             (inside if is_inside else outside).update(claimed := dict(usage.claimed))
             if is_inside and claimed.get(MEMORY):
                 foreign.append(usage.foreign_mb)
-    whole = {CPUS: MILLI_PER_UNIT * _int_label(me.node, "cpu_count"), MEMORY: _int_label(me.node, "ram_mb")}
+    whole = {
+        CPUS: MILLI_PER_UNIT * _int_label_or_zero(me.node, "cpu_count"),
+        MEMORY: _int_label_or_zero(me.node, "ram_mb"),
+    }
     rest = {pool: max(0, whole[pool] - size) for pool, size in me.capacity.items()}
     granted = {pool: min(size, inside[pool] + max(0, outside[pool] - rest[pool])) for pool, size in me.capacity.items()}
     return MachineShare(amounts_of(granted), min(foreign, default=None))
 
 
-def _int_label(node: NodeRecord, label: str) -> int:
+def _int_label_or_zero(node: NodeRecord, label: str) -> int:
     return value if type(value := node.get(label)) is int else 0
 
 
 def governing_system_agents(me: MachineAgent, others: Sequence[MachineAgent]) -> list[MachineAgent]:
-    """Returns the services whose rules hold for a program. One that is stopped counts, unless another has come."""
-    services = [other for other in others if me.is_embedded and not other.is_embedded]
-    running = [other.hostname for other in services if other.neighbour.is_living]
-    return [other for other in services if other.neighbour.is_living or other.hostname not in running]
+    """Returns the system agents on this machine whose restrictions apply to `me`, if `me` is embedded in a program.
+
+    A stopped system agent is included unless another system agent is running with the same host name.
+    """
+    system_agents = [other for other in others if me.is_embedded and not other.is_embedded]
+    running_hostnames = [other.hostname for other in system_agents if other.neighbour.is_living]
+    return [other for other in system_agents if other.neighbour.is_living or other.hostname not in running_hostnames]
 
 
-def followed_system_agent(me: MachineAgent, services: Sequence[MachineAgent]) -> NodeRecord | None:
-    """Returns the service whose cordon and drain this program follows. Several that run are a cluster on one host."""
-    nodes = [service.node for service in services if service.is_on_same_host(me)]
+def followed_system_agent(me: MachineAgent, system_agents: Sequence[MachineAgent]) -> NodeRecord | None:
+    """Returns the system agent on this host whose cordon and drain the embedded agent `me` adopts, or None.
+
+    Returns None if several system agents are running, because they then form a cluster on one host.
+    """
+    nodes = [agent.node for agent in system_agents if agent.is_on_same_host(me)]
     if sum(node.state.is_living for node in nodes) > 1:
         return None
     return max(nodes, key=lambda node: node.generation, default=None)

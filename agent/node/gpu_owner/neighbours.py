@@ -1,4 +1,7 @@
-"""The other agents of this cluster on this machine, and what remains of their ownership after their end. Pure."""
+"""Tracks another agent of this cluster on this machine: whether it still runs, and which GPUs it may still be using.
+
+An agent that has exited can keep a GPU blocked, because its claims may outlive it. This module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,11 @@ from .section import GpuOwnershipStatus, OwnershipPayload
 
 @attrs.define
 class NeighbourAgent:
-    """Another agent on this machine. `is_living` and `is_listed` are gossip's word; `ended_at` is our verdict."""
+    """What this agent knows about another agent on the same machine.
+
+    `is_listed` says that gossip still lists the other agent as a member, and `is_living` that it is alive or suspect.
+    `ended_at` is the time at which this agent concluded that the other agent had exited, or None.
+    """
 
     node_id: str
     generation: int
@@ -21,17 +28,25 @@ class NeighbourAgent:
     is_listed: bool = True
     ended_at: float | None = None
     vacated: set[str] = attrs.field(factory=set[str])
-    """The keys of the GPUs on which its work was over after its end. Later processes on them are not its own."""
+    """The hashed ids of the GPUs on which no work of this exited agent is left.
+
+    Processes that appear on these GPUs later are not attributed to the exited agent.
+    """
 
     def update_liveness(self, namespace: str, present_node_ids: Container[str], now: float) -> None:
-        """Decides if the agent has ended. `present_node_ids`: the nodes that have a beacon in this `namespace`."""
+        """Decides whether the other agent has exited, and sets or clears `ended_at` accordingly.
+
+        `namespace` is the local agent's network namespace. `present_node_ids` are the nodes that show that they are
+        running by keeping an abstract Unix socket bound in that namespace.
+        """
         if not self.ownership.is_embedded:
-            runs = self.is_listed  # a service comes back, with its claims
+            # Treat a system agent as running until gossip forgets it, because it keeps its claims across a restart.
+            is_running = self.is_listed
         elif namespace and namespace == self.ownership.namespace:
-            runs = self.node_id in present_node_ids
+            is_running = self.node_id in present_node_ids
         else:
-            runs = self.is_living
-        if runs:
+            is_running = self.is_living
+        if is_running:
             self.ended_at, self.vacated = None, set()
         elif self.ended_at is None:
             self.ended_at = now
@@ -40,7 +55,10 @@ class NeighbourAgent:
         return next((gpu for gpu in self.ownership.gpus if gpu.key == key and key not in self.vacated), None)
 
     def has_claims(self, gpu: GpuOwnershipStatus, now: float) -> bool:
-        """Returns True while somebody may rely on a claim of this GPU. A holder does until its lease ends."""
+        """Returns True if a claim that this agent granted on the GPU may still be in use.
+
+        After the agent has exited, a client may go on using its claim until the lease expires.
+        """
         return gpu.is_in_use and (self.ended_at is None or now <= self.ended_at + gpu.lease_s)
 
     def as_contender(self, gpu: GpuOwnershipStatus) -> GpuContender:

@@ -1,4 +1,4 @@
-"""The machine as this node's claims see it: without the GPUs that another agent owns."""
+"""The hardware on which this node may grant claims: the whole machine, minus the GPUs that another agent owns."""
 
 from __future__ import annotations
 
@@ -10,16 +10,17 @@ from ..record.record_manager import NodeRecordManager
 
 
 class OfferedMachine:
-    """Implements `MeasurementSource`.
+    """Gives the claim manager this machine's hardware and measurements, without the GPUs that other agents own.
 
-    `other_owners`: the node id of the owner of each GPU that is left out, by its identity.
+    `other_owners` maps the identity of each hidden GPU to the node id of the agent that owns it. This class implements
+    the protocol `MeasurementSource`.
     """
 
     def __init__(self, record_manager: NodeRecordManager) -> None:
         self._whole = record_manager
         self.other_owners: Mapping[str, str] = {}
         self.shared_with_other_clusters: Callable[[], Sequence[str]] = tuple
-        """Returns the identities of the GPUs that an agent outside this cluster has detected too."""
+        """A callback that returns the identities of the GPUs that an agent of another cluster has also detected."""
 
     @property
     def record(self) -> NodeCapabilities:

@@ -1,10 +1,12 @@
-"""Beacons show the agents on this machine and their GPUs, before gossip does, and across clusters. Linux only.
+"""Lets the agents on one Linux machine discover each other and their GPUs, sooner than gossip and across clusters.
 
-A beacon is the name of a Unix socket in the abstract namespace (unix(7)), on which nobody listens. It needs no folder
-that all users may write, and it ends with its process. So it also tells an agent that hangs from one that has ended.
+A *presence socket* is a Unix socket in the abstract namespace (unix(7)) that is bound, but never listened on. Its name
+carries the information. Such a socket needs no world-writable directory, and disappears when its process exits. So it
+also distinguishes an agent that hangs from an agent that has exited.
 
-Any local user can bind any name. That is why beacons are no locks: one of an unknown node only delays an agent's first
-grant. Agents in different network namespaces do not see each other's beacons, and rely on gossip alone.
+Any local user can bind any name, so presence sockets are not used as locks. A socket that names an unknown node only
+delays an agent's first grant. Agents in different network namespaces cannot see each other's presence sockets, and rely
+on gossip alone.
 """
 
 from __future__ import annotations
@@ -18,13 +20,14 @@ from typing import NamedTuple
 
 from ... import forks
 
-_NAME = re.compile(rb" @shoal-gpu/(\w+)/(\w+)/(\w+)/([01])([01])$", re.MULTILINE)
+_SOCKET_NAME_PATTERN = re.compile(rb" @shoal-gpu/(\w+)/(\w+)/(\w+)/([01])([01])$", re.MULTILINE)
 
 
 class Presence(NamedTuple):
-    """One GPU of one agent, or its host. `gpu` and `cluster` are keys.
+    """The facts that an agent announces to other local agents in the name of one abstract Unix socket.
 
-    `has_peer_addresses`: it knows addresses of other nodes.
+    `gpu` is a hash that identifies one of the agent's GPUs, or else its host. `cluster` is a hash that identifies its
+    cluster. `has_peer_addresses` is True if the agent knows addresses of other nodes.
     """
 
     gpu: str
@@ -39,39 +42,46 @@ class Presence(NamedTuple):
 
 
 class PresenceSockets:
-    """The beacons of this agent. `namespace`: where others find them; empty if they could not all be bound."""
+    """The abstract Unix sockets whose names announce this agent and its GPUs to other agents on the machine.
+
+    `namespace` is the network namespace in which the sockets are visible, or "" if any of them could not be bound.
+    """
 
     def __init__(self) -> None:
         self._bound: dict[Presence, socket.socket] = {}
         self.namespace: str = ""
 
     def bind_exactly(self, wanted: AbstractSet[Presence]) -> bool:
-        """Makes these the beacons of this agent. Returns True if that is a change."""
+        """Binds a socket for each item of `wanted`, and closes all other sockets. Returns True if the set has changed."""
         if wanted == self._bound.keys():
             return False
-        for beacon in self._bound.keys() - wanted:
-            self._bound.pop(beacon).close()
+        for presence in self._bound.keys() - wanted:
+            self._bound.pop(presence).close()
         self.namespace = ""
         with contextlib.suppress(OSError):
             namespace = str(Path("/proc/self/ns/net").readlink())
-            for beacon in wanted - self._bound.keys():
-                self._bound[beacon] = forks.close_socket_in_children(socket.socket(socket.AF_UNIX))
-                self._bound[beacon].bind(beacon.address)
+            for presence in wanted - self._bound.keys():
+                self._bound[presence] = forks.close_socket_in_children(socket.socket(socket.AF_UNIX))
+                self._bound[presence].bind(presence.address)
             self.namespace = namespace
         return True
 
     def list_other_agents(self) -> list[Presence] | None:
-        """Returns the beacons of other agents; None if the system does not list them."""
+        """Returns what the other agents on this machine announce in the names of their sockets, read from
+        /proc/net/unix.
+
+        Returns None if that file is unreadable, or is unreliable because it lists none of this agent's own sockets.
+        """
         try:
-            names = _NAME.findall(Path("/proc/net/unix").read_bytes())
+            names = _SOCKET_NAME_PATTERN.findall(Path("/proc/net/unix").read_bytes())
         except OSError:
             return None
-        found = [
-            Presence(gpu.decode(), node_id.decode(), cluster.decode(), is_embedded == b"1", joins == b"1")
-            for gpu, node_id, cluster, is_embedded, joins in names
+        listed = [
+            Presence(gpu.decode(), node_id.decode(), cluster.decode(), is_embedded == b"1", has_peers == b"1")
+            for gpu, node_id, cluster, is_embedded, has_peers in names
         ]
-        others = [beacon for beacon in found if beacon not in self._bound]
-        return others if len(others) < len(found) else None
+        others = [presence for presence in listed if presence not in self._bound]
+        return others if len(others) < len(listed) else None
 
     def close(self) -> None:
         self.bind_exactly(frozenset())

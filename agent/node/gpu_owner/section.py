@@ -1,4 +1,8 @@
-"""The section in which an agent tells the others on its machine what it is, and which GPUs it has and owns."""
+"""Encodes and decodes the gossiped data in which an agent says which GPUs it has detected and which it owns.
+
+The data is mainly for the other agents on the same machine, and also says whether the agent is embedded in a program. A
+*key* is a short hash of a name, such as a GPU's identity, that agents only need to compare.
+"""
 
 from __future__ import annotations
 
@@ -9,21 +13,23 @@ from ....capabilities.values.checks import Check, flag, integer, list_of, row_of
 from ....placement.resources.usage import MAX_GPUS
 from ..sections import PayloadError, decode_msgpack, encode_msgpack
 
-# Limit in seconds for which the leases of an agent that has ended keep its GPU from the next owner.
+# The maximum number of seconds for which the leases granted by an exited agent keep other agents from taking its GPU.
 MAX_LEASE_SECONDS = 3600
 _KEY_BYTES = 6
 _PATH_BYTES = 4096
 
 
 def short_digest(name: str) -> str:
-    """Returns a short digest of a GPU's identity, or of another name that agents only compare."""
+    """Returns a short hash of a name, such as a GPU's UUID, that agents only need to compare for equality."""
     return hashlib.blake2b(name.encode(errors="surrogateescape"), digest_size=_KEY_BYTES).hexdigest()
 
 
 class GpuOwnershipStatus(NamedTuple):
-    """One detected GPU. Only embedded agents tell the last two fields.
+    """What an agent gossips about one GPU that it has detected. `key` is a hash of the GPU's identity.
 
-    `is_in_use`: it has claims, or processes of earlier ones. `lease_s`: for how long a claim can outlive the agent.
+    `is_in_use` is True if the GPU has claims, or still runs processes of earlier claims. `lease_s` is the number of
+    seconds by which a claim on the GPU can outlive the agent. Only agents that are embedded in a program fill in these
+    two fields.
     """
 
     key: str
@@ -33,33 +39,33 @@ class GpuOwnershipStatus(NamedTuple):
 
 
 class OwnershipPayload(NamedTuple):
-    """The decoded section."""
+    """The data that an agent gossips so that the agents on one machine can agree on who owns each GPU."""
 
     owners: tuple[str, ...] = ()
-    """The ids of the nodes to which this one leaves GPUs."""
+    """The node ids of the other agents that own GPUs which this agent has also detected."""
     machine: str = ""
-    """The key of the kernel's boot id, which most containers share with their host."""
+    """A hash of the kernel's boot id. It identifies the machine, because most containers share it with their host."""
     gpus: tuple[GpuOwnershipStatus, ...] = ()
     is_embedded: bool = False
     namespace: str = ""
-    """The network namespace of the agent's beacons; empty if it has none."""
+    """The network namespace of the abstract Unix sockets that show that the agent is running; "" if it has none."""
     socket: str = ""
-    """The agent's local socket, with which the processes of its jobs are marked."""
+    """The path of the agent's local socket. The processes of the agent's jobs are tagged with this path."""
     sole_user: str = ""
-    """The only user whose jobs should come to this embedded agent; empty for all."""
+    """The only user whose jobs should be placed on this embedded agent; "" if the jobs of all users may be."""
     follows: str = ""
-    """The id of the service whose cordon and drain this embedded agent follows."""
+    """The node id of the system agent whose cordon and drain this embedded agent adopts."""
     reserved: tuple[str, ...] = ()
-    """The keys of the GPUs in the agent's `reserve.gpus`."""
+    """The hashed identities of the GPUs that are listed in the agent's setting `reserve.gpus`."""
     cgroups: str = ""
-    """The key of the agent's cgroup namespace, which tells two containers of one size apart."""
+    """A hash of the agent's cgroup namespace, which distinguishes two containers that have the same limits."""
 
     def encode(self) -> bytes:
         return encode_msgpack(list(self))
 
     @classmethod
     def decode(cls, data: bytes) -> OwnershipPayload:
-        """Decodes the section. One that is malformed names no machine."""
+        """Decodes the gossiped bytes. Malformed data gives an empty payload, which matches no machine."""
         try:
             return cls(**decode_msgpack(_SECTION, data, "ownership"))
         except PayloadError:
@@ -67,29 +73,37 @@ class OwnershipPayload(NamedTuple):
 
 
 def decode_record_fields(data: bytes) -> dict[str, Any]:
-    """Returns the fields of a `NodeRecord`, which is all that other machines need; none if the section is malformed."""
+    """Extracts the fields for a `NodeRecord` from a node's gossiped GPU ownership data; returns {} if it is malformed.
+
+    The list of GPUs is skipped, because agents on other machines do not need it.
+    """
     try:
-        told = OwnershipPayload(**decode_msgpack(_WITHOUT_GPUS, data, "ownership"))
+        payload = OwnershipPayload(**decode_msgpack(_WITHOUT_GPUS, data, "ownership"))
     except PayloadError:
         return {}
-    job_user = "" if told.is_embedded and not told.socket else told.sole_user or None
-    return {"gpu_owners": told.owners, "is_embedded": told.is_embedded, "job_user": job_user, "follows": told.follows}
+    job_user = "" if payload.is_embedded and not payload.socket else payload.sole_user or None
+    return {
+        "gpu_owners": payload.owners,
+        "is_embedded": payload.is_embedded,
+        "job_user": job_user,
+        "follows": payload.follows,
+    }
 
 
-_WORD = text(64, empty=True)
-_WORDS = list_of(_WORD, max_items=MAX_GPUS)
-_GPU = row_of({"key": _WORD, "is_owned": flag, "is_in_use": flag, "lease_s": integer(0, MAX_LEASE_SECONDS)})
+_SHORT_TEXT = text(64, empty=True)
+_WORDS = list_of(_SHORT_TEXT, max_items=MAX_GPUS)
+_GPU = row_of({"key": _SHORT_TEXT, "is_owned": flag, "is_in_use": flag, "lease_s": integer(0, MAX_LEASE_SECONDS)})
 _FIELDS = {
     "owners": _WORDS,
-    "machine": _WORD,
+    "machine": _SHORT_TEXT,
     "gpus": list_of(Check(lambda value, path: GpuOwnershipStatus(**_GPU(value, path))), max_items=MAX_GPUS),
     "is_embedded": flag,
-    "namespace": _WORD,
+    "namespace": _SHORT_TEXT,
     "socket": text(_PATH_BYTES, empty=True),
     "sole_user": text(_PATH_BYTES, empty=True).where(str.isprintable, "printable text"),
-    "follows": _WORD,
+    "follows": _SHORT_TEXT,
     "reserved": _WORDS,
-    "cgroups": _WORD,
+    "cgroups": _SHORT_TEXT,
 }
 _SECTION = row_of(_FIELDS, required=list(_FIELDS).index("sole_user"))
 _WITHOUT_GPUS = row_of({**_FIELDS, "gpus": Check(lambda _value, _path: ())}, required=1)
