@@ -35,22 +35,26 @@ _SERVER = row_of(
 def encode_server_rows(
     servers: Iterable[EngineServer], bytes_left: int, encoded_size: Callable[[object], int]
 ) -> list[list[Any]]:
-    """Converts inference servers and their models to lists for gossip, leaving out what exceeds the byte budget.
+    """Converts inference servers and their models to lists for gossip, leaving out what exceeds `bytes_left`.
 
-    Loaded models take priority over models that are only on disk, because a server that routes between models may list
-    many of the latter.
+    Loaded models take priority over models that are only on disk, of which a routing server may list many.
     """
+    # Add the servers first, each with an empty list of models.
     rows: dict[EngineServer, list[Any]] = {}
     for server in servers:
         row: list[Any] = [server.engine, server.url, []]
         # Allow 2 more bytes, because the msgpack header of the list of models grows when the list gets long.
-        if (bytes_left := bytes_left - encoded_size(row) - 2) >= 0:
+        bytes_left -= encoded_size(row) + 2
+        if bytes_left >= 0:
             rows[server] = row
-    models = ((model, row) for server, row in rows.items() for model in server.models)
-    for model, row in sorted(models, key=lambda pair: not pair[0].loaded):
+
+    # Spend the remaining bytes on models, starting with the loaded models of all servers.
+    models = ((model, row[2]) for server, row in rows.items() for model in server.models)
+    for model, models_of_server in sorted(models, key=lambda pair: not pair[0].loaded):
         fields = [getattr(model, name) for name in _MODEL_FIELDS]
-        if (bytes_left := bytes_left - encoded_size(fields)) >= 0:
-            row[2].append(fields)
+        bytes_left -= encoded_size(fields)
+        if bytes_left >= 0:
+            models_of_server.append(fields)
     return list(rows.values())
 
 

@@ -34,33 +34,45 @@ async def watch_engines(
 ) -> None:
     """Periodically checks this machine's inference engines, such as Ollama, and publishes their state when it changes.
 
-    Nothing is published until an engine has been found. Each warning is logged only once, and not at all if
-    `logged_warnings` shows that hardware detection has logged it. `get_settings` is called for each check, because the
-    settings can be reloaded.
+    Nothing is published until an engine has been found. `logged_warnings` returns the warnings that hardware detection
+    has already logged. `get_settings` is called for each check, because the settings can be reloaded.
     """
     published = Engines()
     warned: set[str] = set()
-    facts: survey.EngineFacts | None = None
+    sample: survey.EngineFacts | None = None
     while True:
-        facts = await trio.to_thread.run_sync(_detect_inference_engines, get_settings(), facts, abandon_on_cancel=True)
-        logged_by_detection = set(map(str, logged_warnings()))
-        for warning in facts.warnings:
-            if (message := str(warning)) not in warned | logged_by_detection and len(warned) < survey.MAX_WARNINGS:
-                warned.add(message)
-                if isinstance(warning, survey.IgnoredEngine):
-                    log.info("engines.ignored", what=message)
-                else:
-                    log.warning("engines.warning", what=message)
-        current = engines_from_sample(facts, round(clock.wall_step))
+        # Query the engines in a thread, because they may respond slowly.
+        sample = await trio.to_thread.run_sync(
+            _detect_inference_engines, get_settings(), sample, abandon_on_cancel=True
+        )
+        _log_new_warnings(sample, warned, logged_by_detection=set(map(str, logged_warnings())))
+
+        current = engines_from_sample(sample, round(clock.wall_step))
         has_any_engine = current.ollama_running or current.llama_server_running or current.models or current.servers
-        if current != published and (has_any_engine or published != Engines()):
+        has_published_before = published != Engines()
+        if current != published and (has_any_engine or has_published_before):
             published = current
             publish(EnginesPayload(current).encode())
         await trio.sleep(CHECK_SECONDS)
 
 
-def _detect_inference_engines(config: DetectConfig, before: survey.EngineFacts | None) -> survey.EngineFacts:
-    return survey.sample_engines(facades=probe_facades(config), before=before)
+def _log_new_warnings(sample: survey.EngineFacts, warned: set[str], logged_by_detection: set[str]) -> None:
+    """Logs each warning of the sample that is not yet in the log, and adds its text to `warned`.
+
+    Stops logging once `warned` has `MAX_WARNINGS` texts.
+    """
+    for warning in sample.warnings:
+        message = str(warning)
+        if message not in warned | logged_by_detection and len(warned) < survey.MAX_WARNINGS:
+            warned.add(message)
+            if isinstance(warning, survey.IgnoredEngine):
+                log.info("engines.ignored", what=message)
+            else:
+                log.warning("engines.warning", what=message)
+
+
+def _detect_inference_engines(config: DetectConfig, previous_sample: survey.EngineFacts | None) -> survey.EngineFacts:
+    return survey.sample_engines(facades=probe_facades(config), before=previous_sample)
 
 
 def engines_from_sample(sample: survey.EngineFacts, wall_step: int = 0) -> Engines:
@@ -69,16 +81,18 @@ def engines_from_sample(sample: survey.EngineFacts, wall_step: int = 0) -> Engin
     Engines report in wall time when a loaded model will be unloaded, but gossip uses the agent's own clock. `wall_step`
     is the number of seconds by which the wall clock is ahead of the agent's clock.
     """
-    ollama, llama_server = sample.facts.get("ollama_running"), sample.facts.get("llama_server_running")
-    port = sample.facts.get("llama_server_port")
+    ollama_running = sample.facts.get("ollama_running")
+    llama_server_running = sample.facts.get("llama_server_running")
+    llama_server_port = sample.facts.get("llama_server_port")
+    loaded_models = tuple(
+        model if model.expires_at is None else attrs.evolve(model, expires_at=model.expires_at - wall_step)
+        for model in sample.models
+    )
     return Engines(
-        ollama_running=ollama if type(ollama) is bool else None,
-        llama_server_running=llama_server if type(llama_server) is bool else None,
-        llama_server_port=port if type(port) is int else None,
-        models=tuple(
-            model if model.expires_at is None else attrs.evolve(model, expires_at=model.expires_at - wall_step)
-            for model in sample.models
-        ),
+        ollama_running=ollama_running if type(ollama_running) is bool else None,
+        llama_server_running=llama_server_running if type(llama_server_running) is bool else None,
+        llama_server_port=llama_server_port if type(llama_server_port) is int else None,
+        models=loaded_models,
         stored=sample.store.models,
         servers=sample.servers,
     )

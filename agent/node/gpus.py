@@ -30,7 +30,7 @@ def _default_visible_devices_value(device: GpuDevice) -> str:
 
 @attrs.frozen
 class GpuDevice:
-    """One GPU, or one partition of a GPU (such as a MIG slice). `group` describes its hardware, and has a count of 1."""
+    """One GPU, or one partition of a GPU (such as a MIG slice). `group` describes its hardware, with a count of 1."""
 
     index: int
     """The GPU's index, which is the driver's if that is unique on the node. It is stable while the agent runs."""

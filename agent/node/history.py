@@ -65,6 +65,10 @@ class Histories:
         others: Callable[[], Mapping[str, History]],
         clock: Clock | None = None,
     ) -> None:
+        """Loads this node's history of runs and failures from the state directory, if there is one.
+
+        `publish` gossips this node's encoded history. `others` returns the histories of the other nodes.
+        """
         self.clock: Clock = clock or Clock()
         self._state = state
         self._publish = publish
@@ -74,6 +78,7 @@ class Histories:
         """A lock held from reading the history until it is on disk, so that an old copy cannot overwrite a new one."""
         self._own = _load_history(state, self.clock)
         self._pending: list[Observation] = []
+        """The runs that have been recorded, but not yet added to this node's history."""
         self._merged: _MergedHistory | None = None
         self._has_unpublished_changes = trio.Event()
         self._published: bytes | None = None
@@ -118,9 +123,7 @@ class Histories:
         return self.failures.get(scope)
 
     def lift(self, scope: FailureScope, uid: int | None = None) -> None:
-        """Cancels the failures recorded for exactly this node and kind of work, including those that other nodes
-        recorded.
-        """
+        """Cancels the failures recorded for exactly this node and kind of work, whichever node recorded them."""
         record = self.failures.get(scope)
         if record is not None:
             lifted = record.lifted(uid)
@@ -132,7 +135,7 @@ class Histories:
         return self._get_merged_history(None).failures
 
     def announce(self) -> None:
-        """Gossips this node's history if it has changed. An empty history is gossiped only to replace an earlier one."""
+        """Gossips this node's history if it has changed. An empty history is sent only to replace an earlier one."""
         own = self.own
         payload = HistoryPayload(own).encode()
         if payload != self._published and (self._published is not None or own.observations or own.failures):
@@ -201,19 +204,23 @@ class Histories:
         The cache is valid while the other nodes' histories are unchanged. If `now` is given, an outdated cache is also
         accepted for up to `JOIN_SECONDS`.
         """
-        others = self._others()
+        other_histories = self._others()
         with self._lock:
-            own, cached = self._merge_pending_runs(), self._merged
-        if cached is not None and (cached.others is others or (now is not None and now - cached.at < JOIN_SECONDS)):
-            return cached.state
-        merged = _MergedHistory(
-            others, _merge_histories([*others.values(), own]), float("-inf") if now is None else now
-        )
+            own_history = self._merge_pending_runs()
+            cached = self._merged
+        if cached is not None:
+            is_up_to_date = cached.others is other_histories
+            if is_up_to_date or (now is not None and now - cached.at < JOIN_SECONDS):
+                return cached.state
+
+        state = _merge_histories([*other_histories.values(), own_history])
+        merged_at = float("-inf") if now is None else now
+        merged = _MergedHistory(other_histories, state, merged_at)
         with self._lock:
             # Cache the result only if no run or failure was recorded on this node during the merge.
-            if self._merge_pending_runs() is own:
+            if self._merge_pending_runs() is own_history:
                 self._merged = merged
-        return merged.state
+        return state
 
     def _clear_failures_after_success(self, scope: FailureScope, unix: float) -> None:
         own = self._own.failures.get(scope)
@@ -232,7 +239,7 @@ def _merge_histories(histories: Iterable[History]) -> ClusterState:
 
 
 def _load_history(state: StateDirectory | None, clock: Clock) -> History:
-    """Loads this node's history from disk. Corrects impossible timestamps, because the wall clock may have been wrong."""
+    """Loads this node's history from disk. Corrects impossible timestamps, which a wrong wall clock can cause."""
 
     def decode(value: Any) -> History:
         now, history = clock.unix(), history_from_plain(value)

@@ -59,27 +59,27 @@ def next_run_identity(state: StateDirectory | None, unix_ms: int) -> Identity:
 
     A new node id is created if the identity file is missing or damaged, if it was copied from another machine, or if
     the generation has reached its maximum.
-
-    If saving fails temporarily, it is retried later. The generation is at least `unix_ms`, so the next run gets a
-    higher generation even if this one is never saved, unless the wall clock goes back.
     """
     stored = load_checked(state, IDENTITY_FILE, _parse_stored_identity)
     machine = machine_id()
+
+    # Discard an identity that was copied from another machine.
     if state is not None and stored is not None and machine and stored.machine not in ("", machine):
         state.warnings.append(("state.copied", {"from_machine": stored.machine, "old_node": stored.node_id.hex()}))
         stored = None
     if stored is None or stored.generation >= GENERATION_CAP:
         stored = StoredIdentity(node_id=secrets.token_bytes(16), generation=0, machine=machine)
-    identity = Identity(
-        node_id=stored.node_id,
-        generation=max(stored.generation + 1, min(unix_ms, GENERATION_CAP)),
-        boot_id=secrets.token_bytes(8),
-    )
+
+    # Make the generation at least the current time. The next run then gets a higher generation even if this one is
+    # never saved, unless the wall clock goes back.
+    generation = max(stored.generation + 1, min(unix_ms, GENERATION_CAP))
+    identity = Identity(node_id=stored.node_id, generation=generation, boot_id=secrets.token_bytes(8))
     try:
         save_identity(state, identity)
     except StateUnusable as error:
         if state is None or not error.is_temporary:
             raise
+        # Only warn about a temporary error, because the write is retried later.
         state.warnings.append(("state.not_stored", {"error": error.message}))
     return identity
 

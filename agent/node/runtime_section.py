@@ -87,7 +87,9 @@ class RuntimesPayload:
     avoiding: tuple[Runtime, ...] = ()
 
     def encode(self) -> bytes:
-        arrays = [self.runtimes, self.starting, self.supervisors, *([self.avoiding] if self.avoiding else [])]
+        arrays = [self.runtimes, self.starting, self.supervisors]
+        if self.avoiding:
+            arrays.append(self.avoiding)
         return encode_msgpack([list(map(encode_runtime_row, rows)) for rows in arrays])
 
     @classmethod

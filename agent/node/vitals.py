@@ -36,7 +36,10 @@ async def sample_periodically(sample: Callable[[], None], next_wakeup_time: Call
 
 
 def to_gossip_vitals(samples: Mapping[str, CapValue], reserved_mb: int) -> Vitals:
-    """Converts this node's measurements, such as load and free memory, to their gossiped form. Missing ones are None."""
+    """Converts this node's measurements, such as load and free memory, to their gossiped form.
+
+    A missing measurement becomes None.
+    """
     pressure = pressure_level(_int_sample_or_none(samples, "psi_memory_some_avg10_centi")) or samples.get("pressure")
     fields: dict[str, Any] = {**samples, "pressure": pressure, "reserved_mb": reserved_mb}
     numbers = {name: _int_sample_or_none(fields, name) for name in _NUMERIC_FIELDS}

@@ -29,18 +29,26 @@ class GpuContender(NamedTuple):
 
 
 def preferred_other_owner(me: GpuContender, others: Sequence[GpuContender]) -> GpuContender | None:
-    """Returns the other agent on this machine that should own the GPU, or None if this agent (`me`) should own it."""
+    """Returns the other agent on this machine that should own the GPU, or None if this agent (`me`) should own it.
+
+    An agent is either a system agent or embedded in a program. Contenders sort by priority: the smallest wins.
+    """
+    # Never give up a GPU that this agent is using.
     if me.is_in_use:
         return None
     owners = [other for other in others if other.owns]
-    # A system agent yields only to an embedded agent that owns the GPU. If several system agents share a GPU, the
-    # operator has chosen so.
+
+    # A system agent yields only to an embedded owner. If several system agents share a GPU, the operator has chosen so.
     if not me.is_embedded:
         return min((other for other in owners if other.is_embedded), default=None)
-    # This agent may not be the GPU's only owner, because two clusters may have merged.
+
+    # An embedded owner yields to a second owner that is using the GPU or has priority, or else to a system agent. A GPU
+    # can have two owners after two clusters have merged.
     if me.owns:
-        owners = [other for other in owners if other.is_in_use or other < me]
-        return min(owners or [other for other in others if not other.is_embedded], default=None)
+        stronger_owners = [other for other in owners if other.is_in_use or other < me]
+        return min(stronger_owners or [other for other in others if not other.is_embedded], default=None)
+
+    # Any other embedded agent yields to a current owner, or else to an agent with higher priority.
     return min(owners or [other for other in others if other < me], default=None)
 
 
@@ -56,7 +64,12 @@ class ClaimProcesses:
     _was_claimed: bool = False
 
     def observe(self, computing_pids: AbstractSet[int], *, is_claimed: bool) -> None:
+        """Updates `pids`, given the processes that are now computing on the GPU and whether the GPU is claimed."""
         # Attribute new processes to a claim also in the first measurement after the claim has ended, because a process
         # may not have shown up earlier.
-        self.pids = computing_pids - self._bystanders if is_claimed or self._was_claimed else computing_pids & self.pids
-        self._bystanders, self._was_claimed = computing_pids - self.pids, is_claimed
+        if is_claimed or self._was_claimed:
+            self.pids = computing_pids - self._bystanders
+        else:
+            self.pids = computing_pids & self.pids
+        self._bystanders = computing_pids - self.pids
+        self._was_claimed = is_claimed

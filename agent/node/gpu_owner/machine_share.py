@@ -101,23 +101,38 @@ def sum_neighbour_grants(me: MachineAgent, neighbours: Sequence[MachineAgent]) -
     An agent under a cgroup limit, as in a container, has only part of the machine. Grants by agents outside that limit
     count against this agent only once they exceed the remainder of the machine.
     """
-    inside, outside, foreign = Counter[str](), Counter[str](), list[int]()
+    # Add up the grants of the agents inside and outside this agent's cgroup limit separately.
+    granted_inside = Counter[str]()
+    granted_outside = Counter[str]()
+    unclaimed_usage_reports_mb: list[int] = []
     for other in neighbours:
-        if (usage := other.node.usage) is not None:
-            is_inside = other.capacity == me.capacity and other.neighbour.ownership.cgroups in (
-                "",
-                me.neighbour.ownership.cgroups,
-            )
-            (inside if is_inside else outside).update(claimed := dict(usage.claimed))
-            if is_inside and claimed.get(MEMORY):
-                foreign.append(usage.foreign_mb)
-    whole = {
+        usage = other.node.usage
+        if usage is None:
+            continue
+        claimed = dict(usage.claimed)
+        if _is_under_same_cgroup_limit(me, other):
+            granted_inside.update(claimed)
+            if claimed.get(MEMORY):
+                unclaimed_usage_reports_mb.append(usage.foreign_mb)
+        else:
+            granted_outside.update(claimed)
+
+    # Count all grants inside the limit, and the outside grants that do not fit into the remainder of the machine.
+    machine_capacity = {
         CPUS: MILLI_PER_UNIT * _int_label_or_zero(me.node, "cpu_count"),
         MEMORY: _int_label_or_zero(me.node, "ram_mb"),
     }
-    rest = {pool: max(0, whole[pool] - size) for pool, size in me.capacity.items()}
-    granted = {pool: min(size, inside[pool] + max(0, outside[pool] - rest[pool])) for pool, size in me.capacity.items()}
-    return MachineShare(amounts_of(granted), min(foreign, default=None))
+    granted: dict[str, int] = {}
+    for resource, own_capacity in me.capacity.items():
+        remainder = max(0, machine_capacity[resource] - own_capacity)
+        overflow = max(0, granted_outside[resource] - remainder)
+        granted[resource] = min(own_capacity, granted_inside[resource] + overflow)
+    return MachineShare(amounts_of(granted), min(unclaimed_usage_reports_mb, default=None))
+
+
+def _is_under_same_cgroup_limit(me: MachineAgent, other: MachineAgent) -> bool:
+    """Returns True if both agents have the same capacity, and are not known to be in different cgroup namespaces."""
+    return other.capacity == me.capacity and other.neighbour.ownership.cgroups in ("", me.neighbour.ownership.cgroups)
 
 
 def _int_label_or_zero(node: NodeRecord, label: str) -> int:

@@ -52,7 +52,7 @@ class PresenceSockets:
         self.namespace: str = ""
 
     def bind_exactly(self, wanted: AbstractSet[Presence]) -> bool:
-        """Binds a socket for each item of `wanted`, and closes all other sockets. Returns True if the set has changed."""
+        """Binds a socket for each item of `wanted`, and closes all other sockets. Returns True if that is a change."""
         if wanted == self._bound.keys():
             return False
         for presence in self._bound.keys() - wanted:
@@ -67,10 +67,10 @@ class PresenceSockets:
         return True
 
     def list_other_agents(self) -> list[Presence] | None:
-        """Returns what the other agents on this machine announce in the names of their sockets, read from
-        /proc/net/unix.
+        """Returns what the other agents on this machine announce in the names of their Unix sockets.
 
-        Returns None if that file is unreadable, or is unreliable because it lists none of this agent's own sockets.
+        Returns None if /proc/net/unix is unreadable, or is unreliable because it lists none of this agent's own
+        sockets.
         """
         try:
             names = _SOCKET_NAME_PATTERN.findall(Path("/proc/net/unix").read_bytes())
