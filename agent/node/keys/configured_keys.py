@@ -1,4 +1,4 @@
-"""Reads the keys with which an agent starts, from the configured file."""
+"""Reads the gossip encryption keys from the configured key file when an agent starts."""
 
 from __future__ import annotations
 
@@ -10,7 +10,8 @@ from ....gossip.wire.keyring import KeyRing, parse_key
 from ...config.key_file import read_key_lines
 from ...errors import BadConfiguration
 
-if TYPE_CHECKING:  # `shoal config check` uses this module, and needs no event loop
+# Import only for type checking, because `shoal config check` uses this module and needs no event loop.
+if TYPE_CHECKING:
     from ..state.directory import StateDirectory
 
 KEYS_FILE = "keys"
@@ -32,7 +33,7 @@ def load_configured_ring(
             _check_no_stored_keys(state)
         return None
     try:
-        return _parse_ring(read_key_lines(path, environ), path)
+        return _parse_key_ring(read_key_lines(path, environ), path)
     except BadConfiguration as error:
         if not where:
             raise
@@ -43,25 +44,28 @@ def load_configured_ring(
 
 
 def _check_no_stored_keys(state: StateDirectory) -> None:
-    """Raises BadConfiguration if the state directory holds keys. Called when no key file is configured."""
-    stored = state.file_path(KEYS_FILE)
+    """Raises BadConfiguration if the state directory holds encryption keys.
+
+    Call this when no key file is configured, so that a missing setting does not silently turn encryption off.
+    """
+    keys_path = state.file_path(KEYS_FILE)
     try:
         if not state.has_file(KEYS_FILE):
             return
     except OSError as error:
-        raise BadConfiguration(f"the stored keys in {stored} cannot be read: {error.strerror}").because_of(
+        raise BadConfiguration(f"the stored keys in {keys_path} cannot be read: {error.strerror}").because_of(
             error
         ) from error
     raise BadConfiguration(
-        f"{stored} holds the keys of this agent, and gossip.key_file is not set",
-        hint=f"set gossip.key_file; or remove {stored} to gossip without encryption",
+        f"{keys_path} holds the keys of this agent, and gossip.key_file is not set",
+        hint=f"set gossip.key_file; or remove {keys_path} to gossip without encryption",
     )
 
 
-def _parse_ring(lines: list[tuple[int, str]], path: str) -> KeyRing:
-    """Parses the keys. Errors name the line, never its text."""
+def _parse_key_ring(numbered_lines: list[tuple[int, str]], path: str) -> KeyRing:
+    """Parses the numbered lines of a key file. Error messages give a line's number, but never its secret text."""
     keys: list[bytes] = []
-    for number, line in lines:
+    for number, line in numbered_lines:
         try:
             keys.append(parse_key(line))
         except KeyRefused as error:

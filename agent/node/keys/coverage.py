@@ -1,6 +1,6 @@
-"""Counts which members have which key, from their reports.
+"""Counts which members have installed each encryption key, from the key ids that the members gossip.
 
-`key_manager` returns the counts to `shoal keys` and the doctor.
+`KeyManager` returns the counts to the commands `shoal keys` and `shoal doctor`.
 """
 
 from __future__ import annotations
@@ -14,15 +14,19 @@ from ....gossip.wire.keyring import KeyRing
 EXPOSED_KEYS_HINT = (
     "other users may know the keys: run shoal keys gen --out new.key, then shoal keys rotate - < new.key"
 )
-"""Advice after other users could read the keys."""
+"""The advice to print when other local users were able to read the stored encryption keys."""
 
 
 @attrs.frozen(kw_only=True)
 class KeyCoverage:
-    """The spread of one key: how many living members have and use it, and which do not (node ids in hex).
+    """Says how many living members have and use one encryption key, and which members do not.
 
-    `gone_lacking`: dead or left members that did not have the key, and may come back. `removed`: the key was removed,
-    but members that still have it accept its frames during a grace period.
+    `have` counts the members that can decrypt with the key, and `using` counts the members that encrypt with it.
+    `lacking` and `not_using` list the other living members, by node id in hex.
+
+    `gone_lacking` lists the nodes that died or left without the key, and may come back.
+
+    `removed` is True if the key was removed. Members that still have a removed key accept it during a grace period.
     """
 
     id: str
@@ -37,7 +41,12 @@ class KeyCoverage:
 
 @attrs.frozen(kw_only=True)
 class RingCoverage:
-    """The keys in the cluster. `members`: number of living members; `gone`: dead or left members that may come back."""
+    """Lists the cluster's encryption keys, and says which members have each key.
+
+    `in_use` is the id of the key with which this node encrypts. `target` is the id of the new key of a running
+    rotation. `members` is the number of living members. `gone` lists the nodes that died or left, and may come back.
+    `stored` is True if this node has a state directory for its keys.
+    """
 
     in_use: str
     target: str
@@ -48,7 +57,7 @@ class RingCoverage:
 
 
 KeyIdsByNode = Mapping[bytes, tuple[str, ...]]
-"""Node id -> the keys in its report, first the one that encrypts."""
+"""Maps a node id to the ids of that node's encryption keys. The node encrypts with the first key."""
 
 
 def count_ring_coverage(
@@ -62,16 +71,16 @@ def count_ring_coverage(
             in_use=key == ring.in_use,
             have=sum(key in has for has in live.values()),
             using=sum(has[:1] == (key,) for has in live.values()),
-            lacking=_hex_ids(node for node, has in live.items() if key not in has),
-            not_using=_hex_ids(node for node, has in live.items() if has[:1] != (key,)),
-            gone_lacking=_hex_ids(node for node, has in gone.items() if key not in has),
+            lacking=_node_ids_to_hex(node for node, has in live.items() if key not in has),
+            not_using=_node_ids_to_hex(node for node, has in live.items() if has[:1] != (key,)),
+            gone_lacking=_node_ids_to_hex(node for node, has in gone.items() if key not in has),
         )
         for key in known
     )
     return RingCoverage(
-        in_use=ring.in_use, target=target, members=len(live), gone=_hex_ids(gone), stored=stored, keys=keys
+        in_use=ring.in_use, target=target, members=len(live), gone=_node_ids_to_hex(gone), stored=stored, keys=keys
     )
 
 
-def _hex_ids(nodes: Iterable[bytes]) -> tuple[str, ...]:
+def _node_ids_to_hex(nodes: Iterable[bytes]) -> tuple[str, ...]:
     return tuple(node.hex() for node in nodes)

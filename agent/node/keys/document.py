@@ -1,10 +1,13 @@
-"""Key documents and reports, as values: the key ring that all nodes should have, and the keys that one node has.
+"""Defines the two gossip messages that manage encryption keys: key reports and key documents.
 
-Every node with keys publishes a **report**: the ids of its keys, first the one that encrypts. A ring changed at run
-time is a **document**, which one node adds to its report. The document with the later epoch wins; for equal epochs, the
-greater digest wins.
+A **key report** lists the ids of the keys that one node has, starting with the key that the node encrypts with. Every
+node that has keys publishes a report.
 
-Used only inside `keys`.
+A **key document** lists the keys that all nodes should have. It is created when an operator changes the keys at run
+time, and one node attaches it to its report. The document with the later epoch (version number) wins. If the epochs are
+equal, the greater digest wins.
+
+Only the package `keys` uses this module.
 """
 
 from __future__ import annotations
@@ -19,41 +22,42 @@ from ....capabilities.values.errors import ValueRefused
 from ....gossip.wire.keyring import KEY_BYTES, MAX_KEYS, KeyRing, key_id
 from ..sections import decode_msgpack, encode_msgpack
 
-# Limit of removed keys in a document, so that it does not grow with each rotation. A node that missed more removals may
-# bring a key back.
+# Maximum number of removed keys that the gossiped key list names, so that the list does not grow with each rotation. A
+# node that has missed more removals than this may bring a removed key back.
 MAX_REMOVED = 16
 EPOCH_LIMIT = 1 << 32
-_FORMAT = 1
-_ID_BYTES = 4
+_REPORT_FORMAT_VERSION = 1
+_KEY_ID_BYTES = 4
 _DIGEST_BYTES = 8
 PROOF_BYTES = 16
-_NODE_BYTES = 16
+_NODE_ID_BYTES = 16
 
 DocumentOrder = tuple[int, bytes]
-"""Epoch and digest, which order the documents."""
+"""The version of a gossiped key list, as (epoch, digest). The digest breaks ties between equal epochs."""
 
 
 @attrs.frozen(kw_only=True)
 class KeyDocument:
-    """The key ring that all nodes should have. `ids`: its keys, first the one that encrypts.
+    """A gossiped, versioned list of the encryption keys that all nodes should have.
 
-    `carried`: the keys that are sent with it. The others must be installed on each node. `target`: the key to which a
-    running rotation leads.
+    `epoch` is the version number, and `issuer` is the id of the node that made the change. `ids` names the keys,
+    starting with the key to encrypt with. `carried` holds the secret keys that are sent along; any other key must be
+    installed on each node. `target` is the id of the new key of a running rotation.
     """
 
     epoch: int = 0
-    issuer: bytes = bytes(_NODE_BYTES)
+    issuer: bytes = bytes(_NODE_ID_BYTES)
     ids: tuple[str, ...] = ()
     carried: tuple[bytes, ...] = attrs.field(default=(), repr=False)
     removed: tuple[str, ...] = ()
     target: str = ""
     prover: str = ""
     proof: bytes = b""
-    """MAC of `signed_bytes()`, made with the key whose id is `prover` (see `authority`). Older agents send no proof."""
+    """A MAC that authenticates the document, made with the key whose id is `prover`. Older agents send no MAC."""
     at_once: bool = False
-    """Removed keys are refused at once, without a grace period. Not part of the digest."""
+    """If True, nodes reject removed keys at once, without a grace period. The document's digest omits this flag."""
     more_proofs: tuple[tuple[str, bytes], ...] = ()
-    """Further proofs as (key id, MAC), for nodes that lack the key `prover`. Older agents ignore them."""
+    """Additional MACs as (key id, MAC), for nodes that lack the key of the main MAC. Older agents ignore them."""
 
     @property
     def order(self) -> DocumentOrder:
@@ -62,7 +66,7 @@ class KeyDocument:
         )
 
     def signed_bytes(self) -> bytes:
-        """Returns the encoded fields that the digest and the proofs cover."""
+        """Returns the bytes over which the document's digest and MACs are computed."""
         return encode_msgpack(self.signed_fields())
 
     def signed_fields(self) -> list[object]:
@@ -71,39 +75,43 @@ class KeyDocument:
 
     @classmethod
     def from_plain(cls, value: object, path: str = "keys.document") -> KeyDocument:
-        """Parses a document. Raises ValueRefused, which names the field."""
-        document = cls(**_DOCUMENT(value, path))
+        """Parses a document from a decoded list. Raises ValueRefused with the name of the invalid field."""
+        document = cls(**_DOCUMENT_CHECK(value, path))
         if not document.ids or len(set(document.ids)) != len(document.ids):
             raise ValueRefused(f"{path}.ids", "at least one key id, without duplicates", document.ids)
-        # `prover` and `proof` are useless without each other.
+        # A MAC (`proof`) is useless without the id of its key (`prover`), and vice versa. Keep both or neither.
         return document if document.prover and document.proof else attrs.evolve(document, prover="", proof=b"")
 
     def to_plain(self) -> list[object]:
-        """Returns the document with its proof, as it is sent and stored."""
-        more = [[bytes.fromhex(key), code] for key, code in self.more_proofs]
-        return [*self.signed_fields(), bytes.fromhex(self.prover), self.proof, self.at_once, more]
+        """Returns the document, including its MACs, as a list of plain values for serialization."""
+        more_proofs = [[bytes.fromhex(key), mac] for key, mac in self.more_proofs]
+        return [*self.signed_fields(), bytes.fromhex(self.prover), self.proof, self.at_once, more_proofs]
 
-    def build_ring(self, known: KeyRing, own: tuple[bytes, ...], removed: Collection[str]) -> KeyRing:
+    def build_ring(self, current_ring: KeyRing, own: tuple[bytes, ...], removed: Collection[str]) -> KeyRing:
         """Returns the key ring of a node: the document's keys that it has, and its `own`, without those `removed`.
 
-        `known`: the keys that the node has. Missing keys are left out, which its report then shows.
+        `current_ring`: the keys that the node has. Missing keys are left out, which its report then shows.
 
         Above `MAX_KEYS`, the key in use and the latest keys of `own` are kept. Otherwise an attacker with a leaked key
         could fill the ring, and no operator could bring a new key.
         """
         # An attacker can find another key with the same 32 bits of id. So a sent key never replaces a key of this node.
-        by_id = {key_id(key): key for key in (*self.carried, *known.keys, *own)}
+        by_id = {key_id(key): key for key in (*self.carried, *current_ring.keys, *own)}
         reported, mine = (
             [i for i in ids if i in by_id and i not in removed] for ids in (self.ids, [*map(key_id, own)])
         )
         wanted = [*dict.fromkeys((*reported, *mine))]
         preferred = [*dict.fromkeys((*wanted[:1], *reversed(mine), *reported))][:MAX_KEYS]
-        return KeyRing(tuple(by_id[i] for i in wanted if i in preferred)) if wanted else known
+        return KeyRing(tuple(by_id[i] for i in wanted if i in preferred)) if wanted else current_ring
 
 
 @attrs.frozen(kw_only=True)
 class KeyReport:
-    """Key report of a node: its key ids, the encrypting key first, and the epoch and digest of its key document."""
+    """The message in which a node gossips which encryption keys it has.
+
+    `ids` names the keys, starting with the key that the node encrypts with. `order` is the version of the cluster's key
+    list that the node has adopted. `document` is that list itself, if this node is the one that distributes it.
+    """
 
     order: DocumentOrder = (0, b"")
     ids: tuple[str, ...] = ()
@@ -111,45 +119,45 @@ class KeyReport:
 
     def encode(self) -> bytes:
         document = None if self.document is None else self.document.to_plain()
-        return encode_msgpack([_FORMAT, *self.order, [bytes.fromhex(i) for i in self.ids], document])
+        return encode_msgpack([_REPORT_FORMAT_VERSION, *self.order, [bytes.fromhex(i) for i in self.ids], document])
 
     @classmethod
     def decode(cls, data: bytes) -> KeyReport:
-        """Parses a report. Raises PayloadError, which names the field."""
-        fields = decode_msgpack(_REPORT, data, "keys")
+        """Parses a gossiped key report. Raises PayloadError with the name of the invalid field."""
+        fields = decode_msgpack(_REPORT_CHECK, data, "keys")
         return cls(order=(fields["epoch"], fields["digest"]), ids=fields["ids"], document=fields["document"])
 
 
-_ID_DATA = bytes_of(_ID_BYTES)
-_ID = Check(lambda value, path: _ID_DATA(value, path).hex())
-_PROOF = row_of({"key": _ID, "code": bytes_of(PROOF_BYTES)})
+_RAW_KEY_ID_CHECK = bytes_of(_KEY_ID_BYTES)
+_KEY_ID_CHECK = Check(lambda value, path: _RAW_KEY_ID_CHECK(value, path).hex())
+_PROOF_CHECK = row_of({"key": _KEY_ID_CHECK, "code": bytes_of(PROOF_BYTES)})
 
 
-def _or_empty(check: Check, empty: object) -> Check:
-    return Check(lambda value, path: check(value, path) if value else empty)
+def _allow_empty_value(check: Check, empty_value: object) -> Check:
+    return Check(lambda value, path: check(value, path) if value else empty_value)
 
 
-_DOCUMENT = row_of(
+_DOCUMENT_CHECK = row_of(
     {
         "epoch": integer(1, EPOCH_LIMIT - 1),
-        "issuer": bytes_of(_NODE_BYTES),
-        "ids": list_of(_ID, max_items=MAX_KEYS),
+        "issuer": bytes_of(_NODE_ID_BYTES),
+        "ids": list_of(_KEY_ID_CHECK, max_items=MAX_KEYS),
         "carried": list_of(bytes_of(KEY_BYTES), max_items=MAX_KEYS),
-        "removed": list_of(_ID, max_items=MAX_REMOVED),
-        "target": _or_empty(_ID, ""),
-        "prover": _or_empty(_ID, ""),
-        "proof": _or_empty(bytes_of(PROOF_BYTES), b""),
+        "removed": list_of(_KEY_ID_CHECK, max_items=MAX_REMOVED),
+        "target": _allow_empty_value(_KEY_ID_CHECK, ""),
+        "prover": _allow_empty_value(_KEY_ID_CHECK, ""),
+        "proof": _allow_empty_value(bytes_of(PROOF_BYTES), b""),
         "at_once": Check(lambda value, _path: value is True),
-        "more_proofs": list_of(Check(lambda value, path: (*_PROOF(value, path).values(),)), max_items=MAX_KEYS),
+        "more_proofs": list_of(Check(lambda value, path: (*_PROOF_CHECK(value, path).values(),)), max_items=MAX_KEYS),
     },
     required=6,
 )
-_REPORT = row_of(
+_REPORT_CHECK = row_of(
     {
-        "format": integer(_FORMAT, _FORMAT),
+        "format": integer(_REPORT_FORMAT_VERSION, _REPORT_FORMAT_VERSION),
         "epoch": integer(0, EPOCH_LIMIT - 1),
-        "digest": _or_empty(bytes_of(_DIGEST_BYTES), b""),
-        "ids": list_of(_ID, max_items=MAX_KEYS),
+        "digest": _allow_empty_value(bytes_of(_DIGEST_BYTES), b""),
+        "ids": list_of(_KEY_ID_CHECK, max_items=MAX_KEYS),
         "document": or_null(Check(KeyDocument.from_plain)),
     }
 )

@@ -1,18 +1,20 @@
-"""The keys of this agent: their source, their changes at run time, and how all nodes follow.
+"""Manages this agent's gossip encryption keys: loads them, changes them at run time, and keeps all nodes in step.
 
-**Source.** At the start the keys come from the key file, or the systemd credential. A ring changed at run time is
-stored in the state directory, and has priority. Other keys in the file still decrypt, unless they were removed. A file
-that an operator changed since the last start has priority, until this node hears the ring of the cluster.
+**Source.** At startup the keys come from the key file or the systemd credential. A key ring that was changed at run
+time is stored in the state directory, and takes priority. The other keys in the file still decrypt, unless they were
+removed. If an operator has changed the file since the last start, the file takes priority until this node receives the
+cluster's key ring.
 
-**Distribution.** An operator changes the ring on one node. The document is sent as a gossip section, encrypted with the
-current key, and all nodes follow the latest document (see `document`). So an attacker with that key can read the new
-key. After a leak, install the new key on each machine (`keys install --here`, or the key file). Then `keys rotate --to
-ID` sends only its id.
+**Distribution.** An operator changes the key ring on one node. That node gossips a key document, which is a versioned
+list of the keys, and all nodes adopt the latest document (see `document.py`). The document is encrypted with the
+current key, so an attacker who has the current key can read the new key. After a leak, install the new key on each
+machine (`keys install --here`, or the key file). Then `keys rotate --to ID` sends only the key's id.
 
-**No node is cut off.** A key is used only when all living members can decrypt with it. A key is removed only when
-every member, even a dead one, has the key in use. So a node that was down can rejoin while its old key is installed.
+**No node is cut off.** A key is used for encryption only when all living members can decrypt with it. An old key is
+removed only when every member, even a dead member, has the key that is now in use. So a node that was down can rejoin
+while its old key is still installed.
 
-`daemon/parts` creates it; `cluster/node_observer` and `api/calls/keys` use it.
+`daemon/parts` creates the `KeyManager`; `cluster/node_observer` and `api/calls/keys` use it.
 """
 
 from __future__ import annotations
@@ -52,71 +54,87 @@ log: Log = Log("shoal.agent")
 
 _Result = TypeVar("_Result")
 
-# Grace period in seconds after a key is removed. This node still decrypts with the key and answers its recent users, so
-# that gossip can bring them the removal, also with the `wan` profile.
+# Grace period in seconds after an encryption key is removed. During this period the node still decrypts with the key,
+# and replies to peers that recently used it. That gives gossip time to tell those peers of the removal, even with the
+# slower `wan` profile.
 LINGER_SECONDS = 10.0
-# Seconds between two checks of which node sends the document. This changes only with the members.
-CARRIER_SECONDS = 1.0
-# Limit of refused documents that are remembered to log each once. An attacker could otherwise fill the memory.
-_MAX_REFUSED = 64
-# Limit of node names in one message, so that it stays readable.
-_MAX_NAMES = 8
+# Minimum seconds between two checks of which node should gossip the cluster's key list. That choice changes only when
+# the members change.
+REPORT_REFRESH_SECONDS = 1.0
+# Maximum number of refused key lists that are remembered so that each is logged only once. Without a limit, an attacker
+# could fill the memory.
+_MAX_REFUSED_DOCUMENTS = 64
+# Maximum number of node names in one error message, so that the message stays readable.
+_MAX_NAMES_IN_MESSAGE = 8
 
 
 class KeyManager:
-    """The active key ring, and its changes. Everything runs in trio's thread.
+    """Holds this node's gossip encryption keys, and applies changes to them. Use it only in trio's thread.
 
-    The node needs `seal` before it can spread the keys. So construct this first, then the node, then call `connect`.
-    The `plan_` methods are for `changes`, and may raise Refused. A key is used and reported only once it is stored.
+    The gossip node encrypts with `seal`, and this class publishes through the gossip node. So construct this class
+    first, then the gossip node, and then call `connect`.
+
+    Each `plan_` method validates a change, and may raise Refused. Pass the method to `changes.execute` to carry the
+    change out. A new key is used and announced only after it has been written to disk.
     """
 
-    def __init__(self, file: KeyRing, cluster: str, rng: Any, *, state: StateDirectory | None) -> None:
-        self._file = file
+    def __init__(self, file_ring: KeyRing, cluster: str, rng: Any, *, state: StateDirectory | None) -> None:
+        self._file = file_ring
         self._state = state
         self.refused_documents: dict[tuple[bytes, DocumentOrder], str] = {}
-        """Refused documents by member and order, with the reason, for the doctor."""
+        """Why each gossiped key list was refused, by (sender's node id, list version). `shoal doctor` shows this."""
         self.name_of: Callable[[str], str] = short_id
-        """Returns the name of a node by its id in hex, for messages."""
+        """Converts a node id in hex to the node's name, for error messages."""
         self.on_switch: Callable[[], None] = lambda: None
-        """Is called when this node begins to encrypt with another key."""
+        """Called when this node begins to encrypt with a different key."""
         self.changes: ChangeQueue = ChangeQueue()
-        """Orders the commands of operators and the documents of other nodes."""
+        """Serializes all key changes, whether they come from an operator's command or from another node."""
         self._heard: dict[bytes, tuple[KeyDocument, Sequence[int]]] = {}
-        """The latest document of each member that is not judged yet, with the epochs trusted when it was heard."""
-        self._has_heard = trio.Event()
+        """The latest key list from each member that still has to be checked, by node id.
+
+        Each list is paired with the version numbers (epochs) that this node trusted when the list arrived.
+        """
+        self._document_queued = trio.Event()
         self._wake = trio.Event()
-        self._removals = trio.Event()
-        self._lingering: tuple[bytes, ...] = ()
-        self._stored, ring = load_initial_keys(file, state)
+        self._key_removed = trio.Event()
+        self._keys_in_grace_period: tuple[bytes, ...] = ()
+        """Removed keys that are still accepted for decryption during their grace period."""
+        self._stored, ring = load_initial_keys(file_ring, state)
         self._wanted = ring
+        """The key ring without the removed keys that are still in their grace period."""
         self.seal: Seal = Seal(ring, cluster, rng)
-        self._exposed = warn_if_exposed(state, ring)
+        self._exposed_ids_at_start = warn_if_exposed(state, ring)
 
     def connect(
         self, *, here: Callable[[], bytes], members: Callable[[], Iterable[Member]], publish: Callable[[bytes], None]
     ) -> None:
-        """Sets the gossip callbacks: `here` returns this node's id, `members` all members; `publish` sends a report."""
+        """Connects the key manager to the gossip node, through three callbacks.
+
+        `local_node_id` returns this node's id, and `members` returns all members. `publish` gossips the encoded list of
+        this node's key ids.
+        """
         self._here = here
         self._publish = publish
         self.reports: MemberKeyReports = MemberKeyReports(members)
 
     @property
     def ring(self) -> KeyRing:
-        """The active ring, including recently removed keys."""
+        """The active key ring, including removed keys that are still in their grace period."""
         return self.seal.ring
 
     @property
     def file_ids(self) -> tuple[str, ...]:
-        """Ids of the keys in the key file at the start."""
+        """The ids of the keys that were in the key file when the agent started."""
         return self._file.ids
 
     @property
     def exposed_key_ids(self) -> tuple[str, ...]:
-        """Ids of the current keys that other users could read in the state directory at the start."""
-        return tuple(key for key in self._exposed if key in self.ring.ids)
+        """The ids of the active keys that other local users could read from disk when the agent started."""
+        return tuple(key for key in self._exposed_ids_at_start if key in self.ring.ids)
 
     @property
-    def _local_keys(self) -> tuple[bytes, ...]:
+    def _locally_installed_keys(self) -> tuple[bytes, ...]:
+        """The keys that an operator put on this machine, through the key file or `shoal keys install --here`."""
         return (*self._file.keys, *self._stored.own)
 
     def key_ids_for_absent_node(self, last_known_ids: Sequence[str]) -> list[str]:
@@ -129,41 +147,53 @@ class KeyManager:
         return [key for key in self._wanted.ids if key in last_known_ids and key in current] or [self._wanted.in_use]
 
     def publish_report(self) -> None:
-        """Publishes this node's key report. Does nothing if it has not changed."""
+        """Gossips the ids of this node's keys, unless nothing has changed since the last call.
+
+        If this node is the one that distributes the cluster's key list, the list is attached.
+        """
         document = self._stored.document
         is_carrier = bool(document.epoch) and self.reports.document_carrier_id(document, self._here()) == self._here()
         carried = document_for_new_nodes(self._stored, self.ring) if is_carrier else None
         self._publish(KeyReport(order=document.order, ids=self.ring.ids, document=carried).encode())
 
     def on_report(self, member: Member) -> None:
-        """Handles a new keys section of a member. Its document is left to `process_queued_documents`."""
+        """Handles a member's newly gossiped key ids. If the cluster's key list is attached, queues it for checking."""
         if (document := self.reports.on_report(member)) is not None and member.node_id != self._here():
             self._queue_document(document, member, self.reports.trusted_epochs())
         self.schedule_carrier_check()
 
     def recheck_refused_documents(self) -> None:
-        """Rechecks documents that were refused for a distant epoch, because peers may have confirmed that epoch."""
+        """Queues again the key lists that this node refused because their version (epoch) was implausible.
+
+        Peers may have confirmed that epoch since. This applies only while this node has not adopted any key list.
+        """
         if self.refused_documents and not self._stored.document.epoch:
             epochs = self.reports.trusted_epochs(is_check=True)
             for document, member in self.reports.documents():
                 if self.refused_documents.get((member.node_id, document.order)) == DocumentVerdict.FAR.value:
                     self._queue_document(document, member, epochs)
-                    self.schedule_carrier_check()  # for the next check
+                    # Request another round, because trusting an epoch takes many consecutive checks.
+                    self.schedule_carrier_check()
 
-    def _queue_document(self, document: KeyDocument, member: Member, epochs: Sequence[int]) -> None:
-        """Queues a member's document. It is judged in its turn, because a change under way can alter the verdict."""
-        self._heard[member.node_id] = (document, epochs)
-        self._has_heard.set()
+    def _queue_document(self, document: KeyDocument, member: Member, trusted_epochs: Sequence[int]) -> None:
+        """Queues a key list that a member has gossiped.
+
+        The list is checked only after earlier key changes have finished, because they can affect whether it is
+        accepted.
+        """
+        self._heard[member.node_id] = (document, trusted_epochs)
+        self._document_queued.set()
 
     @trio.lowlevel.enable_ki_protection
     async def run_document_adoption(self) -> None:
+        """Runs until cancelled, and adopts or refuses the key lists that other members gossip."""
         while True:
-            await self._has_heard.wait()
-            self._has_heard = trio.Event()
+            await self._document_queued.wait()
+            self._document_queued = trio.Event()
             await self.process_queued_documents()
 
     async def process_queued_documents(self) -> None:
-        """Follows or refuses the documents that were heard so far."""
+        """Adopts or refuses each key list that has been received from other members so far."""
         for member_id in list(self._heard):
             await self.changes.execute(partial(self.plan_adoption, member_id))
 
@@ -172,7 +202,7 @@ class KeyManager:
         if member_id not in self._heard:  # another call of `process_queued_documents` came first
             return PlannedChange(apply=lambda: None)
         document, epochs = self._heard.pop(member_id)
-        known = (*self._wanted.keys, *self._local_keys, *self._lingering)
+        known = (*self._wanted.keys, *self._locally_installed_keys, *self._keys_in_grace_period)
         verdict = judge_document(document, self._stored, known, epochs)
         if verdict is not DocumentVerdict.FOLLOW:
             return PlannedChange(apply=partial(self._record_refusal, document, member_id, verdict))
@@ -185,42 +215,51 @@ class KeyManager:
     def _record_refusal(self, document: KeyDocument, member_id: bytes, verdict: DocumentVerdict) -> None:
         if verdict.is_refusal and (refused := (member_id, document.order)) not in self.refused_documents:
             self.refused_documents[refused] = verdict.value
-            if len(self.refused_documents) > _MAX_REFUSED:
+            if len(self.refused_documents) > _MAX_REFUSED_DOCUMENTS:
                 del self.refused_documents[next(iter(self.refused_documents))]
             log.warning("keys.document_refused", member=member_id.hex(), epoch=document.epoch, reason=verdict.value)
             # `run` may have checked before this verdict, and found nothing for `recheck_refused_documents`.
             self.schedule_carrier_check()
 
     def schedule_carrier_check(self) -> None:
-        """Triggers the check of which node sends the document, after a change of members."""
+        """Wakes the background task that checks whether this node should gossip the cluster's key list.
+
+        Call this after the members have changed.
+        """
         self._wake.set()
 
     @trio.lowlevel.enable_ki_protection
     async def run(self) -> None:
+        """Runs until cancelled, and refreshes this node's gossiped key report after each `schedule_carrier_check`."""
         while True:
             await self._wake.wait()
             self._wake = trio.Event()
             self.recheck_refused_documents()
-            self._update_key_holders()
+            self._update_peers_with_current_key()
             self.publish_report()
-            await trio.sleep(CARRIER_SECONDS)
+            await trio.sleep(REPORT_REFRESH_SECONDS)
 
     @trio.lowlevel.enable_ki_protection
     async def run_removals(self) -> None:
+        """Runs until cancelled, and drops removed keys when their grace period has ended."""
         while True:
-            await self._removals.wait()
-            self._removals = trio.Event()
-            lingering = self._lingering
+            await self._key_removed.wait()
+            self._key_removed = trio.Event()
+            lingering = self._keys_in_grace_period
             await trio.sleep(LINGER_SECONDS)
             self.drop_removed_keys(lingering)
 
-    def drop_removed_keys(self, lingering: Iterable[bytes] | None = None) -> None:
-        """Drops these removed keys, or all, after their grace period."""
-        gone = set(self._lingering if lingering is None else lingering)
-        self._lingering = tuple(key for key in self._lingering if key not in gone)
-        self._update_seal()
+    def drop_removed_keys(self, keys: Iterable[bytes] | None = None) -> None:
+        """Ends the grace period of the given removed keys, or by default of all removed keys."""
+        dropped_keys = set(self._keys_in_grace_period if keys is None else keys)
+        self._keys_in_grace_period = tuple(key for key in self._keys_in_grace_period if key not in dropped_keys)
+        self._apply_keys_to_cipher()
 
     def _apply_adopted_document(self, stored: StoredKeys) -> None:
+        """Activates the keys of a newly adopted key list.
+
+        Also forgets earlier refusals of the same version of the list, or of a slightly older version.
+        """
         document = stored.document
         for member, order in list(self.refused_documents):
             if order == document.order or is_recent_past_epoch(order[0], document.epoch):
@@ -228,32 +267,37 @@ class KeyManager:
         self._activate_stored_keys(stored)
 
     def _activate_stored_keys(self, stored: StoredKeys) -> None:
-        before = self._wanted
+        """Makes `stored` the current key state, and starts the grace period of any keys that it removes."""
+        old_ring = self._wanted
         self._stored = stored
-        self._wanted = stored.document.build_ring(before, self._local_keys, stored.removed)
-        left = tuple(key for key in before.keys if key not in self._wanted.keys)
+        self._wanted = stored.document.build_ring(old_ring, self._locally_installed_keys, stored.removed)
+        removed_keys = tuple(key for key in old_ring.keys if key not in self._wanted.keys)
         if stored.document.at_once:
-            self._lingering = ()
-        elif left:
-            self._lingering = (*self._lingering, *left)
-            self._removals.set()
-        self._update_seal()
+            self._keys_in_grace_period = ()
+        elif removed_keys:
+            self._keys_in_grace_period = (*self._keys_in_grace_period, *removed_keys)
+            self._key_removed.set()
+        self._apply_keys_to_cipher()
 
-    def _update_seal(self) -> None:
-        before = self.ring
-        self._lingering = tuple(key for key in self._lingering if key not in self._wanted.keys)
-        ring = ring_with_extra_keys(self._wanted, self._lingering)
-        # Assign even when unchanged: the setter clears the record of which peer used which key.
+    def _apply_keys_to_cipher(self) -> None:
+        """Hands the current keys to the gossip cipher (`seal`), and gossips their ids."""
+        old_ring = self.ring
+        self._keys_in_grace_period = tuple(key for key in self._keys_in_grace_period if key not in self._wanted.keys)
+        ring = ring_with_extra_keys(self._wanted, self._keys_in_grace_period)
+        # Assign the key ring even if it is unchanged, because the setter also forgets which peer used which key.
         self.seal.ring = ring
-        self._update_key_holders()
-        if ring.in_use != before.in_use:
+        self._update_peers_with_current_key()
+        if ring.in_use != old_ring.in_use:
             self.on_switch()
-        if ring != before:
-            log.info("keys.changed", in_use=ring.in_use, installed=", ".join(ring.ids), was=", ".join(before.ids))
+        if ring != old_ring:
+            log.info("keys.changed", in_use=ring.in_use, installed=", ".join(ring.ids), was=", ".join(old_ring.ids))
         self.publish_report()
 
-    def _update_key_holders(self) -> None:
-        """Tells the `Seal` which addresses have the encrypting key. A ring with only one key does not need this."""
+    def _update_peers_with_current_key(self) -> None:
+        """Tells the gossip cipher which peer addresses have the key that this node encrypts with.
+
+        The cipher does not need the addresses if this node has only one key.
+        """
         ring = self.ring
         self.seal.holders = frozenset() if len(ring.keys) == 1 else self.reports.addresses_with_key(ring.in_use)
 
@@ -273,25 +317,27 @@ class KeyManager:
         keys = (attrs.evolve(key, removed=self._stored.is_removed_for_all(key.id)) for key in facts.keys)
         return attrs.evolve(facts, keys=tuple(keys))
 
-    def plan_install(self, text: str, *, everywhere: bool = True) -> PlannedChange[str]:
+    def plan_install(self, key_text: str, *, everywhere: bool = True) -> PlannedChange[str]:
         """Plans to install a key for decryption, on all nodes or only here. The result is the key's id."""
-        key, stored = _call_or_refuse(parse_key, text), self._stored
+        key, stored = _call_converting_key_errors(parse_key, key_text), self._stored
         # An attacker sees the id of a new key in the report of the first node, and can remove it on all others. So the
         # removal of a key that this node never had does not stop an operator from installing it.
         if everywhere or key_id(key) in {*stored.file, *stored.ranks}:
-            self._refuse_if_removed(key)
+            self._refuse_if_key_was_removed(key)
         if everywhere:
-            ring = _call_or_refuse(self._wanted.install, key)
+            ring = _call_converting_key_errors(self._wanted.install, key)
             if key not in self._stored.document.carried:
-                return self._plan_activation(self._issue_document(ring, install=key), key_id(key))
+                return self._plan_store_and_activate_keys(self._issue_document(ring, install=key), key_id(key))
         elif key not in self._wanted.keys:
             # Only local keys must fit into the ring, because they displace keys sent by members (see
             # `KeyDocument.build_ring`).
             own = (*(other for other in stored.own if key_id(other) not in stored.removed), key)
-            _call_or_refuse(KeyRing.of, [*dict.fromkeys((*self._file.keys, *own))])
+            _call_converting_key_errors(KeyRing.of, [*dict.fromkeys((*self._file.keys, *own))])
             ranks = {**stored.ranks, key_id(key): stored.next_higher_rank()}
             removed = tuple(other for other in stored.removed if other != key_id(key))
-            planned = self._plan_activation(attrs.evolve(stored, own=own, ranks=ranks, removed=removed), key_id(key))
+            planned = self._plan_store_and_activate_keys(
+                attrs.evolve(stored, own=own, ranks=ranks, removed=removed), key_id(key)
+            )
 
             def apply() -> str:
                 installed = planned.apply()
@@ -302,25 +348,29 @@ class KeyManager:
             return PlannedChange(store=planned.store, apply=apply)
         return PlannedChange(apply=lambda: key_id(key))
 
-    def _refuse_if_removed(self, key: bytes) -> None:
+    def _refuse_if_key_was_removed(self, key: bytes) -> None:
         if key_id(key) in self._stored.removed:
             raise Refused(
                 f"key {key_id(key)} was removed from this cluster, and removed keys cannot be installed again",
                 hint="create a new key with shoal keys gen",
             )
 
-    def plan_rotate(self, text: str | None, wanted: str | None) -> PlannedChange[str]:
+    def plan_rotate(self, new_key_text: str | None, installed_key_id: str | None) -> PlannedChange[str]:
         """Plans to start or resume a rotation to a new or installed key. The result is the id of this key.
 
         Raises:
             Refused: a rotation to another key is running, or no key was given and no rotation is running.
         """
         target = self.coverage().target
-        new = key_id(_call_or_refuse(parse_key, text)) if text is not None else wanted
+        new = (
+            key_id(_call_converting_key_errors(parse_key, new_key_text))
+            if new_key_text is not None
+            else installed_key_id
+        )
         if new is None and not target:
             raise Refused("no rotation is running", hint="give the new key: shoal keys rotate FILE")
         # A locally installed key takes priority, because an attacker may have started the running rotation.
-        is_local = wanted is not None and self._stored.rank(wanted) > self._stored.authority
+        is_local = installed_key_id is not None and self._stored.rank(installed_key_id) > self._stored.authority
         if target and new not in {None, target} and not is_local:
             raise Refused(
                 f"a rotation to key {target} is running",
@@ -331,61 +381,68 @@ class KeyManager:
             )
         if new is None or (new == target and not is_local):
             return PlannedChange(apply=lambda: target)
-        if text is None:
-            _call_or_refuse(self._wanted.use, new)
-            return self._plan_activation(self._issue_document(self._wanted, target=new), new)
-        key = _call_or_refuse(parse_key, text)
-        self._refuse_if_removed(key)
-        ring = _call_or_refuse(self._wanted.install, key)
-        return self._plan_activation(self._issue_document(ring, install=key, target=new), new)
+        if new_key_text is None:
+            _call_converting_key_errors(self._wanted.use, new)
+            return self._plan_store_and_activate_keys(self._issue_document(self._wanted, target=new), new)
+        key = _call_converting_key_errors(parse_key, new_key_text)
+        self._refuse_if_key_was_removed(key)
+        ring = _call_converting_key_errors(self._wanted.install, key)
+        return self._plan_store_and_activate_keys(self._issue_document(ring, install=key, target=new), new)
 
-    def plan_use(self, wanted: str, *, force: bool = False) -> PlannedChange[None]:
-        """Plans to encrypt with this key on all nodes. Refused while a living member may lack it."""
-        ring = _call_or_refuse(self._wanted.use, wanted)
+    def plan_use(self, new_key_id: str, *, force: bool = False) -> PlannedChange[None]:
+        """Plans to make all nodes encrypt with the key that has the given id.
+
+        Raises Refused while a living member may lack that key, unless `force` is set.
+        """
+        ring = _call_converting_key_errors(self._wanted.use, new_key_id)
         if not force:
-            lacking = self._coverage_of_key(wanted).lacking
-            self._refuse_if_any_node(
-                lacking, f"do not have key {wanted} yet and would be cut off", "wait, or use --force"
+            lacking = self._coverage_of_key(new_key_id).lacking
+            self._refuse_if_nodes_affected(
+                lacking, f"do not have key {new_key_id} yet and would be cut off", "wait, or use --force"
             )
-        # The ring can be unchanged while the document names another encrypting key, which this node lacks.
-        if ring != self._wanted or self._stored.document.ids[:1] not in {(), (wanted,)}:
-            return self._plan_activation(self._issue_document(ring), None)
+        # Gossip a new key list even if this node already encrypts with the key, as long as the cluster's list names
+        # another key for encryption. That happens when this node lacks the other key.
+        if ring != self._wanted or self._stored.document.ids[:1] not in {(), (new_key_id,)}:
+            return self._plan_store_and_activate_keys(self._issue_document(ring), None)
         return PlannedChange(apply=lambda: None)
 
-    def plan_remove(self, wanted: str, *, force: bool = False, now: bool = False) -> PlannedChange[None]:
+    def plan_remove(self, old_key_id: str, *, force: bool = False, now: bool = False) -> PlannedChange[None]:
         """Plans to remove a key on all nodes. Refused while a member may lack the encrypting key.
 
         The key is accepted for `LINGER_SECONDS` more, or with `now` not at all.
         """
         document = self._stored.document
-        known = wanted in self._wanted.ids
+        known = old_key_id in self._wanted.ids
         # A key that only other nodes have, for example from their key files, is removed on those nodes.
-        elsewhere = not known and any(facts.id == wanted and not facts.removed for facts in self.coverage().keys)
-        if not known and not elsewhere and wanted in self._stored.removed:
+        elsewhere = not known and any(facts.id == old_key_id and not facts.removed for facts in self.coverage().keys)
+        if not known and not elsewhere and old_key_id in self._stored.removed:
             if now:
                 return PlannedChange(apply=self.drop_removed_keys)
             return PlannedChange(apply=lambda: None)
-        ring = self._wanted if elsewhere else _call_or_refuse(self._wanted.remove, wanted)
-        if not force and wanted != self._stored.document.target:
+        ring = self._wanted if elsewhere else _call_converting_key_errors(self._wanted.remove, old_key_id)
+        if not force and old_key_id != self._stored.document.target:
             used = self._coverage_of_key(ring.in_use)
-            self._refuse_if_any_node(
+            self._refuse_if_nodes_affected(
                 used.lacking, f"do not have key {used.id} yet and would be cut off", "wait, or use --force"
             )
             hint = "start these nodes, or run shoal forget NODE for retired nodes; --force removes the key anyway"
-            self._refuse_if_any_node(
+            self._refuse_if_nodes_affected(
                 used.gone_lacking, f"are down or left and lack key {used.id}, so they could not come back", hint
             )
         # A rotation ends when all keys except its target are removed.
-        target = "" if wanted == document.target or ring.ids == (document.target,) else document.target
-        return self._plan_activation(self._issue_document(ring, remove=wanted, target=target, now=now), None)
+        target = "" if old_key_id == document.target or ring.ids == (document.target,) else document.target
+        return self._plan_store_and_activate_keys(
+            self._issue_document(ring, remove=old_key_id, target=target, now=now), None
+        )
 
-    def _coverage_of_key(self, wanted: str) -> KeyCoverage:
-        return next(facts for facts in self.coverage().keys if facts.id == wanted)
+    def _coverage_of_key(self, wanted_key_id: str) -> KeyCoverage:
+        return next(key_coverage for key_coverage in self.coverage().keys if key_coverage.id == wanted_key_id)
 
-    def _refuse_if_any_node(self, nodes: tuple[str, ...], what: str, hint: str) -> None:
-        if nodes:
-            names = join_truncated([*map(self.name_of, nodes[:_MAX_NAMES])], len(nodes))
-            raise Refused(f"{len(nodes)} of the nodes {what}: {names}", hint=hint)
+    def _refuse_if_nodes_affected(self, node_ids: tuple[str, ...], problem: str, hint: str) -> None:
+        """Raises Refused, with the names of the nodes and their problem, unless the list of nodes is empty."""
+        if node_ids:
+            names = join_truncated([*map(self.name_of, node_ids[:_MAX_NAMES_IN_MESSAGE])], len(node_ids))
+            raise Refused(f"{len(node_ids)} of the nodes {problem}: {names}", hint=hint)
 
     def _issue_document(
         self, ring: KeyRing, *, install: bytes = b"", remove: str = "", target: str | None = None, now: bool = False
@@ -405,8 +462,11 @@ class KeyManager:
         )
         return add_proofs(document, self._stored, (*ring.keys, *self._wanted.keys))
 
-    def _plan_activation(self, stored: StoredKeys, result: _Result) -> PlannedChange[_Result]:
-        """Returns the change of a command. Unlike a member's document, it fails if the disk refuses."""
+    def _plan_store_and_activate_keys(self, stored: StoredKeys, result: _Result) -> PlannedChange[_Result]:
+        """Plans to write the key state to disk and then activate it, for an operator's command.
+
+        The change fails if the write fails. A key list from another member, in contrast, is adopted even then.
+        """
 
         def apply() -> _Result:
             self._activate_stored_keys(stored)
@@ -417,9 +477,9 @@ class KeyManager:
         return PlannedChange(store=partial(stored.save, self._state), apply=apply)
 
 
-def _call_or_refuse(change: Callable[[Any], Any], argument: object) -> Any:
-    """Returns `change(argument)`. Converts gossip's KeyRefused to the agent's Refused."""
+def _call_converting_key_errors(function: Callable[[Any], Any], argument: object) -> Any:
+    """Calls a function with one argument, and converts the gossip library's KeyRefused to the agent's Refused."""
     try:
-        return change(argument)
+        return function(argument)
     except KeyRefused as error:
         raise Refused(str(error)) from None

@@ -1,8 +1,9 @@
-"""The key reports of the members: which of them have which key, and which member sends the key document.
+"""Tracks which members have which encryption keys, and which member gossips the cluster's key list.
 
-Each report is decoded once for each version of its section.
+Each member gossips a key report with the ids of its keys (see `document.py`). A report is decoded only once per
+version.
 
-Only `key_manager` uses it.
+Only `key_manager` uses this module.
 """
 
 from __future__ import annotations
@@ -15,28 +16,33 @@ from .authority import EpochWitnesses
 from .coverage import KeyIdsByNode
 from .document import EPOCH_LIMIT, KeyDocument, KeyReport
 
-# Reports that are kept beyond twice those of the members, before the ones of former members are dropped.
-_SPARE = 64
+# Extra entries allowed in the cache of decoded key reports. The cache drops former members when its size reaches twice
+# the number of cached members at the last cleanup, plus this number.
+_SPARE_CACHE_ENTRIES = 64
 
 
 class MemberKeyReports:
-    """The key reports that members published since their last restart. `members`: returns all members of gossip."""
+    """Answers which members have which encryption keys, from the key ids that each member gossips.
+
+    Key ids that a member published before its last restart are ignored. The callback `members` returns all members of
+    the cluster.
+    """
 
     def __init__(self, members: Callable[[], Iterable[Member]]) -> None:
         self._members = members
         self._decoded: dict[bytes, tuple[tuple[int, int, bytes], KeyReport | None]] = {}
-        self._limit = _SPARE
+        self._limit = _SPARE_CACHE_ENTRIES
         self._witnesses = EpochWitnesses()
         self.absent_key_ids: Callable[[], KeyIdsByNode] = dict
-        """Returns the key ids of nodes that are no longer members, but may return."""
+        """Returns the last known key ids of each node that is no longer a member, but may come back."""
         self.not_awaited: Callable[[], list[str]] = list
-        """Returns the names or addresses of the absent nodes for which a rotation does not wait."""
+        """Returns the names or addresses of the nodes that have been down too long for a key rotation to wait."""
         self.reinstalled_node_ids: Callable[[], Collection[str]] = tuple
-        """Returns the ids in hex of dead and left members that have returned with a new id."""
+        """Returns the old ids, in hex, of members that died or left and have since rejoined under a new id."""
         self.seeds: Callable[[], Collection[Address]] = tuple
         """Returns the seed addresses that an operator gave this node."""
         self.answered_addresses: Callable[[], Collection[Address]] = tuple
-        """Returns the addresses that answered this node."""
+        """Returns the addresses of the peers that have responded to this node."""
 
     def report_of(self, member: Member) -> KeyReport | None:
         """Returns a member's report; None if it is missing, malformed or from an earlier run."""
@@ -58,15 +64,15 @@ class MemberKeyReports:
     def _drop_former_members(self) -> None:
         decoded = self._decoded
         self._decoded = {m.node_id: decoded[m.node_id] for m in self._members() if m.node_id in decoded}
-        self._limit = 2 * len(self._decoded) + _SPARE
+        self._limit = 2 * len(self._decoded) + _SPARE_CACHE_ENTRIES
 
-    def _live_reports(self) -> Iterator[tuple[Member, KeyReport]]:
+    def _reports_of_living_members(self) -> Iterator[tuple[Member, KeyReport]]:
         for member in self._members():
             if member.state.is_living and (report := self.report_of(member)) is not None:
                 yield member, report
 
     def on_report(self, member: Member) -> KeyDocument | None:
-        """Handles a member's new report. Returns the document that it carries."""
+        """Handles a member's newly gossiped key ids. Returns the cluster's key list if the member attached it."""
         report = self.report_of(member)
         self._witnesses.record_first_seed_epochs(self._epochs_by_address(self.seeds(), (member,)))
         return None if report is None else report.document
@@ -87,9 +93,10 @@ class MemberKeyReports:
         return self._witnesses.trusted_epochs()
 
     def _epochs_by_address(self, addresses: Collection[Address], members: Iterable[Member]) -> dict[Address, int]:
-        """Returns the lowest epoch that is reported at each of these addresses.
+        """Returns, for each of the addresses, the lowest key list version (epoch) that a member there reports.
 
-        Counts by address, not by node id: one forged frame can invent hundreds of ids, which are declared dead slowly.
+        The result has one entry per address and not per node id, because one forged packet can invent hundreds of ids.
+        Invented nodes are declared dead only slowly.
         """
         epochs: dict[Address, int] = {}
         for member in members:
@@ -98,23 +105,35 @@ class MemberKeyReports:
         return epochs
 
     def documents(self) -> list[tuple[KeyDocument, Member]]:
-        """Returns the documents that living members send."""
-        return [(report.document, member) for member, report in self._live_reports() if report.document is not None]
+        """Returns each key list that a living member currently gossips, paired with that member."""
+        return [
+            (report.document, member)
+            for member, report in self._reports_of_living_members()
+            if report.document is not None
+        ]
 
-    def addresses_with_key(self, key: str) -> frozenset[Address]:
-        """Returns the addresses of the living members that have this key."""
-        return frozenset(m.address for m, report in self._live_reports() if m.address is not None and key in report.ids)
+    def addresses_with_key(self, key_id: str) -> frozenset[Address]:
+        """Returns the addresses of the living members that have the encryption key with this id."""
+        return frozenset(
+            m.address
+            for m, report in self._reports_of_living_members()
+            if m.address is not None and key_id in report.ids
+        )
 
-    def document_carrier_id(self, document: KeyDocument, here: bytes) -> bytes:
-        """Returns the id of the live follower that gossips the document: the issuer, or else the lowest id.
+    def document_carrier_id(self, document: KeyDocument, local_node_id: bytes) -> bytes:
+        """Returns the id of the node that should gossip the key list `document` to the cluster.
 
-        A follower is a node that has adopted the document. `here`: the id of this node, which is a follower.
+        The candidates are this node and the living members that have adopted the list. The node that issued the list is
+        chosen if it is a candidate. Otherwise the candidate with the lowest id is chosen.
         """
         order = document.order
-        followers = {here, *(m.node_id for m, report in self._live_reports() if report.order == order)}
-        return document.issuer if document.issuer in followers else min(followers)
+        candidate_ids = {
+            local_node_id,
+            *(m.node_id for m, report in self._reports_of_living_members() if report.order == order),
+        }
+        return document.issuer if document.issuer in candidate_ids else min(candidate_ids)
 
-    def live_and_gone_key_ids(self, here: bytes, own: tuple[str, ...]) -> tuple[KeyIdsByNode, KeyIdsByNode]:
+    def live_and_gone_key_ids(self, local_node_id: bytes, own: tuple[str, ...]) -> tuple[KeyIdsByNode, KeyIdsByNode]:
         """Returns the key ids of living members, and of dead, left or absent nodes.
 
         `own`: the keys of this node, because its report may be older.
@@ -124,7 +143,7 @@ class MemberKeyReports:
         reinstalled = self.reinstalled_node_ids()
         for member in self._members():
             report = self.report_of(member)
-            has = own if member.node_id == here else () if report is None else report.ids
+            has = own if member.node_id == local_node_id else () if report is None else report.ids
             gone.pop(member.node_id, None)
             if member.state.is_living:
                 live[member.node_id] = has
@@ -133,6 +152,9 @@ class MemberKeyReports:
         return live, gone
 
     def key_ids_by_node(self) -> Mapping[str, tuple[str, ...]]:
-        """Returns the keys of each lasting member that has reported them, by its id in hex."""
-        lasting = (member for member in self._members() if not member.is_transient)
-        return {m.node_id.hex(): report.ids for m in lasting if (report := self.report_of(m)) is not None}
+        """Returns the key ids that each member has gossiped, by node id in hex.
+
+        Transient nodes, which have no state directory, are left out.
+        """
+        permanent_members = (member for member in self._members() if not member.is_transient)
+        return {m.node_id.hex(): report.ids for m in permanent_members if (report := self.report_of(m)) is not None}

@@ -1,6 +1,6 @@
-"""The key ring in the state directory, readable only by the agent's user.
+"""Stores the gossip encryption keys in the state directory, where only the agent's user can read them.
 
-`key_manager` loads and saves it; `authority` reads its ranks.
+`key_manager` loads and saves the keys. `authority` explains the terms key document, proof and rank.
 """
 
 from __future__ import annotations
@@ -23,37 +23,45 @@ from .document import KeyDocument
 
 log: Log = Log("shoal.agent")
 
-# Limit of removed keys that a node remembers, so that the file stays small. With one rotation a week it lasts more than
-# a year. A key that is forgotten can be installed again.
+# Maximum number of removed keys that a node remembers, so that the state file stays small. With one rotation a week,
+# this covers more than a year. A key that has been forgotten can be installed again.
 MAX_REMEMBERED = 64
 
 
 @attrs.frozen(kw_only=True)
 class StoredKeys:
-    """The key state that is kept on disk. `file`: ids of the keys that the key file had when the state was saved."""
+    """The encryption key state that a node keeps on disk.
+
+    `document` is the cluster's key list that the node has adopted. `own` holds the keys that an operator installed on
+    this node only. `file` holds the ids of the keys that were in the key file when the state was saved.
+    """
 
     document: KeyDocument = attrs.field(factory=KeyDocument)
     own: tuple[bytes, ...] = attrs.field(default=(), repr=False)
     file: tuple[str, ...] = ()
     ranks: Mapping[str, int] = attrs.field(factory=dict[str, int])
-    """Rank of each key that this node was given; 0 for other keys. See `authority`."""
+    """The trust level (rank) of each key that this node has received, by key id. Any other key has rank 0."""
     authority: int = 0
-    """Rank of the key that proved `document`."""
+    """The trust level (rank) of the key that authenticated the cluster's current key list."""
     removed: tuple[str, ...] = ()
-    """Ids of removed keys, the latest last. They never come back."""
+    """The ids of removed keys, oldest first. Gossip cannot bring these keys back."""
 
     def rank(self, key: str) -> int:
         return self.ranks.get(key, 0)
 
     def is_removed_for_all(self, key: str) -> bool:
-        """Returns True if the current document removes the key. An earlier document may have reached only this node."""
+        """Returns True if both this node and the cluster's current key list mark the key as removed.
+
+        This node's own mark is not enough, because it may come from an earlier list that reached no other node.
+        """
         return key in self.removed and key in self.document.removed
 
     def next_higher_rank(self) -> int:
-        """Returns a rank above those of all keys so far."""
+        """Returns a trust level (rank) that is higher than the rank of every known key."""
         return 1 + max((self.authority, *self.ranks.values()))
 
     def to_plain(self) -> dict[str, Any]:
+        """Returns the key state as a dict for JSON, with secret keys in base64 and other bytes in hex."""
         document = self.document
         return {
             "epoch": document.epoch,
@@ -73,12 +81,15 @@ class StoredKeys:
         }
 
     def save(self, state: StateDirectory | None) -> None:
-        """Stores the keys, if there is a state directory. Raises StateUnusable."""
+        """Writes the keys to the state directory, if there is one. Raises StateUnusable if the write fails."""
         if state is not None:
             state.save(KEYS_FILE, self.to_plain())
 
     def save_or_queue(self, state: StateDirectory | None) -> None:
-        """Stores the keys now, or queues the write for a retry, so that a full disk does not isolate a node."""
+        """Writes the keys to disk, or queues the write for a retry if it fails.
+
+        A failure is not raised, so that a full disk cannot cut a node off from the cluster's new key.
+        """
         try:
             self.save(state)
         except StateUnusable as error:
@@ -112,20 +123,26 @@ class StoredKeys:
 
 
 def load_stored_keys(state: StateDirectory | None) -> StoredKeys | None:
-    """Returns the stored state. An invalid file is set aside, and the key file is used."""
+    """Returns the key state from the state directory, or None if none is stored.
+
+    An invalid file is moved aside, and also gives None. The agent then uses the configured key file.
+    """
 
     def decode(value: Any) -> StoredKeys:
         try:
             return StoredKeys.from_plain(value)
         except (ValueError, KeyRefused, ValueRefused) as error:
-            # The reason goes to the log, and these errors could quote a key.
+            # Report only the error's type, because its message could quote a secret key and would be logged.
             raise ValueError(f"invalid keys ({type(error).__name__})") from None
 
     return load_checked(state, KEYS_FILE, decode)
 
 
 def warn_if_exposed(state: StateDirectory | None, ring: KeyRing) -> tuple[str, ...]:
-    """Logs a warning and returns the ring's key ids if other users could read the stored keys. Otherwise returns ()."""
+    """Logs a warning if other local users could read the stored keys.
+
+    Returns the ids of all keys in `ring` in that case, and otherwise an empty tuple.
+    """
     if state is None or KEYS_FILE not in state.exposed_names:
         return ()
     log.warning("keys.exposed", file=str(state.file_path(KEYS_FILE)), keys=", ".join(ring.ids), hint=EXPOSED_KEYS_HINT)
@@ -135,7 +152,7 @@ def warn_if_exposed(state: StateDirectory | None, ring: KeyRing) -> tuple[str, .
 def load_initial_keys(file: KeyRing, state: StateDirectory | None) -> tuple[StoredKeys, KeyRing]:
     """Returns the state and the ring with which a node starts. New keys in the file outrank all stored keys."""
     stored = load_stored_keys(state)
-    if stored is not None and _file_matches_last_rotation(file, stored):
+    if stored is not None and _key_file_matches_last_rotation(file, stored):
         stored = attrs.evolve(stored, file=file.ids)
         stored.save_or_queue(state)
     if stored is not None and stored.file == file.ids:
@@ -153,16 +170,16 @@ def load_initial_keys(file: KeyRing, state: StateDirectory | None) -> tuple[Stor
     return fresh, ring
 
 
-def _file_matches_last_rotation(file: KeyRing, stored: StoredKeys) -> bool:
+def _key_file_matches_last_rotation(file: KeyRing, stored: StoredKeys) -> bool:
     """Returns True if the only new key in the file is that of the last rotation. Operators copy it there."""
     new, document = [key for key in file.keys if key_id(key) not in stored.file], stored.document
     is_latest = len(new) == 1 and key_id(new[0]) in (*document.ids[:1], document.target)
     return is_latest and new[0] in (*document.carried, *stored.own)
 
 
-def ring_with_extra_keys(ring: KeyRing, others: Iterable[bytes]) -> KeyRing:
-    """Returns the ring with additional keys, up to its limit."""
-    for key in others:
+def ring_with_extra_keys(ring: KeyRing, extra_keys: Iterable[bytes]) -> KeyRing:
+    """Returns the key ring with the extra keys added for decryption, as many as fit."""
+    for key in extra_keys:
         try:
             ring = ring.install(key)
         except KeyRefused:

@@ -1,1 +1,1 @@
-"""The record of this node: labels and devices, as detected, configured and set at run time."""
+"""Maintains this node's record: the labels and devices that the node gossips to the cluster."""

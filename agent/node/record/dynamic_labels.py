@@ -1,8 +1,7 @@
-"""Labels that users set at run time, and who set each. They override detected and configured labels (`layers`).
+"""Holds the labels that users set at run time, and remembers which user set each label.
 
-They are stored in the state directory, so they outlive the process.
-
-`NodeRecordManager` loads, changes and saves them.
+These labels override detected and configured labels (see `layers.py`). They are stored in the state directory, so they
+survive a restart. `NodeRecordManager` loads, changes and saves them.
 """
 
 from __future__ import annotations
@@ -24,17 +23,18 @@ from ..state.directory import StateDirectory, load_checked
 
 log: Log = Log("shoal.detect")
 
-# Limit in bytes of labels set at run time: half of the record, so that users in `api.group` cannot fill the record.
-# Detected and configured labels need much less than the other half.
+# Maximum total size in bytes of the labels set at run time. This is half of the space for a node's gossiped labels and
+# devices, so that users with API access cannot fill that space. Detected and configured labels need much less than the
+# other half.
 MAX_DYNAMIC_LABEL_BYTES = 8 * 1024
-_FILE = "labels"
-# Key of the file entry that maps each label to its uid. It is not a valid label key, so older agents ignore the entry
-# with a warning.
-_USERS = ":users"
+_LABELS_FILE = "labels"
+# The key under which the labels file stores which uid set each label. The key is not a valid label name, so older
+# agents skip the entry with a warning.
+_USERS_KEY = ":users"
 
 
 def label_bytes(labels: Mapping[str, CapValue]) -> int:
-    """Returns the encoded size of the labels in bytes; `MAX_RECORD_BYTES + 1` if they do not fit into a record."""
+    """Returns the encoded size of the labels in bytes, or `MAX_RECORD_BYTES + 1` if they exceed that limit."""
     try:
         return len(NodeCapabilities(labels).to_wire())
     except RecordError:
@@ -42,13 +42,13 @@ def label_bytes(labels: Mapping[str, CapValue]) -> int:
 
 
 def is_admin_uid(uid: int) -> bool:
-    """Returns True for root, the agent's user, and `UNKNOWN_USER`, which is the embedding program."""
+    """Returns True for root, for the agent's own user, and for a program that embeds the agent (`UNKNOWN_USER`)."""
     return uid in {UNKNOWN_USER, 0, os.getuid()}
 
 
 @attrs.frozen
 class DynamicLabels:
-    """The labels set at run time. `users`: the uid that set each key, where known."""
+    """The labels that users have set at run time. `users` maps a label's key to the uid that set it, if known."""
 
     values: Mapping[str, CapValue] = attrs.field(factory=dict[str, CapValue])
     users: Mapping[str, int] = attrs.field(factory=dict[str, int])
@@ -56,8 +56,8 @@ class DynamicLabels:
     @classmethod
     def load(cls, state: StateDirectory | None) -> DynamicLabels:
         """Returns the stored labels. Labels that are no longer valid are dropped with a warning."""
-        items = dict(load_checked(state, _FILE, Check(check_str_keyed_map)) or {})
-        given: object = items.pop(_USERS, None)
+        items = dict(load_checked(state, _LABELS_FILE, Check(check_str_keyed_map)) or {})
+        given: object = items.pop(_USERS_KEY, None)
         users = cast("dict[str, object]", given) if isinstance(given, dict) else {}
         labels: dict[str, CapValue] = {}
         for key, value in items.items():
@@ -68,7 +68,7 @@ class DynamicLabels:
         return cls(labels, {key: uid for key, uid in users.items() if key in labels and type(uid) is int and uid >= 0})
 
     def save(self, state: StateDirectory) -> None:
-        state.save(_FILE, {**self.values, **({_USERS: self.users} if self.users else {})})
+        state.save(_LABELS_FILE, {**self.values, **({_USERS_KEY: self.users} if self.users else {})})
 
     def with_labels(self, labels: Mapping[str, CapValue], uid: int | None) -> DynamicLabels:
         """Returns a copy with `labels` added. `uid`: the user who sets them.
@@ -93,14 +93,14 @@ class DynamicLabels:
             )
         return DynamicLabels(values, self.users if uid is None else {**self.users, **dict.fromkeys(labels, uid)})
 
-    def without_replaced(self, defined: Collection[str], may_override: Callable[[int], bool]) -> DynamicLabels:
-        """Returns the labels without the keys in `defined`. A label stays if the user who set it `may_override`.
+    def without_replaced(self, protected_keys: Collection[str], may_override: Callable[[int], bool]) -> DynamicLabels:
+        """Returns the labels without the keys in `protected_keys`. A label stays if the user who set it `may_override`.
 
-        `defined`: the keys from detection or the configuration. An ordinary user must not override these keys,
+        `protected_keys`: the keys from detection or the configuration. An ordinary user must not override these keys,
         not even with a label that was set before the configuration had the key.
         """
         replaced = [
-            key for key in self.values if key in defined and not may_override(self.users.get(key, UNKNOWN_USER))
+            key for key in self.values if key in protected_keys and not may_override(self.users.get(key, UNKNOWN_USER))
         ]
         if not replaced:
             return self

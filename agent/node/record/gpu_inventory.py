@@ -1,16 +1,19 @@
-"""What the agent believes about its GPUs after all looks so far. It is a value, and reads no clock and no driver.
+"""Tracks the state of this node's GPUs across scans. The inventory is immutable, and reads no clock or driver.
 
-A look can be wrong, and ending a claim ends somebody's job. So a device that is missing is in one of three states:
+A scan (`GpuLook`) can be wrong, and revoking a claim on a GPU ends somebody's job. So a GPU that a scan misses is in
+one of three states:
 
-- In doubt: the look had an error that may pass. Nothing changes yet.
-- Withdrawn: it leaves the record and gets no new claim. Its claims go on while only its driver is silent. For
-  example, NVML refuses to start after an upgrade of its package, and running jobs do not notice.
-- Gone: its driver says that it is lost, answers without it, or has failed for this card through all the doubt.
+- Unconfirmed loss: the scan had an error that may be transient. Nothing changes yet.
+- Withdrawn: the GPU is no longer advertised to other nodes, and gets no new claims. Its existing claims continue as
+  long as the only problem is a driver that cannot be queried. For example, NVML refuses to start after an upgrade of
+  its package, but running jobs do not notice.
+- Gone: the driver reports the GPU as lost, responds without listing it, or has kept failing for this GPU until the
+  loss was confirmed.
 
-A card that is gone by a fault of its own is still listed among the `devices`, as faulty. A card that fell off the bus
-before the agent started was never among them, so only `shoal doctor` shows it.
+A GPU that is gone through a fault of its own still appears in `devices`, as faulty. A GPU that fell off the bus before
+the agent started was never detected, so only `shoal doctor` shows it.
 
-`NodeRecordManager` keeps it in its `RecordLayers`.
+`NodeRecordManager` keeps the inventory in its `RecordLayers`.
 """
 
 from __future__ import annotations
@@ -25,29 +28,38 @@ from ....capabilities.survey import DetectedGpu
 from ....capabilities.values.values import CapValue
 from ..gpus import GpuDevice
 
-# A doubt lasts for at least this many looks and seconds. Both count, because claims and `shoal doctor` cause looks.
-DOUBT_LOOKS = 3
+# After a driver error that may be transient, a GPU is withdrawn only when it has been missing for this many scans and
+# also for this many seconds. Counting scans is not enough, because claims and `shoal doctor` trigger extra scans.
+SCANS_TO_CONFIRM_LOSS = 3
 DOUBT_SECONDS = 15.0
-# A device that comes back for the second time must answer for this many seconds before it gets work. The time
-# doubles with each further loss.
+# Seconds for which a GPU that has been lost twice must respond again before it gets new work. The time doubles with
+# each further loss.
 PROBATION_SECONDS = 120.0
-# Seconds after which losses, and devices that have not come back, are forgotten. Also the longest probation.
-MEMORY_SECONDS = 3600.0
+# Seconds after which a GPU's earlier losses are forgotten, which also caps its probation. A missing GPU without a
+# driver fault is itself forgotten after this time.
+FORGET_LOSS_SECONDS = 3600.0
 
-# Facts that a look can fail to read. The earlier value stays then, so that the device does not change.
-_LASTING = (
+# The GPU attributes that a scan can fail to read. Such an attribute keeps its earlier value, so that a failed read does
+# not look like a change of the GPU.
+_ATTRIBUTES_KEPT_IF_UNREAD = (
     "name", "uuid", "vram_mb", "reserved_mb", "free_mb", "shared_mb", "compute", "numa", "mig", "unified", "integrated",
     "links",
 )  # fmt: skip
-# NVML's error after an upgrade of the driver's packages. It does not pass, and every new process fails with it.
-_MISMATCH = "nvml:18"
-_UPGRADED = Condition("admits no process: driver and library differ in version")
-_NEEDS_RESET = "nvml:16"
+# NVML's error for a version mismatch after the driver's packages were upgraded. The error is not transient, and every
+# new process fails with it.
+_NVML_VERSION_MISMATCH = "nvml:18"
+_VERSION_MISMATCH_CONDITION = Condition("admits no process: driver and library differ in version")
+_NVML_NEEDS_RESET = "nvml:16"
 
 
 @attrs.frozen(kw_only=True)
 class _KnownGpu:
-    """One device. `gpu`: as it last answered. `since`: when it last began or ceased to answer."""
+    """The history of one GPU across scans.
+
+    `gpu` holds what the GPU reported when it last responded. `since` is the time at which it last began or stopped
+    responding. `misses` counts the consecutive scans that missed the GPU, and `losses` counts how often it was
+    withdrawn from service. `is_listed` is True while the GPU is advertised to other nodes.
+    """
 
     gpu: DetectedGpu
     identity: str
@@ -58,15 +70,18 @@ class _KnownGpu:
     is_listed: bool = True
     is_gone: bool = False
     loss: str = ""
-    """The fault to show while it is gone; empty if it was removed on purpose, or with its whole driver."""
+    """The fault message to show while the GPU is gone.
+
+    The message is empty if the GPU was removed on purpose, or disappeared together with its whole driver.
+    """
 
     def after_detected(self, gpu: DetectedGpu, now: float, *, skip_probation: bool) -> _KnownGpu:
-        lasting = {name: getattr(self.gpu, name) for name in _LASTING if getattr(gpu, name) is None}
+        lasting = {name: getattr(self.gpu, name) for name in _ATTRIBUTES_KEPT_IF_UNREAD if getattr(gpu, name) is None}
         # The numbers in CUDA_VISIBLE_DEVICES mean the cards that had them at first.
         gpu = attrs.evolve(gpu, **lasting, is_allowed=self.gpu.is_allowed)
         gpu = attrs.evolve(gpu, links=None) if skip_probation else gpu
         since = now if self.misses else self.since
-        losses = 0 if skip_probation or now - since >= MEMORY_SECONDS else self.losses
+        losses = 0 if skip_probation or now - since >= FORGET_LOSS_SECONDS else self.losses
         is_listed = self.is_listed or losses < 2 or now - since >= PROBATION_SECONDS * 2 ** (losses - 2)
         return attrs.evolve(
             self, gpu=gpu, since=since, misses=0, losses=losses, is_listed=is_listed, is_gone=False, loss=""
@@ -75,27 +90,27 @@ class _KnownGpu:
     def after_missing(self, fault: Fault | None, now: float, *, is_planned: bool) -> _KnownGpu:
         entry = attrs.evolve(self, misses=self.misses + 1, since=self.since if self.misses else now)
         may_pass = fault in (Fault.FAILING, Fault.SILENT)
-        if may_pass and (entry.misses < DOUBT_LOOKS or now - entry.since < DOUBT_SECONDS):
+        if may_pass and (entry.misses < SCANS_TO_CONFIRM_LOSS or now - entry.since < DOUBT_SECONDS):
             return entry
         losses = self.losses + (self.is_listed and not is_planned)
         return attrs.evolve(entry, losses=losses, is_listed=False, is_gone=self.is_gone or fault is not Fault.SILENT)
 
     def is_same_gpu(self, gpu: DetectedGpu) -> bool:
-        """Compares by uuid. If a driver has none, or did not tell it this time, compares by place."""
+        """Returns True if `gpu` is this GPU. Compares the UUIDs if both are known, and otherwise the bus locations."""
         known = self.gpu
         if known.uuid is not None and gpu.uuid is not None:
             return known.uuid == gpu.uuid
         return known.place == gpu.place
 
-    def with_measurement(self, now: DetectedGpu) -> _KnownGpu:
+    def with_measurement(self, measured: DetectedGpu) -> _KnownGpu:
         gpu = self.gpu
-        free_mb = gpu.free_mb if now.free_mb is None else now.free_mb
-        links = gpu.links if now.links is None else now.links
+        free_mb = gpu.free_mb if measured.free_mb is None else measured.free_mb
+        links = gpu.links if measured.links is None else measured.links
         # A measurement can end the certainty of the numbers. Only a look, which reads the PCI bus, can restore it.
-        number = gpu.cuda_number if gpu.cuda_number == now.cuda_number else None
-        if (free_mb, now.condition, links, number) == (gpu.free_mb, gpu.condition, gpu.links, gpu.cuda_number):
+        number = gpu.cuda_number if gpu.cuda_number == measured.cuda_number else None
+        if (free_mb, measured.condition, links, number) == (gpu.free_mb, gpu.condition, gpu.links, gpu.cuda_number):
             return self
-        gpu = attrs.evolve(gpu, free_mb=free_mb, condition=now.condition, links=links, cuda_number=number)
+        gpu = attrs.evolve(gpu, free_mb=free_mb, condition=measured.condition, links=links, cuda_number=number)
         return attrs.evolve(self, gpu=gpu)
 
     def without_exited_processes(self, is_running: Callable[[int], bool]) -> _KnownGpu:
@@ -108,14 +123,14 @@ class _KnownGpu:
         condition = gpu.condition._replace(processes=left, utilisation=None)
         return attrs.evolve(self, gpu=attrs.evolve(gpu, free_mb=gpu.free_mb + freed_mb, condition=condition))
 
-    def to_device(self, number: int, machine: tuple[str | None, ...], look: GpuLook) -> GpuDevice:
+    def to_device(self, number: int, machine_vendors: tuple[str | None, ...], scan: GpuLook) -> GpuDevice:
         gpu = self.gpu
-        is_upgraded = self.misses and gpu.source == "NVML" and look.labels.get("gpu_error") == _MISMATCH
+        is_upgraded = self.misses and gpu.source == "NVML" and scan.labels.get("gpu_error") == _NVML_VERSION_MISMATCH
         return GpuDevice(
             number, gpu.group(), gpu.uuid, identity=self.identity, name=gpu.name, parent=gpu.parent,
-            selector=_visible_devices_selector(gpu), used_mb=gpu.used_mb, address=gpu.address, machine_vendors=machine,
+            selector=_visible_devices_selector(gpu), used_mb=gpu.used_mb, address=gpu.address, machine_vendors=machine_vendors,
             cuda_number=None if self.misses else gpu.cuda_number, links=gpu.links or (),
-            condition=_UPGRADED if is_upgraded else gpu.condition, own_mb=gpu.own_mb,
+            condition=_VERSION_MISMATCH_CONDITION if is_upgraded else gpu.condition, own_mb=gpu.own_mb,
         )  # fmt: skip
 
     def to_lost_device(self, number: int) -> GpuDevice:
@@ -128,7 +143,10 @@ class _KnownGpu:
 
 @attrs.frozen
 class GpuInventory:
-    """The devices seen lately, and the last look. `labels`: those of the drivers."""
+    """The GPUs that recent scans have found on this node, including GPUs that have since gone missing.
+
+    `look` is the result of the latest scan. `labels` holds the node labels that the GPU drivers supply.
+    """
 
     _entries: tuple[_KnownGpu, ...] = ()
     look: GpuLook = attrs.field(factory=GpuLook)
@@ -136,19 +154,23 @@ class GpuInventory:
 
     @property
     def listed_gpus(self) -> dict[str, DetectedGpu]:
-        """The GPUs of the record, by identity."""
+        """The GPUs that this node advertises to other nodes, by UUID or bus location."""
         return {entry.identity: entry.gpu for entry in self._entries if entry.is_listed}
 
     @property
     def devices(self) -> tuple[GpuDevice, ...]:
-        """The GPUs that can be claimed, and those that are lost, by number."""
+        """The GPUs that can be claimed, and the lost GPUs that are shown as faulty, sorted by index."""
         offered = (entry for entry in self._entries if entry.is_listed and entry.gpu.is_allowed)
-        machine = tuple(entry.gpu.vendor for entry in self._entries if entry.number is not None and not entry.is_gone)
-        devices = [entry.to_device(entry.number, machine, self.look) for entry in offered if entry.number is not None]
+        machine_vendors = tuple(
+            entry.gpu.vendor for entry in self._entries if entry.number is not None and not entry.is_gone
+        )
+        devices = [
+            entry.to_device(entry.number, machine_vendors, self.look) for entry in offered if entry.number is not None
+        ]
         return tuple(sorted([*devices, *self._lost_devices()], key=lambda device: device.index))
 
     def _lost_devices(self) -> Iterator[GpuDevice]:
-        """Yields each lost GPU, unless another has taken its number or its slot."""
+        """Yields each lost GPU, unless another GPU has taken over its index or its PCI slot."""
         numbers = {entry.number for entry in self._entries if not entry.is_gone}
         cards = {entry.gpu.card for entry in self._entries if not entry.is_gone}
         for entry in self._entries:
@@ -159,7 +181,7 @@ class GpuInventory:
 
     @property
     def responsive_gpus(self) -> list[DetectedGpu]:
-        """The GPUs of the last look, with all that is known of them."""
+        """The GPUs that the latest scan found. Attributes that this scan could not read come from earlier scans."""
         return [entry.gpu for entry in self._entries if not entry.misses]
 
     @property
@@ -172,7 +194,7 @@ class GpuInventory:
 
     @property
     def on_probation(self) -> tuple[str, ...]:
-        """The identities of devices that answer again, and get no work yet."""
+        """The ids of the GPUs that respond again after repeated failures, but do not get new work yet."""
         return tuple(entry.identity for entry in self._entries if not entry.is_listed and not entry.misses)
 
     def is_gone(self, identity: str) -> bool:
@@ -181,14 +203,14 @@ class GpuInventory:
         return known.is_gone if known is not None else set(self.look.faults.values()) <= {Fault.LOST}
 
     def agrees_on_gone_gpus(self, other: GpuInventory) -> bool:
-        """Returns True if `is_gone` answers as it does for `other`."""
+        """Returns True if both inventories consider the same GPUs to be gone, including GPUs that neither has seen."""
         identities = ["", *(entry.identity for entry in (*self._entries, *other._entries))]
         return all(self.is_gone(identity) == other.is_gone(identity) for identity in identities)
 
-    def after_scan(self, look: GpuLook, now: float, *, skip_probation: bool = False) -> GpuInventory:
+    def after_scan(self, scan: GpuLook, now: float, *, skip_probation: bool = False) -> GpuInventory:
         """Returns the inventory after one more look. `skip_probation`: an operator asked for the look."""
-        new, entries = list(look.gpus), list[_KnownGpu]()
-        cards = {gpu.card for gpu in look.gpus}
+        new, entries = list(scan.gpus), list[_KnownGpu]()
+        cards = {gpu.card for gpu in scan.gpus}
         # Listed devices choose first: a card without a uuid is not taken for one that had its place earlier.
         for entry in sorted(self._entries, key=lambda entry: not entry.is_listed):
             if (gpu := next(filter(entry.is_same_gpu, new), None)) is not None:
@@ -196,71 +218,73 @@ class GpuInventory:
                 entries.append(entry.after_detected(gpu, now, skip_probation=skip_probation))
                 continue
             fault, loss = (
-                look.fault_of(entry.gpu),
-                _describe_driver_fault(look, entry.gpu.vendor or "", entry.gpu.number),
+                scan.fault_of(entry.gpu),
+                _describe_driver_fault(scan, entry.gpu.vendor or "", entry.gpu.number),
             )
-            if entry.is_listed or not entry.misses or now - entry.since < MEMORY_SECONDS or loss:
+            if entry.is_listed or not entry.misses or now - entry.since < FORGET_LOSS_SECONDS or loss:
                 is_planned = fault is None and entry.gpu.card in cards
                 if fault is None and not is_planned and not skip_probation:
-                    loss = _describe_disappearance(look, entry)
+                    loss = _describe_disappearance(scan, entry)
                 entries.append(attrs.evolve(entry.after_missing(fault, now, is_planned=is_planned), loss=loss))
         # A card that failed to say that it is divided looks like a new, whole one.
         unsure = {entry.gpu.card for entry in entries if entry.misses and not entry.is_gone}
-        new = [gpu for gpu in new if gpu.card not in unsure or look.fault_of(gpu) is None]
+        new = [gpu for gpu in new if gpu.card not in unsure or scan.fault_of(gpu) is None]
         entries += [_KnownGpu(gpu=gpu, identity=gpu.identity, since=now) for gpu in new]
-        cards_counted = look.labels.get("gpu_physical_count")
+        cards_counted = scan.labels.get("gpu_physical_count")
         result = GpuInventory(
-            _assign_numbers(entries, cards_counted if type(cards_counted) is int else 0), look, look.labels
+            _assign_gpu_numbers(entries, cards_counted if type(cards_counted) is int else 0), scan, scan.labels
         )
-        return attrs.evolve(result, labels={**self.labels, **look.labels}) if result.has_unconfirmed_loss else result
+        return attrs.evolve(result, labels={**self.labels, **scan.labels}) if result.has_unconfirmed_loss else result
 
     def with_measurements(self, gpus: Mapping[str, DetectedGpu]) -> GpuInventory:
-        """Returns the inventory with the result of `gpu_check.measure_gpus`."""
+        """Returns a copy that is updated with newly measured free memory and health. `gpus` is keyed by GPU identity."""
         entries = (
             entry.with_measurement(now) if (now := gpus.get(entry.gpu.identity)) else entry for entry in self._entries
         )
         return GpuInventory(tuple(entries), self.look, self.labels)
 
     def without_exited_processes(self, is_running: Callable[[int], bool]) -> GpuInventory:
-        """Returns the inventory without the processes that have ended since, and without their memory."""
+        """Returns a copy in which GPU processes that have exited are dropped, and their GPU memory counts as free."""
         return GpuInventory(
             tuple(entry.without_exited_processes(is_running) for entry in self._entries), self.look, self.labels
         )
 
 
 def _visible_devices_selector(gpu: DetectedGpu) -> str:
-    """Returns the value for `GpuDevice.selector`.
+    """Returns the text that selects this GPU in a variable such as CUDA_VISIBLE_DEVICES: its UUID or its index.
 
-    CUDA reads a text without `GPU-` or `MIG-` as a number, and a Jetson's NVML gives a uuid without such a prefix.
+    CUDA parses a text without the prefix `GPU-` or `MIG-` as a number. NVML on a Jetson reports a UUID without such a
+    prefix, so the index is used there.
     """
     if not gpu.uuid or (gpu.vendor == "nvidia" and not gpu.uuid.startswith(("GPU-", "MIG-"))):
         return str(gpu.number)
     return gpu.uuid
 
 
-def _describe_driver_fault(look: GpuLook, vendor: str, number: int) -> str:
-    """Returns the fault of a card that its driver counts but cannot use; empty for any other card."""
-    match look.faults.get((vendor, number)):
+def _describe_driver_fault(scan: GpuLook, vendor: str, number: int) -> str:
+    """Returns a fault message if the driver still counts this GPU but cannot use it, and otherwise ""."""
+    match scan.faults.get((vendor, number)):
         case Fault.LOST:
-            return "needs a reset" if look.labels.get("gpu_error") == _NEEDS_RESET else "has fallen off the bus"
+            return "needs a reset" if scan.labels.get("gpu_error") == _NVML_NEEDS_RESET else "has fallen off the bus"
         case Fault.FAILING:
             return "does not answer; it may have fallen off the bus"
         case _:
             return ""
 
 
-def _describe_disappearance(look: GpuLook, entry: _KnownGpu) -> str:
-    """Returns the fault of a device that is missing although its driver reports no error."""
-    if not entry.is_listed and not entry.loss:  # as after an operator's reload
+def _describe_disappearance(scan: GpuLook, entry: _KnownGpu) -> str:
+    """Returns the fault message for a GPU that is missing although its driver reports no error."""
+    # Report no fault for a GPU that was already withdrawn without one, as happens after `shoal reload`.
+    if not entry.is_listed and not entry.loss:
         return ""
-    if entry.gpu.vendor == "nvidia" and entry.gpu.number in look.empty_mig_cards:
+    if entry.gpu.vendor == "nvidia" and entry.gpu.number in scan.empty_mig_cards:
         return "has disappeared; its card is in MIG mode without instances"
     if entry.is_listed:
         return "has disappeared; it may have fallen off the bus"
     return entry.loss
 
 
-def _assign_numbers(entries: Sequence[_KnownGpu], nvidia_cards: int) -> tuple[_KnownGpu, ...]:
+def _assign_gpu_numbers(entries: Sequence[_KnownGpu], nvidia_card_count: int) -> tuple[_KnownGpu, ...]:
     """Gives a number to each device that `gpu_count` counts. A device keeps its number until it is gone.
 
     The cards of the first vendor get their driver's numbers, and the first slice of a card gets the card's number.
@@ -279,10 +303,10 @@ def _assign_numbers(entries: Sequence[_KnownGpu], nvidia_cards: int) -> tuple[_K
     for entry in counted:
         give(entry, [entry.number])
     for entry in counted:
-        is_first_vendor = entry.gpu.vendor == ("nvidia" if nvidia_cards else counted[0].gpu.vendor)
+        is_first_vendor = entry.gpu.vendor == ("nvidia" if nvidia_card_count else counted[0].gpu.vendor)
         give(entry, [entry.gpu.number] if is_first_vendor else [])
     for entry in counted:
-        give(entry, itertools.count(nvidia_cards))
+        give(entry, itertools.count(nvidia_card_count))
     return tuple(
         attrs.evolve(entry, number=entry.number if entry.is_gone else numbers.get(entry.identity)) for entry in entries
     )

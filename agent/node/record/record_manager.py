@@ -1,6 +1,9 @@
-"""This node's own record: detected labels, overridden by the operator's labels. It is published after each change.
+"""Maintains this node's record, which is its labels and devices, and gossips the record after each change.
 
-`daemon/parts` creates it, `daemon/agent` runs the detection, and the API changes labels through `daemon/handle`.
+The record consists of detected labels, which the operator's labels override (see `layers.py`).
+
+`daemon/parts` creates the `NodeRecordManager`, `daemon/agent` runs the hardware detection, and the API changes labels
+through `daemon/handle`.
 """
 
 import contextlib
@@ -38,19 +41,20 @@ from .layers import RecordLayers, ReloadChanges
 
 log: Log = Log("shoal.detect")
 
-# Seconds that the start waits for a detection with hook programs. Detection without hooks takes a third of this time.
-PROGRAMS_SECONDS = 1.0
+# Maximum seconds that startup waits for a hardware detection that runs the operator's hook programs. A detection
+# without hooks takes about a third of this time.
+HOOK_TIMEOUT_SECONDS = 1.0
 # Seconds between two measurements of free disk space.
 DISK_SECONDS = 30.0
-# Seconds between two looks at the machine's CPUs and memory, so that the cluster knows of a resize within 30 s.
-SIZE_SECONDS = 20.0
+# Seconds between two checks of the machine's CPUs and memory, so that the cluster learns of a resized machine within 30
+# s.
+RESIZE_CHECK_SECONDS = 20.0
 
 
 class NodeRecordManager:
-    """Keeps the `RecordLayers` of the record up to date, and publishes the record.
+    """Keeps this node's record (its labels and devices) up to date, and gossips the record after each change.
 
-    `send` publishes the encoded record. `disks`: the latest measurements of the state directory and the configured
-    paths. `read_clock`: returns the clock reading for the record; None before the first vitals.
+    The callback `send` gossips the encoded record.
     """
 
     def __init__(
@@ -66,26 +70,28 @@ class NodeRecordManager:
         self._send = send
         self._layers = RecordLayers(detect, configured, DynamicLabels.load(state))
         self.label_changes: ChangeQueue = ChangeQueue()
-        """Orders the changes of the run-time labels, and the reloads, which decide who may set which label."""
-        self._is_partial = False
-        self._logged: tuple[DetectWarning, ...] = ()
+        """Serializes changes of run-time labels with reloads, because a reload can change who may set a label."""
+        self._hooks_were_skipped = False
+        self._logged_warnings: tuple[DetectWarning, ...] = ()
         self._logged_gpu_labels: list[str] = []
-        """The labels that the latest `gpu.not_detected` has named, for as long as that warning holds."""
+        """The label keys in the last `gpu.not_detected` warning, kept so that the warning is not repeated."""
         self._published_clock: ClockReading | None = None
-        # Without the lock, a check that began before a detection could restore old data.
-        self._detecting = trio.Lock()
-        self._gpu_watch = GpuPoller(lambda: self._layers.inventory, self.scan_gpus, self._measure_gpus)
-        self._signs_of_gpus: object = None
+        # Run one hardware check at a time. Otherwise a slow check could overwrite a newer result with old data.
+        self._detection_lock = trio.Lock()
+        self._gpu_poller = GpuPoller(lambda: self._layers.inventory, self.scan_gpus, self._measure_gpus)
+        self._hotplug_fingerprint: object = None
         self.disks: Mapping[str, DiskSpace] = {}
+        """The latest disk space measurement for the state directory and for each configured path."""
         self.read_clock: Callable[[], ClockReading | None] = lambda: None
+        """Returns the clock reading to gossip with the labels, or None before the node's load was first sampled."""
         self.reserved_gpus: Sequence[int | str] = ()
-        """The setting `reserve.gpus`. These GPUs are out of service, so their faults give no warning."""
+        """The GPUs that the setting `reserve.gpus` takes out of service. Their faults cause no warning."""
         self.may_override: Callable[[int], bool] = lambda _uid: True
-        """Returns True if a user may override detected and configured labels."""
+        """Returns True if the user with the given uid may override detected and configured labels."""
         self.on_slow_driver: Callable[[], None] = lambda: None
-        """Called after each hardware detection whose result includes the label `gpu_driver_slow`."""
+        """Called after each update of the labels or devices, as long as the label `gpu_driver_slow` is detected."""
         self.on_gpus_changed: Callable[[], None] = lambda: None
-        """Called after a change of `gpus`, also of their used memory, or of an answer of `gpu_is_gone`."""
+        """Called when the list of GPUs or their used memory changes, or when a GPU is found to be gone or back."""
 
     @property
     def record(self) -> NodeCapabilities:
@@ -93,12 +99,12 @@ class NodeRecordManager:
 
     @property
     def settings(self) -> DetectConfig:
-        """The settings of detection, as of the last reload."""
+        """The hardware detection settings, as of the last reload of the configuration."""
         return self._layers.detect
 
     @property
     def detected_labels(self) -> Mapping[str, CapValue]:
-        """The detected labels of the machine."""
+        """The labels from hardware detection, before configured and run-time labels override them."""
         return self._layers.hardware.record.labels
 
     @property
@@ -111,27 +117,31 @@ class NodeRecordManager:
 
     @property
     def gpus(self) -> tuple[GpuDevice, ...]:
-        """The individual GPUs, which claims can reserve unless they are faulty."""
+        """This node's individual GPUs. A GPU can be claimed unless it is marked as faulty."""
         return self._layers.gpus
 
     def gpu_is_gone(self, identity: str) -> bool:
-        """Returns True if a claim on this device must end. A device can be missing from `gpus` and not be gone."""
+        """Returns True if no job can still be running on the GPU, so that claims on it must be revoked.
+
+        A GPU that is merely no longer offered, because its driver cannot be queried, does not count as gone.
+        """
         is_offered = any(device.identity == identity and not device.is_lost for device in self.gpus)
         return not is_offered and self._layers.inventory.is_gone(identity)
 
     async def measure_gpus(self) -> None:
-        """Refreshes `gpus` and their used memory. Concurrent callers share the work.
+        """Refreshes the memory use and health of the GPUs. Concurrent callers share one measurement.
 
-        If the driver is slow, its last figures stay, but for the processes that have ended since.
+        If the driver does not respond in time, the previous values stay, minus the memory of processes that have exited
+        since.
         """
-        if not await self._gpu_watch.wait_for_measurement():
+        if not await self._gpu_poller.wait_for_measurement():
             inventory = self._layers.inventory.without_exited_processes(lambda pid: Path(f"/proc/{pid}").exists())
             self._set_layers(attrs.evolve(self._layers, inventory=inventory))
 
     @property
     def gpus_are_current(self) -> bool:
-        """False after `measure_gpus` while a slow driver is still at work."""
-        return self._gpu_watch.has_recent_measurement
+        """True if the GPU memory values are recent. False if `measure_gpus` timed out and the driver is still busy."""
+        return self._gpu_poller.has_recent_measurement
 
     @property
     def has_suspended_nvidia(self) -> bool:
@@ -140,10 +150,10 @@ class NodeRecordManager:
 
     async def gpus_are_suspended(self) -> bool:
         """Returns True if the GPUs are suspended, so that a measurement would only wake them."""
-        return await self._gpu_watch.gpus_are_suspended()
+        return await self._gpu_poller.gpus_are_suspended()
 
     def available_memory_mb(self) -> int | None:
-        """Reads the main memory that is available now; None if unknown."""
+        """Returns the RAM in MiB that is available now, or None if the amount is unknown."""
         return survey.available_memory_mb() if self._layers.detect.enabled else self.sample_vitals().ram_available_mb
 
     @property
@@ -152,12 +162,12 @@ class NodeRecordManager:
 
     @property
     def probe_seconds(self) -> Mapping[str, float]:
-        """Duration of each probe in the last detection."""
+        """The seconds that each probe took in the last hardware detection, by probe name."""
         return self._layers.hardware.seconds
 
     @property
     def empty_mig_cards(self) -> tuple[int, ...]:
-        """NVIDIA's numbers of the cards that were in MIG mode without instances at the last look."""
+        """The indexes of the NVIDIA GPUs that were in MIG mode without any MIG instance at the last scan."""
         return self._layers.inventory.look.empty_mig_cards
 
     @property
@@ -176,77 +186,77 @@ class NodeRecordManager:
         return survey.unique_warnings((*own, *disk_warnings(self.disks)))
 
     def sample_vitals(self, reserved_mb: int = 0) -> Vitals:
-        """Measures this machine's load. A simulated node reports an idle machine."""
+        """Measures this machine's load and free memory. If hardware detection is disabled, reports an idle machine."""
         if not self._layers.detect.enabled:
             return to_gossip_vitals(simulated_vitals(self.record.labels), reserved_mb)
         return to_gossip_vitals({**self._layers.gpu_vitals, **survey.sample_vitals()}, reserved_mb)
 
     async def detect(self) -> None:
         """Detects this machine in a thread. Does not wait for slow hook programs; `finish_partial_detection` does."""
-        async with self._detecting:
+        async with self._detection_lock:
             config, hardware = self._layers.detect, None
-            with trio.move_on_after(PROGRAMS_SECONDS if _has_hook_programs(config) else math.inf):
+            with trio.move_on_after(HOOK_TIMEOUT_SECONDS if _has_hook_programs(config) else math.inf):
                 hardware = await detect_hardware(config)
             if hardware is None:
-                self._is_partial = True
+                self._hooks_were_skipped = True
                 hardware = await detect_hardware(attrs.evolve(config, probes_dir=""))
         before = self._layers
         self._set_layers(before.with_detection(hardware, trio.current_time()).without_replaced(self.may_override))
         if self._layers.dynamic is not before.dynamic:
-            await self._store_remaining_labels()
+            await self._store_dynamic_labels()
 
     async def finish_partial_detection(self) -> None:
-        """Repeats the detection with hook programs if `detect` did not wait for them, and publishes changes."""
-        if self._is_partial:
-            self._is_partial = False
-            with _logging_refusals():
+        """Repeats the hardware detection if startup skipped the operator's slow hook programs, and gossips any changes."""
+        if self._hooks_were_skipped:
+            self._hooks_were_skipped = False
+            with _log_and_suppress_publish_errors():
                 await self.reload(self._layers.detect, self._layers.configured)
 
     async def reload(self, detect: DetectConfig, configured: Mapping[str, CapValue]) -> ReloadChanges:
-        """Repeats the detection, possibly with another configuration, and publishes all changes or none.
+        """Repeats the hardware detection with the given settings and labels, and gossips the changes atomically.
 
         Raises:
-            Refused: the record or the configured labels would be too large; the old record stays in use.
+            Refused: the labels and devices would exceed a size limit. The old labels and devices stay in use.
         """
-        async with self._detecting:
+        async with self._detection_lock:
             hardware = await detect_hardware(detect)
             apply = partial(self._apply_detection, detect, configured, hardware)
             before, after = await self.label_changes.execute(lambda: PlannedChange(apply=apply))
         if after.dynamic is not before.dynamic:
-            await self._store_remaining_labels()
+            await self._store_dynamic_labels()
         return ReloadChanges.between(before.record, after.record)
 
     def _apply_detection(
         self, detect: DetectConfig, configured: Mapping[str, CapValue], hardware: DetectedHardware
     ) -> tuple[RecordLayers, RecordLayers]:
-        """Publishes and keeps the result of a reload. Returns the layers before and after it."""
+        """Gossips and keeps the labels and devices that result from a reload. Returns the old and the new state."""
         before = self._layers
         layers = attrs.evolve(before, detect=detect, configured=configured, omitted=frozenset())
         layers = layers.with_detection(hardware, trio.current_time()).without_replaced(self.may_override)
         layers.check_configured_size()
         if before.omitted:
-            layers = self._publish_what_fits(layers, unless=before)
+            layers = self._publish_within_size_limit(layers, unless=before)
         elif layers.differs_from(before):
             self._publish(layers)
         self._set_layers(layers)
         return before, layers
 
-    async def _store_remaining_labels(self) -> None:
-        """Stores the run-time labels after a detection has replaced some of them.
+    async def _store_dynamic_labels(self) -> None:
+        """Writes the run-time labels to disk, after detected or configured labels have displaced some of them.
 
-        This write follows the change and may fail, because the next start would drop the same labels again.
+        A failed write is ignored, because the next start would drop the same labels again.
         """
 
         def plan() -> PlannedChange[None]:
-            return PlannedChange(store=self._label_writer(self._layers.dynamic), apply=lambda: None)
+            return PlannedChange(store=self._make_label_writer(self._layers.dynamic), apply=lambda: None)
 
         with contextlib.suppress(ShoalError):
             await self.label_changes.execute(plan)
 
     def _set_layers(self, layers: RecordLayers) -> None:
-        """Makes `layers` the current ones, and tells the log and `on_gpus_changed` what is new."""
+        """Makes `layers` the current state, logs new warnings, and calls `on_gpus_changed` if the GPUs have changed."""
         before, self._layers = self._layers, layers
-        self._log_warnings()
+        self._log_new_warnings()
         self._log_undetected_gpus()
         if "gpu_driver_slow" in self.detected_labels:
             self.on_slow_driver()
@@ -258,24 +268,27 @@ class NodeRecordManager:
 
     @trio.lowlevel.enable_ki_protection
     async def watch_disks(self) -> None:
-        """Measures the disks every `DISK_SECONDS`."""
+        """Measures the free disk space every `DISK_SECONDS`, until cancelled."""
         while True:
             await self.measure_disks()
             await trio.sleep(DISK_SECONDS)
 
     @trio.lowlevel.enable_ki_protection
     async def watch_gpus(self) -> None:
-        await self._gpu_watch.run()
+        await self._gpu_poller.run()
 
     @trio.lowlevel.enable_ki_protection
     async def watch_cpus_and_memory(self) -> None:
         while True:
-            await trio.sleep(SIZE_SECONDS)
+            await trio.sleep(RESIZE_CHECK_SECONDS)
             await self.check_cpus_and_memory()
 
     async def check_cpus_and_memory(self) -> None:
-        """Publishes the machine's CPUs and memory if they have changed. Claims stay, even if they no longer fit."""
-        async with self._detecting:
+        """Rereads the machine's CPU count and memory size, and gossips them if they have changed.
+
+        Existing claims stay, even if they no longer fit on the machine.
+        """
+        async with self._detection_lock:
             hardware = await with_current_cpus_and_memory(before := self._layers.hardware)
             if hardware is not before:
                 changes = ReloadChanges.between(before.record, hardware.record)
@@ -285,15 +298,15 @@ class NodeRecordManager:
 
     async def scan_gpus(self) -> None:
         """Looks at the GPUs again, if the machine may have any, and publishes what has changed."""
-        async with self._detecting:
+        async with self._detection_lock:
             if not self._layers.detect.enabled:
                 return
             if self._layers.inventory.is_empty:
-                before = self._signs_of_gpus
-                self._signs_of_gpus = await trio.to_thread.run_sync(
+                before = self._hotplug_fingerprint
+                self._hotplug_fingerprint = await trio.to_thread.run_sync(
                     gpu_check.hotplug_fingerprint, before, abandon_on_cancel=True
                 )
-                if before is not None and self._signs_of_gpus == before:
+                if before is not None and self._hotplug_fingerprint == before:
                     return
             look = await trio.to_thread.run_sync(gpu_check.scan_gpus, abandon_on_cancel=True)
             self._publish_and_set_layers(
@@ -305,15 +318,18 @@ class NodeRecordManager:
         return self._layers.only_for
 
     def set_only_for(self, key: str, value: CapValue) -> None:
-        """Publishes the setting `node.only_for`. Its label gets this value, unless something else sets the label."""
+        """Gossips the setting `node.only_for`, which restricts this node to work that asks for the label `key`.
+
+        The node also gets the label `key` with `value`, unless that label is already set or detected.
+        """
         if key != self._layers.only_for or not same_type_and_value(value, self._layers.only_for_value):
             self._publish_and_set_layers(attrs.evolve(self._layers, only_for=key, only_for_value=value))
 
     def _publish_and_set_layers(self, layers: RecordLayers) -> None:
-        """Keeps layers in which the machine has changed, and publishes them as far as they fit."""
+        """Makes `layers` the current state, and gossips any change. Labels that exceed the size limit are left out."""
         if layers.differs_from(self._layers):
-            with _logging_refusals():
-                layers = self._publish_what_fits(layers)
+            with _log_and_suppress_publish_errors():
+                layers = self._publish_within_size_limit(layers)
         self._set_layers(layers)
 
     async def _measure_gpus(self) -> bool:
@@ -328,17 +344,20 @@ class NodeRecordManager:
         state = [str(self._state.path)] if self._state is not None else []
         paths = dict.fromkeys([*state, *self._layers.detect.disk_paths])
         self.disks = await measure_disks([*paths]) if paths else {}
-        self._log_warnings()
+        self._log_new_warnings()
 
-    def _log_warnings(self) -> None:
-        """Logs each warning once, and again only if it was gone in between."""
-        before, self._logged = self._logged, self.warnings[: survey.MAX_WARNINGS]
-        for warning in self._logged:
+    def _log_new_warnings(self) -> None:
+        """Logs the warnings that are new since the last call. A warning that ends and comes back is logged again."""
+        before, self._logged_warnings = self._logged_warnings, self.warnings[: survey.MAX_WARNINGS]
+        for warning in self._logged_warnings:
             if warning not in before:
                 log.warning("detect.warning", what=str(warning))
 
     def _log_undetected_gpus(self) -> None:
-        """Logs labels that show GPUs which nobody can claim. They may be meant so, and are none of the `warnings`."""
+        """Logs a warning if an operator's labels advertise GPUs that were not detected, and so cannot be claimed.
+
+        Such labels may be intentional, so the warning is not added to the `warnings` property.
+        """
         keys = self._layers.labels_of_undetected_gpus
         if keys and keys != self._logged_gpu_labels:
             hint = (
@@ -349,12 +368,15 @@ class NodeRecordManager:
         self._logged_gpu_labels = keys
 
     def publish_trimmed(self) -> None:
-        """Publishes the record without labels that do not fit. Raises Refused if configured labels are too large."""
+        """Gossips this node's labels and devices, and leaves out labels that exceed the size limit.
+
+        Raises Refused if the configured labels alone are too large.
+        """
         self._layers.check_configured_size()
-        self._set_layers(self._publish_what_fits(self._layers))
+        self._set_layers(self._publish_within_size_limit(self._layers))
 
     def publish(self) -> None:
-        """Publishes the record. Raises Refused when it is too large."""
+        """Gossips this node's labels and devices. Raises Refused if they exceed the size limit."""
         self._publish(self._layers)
 
     def refresh_clock(self) -> None:
@@ -365,18 +387,20 @@ class NodeRecordManager:
         ):
             self.publish_trimmed()  # the new reading can be a few bytes longer, and a full record has no space for them
 
-    def _publish_what_fits(self, layers: RecordLayers, unless: RecordLayers | None = None) -> RecordLayers:
-        """Publishes the record with as few labels omitted as possible, and returns the layers that were published.
+    def _publish_within_size_limit(self, layers: RecordLayers, unless: RecordLayers | None = None) -> RecordLayers:
+        """Gossips the labels and devices, and drops labels one by one until the message fits the size limit.
 
-        Sends nothing if other nodes would see no difference from the layers in `unless`.
+        Returns a copy of `layers` that records the dropped labels. Sends nothing if the result would look the same to
+        other nodes as `already_published`.
         """
-        smallest = layers
-        for smallest in layers.with_ever_fewer_labels():
-            if unless is not None and not smallest.differs_from(unless):
-                return smallest
+        trimmed = layers
+        for trimmed in layers.with_ever_fewer_labels():
+            if unless is not None and not trimmed.differs_from(unless):
+                return trimmed
             with contextlib.suppress(Refused):
-                return self._publish(smallest)
-        return self._publish(smallest)  # nothing fits: repeat the last attempt to raise its Refused
+                return self._publish(trimmed)
+        # The message is too large even with all optional labels dropped. Repeat the last attempt to raise its error.
+        return self._publish(trimmed)
 
     def _publish(self, layers: RecordLayers) -> RecordLayers:
         reading = self.read_clock()
@@ -384,12 +408,17 @@ class NodeRecordManager:
         self._published_clock = reading
         return layers
 
-    def _encode(self, layers: RecordLayers, reading: ClockReading | None) -> bytes:
-        """Returns the record as gossip sends it. Raises Refused when it is too large."""
+    def _encode(self, layers: RecordLayers, clock_reading: ClockReading | None) -> bytes:
+        """Encodes the labels and devices for gossip. Raises Refused if the result exceeds the size limit."""
         hint = "use fewer or shorter labels"
         try:
             data = RecordPayload(
-                self._name, __version__, layers.record, clock=reading, sources=layers.sources, only_for=layers.only_for
+                self._name,
+                __version__,
+                layers.record,
+                clock=clock_reading,
+                sources=layers.sources,
+                only_for=layers.only_for,
             ).encode()
         except RecordError as error:
             raise Refused(str(error), hint=hint) from error
@@ -398,15 +427,17 @@ class NodeRecordManager:
         return data
 
     def plan_set_labels(self, labels: Mapping[str, CapValue], uid: int | None = None) -> PlannedChange[None]:
-        """Plans to set labels at run time, all or none, for `label_changes`. `uid`: the user who sets them.
+        """Validates new run-time labels from the user `uid`, and returns a plan that stores and gossips all of them.
+
+        Run this method through `label_changes.execute`.
 
         Raises:
-            BadArgument: an invalid key or value.
-            Refused: the record would be too large.
+            BadArgument: a key or value is invalid.
+            Refused: the labels would exceed the size limit.
         """
         dynamic = self._layers.dynamic.with_labels(labels, uid)
-        self._check_size_with(dynamic)
-        return PlannedChange(store=self._label_writer(dynamic), apply=partial(self._apply_labels, dynamic))
+        self._check_record_size_with_labels(dynamic)
+        return PlannedChange(store=self._make_label_writer(dynamic), apply=partial(self._apply_dynamic_labels, dynamic))
 
     def plan_unset_labels(self, keys: Sequence[str]) -> PlannedChange[Sequence[str]]:
         """Plans to remove labels that were set at run time, for `label_changes`. The result is their keys.
@@ -417,39 +448,43 @@ class NodeRecordManager:
         removed = [key for key in keys if key in self._layers.dynamic.values]
         for key in keys:
             if key not in removed and key in self.record.labels:
-                raise Refused(f"the label {key!r} was not set at run time", hint=self._unset_hint(key))
+                raise Refused(f"the label {key!r} was not set at run time", hint=self._hint_for_removing_label(key))
         if not removed:
             return PlannedChange(apply=lambda: removed)
         dynamic = self._layers.dynamic.without_keys(removed)
-        self._check_size_with(dynamic)  # a longer label may come out from under a removed one
+        self._check_record_size_with_labels(dynamic)  # a longer label may come out from under a removed one
 
         def apply() -> Sequence[str]:
-            self._apply_labels(dynamic)
+            self._apply_dynamic_labels(dynamic)
             return removed
 
-        return PlannedChange(store=self._label_writer(dynamic), apply=apply)
+        return PlannedChange(store=self._make_label_writer(dynamic), apply=apply)
 
-    def _check_size_with(self, dynamic: DynamicLabels) -> None:
-        """Raises Refused if these labels make the record too large. A record that omits labels already may change."""
+    def _check_record_size_with_labels(self, dynamic: DynamicLabels) -> None:
+        """Raises Refused if the node's gossiped labels would exceed the size limit with these run-time labels.
+
+        The check is skipped if some labels are already left out for lack of space.
+        """
         if not self._layers.omitted:
             self._encode(attrs.evolve(self._layers, dynamic=dynamic), self.read_clock())
 
-    def _label_writer(self, dynamic: DynamicLabels) -> Callable[[], None] | None:
+    def _make_label_writer(self, dynamic: DynamicLabels) -> Callable[[], None] | None:
         if self._state is None:
             return None
         return partial(dynamic.save, self._state)
 
-    def _apply_labels(self, dynamic: DynamicLabels) -> None:
-        # The other layers are read only now, because the GPUs or the machine's size may have changed during the write.
+    def _apply_dynamic_labels(self, dynamic: DynamicLabels) -> None:
+        # Start from the current state and not from the state at planning time, because the GPUs, CPUs or memory may
+        # have changed while the labels were written to disk.
         layers = attrs.evolve(self._layers, dynamic=dynamic)
-        with _logging_refusals():
-            layers = self._publish_what_fits(layers)
+        with _log_and_suppress_publish_errors():
+            layers = self._publish_within_size_limit(layers)
         self._set_layers(layers)
 
-    def _unset_hint(self, key: str) -> str:
-        if key in self._layers.configured:
+    def _hint_for_removing_label(self, label_key: str) -> str:
+        if label_key in self._layers.configured:
             return "remove the label from the configuration, then run shoal reload"
-        if key == self.only_for and key not in self.detected_labels:
+        if label_key == self.only_for and label_key not in self.detected_labels:
             return "remove node.only_for from the configuration, then restart the agent"
         return "a detected label cannot be removed; set another value to override it"
 
@@ -462,8 +497,8 @@ def _has_hook_programs(config: DetectConfig) -> bool:
 
 
 @contextlib.contextmanager
-def _logging_refusals() -> Generator[None]:
-    """Logs a refused record instead of raising, for changes that no caller waits for."""
+def _log_and_suppress_publish_errors() -> Generator[None]:
+    """Logs a failure to gossip the node's labels instead of raising it. Use this where no caller awaits the result."""
     try:
         yield
     except (ShoalError, GossipError) as error:

@@ -1,1 +1,1 @@
-"""The files that a node keeps across restarts, and directories that no other user can replace."""
+"""Stores the files that a node keeps across restarts, in a directory that no other user can replace."""

@@ -1,9 +1,12 @@
-"""The changes to a state file since it was last written: `NAME.changes`, a line of checksum and JSON for each.
+"""An append-only log of the changes to a state file since that file was last written in full.
 
-Replacing a file takes about a millisecond, and appending a line some microseconds. Lines are never synced. The first
-line is a token that the state file has too, so the log of another version of that file is not applied.
+The log is the file `NAME.changes`. Each line holds a checksum and one change as JSON. Replacing a file takes about a
+millisecond, while appending a line takes some microseconds. Lines are never synced to disk.
 
-Only `directory` uses it.
+The first line holds a token that the state file contains too. The token keeps a log from being applied to another
+version of the state file.
+
+Only `directory.py` uses this module.
 """
 
 import errno
@@ -17,14 +20,20 @@ from .file_access import create_private_file, remove_file
 
 
 class LoggedChanges(NamedTuple):
-    """The values of the lines before the first invalid one. `fault`: why others may be missing; empty if none is."""
+    """The changes that were read from a log file, up to its first invalid line.
+
+    `fault` says why further changes may have been lost. It is empty if the log was intact.
+    """
 
     values: list[Any]
     fault: str = ""
 
 
 class ChangeLog:
-    """A new log without changes, in the directory with the descriptor `dir_fd`. Raises OSError."""
+    """An append-only log of the changes to one state file.
+
+    The constructor creates an empty log in the directory `dir_fd`, and raises OSError if that fails.
+    """
 
     def __init__(self, dir_fd: int, name: str, token: str) -> None:
         draft = f".{change_log_file_name(name)}.draft"
@@ -38,7 +47,10 @@ class ChangeLog:
             raise
 
     def append(self, value: Any) -> bool:
-        """Returns False if the line was not written whole, or the file was deleted. The log is then of no more use."""
+        """Appends one change to the log, and returns True on success.
+
+        Returns False if the write failed, or if the log file was deleted. The caller must then stop using this log.
+        """
         try:
             self._write(value)
             return os.fstat(self._handle).st_nlink > 0
@@ -49,7 +61,8 @@ class ChangeLog:
         text = json.dumps(value).encode()
         line = b"%s %s\n" % (_checksum(text), text)
         if (written := os.write(self._handle, line)) < len(line):
-            os.ftruncate(self._handle, os.fstat(self._handle).st_size - written)  # or it would look like damage
+            # Remove the partly written line, because a reader would take it for file corruption.
+            os.ftruncate(self._handle, os.fstat(self._handle).st_size - written)
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     def close(self) -> None:
@@ -62,13 +75,16 @@ def change_log_file_name(name: str) -> str:
 
 
 def parse_changes(content: bytes, token: str) -> LoggedChanges:
+    """Parses a change log up to its first invalid line. Returns no changes if the log starts with another `token`."""
     values: list[Any] = []
     for line in content.splitlines() or [b""]:
         checksum, _, text = line.partition(b" ")
         if checksum != _checksum(text):
             return LoggedChanges(values[1:], f"line {len(values) + 1} is invalid")
         values.append(json.loads(text))
-        if values[0] != token:  # the agent ended before it could replace an earlier log
+        # Ignore a log that belongs to an older version of the state file. The agent exited before it could replace that
+        # log.
+        if values[0] != token:
             return LoggedChanges([])
     return LoggedChanges(values[1:])
 

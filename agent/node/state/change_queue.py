@@ -1,22 +1,23 @@
-"""Makes the changes of one state file in order, while the event loop goes on.
+"""Applies the changes to one state file in order, without blocking the event loop on disk writes.
 
-A flush (`fsync`) can take seconds on an SD card or a busy disk. If the loop waited for it, the node would miss its
-probes and be declared dead. So each change has three steps:
+A flush (`fsync`) can take seconds on an SD card or a busy disk. If the event loop waited for the flush, the node would
+miss its gossip probes and be declared dead. So each change has three steps:
 
     1. plan    in the loop     Checks the request against the current state, and computes the new state. May refuse.
     2. store   in a thread     Writes the new state. May fail. Until it ends, queries and gossip see the old state.
     3. apply   in the loop     Makes the new state the current one, publishes it, and computes the caller's result.
 
-Write a change so that only step 3 alters memory, and so that step 1 makes all checks. Then a refusal or a failed write
-leaves nothing to undo, and nobody hears of a state that a crash could take back. The next change is planned only after
-step 3, so no plan is made from a stale state.
+Write a change so that step 1 makes all checks, and only step 3 alters memory. Then a refusal or a failed write leaves
+nothing to undo, and nobody sees a state that a crash could take back. The next change is planned only after step 3, so
+no plan is made from a stale state.
 
-A change cannot be cancelled: a file that was stored but not applied would change the node at its next start. So a
-stopping agent waits for its changes.
+A change cannot be cancelled, because a file that was stored but not applied would change the node at its next start.
+So a stopping agent waits for its changes.
 
-An agent inside a user's program also has synchronous methods, which may be called in the loop's thread. Such a caller
-cannot wait for its turn, because the change before it needs the loop for step 3. So `execute_blocking` finishes that
-change itself, and then takes its own three steps. It overtakes only changes that are not planned yet.
+An agent that is embedded in a user's program also has synchronous methods, which may be called in the event loop's
+thread. Such a caller cannot wait for the running change, because that change needs the event loop for step 3. So
+`execute_blocking` finishes the running change itself, and then takes its own three steps. It overtakes only changes
+that are not planned yet.
 """
 
 import threading
@@ -33,83 +34,101 @@ Result = TypeVar("Result")
 
 @attrs.frozen(kw_only=True)
 class PlannedChange(Generic[Result]):
-    """Steps 2 and 3 of a change. `store` is None if there is nothing to write."""
+    """A validated change of state that has not been carried out yet.
+
+    `store` writes the new state to disk, and is None if there is nothing to write. `apply` then updates the state in
+    memory, and returns the result for the caller.
+    """
 
     store: Callable[[], None] | None = None
     apply: Callable[[], Result]
 
 
 class ChangeQueue:
-    """The changes of one state file. Its methods are for the loop's thread, and raise the error of any step."""
+    """Runs the changes to one state file one at a time. Each change is planned, written to disk, and then applied.
+
+    Call the methods only in the event loop's thread. An error in any step is raised to the caller who requested the
+    change.
+    """
 
     def __init__(self) -> None:
         self._turn = trio.StrictFIFOLock()
-        self._begun: _RunningChange[Any] | None = None
-        """The change that is planned but not finished."""
+        self._running_change: _RunningChange[Any] | None = None
+        """The change that has been validated, but is not yet both written to disk and applied in memory."""
 
     @trio.lowlevel.enable_ki_protection
     async def execute(self, plan: Callable[[], PlannedChange[Result]]) -> Result:
-        """Makes a change after all earlier ones. Returns the result of its `apply`, even in a cancelled scope."""
+        """Waits for earlier changes, then calls `plan`, writes the planned change to disk and applies it in memory.
+
+        Returns the result of applying the change. The whole call is shielded from cancellation.
+        """
         with trio.CancelScope(shield=True):
             async with self._turn:
                 planned = plan()
                 change = _RunningChange(planned)
-                self._begun = change
+                self._running_change = change
                 if planned.store is not None:
                     await write_in_thread(change.store)
                 self._finish_running_change()
         return change.result()  # pyright: ignore[reportPossiblyUnboundVariable] - the shielded block always completes
 
     def execute_blocking(self, plan: Callable[[], PlannedChange[Result]]) -> Result:
-        """Makes a change now, and returns the result of its `apply`. Blocks the loop while the disk works."""
+        """Calls `plan`, writes the planned change to disk, applies it in memory, and returns the result.
+
+        A change that is already in progress is finished first. The event loop is blocked during the writes.
+        """
         self._finish_running_change()
         change = _RunningChange(plan())
         change.finish()
         return change.result()
 
     async def wait_until_empty(self) -> None:
-        """Returns when all changes are finished, even in a cancelled scope."""
+        """Waits until all queued changes are finished. The wait is shielded from cancellation."""
         with trio.CancelScope(shield=True):
             while self._turn.locked():
                 await self._turn.acquire()
                 self._turn.release()
 
     def _finish_running_change(self) -> None:
-        change = self._begun
+        change = self._running_change
         if change is not None:
-            self._begun = None
+            self._running_change = None
             change.finish()
 
 
 class _RunningChange(Generic[Result]):
-    """A change from its plan to its result. It keeps an error for its own caller, whoever finishes it."""
+    """Tracks one change while it is written to disk and applied in memory.
+
+    Another caller may finish the change. So an error is saved, and `result` raises it to the caller who requested the
+    change.
+    """
 
     def __init__(self, planned: PlannedChange[Result]) -> None:
         self._planned = planned
-        self._storing = threading.Lock()
+        self._store_lock = threading.Lock()
         self._has_tried_to_store = False
         self._error: Exception | None = None
-        """The error of step 2 or 3."""
+        """The exception from writing the change to disk, or from applying it in memory."""
         self._result: Result
 
     def store(self) -> None:
-        """Takes step 2 once. The thread and a blocking caller may both call this: the second waits for the first."""
-        with self._storing:
+        """Writes the change to disk, at most once. If two threads call this, the second waits for the first."""
+        with self._store_lock:
             if self._has_tried_to_store or self._planned.store is None:
                 return
             self._has_tried_to_store = True
             try:
                 self._planned.store()
-            except Exception as error:  # noqa: BLE001 - raised by `result`
+            except Exception as error:  # noqa: BLE001 - the method `result` raises the error later
                 self._error = error
 
     def finish(self) -> None:
-        """Takes the remaining steps."""
+        """Writes the change to disk if that has not been tried yet, and applies it in memory unless the write failed."""
         self.store()
         if self._error is None:
             try:
                 self._result = self._planned.apply()
-            except Exception as error:  # noqa: BLE001 - raised by `result`
+            except Exception as error:  # noqa: BLE001 - the method `result` raises the error later
                 self._error = error
 
     def result(self) -> Result:

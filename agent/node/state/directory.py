@@ -1,16 +1,18 @@
-"""The state directory: what a node must remember after a restart. Each file is written atomically.
+"""Manages the state directory, which holds what a node must remember after a restart.
 
-There is one JSON file for each name (`identity`, `peers`, `labels`, `schedule`, `keys` ...): `{"sum": hex, "value":
-...}`. A file that cannot be parsed, or with a wrong sum, is renamed to `NAME.damaged` and reported. The node starts
-without it.
+Each name (`identity`, `peers`, `labels`, `schedule`, `keys` ...) has one JSON file, which holds a value and its
+checksum, and is written atomically. A file that cannot be parsed, or has a wrong checksum, is renamed to `NAME.damaged`
+and reported. The node then starts without that file.
 
-Protection against other users: the directory must belong to root or this user, links in it are not followed, and files
-are private regardless of the umask. Otherwise a user who creates the directory first could place links there, through
-which root would write. With umask 0, which some container runtimes set, anybody could change the identity of the node.
-Each operation opens the directory again (`safe_open`) and uses its descriptor. So a disk can be mounted at that path
-later, and nobody can replace the path during the operation.
+The directory is protected against other users. It must belong to root or to the agent's user, and symbolic links in it
+are not followed. Otherwise a user who creates the directory first could plant links there, through which root would
+write. Files are private regardless of the umask. Some container runtimes set umask 0, which would let anybody change
+the node's identity.
 
-`daemon/parts` opens it for all parts that store something.
+Each operation opens the directory again (see `safe_open.py`) and works through its file descriptor. So a disk can be
+mounted at the path later, and nobody can replace the path during an operation.
+
+`daemon/parts` opens the directory for all components that store something.
 """
 
 from __future__ import annotations
@@ -41,58 +43,62 @@ from .threads import write_in_thread
 
 log: Log = Log("shoal.agent")
 
-# Seconds between two retries of the writes that the disk refused.
+# Seconds between two retries of failed writes to the state directory.
 RETRY_SECONDS = 5.0
-# The warnings which say that something stored is gone.
+# The names of the log events which report that stored data was lost.
 DATA_LOSS_EVENTS = ("state.damaged", "state.changes_lost")
 _DIRECTORY_MODE = 0o750
 _WRITABLE_BY_OTHERS = 0o022
-_OTHERS = 0o077
-# Bytes of a test write: more than the usual files of a node.
-_TRIAL_BYTES = 16 * 1024
-_TRIAL = "trial"
+_ACCESSIBLE_BY_OTHERS = 0o077
+# Size in bytes of the test file that checks whether the disk is writable. It is larger than a node's usual state files.
+_TEST_FILE_BYTES = 16 * 1024
+_TEST_FILE_NAME = "trial"
 
 _Value = TypeVar("_Value")
 
 
 class StateDirectory:
-    """One agent's state directory, locked until `close`.
+    """Reads and writes the JSON files in an agent's state directory, and locks the directory until `close`.
 
-    `warnings`: damaged or replaced files, as `(event, fields)` for the log. `write_errors`: why the last write of a
-    name failed. The agent also starts when the disk is full or read-only; `retry_queued_writes` writes the queued
-    values later. `save`, `queue_for_retry` and `retry_queued_writes` may wait for the disk, and may be called in any
-    thread (see `write_in_thread`).
+    The agent also starts when the disk is full or read-only. Failed writes can be queued, and `retry_queued_writes`
+    repeats them later.
+
+    `save`, `queue_for_retry` and `retry_queued_writes` may block on the disk, and may be called in any thread.
 
     Raises:
         StateInUse: another agent uses this directory.
         NoPermission: this user may not use the directory.
-        StateUnusable: the directory cannot be created or locked, and waiting cannot help.
+        StateUnusable: the directory cannot be created or locked, and the error is not temporary.
     """
 
     def __init__(self, path: Path) -> None:
         self.path = path
         self.warnings: list[tuple[str, dict[str, str]]] = []
+        """Warnings to log about damaged or replaced files, as (event name, fields)."""
         self.write_errors: dict[str, str] = {}
+        """The error message for each state file whose last write failed, by name."""
         self.exposed_names: set[str] = set()
-        """Names of the files that other users could access until `load` corrected the mode."""
+        """The names of the state files whose permissions allowed access by other users when they were read."""
         self.write_counts: Counter[bool] = Counter[bool]()
-        """The numbers of successful and of failed writes, for a metric. A race of two threads may lose one."""
-        self._queued: dict[str, Any] = {}
+        """Counts successful (True) and failed (False) writes for a metric. Racing threads may lose an increment."""
+        self._queued_writes: dict[str, Any] = {}
         self._absent: set[str] = set()
-        """Names that did not exist at the start.
+        """The names of the state files that did not exist when the agent tried to load them.
 
-        If one of these files appears later, it came with another file system, and is not replaced.
+        If such a file appears later, it is on a disk that was mounted late. A retried write must not overwrite it.
         """
         self._logs: dict[str, ChangeLog] = {}
         self._lock: int | None = None
         self._file_locks: dict[str, threading.RLock] = {}
-        """A lock for each name, held during its write. With only one, a label's flush would delay every claim.
+        """One lock per state file, held while that file is written.
 
-        A host program's signal handler may begin a write in the middle of another. So the locks are re-entrant, and the
-        usual write takes no lock that other names share.
+        With a single lock, a slow fsync of the labels file would delay the writes for every claim.
+
+        The locks are re-entrant, because a signal handler of a program that embeds the agent may start a write in the
+        middle of another write. For the same reason, a normal write takes no lock that other files share.
         """
-        self._creating = threading.RLock()
-        """Held while a write creates and locks the directory, which the disk may have refused at the start."""
+        self._creation_lock = threading.RLock()
+        """Held while a write creates and locks the state directory, if that failed at startup."""
         try:
             self._create_and_lock()
         except OSError as error:
@@ -111,7 +117,7 @@ class StateDirectory:
         if self._lock is not None:
             return
         with _opened_directory(self.path, _DIRECTORY_MODE) as dir_fd:
-            self._restrict_directory(dir_fd)
+            self._remove_write_access_of_others(dir_fd)
             lock = open_lock(self.path, dir_fd)
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -159,20 +165,26 @@ class StateDirectory:
         return self.path / f"{name}.json"
 
     def has_file(self, name: str) -> bool:
-        """Returns True if this file exists and belongs to this user or root. Does not read it. Raises OSError."""
+        """Returns True if the state file exists as a regular file that belongs to this user or root.
+
+        The file is not read. Raises OSError if its status cannot be checked.
+        """
         try:
             with _opened_directory(self.path) as dir_fd:
                 return is_trusted_file(os.stat(f"{name}.json", dir_fd=dir_fd, follow_symlinks=False))
         except FileNotFoundError:
             return False
 
-    def quarantine_file(self, name: str, why: str) -> None:
-        """Renames a stored file, so that people can examine it and `save` does not overwrite it. Adds a warning."""
+    def quarantine_file(self, name: str, reason: str) -> None:
+        """Renames a state file to `NAME.damaged`, and records a warning.
+
+        Under the new name, an operator can examine the file, and later writes do not overwrite it.
+        """
         file = self.file_path(name)
-        aside = file.with_suffix(".damaged")
+        quarantined = file.with_suffix(".damaged")
         with contextlib.suppress(OSError), _opened_directory(self.path) as dir_fd:
-            os.replace(file.name, aside.name, src_dir_fd=dir_fd, dst_dir_fd=dir_fd)
-        self.warnings.append(("state.damaged", {"file": str(file), "set_aside": str(aside), "why": why}))
+            os.replace(file.name, quarantined.name, src_dir_fd=dir_fd, dst_dir_fd=dir_fd)
+        self.warnings.append(("state.damaged", {"file": str(file), "set_aside": str(quarantined), "why": reason}))
 
     def save(self, name: str, value: Any, is_synced: bool = True) -> None:  # noqa: FBT001, FBT002 - called through a thread
         """Stores a value. On return it is on disk; after a crash the file has either the old or the new value.
@@ -186,7 +198,7 @@ class StateDirectory:
         with self._file_lock(name):
             try:
                 if self._lock is None:
-                    with self._creating:
+                    with self._creation_lock:
                         self._create_and_lock()
                 with _opened_directory(self.path) as dir_fd:
                     write_json_atomically(dir_fd, name, {"sum": _checksum(value), "value": value}, is_synced=is_synced)
@@ -197,27 +209,35 @@ class StateDirectory:
             self.write_counts[True] += 1
             for done in (name, "lock"):
                 self.write_errors.pop(done, None)
-            self._queued.pop(name, None)
+            self._queued_writes.pop(name, None)
             self._absent.discard(name)
 
     def save_or_queue(self, name: str, value: Any) -> None:
-        """Stores a value, or queues it for `retry_queued_writes` if the disk refuses."""
+        """Writes a value to its state file, or queues the value for a later retry if the write fails."""
         try:
             self.save(name, value)
         except StateUnusable:
             self.queue_for_retry(name, value)
 
     def _file_lock(self, name: str) -> threading.RLock:
-        return self._file_locks.setdefault(name, threading.RLock())  # atomic, so all threads get the same lock
+        # Use `setdefault` because it is atomic, so all threads get the same lock for a name.
+        return self._file_locks.setdefault(name, threading.RLock())
 
     def open_change_log(self, name: str, token: str) -> None:
-        """Starts an empty `ChangeLog` for the value that was just saved with this token, if the disk allows it."""
+        """Starts an empty append-only log for the changes to a state file that was just saved.
+
+        `token` identifies the saved version of the file. If the log cannot be created, `append_change` will return
+        False.
+        """
         self.close_change_log(name)
         with contextlib.suppress(OSError), _opened_directory(self.path) as dir_fd:
             self._logs[name] = ChangeLog(dir_fd, name, token)
 
     def append_change(self, name: str, value: Any) -> bool:
-        """Returns True if the change now outlives the agent. Otherwise the caller must `save` the whole value."""
+        """Appends a change to the log of a state file. Returns True if the change will survive a crash of the agent.
+
+        If the result is False, the caller must `save` the whole state file instead.
+        """
         if name in self._logs and self._logs[name].append(value):
             self.write_counts[True] += 1
             return True
@@ -229,7 +249,10 @@ class StateDirectory:
             self._logs.pop(name).close()
 
     def load_changes(self, name: str, token: str) -> LoggedChanges:
-        """Returns the changes to the value that was saved with this token. Adds a warning if some may be lost."""
+        """Returns the logged changes to the version of a state file that `token` identifies.
+
+        Records a warning if some changes may have been lost.
+        """
         file = self.path / change_log_file_name(name)
         try:
             changes = parse_changes(self._read(file), token)
@@ -240,11 +263,11 @@ class StateDirectory:
         return changes
 
     def has_file_or_log(self, name: str) -> bool:
-        """Returns True if there is a file of this name, or a log of its changes."""
+        """Returns True if the state file `name` exists, or the log of its changes does."""
         return os.path.lexists(self.file_path(name)) or os.path.lexists(self.path / change_log_file_name(name))
 
     def written_at(self, name: str) -> float:
-        """Returns the Unix time of the last write to this file or its log of changes; 0 if there is neither."""
+        """Returns the Unix time of the last write to a state file or its change log, or 0 if neither exists."""
         times = [0.0]
         for file in (self.file_path(name), self.path / change_log_file_name(name)):
             with contextlib.suppress(OSError):
@@ -252,29 +275,33 @@ class StateDirectory:
         return max(times)
 
     def warn_if_log_is_orphaned(self, name: str) -> None:
-        """Adds a warning if there is a log of changes without the file that they apply to."""
+        """Records a warning if the change log of a state file exists, but the state file itself is missing."""
         if self.has_file_or_log(name) and not os.path.lexists(self.file_path(name)):
             fields = {"file": str(self.path / change_log_file_name(name)), "why": f"{name}.json is missing"}
             self.warnings.append(("state.changes_lost", fields))
 
-    def _record_write_failure(self, name: str, why: str, number: int | None = None) -> StateUnusable:
-        """Records a failed write, and returns the error to raise. `number`: its errno."""
+    def _record_write_failure(self, name: str, reason: str, error_number: int | None = None) -> StateUnusable:
+        """Records that a write to the state file `name` failed, and returns the exception for the caller to raise."""
         self.write_counts[False] += 1
-        self.write_errors[name] = why
-        return StateUnusable(str(self.file_path(name)), why, number)
+        self.write_errors[name] = reason
+        return StateUnusable(str(self.file_path(name)), reason, error_number)
 
     def queue_for_retry(self, name: str, value: Any) -> None:
-        """Queues a value for the next `retry_queued_writes` to write. A later value with the same name replaces it."""
+        """Queues a value to be written to the state file `name` later. It replaces any value queued for that file."""
         with self._file_lock(name):
-            self._queued[name] = value
+            self._queued_writes[name] = value
 
     @trio.lowlevel.enable_ki_protection
     async def run(self) -> None:
-        """Calls `retry_queued_writes` every `RETRY_SECONDS`. Logs when a write error appears, changes or ends."""
+        """Retries failed writes every `RETRY_SECONDS` until cancelled.
+
+        Logs when a write error appears, changes or ends.
+        """
         logged = self.write_error
         while True:
             await trio.sleep(RETRY_SECONDS)
-            if self._queued or self.write_errors:  # a thread wakes the idle agent three times
+            # Use a thread only if there is something to retry, because each use wakes an idle agent three times.
+            if self._queued_writes or self.write_errors:
                 await write_in_thread(self.retry_queued_writes)
             if self.write_error != logged:
                 logged = self.write_error
@@ -289,41 +316,47 @@ class StateDirectory:
         A failed `save` without `queue_for_retry` leaves nothing to write. In that case a test write shows whether the
         disk works again, and clears `write_errors`.
         """
-        for name in self._queued.copy():
+        for name in self._queued_writes.copy():
             self._retry_write(name)
         failed_before = self.write_errors.copy()
-        if not failed_before or self._queued or self.probe_write_error():
+        if not failed_before or self._queued_writes or self.probe_write_error():
             return
         for name in failed_before:
             with self._file_lock(name):
-                if name not in self._queued:  # or else a write has failed since the test write
+                if name not in self._queued_writes:  # or else a write has failed since the test write
                     self.write_errors.pop(name, None)
 
     def _retry_write(self, name: str) -> None:
-        """Writes one value, unless a newer one was written, or the file appeared with a disk that was mounted later."""
+        """Writes the queued value of one state file, unless a newer value has been written since.
+
+        The value is discarded if the file was missing at startup and has appeared since, on a disk that was mounted
+        late.
+        """
         file = self.file_path(name)
         with self._file_lock(name), contextlib.suppress(StateUnusable):
-            if name in self._queued and name in self._absent and file.exists():
-                # The right state of this node is on that disk. The next start uses it.
-                del self._queued[name]
+            if name in self._queued_writes and name in self._absent and file.exists():
+                # Keep the file on the newly mounted disk, because it holds this node's real state. The next start will
+                # load it.
+                del self._queued_writes[name]
                 self.write_errors.pop(name, None)
                 self.warnings.append(("state.mounted_late", {"file": str(file)}))
-            elif name in self._queued:
-                self.save(name, self._queued[name])
+            elif name in self._queued_writes:
+                self.save(name, self._queued_writes[name])
 
     def probe_write_error(self) -> str:
-        """Writes and removes a test file. Returns why that failed, or ""."""
-        with self._file_lock(_TRIAL):
+        """Writes and removes a test file. Returns the error message if the write failed, and otherwise ""."""
+        with self._file_lock(_TEST_FILE_NAME):
             with contextlib.suppress(StateUnusable, OSError):
-                self.save(_TRIAL, "0" * _TRIAL_BYTES)
+                self.save(_TEST_FILE_NAME, "0" * _TEST_FILE_BYTES)
                 with _opened_directory(self.path) as dir_fd:
-                    os.unlink(f"{_TRIAL}.json", dir_fd=dir_fd)
-            return self.write_errors.pop(_TRIAL, "")
+                    os.unlink(f"{_TEST_FILE_NAME}.json", dir_fd=dir_fd)
+            return self.write_errors.pop(_TEST_FILE_NAME, "")
 
     @property
     def write_error(self) -> str:
         """A status line that names the files whose last write failed, and the reason; "" if no write failed."""
-        failed = dict(self.write_errors)  # another thread may write
+        # Work on a copy, because another thread may change the dict.
+        failed = dict(self.write_errors)
         if not failed:
             return ""
         return f"state not written: {', '.join(sorted(failed))}: {next(iter(failed.values()))}"
@@ -335,12 +368,12 @@ class StateDirectory:
             forks.unregister_fd(self._lock)
             os.close(self._lock)
 
-    def _restrict_directory(self, dir_fd: int) -> None:
-        """Removes write permission of other users on the directory, with a warning."""
+    def _remove_write_access_of_others(self, dir_fd: int) -> None:
+        """Removes the directory's write permission for group and others. Records a warning if either had it."""
         mode = os.fstat(dir_fd).st_mode
         if mode & _WRITABLE_BY_OTHERS:
             os.fchmod(dir_fd, stat.S_IMODE(mode) & ~_WRITABLE_BY_OTHERS)
-            self._warn_of_mode(self.path, mode)
+            self._warn_of_unsafe_permissions(self.path, mode)
 
     def _read(self, file: Path) -> bytes:
         """Returns the content of a file. Removes permissions of others, with a warning if they could write.
@@ -351,15 +384,15 @@ class StateDirectory:
             handle = open_trusted_file(file.name, dir_fd)
         with os.fdopen(handle, "rb") as content:
             mode = os.fstat(handle).st_mode
-            if mode & _OTHERS:
+            if mode & _ACCESSIBLE_BY_OTHERS:
                 self.exposed_names.add(file.stem)
                 if mode & _WRITABLE_BY_OTHERS:
-                    self._warn_of_mode(file, mode)
+                    self._warn_of_unsafe_permissions(file, mode)
                 with contextlib.suppress(OSError):  # a file of root, or a read-only disk: see `load`
                     os.fchmod(handle, FILE_MODE)
             return content.read()
 
-    def _warn_of_mode(self, path: Path, mode: int) -> None:
+    def _warn_of_unsafe_permissions(self, path: Path, mode: int) -> None:
         fields = {"path": str(path), "was": f"{stat.S_IMODE(mode):04o}"}
         self.warnings.append(("state.permissions_fixed", fields))
 
@@ -383,12 +416,12 @@ def load_checked(state: StateDirectory | None, name: str, decode: Callable[[Any]
 
 @contextlib.contextmanager
 def _opened_directory(path: Path, mode: int | None = None) -> Generator[int]:
-    """Opens the directory for one operation."""
-    handle = open_directory(path, mode)
+    """Yields a file descriptor of the directory, and closes it afterwards. With a `mode`, creates a missing directory."""
+    dir_fd = open_directory(path, mode)
     try:
-        yield handle
+        yield dir_fd
     finally:
-        os.close(handle)
+        os.close(dir_fd)
 
 
 def _is_read_only(path: Path) -> bool:

@@ -1,9 +1,11 @@
 """Opens the state directory and the socket's directory so that no other user can redirect the agent elsewhere.
 
-Checking a path and then using it leaves a gap (TOCTOU). The owner of a parent directory can put a link there in
-between, and root writes where the link leads. Therefore each component of the path is opened, then checked by its
-descriptor, and the caller uses the last one. `openat2(RESOLVE_NO_SYMLINKS)` would need one call, but also refuses
-links of root, such as /var/run, and Python lacks it.
+Checking a path and then using it leaves a race (TOCTOU). In between, the owner of a parent directory can plant a
+symbolic link, and root would then write wherever the link leads. Therefore each component of the path is opened first,
+and then checked through its file descriptor. The caller uses the descriptor of the last component.
+
+`openat2(RESOLVE_NO_SYMLINKS)` would need only one system call. But it also refuses links that root owns, such as
+/var/run, and Python does not offer it.
 """
 
 from __future__ import annotations
@@ -14,11 +16,13 @@ import os
 import stat
 from pathlib import Path
 
-# Mode of created parent directories. The directory itself gets the caller's mode.
+# Permissions for missing parent directories that are created along the way. The final directory gets the mode that the
+# caller passes.
 _PARENT_MODE = 0o755
-# Limit of links in a path, as in the kernel; more are treated as a loop.
+# Maximum number of symbolic links to follow in a path, as in the kernel. More links are treated as a loop.
 _MAX_LINKS = 40
-# Opens a link itself, and directories without read permission. Only Linux has it.
+# O_PATH can open a symbolic link itself, or a directory without read permission. Only Linux has this flag, so the value
+# is 0 elsewhere.
 _O_PATH: int = getattr(os, "O_PATH", 0)
 
 
@@ -32,7 +36,7 @@ def open_directory(path: Path, mode: int | None = None) -> int:
     is_new = mode is not None and not path.exists()
     handle = _open_component_by_component(path.absolute(), mode) if _O_PATH else _open_by_path(path, mode)
     try:
-        _check_owner(os.fstat(handle))
+        _check_owner_is_root_or_self(os.fstat(handle))
         if is_new and mode is not None:
             os.fchmod(handle, mode)
     except BaseException:
@@ -47,10 +51,13 @@ def is_trusted_file(status: os.stat_result) -> bool:
 
 
 def _open_by_path(path: Path, mode: int | None) -> int:
-    """Opens by path, on systems that cannot open a link itself. A rename between check and use remains possible."""
+    """Opens the directory by its whole path, as a fallback on systems without O_PATH.
+
+    This leaves a race: the path can be replaced between the check of its owner and the opening.
+    """
     if mode is not None:
         path.mkdir(mode, parents=True, exist_ok=True)
-    _check_owner(path.lstat())
+    _check_owner_is_root_or_self(path.lstat())
     return os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
 
 
@@ -61,16 +68,16 @@ def _open_component_by_component(path: Path, mode: int | None) -> int:
     links = 0
     try:
         while pending:
-            _check_not_replaceable(os.fstat(here), where)
+            _check_entries_not_replaceable(os.fstat(here), where)
             name = pending.pop()
-            step = _open_component(here, name, _PARENT_MODE if pending and mode is not None else mode)
+            step = _open_path_component(here, name, _PARENT_MODE if pending and mode is not None else mode)
             status = os.fstat(step)
             if not stat.S_ISLNK(status.st_mode):
                 os.close(here)
                 here, where = step, where / name
                 continue
             try:
-                _check_owner(status)
+                _check_owner_is_root_or_self(status)
                 target = Path(os.readlink("", dir_fd=step))
             finally:
                 os.close(step)
@@ -86,32 +93,36 @@ def _open_component_by_component(path: Path, mode: int | None) -> int:
         os.close(here)
 
 
-def _open_component(here: int, name: str, mode: int | None) -> int:
-    """Opens one component without following a link. With a `mode`, creates a missing directory."""
+def _open_path_component(parent_fd: int, name: str, mode: int | None) -> int:
+    """Opens one path component without following a symbolic link. With a `mode`, creates a missing directory."""
     flags = _O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
     try:
-        # O_DIRECTORY also triggers automounts, such as a home directory by autofs.
-        return os.open(name, flags | os.O_DIRECTORY, dir_fd=here)
+        # Try O_DIRECTORY first, because that flag triggers automounts, such as a home directory on autofs.
+        return os.open(name, flags | os.O_DIRECTORY, dir_fd=parent_fd)
     except NotADirectoryError:
-        return os.open(name, flags, dir_fd=here)
+        return os.open(name, flags, dir_fd=parent_fd)
     except FileNotFoundError:
         if mode is None:
             raise
-    with contextlib.suppress(FileExistsError):  # another process made it meanwhile
-        os.mkdir(name, mode, dir_fd=here)
-    return os.open(name, flags, dir_fd=here)
+    # Ignore FileExistsError, because another process may have created the directory in the meantime.
+    with contextlib.suppress(FileExistsError):
+        os.mkdir(name, mode, dir_fd=parent_fd)
+    return os.open(name, flags, dir_fd=parent_fd)
 
 
-def _check_not_replaceable(status: os.stat_result, where: Path) -> None:
-    """Refuses a directory in which every user can rename others' files, such as /tmp without its sticky bit."""
+def _check_entries_not_replaceable(status: os.stat_result, path: Path) -> None:
+    """Raises PermissionError if a directory is world-writable without the sticky bit.
+
+    Any user could rename or replace the entries of such a directory.
+    """
     if status.st_mode & stat.S_IWOTH and not status.st_mode & stat.S_ISVTX:
         raise PermissionError(
             errno.EPERM,
-            f"every user can replace the directory, because {where} is writable by all and has no sticky bit",
+            f"every user can replace the directory, because {path} is writable by all and has no sticky bit",
         )
 
 
-def _check_owner(status: os.stat_result) -> None:
+def _check_owner_is_root_or_self(status: os.stat_result) -> None:
     if status.st_uid not in {0, os.geteuid()}:
         raise PermissionError(
             errno.EPERM, f"the directory, or a link in its path, belongs to the user with id {status.st_uid}"

@@ -1,4 +1,4 @@
-"""Runs a write in a thread, because a flush can take seconds, and a node whose loop waits for it is declared dead."""
+"""Runs disk writes in a thread. An fsync can take seconds, and a node whose event loop stalls is declared dead."""
 
 from collections.abc import Callable
 from typing import TypeVar
@@ -9,12 +9,17 @@ Result = TypeVar("Result")
 
 
 async def write_in_thread(write: Callable[..., Result], *args: object) -> Result:
-    """Returns `write(*args)`. A cancellation can prevent the write, but does not abandon one that has begun."""
-    # Each write has a limiter of its own. The threads of a host program may hold all tokens of trio's default limiter,
-    # and even wait for this write. Callers make one write of a file at a time, which bounds the number of threads.
+    """Calls `write(*args)` in a thread, and returns its result.
+
+    A cancellation can keep the write from starting. Once the write has started, this function waits for it to finish.
+    """
+    # Bypass trio's default thread limiter. A program that embeds the agent may occupy all its slots with threads that
+    # wait for this very write. The number of threads stays bounded, because callers write each file only once at a
+    # time.
     limiter = trio.CapacityLimiter(1)
     try:
         return await trio.to_thread.run_sync(write, *args, limiter=limiter)
     except RuntimeError:
-        # No thread can start: the process is at its limit, or Python is exiting. Blocking is better than a lost write.
+        # Write in the event loop if no thread can start, because blocking is better than losing the write. This happens
+        # when the process is at its thread limit, or Python is exiting.
         return write(*args)
