@@ -20,13 +20,14 @@ KEYS_FILE = "keys"
 def load_configured_ring(
     path: str, state: StateDirectory | None, environ: Mapping[str, str], *, where: str = ""
 ) -> KeyRing | None:
-    """Returns the ring of the key file, whose first key encrypts; None for an agent without keys.
+    """Reads the gossip encryption keys from the key file at `path`. Returns None if `path` is empty.
 
-    `where`: the setting that names the file; messages begin with it.
+    The first key in the file is used for encryption. `setting_source` says where the path was configured, and becomes
+    the prefix of error messages.
 
     Raises:
-        BadConfiguration: the file cannot be used, or other users can read it. Also if only a stored ring exists: an
-            agent must not lose its encryption by a mistake in the configuration.
+        BadConfiguration: the file is unusable, or other users can read it. Also raised if `path` is empty although the
+            state directory holds keys, so that a mistake in the configuration cannot turn encryption off.
     """
     if not path:
         if state is not None:
@@ -37,10 +38,11 @@ def load_configured_ring(
     except BadConfiguration as error:
         if not where:
             raise
-        head = ": ".join(dict.fromkeys((where, "gossip.key_file")))  # `Config.of` has no place but the setting
-        refused = BadConfiguration(f"{head}: {error.message}", hint=error.hint)
-        refused.is_temporary = error.is_temporary
-        raise refused from error
+        # Do not name the setting twice. For a configuration built in code, the source is just the setting's name.
+        prefix = ": ".join(dict.fromkeys((where, "gossip.key_file")))
+        prefixed_error = BadConfiguration(f"{prefix}: {error.message}", hint=error.hint)
+        prefixed_error.is_temporary = error.is_temporary
+        raise prefixed_error from error
 
 
 def _check_no_stored_keys(state: StateDirectory) -> None:

@@ -63,19 +63,24 @@ KeyIdsByNode = Mapping[bytes, tuple[str, ...]]
 def count_ring_coverage(
     ring: KeyRing, live: KeyIdsByNode, gone: KeyIdsByNode, *, target: str, stored: bool
 ) -> RingCoverage:
-    """Returns the facts about this node's keys, then about the keys that only other living members have."""
-    known = dict.fromkeys((*ring.ids, *(key for has in live.values() for key in has)))
+    """Counts, for each encryption key, which nodes have the key and which nodes encrypt with it.
+
+    `live` and `gone` map the living and the absent nodes to their key ids. Each node encrypts with its first key. The
+    result lists this node's keys (`ring`) first, and then the keys that only other living members have.
+    """
+    ids_on_living_nodes = (key_id for key_ids in live.values() for key_id in key_ids)
+    all_key_ids = dict.fromkeys((*ring.ids, *ids_on_living_nodes))
     keys = tuple(
         KeyCoverage(
-            id=key,
-            in_use=key == ring.in_use,
-            have=sum(key in has for has in live.values()),
-            using=sum(has[:1] == (key,) for has in live.values()),
-            lacking=_node_ids_to_hex(node for node, has in live.items() if key not in has),
-            not_using=_node_ids_to_hex(node for node, has in live.items() if has[:1] != (key,)),
-            gone_lacking=_node_ids_to_hex(node for node, has in gone.items() if key not in has),
+            id=key_id,
+            in_use=key_id == ring.in_use,
+            have=sum(key_id in key_ids for key_ids in live.values()),
+            using=sum(key_ids[:1] == (key_id,) for key_ids in live.values()),
+            lacking=_node_ids_to_hex(node for node, key_ids in live.items() if key_id not in key_ids),
+            not_using=_node_ids_to_hex(node for node, key_ids in live.items() if key_ids[:1] != (key_id,)),
+            gone_lacking=_node_ids_to_hex(node for node, key_ids in gone.items() if key_id not in key_ids),
         )
-        for key in known
+        for key_id in all_key_ids
     )
     return RingCoverage(
         in_use=ring.in_use, target=target, members=len(live), gone=_node_ids_to_hex(gone), stored=stored, keys=keys

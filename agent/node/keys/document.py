@@ -61,16 +61,19 @@ class KeyDocument:
 
     @property
     def order(self) -> DocumentOrder:
-        return (
-            (self.epoch, blake2b(self.signed_bytes(), digest_size=_DIGEST_BYTES).digest()) if self.epoch else (0, b"")
-        )
+        """The version of this key list as (epoch, digest), for deciding which of two lists is newer."""
+        if not self.epoch:
+            return (0, b"")
+        digest = blake2b(self.signed_bytes(), digest_size=_DIGEST_BYTES).digest()
+        return (self.epoch, digest)
 
     def signed_bytes(self) -> bytes:
         """Returns the bytes over which the document's digest and MACs are computed."""
         return encode_msgpack(self.signed_fields())
 
     def signed_fields(self) -> list[object]:
-        ids, removed = [bytes.fromhex(i) for i in self.ids], [bytes.fromhex(i) for i in self.removed]
+        ids = [bytes.fromhex(id_) for id_ in self.ids]
+        removed = [bytes.fromhex(id_) for id_ in self.removed]
         return [self.epoch, self.issuer, ids, list(self.carried), removed, bytes.fromhex(self.target)]
 
     @classmethod
@@ -88,21 +91,25 @@ class KeyDocument:
         return [*self.signed_fields(), bytes.fromhex(self.prover), self.proof, self.at_once, more_proofs]
 
     def build_ring(self, current_ring: KeyRing, own: tuple[bytes, ...], removed: Collection[str]) -> KeyRing:
-        """Returns the key ring of a node: the document's keys that it has, and its `own`, without those `removed`.
+        """Returns a node's new key ring: the keys that this document lists, plus the node's locally installed keys.
 
-        `current_ring`: the keys that the node has. Missing keys are left out, which its report then shows.
-
-        Above `MAX_KEYS`, the key in use and the latest keys of `own` are kept. Otherwise an attacker with a leaked key
-        could fill the ring, and no operator could bring a new key.
+        Removed keys are left out, and so are listed keys that the node neither has nor receives with the document. If
+        no key remains, `current_ring` is returned.
         """
-        # An attacker can find another key with the same 32 bits of id. So a sent key never replaces a key of this node.
-        by_id = {key_id(key): key for key in (*self.carried, *current_ring.keys, *own)}
-        reported, mine = (
-            [i for i in ids if i in by_id and i not in removed] for ids in (self.ids, [*map(key_id, own)])
-        )
-        wanted = [*dict.fromkeys((*reported, *mine))]
-        preferred = [*dict.fromkeys((*wanted[:1], *reversed(mine), *reported))][:MAX_KEYS]
-        return KeyRing(tuple(by_id[i] for i in wanted if i in preferred)) if wanted else current_ring
+        # Let this node's keys override keys sent in the document. An attacker can find another key with the same 32-bit
+        # id.
+        keys_by_id = {key_id(key): key for key in (*self.carried, *current_ring.keys, *own)}
+        listed_ids = [id_ for id_ in self.ids if id_ in keys_by_id and id_ not in removed]
+        local_ids = [id_ for id_ in map(key_id, own) if id_ not in removed]
+        candidate_ids = [*dict.fromkeys((*listed_ids, *local_ids))]
+        if not candidate_ids:
+            return current_ring
+
+        # If there are too many keys, keep the encryption key (the first) and then the newest local keys. Otherwise an
+        # attacker with a leaked key could fill the ring, and no operator could add a new key.
+        ids_by_priority = [*dict.fromkeys((candidate_ids[0], *reversed(local_ids), *listed_ids))]
+        kept_ids = ids_by_priority[:MAX_KEYS]
+        return KeyRing(tuple(keys_by_id[id_] for id_ in candidate_ids if id_ in kept_ids))
 
 
 @attrs.frozen(kw_only=True)

@@ -138,13 +138,16 @@ class KeyManager:
         return (*self._file.keys, *self._stored.own)
 
     def key_ids_for_absent_node(self, last_known_ids: Sequence[str]) -> list[str]:
-        """Returns the ids of the keys with which to ping an absent node whose keys were `last_known_ids`.
+        """Returns the ids of the keys with which to ping a node that is down, given the keys that it last had.
 
-        A node that has missed a rotation is pinged with the key in use, which it needs in order to return.
+        If the node has missed a key rotation, the result is the current encryption key. The node needs that key to
+        rejoin anyway.
         """
-        # A key that an operator has replaced in the file still decrypts, but may be another cluster's.
-        current = {*self._stored.document.ids, *self._file.ids}
-        return [key for key in self._wanted.ids if key in last_known_ids and key in current] or [self._wanted.in_use]
+        # Skip keys that an operator has replaced in the key file. They still decrypt, but may belong to another
+        # cluster.
+        current_ids = {*self._stored.document.ids, *self._file.ids}
+        shared_ids = [id_ for id_ in self._wanted.ids if id_ in last_known_ids and id_ in current_ids]
+        return shared_ids or [self._wanted.in_use]
 
     def publish_report(self) -> None:
         """Gossips the ids of this node's keys, unless nothing has changed since the last call.
@@ -198,28 +201,38 @@ class KeyManager:
             await self.changes.execute(partial(self.plan_adoption, member_id))
 
     def plan_adoption(self, member_id: bytes) -> PlannedChange[None]:
-        """Plans to follow the document that was heard from a member, or logs once that it is refused."""
-        if member_id not in self._heard:  # another call of `process_queued_documents` came first
+        """Checks the key list that a member has gossiped, and plans to adopt it if it is accepted.
+
+        If the list is refused, the planned change only logs the refusal, once per list.
+        """
+        # Do nothing if a concurrent call of `process_queued_documents` has already handled this member's list.
+        if member_id not in self._heard:
             return PlannedChange(apply=lambda: None)
-        document, epochs = self._heard.pop(member_id)
-        known = (*self._wanted.keys, *self._locally_installed_keys, *self._keys_in_grace_period)
-        verdict = judge_document(document, self._stored, known, epochs)
+        document, trusted_epochs = self._heard.pop(member_id)
+        known_keys = (*self._wanted.keys, *self._locally_installed_keys, *self._keys_in_grace_period)
+        verdict = judge_document(document, self._stored, known_keys, trusted_epochs)
         if verdict is not DocumentVerdict.FOLLOW:
             return PlannedChange(apply=partial(self._record_refusal, document, member_id, verdict))
-        stored = adopt_document(document, self._stored, rank_of_proof(document, self._stored, known) or 0)
-        store = None
-        if self._state is not None:
-            store = partial(stored.save_or_queue, self._state)
-        return PlannedChange(store=store, apply=partial(self._apply_adopted_document, stored))
+
+        proof_rank = rank_of_proof(document, self._stored, known_keys) or 0
+        new_state = adopt_document(document, self._stored, proof_rank)
+        store = None if self._state is None else partial(new_state.save_or_queue, self._state)
+        return PlannedChange(store=store, apply=partial(self._apply_adopted_document, new_state))
 
     def _record_refusal(self, document: KeyDocument, member_id: bytes, verdict: DocumentVerdict) -> None:
-        if verdict.is_refusal and (refused := (member_id, document.order)) not in self.refused_documents:
-            self.refused_documents[refused] = verdict.value
-            if len(self.refused_documents) > _MAX_REFUSED_DOCUMENTS:
-                del self.refused_documents[next(iter(self.refused_documents))]
-            log.warning("keys.document_refused", member=member_id.hex(), epoch=document.epoch, reason=verdict.value)
-            # `run` may have checked before this verdict, and found nothing for `recheck_refused_documents`.
-            self.schedule_carrier_check()
+        """Logs and remembers the refusal of a member's key list. Skips lists that are only old or already logged."""
+        if not verdict.is_refusal:
+            return
+        sender_and_version = (member_id, document.order)
+        if sender_and_version in self.refused_documents:
+            return
+        self.refused_documents[sender_and_version] = verdict.value
+        if len(self.refused_documents) > _MAX_REFUSED_DOCUMENTS:
+            oldest = next(iter(self.refused_documents))
+            del self.refused_documents[oldest]
+        log.warning("keys.document_refused", member=member_id.hex(), epoch=document.epoch, reason=verdict.value)
+        # Wake the task that rechecks refused lists, because it may have run just before this refusal was recorded.
+        self.schedule_carrier_check()
 
     def schedule_carrier_check(self) -> None:
         """Wakes the background task that checks whether this node should gossip the cluster's key list.
@@ -302,51 +315,67 @@ class KeyManager:
         self.seal.holders = frozenset() if len(ring.keys) == 1 else self.reports.addresses_with_key(ring.in_use)
 
     def coverage(self) -> RingCoverage:
-        """Returns which members have which keys, as far as this node knows.
+        """Returns which members have which encryption keys, as far as this node knows.
 
-        Nodes that left are treated like dead nodes, because they may come back with their old keys, for example after a
-        reboot. A rotation has ended when only its target is left.
+        Nodes that have left count like dead nodes, because they may come back with their old keys, for example after a
+        reboot.
         """
         ring = self.ring
-        live, gone = self.reports.live_and_gone_key_ids(self._here(), ring.ids)
-        target = self._stored.document.target
-        has_ended = all(known == target for has in (*live.values(), *gone.values()) for known in has)
-        facts = count_ring_coverage(
-            ring, live, gone, target="" if has_ended else target, stored=self._state is not None
+        living, absent = self.reports.live_and_gone_key_ids(self._here(), ring.ids)
+
+        # A key rotation has ended once no node has any key other than the rotation's new key (its target).
+        target_id = self._stored.document.target
+        has_rotation_ended = all(
+            id_ == target_id for key_ids in (*living.values(), *absent.values()) for id_ in key_ids
         )
-        keys = (attrs.evolve(key, removed=self._stored.is_removed_for_all(key.id)) for key in facts.keys)
-        return attrs.evolve(facts, keys=tuple(keys))
+        running_target_id = "" if has_rotation_ended else target_id
+
+        coverage = count_ring_coverage(ring, living, absent, target=running_target_id, stored=self._state is not None)
+        keys = tuple(attrs.evolve(key, removed=self._stored.is_removed_for_all(key.id)) for key in coverage.keys)
+        return attrs.evolve(coverage, keys=keys)
 
     def plan_install(self, key_text: str, *, everywhere: bool = True) -> PlannedChange[str]:
-        """Plans to install a key for decryption, on all nodes or only here. The result is the key's id."""
-        key, stored = _call_converting_key_errors(parse_key, key_text), self._stored
-        # An attacker sees the id of a new key in the report of the first node, and can remove it on all others. So the
-        # removal of a key that this node never had does not stop an operator from installing it.
-        if everywhere or key_id(key) in {*stored.file, *stored.ranks}:
+        """Plans to install a decryption key on all nodes, or only on this node. The plan's result is the key's id."""
+        key = _call_converting_key_errors(parse_key, key_text)
+        new_key_id = key_id(key)
+
+        # Allow a local install of a removed key if this node never had that key. An attacker sees a new key's id as
+        # soon as the first node has it, and could otherwise block it by removing it on all other nodes.
+        has_had_key = new_key_id in {*self._stored.file, *self._stored.ranks}
+        if everywhere or has_had_key:
             self._refuse_if_key_was_removed(key)
+
         if everywhere:
             ring = _call_converting_key_errors(self._wanted.install, key)
-            if key not in self._stored.document.carried:
-                return self._plan_store_and_activate_keys(self._issue_document(ring, install=key), key_id(key))
+            is_already_gossiped = key in self._stored.document.carried
+            if not is_already_gossiped:
+                return self._plan_store_and_activate_keys(self._issue_document(ring, key_to_send=key), new_key_id)
         elif key not in self._wanted.keys:
-            # Only local keys must fit into the ring, because they displace keys sent by members (see
-            # `KeyDocument.build_ring`).
-            own = (*(other for other in stored.own if key_id(other) not in stored.removed), key)
-            _call_converting_key_errors(KeyRing.of, [*dict.fromkeys((*self._file.keys, *own))])
-            ranks = {**stored.ranks, key_id(key): stored.next_higher_rank()}
-            removed = tuple(other for other in stored.removed if other != key_id(key))
-            planned = self._plan_store_and_activate_keys(
-                attrs.evolve(stored, own=own, ranks=ranks, removed=removed), key_id(key)
-            )
+            return self._plan_install_on_this_node(key)
+        # The key is already installed, so nothing changes.
+        return PlannedChange(apply=lambda: new_key_id)
 
-            def apply() -> str:
-                installed = planned.apply()
-                for document, member in self.reports.documents():  # the new key may prove a document that was refused
-                    self._queue_document(document, member, self.reports.trusted_epochs())
-                return installed
+    def _plan_install_on_this_node(self, key: bytes) -> PlannedChange[str]:
+        """Plans to install a key on this node only, as its most trusted key. The plan's result is the key's id."""
+        stored = self._stored
+        new_key_id = key_id(key)
+        own_keys = (*(other for other in stored.own if key_id(other) not in stored.removed), key)
+        # Check that the local keys fit into a key ring. Gossiped keys need not fit, because local keys displace them.
+        _call_converting_key_errors(KeyRing.of, [*dict.fromkeys((*self._file.keys, *own_keys))])
 
-            return PlannedChange(store=planned.store, apply=apply)
-        return PlannedChange(apply=lambda: key_id(key))
+        ranks = {**stored.ranks, new_key_id: stored.next_higher_rank()}
+        removed_ids = tuple(id_ for id_ in stored.removed if id_ != new_key_id)
+        new_state = attrs.evolve(stored, own=own_keys, ranks=ranks, removed=removed_ids)
+        activation = self._plan_store_and_activate_keys(new_state, new_key_id)
+
+        def activate_and_recheck_documents() -> str:
+            installed_id = activation.apply()
+            # Check the members' key lists again, because the new key may authenticate a list that was refused.
+            for document, member in self.reports.documents():
+                self._queue_document(document, member, self.reports.trusted_epochs())
+            return installed_id
+
+        return PlannedChange(store=activation.store, apply=activate_and_recheck_documents)
 
     def _refuse_if_key_was_removed(self, key: bytes) -> None:
         if key_id(key) in self._stored.removed:
@@ -356,38 +385,48 @@ class KeyManager:
             )
 
     def plan_rotate(self, new_key_text: str | None, installed_key_id: str | None) -> PlannedChange[str]:
-        """Plans to start or resume a rotation to a new or installed key. The result is the id of this key.
+        """Plans to start a key rotation, either to a new key or to a key that is already installed.
+
+        If neither key is given, the running rotation is resumed. The plan's result is the id of the key to rotate to.
 
         Raises:
             Refused: a rotation to another key is running, or no key was given and no rotation is running.
         """
-        target = self.coverage().target
-        new = (
-            key_id(_call_converting_key_errors(parse_key, new_key_text))
-            if new_key_text is not None
-            else installed_key_id
-        )
-        if new is None and not target:
-            raise Refused("no rotation is running", hint="give the new key: shoal keys rotate FILE")
-        # A locally installed key takes priority, because an attacker may have started the running rotation.
-        is_local = installed_key_id is not None and self._stored.rank(installed_key_id) > self._stored.authority
-        if target and new not in {None, target} and not is_local:
-            raise Refused(
-                f"a rotation to key {target} is running",
-                hint=(
-                    "finish it with shoal keys rotate; or, before the key is in use,"
-                    f" cancel it with shoal keys remove {target}"
-                ),
-            )
-        if new is None or (new == target and not is_local):
-            return PlannedChange(apply=lambda: target)
-        if new_key_text is None:
-            _call_converting_key_errors(self._wanted.use, new)
-            return self._plan_store_and_activate_keys(self._issue_document(self._wanted, target=new), new)
-        key = _call_converting_key_errors(parse_key, new_key_text)
-        self._refuse_if_key_was_removed(key)
-        ring = _call_converting_key_errors(self._wanted.install, key)
-        return self._plan_store_and_activate_keys(self._issue_document(ring, install=key, target=new), new)
+        running_target_id = self.coverage().target
+        new_key = None if new_key_text is None else _call_converting_key_errors(parse_key, new_key_text)
+        requested_id = installed_key_id if new_key is None else key_id(new_key)
+        if requested_id is None:
+            if not running_target_id:
+                raise Refused("no rotation is running", hint="give the new key: shoal keys rotate FILE")
+            return PlannedChange(apply=lambda: running_target_id)
+
+        # A key that an operator installed by hand is more trusted than the cluster's current key list. Let such a key
+        # override the running rotation, which an attacker may have started.
+        may_override = installed_key_id is not None and self._stored.rank(installed_key_id) > self._stored.authority
+        if not may_override:
+            if requested_id == running_target_id:
+                return PlannedChange(apply=lambda: running_target_id)
+            if running_target_id:
+                raise Refused(
+                    f"a rotation to key {running_target_id} is running",
+                    hint=(
+                        "finish it with shoal keys rotate; or, before the key is in use,"
+                        f" cancel it with shoal keys remove {running_target_id}"
+                    ),
+                )
+        return self._plan_new_rotation(requested_id, new_key)
+
+    def _plan_new_rotation(self, target_id: str, new_key: bytes | None) -> PlannedChange[str]:
+        """Plans to announce a rotation to the key `target_id`. If given, the secret `new_key` is gossiped too."""
+        if new_key is None:
+            # Check that the key is installed. The key ring that `use` returns is not needed.
+            _call_converting_key_errors(self._wanted.use, target_id)
+            new_state = self._issue_document(self._wanted, target_id=target_id)
+        else:
+            self._refuse_if_key_was_removed(new_key)
+            ring = _call_converting_key_errors(self._wanted.install, new_key)
+            new_state = self._issue_document(ring, key_to_send=new_key, target_id=target_id)
+        return self._plan_store_and_activate_keys(new_state, target_id)
 
     def plan_use(self, new_key_id: str, *, force: bool = False) -> PlannedChange[None]:
         """Plans to make all nodes encrypt with the key that has the given id.
@@ -407,32 +446,45 @@ class KeyManager:
         return PlannedChange(apply=lambda: None)
 
     def plan_remove(self, old_key_id: str, *, force: bool = False, now: bool = False) -> PlannedChange[None]:
-        """Plans to remove a key on all nodes. Refused while a member may lack the encrypting key.
+        """Plans to remove a key on all nodes.
 
-        The key is accepted for `LINGER_SECONDS` more, or with `now` not at all.
+        Raises Refused while a member may lack the current encryption key, unless `force` is set. The removed key still
+        decrypts during a grace period, unless `now` is set.
         """
-        document = self._stored.document
-        known = old_key_id in self._wanted.ids
-        # A key that only other nodes have, for example from their key files, is removed on those nodes.
-        elsewhere = not known and any(facts.id == old_key_id and not facts.removed for facts in self.coverage().keys)
-        if not known and not elsewhere and old_key_id in self._stored.removed:
+        is_on_this_node = old_key_id in self._wanted.ids
+        # Other nodes can have a key that this node lacks, for example from their key files. Such a key is removed
+        # there.
+        is_only_on_other_nodes = not is_on_this_node and any(
+            key.id == old_key_id and not key.removed for key in self.coverage().keys
+        )
+        is_already_removed = not is_on_this_node and not is_only_on_other_nodes and old_key_id in self._stored.removed
+        if is_already_removed:
             if now:
                 return PlannedChange(apply=self.drop_removed_keys)
             return PlannedChange(apply=lambda: None)
-        ring = self._wanted if elsewhere else _call_converting_key_errors(self._wanted.remove, old_key_id)
-        if not force and old_key_id != self._stored.document.target:
-            used = self._coverage_of_key(ring.in_use)
-            self._refuse_if_nodes_affected(
-                used.lacking, f"do not have key {used.id} yet and would be cut off", "wait, or use --force"
-            )
-            hint = "start these nodes, or run shoal forget NODE for retired nodes; --force removes the key anyway"
-            self._refuse_if_nodes_affected(
-                used.gone_lacking, f"are down or left and lack key {used.id}, so they could not come back", hint
-            )
-        # A rotation ends when all keys except its target are removed.
-        target = "" if old_key_id == document.target or ring.ids == (document.target,) else document.target
-        return self._plan_store_and_activate_keys(
-            self._issue_document(ring, remove=old_key_id, target=target, now=now), None
+
+        ring = self._wanted if is_only_on_other_nodes else _call_converting_key_errors(self._wanted.remove, old_key_id)
+        # Removing the new key (the target) of a running rotation cancels the rotation, and needs no check.
+        target_id = self._stored.document.target
+        cancels_rotation = old_key_id == target_id
+        if not force and not cancels_rotation:
+            self._refuse_if_any_node_lacks_key(ring.in_use)
+
+        completes_rotation = ring.ids == (target_id,)
+        if cancels_rotation or completes_rotation:
+            target_id = ""
+        new_state = self._issue_document(ring, id_to_remove=old_key_id, target_id=target_id, skip_grace_period=now)
+        return self._plan_store_and_activate_keys(new_state, None)
+
+    def _refuse_if_any_node_lacks_key(self, required_key_id: str) -> None:
+        """Raises Refused if a living member lacks the key, or if a node that is down or has left lacks it."""
+        key = self._coverage_of_key(required_key_id)
+        self._refuse_if_nodes_affected(
+            key.lacking, f"do not have key {key.id} yet and would be cut off", "wait, or use --force"
+        )
+        hint = "start these nodes, or run shoal forget NODE for retired nodes; --force removes the key anyway"
+        self._refuse_if_nodes_affected(
+            key.gone_lacking, f"are down or left and lack key {key.id}, so they could not come back", hint
         )
 
     def _coverage_of_key(self, wanted_key_id: str) -> KeyCoverage:
@@ -445,20 +497,32 @@ class KeyManager:
             raise Refused(f"{len(node_ids)} of the nodes {problem}: {names}", hint=hint)
 
     def _issue_document(
-        self, ring: KeyRing, *, install: bytes = b"", remove: str = "", target: str | None = None, now: bool = False
+        self,
+        ring: KeyRing,
+        *,
+        key_to_send: bytes = b"",
+        id_to_remove: str = "",
+        target_id: str | None = None,
+        skip_grace_period: bool = False,
     ) -> StoredKeys:
-        """Returns this node's key state after it issues a new ring. Only keys for all nodes are sent with the ring."""
-        before = self._stored.document
-        carried = tuple(dict.fromkeys((*before.carried, *([install] if install else []))))
-        gone = tuple(i for i in before.removed if i not in ring.ids)
+        """Creates and signs the next version of the cluster's key list. Returns this node's key state with that list.
+
+        The list names all keys of `ring`, but contains the secret only of keys that were installed for all nodes.
+        `target_id` is the new key of a rotation; None keeps the running rotation.
+        """
+        previous = self._stored.document
+        sent_keys = (*previous.carried, key_to_send) if key_to_send else previous.carried
+        removed_ids = tuple(id_ for id_ in previous.removed if id_ not in ring.ids)
+        if id_to_remove:
+            removed_ids = (*removed_ids, id_to_remove)[-MAX_REMOVED:]
         document = KeyDocument(
-            epoch=next_epoch(before.epoch),
+            epoch=next_epoch(previous.epoch),
             issuer=self._here(),
             ids=ring.ids,
-            carried=tuple(key for key in carried if key in ring.keys),
-            removed=(*gone, remove)[-MAX_REMOVED:] if remove else gone,
-            target=self.coverage().target if target is None else target,
-            at_once=now,
+            carried=tuple(key for key in dict.fromkeys(sent_keys) if key in ring.keys),
+            removed=removed_ids,
+            target=self.coverage().target if target_id is None else target_id,
+            at_once=skip_grace_period,
         )
         return add_proofs(document, self._stored, (*ring.keys, *self._wanted.keys))
 

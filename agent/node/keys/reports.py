@@ -45,21 +45,27 @@ class MemberKeyReports:
         """Returns the addresses of the peers that have responded to this node."""
 
     def report_of(self, member: Member) -> KeyReport | None:
-        """Returns a member's report; None if it is missing, malformed or from an earlier run."""
+        """Returns the decoded message in which a member gossips its key ids. The result is cached.
+
+        Returns None if the message is missing, is malformed, or dates from before the member's last restart.
+        """
         section = member.sections.get(SectionKind.KEYS)
         if section is None or section.generation < member.generation:
             return None
-        version = section[:3]
-        cached = self._decoded.get(member.node_id)
-        if cached is None or cached[0] != version:
-            try:
-                report = KeyReport.decode(section.payload)
-            except PayloadError:
-                report = None
-            if len(self._decoded) >= self._limit:
-                self._drop_former_members()
-            cached = self._decoded[member.node_id] = (version, report)
-        return cached[1]
+        version = (section.generation, section.version, section.digest)
+        if member.node_id in self._decoded:
+            cached_version, cached_report = self._decoded[member.node_id]
+            if cached_version == version:
+                return cached_report
+
+        try:
+            report = KeyReport.decode(section.payload)
+        except PayloadError:
+            report = None
+        if len(self._decoded) >= self._limit:
+            self._drop_former_members()
+        self._decoded[member.node_id] = (version, report)
+        return report
 
     def _drop_former_members(self) -> None:
         decoded = self._decoded
@@ -78,18 +84,18 @@ class MemberKeyReports:
         return None if report is None else report.document
 
     def trusted_epochs(self, *, is_check: bool = False) -> list[int]:
-        """Returns the epochs to trust while this node has no document.
+        """Returns the key list versions (epochs) that a new node, which has no key list yet, can trust.
 
-        `is_check`: also runs `EpochWitnesses.count_reported_epochs`.
+        With `count_as_check`, the call also counts toward the consecutive checks after which a reported epoch is
+        trusted.
         """
-        live = [member for member in self._members() if member.state.is_living]
-        of_seeds = self._epochs_by_address(self.seeds(), live)
-        self._witnesses.record_first_seed_epochs(of_seeds)
+        living_members = [member for member in self._members() if member.state.is_living]
+        epochs_by_seed = self._epochs_by_address(self.seeds(), living_members)
+        self._witnesses.record_first_seed_epochs(epochs_by_seed)
         if is_check:
-            # This node counts with epoch 0, because it has no key document yet.
-            self._witnesses.count_reported_epochs(
-                of_seeds, [0, *self._epochs_by_address(set(self.answered_addresses()), live).values()]
-            )
+            epochs_by_peer = self._epochs_by_address(set(self.answered_addresses()), living_members)
+            # Count this node with epoch 0, because it has no key list yet.
+            self._witnesses.count_reported_epochs(epochs_by_seed, [0, *epochs_by_peer.values()])
         return self._witnesses.trusted_epochs()
 
     def _epochs_by_address(self, addresses: Collection[Address], members: Iterable[Member]) -> dict[Address, int]:
@@ -134,22 +140,25 @@ class MemberKeyReports:
         return document.issuer if document.issuer in candidate_ids else min(candidate_ids)
 
     def live_and_gone_key_ids(self, local_node_id: bytes, own: tuple[str, ...]) -> tuple[KeyIdsByNode, KeyIdsByNode]:
-        """Returns the key ids of living members, and of dead, left or absent nodes.
+        """Returns two maps from node id to key ids: for the living members, and for absent nodes that may come back.
 
-        `own`: the keys of this node, because its report may be older.
+        The caller passes this node's own key ids, because the ids that this node last gossiped may be out of date.
         """
-        live: dict[bytes, tuple[str, ...]] = {}
-        gone: dict[bytes, tuple[str, ...]] = {**self.absent_key_ids()}
-        reinstalled = self.reinstalled_node_ids()
+        living: dict[bytes, tuple[str, ...]] = {}
+        absent: dict[bytes, tuple[str, ...]] = {**self.absent_key_ids()}
+        reinstalled_ids = self.reinstalled_node_ids()
         for member in self._members():
             report = self.report_of(member)
-            has = own if member.node_id == local_node_id else () if report is None else report.ids
-            gone.pop(member.node_id, None)
+            reported_ids = () if report is None else report.ids
+            key_ids = own if member.node_id == local_node_id else reported_ids
+            # Prefer the current member list to what is remembered about former members.
+            absent.pop(member.node_id, None)
             if member.state.is_living:
-                live[member.node_id] = has
-            elif not member.is_transient and member.node_id.hex() not in reinstalled:
-                gone[member.node_id] = has
-        return live, gone
+                living[member.node_id] = key_ids
+            elif not member.is_transient and member.node_id.hex() not in reinstalled_ids:
+                # Transient and reinstalled nodes are skipped, because they never come back under the same id.
+                absent[member.node_id] = key_ids
+        return living, absent
 
     def key_ids_by_node(self) -> Mapping[str, tuple[str, ...]]:
         """Returns the key ids that each member has gossiped, by node id in hex.

@@ -99,27 +99,39 @@ class StoredKeys:
 
     @classmethod
     def from_plain(cls, value: Mapping[str, Any]) -> StoredKeys:
-        """Parses the stored keys. Raises ValueError, KeyError, TypeError, KeyRefused or ValueRefused if invalid."""
-        document = KeyDocument()
-        if value["epoch"]:
-            ids, removed = ([bytes.fromhex(i) for i in value[name]] for name in ("ids", "removed"))
-            carried = [b64decode(key) for key in value["carried"]]
-            fields: list[object] = [value["epoch"], bytes.fromhex(value["issuer"]), ids, carried, removed]
-            proof = [bytes.fromhex(value.get(name, "")) for name in ("prover", "proof")]
-            more = [[*map(bytes.fromhex, pair)] for pair in value.get("more_proofs", ())]
-            document = KeyDocument.from_plain([*fields, bytes.fromhex(value["target"]), *proof, False, more])
-        ranks = {str(key): int(rank) for key, rank in dict(value.get("ranks", {})).items()}
-        # The document may list keys that it had no right to remove. Its list is used only for old files without "gone".
-        removed = map(str, value.get("gone", document.removed))
-        own = tuple(parse_key(key) for key in value["own"])
+        """Parses the key state from the JSON form that `to_plain` returns.
+
+        Raises ValueError, KeyError, TypeError, KeyRefused or ValueRefused if the value is invalid.
+        """
+        document = _parse_stored_document(value) if value["epoch"] else KeyDocument()
+        ranks = {str(id_): int(rank) for id_, rank in dict(value.get("ranks", {})).items()}
+        # Take the removed keys from the cluster's key list only for old files, which lack the entry "gone". That list
+        # may name keys that its signer had no right to remove.
+        removed_ids = map(str, value.get("gone", document.removed))
         return cls(
             document=document,
-            own=own,
-            file=tuple(str(i) for i in value["file"]),
+            own=tuple(parse_key(key) for key in value["own"]),
+            file=tuple(str(id_) for id_ in value["file"]),
             ranks=ranks,
             authority=int(value.get("authority", 0)),
-            removed=tuple(dict.fromkeys(removed))[-MAX_REMEMBERED:],
+            removed=tuple(dict.fromkeys(removed_ids))[-MAX_REMEMBERED:],
         )
+
+
+def _parse_stored_document(value: Mapping[str, Any]) -> KeyDocument:
+    """Converts the cluster's key list from its JSON form on disk to its gossip form, and validates it."""
+    ids = [bytes.fromhex(id_) for id_ in value["ids"]]
+    removed = [bytes.fromhex(id_) for id_ in value["removed"]]
+    carried = [b64decode(key) for key in value["carried"]]
+    issuer = bytes.fromhex(value["issuer"])
+    prover = bytes.fromhex(value.get("prover", ""))
+    proof = bytes.fromhex(value.get("proof", ""))
+    more_proofs = [[*map(bytes.fromhex, pair)] for pair in value.get("more_proofs", ())]
+    target = bytes.fromhex(value["target"])
+    at_once = False
+    return KeyDocument.from_plain(
+        [value["epoch"], issuer, ids, carried, removed, target, prover, proof, at_once, more_proofs]
+    )
 
 
 def load_stored_keys(state: StateDirectory | None) -> StoredKeys | None:
@@ -128,14 +140,14 @@ def load_stored_keys(state: StateDirectory | None) -> StoredKeys | None:
     An invalid file is moved aside, and also gives None. The agent then uses the configured key file.
     """
 
-    def decode(value: Any) -> StoredKeys:
+    def parse_without_leaking_keys(value: Any) -> StoredKeys:
         try:
             return StoredKeys.from_plain(value)
         except (ValueError, KeyRefused, ValueRefused) as error:
             # Report only the error's type, because its message could quote a secret key and would be logged.
             raise ValueError(f"invalid keys ({type(error).__name__})") from None
 
-    return load_checked(state, KEYS_FILE, decode)
+    return load_checked(state, KEYS_FILE, parse_without_leaking_keys)
 
 
 def warn_if_exposed(state: StateDirectory | None, ring: KeyRing) -> tuple[str, ...]:
@@ -150,31 +162,52 @@ def warn_if_exposed(state: StateDirectory | None, ring: KeyRing) -> tuple[str, .
 
 
 def load_initial_keys(file: KeyRing, state: StateDirectory | None) -> tuple[StoredKeys, KeyRing]:
-    """Returns the state and the ring with which a node starts. New keys in the file outrank all stored keys."""
+    """Returns the key state and the key ring with which a node starts.
+
+    Combines the keys of the configured key file with the keys in the state directory. The stored keys take priority,
+    unless an operator has changed the key file since the last start.
+    """
     stored = load_stored_keys(state)
-    if stored is not None and _key_file_matches_last_rotation(file, stored):
+    if stored is None:
+        initial_state = StoredKeys(file=file.ids)
+        initial_state.save_or_queue(state)
+        return initial_state, file
+
+    # Treat the key file as unchanged if the operator only copied the key of the last rotation into it.
+    if _key_file_matches_last_rotation(file, stored):
         stored = attrs.evolve(stored, file=file.ids)
         stored.save_or_queue(state)
-    if stored is not None and stored.file == file.ids:
+    if stored.file == file.ids:
         return stored, stored.document.build_ring(file, (*file.keys, *stored.own), stored.removed)
-    fresh, ring = StoredKeys(file=file.ids), file
-    if stored is not None:
-        log.warning("keys.file_changed", keys=", ".join(file.ids))
-        ring = ring_with_extra_keys(file, stored.document.build_ring(file, stored.own, stored.removed).keys)
-        # An old key that stays in the file beside another one keeps its rank, because it may be the one that leaked.
-        known = {**dict.fromkeys(stored.file, 0), **stored.ranks}
-        brought = (key for key in file.ids if key not in known or len(file.ids) == 1)
-        ranks = {**known, **dict.fromkeys(brought, stored.next_higher_rank())}
-        fresh = attrs.evolve(fresh, ranks=ranks, removed=tuple(key for key in stored.removed if key not in file.ids))
-    fresh.save_or_queue(state)
-    return fresh, ring
+
+    # The key file has changed. Encrypt with its first key, and keep the stored keys for decryption.
+    log.warning("keys.file_changed", keys=", ".join(file.ids))
+    stored_ring = stored.document.build_ring(file, stored.own, stored.removed)
+    ring = ring_with_extra_keys(file, stored_ring.keys)
+    new_state = _state_after_key_file_change(file, stored)
+    new_state.save_or_queue(state)
+    return new_state, ring
+
+
+def _state_after_key_file_change(file_ring: KeyRing, stored: StoredKeys) -> StoredKeys:
+    """Returns a fresh key state in which the key file's new keys are trusted above all earlier keys."""
+    old_ranks = {**dict.fromkeys(stored.file, 0), **stored.ranks}
+    # Do not promote an old key that stays in the file beside another key, because the old key may have leaked.
+    promoted_ids = (id_ for id_ in file_ring.ids if id_ not in old_ranks or len(file_ring.ids) == 1)
+    ranks = {**old_ranks, **dict.fromkeys(promoted_ids, stored.next_higher_rank())}
+    removed_ids = tuple(id_ for id_ in stored.removed if id_ not in file_ring.ids)
+    return StoredKeys(file=file_ring.ids, ranks=ranks, removed=removed_ids)
 
 
 def _key_file_matches_last_rotation(file: KeyRing, stored: StoredKeys) -> bool:
-    """Returns True if the only new key in the file is that of the last rotation. Operators copy it there."""
-    new, document = [key for key in file.keys if key_id(key) not in stored.file], stored.document
-    is_latest = len(new) == 1 and key_id(new[0]) in (*document.ids[:1], document.target)
-    return is_latest and new[0] in (*document.carried, *stored.own)
+    """Returns True if the key file's only new key is the key of the last rotation, which operators often copy there."""
+    new_keys = [key for key in file.keys if key_id(key) not in stored.file]
+    if len(new_keys) != 1:
+        return False
+    new_key = new_keys[0]
+    document = stored.document
+    has_id_of_latest_key = key_id(new_key) in (*document.ids[:1], document.target)
+    return has_id_of_latest_key and new_key in (*document.carried, *stored.own)
 
 
 def ring_with_extra_keys(ring: KeyRing, extra_keys: Iterable[bytes]) -> KeyRing:

@@ -55,27 +55,28 @@ class DynamicLabels:
 
     @classmethod
     def load(cls, state: StateDirectory | None) -> DynamicLabels:
-        """Returns the stored labels. Labels that are no longer valid are dropped with a warning."""
-        items = dict(load_checked(state, _LABELS_FILE, Check(check_str_keyed_map)) or {})
-        given: object = items.pop(_USERS_KEY, None)
-        users = cast("dict[str, object]", given) if isinstance(given, dict) else {}
+        """Reads the run-time labels from the state directory. Drops invalid labels with a warning."""
+        entries = dict(load_checked(state, _LABELS_FILE, Check(check_str_keyed_map)) or {})
+        users_entry: object = entries.pop(_USERS_KEY, None)
+        stored_uids = cast("dict[str, object]", users_entry) if isinstance(users_entry, dict) else {}
         labels: dict[str, CapValue] = {}
-        for key, value in items.items():
+        for key, value in entries.items():
             try:
                 labels[check_key(key, "labels")] = check_value(value, f"labels.{key}")
             except CapabilityError as error:
                 log.warning("state.label_dropped", error=str(error))
-        return cls(labels, {key: uid for key, uid in users.items() if key in labels and type(uid) is int and uid >= 0})
+        valid_uids = {key: uid for key, uid in stored_uids.items() if key in labels and type(uid) is int and uid >= 0}
+        return cls(labels, valid_uids)
 
     def save(self, state: StateDirectory) -> None:
         state.save(_LABELS_FILE, {**self.values, **({_USERS_KEY: self.users} if self.users else {})})
 
     def with_labels(self, labels: Mapping[str, CapValue], uid: int | None) -> DynamicLabels:
-        """Returns a copy with `labels` added. `uid`: the user who sets them.
+        """Returns a copy with `labels` added, and records that the user `uid` has set them.
 
         Raises:
-            BadArgument: an invalid key or value.
-            Refused: the run-time labels together would exceed `MAX_DYNAMIC_LABEL_BYTES`.
+            BadArgument: a key or value is invalid.
+            Refused: the run-time labels together would grow beyond `MAX_DYNAMIC_LABEL_BYTES`.
         """
         try:
             for key, value in labels.items():
@@ -83,33 +84,37 @@ class DynamicLabels:
                 check_value(value, f"labels.{key}")
         except CapabilityError as error:
             raise BadArgument(str(error)) from error
+
         values = {**self.values, **labels}
-        wanted, held = label_bytes(values), label_bytes(self.values)
-        if wanted > MAX_DYNAMIC_LABEL_BYTES and wanted > held:
+        new_size = label_bytes(values)
+        old_size = label_bytes(self.values)
+        # If the labels already exceed the limit, still allow a change that does not make them larger.
+        if new_size > MAX_DYNAMIC_LABEL_BYTES and new_size > old_size:
             raise Refused(
                 f"labels set at run time may use {MAX_DYNAMIC_LABEL_BYTES} bytes of the record;"
-                f" only {max(0, MAX_DYNAMIC_LABEL_BYTES - held)} bytes are left",
+                f" only {max(0, MAX_DYNAMIC_LABEL_BYTES - old_size)} bytes are left",
                 hint="use fewer or shorter labels, or unset some; shoal labels list shows them",
             )
-        return DynamicLabels(values, self.users if uid is None else {**self.users, **dict.fromkeys(labels, uid)})
+        users = self.users if uid is None else {**self.users, **dict.fromkeys(labels, uid)}
+        return DynamicLabels(values, users)
 
     def without_replaced(self, protected_keys: Collection[str], may_override: Callable[[int], bool]) -> DynamicLabels:
-        """Returns the labels without the keys in `protected_keys`. A label stays if the user who set it `may_override`.
+        """Drops the run-time labels that override a detected or configured label without permission, and logs them.
 
-        `protected_keys`: the keys from detection or the configuration. An ordinary user must not override these keys,
-        not even with a label that was set before the configuration had the key.
+        `protected_keys` holds the keys that detection or the configuration defines. `may_override` says whether a uid
+        may override those keys. Other users lose such a label even if they set it before the key was configured.
         """
-        replaced = [
+        forbidden_keys = [
             key for key in self.values if key in protected_keys and not may_override(self.users.get(key, UNKNOWN_USER))
         ]
-        if not replaced:
+        if not forbidden_keys:
             return self
         log.warning(
             "labels.replaced",
-            keys=", ".join(replaced),
+            keys=", ".join(forbidden_keys),
             hint="these run-time labels were removed, because detection or the configuration now sets them",
         )
-        return self.without_keys(replaced)
+        return self.without_keys(forbidden_keys)
 
     def without_keys(self, keys: Collection[str]) -> DynamicLabels:
         return DynamicLabels(

@@ -76,24 +76,45 @@ class _KnownGpu:
     """
 
     def after_detected(self, gpu: DetectedGpu, now: float, *, skip_probation: bool) -> _KnownGpu:
-        lasting = {name: getattr(self.gpu, name) for name in _ATTRIBUTES_KEPT_IF_UNREAD if getattr(gpu, name) is None}
-        # The numbers in CUDA_VISIBLE_DEVICES mean the cards that had them at first.
-        gpu = attrs.evolve(gpu, **lasting, is_allowed=self.gpu.is_allowed)
-        gpu = attrs.evolve(gpu, links=None) if skip_probation else gpu
-        since = now if self.misses else self.since
-        losses = 0 if skip_probation or now - since >= FORGET_LOSS_SECONDS else self.losses
-        is_listed = self.is_listed or losses < 2 or now - since >= PROBATION_SECONDS * 2 ** (losses - 2)
+        """Returns this GPU's history after a scan has found the GPU.
+
+        A GPU that was lost at least twice is advertised again only after it has responded for a probation period.
+        `skip_probation` forgets the earlier losses, and has the speed of the GPU's links read again.
+        """
+        # Fill in the attributes that this scan could not read from the previous scan.
+        earlier_values = {
+            name: getattr(self.gpu, name) for name in _ATTRIBUTES_KEPT_IF_UNREAD if getattr(gpu, name) is None
+        }
+        # Keep `is_allowed`, because the numbers in CUDA_VISIBLE_DEVICES refer to the GPUs that had those numbers first.
+        gpu = attrs.evolve(gpu, **earlier_values, is_allowed=self.gpu.is_allowed)
+        if skip_probation:
+            gpu = attrs.evolve(gpu, links=None)
+
+        responding_since = now if self.misses else self.since
+        responding_for = now - responding_since
+        losses = 0 if skip_probation or responding_for >= FORGET_LOSS_SECONDS else self.losses
+        # The probation period starts at the second loss, and doubles with each further loss.
+        is_listed = self.is_listed or losses < 2 or responding_for >= PROBATION_SECONDS * 2 ** (losses - 2)
         return attrs.evolve(
-            self, gpu=gpu, since=since, misses=0, losses=losses, is_listed=is_listed, is_gone=False, loss=""
+            self, gpu=gpu, since=responding_since, misses=0, losses=losses, is_listed=is_listed, is_gone=False, loss=""
         )
 
     def after_missing(self, fault: Fault | None, now: float, *, is_planned: bool) -> _KnownGpu:
-        entry = attrs.evolve(self, misses=self.misses + 1, since=self.since if self.misses else now)
-        may_pass = fault in (Fault.FAILING, Fault.SILENT)
-        if may_pass and (entry.misses < SCANS_TO_CONFIRM_LOSS or now - entry.since < DOUBT_SECONDS):
+        """Returns this GPU's history after a scan has missed the GPU. `fault` is the driver's error, if any.
+
+        `is_planned` means that the GPU was reconfigured on purpose, which does not count as a loss.
+        """
+        missing_since = self.since if self.misses else now
+        entry = attrs.evolve(self, misses=self.misses + 1, since=missing_since)
+        may_be_transient = fault in (Fault.FAILING, Fault.SILENT)
+        is_unconfirmed = entry.misses < SCANS_TO_CONFIRM_LOSS or now - missing_since < DOUBT_SECONDS
+        if may_be_transient and is_unconfirmed:
             return entry
-        losses = self.losses + (self.is_listed and not is_planned)
-        return attrs.evolve(entry, losses=losses, is_listed=False, is_gone=self.is_gone or fault is not Fault.SILENT)
+
+        is_new_loss = self.is_listed and not is_planned
+        # If the driver merely cannot be queried (SILENT), jobs may still be running, so the GPU does not count as gone.
+        is_gone = self.is_gone or fault is not Fault.SILENT
+        return attrs.evolve(entry, losses=self.losses + int(is_new_loss), is_listed=False, is_gone=is_gone)
 
     def is_same_gpu(self, gpu: DetectedGpu) -> bool:
         """Returns True if `gpu` is this GPU. Compares the UUIDs if both are known, and otherwise the bus locations."""
@@ -103,34 +124,46 @@ class _KnownGpu:
         return known.place == gpu.place
 
     def with_measurement(self, measured: DetectedGpu) -> _KnownGpu:
+        """Returns a copy with the GPU's newly measured free memory, health and links, or `self` if nothing changed."""
         gpu = self.gpu
         free_mb = gpu.free_mb if measured.free_mb is None else measured.free_mb
         links = gpu.links if measured.links is None else measured.links
-        # A measurement can end the certainty of the numbers. Only a look, which reads the PCI bus, can restore it.
-        number = gpu.cuda_number if gpu.cuda_number == measured.cuda_number else None
-        if (free_mb, measured.condition, links, number) == (gpu.free_mb, gpu.condition, gpu.links, gpu.cuda_number):
+        # Mark the CUDA index as unknown if the measurement disagrees. Only a full scan of the PCI bus can restore it.
+        cuda_number = gpu.cuda_number if gpu.cuda_number == measured.cuda_number else None
+        if (free_mb, measured.condition, links, cuda_number) == (
+            gpu.free_mb,
+            gpu.condition,
+            gpu.links,
+            gpu.cuda_number,
+        ):
             return self
-        gpu = attrs.evolve(gpu, free_mb=free_mb, condition=measured.condition, links=links, cuda_number=number)
+        gpu = attrs.evolve(gpu, free_mb=free_mb, condition=measured.condition, links=links, cuda_number=cuda_number)
         return attrs.evolve(self, gpu=gpu)
 
     def without_exited_processes(self, is_running: Callable[[int], bool]) -> _KnownGpu:
-        gpu, listed = self.gpu, self.gpu.condition.processes
-        # A process without a user was never visible, as in another container. So its absence says nothing.
-        left = tuple(each for each in listed if each.uid is None or is_running(each.pid))
-        if left == listed or gpu.free_mb is None:
+        gpu = self.gpu
+        processes = gpu.condition.processes
+        # Keep processes with an unknown uid. The agent never could see them, for example because they run in another
+        # container, so their absence proves nothing.
+        remaining = tuple(process for process in processes if process.uid is None or is_running(process.pid))
+        if remaining == processes or gpu.free_mb is None:
             return self
-        freed_mb = min(gpu.used_mb or 0, sum(each.memory_mb or 0 for each in listed if each not in left))
-        condition = gpu.condition._replace(processes=left, utilisation=None)
+        exited_mb = sum(process.memory_mb or 0 for process in processes if process not in remaining)
+        freed_mb = min(gpu.used_mb or 0, exited_mb)
+        condition = gpu.condition._replace(processes=remaining, utilisation=None)
         return attrs.evolve(self, gpu=attrs.evolve(gpu, free_mb=gpu.free_mb + freed_mb, condition=condition))
 
     def to_device(self, number: int, machine_vendors: tuple[str | None, ...], scan: GpuLook) -> GpuDevice:
         gpu = self.gpu
-        is_upgraded = self.misses and gpu.source == "NVML" and scan.labels.get("gpu_error") == _NVML_VERSION_MISMATCH
+        has_version_mismatch = (
+            self.misses and gpu.source == "NVML" and scan.labels.get("gpu_error") == _NVML_VERSION_MISMATCH
+        )
         return GpuDevice(
             number, gpu.group(), gpu.uuid, identity=self.identity, name=gpu.name, parent=gpu.parent,
-            selector=_visible_devices_selector(gpu), used_mb=gpu.used_mb, address=gpu.address, machine_vendors=machine_vendors,
-            cuda_number=None if self.misses else gpu.cuda_number, links=gpu.links or (),
-            condition=_VERSION_MISMATCH_CONDITION if is_upgraded else gpu.condition, own_mb=gpu.own_mb,
+            selector=_visible_devices_selector(gpu), used_mb=gpu.used_mb, address=gpu.address,
+            machine_vendors=machine_vendors, cuda_number=None if self.misses else gpu.cuda_number,
+            links=gpu.links or (), condition=_VERSION_MISMATCH_CONDITION if has_version_mismatch else gpu.condition,
+            own_mb=gpu.own_mb,
         )  # fmt: skip
 
     def to_lost_device(self, number: int) -> GpuDevice:
@@ -198,9 +231,14 @@ class GpuInventory:
         return tuple(entry.identity for entry in self._entries if not entry.is_listed and not entry.misses)
 
     def is_gone(self, identity: str) -> bool:
-        """Returns True if no job can still run on this device. An unknown device may belong to a silent driver."""
-        known = next((entry for entry in self._entries if entry.identity == identity), None)
-        return known.is_gone if known is not None else set(self.look.faults.values()) <= {Fault.LOST}
+        """Returns True if no job can still be running on the GPU with this identity.
+
+        A GPU that is not in the inventory counts as gone, unless a driver error in the last scan may be hiding it.
+        """
+        entry = next((entry for entry in self._entries if entry.identity == identity), None)
+        if entry is not None:
+            return entry.is_gone
+        return all(fault is Fault.LOST for fault in self.look.faults.values())
 
     def agrees_on_gone_gpus(self, other: GpuInventory) -> bool:
         """Returns True if both inventories consider the same GPUs to be gone, including GPUs that neither has seen."""
@@ -208,36 +246,39 @@ class GpuInventory:
         return all(self.is_gone(identity) == other.is_gone(identity) for identity in identities)
 
     def after_scan(self, scan: GpuLook, now: float, *, skip_probation: bool = False) -> GpuInventory:
-        """Returns the inventory after one more look. `skip_probation`: an operator asked for the look."""
-        new, entries = list(scan.gpus), list[_KnownGpu]()
-        cards = {gpu.card for gpu in scan.gpus}
-        # Listed devices choose first: a card without a uuid is not taken for one that had its place earlier.
+        """Returns the inventory updated with the result of a new scan for GPUs.
+
+        `skip_probation` is set when an operator asked for the scan. GPUs that failed repeatedly then get work again at
+        once.
+        """
+        # Match each known GPU with a scanned GPU. Match advertised GPUs first, so that a GPU without a UUID is not
+        # mistaken for an earlier GPU in the same slot.
+        unmatched = list(scan.gpus)
+        entries: list[_KnownGpu] = []
         for entry in sorted(self._entries, key=lambda entry: not entry.is_listed):
-            if (gpu := next(filter(entry.is_same_gpu, new), None)) is not None:
-                new.remove(gpu)
+            gpu = next(filter(entry.is_same_gpu, unmatched), None)
+            if gpu is not None:
+                unmatched.remove(gpu)
                 entries.append(entry.after_detected(gpu, now, skip_probation=skip_probation))
-                continue
-            fault, loss = (
-                scan.fault_of(entry.gpu),
-                _describe_driver_fault(scan, entry.gpu.vendor or "", entry.gpu.number),
-            )
-            if entry.is_listed or not entry.misses or now - entry.since < FORGET_LOSS_SECONDS or loss:
-                is_planned = fault is None and entry.gpu.card in cards
-                if fault is None and not is_planned and not skip_probation:
-                    loss = _describe_disappearance(scan, entry)
-                entries.append(attrs.evolve(entry.after_missing(fault, now, is_planned=is_planned), loss=loss))
-        # A card that failed to say that it is divided looks like a new, whole one.
-        unsure = {entry.gpu.card for entry in entries if entry.misses and not entry.is_gone}
-        new = [gpu for gpu in new if gpu.card not in unsure or scan.fault_of(gpu) is None]
-        entries += [_KnownGpu(gpu=gpu, identity=gpu.identity, since=now) for gpu in new]
-        cards_counted = scan.labels.get("gpu_physical_count")
-        result = GpuInventory(
-            _assign_gpu_numbers(entries, cards_counted if type(cards_counted) is int else 0), scan, scan.labels
-        )
-        return attrs.evolve(result, labels={**self.labels, **scan.labels}) if result.has_unconfirmed_loss else result
+            elif missing := _update_or_forget_missing_gpu(entry, scan, now, is_operator_scan=skip_probation):
+                entries.append(missing)
+
+        # Add the new GPUs. Skip a card that has a driver error while devices on it are missing, because a partitioned
+        # card that fails to report its partitions looks like a new, whole GPU.
+        cards_with_missing_gpus = {entry.gpu.card for entry in entries if entry.misses and not entry.is_gone}
+        new_gpus = [gpu for gpu in unmatched if gpu.card not in cards_with_missing_gpus or scan.fault_of(gpu) is None]
+        entries += [_KnownGpu(gpu=gpu, identity=gpu.identity, since=now) for gpu in new_gpus]
+
+        count_label = scan.labels.get("gpu_physical_count")
+        nvidia_card_count = count_label if type(count_label) is int else 0
+        inventory = GpuInventory(_assign_gpu_numbers(entries, nvidia_card_count), scan, scan.labels)
+        if inventory.has_unconfirmed_loss:
+            # Keep the drivers' earlier labels for as long as the error may be transient.
+            return attrs.evolve(inventory, labels={**self.labels, **scan.labels})
+        return inventory
 
     def with_measurements(self, gpus: Mapping[str, DetectedGpu]) -> GpuInventory:
-        """Returns a copy that is updated with newly measured free memory and health. `gpus` is keyed by GPU identity."""
+        """Returns a copy with newly measured free memory and health. `gpus` is keyed by GPU identity."""
         entries = (
             entry.with_measurement(now) if (now := gpus.get(entry.gpu.identity)) else entry for entry in self._entries
         )
@@ -284,29 +325,53 @@ def _describe_disappearance(scan: GpuLook, entry: _KnownGpu) -> str:
     return entry.loss
 
 
-def _assign_gpu_numbers(entries: Sequence[_KnownGpu], nvidia_card_count: int) -> tuple[_KnownGpu, ...]:
-    """Gives a number to each device that `gpu_count` counts. A device keeps its number until it is gone.
+def _update_or_forget_missing_gpu(
+    entry: _KnownGpu, scan: GpuLook, now: float, *, is_operator_scan: bool
+) -> _KnownGpu | None:
+    """Returns the updated history of a GPU that the scan did not find, or None if the GPU should be forgotten."""
+    fault = scan.fault_of(entry.gpu)
+    fault_message = _describe_driver_fault(scan, entry.gpu.vendor or "", entry.gpu.number)
+    is_long_missing = not entry.is_listed and entry.misses > 0 and now - entry.since >= FORGET_LOSS_SECONDS
+    if is_long_missing and not fault_message:
+        return None
 
-    The cards of the first vendor get their driver's numbers, and the first slice of a card gets the card's number.
-    All others get the next free numbers after the last card. Processor graphics beside a card get none, even while the
-    card is withdrawn: work that asks for a GPU on that machine means the card.
+    # If the physical card is still there and has no error, it was reconfigured on purpose, for example repartitioned.
+    is_planned = fault is None and any(gpu.card == entry.gpu.card for gpu in scan.gpus)
+    # Report a GPU that vanished without any error as faulty, unless an operator asked for this scan.
+    if fault is None and not is_planned and not is_operator_scan:
+        fault_message = _describe_disappearance(scan, entry)
+    return attrs.evolve(entry.after_missing(fault, now, is_planned=is_planned), loss=fault_message)
+
+
+def _assign_gpu_numbers(entries: Sequence[_KnownGpu], nvidia_card_count: int) -> tuple[_KnownGpu, ...]:
+    """Gives each usable GPU an index that is unique on this node. A GPU keeps its index until it is gone.
+
+    Integrated GPUs get no index if the machine has a discrete GPU, even while the discrete GPU is out of service. Work
+    that asks for a GPU on such a machine means the discrete GPU.
     """
-    has_card = any(not entry.gpu.integrated for entry in entries)
-    counted = [entry for entry in entries if not entry.is_gone and not (has_card and entry.gpu.integrated)]
+    has_discrete_gpu = any(not entry.gpu.integrated for entry in entries)
+    usable = [entry for entry in entries if not entry.is_gone and not (has_discrete_gpu and entry.gpu.integrated)]
     numbers: dict[str, int] = {}
 
-    def give(entry: _KnownGpu, choices: Iterable[int | None]) -> None:
-        if entry.identity not in numbers:
-            number = next((number for number in choices if number is not None and number not in numbers.values()), None)
-            numbers.update({} if number is None else {entry.identity: number})
+    def assign_first_free_number(entry: _KnownGpu, candidates: Iterable[int | None]) -> None:
+        if entry.identity in numbers:
+            return
+        for number in candidates:
+            if number is not None and number not in numbers.values():
+                numbers[entry.identity] = number
+                return
 
-    for entry in counted:
-        give(entry, [entry.number])
-    for entry in counted:
-        is_first_vendor = entry.gpu.vendor == ("nvidia" if nvidia_card_count else counted[0].gpu.vendor)
-        give(entry, [entry.gpu.number] if is_first_vendor else [])
-    for entry in counted:
-        give(entry, itertools.count(nvidia_card_count))
+    # First, let each GPU keep the index that it already has.
+    for entry in usable:
+        assign_first_free_number(entry, [entry.number])
+    # Then give the main vendor's GPUs their driver's index. The first partition of a card gets the card's index.
+    for entry in usable:
+        main_vendor = "nvidia" if nvidia_card_count else usable[0].gpu.vendor
+        if entry.gpu.vendor == main_vendor:
+            assign_first_free_number(entry, [entry.gpu.number])
+    # Finally, give all other GPUs the next free indexes after those of the NVIDIA cards.
+    for entry in usable:
+        assign_first_free_number(entry, itertools.count(nvidia_card_count))
     return tuple(
         attrs.evolve(entry, number=entry.number if entry.is_gone else numbers.get(entry.identity)) for entry in entries
     )

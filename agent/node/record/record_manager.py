@@ -172,18 +172,22 @@ class NodeRecordManager:
 
     @property
     def warnings(self) -> tuple[DetectWarning, ...]:
-        """The current warnings, each once."""
-        problem = "this label is not published, because the record is full; shorten or unset labels"
-        omitted = (DetectWarning("labels", key, problem) for key in sorted(self._layers.omitted))
-        flapping = "the GPU has failed repeatedly, and gets no work until it stays well; shoal reload ends the wait"
-        waiting = (DetectWarning("gpus", identity, flapping) for identity in self._layers.inventory.on_probation)
-        faulty = (
+        """The current warnings about hardware detection, GPUs, unpublished labels and disks, without duplicates."""
+        layers = self._layers
+        omitted_text = "this label is not published, because the record is full; shorten or unset labels"
+        omitted_labels = (DetectWarning("labels", key, omitted_text) for key in sorted(layers.omitted))
+        flapping_text = (
+            "the GPU has failed repeatedly, and gets no work until it stays well; shoal reload ends the wait"
+        )
+        flapping_gpus = (DetectWarning("gpus", identity, flapping_text) for identity in layers.inventory.on_probation)
+        faulty_gpus = (
             DetectWarning("gpus", f"GPU {gpu.index}", gpu.condition.fault)
             for gpu in self.gpus
             if gpu.condition.fault and not gpu.matches_any_name(self.reserved_gpus)
         )
-        own = (*self._layers.hardware.warnings, *faulty, *waiting, *omitted)
-        return survey.unique_warnings((*own, *disk_warnings(self.disks)))
+        return survey.unique_warnings(
+            (*layers.hardware.warnings, *faulty_gpus, *flapping_gpus, *omitted_labels, *disk_warnings(self.disks))
+        )
 
     def sample_vitals(self, reserved_mb: int = 0) -> Vitals:
         """Measures this machine's load and free memory. If hardware detection is disabled, reports an idle machine."""
@@ -192,21 +196,29 @@ class NodeRecordManager:
         return to_gossip_vitals({**self._layers.gpu_vitals, **survey.sample_vitals()}, reserved_mb)
 
     async def detect(self) -> None:
-        """Detects this machine in a thread. Does not wait for slow hook programs; `finish_partial_detection` does."""
+        """Detects this machine's hardware in a thread, at startup.
+
+        If the operator's hook programs are slow, the detection is repeated without them. `finish_partial_detection`
+        runs the hooks later.
+        """
         async with self._detection_lock:
-            config, hardware = self._layers.detect, None
+            config = self._layers.detect
+            hardware = None
             with trio.move_on_after(HOOK_TIMEOUT_SECONDS if _has_hook_programs(config) else math.inf):
                 hardware = await detect_hardware(config)
             if hardware is None:
                 self._hooks_were_skipped = True
                 hardware = await detect_hardware(attrs.evolve(config, probes_dir=""))
-        before = self._layers
-        self._set_layers(before.with_detection(hardware, trio.current_time()).without_replaced(self.may_override))
-        if self._layers.dynamic is not before.dynamic:
+
+        old_layers = self._layers
+        new_layers = old_layers.with_detection(hardware, trio.current_time())
+        self._set_layers(new_layers.without_replaced(self.may_override))
+        # Store the run-time labels if detected or configured labels have displaced some of them.
+        if self._layers.dynamic is not old_layers.dynamic:
             await self._store_dynamic_labels()
 
     async def finish_partial_detection(self) -> None:
-        """Repeats the hardware detection if startup skipped the operator's slow hook programs, and gossips any changes."""
+        """Repeats the hardware detection if startup skipped the slow hook programs, and gossips any changes."""
         if self._hooks_were_skipped:
             self._hooks_were_skipped = False
             with _log_and_suppress_publish_errors():
@@ -297,21 +309,21 @@ class NodeRecordManager:
                 self._publish_and_set_layers(attrs.evolve(self._layers, hardware=hardware))
 
     async def scan_gpus(self) -> None:
-        """Looks at the GPUs again, if the machine may have any, and publishes what has changed."""
+        """Searches the machine for GPUs again, and gossips any changes."""
         async with self._detection_lock:
             if not self._layers.detect.enabled:
                 return
+            # On a machine without GPUs, skip the full scan if a cheap fingerprint of its devices has not changed.
             if self._layers.inventory.is_empty:
-                before = self._hotplug_fingerprint
+                old_fingerprint = self._hotplug_fingerprint
                 self._hotplug_fingerprint = await trio.to_thread.run_sync(
-                    gpu_check.hotplug_fingerprint, before, abandon_on_cancel=True
+                    gpu_check.hotplug_fingerprint, old_fingerprint, abandon_on_cancel=True
                 )
-                if before is not None and self._hotplug_fingerprint == before:
+                if old_fingerprint is not None and self._hotplug_fingerprint == old_fingerprint:
                     return
-            look = await trio.to_thread.run_sync(gpu_check.scan_gpus, abandon_on_cancel=True)
-            self._publish_and_set_layers(
-                self._layers.with_inventory(self._layers.inventory.after_scan(look, trio.current_time()))
-            )
+            scan = await trio.to_thread.run_sync(gpu_check.scan_gpus, abandon_on_cancel=True)
+            inventory = self._layers.inventory.after_scan(scan, trio.current_time())
+            self._publish_and_set_layers(self._layers.with_inventory(inventory))
 
     @property
     def only_for(self) -> str:
@@ -333,12 +345,18 @@ class NodeRecordManager:
         self._set_layers(layers)
 
     async def _measure_gpus(self) -> bool:
-        """Updates memory and condition of the GPUs. Returns False if the drivers show others than at the last look."""
+        """Updates the memory use and health of the known GPUs.
+
+        Returns False if a full scan is needed, because a driver does not respond or lists different GPUs.
+        """
         gpus = self._layers.inventory.responsive_gpus
-        now = await trio.to_thread.run_sync(gpu_check.measure_gpus, gpus, abandon_on_cancel=True)
-        if now is not None and (inventory := self._layers.inventory.with_measurements(now)) != self._layers.inventory:
+        measured = await trio.to_thread.run_sync(gpu_check.measure_gpus, gpus, abandon_on_cancel=True)
+        if measured is None:
+            return False
+        inventory = self._layers.inventory.with_measurements(measured)
+        if inventory != self._layers.inventory:
             self._set_layers(attrs.evolve(self._layers, inventory=inventory))
-        return now is not None
+        return True
 
     async def measure_disks(self) -> None:
         state = [str(self._state.path)] if self._state is not None else []
@@ -380,12 +398,14 @@ class NodeRecordManager:
         self._publish(self._layers)
 
     def refresh_clock(self) -> None:
-        """Publishes the record again when its clock reading is no longer valid, because a clock was changed."""
+        """Gossips this node's labels and clock reading again if the clock was adjusted since they were last sent."""
         reading = self.read_clock()
-        if reading is not None and (
-            self._published_clock is None or not self._published_clock.has_same_offsets(reading)
-        ):
-            self.publish_trimmed()  # the new reading can be a few bytes longer, and a full record has no space for them
+        if reading is None:
+            return
+        if self._published_clock is None or not self._published_clock.has_same_offsets(reading):
+            # Allow labels to be dropped, because the new clock reading can be a few bytes longer and exceed the size
+            # limit.
+            self.publish_trimmed()
 
     def _publish_within_size_limit(self, layers: RecordLayers, unless: RecordLayers | None = None) -> RecordLayers:
         """Gossips the labels and devices, and drops labels one by one until the message fits the size limit.
@@ -440,25 +460,29 @@ class NodeRecordManager:
         return PlannedChange(store=self._make_label_writer(dynamic), apply=partial(self._apply_dynamic_labels, dynamic))
 
     def plan_unset_labels(self, keys: Sequence[str]) -> PlannedChange[Sequence[str]]:
-        """Plans to remove labels that were set at run time, for `label_changes`. The result is their keys.
+        """Plans to remove labels that were set at run time. The plan's result lists the keys that were removed.
+
+        Run this method through `label_changes.execute`. Unknown keys are ignored.
 
         Raises:
-            Refused: a label comes from detection or configuration.
+            Refused: a label comes from detection or the configuration, or the labels would exceed the size limit.
         """
-        removed = [key for key in keys if key in self._layers.dynamic.values]
+        removed_keys = [key for key in keys if key in self._layers.dynamic.values]
         for key in keys:
-            if key not in removed and key in self.record.labels:
+            if key not in removed_keys and key in self.record.labels:
                 raise Refused(f"the label {key!r} was not set at run time", hint=self._hint_for_removing_label(key))
-        if not removed:
-            return PlannedChange(apply=lambda: removed)
-        dynamic = self._layers.dynamic.without_keys(removed)
-        self._check_record_size_with_labels(dynamic)  # a longer label may come out from under a removed one
+        if not removed_keys:
+            return PlannedChange(apply=lambda: removed_keys)
 
-        def apply() -> Sequence[str]:
-            self._apply_dynamic_labels(dynamic)
-            return removed
+        remaining_labels = self._layers.dynamic.without_keys(removed_keys)
+        # Check the size, because a removed label may have been overriding a longer detected or configured value.
+        self._check_record_size_with_labels(remaining_labels)
 
-        return PlannedChange(store=self._make_label_writer(dynamic), apply=apply)
+        def apply_removal() -> Sequence[str]:
+            self._apply_dynamic_labels(remaining_labels)
+            return removed_keys
+
+        return PlannedChange(store=self._make_label_writer(remaining_labels), apply=apply_removal)
 
     def _check_record_size_with_labels(self, dynamic: DynamicLabels) -> None:
         """Raises Refused if the node's gossiped labels would exceed the size limit with these run-time labels.

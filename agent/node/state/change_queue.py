@@ -123,7 +123,7 @@ class _RunningChange(Generic[Result]):
                 self._error = error
 
     def finish(self) -> None:
-        """Writes the change to disk if that has not been tried yet, and applies it in memory unless the write failed."""
+        """Writes the change to disk unless that was already tried, and then applies it if the write succeeded."""
         self.store()
         if self._error is None:
             try:

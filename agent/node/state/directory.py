@@ -108,31 +108,37 @@ class StateDirectory:
             self.write_errors["lock"] = error.strerror or str(error)
 
     def _create_and_lock(self) -> None:
-        """Creates and locks the directory, unless this is done already.
+        """Creates the state directory and takes an exclusive lock on it, unless this agent holds the lock already.
 
         Raises:
-            OSError: the disk refused, or this user has no permission.
-            StateInUse: another agent uses it.
+            OSError: the disk is not usable, or this user has no permission.
+            StateInUse: another agent holds the lock.
         """
         if self._lock is not None:
             return
         with _opened_directory(self.path, _DIRECTORY_MODE) as dir_fd:
             self._remove_write_access_of_others(dir_fd)
-            lock = open_lock(self.path, dir_fd)
+            lock_fd = open_lock(self.path, dir_fd)
         try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            if not os.access(self.path, os.W_OK | os.X_OK, effective_ids=True) and not _is_read_only(self.path):
+            fcntl.flock(lock_fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            # Fail if this user lacks write permission. A read-only file system is tolerated, because writes are
+            # retried.
+            is_writable = os.access(self.path, os.W_OK | os.X_OK, effective_ids=True)
+            if not is_writable and not _is_read_only(self.path):
                 raise PermissionError(errno.EACCES, os.strerror(errno.EACCES))
         except BlockingIOError as error:
-            os.close(lock)
+            os.close(lock_fd)
             raise StateInUse(str(self.path)) from error
         except OSError:
-            os.close(lock)
+            os.close(lock_fd)
             raise
-        self._lock = forks.close_fd_in_children(lock)
+        self._lock = forks.close_fd_in_children(lock_fd)
 
     def load(self, name: str) -> Any | None:
-        """Returns the value stored as `name`; None when there is none, or it is damaged.
+        """Returns the value in the state file `name`, or None if the file is missing.
+
+        A file that is corrupt, or that this agent cannot have written, is renamed to `NAME.damaged` and also gives
+        None.
 
         Raises:
             NoPermission, StateUnusable: the file cannot be read.
@@ -143,22 +149,24 @@ class StateDirectory:
         except FileNotFoundError:
             self._absent.add(name)
             return None
-        except UntrustedFile as planted:
-            self.quarantine_file(name, str(planted))
+        except UntrustedFile as error:
+            self.quarantine_file(name, str(error))
             return None
         except OSError as error:
             raise to_state_error(file, error) from error
+
         try:
             document = json.loads(content)
             if document["sum"] == _checksum(document["value"]):
+                # Rewrite a file that other users could access. The new file is private even if chmod failed on the old
+                # file.
                 if name in self.exposed_names:
-                    # If the mode cannot be corrected, writing a new file corrects it.
                     self.queue_for_retry(name, document["value"])
                 return document["value"]
-            why = "the checksum does not match"
+            damage = "the checksum does not match"
         except (ValueError, KeyError, TypeError, RecursionError) as error:
-            why = f"{type(error).__name__}: {error}"
-        self.quarantine_file(name, why)
+            damage = f"{type(error).__name__}: {error}"
+        self.quarantine_file(name, damage)
         return None
 
     def file_path(self, name: str) -> Path:
@@ -187,16 +195,17 @@ class StateDirectory:
         self.warnings.append(("state.damaged", {"file": str(file), "set_aside": str(quarantined), "why": reason}))
 
     def save(self, name: str, value: Any, is_synced: bool = True) -> None:  # noqa: FBT001, FBT002 - called through a thread
-        """Stores a value. On return it is on disk; after a crash the file has either the old or the new value.
+        """Atomically writes a value to the state file `name`, which only the agent's user can access.
 
-        Only the agent's user can read or write the file. Without `is_synced`, the value outlives the agent, but maybe
-        not a loss of power.
+        After a crash, the file holds either the old or the new value. If `is_synced` is False, fsync is skipped, so the
+        new value may not survive a power failure.
 
         Raises:
-            StateUnusable: the disk refused.
+            StateUnusable: the write failed.
         """
         with self._file_lock(name):
             try:
+                # Create and lock the state directory now, if that failed at startup.
                 if self._lock is None:
                     with self._creation_lock:
                         self._create_and_lock()
@@ -206,9 +215,12 @@ class StateDirectory:
                 raise self._record_write_failure(name, error.message) from error
             except OSError as error:
                 raise self._record_write_failure(name, error.strerror or str(error), error.errno) from error
+
+            # Count the success. Earlier errors of this file and of the lock file are obsolete now, and so is a queued
+            # retry.
             self.write_counts[True] += 1
-            for done in (name, "lock"):
-                self.write_errors.pop(done, None)
+            self.write_errors.pop(name, None)
+            self.write_errors.pop("lock", None)
             self._queued_writes.pop(name, None)
             self._absent.discard(name)
 
@@ -311,19 +323,21 @@ class StateDirectory:
                     log.info("state.written", path=str(self.path))
 
     def retry_queued_writes(self) -> None:
-        """Writes the values that `queue_for_retry` has queued.
-
-        A failed `save` without `queue_for_retry` leaves nothing to write. In that case a test write shows whether the
-        disk works again, and clears `write_errors`.
-        """
+        """Retries the queued writes, and clears `write_errors` if the disk works again."""
         for name in self._queued_writes.copy():
             self._retry_write(name)
-        failed_before = self.write_errors.copy()
-        if not failed_before or self._queued_writes or self.probe_write_error():
+
+        # A failed write that was not queued leaves an error that no retry clears. Use a test write to find out whether
+        # such errors are obsolete.
+        earlier_errors = self.write_errors.copy()
+        if not earlier_errors or self._queued_writes:
             return
-        for name in failed_before:
+        if self.probe_write_error():
+            return
+        for name in earlier_errors:
             with self._file_lock(name):
-                if name not in self._queued_writes:  # or else a write has failed since the test write
+                # Keep the error if another write to this file has failed and been queued since the test write.
+                if name not in self._queued_writes:
                     self.write_errors.pop(name, None)
 
     def _retry_write(self, name: str) -> None:
@@ -376,21 +390,23 @@ class StateDirectory:
             self._warn_of_unsafe_permissions(self.path, mode)
 
     def _read(self, file: Path) -> bytes:
-        """Returns the content of a file. Removes permissions of others, with a warning if they could write.
+        """Returns the content of a state file, and makes the file private if other users could access it.
 
-        The first release let others read its files. Only the keys are secret, and their store has its own warning.
+        A warning is recorded only if other users could write the file. Files of shoal's first release were readable by
+        all, but only the keys are secret, and the key store has its own warning.
         """
         with _opened_directory(self.path) as dir_fd:
-            handle = open_trusted_file(file.name, dir_fd)
-        with os.fdopen(handle, "rb") as content:
-            mode = os.fstat(handle).st_mode
+            fd = open_trusted_file(file.name, dir_fd)
+        with os.fdopen(fd, "rb") as stream:
+            mode = os.fstat(fd).st_mode
             if mode & _ACCESSIBLE_BY_OTHERS:
                 self.exposed_names.add(file.stem)
                 if mode & _WRITABLE_BY_OTHERS:
                     self._warn_of_unsafe_permissions(file, mode)
-                with contextlib.suppress(OSError):  # a file of root, or a read-only disk: see `load`
-                    os.fchmod(handle, FILE_MODE)
-            return content.read()
+                # Ignore a failed chmod, as for a file of root or a read-only disk. `load` queues a rewrite of the file.
+                with contextlib.suppress(OSError):
+                    os.fchmod(fd, FILE_MODE)
+            return stream.read()
 
     def _warn_of_unsafe_permissions(self, path: Path, mode: int) -> None:
         fields = {"path": str(path), "was": f"{stat.S_IMODE(mode):04o}"}
@@ -398,25 +414,30 @@ class StateDirectory:
 
 
 def load_checked(state: StateDirectory | None, name: str, decode: Callable[[Any], _Value]) -> _Value | None:
-    """Returns the decoded value of `name`, or None. If `decode` refuses it, the file is set aside with that reason.
+    """Loads the state file `name`, and returns its value as parsed by `decode`. Returns None if there is no value.
 
-    A file with a valid checksum but a wrong structure comes from another version, and must not prevent the start. So
-    TypeError, LookupError and similar errors of `decode` also count as refusals.
+    If `decode` fails, even with an error such as TypeError, the file is moved aside and the result is None. Such a file
+    comes from another version of shoal, and must not keep the agent from starting.
     """
-    if state is None or (value := state.load(name)) is None:
+    if state is None:
+        return None
+    value = state.load(name)
+    if value is None:
         return None
     try:
         return decode(value)
     except (ValueRefused, ValueError, LookupError, TypeError, AttributeError, OverflowError) as error:
-        state.quarantine_file(
-            name, str(error) if isinstance(error, ValueRefused) else f"{type(error).__name__}: {error}"
-        )
+        reason = str(error) if isinstance(error, ValueRefused) else f"{type(error).__name__}: {error}"
+        state.quarantine_file(name, reason)
         return None
 
 
 @contextlib.contextmanager
 def _opened_directory(path: Path, mode: int | None = None) -> Generator[int]:
-    """Yields a file descriptor of the directory, and closes it afterwards. With a `mode`, creates a missing directory."""
+    """Yields a file descriptor of the directory, and closes it afterwards.
+
+    If `mode` is given, a missing directory is created with that mode.
+    """
     dir_fd = open_directory(path, mode)
     try:
         yield dir_fd

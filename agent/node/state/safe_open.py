@@ -27,22 +27,26 @@ _O_PATH: int = getattr(os, "O_PATH", 0)
 
 
 def open_directory(path: Path, mode: int | None = None) -> int:
-    """Returns a descriptor of the directory. With a `mode`, a missing directory and its parents are created.
+    """Opens a directory that no other user can have redirected, and returns its file descriptor.
+
+    If `mode` is given, a missing directory is created with that mode, along with its missing parents.
 
     Raises:
         PermissionError: another user (not root) owns the directory or a link to it, or can replace part of the path.
         OSError: the path is missing, is not a directory, or cannot be created.
     """
-    is_new = mode is not None and not path.exists()
-    handle = _open_component_by_component(path.absolute(), mode) if _O_PATH else _open_by_path(path, mode)
+    will_be_created = mode is not None and not path.exists()
+    # The race-free method needs the flag O_PATH, which only Linux has.
+    dir_fd = _open_component_by_component(path.absolute(), mode) if _O_PATH else _open_by_path(path, mode)
     try:
-        _check_owner_is_root_or_self(os.fstat(handle))
-        if is_new and mode is not None:
-            os.fchmod(handle, mode)
+        _check_owner_is_root_or_self(os.fstat(dir_fd))
+        # Set the mode of a new directory explicitly, because mkdir applies the umask.
+        if will_be_created and mode is not None:
+            os.fchmod(dir_fd, mode)
     except BaseException:
-        os.close(handle)
+        os.close(dir_fd)
         raise
-    return handle
+    return dir_fd
 
 
 def is_trusted_file(status: os.stat_result) -> bool:
@@ -62,35 +66,48 @@ def _open_by_path(path: Path, mode: int | None) -> int:
 
 
 def _open_component_by_component(path: Path, mode: int | None) -> int:
-    """Opens each component from the root on. Follows only links of root and of this user."""
-    here, where = os.open(path.anchor, _O_PATH | os.O_CLOEXEC), Path(path.anchor)
-    pending = list(reversed(path.parts[1:]))
-    links = 0
+    """Opens a directory by walking its absolute path one component at a time, and returns its file descriptor.
+
+    A symbolic link is followed only if root or this user owns it. If `mode` is given, missing directories are created.
+    """
+    current_fd = os.open(path.anchor, _O_PATH | os.O_CLOEXEC)
+    current_path = Path(path.anchor)
+    # This is a stack, with the next component at the end.
+    remaining_names = list(reversed(path.parts[1:]))
+    links_followed = 0
     try:
-        while pending:
-            _check_entries_not_replaceable(os.fstat(here), where)
-            name = pending.pop()
-            step = _open_path_component(here, name, _PARENT_MODE if pending and mode is not None else mode)
-            status = os.fstat(step)
-            if not stat.S_ISLNK(status.st_mode):
-                os.close(here)
-                here, where = step, where / name
+        while remaining_names:
+            _check_entries_not_replaceable(os.fstat(current_fd), current_path)
+            name = remaining_names.pop()
+            creation_mode = _PARENT_MODE if remaining_names and mode is not None else mode
+            child_fd = _open_path_component(current_fd, name, creation_mode)
+            child_status = os.fstat(child_fd)
+            if not stat.S_ISLNK(child_status.st_mode):
+                os.close(current_fd)
+                current_fd = child_fd
+                current_path /= name
                 continue
+
+            # The component is a symbolic link. Check its owner, and continue the walk along its target.
             try:
-                _check_owner_is_root_or_self(status)
-                target = Path(os.readlink("", dir_fd=step))
+                _check_owner_is_root_or_self(child_status)
+                target = Path(os.readlink("", dir_fd=child_fd))
             finally:
-                os.close(step)
-            links += 1
-            if links > _MAX_LINKS:
+                os.close(child_fd)
+            links_followed += 1
+            if links_followed > _MAX_LINKS:
                 raise OSError(errno.ELOOP, os.strerror(errno.ELOOP))
+            target_names = target.parts
             if target.is_absolute():
-                os.close(here)
-                here, where = os.open(target.anchor, _O_PATH | os.O_CLOEXEC), Path(target.anchor)
-            pending.extend(reversed(target.parts[1:] if target.is_absolute() else target.parts))
-        return os.open(".", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC, dir_fd=here)
+                os.close(current_fd)
+                current_fd = os.open(target.anchor, _O_PATH | os.O_CLOEXEC)
+                current_path = Path(target.anchor)
+                target_names = target.parts[1:]
+            remaining_names.extend(reversed(target_names))
+        # Reopen the directory, because an O_PATH descriptor does not support calls such as fchmod and fsync.
+        return os.open(".", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC, dir_fd=current_fd)
     finally:
-        os.close(here)
+        os.close(current_fd)
 
 
 def _open_path_component(parent_fd: int, name: str, mode: int | None) -> int:
