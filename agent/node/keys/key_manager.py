@@ -349,7 +349,7 @@ class KeyManager:
             ring = _call_converting_key_errors(self._wanted.install, key)
             is_already_gossiped = key in self._stored.document.carried
             if not is_already_gossiped:
-                return self._plan_store_and_activate_keys(self._issue_document(ring, key_to_send=key), new_key_id)
+                return self._plan_store_and_activate_keys(self._issue_key_document(ring, key_to_send=key), new_key_id)
         elif key not in self._wanted.keys:
             return self._plan_install_on_this_node(key)
         # The key is already installed, so nothing changes.
@@ -421,11 +421,11 @@ class KeyManager:
         if new_key is None:
             # Check that the key is installed. The key ring that `use` returns is not needed.
             _call_converting_key_errors(self._wanted.use, target_id)
-            new_state = self._issue_document(self._wanted, target_id=target_id)
+            new_state = self._issue_key_document(self._wanted, target_id=target_id)
         else:
             self._refuse_if_key_was_removed(new_key)
             ring = _call_converting_key_errors(self._wanted.install, new_key)
-            new_state = self._issue_document(ring, key_to_send=new_key, target_id=target_id)
+            new_state = self._issue_key_document(ring, key_to_send=new_key, target_id=target_id)
         return self._plan_store_and_activate_keys(new_state, target_id)
 
     def plan_use(self, new_key_id: str, *, force: bool = False) -> PlannedChange[None]:
@@ -435,14 +435,14 @@ class KeyManager:
         """
         ring = _call_converting_key_errors(self._wanted.use, new_key_id)
         if not force:
-            lacking = self._coverage_of_key(new_key_id).lacking
+            lacking = self._distribution_of_key(new_key_id).lacking
             self._refuse_if_nodes_affected(
                 lacking, f"do not have key {new_key_id} yet and would be cut off", "wait, or use --force"
             )
         # Gossip a new key list even if this node already encrypts with the key, as long as the cluster's list names
         # another key for encryption. That happens when this node lacks the other key.
         if ring != self._wanted or self._stored.document.ids[:1] not in {(), (new_key_id,)}:
-            return self._plan_store_and_activate_keys(self._issue_document(ring), None)
+            return self._plan_store_and_activate_keys(self._issue_key_document(ring), None)
         return PlannedChange(apply=lambda: None)
 
     def plan_remove(self, old_key_id: str, *, force: bool = False, now: bool = False) -> PlannedChange[None]:
@@ -473,12 +473,12 @@ class KeyManager:
         completes_rotation = ring.ids == (target_id,)
         if cancels_rotation or completes_rotation:
             target_id = ""
-        new_state = self._issue_document(ring, id_to_remove=old_key_id, target_id=target_id, skip_grace_period=now)
+        new_state = self._issue_key_document(ring, id_to_remove=old_key_id, target_id=target_id, skip_grace_period=now)
         return self._plan_store_and_activate_keys(new_state, None)
 
     def _refuse_if_any_node_lacks_key(self, required_key_id: str) -> None:
         """Raises Refused if a living member lacks the key, or if a node that is down or has left lacks it."""
-        key = self._coverage_of_key(required_key_id)
+        key = self._distribution_of_key(required_key_id)
         self._refuse_if_nodes_affected(
             key.lacking, f"do not have key {key.id} yet and would be cut off", "wait, or use --force"
         )
@@ -487,7 +487,7 @@ class KeyManager:
             key.gone_lacking, f"are down or left and lack key {key.id}, so they could not come back", hint
         )
 
-    def _coverage_of_key(self, wanted_key_id: str) -> KeyCoverage:
+    def _distribution_of_key(self, wanted_key_id: str) -> KeyCoverage:
         return next(key_coverage for key_coverage in self.coverage().keys if key_coverage.id == wanted_key_id)
 
     def _refuse_if_nodes_affected(self, node_ids: tuple[str, ...], problem: str, hint: str) -> None:
@@ -496,7 +496,7 @@ class KeyManager:
             names = join_truncated([*map(self.name_of, node_ids[:_MAX_NAMES_IN_MESSAGE])], len(node_ids))
             raise Refused(f"{len(node_ids)} of the nodes {problem}: {names}", hint=hint)
 
-    def _issue_document(
+    def _issue_key_document(
         self,
         ring: KeyRing,
         *,

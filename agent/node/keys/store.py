@@ -49,12 +49,12 @@ class StoredKeys:
     def rank(self, key: str) -> int:
         return self.ranks.get(key, 0)
 
-    def is_removed_for_all(self, key: str) -> bool:
+    def is_removed_for_all(self, id_of_key: str) -> bool:
         """Returns True if both this node and the cluster's current key list mark the key as removed.
 
         This node's own mark is not enough, because it may come from an earlier list that reached no other node.
         """
-        return key in self.removed and key in self.document.removed
+        return id_of_key in self.removed and id_of_key in self.document.removed
 
     def next_higher_rank(self) -> int:
         """Returns a trust level (rank) that is higher than the rank of every known key."""

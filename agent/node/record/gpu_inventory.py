@@ -313,7 +313,7 @@ def _describe_driver_fault(scan: GpuLook, vendor: str, number: int) -> str:
             return ""
 
 
-def _describe_disappearance(scan: GpuLook, entry: _KnownGpu) -> str:
+def _describe_gpu_disappearance(scan: GpuLook, entry: _KnownGpu) -> str:
     """Returns the fault message for a GPU that is missing although its driver reports no error."""
     # Report no fault for a GPU that was already withdrawn without one, as happens after `shoal reload`.
     if not entry.is_listed and not entry.loss:
@@ -339,7 +339,7 @@ def _update_or_forget_missing_gpu(
     is_planned = fault is None and any(gpu.card == entry.gpu.card for gpu in scan.gpus)
     # Report a GPU that vanished without any error as faulty, unless an operator asked for this scan.
     if fault is None and not is_planned and not is_operator_scan:
-        fault_message = _describe_disappearance(scan, entry)
+        fault_message = _describe_gpu_disappearance(scan, entry)
     return attrs.evolve(entry.after_missing(fault, now, is_planned=is_planned), loss=fault_message)
 
 

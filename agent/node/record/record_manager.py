@@ -136,7 +136,7 @@ class NodeRecordManager:
         """
         if not await self._gpu_poller.wait_for_measurement():
             inventory = self._layers.inventory.without_exited_processes(lambda pid: Path(f"/proc/{pid}").exists())
-            self._set_layers(attrs.evolve(self._layers, inventory=inventory))
+            self._set_current_layers(attrs.evolve(self._layers, inventory=inventory))
 
     @property
     def gpus_are_current(self) -> bool:
@@ -212,7 +212,7 @@ class NodeRecordManager:
 
         old_layers = self._layers
         new_layers = old_layers.with_detection(hardware, trio.current_time())
-        self._set_layers(new_layers.without_replaced(self.may_override))
+        self._set_current_layers(new_layers.without_replaced(self.may_override))
         # Store the run-time labels if detected or configured labels have displaced some of them.
         if self._layers.dynamic is not old_layers.dynamic:
             await self._store_dynamic_labels()
@@ -232,13 +232,13 @@ class NodeRecordManager:
         """
         async with self._detection_lock:
             hardware = await detect_hardware(detect)
-            apply = partial(self._apply_detection, detect, configured, hardware)
+            apply = partial(self._apply_reloaded_detection, detect, configured, hardware)
             before, after = await self.label_changes.execute(lambda: PlannedChange(apply=apply))
         if after.dynamic is not before.dynamic:
             await self._store_dynamic_labels()
         return ReloadChanges.between(before.record, after.record)
 
-    def _apply_detection(
+    def _apply_reloaded_detection(
         self, detect: DetectConfig, configured: Mapping[str, CapValue], hardware: DetectedHardware
     ) -> tuple[RecordLayers, RecordLayers]:
         """Gossips and keeps the labels and devices that result from a reload. Returns the old and the new state."""
@@ -250,7 +250,7 @@ class NodeRecordManager:
             layers = self._publish_within_size_limit(layers, unless=before)
         elif layers.differs_from(before):
             self._publish(layers)
-        self._set_layers(layers)
+        self._set_current_layers(layers)
         return before, layers
 
     async def _store_dynamic_labels(self) -> None:
@@ -265,7 +265,7 @@ class NodeRecordManager:
         with contextlib.suppress(ShoalError):
             await self.label_changes.execute(plan)
 
-    def _set_layers(self, layers: RecordLayers) -> None:
+    def _set_current_layers(self, layers: RecordLayers) -> None:
         """Makes `layers` the current state, logs new warnings, and calls `on_gpus_changed` if the GPUs have changed."""
         before, self._layers = self._layers, layers
         self._log_new_warnings()
@@ -342,7 +342,7 @@ class NodeRecordManager:
         if layers.differs_from(self._layers):
             with _log_and_suppress_publish_errors():
                 layers = self._publish_within_size_limit(layers)
-        self._set_layers(layers)
+        self._set_current_layers(layers)
 
     async def _measure_gpus(self) -> bool:
         """Updates the memory use and health of the known GPUs.
@@ -355,7 +355,7 @@ class NodeRecordManager:
             return False
         inventory = self._layers.inventory.with_measurements(measured)
         if inventory != self._layers.inventory:
-            self._set_layers(attrs.evolve(self._layers, inventory=inventory))
+            self._set_current_layers(attrs.evolve(self._layers, inventory=inventory))
         return True
 
     async def measure_disks(self) -> None:
@@ -391,7 +391,7 @@ class NodeRecordManager:
         Raises Refused if the configured labels alone are too large.
         """
         self._layers.check_configured_size()
-        self._set_layers(self._publish_within_size_limit(self._layers))
+        self._set_current_layers(self._publish_within_size_limit(self._layers))
 
     def publish(self) -> None:
         """Gossips this node's labels and devices. Raises Refused if they exceed the size limit."""
@@ -503,7 +503,7 @@ class NodeRecordManager:
         layers = attrs.evolve(self._layers, dynamic=dynamic)
         with _log_and_suppress_publish_errors():
             layers = self._publish_within_size_limit(layers)
-        self._set_layers(layers)
+        self._set_current_layers(layers)
 
     def _hint_for_removing_label(self, label_key: str) -> str:
         if label_key in self._layers.configured:
