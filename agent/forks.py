@@ -1,9 +1,11 @@
-"""Closes the descriptors of agents and clients in forked child processes.
+"""Closes the file descriptors of agents and clients in forked child processes.
 
-A forked child has copies of all sockets and locks. Without this, an agent's ports and locks would stay in use after its
-process has died, until the last child ends. So would the claims and runtimes that a client holds by a connection. Each
-part registers its descriptors here, and `os.register_at_fork` closes the copies in the child. Executed programs do not
-inherit the descriptors, because Python opens them with O_CLOEXEC.
+A forked child inherits copies of all sockets and locks. If they stayed open, an agent's ports and locks would remain in
+use after the agent's process has died, until the last child exits. The same holds for claims and runtimes that last as
+long as a client's connection.
+
+Each component registers its descriptors here, and an `os.register_at_fork` handler closes the copies in the child.
+Programs that are started with exec do not inherit the descriptors, because Python opens them with O_CLOEXEC.
 """
 
 from __future__ import annotations
@@ -18,29 +20,34 @@ from collections.abc import Callable, Generator
 # The sockets to close in a forked child, each with its `fstat` result. The child uses the inode to check that the
 # descriptor still refers to the socket, because a program that daemonises may close all descriptors and reuse their
 # numbers for its own files.
-_sockets: weakref.WeakKeyDictionary[socket.socket, os.stat_result] = weakref.WeakKeyDictionary()
-_descriptors: set[int] = set()
-# The descriptors that a thread is passing to a new program, by the thread's id.
+_sockets_to_close: weakref.WeakKeyDictionary[socket.socket, os.stat_result] = weakref.WeakKeyDictionary()
+_descriptors_to_close: set[int] = set()
+# Maps a thread's id to the descriptors that the thread is passing to a subprocess, and that must stay open in the
+# child.
 _inherited_descriptors: dict[int, tuple[int, ...]] = {}
-_callbacks: list[weakref.WeakMethod[Callable[[], None]]] = []
+_after_fork_callbacks: list[weakref.WeakMethod[Callable[[], None]]] = []
 
 
 def close_socket_in_children(sock: socket.socket) -> socket.socket:
     """Registers a socket to be closed in forked children, and returns it. Only a weak reference is kept."""
-    with contextlib.suppress(TypeError, AttributeError):  # a program's tests may have replaced the socket with a fake
-        _sockets[sock] = os.fstat(sock.fileno())
+    # Ignore objects that are not real sockets, because the tests of a host program may replace sockets with mocks.
+    with contextlib.suppress(TypeError, AttributeError):
+        _sockets_to_close[sock] = os.fstat(sock.fileno())
     return sock
 
 
 def close_fd_in_children(descriptor: int) -> int:
-    """Has forked children close a descriptor, and returns it. Call `unregister_fd` before closing it."""
-    _descriptors.add(descriptor)
+    """Registers a descriptor to be closed in forked children, and returns it.
+
+    Call `unregister_fd` before closing the descriptor in this process.
+    """
+    _descriptors_to_close.add(descriptor)
     return descriptor
 
 
 def unregister_fd(descriptor: int) -> None:
     """Undoes `close_fd_in_children`. Call this before closing the descriptor, because its number may be reused."""
-    _descriptors.discard(descriptor)
+    _descriptors_to_close.discard(descriptor)
 
 
 @contextlib.contextmanager
@@ -70,24 +77,27 @@ def inherited_by_children(*descriptors: int) -> Generator[None]:
 
 def call_after_fork(method: Callable[[], None]) -> None:
     """Registers a bound method to be called in each forked child, for as long as the method's object exists."""
-    _callbacks[:] = [reference for reference in _callbacks if reference() is not None]
-    _callbacks.append(weakref.WeakMethod(method))
+    _after_fork_callbacks[:] = [reference for reference in _after_fork_callbacks if reference() is not None]
+    _after_fork_callbacks.append(weakref.WeakMethod(method))
 
 
-def _still_owns_descriptor(sock: socket.socket, inode: os.stat_result) -> bool:
+def _still_owns_descriptor(sock: socket.socket, original_stat: os.stat_result) -> bool:
     """Returns False if the program has closed the socket's descriptor, whose number may now belong to another file."""
     try:
-        return os.path.samestat(os.fstat(sock.fileno()), inode)
+        return os.path.samestat(os.fstat(sock.fileno()), original_stat)
     except OSError:
         return False
 
 
-def _close_inherited_socket(sock: socket.socket, inode: os.stat_result) -> None:
-    if not _still_owns_descriptor(sock, inode):
+def _close_inherited_socket(sock: socket.socket, original_stat: os.stat_result) -> None:
+    """Closes a forked child's copy of a socket, unless the descriptor number now belongs to another file."""
+    if not _still_owns_descriptor(sock, original_stat):
         sock.detach()
         return
     sock.close()
-    if sock.fileno() >= 0:  # uvloop defers the close, and still owns the number
+    # uvloop defers the close, and still owns the descriptor number. Release the inherited socket anyway, by pointing
+    # that number at an unconnected socket.
+    if sock.fileno() >= 0:
         with socket.socket(socket.AF_UNIX) as unconnected:
             os.dup2(unconnected.fileno(), sock.fileno(), inheritable=False)
 
@@ -97,15 +107,15 @@ def _clean_up_after_fork() -> None:
     # nothing is removed from the parent's epoll set, which the child shares.
     kept = _inherited_descriptors.get(_thread.get_ident(), ())
     _inherited_descriptors.clear()
-    for sock, inode in list(_sockets.items()):
+    for sock, inode in list(_sockets_to_close.items()):
         with contextlib.suppress(OSError):
             if sock.fileno() not in kept:
                 _close_inherited_socket(sock, inode)
-    for descriptor in _descriptors.difference(kept):
+    for descriptor in _descriptors_to_close.difference(kept):
         with contextlib.suppress(OSError):
             os.close(descriptor)
-    _descriptors.clear()
-    for reference in _callbacks:
+    _descriptors_to_close.clear()
+    for reference in _after_fork_callbacks:
         if (method := reference()) is not None:
             method()
 

@@ -1,6 +1,7 @@
-"""`Log`: where the agent's parts write their events. It never configures structlog, which may be a host program's.
+"""The logger to which the agent's components write their events.
 
-If the process has configured structlog, the events go there. Otherwise they go to the logger of `set_fallback_logger`,
+This module never configures structlog, because that configuration may belong to a host program. If the process has
+configured structlog, the events go there. Otherwise they go to the logger that was passed to `set_fallback_logger`,
 because structlog's default would write them to the program's standard output.
 """
 
@@ -10,20 +11,27 @@ from typing import Any, ClassVar
 import structlog
 from structlog.typing import FilteringBoundLogger
 
-# The standard library refuses these names as `extra` fields. structlog passes `exc_info` on by itself.
-_RESERVED = frozenset({*vars(logging.LogRecord("", 0, "", 0, "", None, None)), "message", "asctime"} - {"exc_info"})
+# The field names that `logging` refuses in a record's `extra`. `exc_info` is exempt, because structlog passes it
+# separately.
+_RESERVED_FIELD_NAMES = frozenset(
+    {*vars(logging.LogRecord("", 0, "", 0, "", None, None)), "message", "asctime"} - {"exc_info"}
+)
 
 
 class Log:
-    """The log of one part. A failing processor of the host program never stops the agent."""
+    """A named structlog logger for one of the agent's components.
+
+    In an embedded agent, an exception from one of the host program's log processors never stops the agent.
+    """
 
     _fallback: ClassVar[FilteringBoundLogger | None] = None
 
     def __init__(self, name: str) -> None:
-        self._configured = structlog.get_logger(name)
+        self._structlog_logger = structlog.get_logger(name)
 
     @classmethod
     def set_fallback_logger(cls, logger: FilteringBoundLogger) -> None:
+        """Sets the logger to use while structlog is not configured, or when the host program's logger fails."""
         cls._fallback = logger
 
     def debug(self, event: str, **fields: Any) -> None:
@@ -43,17 +51,21 @@ class Log:
 
     def _log_event(self, method: str, event: str, fields: dict[str, Any]) -> None:
         if self._fallback is None:
-            getattr(self._configured, method)(event, **fields)
+            getattr(self._structlog_logger, method)(event, **fields)
         elif not (structlog.is_configured() and self._try_host_logger(method, event, fields)):
             getattr(self._fallback, method)(event, **fields)
 
     def _try_host_logger(self, method: str, event: str, fields: dict[str, Any]) -> bool:
+        """Logs an event with the host program's structlog configuration, and returns False if that fails.
+
+        If a field has a name that `logging` reserves, a failed attempt is repeated with "_" appended to that name.
+        """
         try:
-            getattr(self._configured, method)(event, **fields)
-        except Exception:  # noqa: BLE001 - the processors are the host's
-            if _RESERVED.isdisjoint(fields):
+            getattr(self._structlog_logger, method)(event, **fields)
+        except Exception:  # noqa: BLE001 - the host program's log processors may raise anything
+            if _RESERVED_FIELD_NAMES.isdisjoint(fields):
                 return False
         else:
             return True
-        renamed = {f"{key}_" if key in _RESERVED else key: value for key, value in fields.items()}
+        renamed = {f"{key}_" if key in _RESERVED_FIELD_NAMES else key: value for key, value in fields.items()}
         return self._try_host_logger(method, event, renamed)

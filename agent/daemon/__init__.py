@@ -1,1 +1,1 @@
-"""The process of the agent: constructs its parts, runs them in one nursery, and stops them in order."""
+"""The agent process: constructs the agent's components, runs them in one nursery, and stops them in order."""

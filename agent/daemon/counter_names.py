@@ -1,20 +1,21 @@
-"""The names of the counters of gossip and its sockets, so that `metrics` can show each from 0 on.
+"""Lists the names of gossip's event counters, so that `metrics.py` can export each counter while it is still 0.
 
-A test compares them with the source. A counter that is missing here is still shown after its first event.
+A test checks this list against the source code. A counter that is missing from the list is still exported, but only
+after its first event.
 """
 
 from ...gossip.state.rate_limits import TABLE_FULL
 from ...gossip.wire.frames import WRONG_KEY
 
-_REFUSALS = (WRONG_KEY, "frame magic", "frame version", "replayed")
+_PACKET_REFUSAL_REASONS = (WRONG_KEY, "frame magic", "frame version", "replayed")
 _STREAM_FAILURES = ("broken", "made way", "no descriptors left", "no frame", "too many", "too slow")
-_ID_REFUSALS = (TABLE_FULL, "too many a second", "too many a second from one member")
+_NEW_NODE_ID_REFUSAL_REASONS = (TABLE_FULL, "too many a second", "too many a second from one member")
 
-# Those with their own metric, or their own label value, are listed in `metrics`.
+# Further counters are listed in `metrics.py`: those that it maps to a separate metric or label value.
 OTHER_COUNTERS = (
-    *(f"refused: {reason}" for reason in _REFUSALS),
+    *(f"refused: {reason}" for reason in _PACKET_REFUSAL_REASONS),
     *(f"streams: {reason}" for reason in _STREAM_FAILURES),
-    *(f"new ids refused: {reason}" for reason in _ID_REFUSALS),
+    *(f"new ids refused: {reason}" for reason in _NEW_NODE_ID_REFUSAL_REASONS),
     "sections refused: too many bytes of sections",
     "malformed: anything",
     "accusations of a refusal",

@@ -1,6 +1,6 @@
-"""Collects facts for `shoal doctor`: what this agent knows, and what its peers answer now.
+"""Collects the facts that `shoal doctor` checks, from this agent's state and by probing its peers and machine.
 
-`handle` uses it to answer the `doctor` call.
+`handle.py` uses this module for the API call `doctor`.
 """
 
 from __future__ import annotations
@@ -35,9 +35,9 @@ from ..net.peer_checks import PeerProbeResult, addresses_accepting_tcp, probe_pe
 from ..net.seeds import filter_remote_addresses, resolve_seeds
 from .parts import AgentParts
 
-# Limit in seconds for a test of the disk or the GPUs, so that the doctor answers within the clients' usual timeout.
-_MACHINE_SECONDS = 7.0
-_KIND_NAMES = {kind.value: kind.name.lower() for kind in SectionKind}
+# Timeout for testing the disk or the GPUs. It lets `shoal doctor` get its response before the client's usual timeout.
+_HARDWARE_TEST_TIMEOUT_SECONDS = 7.0
+_SECTION_NAME_BY_KIND = {kind.value: kind.name.lower() for kind in SectionKind}
 
 
 async def collect_doctor_facts(parts: AgentParts, config: Config) -> DoctorFacts:
@@ -53,17 +53,17 @@ async def collect_doctor_facts(parts: AgentParts, config: Config) -> DoctorFacts
         if not is_non_loopback(config.gossip.bind):
             found["remote_seeds"] = tuple(map(address_text, filter_remote_addresses(seeds)))
         # Nodes that missed a rotation together have each other as peers, and miss the rest of the cluster.
-        absent = _missed_peer_addresses(parts) if peers else (*seeds, *node.snapshot())
+        absent = _list_missing_peer_addresses(parts) if peers else (*seeds, *node.snapshot())
         found["listening"] = tuple(await addresses_accepting_tcp(parts.driver, absent))
 
     @trio.lowlevel.enable_ki_protection
     async def find_missing_sections() -> None:
         for node_id, kind in await wait_for_missing_sections(parts.driver, peers):
-            lacking.setdefault(node_id, []).append(_KIND_NAMES.get(kind, f"section {kind}"))
+            lacking.setdefault(node_id, []).append(_SECTION_NAME_BY_KIND.get(kind, f"section {kind}"))
 
     @trio.lowlevel.enable_ki_protection
     async def check_state_is_writable() -> None:
-        found["state_write_error"] = await _state_write_error(parts)
+        found["state_write_error"] = await _test_state_directory_write(parts)
 
     async with trio.open_nursery() as nursery:
         for task in (check_seeds, find_missing_sections, check_state_is_writable):
@@ -76,35 +76,41 @@ async def collect_doctor_facts(parts: AgentParts, config: Config) -> DoctorFacts
         found["unit_limits"] = tuple(limits)
         found["cpu_sets"] = await trio.to_thread.run_sync(cpu_sets, abandon_on_cancel=True)
     asked = tuple(
-        _build_peer_facts(
+        _build_doctor_facts_for_peer(
             node.member(node_id) or member, parts.roster.view, answers.get(node_id), lacking.get(node_id, ())
         )
         for node_id, member in peers.items()
     )
-    return attrs.evolve(_collect_local_facts(parts, config), peers=asked, **found)
+    return attrs.evolve(_collect_local_doctor_facts(parts, config), peers=asked, **found)
 
 
-async def _state_write_error(parts: AgentParts) -> str:
-    """Makes a test write, because an idle agent writes nothing and would not notice a full or missing disk."""
+async def _test_state_directory_write(parts: AgentParts) -> str:
+    """Returns why the state directory cannot be written, or "" if it is writable or the agent has none.
+
+    Makes a test write, because an idle agent writes nothing and would not notice a full or missing disk.
+    """
     if (state := parts.state) is None:
         return ""
-    why = f"a test write did not end within {_MACHINE_SECONDS:.0f} s"
-    with trio.move_on_after(_MACHINE_SECONDS):
-        why = await trio.to_thread.run_sync(state.probe_write_error, abandon_on_cancel=True)
-    return state.write_error or (why and f"{state.path} cannot be written: {why}")
+    failure = f"a test write did not end within {_HARDWARE_TEST_TIMEOUT_SECONDS:.0f} s"
+    with trio.move_on_after(_HARDWARE_TEST_TIMEOUT_SECONDS):
+        failure = await trio.to_thread.run_sync(state.probe_write_error, abandon_on_cancel=True)
+    return state.write_error or (failure and f"{state.path} cannot be written: {failure}")
 
 
 @trio.lowlevel.enable_ki_protection
 async def _check_gpu_drivers(parts: AgentParts, facts: dict[str, Any]) -> None:
-    """Asks the drivers now, instead of trusting the last periodic check."""
-    with trio.move_on_after(_MACHINE_SECONDS) as waiting:
+    """Queries the GPU drivers now, instead of relying on the last periodic check.
+
+    A timeout is recorded in `facts` as a GPU fault, unless the driver is already known to be slow.
+    """
+    with trio.move_on_after(_HARDWARE_TEST_TIMEOUT_SECONDS) as waiting:
         await parts.own_record.scan_gpus()
     if waiting.cancelled_caught and "gpu_driver_slow" not in parts.own_record.detected_labels:
-        facts["gpu_fault"] = f"the check of the GPUs did not end within {_MACHINE_SECONDS:.0f} s"
+        facts["gpu_fault"] = f"the check of the GPUs did not end within {_HARDWARE_TEST_TIMEOUT_SECONDS:.0f} s"
 
 
-def _collect_local_facts(parts: AgentParts, config: Config) -> DoctorFacts:
-    """Returns the facts that need no network."""
+def _collect_local_doctor_facts(parts: AgentParts, config: Config) -> DoctorFacts:
+    """Returns the facts for `shoal doctor` that the agent already has, without contacting other nodes."""
     gossip, node, state, keys = config.gossip, parts.node, parts.state, parts.keys
     bound = gossip.bind if parts.address_watcher.no_address_reason else parts.driver.bound_address
     return DoctorFacts(
@@ -115,7 +121,7 @@ def _collect_local_facts(parts: AgentParts, config: Config) -> DoctorFacts:
         loopback=not is_non_loopback(bound),
         no_address_reason=parts.address_watcher.no_address_reason,
         bind=host_text(gossip.bind),
-        bind_location=_where_bind_is_set(config),
+        bind_location=_describe_bind_setting_origin(config),
         suggested_bind=suggest_bind_setting(gossip.bind, node.snapshot()),
         health=node.health,
         isolated=node.isolated,
@@ -127,7 +133,7 @@ def _collect_local_facts(parts: AgentParts, config: Config) -> DoctorFacts:
         conflicts=parts.observer.conflicts,
         shared_addresses=find_address_conflicts(parts.roster.view, parts.driver.recent_log_events),
         seeds=tuple(map(format_seed, gossip.seeds)),
-        missed=_describe_missed_peers(parts),
+        missed=_describe_missing_peers(parts),
         absent=()
         if parts.peers is None
         else tuple(row.name or row.address for row in parts.peers.absent_peers().values()),
@@ -135,9 +141,9 @@ def _collect_local_facts(parts: AgentParts, config: Config) -> DoctorFacts:
         refusals=tuple(latest_refusal_per_host(parts.driver.recent_log_events)),
         refused=node.refused + count_refused_packets(parts.driver.recent_log_events),
         refused_seconds=node.refused_seconds(trio.current_time() - REFUSAL_WINDOW_SECONDS),
-        dead=tuple(_dead_nodes_with_ages(node.members(), parts.roster)),
+        dead=tuple(_list_dead_nodes_with_seconds_dead(node.members(), parts.roster)),
         is_member_table_full=node.is_full,
-        refused_keys=_key_refusal_reasons(parts),
+        refused_keys=_describe_refused_key_updates(parts),
         ring=None if keys is None else keys.coverage(),
         key_file="" if config.origin("gossip.key_file").source == "credential" else gossip.key_file,
         file_keys=() if keys is None else keys.file_ids,
@@ -157,50 +163,57 @@ def _collect_local_facts(parts: AgentParts, config: Config) -> DoctorFacts:
     )
 
 
-def _where_bind_is_set(config: Config) -> str:
+def _describe_bind_setting_origin(config: Config) -> str:
     origin = config.origin("gossip.bind")
     if origin.source in {"flag", "environment"}:
         return f"with {origin.where}"
     return f"under [gossip] in {origin.where or 'shoal.toml'}"
 
 
-def _key_refusal_reasons(parts: AgentParts) -> tuple[str, ...]:
-    """Returns why key documents were refused, each reason with its latest sender. Skips forgotten senders."""
+def _describe_refused_key_updates(parts: AgentParts) -> tuple[str, ...]:
+    """Returns the reasons why this node refused updates of the encryption keys, each with its latest sender.
+
+    Senders that are no longer in the member table are skipped.
+    """
     if parts.keys is None:
         return ()
-    listed = {member.node_id for member in parts.node.members()}
-    senders = {reason: sender for (sender, _), reason in parts.keys.refused_documents.items() if sender in listed}
+    member_ids = {member.node_id for member in parts.node.members()}
+    senders = {reason: sender for (sender, _), reason in parts.keys.refused_documents.items() if sender in member_ids}
     return tuple(f"{reason} (from {parts.roster.name_of(sender.hex())})" for reason, sender in senders.items())
 
 
-def _describe_missed_peers(parts: AgentParts) -> tuple[str, ...]:
-    """Returns "NAME at ADDRESS" for each missed node."""
+def _describe_missing_peers(parts: AgentParts) -> tuple[str, ...]:
+    """Returns "NAME at ADDRESS" for each former member that is absent, but is still expected to return."""
     if parts.peers is None:
         return ()
     return tuple(f"{peer.name} at {peer.address}" if peer.name else peer.address for peer in parts.peers.missed_peers())
 
 
-def _missed_peer_addresses(parts: AgentParts) -> list[Address]:
+def _list_missing_peer_addresses(parts: AgentParts) -> list[Address]:
+    """Returns the addresses of former members that are expected to return, unless a member has the address now."""
     missed = () if parts.peers is None else {peer.address for peer in parts.peers.missed_peers()}
     return [address for address in parts.node.missing_addresses() if address_text(address) in missed]
 
 
 def _clock_offsets_by_peer_name(parts: AgentParts) -> Mapping[str, float]:
     """Returns the seconds by which each peer's wall clock is ahead of this node's."""
-    here = parts.node.identity.node_id.hex()
-    ahead = parts.roster.peer_clock_offsets(parts.clock.wall_step)
-    return {parts.roster.name_of(node_id): seconds for node_id, seconds in ahead.items() if node_id != here}
+    own_node_id = parts.node.identity.node_id.hex()
+    offsets = parts.roster.peer_clock_offsets(parts.clock.wall_step)
+    return {parts.roster.name_of(node_id): seconds for node_id, seconds in offsets.items() if node_id != own_node_id}
 
 
-def _build_peer_facts(
+def _build_doctor_facts_for_peer(
     member: Member, view: View, probe_result: PeerProbeResult | None, missing_sections: Iterable[str]
 ) -> PeerFacts:
     facts = attrs.evolve(PeerFacts.from_member(member, view), missing_sections=tuple(missing_sections))
     return facts if probe_result is None else attrs.evolve(facts, **attrs.asdict(probe_result))
 
 
-def _dead_nodes_with_ages(members: Iterable[Member], roster: Roster) -> Iterable[tuple[str, float]]:
-    """Yields name and seconds since death of each dead member that may return, the latest first."""
+def _list_dead_nodes_with_seconds_dead(members: Iterable[Member], roster: Roster) -> Iterable[tuple[str, float]]:
+    """Yields the name of each dead member and the seconds since it was declared dead, most recent first.
+
+    Transient nodes are skipped, because they never return.
+    """
     now = trio.current_time()
     dead = sorted(
         (m for m in members if m.state is State.DEAD and not m.is_transient), key=lambda member: -member.since
@@ -230,7 +243,7 @@ def find_address_conflicts(view: View, log_events: Iterable[tuple[float, Note]])
 
 
 def count_refused_packets(log_events: Sequence[tuple[float, Note]]) -> int:
-    """Returns the number of refused packets within `REFUSAL_WINDOW_SECONDS`."""
+    """Returns how many packets gossip refused in the last `REFUSAL_WINDOW_SECONDS`, according to its log events."""
     since = time.time() - REFUSAL_WINDOW_SECONDS
     counts = (
         note.fields.get("packets", 1) for at, note in log_events if note.event == "packet.refused" and at >= since
@@ -239,7 +252,10 @@ def count_refused_packets(log_events: Sequence[tuple[float, Note]]) -> int:
 
 
 def latest_refusal_per_host(log_events: Sequence[tuple[float, Note]]) -> Iterable[RefusedPacket]:
-    """Yields the latest refusal of each source host, newest first. `log_events`: from the driver, with Unix times."""
+    """Returns the most recent refused packet from each source host, newest first.
+
+    `log_events` are gossip's recent log events, each with its Unix time.
+    """
     now, by_host = time.time(), dict[str, RefusedPacket]()
     for at, note in reversed(log_events):
         if note.event == "packet.refused":

@@ -4,7 +4,7 @@ from typing import NoReturn, cast
 
 
 def unwrap_single_exception(error: BaseException) -> BaseException:
-    """Returns the only exception in nested groups. A group with several is returned as it is."""
+    """Strips the exception groups around a single exception. A group of several exceptions is returned as is."""
     if isinstance(error, BaseExceptionGroup):
         group = cast("BaseExceptionGroup[BaseException]", error)
         if len(group.exceptions) == 1:
@@ -23,5 +23,8 @@ def raise_preserving_context(error: BaseException) -> NoReturn:
 
 
 def raise_unwrapped(group: BaseExceptionGroup[BaseException]) -> NoReturn:
-    """Raises the only error of a nursery without its group. A group that the host's own code raised stays a group."""
+    """Raises the only exception in a nursery's group, or the whole group if it has several exceptions.
+
+    Only one level is unwrapped, so a group that the host program's own code raised stays a group.
+    """
     raise_preserving_context(group.exceptions[0] if len(group.exceptions) == 1 else group)

@@ -1,7 +1,8 @@
-"""Reduces the memory of the agent's process: delays unused modules, and frees memory after the start.
+"""Reduces the agent process's memory use, by deferring imports and by freeing memory after startup.
 
-`shoal run` calls `defer_imports` before it imports large modules, and `release_startup_memory` when it is ready.
-An embedded agent calls neither, because modules and garbage collector belong to the host program.
+`shoal run` calls `defer_imports` before it imports large modules, and `release_startup_memory` once the agent is ready.
+An agent that is embedded in another program calls neither function, because the modules and the garbage collector
+belong to that program.
 """
 
 import ctypes
@@ -13,16 +14,17 @@ import sys
 import types
 from typing import Any
 
-# Modules that trio, structlog, attrs and the agent import for functions that many agents never call. They need 4 MiB
-# and a tenth of the CPU time of a start.
+# Modules that are loaded only on first use. trio, structlog, attrs and the agent import them for functions that many
+# agents never call. Loading them takes 4 MiB, and a tenth of the CPU time of the agent's startup.
 #
-# The alternatives: `importlib.util.LazyLoader` loads the module at the next plain import in Python 3.11; modified
-# copies of the libraries would need maintenance.
+# `importlib.util.LazyLoader` is no alternative, because in Python 3.11 it loads the module at the next plain import.
+# Patched copies of the libraries would need maintenance.
 DEFERRED_MODULES = ("asyncio", "ssl", "idna", "h11", "uuid", "tempfile", "tomllib", "shutil", "textwrap")
 
-# Modules whose import is blocked. structlog would load the first two for tracebacks, which costs 40 ms at the start.
-# `_hashlib` loads OpenSSL (3.3 MiB): `hashlib` and `hmac` work without it, and `cryptography` has its own copy. The
-# others are optional parts of `shutil` and `pickle`; the agent makes no archives and pickles nothing.
+# Optional modules whose import is made to fail, to save memory and startup time:
+# - structlog would load `rich` and `better_exceptions` for tracebacks, which takes 40 ms.
+# - `_hashlib` loads OpenSSL (3.3 MiB). `hashlib` and `hmac` work without it, and `cryptography` has its own OpenSSL.
+# - `bz2`, `lzma` and `_pickle` serve `shutil` and `pickle`, but the agent makes no archives and pickles nothing.
 BLOCKED_MODULES = ("rich", "better_exceptions", "_hashlib", "bz2", "lzma", "_pickle")
 
 # The parameter of mallopt(3) that limits the number of heaps.
@@ -43,14 +45,17 @@ class _LazyModule(types.ModuleType):
 
 
 class _DiscardingLineCache(dict[str, Any]):
-    """A `linecache.cache` without the source of generated methods: attrs would keep 1 MiB for tracebacks."""
+    """A replacement for `linecache.cache` that does not store the source of the methods that attrs generates.
+
+    attrs would otherwise keep 1 MiB of source, only to show it in tracebacks.
+    """
 
     def setdefault(self, _key: str, default: Any = None, /) -> Any:
         return default
 
 
 def defer_imports() -> None:
-    """Delays the import of `DEFERRED_MODULES` modules until they are used, and hides the `BLOCKED_MODULES` ones."""
+    """Makes the `DEFERRED_MODULES` load on first use, and makes imports of the `BLOCKED_MODULES` fail."""
     linecache.cache = _DiscardingLineCache(linecache.cache)
     for name in DEFERRED_MODULES:
         if name not in sys.modules and (spec := importlib.util.find_spec(name)) is not None:
@@ -58,32 +63,35 @@ def defer_imports() -> None:
             deferred.__spec__ = spec
             sys.modules[name] = deferred
     for name in BLOCKED_MODULES:
-        # With None, `import NAME` raises ImportError, as if the optional library was not installed.
+        # A None entry in `sys.modules` makes the import raise ImportError, as if the module were not installed.
         sys.modules.setdefault(name, None)  # pyright: ignore[reportArgumentType]
-    # From Python 3.12 on, each log record would load the deferred asyncio, to ask for the name of its task.
+    # Keep `logging` from looking up the current asyncio task. From Python 3.12 on, it does so for each log record,
+    # which would load asyncio.
     vars(importlib.import_module("logging"))["logAsyncioTasks"] = False
 
 
 def limit_malloc_to_one_arena() -> None:
-    """Makes all threads allocate from one heap. Must be called before the first thread starts.
+    """Makes all threads allocate from one heap, to save memory. Must be called before the first thread starts.
 
-    glibc gives threads separate heaps, up to eight for each core, so that they do not wait for each other. Each heap
-    keeps its free memory after the thread has ended. Python's threads take turns anyway.
+    glibc gives threads separate heaps, up to eight for each core, so that the threads do not wait for each other. Each
+    heap keeps its free memory after its thread has exited. Python's threads gain nothing from this, because the GIL
+    makes them take turns anyway.
     """
     _call_libc_if_available("mallopt", _M_ARENA_MAX, 1)
 
 
-def _call_libc_if_available(name: str, *arguments: int) -> None:
+def _call_libc_if_available(function_name: str, *arguments: int) -> None:
     """Calls a function of glibc. Does nothing with a C library that lacks it."""
-    if function := getattr(ctypes.CDLL(None), name, None):
+    if function := getattr(ctypes.CDLL(None), function_name, None):
         function(*arguments)
 
 
 def release_startup_memory() -> None:
     """Frees memory that only the start needed, and excludes the loaded modules from garbage collection."""
-    # This cache holds the listing of each module directory. A later import lists its directory again.
+    # Drop the cached listings of module directories. A later import lists its directory again.
     sys.path_importer_cache.clear()
     gc.collect()
-    # Otherwise each full collection reads all modules again, and copies pages that forked processes share.
+    # Exclude all existing objects from garbage collection. Otherwise each full collection would scan all modules again,
+    # and would copy memory pages that are shared with forked processes.
     gc.freeze()
     _call_libc_if_available("malloc_trim", 0)

@@ -1,8 +1,10 @@
-"""Sends log entries to the systemd journal with fields, for `journalctl FIELD=value`. Only `log_setup` uses it.
+"""Sends structured log entries to the systemd journal, so that `journalctl FIELD=value` can filter them.
 
 An entry is one datagram with `KEY=value` lines. A value with a line break is written as `KEY`, its length in eight
 bytes (little-endian), and its bytes (systemd.io, "Native Journal Protocol"). The systemd-python library is not used,
 because it needs C headers and a compiler. Lines on stderr also reach the journal, but without fields.
+
+Only `log_setup.py` uses this module.
 """
 
 from __future__ import annotations
@@ -17,25 +19,28 @@ from typing import TextIO
 
 SOCKET = "/run/systemd/journal/socket"
 
-# Limits of a value, of the number of fields and of a field name. Together they keep an entry below the usual send
-# buffer of 208 KiB; a larger entry is not sent at all.
-_VALUE_BYTES = 4096
-_FIELDS = 32
-_NAME_CHARACTERS = 64
+# These three limits keep a journal entry below the usual socket send buffer of 208 KiB. A larger entry could not be
+# sent at all.
+_MAX_VALUE_BYTES = 4096
+_MAX_FIELDS = 32
+_MAX_FIELD_NAME_LENGTH = 64
 
 _PRIORITIES = {"critical": 2, "error": 3, "exception": 3, "warning": 4, "info": 6, "debug": 7}
-_NO_NAME = re.compile(r"[^A-Z0-9_]")
+_INVALID_NAME_CHARACTER = re.compile(r"[^A-Z0-9_]")
 
 
 def is_journal_stream(stream: TextIO, journal_stream_variable: str) -> bool:
-    """Returns True if a stream leads to the journal. `journal_stream_variable`: $JOURNAL_STREAM, device and inode.
+    """Returns True if the stream is connected to the systemd journal.
 
-    The variable alone is not enough: programs started by a service inherit it with any stream (systemd.exec(5)).
+    `journal_stream_variable` is the value of $JOURNAL_STREAM: the device and inode of the journal's stream. It is not
+    enough that the variable is set, because programs that a service starts inherit it even if their streams are
+    redirected (systemd.exec(5)).
     """
     device, _, inode = journal_stream_variable.partition(":")
     if not device.isdecimal() or not inode.isdecimal():
         return False
-    with contextlib.suppress(OSError, ValueError):  # the stream is closed or has no file
+    # `fileno` raises an error if the stream is closed or has no file descriptor.
+    with contextlib.suppress(OSError, ValueError):
         status = os.fstat(stream.fileno())
         return (status.st_dev, status.st_ino) == (int(device), int(inode))
     return False
@@ -57,26 +62,28 @@ class JournalClient:
             "PRIORITY": syslog_priority(level),
             "SYSLOG_IDENTIFIER": "shoal",
         }
-        for name, value in list(fields.items())[:_FIELDS]:
+        for name, value in list(fields.items())[:_MAX_FIELDS]:
             entry[_journal_field_name(name)] = value
         try:
-            self._socket.sendto(b"".join(_encode_field(name, value) for name, value in entry.items()), self._path)
+            self._socket.sendto(
+                b"".join(_encode_journal_field(name, value) for name, value in entry.items()), self._path
+            )
         except OSError:
             return False
         return True
 
 
 def syslog_priority(level: str) -> int:
-    """Returns the syslog priority of a level."""
+    """Returns the numeric syslog priority of a log level. An unknown level counts as "info"."""
     return _PRIORITIES.get(level, _PRIORITIES["info"])
 
 
 def _journal_field_name(name: str) -> str:
-    return ("SHOAL_" + _NO_NAME.sub("_", name.upper()))[:_NAME_CHARACTERS]
+    return ("SHOAL_" + _INVALID_NAME_CHARACTER.sub("_", name.upper()))[:_MAX_FIELD_NAME_LENGTH]
 
 
-def _encode_field(name: str, value: object) -> bytes:
-    data = str(value).encode("utf-8", "backslashreplace")[:_VALUE_BYTES]
+def _encode_journal_field(name: str, value: object) -> bytes:
+    data = str(value).encode("utf-8", "backslashreplace")[:_MAX_VALUE_BYTES]
     if b"\n" in data:
         return name.encode() + b"\n" + struct.pack("<Q", len(data)) + data + b"\n"
     return name.encode() + b"=" + data + b"\n"

@@ -1,6 +1,7 @@
-"""The sockets of the local API: frames and HTTP on Unix sockets, HTTP on a loopback port, and the port for metrics.
+"""Opens the listening sockets of the local API when the agent starts, and creates a server for each.
 
-`agent` opens them at its start.
+There are up to four: a Unix socket for shoal's own protocol, a Unix socket for HTTP, a loopback port for HTTP, and a
+port for metrics.
 """
 
 import contextlib
@@ -20,7 +21,7 @@ from ..errors import ShoalError
 
 @attrs.frozen(kw_only=True)
 class ApiListeners:
-    """The listeners of an agent. A listener is None if the configuration disables it."""
+    """The listening sockets of the agent's API. A field is None if the configuration disables that socket."""
 
     local: Listener | ActivatedListener | None
     http: Listener | None

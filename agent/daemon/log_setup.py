@@ -1,7 +1,7 @@
-"""Logging of the agent's process: events to the journal, or to stderr as text or JSON.
+"""Configures the agent's logging: events go to the systemd journal, or to stderr as text or JSON.
 
-Only the daemon's `main` calls `configure_logging`. An embedded agent uses the logging of its host program, or its own
-settings if the host has configured none.
+Only an agent with its own process calls `configure_logging`. An embedded agent uses the logging of its host program. If
+the host program has not configured structlog, the embedded agent follows its own log settings.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from ..log import Log
 from . import journal
 
 _LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
-_FIRST = (structlog.contextvars.merge_contextvars, structlog.processors.add_log_level)
+_COMMON_PROCESSORS = (structlog.contextvars.merge_contextvars, structlog.processors.add_log_level)
 
 
 def configure_logging(
@@ -37,18 +37,20 @@ def configure_logging(
     The `json` style writes one object per line. `human` and `auto` write text, in colour on a terminal unless NO_COLOR
     is set. If `stream` leads to the journal, `auto` sends entries with fields to the journal's socket instead.
     """
-    out = sys.stderr if stream is None else stream
-    variables = os.environ if environ is None else environ
-    logger, formatters = _logger_and_processors(style, out, variables)
+    log_stream = sys.stderr if stream is None else stream
+    environment = os.environ if environ is None else environ
+    logger, formatters = _create_logger_and_processors(style, log_stream, environment)
     structlog.configure(
-        processors=[*_FIRST, *formatters],
+        processors=[*_COMMON_PROCESSORS, *formatters],
         wrapper_class=structlog.make_filtering_bound_logger(_LEVELS[level]),
         logger_factory=lambda *_names: logger,
         cache_logger_on_first_use=True,
     )
 
 
-def _logger_and_processors(style: str, out: TextIO, variables: Mapping[str, str]) -> tuple[object, list[Processor]]:
+def _create_logger_and_processors(
+    style: str, out: TextIO, variables: Mapping[str, str]
+) -> tuple[object, list[Processor]]:
     """Returns the logger for a style, and the processors that format its events."""
     lines, stamp = _StreamLogger(out), structlog.processors.TimeStamper(fmt="iso", utc=True)
     if style == "auto" and journal.is_journal_stream(out, variables.get("JOURNAL_STREAM", "")):
@@ -62,33 +64,33 @@ def _logger_and_processors(style: str, out: TextIO, variables: Mapping[str, str]
     return lines, [
         stamp,
         _escape_control_characters,
-        _console_renderer(colors=out.isatty() and not variables.get("NO_COLOR")),
+        _get_console_renderer(colors=out.isatty() and not variables.get("NO_COLOR")),
     ]
 
 
 def configure_embedded_logging(level: str, style: str) -> None:
-    """Gives embedded agents a logger of their own, for as long as their host has not configured structlog."""
-    logger, formatters = _logger_and_processors(style, sys.stderr, os.environ)
+    """Sets up the logger that embedded agents use for as long as their host program has not configured structlog."""
+    logger, formatters = _create_logger_and_processors(style, sys.stderr, os.environ)
     filtering = structlog.make_filtering_bound_logger(_LEVELS[level])
-    Log.set_fallback_logger(structlog.wrap_logger(logger, [*_FIRST, *formatters], filtering, dict).bind())
+    Log.set_fallback_logger(structlog.wrap_logger(logger, [*_COMMON_PROCESSORS, *formatters], filtering, dict).bind())
 
 
 @functools.cache
-def _console_renderer(*, colors: bool) -> structlog.dev.ConsoleRenderer:
+def _get_console_renderer(*, colors: bool) -> structlog.dev.ConsoleRenderer:
     return structlog.dev.ConsoleRenderer(colors=colors, pad_event_to=0, exception_formatter=_write_escaped_traceback)
 
 
 def _to_journal_arguments(
     logger: Any, method: str, fields: MutableMapping[str, Any]
 ) -> tuple[tuple[Any, ...], dict[str, Any]]:
-    """Returns the arguments of `_JournalLogger`: text line, level and fields."""
+    """Converts a structlog event to the arguments for the journal logger: the text line, level and fields."""
     level = fields.pop("level", method)
-    named = {name: value for name, value in fields.items() if name not in ("exc_info", "stack_info")}
-    return (_console_renderer(colors=False)(logger, method, fields), level, named), {}
+    journal_fields = {name: value for name, value in fields.items() if name not in ("exc_info", "stack_info")}
+    return (_get_console_renderer(colors=False)(logger, method, fields), level, journal_fields), {}
 
 
 def _put_standard_keys_first(_logger: Any, _method: str, fields: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
-    """Puts time, level and event first, for people who read the JSON lines."""
+    """Moves the keys `timestamp`, `level` and `event` to the front, so that JSON log lines are easier to read."""
     first = {key: fields.pop(key) for key in ("timestamp", "level", "event") if key in fields}
     return {**first, **fields}
 
@@ -96,9 +98,9 @@ def _put_standard_keys_first(_logger: Any, _method: str, fields: MutableMapping[
 def _escape_control_characters(
     _logger: Any, _method: str, fields: MutableMapping[str, Any]
 ) -> MutableMapping[str, Any]:
-    """Escapes control characters in fields, because names and messages come from other machines (CWE-150).
+    """Escapes control characters in log fields, because names and messages come from other machines (CWE-150).
 
-    JSON escapes them anyway.
+    JSON output does not need this step, because JSON escapes control characters anyway.
     """
     for key, value in fields.items():
         if isinstance(value, str) and not value.isprintable():
@@ -121,7 +123,7 @@ def _write_escaped_traceback(stream: TextIO, exc_info: Any) -> None:
 
 
 class _StreamLogger:
-    """Writes lines, and ignores errors of the stream: a full disk must not stop the agent."""
+    """Writes log lines to a stream, and ignores write errors, because a full disk must not stop the agent."""
 
     def __init__(self, stream: TextIO) -> None:
         self._stream = stream
@@ -135,14 +137,15 @@ class _StreamLogger:
 
 
 class _JournalLogger:
-    """Sends entries to the journal. A refused entry goes to stderr instead, with its priority as a prefix.
+    """Sends log entries to the journal's socket, and falls back to stderr if the socket refuses an entry.
 
-    The journal reads that prefix (sd-daemon(3)), so only the fields are lost.
+    A line on stderr gets its priority as a prefix, which the journal understands (sd-daemon(3)). So only the structured
+    fields are lost.
     """
 
-    def __init__(self, client: journal.JournalClient, lines: _StreamLogger) -> None:
+    def __init__(self, client: journal.JournalClient, fallback_logger: _StreamLogger) -> None:
         self._journal = client
-        self._lines = lines
+        self._lines = fallback_logger
 
     def msg(self, message: str, level: str, fields: Mapping[str, object]) -> None:
         if not self._journal.send(message, level, fields):

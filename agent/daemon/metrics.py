@@ -1,6 +1,7 @@
-"""The metrics of an agent, read from its parts when a client asks. A metric whose value is unknown is left out.
+"""Prometheus metrics about the agent's gossip, state files, claims and process.
 
-`handle` imports this module at the first request.
+The values are read from the agent's components at each request. A metric whose value is unknown is left out.
+`handle.py` imports this module at the first request for metrics.
 """
 
 import contextlib
@@ -21,16 +22,18 @@ from ..api.metrics.metric import Metric, MetricKind, Reading, by_key, metric, on
 from .counter_names import OTHER_COUNTERS
 from .parts import AgentParts
 
-# Protocol counters of dropped packets -> the reason in the metric's label.
-_DROPS = {
+# Maps the name of a gossip counter of dropped packets to the `reason` label of `shoal_packets_dropped_total`.
+_DROP_REASON_BY_COUNTER = {
     "packets over the limit of their source": "rate limit",
     "packets of unknown senders": "unknown sender",
     "datagrams dropped after an absence": "after an absence",
     "stream messages in datagrams": "stream message",
 }
-_REFUSED, _MALFORMED, _STREAMS = "refused: ", "malformed: ", "streams: "
-# Protocol counters that have their own metric -> its name and help.
-_DEDICATED = {
+_REFUSED_PREFIX = "refused: "
+_MALFORMED_PREFIX = "malformed: "
+_TCP_FAILURE_PREFIX = "streams: "
+# Maps each gossip counter that is exported as a separate metric to that metric's name and help text.
+_METRIC_BY_COUNTER = {
     "probes sent": ("shoal_probes_sent_total", "Probe rounds that this node started."),
     "probes acked": ("shoal_probes_acked_total", "Probe rounds that were acknowledged."),
     "probes acked by stream": (
@@ -43,17 +46,19 @@ _DEDICATED = {
     "sends failed": ("shoal_sends_failed_total", "Packets this machine refused to send."),
 }
 _TRAFFIC_LABELS = ("transport", "direction")
-_SYNCS = {
+# Maps the name of a gossip counter of anti-entropy syncs to the `kind` label of `shoal_syncs_total`.
+_SYNC_KIND_BY_COUNTER = {
     "syncs asked": "asked",
     "syncs served": "served",
     "joins served": "join served",
     "syncs by pages": "by datagrams",
     "syncs refused busy": "refused busy",
 }
-KNOWN_COUNTERS = (*_DROPS, *_DEDICATED, *_SYNCS, *OTHER_COUNTERS)
+KNOWN_COUNTERS = (*_DROP_REASON_BY_COUNTER, *_METRIC_BY_COUNTER, *_SYNC_KIND_BY_COUNTER, *OTHER_COUNTERS)
 
 
-def _gossip_counters(parts: AgentParts) -> dict[str, int]:
+def _gossip_counters_including_zeros(parts: AgentParts) -> dict[str, int]:
+    """Returns gossip's event counters by name, including known counters that are still 0."""
     return {**dict.fromkeys(KNOWN_COUNTERS, 0), **parts.gossip_counters}
 
 
@@ -62,7 +67,7 @@ def _count_members_by_state(parts: AgentParts) -> Iterator[Reading]:
     return (((state.value,), states[state]) for state in NodeState)
 
 
-def _read_member_changes(parts: AgentParts) -> Iterator[Reading]:
+def _read_member_change_counts(parts: AgentParts) -> Iterator[Reading]:
     return (((change.value,), parts.node.changes.get(change, 0)) for change in ChangeKind)
 
 
@@ -74,35 +79,53 @@ def _read_traffic_bytes(parts: AgentParts) -> Iterator[Reading]:
     return ((labels, traffic.bytes) for labels, traffic in parts.driver.traffic.items())
 
 
-def _drop_reason(counter: str) -> str:
-    """Returns the drop reason of a protocol counter; empty when it counts something else."""
-    if counter.startswith(_MALFORMED):
-        return "malformed"  # one label value, regardless of where the error occurred
-    return counter[len(_REFUSED) :] if counter.startswith(_REFUSED) else _DROPS.get(counter, "")
+def _packet_drop_reason_for_counter(counter_name: str) -> str:
+    """Returns the drop reason if this gossip counter counts dropped packets, and "" for any other counter."""
+    if counter_name.startswith(_MALFORMED_PREFIX):
+        # Use one reason for all malformed packets, regardless of which part of the packet was invalid.
+        return "malformed"
+    return (
+        counter_name[len(_REFUSED_PREFIX) :]
+        if counter_name.startswith(_REFUSED_PREFIX)
+        else _DROP_REASON_BY_COUNTER.get(counter_name, "")
+    )
 
 
 def _read_dropped_packets(parts: AgentParts) -> Iterator[Reading]:
     dropped: Counter[str] = Counter()
-    for counter, count in _gossip_counters(parts).items():
-        if reason := _drop_reason(counter):
+    for counter, count in _gossip_counters_including_zeros(parts).items():
+        if reason := _packet_drop_reason_for_counter(counter):
             dropped[reason] += count
     return by_key(dropped)
 
 
-def _read_sync_counts(parts: AgentParts) -> Iterator[Reading]:
-    return by_key({_SYNCS[counter]: count for counter, count in _gossip_counters(parts).items() if counter in _SYNCS})
+def _read_anti_entropy_sync_counts(parts: AgentParts) -> Iterator[Reading]:
+    return by_key(
+        {
+            _SYNC_KIND_BY_COUNTER[counter]: count
+            for counter, count in _gossip_counters_including_zeros(parts).items()
+            if counter in _SYNC_KIND_BY_COUNTER
+        }
+    )
 
 
-def _read_remaining_counters(parts: AgentParts) -> Iterator[Reading]:
-    """Yields the counters that no other metric shows."""
-    for counter, count in sorted(_gossip_counters(parts).items()):
-        if not (counter in _DEDICATED or counter in _SYNCS or counter.startswith(_STREAMS) or _drop_reason(counter)):
+def _read_other_gossip_counters(parts: AgentParts) -> Iterator[Reading]:
+    """Yields the gossip counters that no other metric exports."""
+    for counter, count in sorted(_gossip_counters_including_zeros(parts).items()):
+        if not (
+            counter in _METRIC_BY_COUNTER
+            or counter in _SYNC_KIND_BY_COUNTER
+            or counter.startswith(_TCP_FAILURE_PREFIX)
+            or _packet_drop_reason_for_counter(counter)
+        ):
             yield (counter,), count
 
 
 def _read_tcp_failures(parts: AgentParts) -> Iterator[Reading]:
-    counters = _gossip_counters(parts).items()
-    return by_key({name[len(_STREAMS) :]: count for name, count in counters if name.startswith(_STREAMS)})
+    counters = _gossip_counters_including_zeros(parts).items()
+    return by_key(
+        {name[len(_TCP_FAILURE_PREFIX) :]: count for name, count in counters if name.startswith(_TCP_FAILURE_PREFIX)}
+    )
 
 
 def _read_state_write_counts(parts: AgentParts) -> Iterator[Reading]:
@@ -116,7 +139,7 @@ def _count_unwritten_state_files(parts: AgentParts) -> Iterator[Reading]:
         yield (), len(parts.state.write_errors)
 
 
-def _read_claim_outcomes(parts: AgentParts) -> Iterator[Reading]:
+def _read_claim_counts_by_outcome(parts: AgentParts) -> Iterator[Reading]:
     return (
         ((outcome,), parts.claims.outcome_counts[outcome])
         for outcome in ("granted", "denied", "released", "expired", "lost")
@@ -124,7 +147,7 @@ def _read_claim_outcomes(parts: AgentParts) -> Iterator[Reading]:
 
 
 def _read_process_start_time(parts: AgentParts) -> tuple[Reading]:
-    # Uses the agent's clock, because a change of the wall clock would look like a restart.
+    # Use the agent's own clock. With the wall clock, setting the time would make the agent appear to have restarted.
     return one(round(parts.clock.unix() - (time.monotonic() - parts.started_at), 3))
 
 
@@ -143,7 +166,8 @@ def _read_statm_bytes(column: int) -> Iterator[Reading]:
 def _count_open_descriptors(_parts: AgentParts) -> Iterable[Reading]:
     for directory in ("/proc/self/fd", "/dev/fd"):
         with contextlib.suppress(OSError):
-            return one(sum(1 for _ in Path(directory).iterdir()) - 1)  # without the descriptor that reads the directory
+            # Subtract 1 for the descriptor that is open only to list the directory.
+            return one(sum(1 for _ in Path(directory).iterdir()) - 1)
     return ()
 
 
@@ -152,12 +176,11 @@ def _read_descriptor_limit(_parts: AgentParts) -> Iterable[Reading]:
     return () if limit == resource.RLIM_INFINITY else one(limit)
 
 
-def _metric_for_counter(counter: str) -> Metric[AgentParts]:
-    return metric(*_DEDICATED[counter], lambda parts: one(parts.node.counters.get(counter, 0)))
+def _define_gossip_counter_metric(counter_name: str) -> Metric[AgentParts]:
+    return metric(*_METRIC_BY_COUNTER[counter_name], lambda parts: one(parts.node.counters.get(counter_name, 0)))
 
 
-def _seconds_histogram_metric(name: str, help_text: str, read: Callable[[AgentParts], Histogram]) -> Metric[AgentParts]:
-    """Declares a histogram of seconds."""
+def _define_seconds_histogram(name: str, help_text: str, read: Callable[[AgentParts], Histogram]) -> Metric[AgentParts]:
     return Metric(name=name, kind=MetricKind.HISTOGRAM, help=help_text, unit="seconds", read=lambda p: [((), read(p))])
 
 
@@ -169,7 +192,12 @@ METRICS: tuple[Metric[AgentParts], ...] = (
         "Nodes that died between a day and a week ago, or that this agent has not seen since its restart.",
         lambda p: one(0 if p.peers is None else len(p.peers.missed_peers())),
     ),
-    metric("shoal_member_changes_total", "Member changes that this node saw, by kind.", _read_member_changes, "change"),
+    metric(
+        "shoal_member_changes_total",
+        "Member changes that this node saw, by kind.",
+        _read_member_change_counts,
+        "change",
+    ),
     metric("shoal_isolated", "1 while this node hears no other node.", lambda p: one(int(p.node.isolated))),
     metric(
         "shoal_unreachable",
@@ -180,8 +208,8 @@ METRICS: tuple[Metric[AgentParts], ...] = (
     metric(
         "shoal_health_score", "Lifeguard's local health score: 0 is good, 8 is worst.", lambda p: one(p.node.health)
     ),
-    *map(_metric_for_counter, _DEDICATED),
-    _seconds_histogram_metric(
+    *map(_define_gossip_counter_metric, _METRIC_BY_COUNTER),
+    _define_seconds_histogram(
         "shoal_probe_round_trip_seconds", "Time from a direct ping to its ack.", lambda p: p.node.round_trips
     ),
     metric(
@@ -202,16 +230,16 @@ METRICS: tuple[Metric[AgentParts], ...] = (
     metric(
         "shoal_syncs_total",
         "Anti-entropy syncs of the member table with other nodes, by kind.",
-        _read_sync_counts,
+        _read_anti_entropy_sync_counts,
         "kind",
     ),
     metric(
         "shoal_protocol_events_total",
         "Protocol events that no other metric counts, by name.",
-        _read_remaining_counters,
+        _read_other_gossip_counters,
         "event",
     ),
-    _seconds_histogram_metric(
+    _define_seconds_histogram(
         "shoal_loop_lag_seconds",
         "Delay of timers, which shows how long the agent delays packets.",
         lambda p: p.driver.timers.lateness,
@@ -231,7 +259,7 @@ METRICS: tuple[Metric[AgentParts], ...] = (
         "shoal_state_unwritten", "Files in the state directory whose last write failed.", _count_unwritten_state_files
     ),
     metric("shoal_claims_held", "Active claims on this node.", lambda p: one(len(p.claims.ledger))),
-    metric("shoal_claims_total", "Claims on this node, by outcome.", _read_claim_outcomes, "outcome"),
+    metric("shoal_claims_total", "Claims on this node, by outcome.", _read_claim_counts_by_outcome, "outcome"),
     metric(
         "shoal_survey_seconds",
         "Duration of each probe in the last detection.",

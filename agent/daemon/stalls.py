@@ -11,11 +11,14 @@ from ..log import Log
 
 log: Log = Log("shoal.agent")
 
-# Seconds from which a stall is logged. A silent node is declared dead after about 6 s, so the warning comes earlier.
-_LEAST_SECONDS = 2.0
-# Seconds after a warning in which only a stall of twice the length is logged. A program may stall at each of its steps.
-_QUIET_SECONDS = 60.0
-# The likely causes differ for an agent with a process of its own, and for one that shares the process of a program.
+# The shortest stall of the event loop that is logged. It is well below the roughly 6 s after which other nodes declare
+# a silent node dead.
+_MIN_LOGGED_STALL_SECONDS = 2.0
+# For this long after a warning, another stall is logged only if it is at least twice as long. Otherwise a host program
+# that blocks the event loop at each of its steps would flood the log.
+_WARNING_COOLDOWN_SECONDS = 60.0
+# There are two hints for the stall warning, because the likely causes differ between an agent in its own process and an
+# agent that is embedded in a program.
 OWN_PROCESS_HINT = (
     "other nodes may declare this node dead until it rejoins by itself; check whether the disk of the state directory "
     "or of the log hangs, and whether the machine is swapping or overloaded"
@@ -27,7 +30,7 @@ SHARED_PROCESS_HINT = (
 
 
 class EventLoopStallLog:
-    """The warnings of one agent."""
+    """Logs rate-limited warnings when the agent's event loop has been blocked for too long."""
 
     def __init__(self, hint: str) -> None:
         self._hint = hint
@@ -36,14 +39,17 @@ class EventLoopStallLog:
 
     def report_stall(self, seconds: float) -> None:
         now = trio.current_time()
-        is_quiet = now < self._logged_at + _QUIET_SECONDS
-        if seconds >= (2 * self._logged_seconds if is_quiet else _LEAST_SECONDS):
+        has_warned_recently = now < self._logged_at + _WARNING_COOLDOWN_SECONDS
+        if seconds >= (2 * self._logged_seconds if has_warned_recently else _MIN_LOGGED_STALL_SECONDS):
             self._logged_at, self._logged_seconds = now, seconds
             log.warning("agent.stalled", seconds=round(seconds, 1), hint=self._hint)
 
 
 class SlowGpuDriverWarning:
-    """Warns once that a slow GPU driver delays the forks of the program that embeds the agent (see `nvml_forks`)."""
+    """Warns once that a slow GPU driver delays `fork` calls in the program that embeds the agent.
+
+    `nvml_forks.py` explains why a fork waits for the driver.
+    """
 
     def __init__(self) -> None:
         self._has_warned = False

@@ -1,4 +1,4 @@
-"""The notify protocol of sd_notify(3): READY, STOPPING, STATUS, FDSTORE and the watchdog, over its datagram socket."""
+"""Sends sd_notify(3) messages to systemd: READY, STOPPING, STATUS, FDSTORE and watchdog pings."""
 
 import os
 import socket
@@ -7,16 +7,17 @@ from collections.abc import Mapping
 
 import trio
 
-# Seconds to wait until a busy manager accepts READY. Without READY the start fails; other messages may be lost.
+# Timeout for sending READY or FDSTORE while systemd is busy. The start fails if READY is lost, whereas the other
+# messages may be dropped.
 READY_SECONDS = 1.0
 
 
 class SystemdNotifier:
-    """Sends status messages to the service manager. Does nothing when there is none."""
+    """Sends sd_notify(3) messages to systemd. Does nothing if $NOTIFY_SOCKET is not set."""
 
     def __init__(self, environment: Mapping[str, str] = os.environ) -> None:
         self._address = environment.get("NOTIFY_SOCKET", "")
-        self._watchdog = _watchdog_interval(environment)
+        self._watchdog = _watchdog_ping_interval_seconds(environment)
 
     @property
     def has_service_manager(self) -> bool:
@@ -30,18 +31,21 @@ class SystemdNotifier:
         self._notify(f"STATUS={text}")
 
     def notify_reloading(self, now_us: int) -> None:
-        """Reports a reload, with the monotonic microseconds that Type=notify-reload needs. `notify_ready` ends it."""
+        """Tells systemd that a reload has begun. Call `notify_ready` when the reload is done.
+
+        `now_us` is the monotonic time in microseconds, which units of Type=notify-reload must send.
+        """
         self._notify(f"RELOADING=1\nMONOTONIC_USEC={now_us}")
 
     def extend_start_timeout(self, status: str, seconds: float) -> None:
-        """Reports that the start continues, and needs at least `seconds` more."""
+        """Tells systemd that the service is still starting, and needs at least `seconds` more."""
         self._notify(f"EXTEND_TIMEOUT_USEC={int(seconds * 1e6)}\nSTATUS={status}")
 
     def notify_stopping(self) -> None:
         self._notify("STOPPING=1")
 
     def store_descriptor(self, name: str, descriptor: int) -> None:
-        """Has the manager keep a descriptor for the service's next start, in place of an earlier one of this name."""
+        """Asks systemd to keep a file descriptor for the service's next start, replacing any stored under `name`."""
         self._notify(f"FDSTOREREMOVE=1\nFDNAME={name}", timeout=READY_SECONDS)
         self._notify(f"FDSTORE=1\nFDNAME={name}", timeout=READY_SECONDS, descriptor=descriptor)
 
@@ -63,11 +67,15 @@ class SystemdNotifier:
                 sock.settimeout(timeout)
                 sock.sendmsg([message.encode()], rights, 0, address)
         except OSError:
-            pass  # an unreachable service manager must not stop the agent
+            # Drop the message, because an unreachable systemd must not stop the agent.
+            pass
 
 
-def _watchdog_interval(environment: Mapping[str, str]) -> float | None:
-    """Returns the seconds between watchdog pings: half of the manager's limit (sd_watchdog_enabled(3))."""
+def _watchdog_ping_interval_seconds(environment: Mapping[str, str]) -> float | None:
+    """Returns the seconds between watchdog pings, which is half of systemd's timeout (sd_watchdog_enabled(3)).
+
+    Returns None if the watchdog is not enabled for this process.
+    """
     if environment.get("WATCHDOG_PID", str(os.getpid())) != str(os.getpid()):
         return None
     microseconds = environment.get("WATCHDOG_USEC", "")
