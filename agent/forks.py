@@ -103,21 +103,24 @@ def _close_inherited_socket(sock: socket.socket, original_stat: os.stat_result) 
 
 
 def _clean_up_after_fork() -> None:
-    # This does not affect the parent: a file or socket is closed with its last descriptor. Nothing is unlinked, and
-    # nothing is removed from the parent's epoll set, which the child shares.
-    kept = _inherited_descriptors.get(_thread.get_ident(), ())
+    """Closes the registered sockets and descriptors in a forked child, and then calls the registered callbacks.
+
+    This does not affect the parent, because a file or socket stays open until its last descriptor is closed. Nothing is
+    unlinked, and nothing is removed from the parent's epoll set, which the child shares.
+    """
+    descriptors_to_keep = _inherited_descriptors.get(_thread.get_ident(), ())
     _inherited_descriptors.clear()
-    for sock, inode in list(_sockets_to_close.items()):
+    for sock, original_stat in list(_sockets_to_close.items()):
         with contextlib.suppress(OSError):
-            if sock.fileno() not in kept:
-                _close_inherited_socket(sock, inode)
-    for descriptor in _descriptors_to_close.difference(kept):
+            if sock.fileno() not in descriptors_to_keep:
+                _close_inherited_socket(sock, original_stat)
+    for descriptor in _descriptors_to_close.difference(descriptors_to_keep):
         with contextlib.suppress(OSError):
             os.close(descriptor)
     _descriptors_to_close.clear()
-    for reference in _after_fork_callbacks:
-        if (method := reference()) is not None:
-            method()
+    for weak_callback in _after_fork_callbacks:
+        if (callback := weak_callback()) is not None:
+            callback()
 
 
 os.register_at_fork(after_in_child=_clean_up_after_fork)

@@ -41,47 +41,58 @@ _SECTION_NAME_BY_KIND = {kind.value: kind.name.lower() for kind in SectionKind}
 
 
 async def collect_doctor_facts(parts: AgentParts, config: Config) -> DoctorFacts:
-    """Asks the peers, resolves the seeds and tests the machine at the same time. Adds what the agent knows already."""
+    """Returns all facts that `shoal doctor` checks.
+
+    Probes the peers, resolves the seed addresses and tests the disk and GPUs concurrently. Then adds what the agent
+    already knows.
+    """
     node = parts.node
     peers = {m.node_id: m for m in node.members() if m.state.is_living and m.node_id != node.identity.node_id}
-    found: dict[str, Any] = {}
-    lacking: dict[bytes, list[str]] = {}
+    # The checks below store their results here, under the names of the fields of `DoctorFacts`.
+    check_results: dict[str, Any] = {}
+    missing_sections_by_peer: dict[bytes, list[str]] = {}
 
     @trio.lowlevel.enable_ki_protection
-    async def check_seeds() -> None:
-        seeds, found["unresolved"] = await resolve_seeds(config.gossip.seeds)
+    async def check_seeds_and_absent_nodes() -> None:
+        seeds, check_results["unresolved"] = await resolve_seeds(config.gossip.seeds)
         if not is_non_loopback(config.gossip.bind):
-            found["remote_seeds"] = tuple(map(address_text, filter_remote_addresses(seeds)))
-        # Nodes that missed a rotation together have each other as peers, and miss the rest of the cluster.
-        absent = _list_missing_peer_addresses(parts) if peers else (*seeds, *node.snapshot())
-        found["listening"] = tuple(await addresses_accepting_tcp(parts.driver, absent))
+            check_results["remote_seeds"] = tuple(map(address_text, filter_remote_addresses(seeds)))
+        # Test the addresses of absent nodes even if this node has peers. Nodes that missed the same key rotation still
+        # see each other, but are cut off from the rest of the cluster.
+        absent_addresses = _list_missing_peer_addresses(parts) if peers else (*seeds, *node.snapshot())
+        check_results["listening"] = tuple(await addresses_accepting_tcp(parts.driver, absent_addresses))
 
     @trio.lowlevel.enable_ki_protection
-    async def find_missing_sections() -> None:
+    async def find_undelivered_gossip_sections() -> None:
         for node_id, kind in await wait_for_missing_sections(parts.driver, peers):
-            lacking.setdefault(node_id, []).append(_SECTION_NAME_BY_KIND.get(kind, f"section {kind}"))
+            missing_sections_by_peer.setdefault(node_id, []).append(_SECTION_NAME_BY_KIND.get(kind, f"section {kind}"))
 
     @trio.lowlevel.enable_ki_protection
     async def check_state_is_writable() -> None:
-        found["state_write_error"] = await _test_state_directory_write(parts)
+        check_results["state_write_error"] = await _test_state_directory_write(parts)
 
     async with trio.open_nursery() as nursery:
-        for task in (check_seeds, find_missing_sections, check_state_is_writable):
-            nursery.start_soon(task)
+        for check in (check_seeds_and_absent_nodes, find_undelivered_gossip_sections, check_state_is_writable):
+            nursery.start_soon(check)
         if config.detect.enabled:
-            nursery.start_soon(_check_gpu_drivers, parts, found)
-        answers = await probe_peers(parts.driver, peers)
+            nursery.start_soon(_check_gpu_drivers, parts, check_results)
+        probe_results = await probe_peers(parts.driver, peers)
+
     if config.detect.enabled:
         limits = await trio.to_thread.run_sync(find_unit_limits, parts.own_record.record.labels, abandon_on_cancel=True)
-        found["unit_limits"] = tuple(limits)
-        found["cpu_sets"] = await trio.to_thread.run_sync(cpu_sets, abandon_on_cancel=True)
-    asked = tuple(
+        check_results["unit_limits"] = tuple(limits)
+        check_results["cpu_sets"] = await trio.to_thread.run_sync(cpu_sets, abandon_on_cancel=True)
+
+    peer_facts = tuple(
         _build_doctor_facts_for_peer(
-            node.member(node_id) or member, parts.roster.view, answers.get(node_id), lacking.get(node_id, ())
+            node.member(node_id) or member,
+            parts.roster.view,
+            probe_results.get(node_id),
+            missing_sections_by_peer.get(node_id, ()),
         )
         for node_id, member in peers.items()
     )
-    return attrs.evolve(_collect_local_doctor_facts(parts, config), peers=asked, **found)
+    return attrs.evolve(_collect_local_doctor_facts(parts, config), peers=peer_facts, **check_results)
 
 
 async def _test_state_directory_write(parts: AgentParts) -> str:
@@ -223,23 +234,36 @@ def _list_dead_nodes_with_seconds_dead(members: Iterable[Member], roster: Roster
 
 
 def find_address_conflicts(view: View, log_events: Iterable[tuple[float, Note]]) -> dict[str, tuple[str, ...]]:
-    """Returns the names of the nodes at each address that several have. `log_events`: from the driver, with Unix times.
+    """Maps each gossip address that several nodes advertise to the names of those nodes.
 
-    The node that does not receive is soon shown dead, so it also counts if gossip has lately reported the conflict.
-    Without that report, a node counts once for each name: an agent without a state directory restarts under a new id.
+    `log_events` are gossip's recent log events, each with its Unix time.
     """
     since = time.time() - REFUSAL_WINDOW_SECONDS
-    conflicts = (note.fields for at, note in log_events if note.event == "node.address_conflict" and at >= since)
-    reported = {(fields[key], fields["address"]) for fields in conflicts for key in ("node", "other")}
-    nodes: dict[str, list[NodeRecord]] = {}
-    for record in view:
-        if record.addr and (record.state.is_living or (record.node_id, record.addr) in reported):
-            nodes.setdefault(record.addr, []).append(record)
-    return {
-        address: tuple(sorted(each.name or short_id(each.node_id) for each in records))
-        for address, records in nodes.items()
-        if len({each.node_id if (each.node_id, address) in reported else each.name for each in records}) > 1
+    conflict_reports = (
+        event.fields for at, event in log_events if event.event == "node.address_conflict" and at >= since
+    )
+    reported_ids_and_addresses = {
+        (report[key], report["address"]) for report in conflict_reports for key in ("node", "other")
     }
+
+    def is_reported(record: NodeRecord) -> bool:
+        return (record.node_id, record.addr) in reported_ids_and_addresses
+
+    # Include dead nodes for which gossip has reported a conflict. Of two nodes with the same address, the node that
+    # does not receive the packets is soon declared dead.
+    records_by_address: dict[str, list[NodeRecord]] = {}
+    for record in view:
+        if record.addr and (record.state.is_living or is_reported(record)):
+            records_by_address.setdefault(record.addr, []).append(record)
+
+    conflicts: dict[str, tuple[str, ...]] = {}
+    for address, records in records_by_address.items():
+        # Without a reported conflict, count records with the same name as one node, because an agent without a state
+        # directory gets a new id at each restart.
+        distinct_nodes = {record.node_id if is_reported(record) else record.name for record in records}
+        if len(distinct_nodes) > 1:
+            conflicts[address] = tuple(sorted(record.name or short_id(record.node_id) for record in records))
+    return conflicts
 
 
 def count_refused_packets(log_events: Sequence[tuple[float, Note]]) -> int:
@@ -256,10 +280,15 @@ def latest_refusal_per_host(log_events: Sequence[tuple[float, Note]]) -> Iterabl
 
     `log_events` are gossip's recent log events, each with its Unix time.
     """
-    now, by_host = time.time(), dict[str, RefusedPacket]()
-    for at, note in reversed(log_events):
-        if note.event == "packet.refused":
-            for source in (str(note.fields["source"]), *filter(None, str(note.fields.get("others", "")).split(", "))):
-                refusal = RefusedPacket(reason=str(note.fields["reason"]), source=source, age_s=round(now - at, 1))
-                by_host.setdefault(source.rpartition(":")[0], refusal)
-    return by_host.values()
+    now = time.time()
+    refusal_by_host: dict[str, RefusedPacket] = {}
+    for at, event in reversed(log_events):
+        if event.event != "packet.refused":
+            continue
+        first_source = str(event.fields["source"])
+        other_sources = filter(None, str(event.fields.get("others", "")).split(", "))
+        for source in (first_source, *other_sources):
+            refusal = RefusedPacket(reason=str(event.fields["reason"]), source=source, age_s=round(now - at, 1))
+            host = source.rpartition(":")[0]
+            refusal_by_host.setdefault(host, refusal)
+    return refusal_by_host.values()

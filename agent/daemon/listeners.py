@@ -34,7 +34,7 @@ class ApiListeners:
         return [listener.path for listener in (self.http, self.loopback) if listener is not None]
 
     def create_servers(self, api: Api, config: Config) -> tuple[Server, ...]:
-        """Returns a server for each socket. They share their limits."""
+        """Returns a server for each listening socket. All the servers share the limits of the first server."""
         servers: list[Server] = []
         if self.local is not None:
             servers.append(Server(api, self.local, config.api.group_calls))
@@ -50,12 +50,12 @@ class ApiListeners:
 def open_listeners(
     config: Config, cleanup: contextlib.ExitStack, activated_socket: socket.socket | None = None
 ) -> ApiListeners:
-    """Opens the configured sockets. `cleanup` closes them.
+    """Opens the API's configured listening sockets, and registers them with `cleanup` to be closed.
 
-    The API is served on a duplicate of `activated_socket`, the socket that systemd made, if there is one.
+    If systemd has passed in `activated_socket`, a duplicate of it serves as the main Unix socket.
 
     Raises:
-        ShoalError: another agent uses a socket or the port, or one of them cannot be opened.
+        ShoalError: a socket or port is in use by another agent, or cannot be opened.
     """
     api = config.api
     local = None
@@ -65,20 +65,30 @@ def open_listeners(
         local = open_listener(api.socket, api.group, makes_directory=not config.names_socket)
     if local is not None:
         cleanup.callback(local.close)
-    http_listener = loopback = metrics = None
+
+    http_listener = None
     if api.http_socket:
-        named = config.names_socket or "api.http_socket" in config.origins
-        try:
-            http_listener = open_listener(api.http_socket, api.group, makes_directory=not named)
-        except ShoalError as error:
-            if error.hint is not None:
-                error.hint = error.hint.replace("--socket", "--http-socket")
-            raise
+        http_listener = _open_http_unix_socket(config)
         cleanup.callback(http_listener.close)
+
+    loopback = None
     if api.http is not None:
         loopback = listen(api.http)
         cleanup.callback(loopback.close)
+
+    metrics = None
     if api.metrics is not None:
         metrics = listen(api.metrics, "metrics")
         cleanup.callback(metrics.close)
     return ApiListeners(local=local, http=http_listener, loopback=loopback, metrics=metrics)
+
+
+def _open_http_unix_socket(config: Config) -> Listener:
+    """Opens the Unix socket for HTTP. Its directory is created only if the user has not chosen the path."""
+    is_custom_path = config.names_socket or "api.http_socket" in config.origins
+    try:
+        return open_listener(config.api.http_socket, config.api.group, makes_directory=not is_custom_path)
+    except ShoalError as error:
+        if error.hint is not None:
+            error.hint = error.hint.replace("--socket", "--http-socket")
+        raise

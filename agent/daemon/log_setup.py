@@ -49,23 +49,24 @@ def configure_logging(
 
 
 def _create_logger_and_processors(
-    style: str, out: TextIO, variables: Mapping[str, str]
+    style: str, stream: TextIO, environment: Mapping[str, str]
 ) -> tuple[object, list[Processor]]:
-    """Returns the logger for a style, and the processors that format its events."""
-    lines, stamp = _StreamLogger(out), structlog.processors.TimeStamper(fmt="iso", utc=True)
-    if style == "auto" and journal.is_journal_stream(out, variables.get("JOURNAL_STREAM", "")):
-        return _JournalLogger(journal.JournalClient(journal.SOCKET), lines), [
-            _escape_control_characters,
-            _to_journal_arguments,
-        ]
+    """Returns the logger that writes a log style, and the structlog processors that format its events."""
+    stream_logger = _StreamLogger(stream)
+    add_timestamp = structlog.processors.TimeStamper(fmt="iso", utc=True)
+    if style == "auto" and journal.is_journal_stream(stream, environment.get("JOURNAL_STREAM", "")):
+        journal_logger = _JournalLogger(journal.JournalClient(journal.SOCKET), stream_logger)
+        return journal_logger, [_escape_control_characters, _to_journal_arguments]
     if style == "json":
-        as_json = structlog.processors.JSONRenderer(default=str)
-        return lines, [stamp, _put_standard_keys_first, structlog.processors.format_exc_info, as_json]
-    return lines, [
-        stamp,
-        _escape_control_characters,
-        _get_console_renderer(colors=out.isatty() and not variables.get("NO_COLOR")),
-    ]
+        render_json = structlog.processors.JSONRenderer(default=str)
+        return stream_logger, [
+            add_timestamp,
+            _put_standard_keys_first,
+            structlog.processors.format_exc_info,
+            render_json,
+        ]
+    use_colors = stream.isatty() and not environment.get("NO_COLOR")
+    return stream_logger, [add_timestamp, _escape_control_characters, _get_console_renderer(colors=use_colors)]
 
 
 def configure_embedded_logging(level: str, style: str) -> None:

@@ -45,7 +45,7 @@ class SectionPublisher:
         self._driver.publish_section(kind, payload, directly=not self._older)
 
     def on_member_change(self, change: Changed, member: Member | None) -> None:
-        """Notes a member's release, and whether it gossips its claims."""
+        """Tracks which update formats a member's release supports, and when the member last gossiped its claims."""
         if member is None or not member.state.is_living:
             self._older.discard(change.node_id)
             self._without_batches.discard(change.node_id)
@@ -54,12 +54,16 @@ class SectionPublisher:
             if member.node_id != self._driver.node.identity.node_id and self._sends_claims_by_gossip(member):
                 self._claims_gossiped_at[member.node_id] = time.monotonic()
         elif change.section in (None, SectionKind.RECORD) and (record := member.sections.get(SectionKind.RECORD)):
+            # The member's state or labels have changed, so check again which release it runs.
             version = decode_agent_version(record.payload) or ""
-            for older, since in ((self._older, DIRECT_UPDATES_SINCE), (self._without_batches, BATCHES_SINCE)):
-                if is_older(version, since):
-                    older.add(member.node_id)
+            for members_without_feature, first_release in (
+                (self._older, DIRECT_UPDATES_SINCE),
+                (self._without_batches, BATCHES_SINCE),
+            ):
+                if is_older(version, first_release):
+                    members_without_feature.add(member.node_id)
                 else:
-                    older.discard(member.node_id)
+                    members_without_feature.discard(member.node_id)
         self._driver.node.use_batches(is_on=not self._without_batches)
 
     def _sends_claims_by_gossip(self, member: Member) -> bool:
@@ -70,14 +74,14 @@ class SectionPublisher:
         return bool(self._older) or not self._driver.node.can_publish_directly(claims.payload)
 
     def count_claim_senders(self) -> int:
-        """Returns the number of other nodes with which this node's claims share the rate limit of gossip.
+        """Returns how many other nodes have recently gossiped their claims, and so share gossip's rate limit.
 
-        A node counts for twice the pause that this number causes, so that a pause alone does not make it look quiet.
+        Returns 0 if this node's own claims are not sent by gossip.
         """
+        # Look back two publishing intervals further, so that a node that is only waiting for its next turn to publish
+        # does not appear idle.
         since = time.monotonic() - _SENDER_SECONDS - 2 * publish_interval_seconds(len(self._claims_gossiped_at))
         self._claims_gossiped_at = {node_id: at for node_id, at in self._claims_gossiped_at.items() if at > since}
-        return (
-            len(self._claims_gossiped_at)
-            if self._claims_gossiped_at and self._sends_claims_by_gossip(self._driver.node.me)
-            else 0
-        )
+        if self._claims_gossiped_at and self._sends_claims_by_gossip(self._driver.node.me):
+            return len(self._claims_gossiped_at)
+        return 0
