@@ -18,32 +18,34 @@ from ...placement.request.task import Task
 from ...placement.resources.demand import Demand
 from ...placement.wire.demands import DEMAND_ARGUMENT_CHECKS, demand_from_arguments
 from ..cluster.view_uncertainty import UNKNOWN_RESOURCE
-from .arguments import Argument, refuse
+from .arguments import Argument, bad_argument_error
 
 DEMAND = tuple(Argument(name, check, default=None) for name, check in DEMAND_ARGUMENT_CHECKS.items())
 
 
-def demand_in(arguments: Mapping[str, Any], view: View) -> Demand | None:
+def parse_resource_demand(arguments: Mapping[str, Any], view: View) -> Demand | None:
     """Returns the resources that the arguments of an API call request, or None if they request none.
 
     Raises BadArgument if they request a named resource that no node has.
     """
     demand = demand_from_arguments(arguments)
     if demand:
-        check_counters(demand, view)
+        check_named_resources_exist(demand, view)
     return demand or None
 
 
-def _counters(record: NodeRecord) -> tuple[str, ...]:
+def _named_resources_of_node(record: NodeRecord) -> tuple[str, ...]:
     return () if record.usage is None else tuple(name for name, _ in record.usage.counters)
 
 
-def check_counters(demand: Demand, view: View) -> None:
+def check_named_resources_exist(demand: Demand, view: View) -> None:
     """Raises BadArgument if `demand` requests a named resource that no node in the cluster declares."""
     if not demand.counters:
         return
     # Group the nodes by their named resources, and collect the names from the keys of the groups.
-    nodes_by_resource_names = view.index.group_cached(view.index.facets.nodes_with_record, "counters", _counters)
+    nodes_by_resource_names = view.index.group_cached(
+        view.index.facets.nodes_with_record, "counters", _named_resources_of_node
+    )
     known_names = {name for names in nodes_by_resource_names for name in names}
     for name, _amount in demand.counters:
         if name in known_names:
@@ -53,14 +55,14 @@ def check_counters(demand: Demand, view: View) -> None:
         else:
             fallback_hint = "a node declares one under [resources]"
         hint = did_you_mean(name, known_names) or fallback_hint
-        raise refuse(f"resources.{name}", f"{UNKNOWN_RESOURCE} {name!r}", hint)
+        raise bad_argument_error(f"resources.{name}", f"{UNKNOWN_RESOURCE} {name!r}", hint)
 
 
-def task_in(arguments: Mapping[str, Any], view: View) -> Task | None:
+def task_with_resource_demand(arguments: Mapping[str, Any], view: View) -> Task | None:
     """Returns the argument `task`, with the resources that the call's other arguments request added to it.
 
     Returns None if the call has no task and requests no resources.
     """
     task: Task | None = arguments["task"]
-    demand = demand_in(arguments, view)
+    demand = parse_resource_demand(arguments, view)
     return task if demand is None else attrs.evolve(task or Task(), demand=demand)

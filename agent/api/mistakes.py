@@ -10,8 +10,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from ..log import Log
-from ..protocol.labels_argument import LABELS_SELECT_NO_NODES, labels_warnings
-from .arguments import Signature
+from ..protocol.labels_argument import LABELS_SELECT_NO_NODES, labels_argument_warnings
+from .arguments import CallSignature
 
 log: Log = Log("shoal.api")
 
@@ -21,12 +21,12 @@ _WRONG_NAMES_FOR_ARGS = ("params", "arguments", "kwargs")
 _FRAME_FIELDS = ("id", "call", "args", "deadline_ms", "compact")
 
 
-def review_labels(labels: object) -> tuple[str, ...]:
+def review_labels_argument(labels: object) -> tuple[str, ...]:
     """Returns a warning if the argument `labels`, which should list label keys, has a condition such as `rack=b`.
 
     The first time that any client makes this mistake, it is also written to the agent's log.
     """
-    warnings = labels_warnings(labels)
+    warnings = labels_argument_warnings(labels)
     if warnings:
         _log_labels_mistake_once()
     return warnings
@@ -37,7 +37,7 @@ def _log_labels_mistake_once() -> None:
     log.warning("api.labels_misread", hint=LABELS_SELECT_NO_NODES)
 
 
-def misplaced_arguments(message: Mapping[str, Any], call: Signature) -> str:
+def misplaced_arguments_warning(message: Mapping[str, Any], call: CallSignature) -> str:
     """Returns a warning if a request seems to have its arguments at the top level, and not in the field `args`.
 
     Otherwise returns an empty string. Use this function only for a request whose `args` is missing or empty.

@@ -28,7 +28,7 @@ T = TypeVar("T")
 SLICE_SECONDS = 0.002
 
 
-class ByUser(Generic[T]):
+class RoundRobinUserQueue(Generic[T]):
     """A round-robin queue over users. The items of one user keep their order."""
 
     def __init__(self) -> None:
@@ -68,25 +68,25 @@ class _QueuedWork:
     done: trio.Event = attrs.field(factory=trio.Event)
 
 
-class Turns:
+class FairScheduler:
     """Shares event-loop time fairly among an agent's clients. A background task must be running the method `run`."""
 
     def __init__(self) -> None:
         self._slice_used_s = 0.0
-        self._waiting = ByUser[_QueuedWork]()
-        self._wanted = trio.Event()
+        self._queue = RoundRobinUserQueue[_QueuedWork]()
+        self._needs_new_slice = trio.Event()
 
-    async def take(self, uid: int, work: Callable[[], T]) -> T:
+    async def run_in_turn(self, uid: int, work: Callable[[], T]) -> T:
         """Runs the synchronous function `work` when it is the turn of the user `uid`, and returns its result.
 
         If no other work is queued and the current time slice is not used up, `work` runs at once. Otherwise it runs
         later, in the scheduler's task. It does not run at all if the calling task is cancelled first.
         """
-        if self._slice_used_s < SLICE_SECONDS and not self._waiting:
+        if self._slice_used_s < SLICE_SECONDS and not self._queue:
             return self._run_and_charge_time(work)
         queued = _QueuedWork(work)
-        self._waiting.put(uid, queued)
-        self._wanted.set()
+        self._queue.put(uid, queued)
+        self._needs_new_slice.set()
         await queued.done.wait()
         if queued.error is not None:
             raise queued.error
@@ -100,22 +100,22 @@ class Turns:
         finally:
             self._slice_used_s += trio.current_time() - started_at
             if self._slice_used_s >= SLICE_SECONDS:
-                self._wanted.set()
+                self._needs_new_slice.set()
 
     @trio.lowlevel.enable_ki_protection
     async def run(self) -> None:
         """Runs queued client work until cancelled, for one time slice in each iteration of the event loop."""
         while True:
-            await self._wanted.wait()
-            self._wanted = trio.Event()
-            while self._slice_used_s >= SLICE_SECONDS or self._waiting:
+            await self._needs_new_slice.wait()
+            self._needs_new_slice = trio.Event()
+            while self._slice_used_s >= SLICE_SECONDS or self._queue:
                 await trio.lowlevel.checkpoint()
                 self._slice_used_s = 0.0
                 self._run_queued_work()
 
     def _run_queued_work(self) -> None:
         """Runs queued client work until the queue is empty or the current time slice is used up."""
-        for queued in self._waiting.drain():
+        for queued in self._queue.drain():
             # Skip work that no task waits for any more, because its client has gone.
             if not queued.done.statistics().tasks_waiting:
                 continue

@@ -26,7 +26,7 @@ _SO_PEERGROUPS = 59
 # The largest buffer, in bytes, that Python's getsockopt accepts. If a peer's group ids do not fit in it, they are
 # looked up in the system's group database instead.
 _MAX_SOCKET_OPTION_BYTES = 1024
-_NAME_CHARACTERS = 64
+_MAX_USER_NAME_LENGTH = 64
 # These constants come from macOS's sys/un.h. The struct is `xucred {version, uid, ngroups, groups[16]}`.
 _SOL_LOCAL = 0
 _LOCAL_PEERCRED = 1
@@ -75,14 +75,14 @@ class Caller:
     @property
     def name(self) -> str:
         """The user's login name for display, or an empty string if the name is unknown."""
-        return self.user if self.node else _user_name(self.uid)
+        return self.user if self.node else _look_up_user_name(self.uid)
 
-    def may(self, call: str, level: Level) -> bool:
+    def is_allowed_to_call(self, call_name: str, required_level: Level) -> bool:
         """Returns True if this user has the required permission level, or is specifically allowed to make this call."""
-        return self.level >= level or call in self.calls
+        return self.level >= required_level or call_name in self.calls
 
 
-def identify(
+def identify_socket_peer(
     connection: socket.socket, *, agent_uid: int, group: int | None, group_calls: frozenset[str] = frozenset()
 ) -> Caller:
     """Returns the user at the other end of a Unix socket, with that user's permissions.
@@ -92,31 +92,35 @@ def identify(
 
     Raises OSError if the peer's credentials are unavailable.
     """
-    pid, uid, groups = (0, *_darwin_peer(connection)) if sys.platform == "darwin" else _linux_peer(connection)
+    pid, uid, groups = (
+        (0, *_read_macos_peer_credentials(connection))
+        if sys.platform == "darwin"
+        else _read_linux_peer_credentials(connection)
+    )
     calls = group_calls if group is not None and group in groups else frozenset[str]()
-    return Caller(uid, groups, level_of(uid, groups, agent_uid=agent_uid, group=group), calls, pid=pid)
+    return Caller(uid, groups, permission_level_for_user(uid, groups, agent_uid=agent_uid, group=group), calls, pid=pid)
 
 
-def level_of(uid: int, groups: frozenset[int], *, agent_uid: int, group: int | None) -> Level:
+def permission_level_for_user(uid: int, groups: frozenset[int], *, agent_uid: int, group: int | None) -> Level:
     if uid in (0, agent_uid):
         return Level.ADMIN
     return Level.WRITE if group is not None and group in groups else Level.READ
 
 
 @functools.lru_cache(256)
-def _user_name(uid: int) -> str:
+def _look_up_user_name(uid: int) -> str:
     try:
-        return printable_name(pwd.getpwuid(uid).pw_name)
+        return sanitize_user_name(pwd.getpwuid(uid).pw_name)
     except (KeyError, OverflowError):
         return ""
 
 
-def printable_name(name: object) -> str:
+def sanitize_user_name(name: object) -> str:
     """Returns `name` if it is a short, printable string. Otherwise returns an empty string."""
-    return name if isinstance(name, str) and name.isprintable() and len(name) <= _NAME_CHARACTERS else ""
+    return name if isinstance(name, str) and name.isprintable() and len(name) <= _MAX_USER_NAME_LENGTH else ""
 
 
-def group_id(name: str) -> int | None:
+def look_up_group_id(name: str) -> int | None:
     """Returns the gid of the Unix group with this name, or None if there is no such group."""
     try:
         return grp.getgrnam(name).gr_gid
@@ -124,7 +128,7 @@ def group_id(name: str) -> int | None:
         return None
 
 
-def _linux_peer(connection: socket.socket) -> tuple[int, int, frozenset[int]]:
+def _read_linux_peer_credentials(connection: socket.socket) -> tuple[int, int, frozenset[int]]:
     """Returns the pid, uid and group ids of the process at the other end of a Unix socket, on Linux."""
     option = getattr(socket, "SO_PEERCRED", 17)
     pid, uid, gid = struct.unpack("3i", connection.getsockopt(socket.SOL_SOCKET, option, 12))
@@ -143,7 +147,7 @@ def _look_up_user_groups(uid: int, gid: int) -> tuple[int, ...]:
         return ()
 
 
-def _darwin_peer(connection: socket.socket) -> tuple[int, frozenset[int]]:
+def _read_macos_peer_credentials(connection: socket.socket) -> tuple[int, frozenset[int]]:
     """Returns the uid and group ids of the process at the other end of a Unix socket, on macOS."""
     _version, uid, count, *groups = _XUCRED.unpack(connection.getsockopt(_SOL_LOCAL, _LOCAL_PEERCRED, _XUCRED.size))
     return uid, frozenset(groups[:count])

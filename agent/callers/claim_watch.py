@@ -24,7 +24,7 @@ class ClaimWatch:
     scope: trio.CancelScope
     node_id: str = ""
     """The id of the node whose response is awaited. Empty while no claim request is outstanding."""
-    polls: int = 0
+    unanswered_checks: int = 0
     """The number of periodic checks that have found the current claim request still unanswered."""
     is_stalled: bool = False
     """True if the node's response to the claim request is overdue."""
@@ -32,7 +32,7 @@ class ClaimWatch:
     def reset(self, node_id: str = "") -> None:
         """Starts tracking a new claim request to `node_id`. An empty id means that no request is outstanding."""
         self.node_id = node_id
-        self.polls = 0
+        self.unanswered_checks = 0
         self.is_stalled = False
 
     @property

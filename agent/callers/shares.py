@@ -11,45 +11,45 @@ for slow clients.
 from __future__ import annotations
 
 
-class Shares:
+class FairShareLimiter:
     """Tracks how much of a limited resource each user holds, and keeps any one user from taking all of it."""
 
     def __init__(self, total: int) -> None:
         self.total = total
         self.held: int = 0
-        self.users: dict[int, int] = {}
+        self.held_by_uid: dict[int, int] = {}
         """The amount that each user holds, keyed by uid. Users who hold nothing have no entry."""
 
-    def take(self, user: int, amount: int = 1, *, beyond: int = 0) -> bool:
+    def try_allocate(self, uid: int, amount: int = 1, *, overdraft: int = 0) -> bool:
         """Allocates `amount` more of the resource to the user and returns True, or allocates nothing and returns False.
 
         Normally the user's new total must not exceed the amount that is currently free. If `overdraft` is not 0, that
         per-user limit is ignored, and all users together may exceed the resource's total by `overdraft`.
         """
         free = self.total - self.held
-        held_by_user = self.users.get(user, 0)
-        if amount > free + beyond or (not beyond and held_by_user + amount > free):
+        held_by_user = self.held_by_uid.get(uid, 0)
+        if amount > free + overdraft or (not overdraft and held_by_user + amount > free):
             return False
         self.held += amount
-        self.users[user] = held_by_user + amount
+        self.held_by_uid[uid] = held_by_user + amount
         return True
 
-    def give_back(self, uid: int, amount: int = 1) -> None:
+    def release(self, uid: int, amount: int = 1) -> None:
         """Releases `amount` of the resource that the user holds, making it available to all users."""
         self.held -= amount
-        still_held = self.users[uid] - amount
+        still_held = self.held_by_uid[uid] - amount
         if still_held:
-            self.users[uid] = still_held
+            self.held_by_uid[uid] = still_held
         else:
-            del self.users[uid]
+            del self.held_by_uid[uid]
 
 
-class Hold:
+class UserAllocation:
     """A resizable allocation from a resource that users share, such as the buffer memory of one connection."""
 
-    def __init__(self, shares: Shares, uid: int) -> None:
+    def __init__(self, shares: FairShareLimiter, uid: int) -> None:
         self._shares = shares
-        self._user = uid
+        self._uid = uid
         self.amount: int = 0
 
     def resize(self, amount: int) -> bool:
@@ -58,9 +58,9 @@ class Hold:
         Returns False and changes nothing if growing would exceed the user's limit.
         """
         increase = amount - self.amount
-        if increase > 0 and not self._shares.take(self._user, increase):
+        if increase > 0 and not self._shares.try_allocate(self._uid, increase):
             return False
         if increase < 0:
-            self._shares.give_back(self._user, -increase)
+            self._shares.release(self._uid, -increase)
         self.amount = amount
         return True

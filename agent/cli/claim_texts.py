@@ -6,7 +6,7 @@ functions take rows of the agent's API responses.
 
 from __future__ import annotations
 
-from .output import TableRow, age
+from .output import TableRow, format_age_ms
 
 # A GPU is shown as idle only after it has been unused for this many seconds.
 _MIN_IDLE_SECONDS = 60
@@ -15,12 +15,12 @@ _MIN_IDLE_SECONDS = 60
 _TIME_UNIT_PAIRS = (86400, 3600, "h"), (3600, 60, "m")
 
 
-def share(claim: TableRow) -> str:
+def format_gpu_share(claim: TableRow) -> str:
     """Formats the fraction of a GPU that a claim holds, such as `0.25`. Returns "" for whole GPUs or no GPU."""
     return "" if claim.get("gpu_share") in (None, 0, 1) else f"{claim['gpu_share']:g}"
 
 
-def job(row: TableRow) -> str:
+def qualified_job_id(row: TableRow) -> str:
     """Returns the cluster-wide job id of a claim or waiting request, such as `17_3@gpu1`, or "" without a job."""
     job_id = row.get("job") or ""
     # The id already includes a node name if the job queue was taken over from another node.
@@ -29,13 +29,13 @@ def job(row: TableRow) -> str:
     return f"{job_id}@{row['holder_name']}"
 
 
-def wanted(waiter: TableRow) -> str:
+def format_requested_resources(waiter: TableRow) -> str:
     """Formats the resources that a waiting request asks for, with the prefix `N x` if it asks for N claims."""
     copies = waiter.get("copies", 1)
     return f"{copies} x {waiter['demand']}" if copies > 1 else waiter["demand"]
 
 
-def end(claim: TableRow) -> str:
+def format_time_until_end(claim: TableRow) -> str:
     """Formats the time until a claim ends, such as `1h59m`. Returns `-` if the claim lasts as long as its work.
 
     Older agents do not report when a claim ends, so the time until its lease expires is shown instead.
@@ -45,41 +45,51 @@ def end(claim: TableRow) -> str:
     for large_unit_s, small_unit_s, small_suffix in _TIME_UNIT_PAIRS:
         if seconds is not None and seconds >= large_unit_s:
             remainder = round(seconds) % large_unit_s // small_unit_s
-            return time_text(seconds) + (f"{remainder}{small_suffix}" if remainder else "")
-    return time_text(seconds)
+            return format_seconds(seconds) + (f"{remainder}{small_suffix}" if remainder else "")
+    return format_seconds(seconds)
 
 
-def idle(row: TableRow) -> str:
+def format_gpu_idle_time(row: TableRow) -> str:
     """Formats how long the claimed GPUs have been idle, or returns "" if they have been idle only briefly.
 
     Short pauses are normal, for example while a job loads its data.
     """
-    return time_text(row["idle_s"]) if (row.get("idle_s") or 0) >= _MIN_IDLE_SECONDS else ""
+    return format_seconds(row["idle_s"]) if (row.get("idle_s") or 0) >= _MIN_IDLE_SECONDS else ""
 
 
-def stopping(claim: TableRow) -> str:
+def format_stop_reason(claim: TableRow) -> str:
     """Returns why a claim's work has been told to stop: "cancelled" or "time limit". Returns "" otherwise."""
     if claim.get("cancelled"):
         return "cancelled"
     return "time limit" if claim.get("stopping") else ""
 
 
-def about(claim: TableRow) -> str:
+def format_claim_details(claim: TableRow) -> str:
     """Formats a claim's job id, note, GPU share and remaining time in parentheses, to follow the user's name.
 
     Returns "" if the claim has none of these details.
     """
-    ending = "" if claim.get("ends_s") is None else f"ends in {end(claim)}"
-    details = ", ".join(filter(None, (job(claim) and f"job {job(claim)}", claim["note"], share(claim), ending)))
+    ending = "" if claim.get("ends_s") is None else f"ends in {format_time_until_end(claim)}"
+    details = ", ".join(
+        filter(
+            None,
+            (
+                qualified_job_id(claim) and f"job {qualified_job_id(claim)}",
+                claim["note"],
+                format_gpu_share(claim),
+                ending,
+            ),
+        )
+    )
     return f" ({details})" if details else ""
 
 
-def unclaimed(process: TableRow) -> str:
+def format_unclaimed_process(process: TableRow) -> str:
     """Describes a process that uses a GPU without having claimed that GPU, such as `ann (python, no claim)`."""
     reason = f"claim {process['stray_of']} was not given this GPU" if process.get("stray_of") else "no claim"
     return f"{process['user'] or '?'} ({process['name'] or process['pid']}, {reason})"
 
 
-def time_text(seconds: float | None) -> str:
+def format_seconds(seconds: float | None) -> str:
     """Formats seconds in their largest whole unit, such as `59s` or `2h`. Returns `-` for None."""
-    return "-" if seconds is None else age(round(seconds) * 1000)
+    return "-" if seconds is None else format_age_ms(round(seconds) * 1000)

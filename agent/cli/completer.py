@@ -17,8 +17,8 @@ from itertools import pairwise
 
 from ..errors import ShoalError
 from .command import FORMATS, command_of
-from .entry import LEADING, actions_of, split_leading
-from .output import Answer, is_word
+from .entry import GLOBAL_OPTIONS, list_subcommands, split_global_options
+from .output import Answer, is_shell_safe_word
 from .parser import Parser
 from .table import COMMANDS
 
@@ -44,7 +44,7 @@ _BEFORE_LAST_TERM = re.compile(r"(?:.*(?:[,(|!:&]|\b(?:and|or|not) )\s*)?")
 _PARTIAL_LABEL_KEY = re.compile(r"[A-Za-z0-9_./-]*")
 
 
-def completions(words: Sequence[str]) -> tuple[str, list[str]]:
+def find_completions(words: Sequence[str]) -> tuple[str, list[str]]:
     """Returns the kind of completion (`FILES` or `WORDS`) and the completions for the word at the cursor.
 
     `words` is the command line after `shoal`. Its last word is the word at the cursor, and may be empty.
@@ -77,7 +77,7 @@ def _completion_candidates(previous_words: Sequence[str], current_word: str) -> 
         option, equals, value = current_word.partition("=")
         action = _find_option_taking_value(parser, option) if equals else None
         if action is None:
-            return parser.option_words()
+            return parser.option_names()
         values = _complete_argument_value(action, value, previous_words)
         return None if values is None else [f"{option}={word}" for word in values]
     positional = _next_positional_argument(parser, arguments)
@@ -105,7 +105,7 @@ def _split_command_name(previous_words: Sequence[str]) -> tuple[str, list[str]]:
 
     If no complete command name has been typed yet, returns "" and the words after the global options.
     """
-    _, rest = split_leading(list(previous_words))
+    _, rest = split_global_options(list(previous_words))
     for length in (2, 1):
         name = " ".join(rest[:length])
         if len(rest) >= length and name in COMMANDS:
@@ -121,16 +121,16 @@ def _complete_before_command_name(
     After a global option such as `-o`, the candidates are that option's values. After a command group such as `keys`,
     they are the group's subcommands. Otherwise they are the first words of all commands, and the global options.
     """
-    if previous_words and previous_words[-1] in LEADING:
+    if previous_words and previous_words[-1] in GLOBAL_OPTIONS:
         return None if previous_words[-1] == "--socket" else FORMATS
     if partial_command:
-        return actions_of(partial_command[0])
+        return list_subcommands(partial_command[0])
     return [*(name.partition(" ")[0] for name in COMMANDS), "--socket", "--output", "--help"]
 
 
 def _find_option_taking_value(parser: Parser, word: str) -> argparse.Action | None:
     """Returns the argparse action of the option named `word`, or None if the option is unknown or takes no value."""
-    action = parser.options_by_word().get(word)
+    action = parser.options_by_name().get(word)
     return action if action is not None and action.nargs != 0 else None
 
 
@@ -206,7 +206,7 @@ def _complete_label_key(previous_words: Sequence[str], current_word: str, extra_
 
 
 def _fetch_completions_from_agent(
-    previous_words: Sequence[str], call: str, args: Answer, extract_words: Callable[[Answer], Iterable[str]]
+    previous_words: Sequence[str], call_name: str, args: Answer, extract_words: Callable[[Answer], Iterable[str]]
 ) -> list[str]:
     """Calls the agent, and returns the words that `extract_words` takes from the response, or [] on an error.
 
@@ -221,14 +221,14 @@ def _fetch_completions_from_agent(
     )
     try:
         with Client(socket_path, timeout=_AGENT_TIMEOUT_SECONDS) as client:
-            return list(filter(is_word, extract_words(client.call(call, args))))
+            return list(filter(is_shell_safe_word, extract_words(client.call(call_name, args))))
     except (ShoalError, OSError, LookupError, TypeError, ValueError, AttributeError):
         return []
 
 
 def _extract_node_names(members_response: Answer) -> Iterable[str]:
     """Returns each node's name, or the node's id if the name would need quoting in a shell."""
-    return (node["name"] if is_word(node["name"]) else node["node_id"] for node in members_response["nodes"])
+    return (node["name"] if is_shell_safe_word(node["name"]) else node["node_id"] for node in members_response["nodes"])
 
 
 def _extract_label_keys(members_response: Answer) -> Iterable[str]:

@@ -14,7 +14,7 @@ from collections.abc import Iterator, Sequence
 
 from . import output
 from .output import TableRow
-from .parser import positive
+from .parser import parse_positive_int
 
 # The node labels from which the number of slots in a hostfile is computed.
 SLOT_LABELS = ("gpu_count", "cpu_usable_milli", "cpu_count")
@@ -37,15 +37,15 @@ _MPI_RESERVED_NAMES = (
 _ANSIBLE_RESERVED_NAMES = rf"all|ungrouped|{_ANSIBLE_PREFIX}\w*"
 
 
-def slots(text: str) -> str | int:
+def parse_slots_option(text: str) -> str | int:
     """Parses the value of `--slots`, which is `gpus`, `cpus` or a positive number."""
     try:
-        return text if text in ("gpus", "cpus") else positive(text)
+        return text if text in ("gpus", "cpus") else parse_positive_int(text)
     except argparse.ArgumentTypeError:
         raise argparse.ArgumentTypeError(f"expected gpus, cpus or a number above 0, got {text!r}") from None
 
 
-def hostfile(rows: Sequence[TableRow], slots_option: str | int | None, *, by_address: bool) -> Iterator[str]:
+def format_mpi_hostfile(rows: Sequence[TableRow], slots_option: str | int | None, *, by_address: bool) -> Iterator[str]:
     """Yields the lines of an MPI hostfile, `HOST slots=N`, for the given nodes.
 
     A node is listed by its IP address if `by_address` is True or its name is unusable. Nodes with the same address
@@ -63,12 +63,12 @@ def hostfile(rows: Sequence[TableRow], slots_option: str | int | None, *, by_add
         host = name if is_name_usable and not by_address else _node_ip_address(row)
         if host is None:
             continue
-        if slot_count := _slots(output.labels(row), slots_option):
+        if slot_count := _count_hostfile_slots(output.get_node_labels(row), slots_option):
             slots_by_host[host] += slot_count
     return (f"{host} slots={slot_count}" for host, slot_count in slots_by_host.items())
 
 
-def _slots(labels: TableRow, slots_option: str | int | None) -> int:
+def _count_hostfile_slots(labels: TableRow, slots_option: str | int | None) -> int:
     """Returns a node's number of slots in an MPI hostfile, according to the value of `--slots`.
 
     That value is a fixed number, `gpus` or `cpus`. By default, GPUs are counted if the node has any, and otherwise
@@ -86,7 +86,7 @@ def _positive_int_or_zero(value: object) -> int:
     return value if type(value) is int and value > 0 else 0
 
 
-def ansible(rows: Sequence[TableRow]) -> Iterator[str]:
+def format_ansible_inventory(rows: Sequence[TableRow]) -> Iterator[str]:
     """Yields the lines of an Ansible inventory, in which node labels become host variables and groups.
 
     The inventory is in YAML, because the INI format cannot stop Ansible from evaluating a value as a template.
@@ -106,7 +106,7 @@ def ansible(rows: Sequence[TableRow]) -> Iterator[str]:
         )
 
         # Add the host to one group per label: `shoal_KEY` if the label is true, and `shoal_KEY_VALUE` for other values.
-        for key, value in output.labels(row).items():
+        for key, value in output.get_node_labels(row).items():
             if value is False or key.endswith(_UNGROUPED_LABEL_SUFFIXES):
                 continue
             group = _to_ansible_identifier(key if value is True else f"{key}_{value}")
@@ -120,7 +120,7 @@ def ansible(rows: Sequence[TableRow]) -> Iterator[str]:
 
 def _ansible_host_variables(row: TableRow) -> dict[str, object]:
     """Returns a node's variables for an Ansible inventory: its IP address, its node id, and its labels."""
-    labels = output.labels(row)
+    labels = output.get_node_labels(row)
     variables: dict[str, object] = {"ansible_host": _node_ip_address(row), f"{_ANSIBLE_PREFIX}node_id": row["node_id"]}
     # Two labels, such as `rack_row` and `rack.row`, can map to the same variable name. Add the labels that are already
     # valid identifiers first, so that those labels win.
@@ -137,7 +137,7 @@ def _to_ansible_identifier(text: str) -> str:
 def _format_yaml_scalar(value: object) -> str:
     """Formats a value as a YAML scalar that Ansible will not evaluate as a template."""
     if not isinstance(value, str):
-        return output.printable(value)
+        return output.to_printable(value)
     quoted = value.encode("unicode_escape").decode().replace('"', '\\"')
     # Tag possible templates as `!unsafe`, because Ansible would evaluate them, including their lookups, on the control
     # machine. Every template contains a brace, or a `#jinja2` header that sets other delimiters.

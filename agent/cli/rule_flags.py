@@ -9,20 +9,20 @@ import argparse
 from typing import Any
 
 from ..client.placement_rules import JOB_RULES, RULES, Rule
-from .parser import Argument, condition, option
+from .parser import Argument, constraint_option, option
 
 
-def rule_flag(rule: Rule, help_prefix: str = "") -> Argument:
+def declare_placement_rule_flag(rule: Rule, help_prefix: str = "") -> Argument:
     """Declares the command-line flag of a placement rule. `help_prefix` is put before the rule's help text."""
     if rule.form.is_repeatable:
         return option(rule.usage, help_prefix + rule.about, dest=rule.keyword, action="append")
-    return condition(rule.usage, help_prefix + rule.about, dest=rule.keyword)
+    return constraint_option(rule.usage, help_prefix + rule.about, dest=rule.keyword)
 
 
-JOB_RULE_FLAGS = tuple(map(rule_flag, JOB_RULES))
+JOB_RULE_FLAGS = tuple(map(declare_placement_rule_flag, JOB_RULES))
 
 
-def typed_rules(options: argparse.Namespace) -> dict[str, Any]:
+def parse_placement_rule_flags(options: argparse.Namespace) -> dict[str, Any]:
     """Returns the parsed value of each placement rule that was given as a flag, keyed by the rule's keyword.
 
     Raises:

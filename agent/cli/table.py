@@ -189,7 +189,7 @@ SECTIONS = {
 COMMANDS = {name: entry for section in SECTIONS.values() for name, entry in section.items()}
 
 # The most commonly used commands, which plain `shoal --help` shows under these headings.
-EVERYDAY: dict[str, tuple[str, ...]] = {
+EVERYDAY_COMMANDS: dict[str, tuple[str, ...]] = {
     "Run the agent": ("run", "join", "status"),
     "Find nodes": ("find", "place", "explain", "members", "show", "gpus", "top", "watch"),
     "Keep workers running": ("supervise", "proxy", "workers", "models"),

@@ -14,7 +14,7 @@ from _thread import get_ident
 from typing import Any
 
 
-def socket_class() -> type[socket.socket]:
+def select_socket_class() -> type[socket.socket]:
     """Returns a socket class whose instances work in any thread, even if gevent has patched the `socket` module."""
     monkey: Any = sys.modules.get("gevent.monkey")
     if monkey is not None and monkey.is_module_patched("socket") and not monkey.is_module_patched("threading"):

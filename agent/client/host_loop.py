@@ -34,12 +34,12 @@ class HostLoop:
         """The running tasks, keyed by the future on which the submitting thread waits."""
         self._is_closed = False
 
-    async def result(self, future: Future[_Result]) -> _Result:
+    async def wait_for_result(self, future: Future[_Result]) -> _Result:
         """Returns the result of a `concurrent.futures` future, without blocking the event loop while waiting."""
-        await self._wait(future)
+        await self._wait_until_done(future)
         return future.result()
 
-    async def _wait(self, future: Future[Any]) -> None:
+    async def _wait_until_done(self, future: Future[Any]) -> None:
         done = self._loop.new_event()
 
         def wake(_future: object) -> None:
@@ -49,7 +49,9 @@ class HostLoop:
         future.add_done_callback(wake)
         await done.wait()
 
-    def run(self, awaitable: Awaitable[object], first: Callable[[], object] | None = None) -> object:
+    def run_from_thread(
+        self, awaitable: Awaitable[object], on_task_start: Callable[[], object] | None = None
+    ) -> object:
         """Runs an awaitable as a task of the event loop, blocks the calling thread, and returns the result.
 
         Call this only from a thread other than the loop's. The task begins by calling `on_task_start`. Raises
@@ -63,8 +65,8 @@ class HostLoop:
 
         async def await_and_store_outcome() -> None:
             try:
-                if first is not None:
-                    first()
+                if on_task_start is not None:
+                    on_task_start()
                 outcome.set_result(await awaitable)
             except BaseException as error:  # noqa: BLE001 - re-raised in the waiting thread; here it would stop the loop
                 outcome.set_exception(AgentClosed(_BLOCK_ENDED_MESSAGE) if self._is_closed else error)
@@ -100,13 +102,13 @@ class HostLoop:
         self._is_closed = True
         with self._loop.shield():
             try:
-                await self._wait(after)
+                await self._wait_until_done(after)
             finally:
                 self._cancel_tasks()
             for outcome in list(self._tasks):
-                await self._wait(outcome)
+                await self._wait_until_done(outcome)
 
 
-def current_loop() -> HostLoop:
+def bridge_to_current_loop() -> HostLoop:
     """Returns a new `HostLoop` for the caller's event loop. Raises RuntimeError if no event loop is running."""
     return HostLoop(running_loop())

@@ -11,15 +11,15 @@ from typing import Any
 
 from ...capabilities.record.release_features import is_older
 from ..errors import from_wire
-from .placement_rules import Rule, rules_in
+from .placement_rules import Rule, job_rules_set_in
 
 
-def with_rules_named(reply: dict[str, Any], version: str, args: Mapping[str, Any]) -> dict[str, Any]:
+def explain_unsupported_rules(reply: dict[str, Any], version: str, args: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the reply with a notice about any requested placement rules that an agent of `version` lacks.
 
     `reply` must be an error, or the reply to a reservation of a group of claims (gang scheduling).
     """
-    unsupported_rules = [rule for rule in rules_in(args["options"]) if is_older(version, rule.since)]
+    unsupported_rules = [rule for rule in job_rules_set_in(args["options"]) if is_older(version, rule.since)]
     if unsupported_rules and type(reply.get("err")) is dict:
         return {**reply, "err": _add_upgrade_advice_to_error(reply["err"], version, unsupported_rules)}
     if unsupported_rules and type(reply.get("ok")) is dict and reply["ok"].get("ok"):

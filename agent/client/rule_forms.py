@@ -18,7 +18,7 @@ _MAX_SKEW = 64
 _MAX_DIGITS = 20
 
 
-class RuleForm:
+class RuleFlagConverter:
     """Converts between a placement rule's command-line text and its value in a call's `options`.
 
     This base class handles a rule whose value is a single string. Subclasses handle lists and dicts.
@@ -35,37 +35,37 @@ class RuleForm:
         """
         return flag_text
 
-    def texts(self, value: Any) -> list[str]:
+    def format_flag_values(self, value: Any) -> list[str]:
         """Converts a rule's value back to command-line text, one string for each occurrence of the flag.
 
         Parts that have their default value are omitted.
         """
         return [str(value)]
 
-    def named_nodes(self, value: Any) -> Sequence[str]:
+    def already_placed_nodes(self, value: Any) -> Sequence[str]:
         """Returns the nodes that the rule's value lists as already running the work."""
         if not self.nodes_field:
             return ()
         return value.get(self.nodes_field) or ()
 
 
-class ListForm(RuleForm):
+class ListFlagConverter(RuleFlagConverter):
     """Converts a repeatable flag, whose value is a list with one string for each occurrence of the flag."""
 
     is_repeatable = True
 
-    def texts(self, value: Any) -> list[str]:
+    def format_flag_values(self, value: Any) -> list[str]:
         return list(value)
 
 
-class NamesForm(ListForm):
+class NameListFlagConverter(ListFlagConverter):
     """Converts a repeatable flag, each occurrence of which gives one name or several comma-separated names."""
 
     def parse(self, flag_text: Sequence[str]) -> list[str]:
         return [name.strip() for names in flag_text for name in names.split(",")]
 
 
-class AntiAffinityForm(RuleForm):
+class AntiAffinityFlagConverter(RuleFlagConverter):
     """Converts the text `LABEL` of the flag `--anti-affinity` to and from the dict `{"label": LABEL}`."""
 
     nodes_field = "apart_from"
@@ -73,11 +73,11 @@ class AntiAffinityForm(RuleForm):
     def parse(self, flag_text: str) -> dict[str, Any]:
         return {"label": flag_text}
 
-    def texts(self, value: Any) -> list[str]:
+    def format_flag_values(self, value: Any) -> list[str]:
         return [value["label"]]
 
 
-class SpreadForm(RuleForm):
+class SpreadFlagConverter(RuleFlagConverter):
     """Converts the text `LABEL` or `LABEL:SKEW` of the flag `--spread` to and from a dict."""
 
     nodes_field = "placed"
@@ -88,13 +88,13 @@ class SpreadForm(RuleForm):
             raise UsageError(f"--spread: expected a SKEW from 1 to {_MAX_SKEW} in LABEL:SKEW, got {skew!r}")
         return {"label": label, "max_skew": int(skew or 1)}
 
-    def texts(self, value: Any) -> list[str]:
+    def format_flag_values(self, value: Any) -> list[str]:
         if value.get("max_skew") in (None, 1):
             return [value["label"]]
         return [f"{value['label']}:{value['max_skew']}"]
 
 
-class PreferenceForm(ListForm):
+class PreferenceFlagConverter(ListFlagConverter):
     """Converts the texts `REQUIREMENT` or `WEIGHT:REQUIREMENT` of the flag `--prefer` to and from dicts.
 
     The two spellings cannot be confused, because no label key begins with a digit.
@@ -103,7 +103,7 @@ class PreferenceForm(ListForm):
     def parse(self, flag_text: Sequence[str]) -> list[dict[str, Any]]:
         return [_parse_preference(text) for text in flag_text]
 
-    def texts(self, value: Any) -> list[str]:
+    def format_flag_values(self, value: Any) -> list[str]:
         return [_format_preference(entry["requirement"], entry.get("weight")) for entry in value]
 
 

@@ -12,7 +12,7 @@ from typing import Any
 from ..late_imports import lazy_import
 
 
-def with_texts(task_or_options: Any) -> Any:
+def convert_new_requirements_to_text(task_or_options: Any) -> Any:
     """Returns a call's `task` or `options`, with the requirements that older agents cannot read converted to text.
 
     These are the serialised requirements that contain a `FormTerm`, a kind of condition that was added in shoal 0.16.
@@ -25,7 +25,10 @@ def with_texts(task_or_options: Any) -> Any:
     if type(fields.get("fallbacks")) is list:
         fields["fallbacks"] = [_requirement_to_text_if_needed(fallback) for fallback in fields["fallbacks"]]
     if type(fields.get("prefer")) is list:
-        fields["prefer"] = [_requirement_to_text_if_needed(with_texts(preference)) for preference in fields["prefer"]]
+        fields["prefer"] = [
+            _requirement_to_text_if_needed(convert_new_requirements_to_text(preference))
+            for preference in fields["prefer"]
+        ]
     return fields
 
 

@@ -9,10 +9,10 @@ import socket
 
 import attrs
 
-from ..api.http.loopback import LoopbackListener, listen
-from ..api.http.server_protocol import http, monitoring
+from ..api.http.loopback import LoopbackListener, open_tcp_listener
+from ..api.http.server_protocol import build_http_api_protocol, build_monitoring_protocol
 from ..api.registry import Api
-from ..api.socket.activation import ActivatedListener, activated_listener
+from ..api.socket.activation import ActivatedListener, listener_from_systemd_socket
 from ..api.socket.listener import Listener, open_listener
 from ..api.socket.server import Server
 from ..config.config import Config
@@ -40,10 +40,19 @@ class ApiListeners:
             servers.append(Server(api, self.local, config.api.group_calls))
         for listener, calls in ((self.http, config.api.group_calls), (self.loopback, ())):
             if listener is not None:
-                protocol = http(api, loopback=listener is self.loopback)
-                servers.append(Server(api, listener, calls, protocol=protocol, beside=servers[0] if servers else None))
+                protocol = build_http_api_protocol(api, loopback=listener is self.loopback)
+                servers.append(
+                    Server(api, listener, calls, protocol=protocol, share_limits_with=servers[0] if servers else None)
+                )
         if self.metrics is not None:
-            servers.append(Server(api, self.metrics, protocol=monitoring(api), beside=servers[0] if servers else None))
+            servers.append(
+                Server(
+                    api,
+                    self.metrics,
+                    protocol=build_monitoring_protocol(api),
+                    share_limits_with=servers[0] if servers else None,
+                )
+            )
         return tuple(servers)
 
 
@@ -60,7 +69,7 @@ def open_listeners(
     api = config.api
     local = None
     if activated_socket is not None:
-        local = activated_listener(activated_socket, api.socket, api.group)
+        local = listener_from_systemd_socket(activated_socket, api.socket, api.group)
     elif api.socket:
         local = open_listener(api.socket, api.group, makes_directory=not config.names_socket)
     if local is not None:
@@ -73,12 +82,12 @@ def open_listeners(
 
     loopback = None
     if api.http is not None:
-        loopback = listen(api.http)
+        loopback = open_tcp_listener(api.http)
         cleanup.callback(loopback.close)
 
     metrics = None
     if api.metrics is not None:
-        metrics = listen(api.metrics, "metrics")
+        metrics = open_tcp_listener(api.metrics, "metrics")
         cleanup.callback(metrics.close)
     return ApiListeners(local=local, http=http_listener, loopback=loopback, metrics=metrics)
 

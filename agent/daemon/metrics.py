@@ -18,7 +18,14 @@ from ...gossip.values.effects import ChangeKind
 from ...gossip.values.histogram import Histogram
 from ...placement.nodes.node_record import NodeState
 from .. import __version__
-from ..api.metrics.metric import Metric, MetricKind, Reading, by_key, metric, one
+from ..api.metrics.metric import (
+    Metric,
+    MetricKind,
+    MetricSample,
+    declare_metric,
+    samples_labelled_by_key,
+    unlabelled_sample,
+)
 from .counter_names import OTHER_COUNTERS
 from .parts import AgentParts
 
@@ -62,20 +69,20 @@ def _gossip_counters_including_zeros(parts: AgentParts) -> dict[str, int]:
     return {**dict.fromkeys(KNOWN_COUNTERS, 0), **parts.gossip_counters}
 
 
-def _count_members_by_state(parts: AgentParts) -> Iterator[Reading]:
+def _count_members_by_state(parts: AgentParts) -> Iterator[MetricSample]:
     states = Counter(record.state for record in parts.roster.view)
     return (((state.value,), states[state]) for state in NodeState)
 
 
-def _read_member_change_counts(parts: AgentParts) -> Iterator[Reading]:
+def _read_member_change_counts(parts: AgentParts) -> Iterator[MetricSample]:
     return (((change.value,), parts.node.changes.get(change, 0)) for change in ChangeKind)
 
 
-def _read_packet_counts(parts: AgentParts) -> Iterator[Reading]:
+def _read_packet_counts(parts: AgentParts) -> Iterator[MetricSample]:
     return ((labels, traffic.packets) for labels, traffic in parts.driver.traffic.items())
 
 
-def _read_traffic_bytes(parts: AgentParts) -> Iterator[Reading]:
+def _read_traffic_bytes(parts: AgentParts) -> Iterator[MetricSample]:
     return ((labels, traffic.bytes) for labels, traffic in parts.driver.traffic.items())
 
 
@@ -91,16 +98,16 @@ def _packet_drop_reason_for_counter(counter_name: str) -> str:
     )
 
 
-def _read_dropped_packets(parts: AgentParts) -> Iterator[Reading]:
+def _read_dropped_packets(parts: AgentParts) -> Iterator[MetricSample]:
     dropped: Counter[str] = Counter()
     for counter, count in _gossip_counters_including_zeros(parts).items():
         if reason := _packet_drop_reason_for_counter(counter):
             dropped[reason] += count
-    return by_key(dropped)
+    return samples_labelled_by_key(dropped)
 
 
-def _read_anti_entropy_sync_counts(parts: AgentParts) -> Iterator[Reading]:
-    return by_key(
+def _read_anti_entropy_sync_counts(parts: AgentParts) -> Iterator[MetricSample]:
+    return samples_labelled_by_key(
         {
             _SYNC_KIND_BY_COUNTER[counter]: count
             for counter, count in _gossip_counters_including_zeros(parts).items()
@@ -109,7 +116,7 @@ def _read_anti_entropy_sync_counts(parts: AgentParts) -> Iterator[Reading]:
     )
 
 
-def _read_other_gossip_counters(parts: AgentParts) -> Iterator[Reading]:
+def _read_other_gossip_counters(parts: AgentParts) -> Iterator[MetricSample]:
     """Yields the gossip counters that no other metric exports."""
     for counter, count in sorted(_gossip_counters_including_zeros(parts).items()):
         if not (
@@ -121,63 +128,65 @@ def _read_other_gossip_counters(parts: AgentParts) -> Iterator[Reading]:
             yield (counter,), count
 
 
-def _read_tcp_failures(parts: AgentParts) -> Iterator[Reading]:
+def _read_tcp_failures(parts: AgentParts) -> Iterator[MetricSample]:
     counters = _gossip_counters_including_zeros(parts).items()
-    return by_key(
+    return samples_labelled_by_key(
         {name[len(_TCP_FAILURE_PREFIX) :]: count for name, count in counters if name.startswith(_TCP_FAILURE_PREFIX)}
     )
 
 
-def _read_state_write_counts(parts: AgentParts) -> Iterator[Reading]:
+def _read_state_write_counts(parts: AgentParts) -> Iterator[MetricSample]:
     if parts.state is not None:
         yield ("ok",), parts.state.write_counts[True]
         yield ("failed",), parts.state.write_counts[False]
 
 
-def _count_unwritten_state_files(parts: AgentParts) -> Iterator[Reading]:
+def _count_unwritten_state_files(parts: AgentParts) -> Iterator[MetricSample]:
     if parts.state is not None:
         yield (), len(parts.state.write_errors)
 
 
-def _read_claim_counts_by_outcome(parts: AgentParts) -> Iterator[Reading]:
+def _read_claim_counts_by_outcome(parts: AgentParts) -> Iterator[MetricSample]:
     return (
         ((outcome,), parts.claims.outcome_counts[outcome])
         for outcome in ("granted", "denied", "released", "expired", "lost")
     )
 
 
-def _read_process_start_time(parts: AgentParts) -> tuple[Reading]:
+def _read_process_start_time(parts: AgentParts) -> tuple[MetricSample]:
     # Use the agent's own clock. With the wall clock, setting the time would make the agent appear to have restarted.
-    return one(round(parts.clock.unix() - (time.monotonic() - parts.started_at), 3))
+    return unlabelled_sample(round(parts.clock.unix() - (time.monotonic() - parts.started_at), 3))
 
 
-def _read_process_cpu_seconds(_parts: AgentParts) -> tuple[Reading]:
+def _read_process_cpu_seconds(_parts: AgentParts) -> tuple[MetricSample]:
     times = os.times()
-    return one(times.user + times.system)
+    return unlabelled_sample(times.user + times.system)
 
 
-def _read_statm_bytes(column: int) -> Iterator[Reading]:
+def _read_statm_bytes(column: int) -> Iterator[MetricSample]:
     """Yields a column of proc_pid_statm(5) in bytes. Column 0 is virtual memory, 1 is resident memory."""
     with contextlib.suppress(OSError, ValueError):
         pages = Path("/proc/self/statm").read_text(encoding="ascii").split()
         yield (), int(pages[column]) * resource.getpagesize()
 
 
-def _count_open_descriptors(_parts: AgentParts) -> Iterable[Reading]:
+def _count_open_descriptors(_parts: AgentParts) -> Iterable[MetricSample]:
     for directory in ("/proc/self/fd", "/dev/fd"):
         with contextlib.suppress(OSError):
             # Subtract 1 for the descriptor that is open only to list the directory.
-            return one(sum(1 for _ in Path(directory).iterdir()) - 1)
+            return unlabelled_sample(sum(1 for _ in Path(directory).iterdir()) - 1)
     return ()
 
 
-def _read_descriptor_limit(_parts: AgentParts) -> Iterable[Reading]:
+def _read_descriptor_limit(_parts: AgentParts) -> Iterable[MetricSample]:
     limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
-    return () if limit == resource.RLIM_INFINITY else one(limit)
+    return () if limit == resource.RLIM_INFINITY else unlabelled_sample(limit)
 
 
 def _define_gossip_counter_metric(counter_name: str) -> Metric[AgentParts]:
-    return metric(*_METRIC_BY_COUNTER[counter_name], lambda parts: one(parts.node.counters.get(counter_name, 0)))
+    return declare_metric(
+        *_METRIC_BY_COUNTER[counter_name], lambda parts: unlabelled_sample(parts.node.counters.get(counter_name, 0))
+    )
 
 
 def _define_seconds_histogram(name: str, help_text: str, read: Callable[[AgentParts], Histogram]) -> Metric[AgentParts]:
@@ -185,55 +194,65 @@ def _define_seconds_histogram(name: str, help_text: str, read: Callable[[AgentPa
 
 
 METRICS: tuple[Metric[AgentParts], ...] = (
-    metric("shoal_build_info", "Version of the agent; always 1.", lambda _: (((__version__,), 1),), "version"),
-    metric("shoal_members", "Known nodes, including this node, by state.", _count_members_by_state, "state"),
-    metric(
+    declare_metric("shoal_build_info", "Version of the agent; always 1.", lambda _: (((__version__,), 1),), "version"),
+    declare_metric("shoal_members", "Known nodes, including this node, by state.", _count_members_by_state, "state"),
+    declare_metric(
         "shoal_members_missed",
         "Nodes that died between a day and a week ago, or that this agent has not seen since its restart.",
-        lambda p: one(0 if p.peers is None else len(p.peers.missed_peers())),
+        lambda p: unlabelled_sample(0 if p.peers is None else len(p.peers.missed_peers())),
     ),
-    metric(
+    declare_metric(
         "shoal_member_changes_total",
         "Member changes that this node saw, by kind.",
         _read_member_change_counts,
         "change",
     ),
-    metric("shoal_isolated", "1 while this node hears no other node.", lambda p: one(int(p.node.isolated))),
-    metric(
+    declare_metric(
+        "shoal_isolated", "1 while this node hears no other node.", lambda p: unlabelled_sample(int(p.node.isolated))
+    ),
+    declare_metric(
         "shoal_unreachable",
         "1 while other nodes cannot reach this node at its address.",
-        lambda p: one(int(bool(p.unreachable_reason))),
+        lambda p: unlabelled_sample(int(bool(p.unreachable_reason))),
     ),
-    metric("shoal_joined", "1 once this node has joined a cluster.", lambda p: one(int(p.node.joined))),
-    metric(
-        "shoal_health_score", "Lifeguard's local health score: 0 is good, 8 is worst.", lambda p: one(p.node.health)
+    declare_metric(
+        "shoal_joined", "1 once this node has joined a cluster.", lambda p: unlabelled_sample(int(p.node.joined))
+    ),
+    declare_metric(
+        "shoal_health_score",
+        "Lifeguard's local health score: 0 is good, 8 is worst.",
+        lambda p: unlabelled_sample(p.node.health),
     ),
     *map(_define_gossip_counter_metric, _METRIC_BY_COUNTER),
     _define_seconds_histogram(
         "shoal_probe_round_trip_seconds", "Time from a direct ping to its ack.", lambda p: p.node.round_trips
     ),
-    metric(
+    declare_metric(
         "shoal_traffic_packets_total",
         "Gossip packets (UDP), and gossip requests and replies (TCP).",
         _read_packet_counts,
         *_TRAFFIC_LABELS,
     ),
-    metric(
+    declare_metric(
         "shoal_traffic_bytes_total",
         "Gossip bytes, without IP, UDP and TCP headers.",
         _read_traffic_bytes,
         *_TRAFFIC_LABELS,
     ),
-    metric("shoal_packets_dropped_total", "Dropped packets, by reason.", _read_dropped_packets, "reason"),
-    metric("shoal_streams_failed_total", "TCP requests that got no answer.", _read_tcp_failures, "reason"),
-    metric("shoal_news_queued", "Member updates and sections that wait to be sent.", lambda p: one(p.node.queued)),
-    metric(
+    declare_metric("shoal_packets_dropped_total", "Dropped packets, by reason.", _read_dropped_packets, "reason"),
+    declare_metric("shoal_streams_failed_total", "TCP requests that got no answer.", _read_tcp_failures, "reason"),
+    declare_metric(
+        "shoal_news_queued",
+        "Member updates and sections that wait to be sent.",
+        lambda p: unlabelled_sample(p.node.queued),
+    ),
+    declare_metric(
         "shoal_syncs_total",
         "Anti-entropy syncs of the member table with other nodes, by kind.",
         _read_anti_entropy_sync_counts,
         "kind",
     ),
-    metric(
+    declare_metric(
         "shoal_protocol_events_total",
         "Protocol events that no other metric counts, by name.",
         _read_other_gossip_counters,
@@ -244,35 +263,39 @@ METRICS: tuple[Metric[AgentParts], ...] = (
         "Delay of timers, which shows how long the agent delays packets.",
         lambda p: p.driver.timers.lateness,
     ),
-    metric(
+    declare_metric(
         "shoal_tasks",
         "Tasks in the event loop, including the tasks of a host program.",
-        lambda _: one(trio.lowlevel.current_statistics().tasks_living),
+        lambda _: unlabelled_sample(trio.lowlevel.current_statistics().tasks_living),
     ),
-    metric(
+    declare_metric(
         "shoal_state_writes_total",
         "File writes in the state directory, by outcome.",
         _read_state_write_counts,
         "outcome",
     ),
-    metric(
+    declare_metric(
         "shoal_state_unwritten", "Files in the state directory whose last write failed.", _count_unwritten_state_files
     ),
-    metric("shoal_claims_held", "Active claims on this node.", lambda p: one(len(p.claims.ledger))),
-    metric("shoal_claims_total", "Claims on this node, by outcome.", _read_claim_counts_by_outcome, "outcome"),
-    metric(
+    declare_metric(
+        "shoal_claims_held", "Active claims on this node.", lambda p: unlabelled_sample(len(p.claims.ledger))
+    ),
+    declare_metric("shoal_claims_total", "Claims on this node, by outcome.", _read_claim_counts_by_outcome, "outcome"),
+    declare_metric(
         "shoal_survey_seconds",
         "Duration of each probe in the last detection.",
-        lambda p: by_key(p.own_record.probe_seconds),
+        lambda p: samples_labelled_by_key(p.own_record.probe_seconds),
         "probe",
     ),
-    metric(
-        "shoal_warnings", "Current detection warnings about this machine.", lambda p: one(len(p.own_record.warnings))
+    declare_metric(
+        "shoal_warnings",
+        "Current detection warnings about this machine.",
+        lambda p: unlabelled_sample(len(p.own_record.warnings)),
     ),
-    metric("process_cpu_seconds_total", "CPU time of the agent, user plus system.", _read_process_cpu_seconds),
-    metric("process_start_time_seconds", "Unix time at which the agent started.", _read_process_start_time),
-    metric("process_resident_memory_bytes", "Resident memory of the agent.", lambda _: _read_statm_bytes(1)),
-    metric("process_virtual_memory_bytes", "Virtual memory of the agent.", lambda _: _read_statm_bytes(0)),
-    metric("process_open_fds", "Open file descriptors.", _count_open_descriptors),
-    metric("process_max_fds", "Limit of open file descriptors.", _read_descriptor_limit),
+    declare_metric("process_cpu_seconds_total", "CPU time of the agent, user plus system.", _read_process_cpu_seconds),
+    declare_metric("process_start_time_seconds", "Unix time at which the agent started.", _read_process_start_time),
+    declare_metric("process_resident_memory_bytes", "Resident memory of the agent.", lambda _: _read_statm_bytes(1)),
+    declare_metric("process_virtual_memory_bytes", "Virtual memory of the agent.", lambda _: _read_statm_bytes(0)),
+    declare_metric("process_open_fds", "Open file descriptors.", _count_open_descriptors),
+    declare_metric("process_max_fds", "Limit of open file descriptors.", _read_descriptor_limit),
 )

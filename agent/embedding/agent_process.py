@@ -23,7 +23,7 @@ class ChildAgent(Client):
 
         Like the other embedded agents, an agent without seeds waits until another node joins it.
         """
-        deadline = time.monotonic() + requests.seconds(timeout, float("inf"))
+        deadline = time.monotonic() + requests.clamp_timeout_seconds(timeout, float("inf"))
         while not self.status()["joined"]:
             if time.monotonic() >= deadline:
                 raise DeadlinePassed(f"the agent has joined no cluster after {timeout:g} s")

@@ -21,14 +21,14 @@ from ..log import Log
 log: Log = Log("shoal.agent")
 
 
-class Callbacks:
+class ChangeCallbackDispatcher:
     """Delivers cluster changes to the `on_change` callbacks of one agent. Use it only in the agent's thread."""
 
     def __init__(self, change_of: Callable[[NodeEvent | EventsLost], Change]) -> None:
         self._change_of = change_of
         self._running_writes: set[object] = set()
         """The disk writes in progress. Callbacks are delayed until this set is empty."""
-        self._delayed: list[Callable[[], None]] = []
+        self._delayed_deliveries: list[Callable[[], None]] = []
         """One function for each delayed callback. Calling the function delivers that callback's pending changes."""
 
     def begin_write(self, write: object) -> None:
@@ -37,7 +37,7 @@ class Callbacks:
         The write is ignored if a callback is already delayed. Otherwise overlapping writes could delay that callback
         forever.
         """
-        if not self._delayed:
+        if not self._delayed_deliveries:
             self._running_writes.add(write)
 
     def end_write(self, write: object) -> None:
@@ -46,17 +46,19 @@ class Callbacks:
         The callbacks run immediately, so that a new write cannot start before them.
         """
         self._running_writes.discard(write)
-        while self._delayed and not self._running_writes:
-            deliver_pending_changes = self._delayed.pop(0)
+        while self._delayed_deliveries and not self._running_writes:
+            deliver_pending_changes = self._delayed_deliveries.pop(0)
             deliver_pending_changes()
 
-    async def run(self, call: Callable[[Change], object], subscription: Subscription, scope: trio.CancelScope) -> None:
+    async def deliver_changes(
+        self, callback: Callable[[Change], object], subscription: Subscription, scope: trio.CancelScope
+    ) -> None:
         """Passes each change of the subscription to `call`, until `scope` is cancelled."""
 
         def deliver_pending_changes(first_event: NodeEvent | EventsLost, caught_up: trio.Event) -> None:
             for event in [first_event, *iter(subscription.pop_event, None)]:
                 if not scope.cancel_called:
-                    self._deliver(call, event)
+                    self._invoke_callback(callback, event)
             caught_up.set()
 
         with scope, subscription:
@@ -64,12 +66,12 @@ class Callbacks:
                 event = await subscription.next_change()
                 if self._running_writes:
                     caught_up = trio.Event()
-                    self._delayed.append(functools.partial(deliver_pending_changes, event, caught_up))
+                    self._delayed_deliveries.append(functools.partial(deliver_pending_changes, event, caught_up))
                     await caught_up.wait()
                 else:
-                    self._deliver(call, event)
+                    self._invoke_callback(callback, event)
 
-    def _deliver(self, callback: Callable[[Change], object], event: NodeEvent | EventsLost) -> None:
+    def _invoke_callback(self, callback: Callable[[Change], object], event: NodeEvent | EventsLost) -> None:
         change = self._change_of(event)
         try:
             callback(change)

@@ -12,7 +12,7 @@ from contextlib import AbstractContextManager
 from typing import Self
 
 from .. import forks
-from ..client.requests import seconds
+from ..client.requests import clamp_timeout_seconds
 from ..client.values import Change
 from ..cluster.subscriptions import EventsLost, NodeEvent, Subscription, Subscriptions
 
@@ -95,7 +95,7 @@ class PolledChanges:
         Raises:
             AgentClosed: the agent has stopped, and all earlier changes have been read.
         """
-        event = self._queue.poll(None if timeout is None else seconds(timeout, threading.TIMEOUT_MAX))
+        event = self._queue.poll(None if timeout is None else clamp_timeout_seconds(timeout, threading.TIMEOUT_MAX))
         return None if event is None else self._change_of(event)
 
 
@@ -108,9 +108,9 @@ class PolledQueue(Subscription):
         self._changed = threading.Condition()
         self._must_run = must_run
         self._ended = False
-        forks.call_after_fork(self._in_child)
+        forks.call_after_fork(self._reset_after_fork)
 
-    def _in_child(self) -> None:
+    def _reset_after_fork(self) -> None:
         # Replace the condition variable, because the agent's thread may have held its lock during the fork.
         self._changed = threading.Condition()
         self._ended = True
@@ -120,7 +120,7 @@ class PolledQueue(Subscription):
             super().enqueue_if_wanted(event)
             self._changed.notify_all()
 
-    def end(self) -> None:
+    def stop_waiting(self) -> None:
         """Wakes all threads that wait in `poll`, and makes later polls return without waiting."""
         with self._changed:
             self._ended = True

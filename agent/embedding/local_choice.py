@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import attrs
 
 from ..client.client import Client
-from ..client.protocol import field
+from ..client.protocol import get_typed_field
 from ..config.addresses import parse_seed_address
 from ..config.config import Config
 from ..config.seed_sources import format_seed
@@ -41,7 +41,7 @@ class LocalAgent(NamedTuple):
         settings_match = gossip.cluster == status["cluster"] and bool(gossip.key_file) == bool(status["encryption"])
         return settings_match and not self.difference
 
-    def replacement(self, config: Config) -> Config | None:
+    def config_for_separate_agent(self, config: Config) -> Config | None:
         """Returns the settings for a separate agent to use instead of this one, or None to keep using this one.
 
         A separate agent is wanted only if this agent is embedded in another program, and would stop with that program.
@@ -60,16 +60,18 @@ class LocalAgent(NamedTuple):
         return attrs.evolve(config, gossip=gossip, api=attrs.evolve(config.api, socket="", http_socket=""))
 
 
-def local_agent(client: Client, config: Config) -> LocalAgent | None:
+def probe_local_agent(client: Client, config: Config) -> LocalAgent | None:
     """Returns a description of the agent on the client's socket, or None if no agent responds. The call blocks."""
     try:
         status = client.call("status", timeout=_ANSWER_SECONDS)
-        return LocalAgent(field(status, "node_id", str), status, _describe_cluster_mismatch(client, status, config))
+        return LocalAgent(
+            get_typed_field(status, "node_id", str), status, _describe_cluster_mismatch(client, status, config)
+        )
     except Unreachable:
         return None
 
 
-def warn_of_other_cluster(running_agent: LocalAgent, config: Config) -> None:
+def warn_if_in_other_cluster(running_agent: LocalAgent, config: Config) -> None:
     if running_agent.difference:
         configure_embedded_logging(config.log.level, config.log.format)
         hint = "set this machine's agent up with shoal init, or use open_agent"

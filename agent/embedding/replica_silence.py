@@ -24,7 +24,7 @@ _FIRST_CHANCE_SECONDS = OUTDATED_SECONDS - 5.0
 _log = logging.getLogger("shoal.client")
 
 
-class AgentSilence:
+class AgentSilenceTracker:
     """Tracks how long the agent has been silent since its last message to a replica. Any thread may use it."""
 
     def __init__(self, since: float) -> None:
@@ -40,7 +40,7 @@ class AgentSilence:
     def is_outdated(self) -> bool:
         return self._outdated.locked()
 
-    def judge(self, now: float) -> bool:
+    def try_decide_if_outdated(self, now: float) -> bool:
         """Decides whether the agent has been silent for so long that the replica is outdated, and sets `is_outdated`.
 
         Returns False if it is too early to decide, because messages may be waiting unread. The caller must then sleep

@@ -16,7 +16,7 @@ import trio
 
 from ..api.registry import Answer, Api, Stream
 from ..callers.caller import Caller
-from ..client.protocol import CREDIT, ENDING_SECONDS, HOLDING, EventJoiner
+from ..client.protocol import INITIAL_STREAM_CREDIT, RESOURCE_HOLDING_CALLS, STREAM_END_TIMEOUT_SECONDS, EventJoiner
 from ..errors import ShoalError, Unreachable, UsageError, wrap_unexpected_error
 from ..log import Log
 
@@ -40,9 +40,9 @@ class SystemTask:
     def __init__(self, work: Callable[[], Awaitable[None]]) -> None:
         self.scope: trio.CancelScope = trio.CancelScope()
         self._ended = trio.Event()
-        trio.lowlevel.spawn_system_task(self._run, work)
+        trio.lowlevel.spawn_system_task(self._run_until_cancelled, work)
 
-    async def _run(self, work: Callable[[], Awaitable[None]]) -> None:
+    async def _run_until_cancelled(self, work: Callable[[], Awaitable[None]]) -> None:
         try:
             with self.scope:
                 await work()
@@ -70,13 +70,15 @@ class TaskStream:
         caller: Caller,
         until_end: Callable[[], contextlib.AbstractContextManager[None]],
     ) -> None:
-        definition = api.call(call)
+        definition = api.get_call(call)
         if not isinstance(definition, Stream):
             raise UsageError(f"the call {call} is not a stream", hint="use call()")
-        request = api.request(definition, args, caller)
+        request = api.validate_request(definition, args, caller)
         # Bound the buffer, so that a slow reader applies backpressure as it does on the socket. Streams that hold a
         # claim or a runtime get an unbounded buffer, because a slow reader must not delay the renewal of a claim.
-        sender, self._answers = trio.open_memory_channel[Answer](math.inf if call in HOLDING else CREDIT)
+        sender, self._answers = trio.open_memory_channel[Answer](
+            math.inf if call in RESOURCE_HOLDING_CALLS else INITIAL_STREAM_CREDIT
+        )
         self._parts = EventJoiner()
         self._error: ShoalError | None = None
         """The error that ended the stream. `receive` raises it after returning all buffered responses."""
@@ -84,7 +86,7 @@ class TaskStream:
         async def run() -> None:
             with sender:
                 try:
-                    with until_end(), api.running(definition, request):
+                    with until_end(), api.track_running_call(definition, request):
                         await definition.run(request, sender.send)
                 except ShoalError as error:
                     self._error = error
@@ -112,7 +114,7 @@ class TaskStream:
 
     async def close(self) -> None:
         self.cancel()
-        await self._task.join(ENDING_SECONDS)
+        await self._task.join(STREAM_END_TIMEOUT_SECONDS)
 
 
 class ThreadStream:

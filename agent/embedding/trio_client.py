@@ -28,7 +28,7 @@ from ..client.client import Client
 from ..client.connection import ClientStream
 from ..client.methods.async_socket_calls import AsyncSocketCalls
 from ..client.methods.holding import RETRY_SECONDS
-from ..client.protocol import ENDING_SECONDS
+from ..client.protocol import STREAM_END_TIMEOUT_SECONDS
 from ..client.values import Change
 from .blocks import EitherBlock, PublishedBlock
 from .streams import SystemTask, is_in_trio
@@ -70,7 +70,7 @@ class _AsyncStreamAdapter:
 
     async def close(self) -> None:
         self.cancel()
-        with trio.move_on_after(ENDING_SECONDS, shield=True):
+        with trio.move_on_after(STREAM_END_TIMEOUT_SECONDS, shield=True):
             await _run_in_thread(self._call_with_read_lock, self._stream.close)
 
     def _call_with_read_lock(self, work: Callable[..., _Value], *args: Any) -> _Value:
@@ -138,13 +138,13 @@ class SocketChanges:
 
     def __enter__(self) -> Self:
         token = next(self._client.watch(labels=False)).token
-        self._reader = SystemTask(functools.partial(self._read, token))
+        self._reader = SystemTask(functools.partial(self._forward_changes_to_queue, token))
         return self
 
     def __exit__(self, *_exception: object) -> None:
         self._reader.scope.cancel()
 
-    async def _read(self, token: str) -> None:
+    async def _forward_changes_to_queue(self, token: str) -> None:
         """Forwards the changes after the resume token to the queue. After an error, forwards that error forever."""
         watch: Any = _AsyncClientAdapter(self._client).watch(resume=token, **self._selection)
         try:

@@ -16,7 +16,7 @@ from distributed.deploy.spec import ProcessInterface
 
 from ...capabilities.values.amounts import parse_size_mb, parse_thousandths
 from ..client import requests
-from ..client.value_warnings import log_once, value_warnings
+from ..client.value_warnings import fetch_value_warnings, log_warnings_once
 from ..errors import ShoalError
 from ..jobs import (
     AGENT_TIMEOUT_SECONDS,
@@ -63,15 +63,15 @@ class _WorkerJob(ProcessInterface):
         self.job: Job | None = None
 
     async def start(self) -> None:
-        self.job = await asyncio.to_thread(self._submit)
-        self._monitor_task = asyncio.create_task(self._report_failure(self.job))
+        self.job = await asyncio.to_thread(self._submit_job)
+        self._monitor_task = asyncio.create_task(self._warn_if_job_fails(self.job))
         await super().start()
 
-    def _submit(self) -> Job:
+    def _submit_job(self) -> Job:
         with JobClient(None, AGENT_TIMEOUT_SECONDS) as agent:
             return submit_batch(agent, self._batch, None)
 
-    async def _report_failure(self, job: Job) -> None:
+    async def _warn_if_job_fails(self, job: Job) -> None:
         """Polls the Dask worker's job until it ends, and logs a warning if the job did not succeed.
 
         Without the warning, Dask would wait silently and forever for a worker that fails before it connects.
@@ -152,11 +152,12 @@ class ShoalCluster(SpecCluster):
         job_options = parse_job_options(
             [sys.executable, "-m", "distributed.cli.dask_spec"],
             env=os.environ | _worker_tls_environment(tls), name=name, time=time, ttl=ttl,
-            require=require, requirement=requirement, node=node, avoid=avoid, **requests.demand(demand),
+            require=require, requirement=requirement, node=node, avoid=avoid,
+            **requests.build_resource_arguments(demand),
         )  # fmt: skip
         with JobClient(None, AGENT_TIMEOUT_SECONDS) as agent:
             spec = build_job_spec(agent, job_options)
-            log_once(value_warnings(agent, spec.request, typed=job_options.require))
+            log_warnings_once(fetch_value_warnings(agent, spec.request, typed_requirement=job_options.require))
             batch = BatchJob(spec=spec)
             validate_request(agent, batch)
             own_host = host_of_address(agent.call("show", {})["node"]["addr"])

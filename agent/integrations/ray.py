@@ -139,7 +139,7 @@ def create_actor(  # noqa: PLR0913 - all arguments but the first are optional
         try:
             _ray.get(actor.__ray_ready__.remote())
             if publish is not None:
-                claim.await_ready(shoal)
+                claim.wait_until_worker_is_ready(shoal)
         except BaseException:
             _ray.kill(actor)
             raise

@@ -103,13 +103,13 @@ class _QueueWatcher(core.InfoWatcher):
         """Refreshes the cached states of all unfinished jobs. Logs a warning for a job that cannot be queried."""
         for array_id in {_array_id_of_task(job_id) for job_id in self._registered - self._finished}:
             try:
-                self.learn(array_id)
+                self.refresh_job_state(array_id)
             except ShoalError as error:
                 logger.get_logger().warning("the state of job %s is not known: %s", array_id, error)
         self._num_calls += 1
         self._last_status_check = time.time()
 
-    def learn(self, job_id: str, *, wait: bool = False) -> None:
+    def refresh_job_state(self, job_id: str, *, wait: bool = False) -> None:
         """Fetches the states of a job's tasks from the job queue, and caches them in submitit's format.
 
         With `wait`, first waits until the job has finished.
@@ -172,7 +172,7 @@ class ShoalJob(core.Job[Any]):
     def wait(self) -> None:
         try:
             if not self.watcher.is_done(self.job_id, "cache"):
-                _WATCHER.learn(self.job_id, wait=True)
+                _WATCHER.refresh_job_state(self.job_id, wait=True)
         except ShoalError:
             super().wait()
 
@@ -274,7 +274,7 @@ class ShoalExecutor(core.Executor):
             for index, delayed in enumerate(delayed_submissions):
                 delayed.set_timeout(self.parameters.get("timeout_min") or 0, retries)
                 delayed.dump(staging / str(index))
-            number, queue_node, process_count = self._submit(staging, count, retries)
+            number, queue_node, process_count = self._submit_staged_functions(staging, count, retries)
         except BaseException:
             shutil.rmtree(staging)
             raise
@@ -286,12 +286,12 @@ class ShoalExecutor(core.Executor):
         shutil.rmtree(staging, ignore_errors=True)
         return jobs
 
-    def _submit(self, staging: Path, count: int, retries: int) -> tuple[str, str, int]:
+    def _submit_staged_functions(self, staging: Path, count: int, retries: int) -> tuple[str, str, int]:
         """Submits a job that runs the `count` pickled function calls in the folder `staging`.
 
         Returns the job's number, the node that runs the job queue, and the number of processes for each function call.
         """
-        from ..client.value_warnings import log_once, value_warnings
+        from ..client.value_warnings import fetch_value_warnings, log_warnings_once
         from ..jobs import AGENT_TIMEOUT_SECONDS, BatchJob, JobClient, build_job_spec, parse_job_options, submit_batch
 
         parameters = self.parameters
@@ -315,7 +315,7 @@ class ShoalExecutor(core.Executor):
                 **request,
             )
             spec = build_job_spec(agent, options)
-            log_once(value_warnings(agent, spec.request, typed=options.require))
+            log_warnings_once(fetch_value_warnings(agent, spec.request, typed_requirement=options.require))
 
             # Write the logs where submitit expects them. shoal fills in the placeholders {job}, {task} and {rank}.
             is_array = count > 1

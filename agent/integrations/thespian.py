@@ -101,7 +101,7 @@ class _ClaimHolder(Actor):
         if isinstance(message, ChildActorExited):
             me.send(me.myAddress, ActorExitRequest())
         if isinstance(message, Thespian_ActorStatus):
-            self._serve(message)
+            self._publish_child_as_ready(message)
         if not isinstance(message, tuple):
             return
 
@@ -110,7 +110,9 @@ class _ClaimHolder(Actor):
             self._claim.adopt(keeps_threads=True)
             # Check first that the actor accepts this system. Otherwise Thespian would create it in another system,
             # without a claim.
-            reply = self._refusal(requirements) or me.createActor(requirements[_CLASS_REQUIREMENT], requirements)
+            reply = self._reason_actor_cannot_run_here(requirements) or me.createActor(
+                requirements[_CLASS_REQUIREMENT], requirements
+            )
         except ShoalError as error:
             reply = error
         me.send(worker_reply_to[0] if worker_reply_to else sender, reply)
@@ -122,7 +124,7 @@ class _ClaimHolder(Actor):
             # ready.
             me.send(reply, Thespian_StatusReq())
 
-    def _serve(self, status: Any) -> None:
+    def _publish_child_as_ready(self, status: Any) -> None:
         """Publishes the child actor as a ready worker, given Thespian's status report on the child."""
         try:
             self._claim.serve(_format_actor_address(status.actorAddress))
@@ -130,7 +132,7 @@ class _ClaimHolder(Actor):
         except ShoalError:
             cast("Any", self).send(status.actorAddress, ActorExitRequest())
 
-    def _refusal(self, requirements: Mapping[str, Any]) -> str:
+    def _reason_actor_cannot_run_here(self, requirements: Mapping[str, Any]) -> str:
         """Returns why the user's actor class cannot be loaded or refuses this actor system, or "" if it can run."""
         try:
             actor_class = pkgutil.resolve_name(requirements[_CLASS_REQUIREMENT])
@@ -204,7 +206,7 @@ def create_actor(  # noqa: PLR0913 - each has a default
         if publish is None:
             return _create_actor_and_ask(system, _ClaimHolder, all_requirements, (claim, all_requirements))
         actor = _create_actor_and_ask(system, _WorkerLauncher, all_requirements, (claim, all_requirements))
-        claim.await_ready(shoal)
+        claim.wait_until_worker_is_ready(shoal)
         return actor
 
 

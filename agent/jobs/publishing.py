@@ -36,7 +36,7 @@ class PublishedServer:
         """Waits until the worker is ready. Returns False after the timeout."""
         with self._news:
             return self._news.wait_for(
-                lambda: self._worker.publications.is_ready, requests.duration(timeout, "timeout")
+                lambda: self._worker.publications.is_ready, requests.duration_to_seconds(timeout, "timeout")
             )
 
 

@@ -35,13 +35,13 @@ from .shape_parts import (
     WHOLE_NODE,
     WORD,
     WORKER,
-    Fields,
-    by_name,
-    many,
+    MapSchema,
+    list_schema,
     nullable,
+    string_map_schema,
 )
 
-_SERVICE = Fields(
+_SERVICE = MapSchema(
     {
         **dict.fromkeys(("name", "state", "level", "text"), TEXT),
         **dict.fromkeys(("user", "supervisor", "failure"), nullable(TEXT)),
@@ -51,16 +51,16 @@ _SERVICE = Fields(
         "lost_on": TEXTS,
     },
     {
-        "avoided": many(Fields(dict.fromkeys(("node", "handle", "proxy", "why"), TEXT))),
+        "avoided": list_schema(MapSchema(dict.fromkeys(("node", "handle", "proxy", "why"), TEXT))),
         "old_standbys": TEXTS,
         "on_cpu": nullable(TEXT),
         **dict.fromkeys(("on_one_node", "phase", "phase_text", "unhealthy", "slow"), nullable(TEXT)),
         "load_fails": FLAG,
     },
 )
-_FOUND = Fields(
+_FOUND = MapSchema(
     {
-        "nodes": many(NODE),
+        "nodes": list_schema(NODE),
         "view": VIEW,
         "fallback": nullable(COUNT),
         "warnings": TEXTS,
@@ -68,10 +68,12 @@ _FOUND = Fields(
     },
     {"total": nullable(INT), "known": INT, "isolated": FLAG, "value_warnings": TEXTS},
 )
-_PLACED = Fields(
+_PLACED = MapSchema(
     {
         "ok": FLAG,
-        "nodes": many(NAMED.also({"fit_score": INT, "is_local": FLAG, "tier": nullable(TEXT), "age_s": AGE})),
+        "nodes": list_schema(
+            NAMED.with_fields({"fit_score": INT, "is_local": FLAG, "tier": nullable(TEXT), "age_s": AGE})
+        ),
         "eligible": INT,
         "seed": INT,
         "fallback": nullable(COUNT),
@@ -80,7 +82,7 @@ _PLACED = Fields(
         "warnings": TEXTS,
         "explanation": nullable(EXPLANATION),
         "decided_by": nullable(WORD),
-        "runner_up": nullable(NAMED.also({"fit_score": INT})),
+        "runner_up": nullable(NAMED.with_fields({"fit_score": INT})),
     },
     {
         "fit_score": nullable(INT),
@@ -90,11 +92,11 @@ _PLACED = Fields(
         "served": nullable(SERVED),
     },
 )
-_CHOSEN = _PLACED.also({"ok": FLAG.where(bool, "true")})
+_CHOSEN = _PLACED.with_fields({"ok": FLAG.where(bool, "true")})
 _EXPLAINED = {"explanation": EXPLANATION}
 # The fields of a history entry that identify the node and the user that recorded it.
 _RECORDED_BY_FIELDS = {"recorded_by": TEXT, "recorded_by_name": TEXT, "uid": nullable(INT)}
-_RUN = Fields(
+_RUN = MapSchema(
     {
         "node": TEXT,
         "name": TEXT,
@@ -111,7 +113,7 @@ _RUN = Fields(
     },
     _RECORDED_BY_FIELDS,
 )
-_FAILURE = Fields(
+_FAILURE = MapSchema(
     {
         "node": TEXT,
         "name": TEXT,
@@ -128,7 +130,7 @@ _FAILURE = Fields(
     },
     _RECORDED_BY_FIELDS,
 )
-_KEY = Fields(
+_KEY = MapSchema(
     {
         "id": WORD,
         "in_use": FLAG,
@@ -140,20 +142,20 @@ _KEY = Fields(
     },
     {"not_using": TEXTS, "dead_lacking": TEXTS},
 )
-_REMOVED = Fields({"id": WORD, "accepted_s": INT, "cut_off": TEXTS})
-_KEYRING = Fields(
-    {"target": nullable(WORD), "members": INT, "gone": TEXTS, "stored": FLAG, "keys": many(_KEY)},
+_REMOVED = MapSchema({"id": WORD, "accepted_s": INT, "cut_off": TEXTS})
+_KEYRING = MapSchema(
+    {"target": nullable(WORD), "members": INT, "gone": TEXTS, "stored": FLAG, "keys": list_schema(_KEY)},
     {"in_use": WORD, "dead": TEXTS, "not_awaited": TEXTS},
 )
-_SCHEDULED = Fields(
+_SCHEDULED = MapSchema(
     {"node_id": TEXT, "name": TEXT, "schedulable": TEXT, "weight": INT, "changed": FLAG},
     {"reason": nullable(TEXT), "deadline_s": nullable(INT)},
 )
-_LABELS = Fields({"labels": by_name(SCALAR)}, {"sources": by_name(SOURCE)})
+_LABELS = MapSchema({"labels": string_map_schema(SCALAR)}, {"sources": string_map_schema(SOURCE)})
 _EVENT = any_of(
-    Fields({"event": one_of("resumed", "bookmark"), "token": TEXT}, {"isolated": FLAG}),
-    Fields({"event": TEXT, "nodes": many(NODE)}, {"partial": FLAG, "isolated": FLAG, "token": TEXT}),
-    Fields(
+    MapSchema({"event": one_of("resumed", "bookmark"), "token": TEXT}, {"isolated": FLAG}),
+    MapSchema({"event": TEXT, "nodes": list_schema(NODE)}, {"partial": FLAG, "isolated": FLAG, "token": TEXT}),
+    MapSchema(
         {
             "event": TEXT,
             "node_id": TEXT,
@@ -173,7 +175,7 @@ def _find_response_schema(args: Mapping[str, Any]) -> Check:
     """
     if not args.get("explain"):
         return _FOUND
-    return any_of(_FOUND.also({"nodes": many(NODE).where(bool, "nodes")}), _FOUND.also(_EXPLAINED))
+    return any_of(_FOUND.with_fields({"nodes": list_schema(NODE).where(bool, "nodes")}), _FOUND.with_fields(_EXPLAINED))
 
 
 def _place_response_schema(args: Mapping[str, Any]) -> Check:
@@ -185,54 +187,70 @@ def _place_response_schema(args: Mapping[str, Any]) -> Check:
     explain_mode = args.get("explain", "never")
     if explain_mode == "never":
         return _PLACED
-    chosen = _CHOSEN.also(_EXPLAINED) if explain_mode == "always" else _CHOSEN
-    return any_of(chosen, _PLACED.also({"ok": FLAG.where(lambda ok: not ok, "false"), **_EXPLAINED}))
+    chosen = _CHOSEN.with_fields(_EXPLAINED) if explain_mode == "always" else _CHOSEN
+    return any_of(chosen, _PLACED.with_fields({"ok": FLAG.where(lambda ok: not ok, "false"), **_EXPLAINED}))
 
 
 _ANSWERS: dict[str, Check] = {
-    "hello": Fields(
-        {"protocol": many(INT), "features": TEXTS, "version": TEXT, "node_id": TEXT, "level": TEXT, "calls": TEXTS}
+    "hello": MapSchema(
+        {
+            "protocol": list_schema(INT),
+            "features": TEXTS,
+            "version": TEXT,
+            "node_id": TEXT,
+            "level": TEXT,
+            "calls": TEXTS,
+        }
     ),
-    "models": Fields({"models": many(SERVED)}, {"warnings": TEXTS, "value_warnings": TEXTS}),
-    "version": Fields({"version": TEXT, "protocol": many(INT), "python": TEXT}),
-    "status": Fields(
-        {"name": TEXT, "node_id": TEXT, "members": by_name(INT)},
+    "models": MapSchema({"models": list_schema(SERVED)}, {"warnings": TEXTS, "value_warnings": TEXTS}),
+    "version": MapSchema({"version": TEXT, "protocol": list_schema(INT), "python": TEXT}),
+    "status": MapSchema(
+        {"name": TEXT, "node_id": TEXT, "members": string_map_schema(INT)},
         {
             **dict.fromkeys(("addr", "cluster", "profile", "schedulable", "state_dir", "version"), TEXT),
             **dict.fromkeys(("address_why", "unreachable", "encryption", "metrics"), nullable(TEXT)),
             **dict.fromkeys(("isolated", "joined", "leaving"), FLAG),
             **dict.fromkeys(("generation", "weight", "watchers", "round_trip_ms"), INT),
             **dict.fromkeys(("seeds", "warnings", "http", "forgotten"), TEXTS),
-            **dict.fromkeys(("gossip", "calls"), by_name(NUMBER)),
-            "disk_free_mb": by_name(nullable(INT)),
-            "job_ports": many(INT),
+            **dict.fromkeys(("gossip", "calls"), string_map_schema(NUMBER)),
+            "disk_free_mb": string_map_schema(nullable(INT)),
+            "job_ports": list_schema(INT),
             "program_pid": nullable(INT),
-            **dict.fromkeys(("missed", "long_dead"), many(PEER)),
+            **dict.fromkeys(("missed", "long_dead"), list_schema(PEER)),
             "uptime_s": NUMBER,
         },
     ),
-    "members": Fields(
-        {"nodes": many(NODE), "isolated": FLAG, "warnings": TEXTS}, {"view": VIEW, "value_warnings": TEXTS}
+    "members": MapSchema(
+        {"nodes": list_schema(NODE), "isolated": FLAG, "warnings": TEXTS}, {"view": VIEW, "value_warnings": TEXTS}
     ),
-    "show": Fields({"node": WHOLE_NODE}, {"view": VIEW}),
-    "workers": Fields(
-        {"workers": many(WORKER), "supervisors": many(WORKER), "changes_s": nullable(NUMBER), "view": VIEW},
-        {"notes": many(WORKER), "warnings": TEXTS},
+    "show": MapSchema({"node": WHOLE_NODE}, {"view": VIEW}),
+    "workers": MapSchema(
+        {
+            "workers": list_schema(WORKER),
+            "supervisors": list_schema(WORKER),
+            "changes_s": nullable(NUMBER),
+            "view": VIEW,
+        },
+        {"notes": list_schema(WORKER), "warnings": TEXTS},
     ),
-    "services": Fields({"services": many(_SERVICE), "view": VIEW}),
+    "services": MapSchema({"services": list_schema(_SERVICE), "view": VIEW}),
     "find": _FOUND,
     "place": _PLACED,
-    "explain": Fields({"explanation": EXPLANATION, "view": VIEW}),
-    **dict.fromkeys(("observe", "observe_own"), Fields({"observation": _RUN, "warnings": TEXTS})),
-    "fail": Fields({"failure": nullable(_FAILURE), "warnings": TEXTS}),
-    "override": Fields({"lifted": many(_FAILURE), "warnings": TEXTS}),
-    "history": Fields(
-        {"history": many(any_of(_RUN.also({"what": one_of("run")}), _FAILURE.also({"what": one_of("failure")})))},
+    "explain": MapSchema({"explanation": EXPLANATION, "view": VIEW}),
+    **dict.fromkeys(("observe", "observe_own"), MapSchema({"observation": _RUN, "warnings": TEXTS})),
+    "fail": MapSchema({"failure": nullable(_FAILURE), "warnings": TEXTS}),
+    "override": MapSchema({"lifted": list_schema(_FAILURE), "warnings": TEXTS}),
+    "history": MapSchema(
+        {
+            "history": list_schema(
+                any_of(_RUN.with_fields({"what": one_of("run")}), _FAILURE.with_fields({"what": one_of("failure")}))
+            )
+        },
         {"warnings": TEXTS},
     ),
     "watch": _EVENT,
-    "replicate": Fields(
-        {"event": TEXT, "nodes": many(PLAIN)},
+    "replicate": MapSchema(
+        {"event": TEXT, "nodes": list_schema(PLAIN)},
         {
             "token": TEXT,
             "now": NUMBER,
@@ -244,47 +262,49 @@ _ANSWERS: dict[str, Check] = {
             "unjoined_s": nullable(NUMBER),
         },
     ),
-    "wait": Fields({"alive": INT}, {"known": INT, "warnings": TEXTS, "value_warnings": TEXTS}),
-    "leave": Fields({}),
-    "join": Fields({"asked": INT, "answered": INT}),
-    "forget": Fields({"node_id": TEXT, "name": TEXT}),
+    "wait": MapSchema({"alive": INT}, {"known": INT, "warnings": TEXTS, "value_warnings": TEXTS}),
+    "leave": MapSchema({}),
+    "join": MapSchema({"asked": INT, "answered": INT}),
+    "forget": MapSchema({"node_id": TEXT, "name": TEXT}),
     "cordon": _SCHEDULED,
     "uncordon": _SCHEDULED,
     "drain": _SCHEDULED,
     "weight": _SCHEDULED,
-    "shutting_down": Fields({"jobs": INT}),
+    "shutting_down": MapSchema({"jobs": INT}),
     **CLAIM_ANSWERS,
-    "report_health": Fields({}),
-    "publish_runtime": Fields({"published": FLAG, "node_id": TEXT, "generation": INT}, {"user": TEXT}),
-    "place_claim": _PLACED.also(
+    "report_health": MapSchema({}),
+    "publish_runtime": MapSchema({"published": FLAG, "node_id": TEXT, "generation": INT}, {"user": TEXT}),
+    "place_claim": _PLACED.with_fields(
         {
             "node": nullable(NAMED),
             "claim": nullable(CLAIMED),
-            "denied": many(NAMED.also({"reason": TEXT})),
+            "denied": list_schema(NAMED.with_fields({"reason": TEXT})),
         }
     ),
     "labels_list": _LABELS,
-    "labels_set": Fields({"labels": by_name(SCALAR)}),
-    "labels_unset": Fields({"unset": TEXTS}, {"labels": by_name(SCALAR)}),
-    "reload": Fields(
+    "labels_set": MapSchema({"labels": string_map_schema(SCALAR)}),
+    "labels_unset": MapSchema({"unset": TEXTS}, {"labels": string_map_schema(SCALAR)}),
+    "reload": MapSchema(
         {
-            "added": by_name(SCALAR),
-            "removed": by_name(SCALAR),
-            "changed": by_name(many(SCALAR).where(lambda pair: len(pair) == 2, "the value before and after")),
+            "added": string_map_schema(SCALAR),
+            "removed": string_map_schema(SCALAR),
+            "changed": string_map_schema(
+                list_schema(SCALAR).where(lambda pair: len(pair) == 2, "the value before and after")
+            ),
             "devices_changed": FLAG,
-            "needs_restart": many(WORD),
+            "needs_restart": list_schema(WORD),
             "warnings": TEXTS,
         }
     ),
-    "doctor": Fields(
-        {"well": FLAG, "findings": many(Fields({"check": TEXT, "level": TEXT, "what": TEXT, "todo": TEXT}))}
+    "doctor": MapSchema(
+        {"well": FLAG, "findings": list_schema(MapSchema({"check": TEXT, "level": TEXT, "what": TEXT, "todo": TEXT}))}
     ),
     "keys_list": _KEYRING,
-    "keys_install": Fields({"id": WORD, "stored": FLAG}),
-    "keys_invite": Fields({"voucher": TEXT}),
-    "keys_use": Fields({"id": WORD}),
+    "keys_install": MapSchema({"id": WORD, "stored": FLAG}),
+    "keys_invite": MapSchema({"voucher": TEXT}),
+    "keys_use": MapSchema({"id": WORD}),
     "keys_remove": _REMOVED,
-    "keys_rotate": _KEYRING.also({"target": WORD}),
+    "keys_rotate": _KEYRING.with_fields({"target": WORD}),
 }
 
 
@@ -302,12 +322,12 @@ NAMED_SHAPES: dict[str, Check] = {
 }
 
 
-def answer_schema(call: str) -> Schema:
+def response_json_schema(call: str) -> Schema:
     """Returns the JSON Schema of the response to an API call. The schema holds whatever arguments the call had."""
     return _ANSWERS[call].schema if call in _ANSWERS else {"type": "object"}
 
 
-def check_answer(call: str, args: Mapping[str, Any], response: object) -> None:
+def validate_response(call: str, args: Mapping[str, Any], response: object) -> None:
     """Validates the agent's response to an API call, and raises ValueRefused if it does not match the call's schema."""
     if call == "find":
         validate = _find_response_schema(args)

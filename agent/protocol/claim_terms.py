@@ -37,7 +37,7 @@ _HANDOVER_CALLS = ("claim", *_RESERVE_CALLS)
 _CLAIM_CALLS = (*_HANDOVER_CALLS, "claim_held")
 
 
-class Term:
+class ClaimOption:
     """The declaration of one optional argument of a claim request, such as `ttl_s`.
 
     `since` is the first release of shoal whose agents accept the argument, and `calls` names the API calls that take
@@ -85,24 +85,28 @@ _JOB = text(_JOB_BYTES).where(str.isprintable, "printable text")
 _FEATURES = list_of(one_of(*FEATURES), max_items=len(FEATURES))
 
 TERMS = (
-    Term("ttl_s", whole_number(1, int(LONGEST_TTL_SECONDS)), 60, since="0.1.0", calls=(*_CLAIM_CALLS, "place_claim")),
-    Term("hold", flag, default=False, since="0.1.0", calls=("claim", "claim_held", "place_claim")),
-    Term("note", text(_NOTE_BYTES, empty=True), "", since="0.1.0", calls=(*_CLAIM_CALLS, "place_claim", "ticket")),
-    Term("handover", text(ID_BYTES), "", since="0.2.0", calls=_HANDOVER_CALLS, is_secret=True),
-    Term("time_s", _POSITIVE_SECONDS, None, since="0.3.0"),
-    Term("grace_s", _check_seconds, None, since="0.3.0"),
-    Term("graceful", flag, default=False, since="0.8.0"),
+    ClaimOption(
+        "ttl_s", whole_number(1, int(LONGEST_TTL_SECONDS)), 60, since="0.1.0", calls=(*_CLAIM_CALLS, "place_claim")
+    ),
+    ClaimOption("hold", flag, default=False, since="0.1.0", calls=("claim", "claim_held", "place_claim")),
+    ClaimOption(
+        "note", text(_NOTE_BYTES, empty=True), "", since="0.1.0", calls=(*_CLAIM_CALLS, "place_claim", "ticket")
+    ),
+    ClaimOption("handover", text(ID_BYTES), "", since="0.2.0", calls=_HANDOVER_CALLS, is_secret=True),
+    ClaimOption("time_s", _POSITIVE_SECONDS, None, since="0.3.0"),
+    ClaimOption("grace_s", _check_seconds, None, since="0.3.0"),
+    ClaimOption("graceful", flag, default=False, since="0.8.0"),
     # The id of the gang-scheduled group to which the claim belongs. The group cannot be inferred from claim ids,
     # because llama-3.0 and llama-3.1 may be unrelated claims.
-    Term("group", text(ID_BYTES), "", since="0.8.0", calls=("claim",), is_internal=True),
-    Term("job", _JOB, "", since="0.3.0", calls=(*_CLAIM_CALLS, "ticket")),
-    Term("adopt_s", _POSITIVE_SECONDS, None, since="0.3.0", calls=_HANDOVER_CALLS, is_internal=True),
-    Term("attached", flag, default=False, since="0.3.0", calls=_HANDOVER_CALLS),
+    ClaimOption("group", text(ID_BYTES), "", since="0.8.0", calls=("claim",), is_internal=True),
+    ClaimOption("job", _JOB, "", since="0.3.0", calls=(*_CLAIM_CALLS, "ticket")),
+    ClaimOption("adopt_s", _POSITIVE_SECONDS, None, since="0.3.0", calls=_HANDOVER_CALLS, is_internal=True),
+    ClaimOption("attached", flag, default=False, since="0.3.0", calls=_HANDOVER_CALLS),
     # The number of tasks that the caller is waiting to run, including the task for which this request is made.
-    Term("tasks", integer(1, _MAX_TASKS), 1, since="0.3.0", calls=("reserve_held",), is_internal=True),
-    Term("extendable", flag, default=False, since="0.4.0", calls=_HANDOVER_CALLS, is_internal=True),
-    Term("features", _FEATURES, (), since="0.4.0", calls=_RESERVE_CALLS, is_internal=True),
-    Term(
+    ClaimOption("tasks", integer(1, _MAX_TASKS), 1, since="0.3.0", calls=("reserve_held",), is_internal=True),
+    ClaimOption("extendable", flag, default=False, since="0.4.0", calls=_HANDOVER_CALLS, is_internal=True),
+    ClaimOption("features", _FEATURES, (), since="0.4.0", calls=_RESERVE_CALLS, is_internal=True),
+    ClaimOption(
         "worker",
         check_name,
         "",
@@ -112,7 +116,7 @@ TERMS = (
         divides_waiters=True,  # A node may reserve capacity for the workers of one particular service.
     ),
     # Makes the claim's worker an on-demand worker, which its node stops after this many seconds without a request.
-    Term(
+    ClaimOption(
         "idle_limit_s",
         _POSITIVE_SECONDS,
         None,
@@ -123,14 +127,14 @@ TERMS = (
     ),
     # If two on-demand workers both set this flag, one evicts the other, instead of running its model in too little GPU
     # memory (see `placement/models/waking`).
-    Term("takes_turns", flag, default=False, since="0.9.0", calls=_HANDOVER_CALLS, is_internal=True),
+    ClaimOption("takes_turns", flag, default=False, since="0.9.0", calls=_HANDOVER_CALLS, is_internal=True),
     # Requests a GPU that no other on-demand worker uses. It is set for a model whose memory estimate has proven too
     # low.
-    Term("alone", flag, default=False, since="0.9.0", calls=_RESERVE_CALLS, is_internal=True),
+    ClaimOption("alone", flag, default=False, since="0.9.0", calls=_RESERVE_CALLS, is_internal=True),
 )
 
 
-def terms_for(call: str, arguments: Mapping[str, Any]) -> dict[str, Any]:
+def select_claim_options_for_call(call: str, arguments: Mapping[str, Any]) -> dict[str, Any]:
     """Returns those of the arguments that are claim options accepted by the API call `call`.
 
     An option is omitted if its value is both empty and the default, such as an empty `note`.
@@ -139,7 +143,7 @@ def terms_for(call: str, arguments: Mapping[str, Any]) -> dict[str, Any]:
     return {term.name: value for term, value in options if value or value != term.default}
 
 
-def known_to(agent_version: str, arguments: Mapping[str, Any]) -> dict[str, Any]:
+def drop_options_newer_than(agent_version: str, arguments: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the arguments without the claim options that an agent of the given version is too old to accept."""
     unknown = {term.name for term in TERMS if term.name in arguments and is_older(agent_version, term.since)}
     return {name: value for name, value in arguments.items() if name not in unknown}

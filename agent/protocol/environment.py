@@ -21,9 +21,9 @@ _GPU_SELECTION_VARIABLES = frozenset({
     "GGML_VK_VISIBLE_DEVICES", "DRI_PRIME",
 })  # fmt: skip
 
-OF_CLAIMS = _GPU_SELECTION_VARIABLES | {"ZE_FLAT_DEVICE_HIERARCHY", "OLLAMA_VULKAN", _THREADS_VARIABLE}
+ALLOWED_CLAIM_VARIABLES = _GPU_SELECTION_VARIABLES | {"ZE_FLAT_DEVICE_HIERARCHY", "OLLAMA_VULKAN", _THREADS_VARIABLE}
 """The allowlist of environment variables that a claim may set through its field `env`."""
-_GPU_VARIABLES = (OF_CLAIMS | {"CUDA_DEVICE_ORDER"}) - {_THREADS_VARIABLE}
+_GPU_VARIABLES = (ALLOWED_CLAIM_VARIABLES | {"CUDA_DEVICE_ORDER"}) - {_THREADS_VARIABLE}
 NOT_INHERITED = _GPU_SELECTION_VARIABLES | {"GPU_DEVICE_ORDINAL", "SHOAL_GPU_UUIDS", _CLAIMED_THREADS_VARIABLE}
 """The variables that a job does not inherit, mainly those that hold an earlier selection of GPUs.
 
@@ -33,7 +33,7 @@ GPU libraries apply several selections on top of each other, so an inherited sel
 JOB_PORTS = 20000, 29999
 
 
-def environment_for(claim: Mapping[str, Any], inherited: Mapping[str, str]) -> dict[str, str]:
+def build_claim_environment(claim: Mapping[str, Any], inherited: Mapping[str, str]) -> dict[str, str]:
     """Returns the environment for a program that runs under the claim: `inherited`, restricted to the claimed GPUs.
 
     If the user has set OMP_NUM_THREADS, that value is kept. If the claim has no `env`, for example because it was
@@ -41,11 +41,11 @@ def environment_for(claim: Mapping[str, Any], inherited: Mapping[str, str]) -> d
     """
     if not claim.get("env"):
         return dict(inherited)
-    kept = without_claim(inherited)
-    return kept | set_by_claim(claim, kept)
+    kept = strip_claim_variables(inherited)
+    return kept | build_claim_variables(claim, kept)
 
 
-def without_claim(inherited: Mapping[str, str]) -> dict[str, str]:
+def strip_claim_variables(inherited: Mapping[str, str]) -> dict[str, str]:
     """Returns the inherited environment without any GPU selection, or any variable set by an enclosing claim."""
     kept = {
         name: value for name, value in inherited.items() if name.removeprefix(_APPTAINER_PREFIX) not in NOT_INHERITED
@@ -60,13 +60,13 @@ def without_claim(inherited: Mapping[str, str]) -> dict[str, str]:
     return kept
 
 
-def set_by_claim(claim: Mapping[str, Any], base_environment: Mapping[str, str]) -> dict[str, str]:
+def build_claim_variables(claim: Mapping[str, Any], base_environment: Mapping[str, str]) -> dict[str, str]:
     """Returns the environment variables to set for a claim: its GPU selection and its number of threads.
 
     The second argument is the inherited environment, already cleared of the variables of any enclosing claim. An
     OMP_NUM_THREADS in that environment takes precedence over the claim's value.
     """
-    assigned = {name: value for name, value in claim["env"].items() if name in OF_CLAIMS}
+    assigned = {name: value for name, value in claim["env"].items() if name in ALLOWED_CLAIM_VARIABLES}
     if _THREADS_VARIABLE in base_environment:
         assigned.pop(_THREADS_VARIABLE, None)
     elif _THREADS_VARIABLE in assigned:

@@ -9,7 +9,7 @@ LABELS_SELECT_NO_NODES = f"the argument labels selects no nodes, only the labels
 _CONDITION_CHARACTERS = frozenset("=<>!(:")
 
 
-def labels_warnings(labels: object) -> tuple[str, ...]:
+def labels_argument_warnings(labels: object) -> tuple[str, ...]:
     """Returns a warning if the argument `labels` of a query looks like a condition: a map, or a key like `rack=b`."""
     # Check only collections. Checking an iterator would consume it, and leave no labels for the query.
     if isinstance(labels, bool) or not isinstance(labels, Collection):

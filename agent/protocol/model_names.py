@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 
-def alias_hint(invalid_name: object) -> str | None:
+def suggest_service_name_and_alias(invalid_name: object) -> str | None:
     """Returns advice for an invalid service name that looks like a model name, or None for any other value.
 
     The advice proposes a valid name, and a proxy alias under which clients can still use the model's name.

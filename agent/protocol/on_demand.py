@@ -12,8 +12,8 @@ import enum
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple, Protocol
 
-from .acting import ListedSupervisor, acting_supervisor
-from .worker_labels import COUNT, FAILURE, IDLE, number_label, text_label
+from .acting import ListedSupervisor, choose_active_supervisor
+from .worker_labels import COUNT, FAILURE, IDLE, get_int_label, get_text_label
 
 # Labels in which the supervisor of an on-demand service publishes the service's `Phase`, and a text with details.
 PHASE = "shoal.phase"
@@ -57,7 +57,7 @@ class Phase(enum.StrEnum):
     """The service's worker has finished loading."""
 
 
-class DemandState(NamedTuple):
+class OnDemandServiceState(NamedTuple):
     """The phase of an on-demand service, with a `text` on what it waits for, or why it failed or last stopped."""
 
     phase: Phase
@@ -73,24 +73,24 @@ class _HasLabels(Protocol):
     def labels(self) -> Mapping[str, object]: ...
 
 
-def demand_state(supervisors: Sequence[ListedSupervisor]) -> DemandState | None:
+def read_on_demand_state(supervisors: Sequence[ListedSupervisor]) -> OnDemandServiceState | None:
     """Returns the state of an on-demand service, given the supervisors of that one service.
 
     Returns None if the service has no supervisor or does not run on demand.
     """
-    active = acting_supervisor(supervisors)
+    active = choose_active_supervisor(supervisors)
     if active is None or IDLE not in active.labels:
         return None
     try:
-        phase = Phase(text_label(active.labels, PHASE))
+        phase = Phase(get_text_label(active.labels, PHASE))
     except ValueError:
         # Treat an unknown phase, which a later release may publish, as blocked.
         phase = Phase.BLOCKED
     keys = (FAILURE, PHASE_TEXT) if phase is Phase.FAILED else (PHASE_TEXT,)
-    return DemandState(phase, "; ".join(filter(None, (text_label(active.labels, key) for key in keys))))
+    return OnDemandServiceState(phase, "; ".join(filter(None, (get_text_label(active.labels, key) for key in keys))))
 
 
-def count_of(supervisor: _HasLabels, default: int = 0) -> int:
+def desired_worker_count(supervisor: _HasLabels, default: int = 0) -> int:
     """Returns the number of workers that a supervisor was configured to run.
 
     For an on-demand service this is always 1, although its label `count` is 0 while it sleeps. The label is 0 so that
@@ -98,10 +98,10 @@ def count_of(supervisor: _HasLabels, default: int = 0) -> int:
     """
     if IDLE in supervisor.labels:
         return 1
-    return number_label(supervisor.labels, COUNT, default)
+    return get_int_label(supervisor.labels, COUNT, default)
 
 
-def note_labels(user: str, *, is_held: bool) -> dict[str, str | bool]:
+def build_demand_report_labels(user: str, *, is_held: bool) -> dict[str, str | bool]:
     """Returns the labels with which a proxy reports that it has requests for a service of `user`.
 
     `is_held` is True if at least one of the requests is waiting for a worker.
@@ -109,17 +109,17 @@ def note_labels(user: str, *, is_held: bool) -> dict[str, str | bool]:
     return {_FOR_USER: user, _IS_HELD: is_held}
 
 
-def is_used(notes: Iterable[_HasLabels], user: str) -> bool:
+def has_reported_requests(proxy_reports: Iterable[_HasLabels], user: str) -> bool:
     """Returns True if a proxy reports a waiting or running request for the service of `user`.
 
     The first argument must contain only the proxies' reports about one service name.
     """
-    return any(report.labels.get(_FOR_USER) == user for report in notes)
+    return any(report.labels.get(_FOR_USER) == user for report in proxy_reports)
 
 
-def is_awaited(notes: Iterable[_HasLabels], user: str) -> bool:
+def has_waiting_requests(proxy_reports: Iterable[_HasLabels], user: str) -> bool:
     """Returns True if a proxy reports a request that is waiting for a worker of the service of `user`.
 
     The first argument must contain only the proxies' reports about one service name.
     """
-    return is_used((report for report in notes if report.labels.get(_IS_HELD) is True), user)
+    return has_reported_requests((report for report in proxy_reports if report.labels.get(_IS_HELD) is True), user)

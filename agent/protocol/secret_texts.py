@@ -18,7 +18,7 @@ _TOKEN = rf"(?i){TOKEN_PREFIX}[a-z0-9]{{40,}}"
 _KEY = r"[A-Za-z0-9+/]{43}="
 
 
-def contains_token(text: str) -> bool:
+def contains_join_token(text: str) -> bool:
     return re.search(_TOKEN, text) is not None
 
 

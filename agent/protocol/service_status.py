@@ -14,8 +14,13 @@ from typing import Any, Literal, NamedTuple
 
 from ...capabilities.support.phrases import join_truncated, pluralise
 from ..client.values import Worker
-from .acting import acting_supervisor, given_up_revisions, old_standbys, old_standbys_text
-from .on_demand import LOAD_FAILED, PHASE_TEXT, Phase, count_of, demand_state
+from .acting import (
+    choose_active_supervisor,
+    find_outdated_standby_nodes,
+    find_rolled_back_revisions,
+    format_outdated_standby_warning,
+)
+from .on_demand import LOAD_FAILED, PHASE_TEXT, Phase, desired_worker_count, read_on_demand_state
 from .worker_labels import (
     ADVICE,
     AVOIDED_WORKER,
@@ -38,8 +43,8 @@ from .worker_labels import (
     TRIAL,
     WHY,
     WHY_ON_CPU,
-    number_label,
-    text_label,
+    get_int_label,
+    get_text_label,
 )
 
 # The states of a service, worst first.
@@ -112,7 +117,7 @@ class ServiceStatus(NamedTuple):
     """
 
     @property
-    def is_resting(self) -> bool:
+    def is_asleep_or_waking(self) -> bool:
         """True if this is an on-demand service that has no serving worker only because it is asleep or waking up."""
         return self.phase in (Phase.ASLEEP, Phase.WAKING) and not self.ready + self.draining
 
@@ -123,7 +128,7 @@ class ServiceStatus(NamedTuple):
     @property
     def state(self) -> Literal["down", "short", "unsupervised", "updating", "starting", "ok", "asleep"]:
         """The service's state in one word. "short" means that fewer workers are ready than desired."""
-        if self.is_resting:
+        if self.is_asleep_or_waking:
             return "asleep" if self.phase == Phase.ASLEEP else "starting"
         serving_count = self.ready + self.draining
         if not serving_count:
@@ -139,7 +144,7 @@ class ServiceStatus(NamedTuple):
         """The severity of the service's state, on the scale that `shoal doctor` uses."""
         if self.state == "down":
             return "problem" if self.is_supervised else "warning"
-        if self.is_resting:
+        if self.is_asleep_or_waking:
             return "warning" if self.load_fails else "ok"
         if self.state == "starting" and self.failure:
             return "warning"
@@ -148,7 +153,7 @@ class ServiceStatus(NamedTuple):
     @property
     def text(self) -> str:
         """A summary for users, such as `1 of 2 ready, 1 starting; no supervisor`. It omits the last failure."""
-        if self.is_resting:
+        if self.is_asleep_or_waking:
             counts = ["asleep until its next request" if self.state == "asleep" else "waking"]
         elif self.wanted is None:
             counts = [f"{self.ready} ready"]
@@ -174,7 +179,7 @@ class ServiceStatus(NamedTuple):
         if self.given_up is not None:
             parts.append(f"the update to revision {self.given_up} was given up")
         if self.old_standbys:
-            parts.append(old_standbys_text(self.old_standbys))
+            parts.append(format_outdated_standby_warning(self.old_standbys))
         parts += filter(None, (self.unhealthy, self.slow, self.on_cpu, self.on_one_node))
         parts += map(str, self.avoided)
         return parts
@@ -211,7 +216,7 @@ def service_statuses(
         service_workers.append(worker)
     for supervisor in supervisors:
         # Skip the supervisors with a count of 0, which `--count 0` and `--update` publish for a moment.
-        if count_of(supervisor) > 0:
+        if desired_worker_count(supervisor) > 0:
             _, service_supervisors = by_service[supervisor.name, supervisor.user]
             service_supervisors.append(supervisor)
     proxy_reports = list(proxy_notes)
@@ -238,7 +243,7 @@ def _match_reports_to_ready_workers(
         if candidate.state == "ready"
     }
     for report in proxy_reports:
-        if worker := ready.get((report.name, text_label(report.labels, label))):
+        if worker := ready.get((report.name, get_text_label(report.labels, label))):
             yield worker, report
 
 
@@ -246,7 +251,7 @@ def _find_workers_avoided_by_proxies(
     workers: Sequence[Worker], proxy_reports: Sequence[Worker]
 ) -> tuple[AvoidedWorker, ...]:
     avoided = {
-        AvoidedWorker(worker.node, worker.handle, report.node, text_label(report.labels, WHY))
+        AvoidedWorker(worker.node, worker.handle, report.node, get_text_label(report.labels, WHY))
         for worker, report in _match_reports_to_ready_workers(workers, proxy_reports, AVOIDED_WORKER)
     }
     return tuple(sorted(avoided))
@@ -292,21 +297,24 @@ def _build_service_status(
     )
 
     # If all supervisors are lost, use what the lost supervisors last published.
-    active = acting_supervisor(live_supervisors or supervisors)
+    active = choose_active_supervisor(live_supervisors or supervisors)
     if active is None:
         was_supervised = any(REVISION in worker.labels for worker in workers)
         # Report a slow start as the failure, because no supervisor is there to time it out.
-        return status._replace(is_supervised=was_supervised, failure=advice_of(workers) or symptom_of(workers) or None)
+        return status._replace(
+            is_supervised=was_supervised,
+            failure=describe_why_not_ready(workers) or describe_slow_start(workers) or None,
+        )
 
-    small_gpu_message = text_label(active.labels, ON_SMALL_GPU) if live_supervisors else ""
-    failure, failed_at = last_failure_of(live_supervisors or supervisors)
+    small_gpu_message = get_text_label(active.labels, ON_SMALL_GPU) if live_supervisors else ""
+    failure, failed_at = find_latest_failure(live_supervisors or supervisors)
     status = status._replace(
-        wanted=count_of(active),
+        wanted=desired_worker_count(active),
         is_supervised=True,
-        revision=number_label(active.labels, REVISION),
+        revision=get_int_label(active.labels, REVISION),
         failure=failure or None,
         failed_at=failed_at or None,
-        slow="; ".join(filter(None, (status.slow, symptom_of(workers), small_gpu_message))) or None,
+        slow="; ".join(filter(None, (status.slow, describe_slow_start(workers), small_gpu_message))) or None,
     )
     if not live_supervisors:
         return status._replace(lost_on=tuple(sorted({supervisor.node for supervisor in supervisors})))
@@ -318,27 +326,27 @@ def _add_live_supervisor_state(
 ) -> ServiceStatus:
     """Returns `status` plus the fields that need a running supervisor: on-demand phase, update progress and spread."""
     labels = active.labels
-    on_demand_state = demand_state(live_supervisors)
+    on_demand_state = read_on_demand_state(live_supervisors)
     if on_demand_state is not None:
         status = status._replace(
             phase=on_demand_state.phase.value,
-            phase_text=text_label(labels, PHASE_TEXT) or None,
-            load_fails=LOAD_FAILED in labels or bool(advice_of(workers)),
+            phase_text=get_text_label(labels, PHASE_TEXT) or None,
+            load_fails=LOAD_FAILED in labels or bool(describe_why_not_ready(workers)),
         )
 
     # Report a rolled-back update only if no later update has superseded it.
-    rolled_back = (number for number, _ in given_up_revisions(live_supervisors) if number >= status.revision)
+    rolled_back = (number for number, _ in find_rolled_back_revisions(live_supervisors) if number >= status.revision)
     rolled_back_revision = max(rolled_back, default=None)
     is_updating = rolled_back_revision is None and OUTDATED in labels
 
     # Warn about standbys with an old command only after the update has proven stable. Until then, it may be rolled back
     # to that command.
     if status.revision and TRIAL not in labels:
-        active_revision = status.revision, text_label(labels, DIGEST)
-        status = status._replace(old_standbys=old_standbys(live_supervisors, active_revision))
+        active_revision = status.revision, get_text_label(labels, DIGEST)
+        status = status._replace(old_standbys=find_outdated_standby_nodes(live_supervisors, active_revision))
     return status._replace(
         supervisor=active.node,
-        outdated=number_label(labels, OUTDATED) if is_updating else None,
+        outdated=get_int_label(labels, OUTDATED) if is_updating else None,
         given_up=rolled_back_revision,
         on_one_node=_describe_uneven_spread(workers, labels),
     )
@@ -346,10 +354,10 @@ def _add_live_supervisor_state(
 
 def _describe_uneven_spread(workers: Sequence[Worker], supervisor_labels: Mapping[str, object]) -> str | None:
     """Returns a message if the active supervisor reports that too many workers share a node or a rack; else None."""
-    if supervisor_message := text_label(supervisor_labels, LOST_SPREAD):
+    if supervisor_message := get_text_label(supervisor_labels, LOST_SPREAD):
         return supervisor_message
-    spare_node = text_label(supervisor_labels, SPARE_NODE)
-    crowded_node_id = text_label(supervisor_labels, CROWDED_NODE)
+    spare_node = get_text_label(supervisor_labels, SPARE_NODE)
+    crowded_node_id = get_text_label(supervisor_labels, CROWDED_NODE)
     # A supervisor older than shoal 0.8 does not name the crowded node. In that case, consider all workers.
     crowded_workers = (
         [worker for worker in workers if worker.node_id == crowded_node_id] if crowded_node_id else workers
@@ -388,22 +396,22 @@ def _describe_cpu_fallback(workers: Sequence[Worker], supervisors: Sequence[Work
     """Returns a message that says where and why workers run their model on the CPU, or None if no worker does."""
     if not (on_cpu := [worker for worker in workers if ON_CPU in worker.labels]):
         return None
-    nodes, acting = sorted({worker.node for worker in on_cpu}), acting_supervisor(supervisors)
+    nodes, acting = sorted({worker.node for worker in on_cpu}), choose_active_supervisor(supervisors)
     partly = "partly " if all(worker.labels[ON_CPU] == "offload" for worker in on_cpu) else ""
     guess = "no GPU had room for it at its start"
     if acting and FAILURE in acting.labels:
         guess += ", or it failed on those that had"
-    why = (acting and text_label(acting.labels, WHY_ON_CPU)) or guess
+    why = (acting and get_text_label(acting.labels, WHY_ON_CPU)) or guess
     return f"the model runs {partly}on the CPU of {join_truncated(nodes[:3], len(nodes))}: {why}"
 
 
-def last_failure_of(supervisors: Sequence[Worker]) -> tuple[str, int]:
+def find_latest_failure(supervisors: Sequence[Worker]) -> tuple[str, int]:
     """Returns the message and Unix time of the latest failure that any of the supervisors reports, or ("", 0)."""
-    labels = max((each.labels for each in supervisors), key=lambda each: number_label(each, FAILED_AT))
-    return text_label(labels, FAILURE), number_label(labels, FAILED_AT)
+    labels = max((each.labels for each in supervisors), key=lambda each: get_int_label(each, FAILED_AT))
+    return get_text_label(labels, FAILURE), get_int_label(labels, FAILED_AT)
 
 
-def advice_of(workers: Iterable[Worker]) -> str:
+def describe_why_not_ready(workers: Iterable[Worker]) -> str:
     """Returns the likely reason why one of the workers does not become ready, or "" if no worker reports a reason.
 
     A supervisor publishes this text as its last failure.
@@ -411,7 +419,7 @@ def advice_of(workers: Iterable[Worker]) -> str:
     return _describe_first_labelled_worker(workers, ADVICE)
 
 
-def symptom_of(workers: Iterable[Worker]) -> str:
+def describe_slow_start(workers: Iterable[Worker]) -> str:
     """Returns a message about the failing health check of a worker that may still be loading, or ""."""
     return _describe_first_labelled_worker(workers, SYMPTOM)
 
@@ -419,6 +427,6 @@ def symptom_of(workers: Iterable[Worker]) -> str:
 def _describe_first_labelled_worker(workers: Iterable[Worker], label: str) -> str:
     """Returns "INSTANCE on NODE TEXT" for the first worker that has a text in the given label, or "" if none has."""
     for worker in workers:
-        if text := text_label(worker.labels, label):
+        if text := get_text_label(worker.labels, label):
             return f"{worker.instance} on {worker.node} {text}"
     return ""

@@ -17,11 +17,11 @@ from ...capabilities.values.errors import ValueRefused
 
 # The maximum nesting depth of a response, far above that of real responses. Without this limit, a hostile response
 # could cause a RecursionError.
-DEPTH = 24
+MAX_DEPTH = 24
 ABSENT = object()
 
 
-class Fields(Check):
+class MapSchema(Check):
     """The schema of a map with required fields (`must`) and optional fields (`may`).
 
     Unknown fields are accepted if their values can be written as JSON.
@@ -31,13 +31,13 @@ class Fields(Check):
         self.must: Mapping[str, Check] = must
         self._may = may or {}
         properties = {name: shape.schema for name, shape in {**must, **self._may}.items()}
-        super().__init__(self._check, {"type": "object", "properties": properties, "required": sorted(must)})
+        super().__init__(self._check_map, {"type": "object", "properties": properties, "required": sorted(must)})
 
-    def also(self, must: Mapping[str, Check], may: Mapping[str, Check] | None = None) -> Fields:
+    def with_fields(self, must: Mapping[str, Check], may: Mapping[str, Check] | None = None) -> MapSchema:
         """Returns a copy of this schema with additional required (`must`) and optional (`may`) fields."""
-        return Fields({**self.must, **must}, {**self._may, **(may or {})})
+        return MapSchema({**self.must, **must}, {**self._may, **(may or {})})
 
-    def _check(self, value: Any, path: str) -> Any:
+    def _check_map(self, value: Any, path: str) -> Any:
         path_prefix = f"{path}." if path else ""
         for key, item in check_str_keyed_map(value, path).items():
             (self.must.get(key) or self._may.get(key) or PLAIN).run(item, path_prefix + key)
@@ -47,24 +47,24 @@ class Fields(Check):
         return value
 
 
-def _check_json_value(value: Any, path: str, depth: int = DEPTH) -> Any:
+def _check_json_value(value: Any, path: str, depth: int = MAX_DEPTH) -> Any:
     """Returns `value` if it can be written as JSON and has at most `depth` levels; otherwise raises ValueRefused."""
     kind = value.__class__
     if kind is float:
         NUMBER.run(value, path)
     elif kind not in (str, int, bool, type(None)):
         if depth == 0:
-            raise ValueRefused(path, f"at most {DEPTH} levels", value)
+            raise ValueRefused(path, f"at most {MAX_DEPTH} levels", value)
         for item in value if kind is list else check_str_keyed_map(value, path).values():
             _check_json_value(item, path, depth - 1)
     return value
 
 
-def many(shape: Check) -> Check:
+def list_schema(shape: Check) -> Check:
     return list_of(shape, max_items=None)
 
 
-def by_name(shape: Check) -> Check:
+def string_map_schema(shape: Check) -> Check:
     return map_of(TEXT, shape, max_items=None)
 
 
@@ -72,7 +72,7 @@ def nullable(shape: Check) -> Check:
     return switch_on_type(NOTHING, shape, type(None))
 
 
-def mismatch(error: ValueRefused) -> str:
+def describe_schema_mismatch(error: ValueRefused) -> str:
     """Returns a message such as "expected text at name, got int" for an invalid field of a response.
 
     The message names only the type of the value, because the value itself could be hostile.
@@ -93,7 +93,7 @@ NOTHING = of_type("null", type(None))
 # a hostile agent, and would overflow when converted.
 NUMBER = of_type("a number", int, float).where(lambda value: abs(value) < 1 << 64, "a finite number of at most 64 bits")
 SCALAR = of_type("text, a whole number, true or false", str, int, bool)
-TEXTS = many(TEXT)
+TEXTS = list_schema(TEXT)
 AGE = nullable(NUMBER)
 # Accepts text without control characters, which is safe to print within a line of output.
 WORD = TEXT.where(str.isprintable, "printable text")
@@ -101,10 +101,10 @@ WORD = TEXT.where(str.isprintable, "printable text")
 MOMENT = NUMBER.where(lambda value: 0 <= value < 1 << 36, "a Unix time")
 
 # The schema of a label's origin: its source, the uid of the user who set it, and the detected value that it overrides.
-SOURCE = Fields({"source": TEXT, "uid": nullable(INT), "detected": nullable(SCALAR)})
-PEER = Fields({"address": TEXT}, {"name": TEXT, "node_id": TEXT, "died_at": INT})
-NAMED = Fields({"node_id": TEXT, "name": TEXT, "addr": nullable(TEXT), "state": nullable(TEXT)})
-NODE = Fields(
+SOURCE = MapSchema({"source": TEXT, "uid": nullable(INT), "detected": nullable(SCALAR)})
+PEER = MapSchema({"address": TEXT}, {"name": TEXT, "node_id": TEXT, "died_at": INT})
+NAMED = MapSchema({"node_id": TEXT, "name": TEXT, "addr": nullable(TEXT), "state": nullable(TEXT)})
+NODE = MapSchema(
     {
         "node_id": TEXT,
         "name": TEXT,
@@ -120,76 +120,78 @@ NODE = Fields(
         "schedule_since_s": nullable(INT),
         "schedule_deadline_s": nullable(INT),
         "udp_broken": FLAG,
-        "runtimes": many(
-            Fields(
+        "runtimes": list_schema(
+            MapSchema(
                 {
                     "runtime": TEXT,
                     "instance": TEXT,
                     "handle": TEXT,
                     "roles": TEXTS,
                     "actors": TEXTS,
-                    "labels": by_name(SCALAR),
+                    "labels": string_map_schema(SCALAR),
                     "slots": nullable(INT),
                 }
             )
         ),
-        "gpus_taken": many(INT),
+        "gpus_taken": list_schema(INT),
         "error": nullable(TEXT),
-        "vitals": nullable(by_name(nullable(SCALAR))),
+        "vitals": nullable(string_map_schema(nullable(SCALAR))),
         "vitals_age_ms": nullable(INT),
     },
     {
-        "labels": nullable(by_name(SCALAR)),
-        "devices": nullable(many(by_name(PLAIN))),
+        "labels": nullable(string_map_schema(SCALAR)),
+        "devices": nullable(list_schema(string_map_schema(PLAIN))),
         "unreachable": FLAG,
         "only_for": nullable(TEXT),
     },
 )
-WORKER = Fields(
+WORKER = MapSchema(
     {
         **dict.fromkeys(("name", "instance", "handle", "node", "node_id", "state"), TEXT),
         **dict.fromkeys(("user", "claim_id"), nullable(TEXT)),
-        "labels": by_name(SCALAR),
+        "labels": string_map_schema(SCALAR),
         "started": nullable(INT),
         "draining": FLAG,
     }
 )
-WHOLE_NODE = NODE.also(
+WHOLE_NODE = NODE.with_fields(
     {
-        "labels": nullable(by_name(SCALAR)),
-        "devices": nullable(many(by_name(PLAIN))),
+        "labels": nullable(string_map_schema(SCALAR)),
+        "devices": nullable(list_schema(string_map_schema(PLAIN))),
         "network_class": TEXT,
         "fast_link": FLAG,
-        "engines": nullable(Fields({"models": many(by_name(PLAIN))})),
+        "engines": nullable(MapSchema({"models": list_schema(string_map_schema(PLAIN))})),
         "warnings": nullable(TEXTS),
-        "label_sources": by_name(SOURCE),
+        "label_sources": string_map_schema(SOURCE),
     },
-    {"workers": many(WORKER), "max_time_s": nullable(INT), "ends_with_agent": TEXTS},
+    {"workers": list_schema(WORKER), "max_time_s": nullable(INT), "ends_with_agent": TEXTS},
 )
-VIEW = Fields({"known": INT, "isolated": FLAG, "youngest_s": AGE, "oldest_s": AGE, "stale": INT, "unknown": INT}).where(
+VIEW = MapSchema(
+    {"known": INT, "isolated": FLAG, "youngest_s": AGE, "oldest_s": AGE, "stale": INT, "unknown": INT}
+).where(
     lambda view: (view["youngest_s"] is None) == (view["oldest_s"] is None),
     "both youngest_s and oldest_s, or neither",
 )
-SENTENCES = many(Fields({"text": TEXT}))
-EXPLANATION = Fields(
+SENTENCES = list_schema(MapSchema({"text": TEXT}))
+EXPLANATION = MapSchema(
     {
         "verdict": TEXT,
-        "chosen": many(NAMED),
-        "lines": many(Fields({"kind": TEXT, "text": TEXT})),
-        "eligible": many(NAMED.also({"fit_score": nullable(INT), "is_local": FLAG, "tier": TEXT})),
+        "chosen": list_schema(NAMED),
+        "lines": list_schema(MapSchema({"kind": TEXT, "text": TEXT})),
+        "eligible": list_schema(NAMED.with_fields({"fit_score": nullable(INT), "is_local": FLAG, "tier": TEXT})),
         "eligible_count": INT,
-        "excluded": many(NAMED.also({"reasons": SENTENCES})),
+        "excluded": list_schema(NAMED.with_fields({"reasons": SENTENCES})),
         "excluded_count": INT,
-        "totals": many(Fields({"text": TEXT, "count": INT, "names": TEXTS})),
-        "near_misses": many(NAMED.also({"kind": TEXT, "text": TEXT})),
-        "would_fit": many(NAMED.also({"for_s": nullable(INT), "text": TEXT})),
-        "places": by_name(many(Fields({"value": SCALAR, "nodes": INT}, {"copies": INT}))),
+        "totals": list_schema(MapSchema({"text": TEXT, "count": INT, "names": TEXTS})),
+        "near_misses": list_schema(NAMED.with_fields({"kind": TEXT, "text": TEXT})),
+        "would_fit": list_schema(NAMED.with_fields({"for_s": nullable(INT), "text": TEXT})),
+        "places": string_map_schema(list_schema(MapSchema({"value": SCALAR, "nodes": INT}, {"copies": INT}))),
         "relax": SENTENCES,
         "hints": TEXTS,
-        "node": nullable(NAMED.also({"rank": nullable(INT), "reasons": SENTENCES})),
+        "node": nullable(NAMED.with_fields({"rank": nullable(INT), "reasons": SENTENCES})),
     }
 )
-NEED = Fields(
+NEED = MapSchema(
     {
         **dict.fromkeys(("total_mb", "weights_mb", "cache_mb", "scratch_mb"), INT),
         **dict.fromkeys(("assumptions", "text"), TEXT),
@@ -197,7 +199,7 @@ NEED = Fields(
         "demand": PLAIN,
     }
 )
-SERVED = Fields(
+SERVED = MapSchema(
     {
         **dict.fromkeys(("model", "node", "node_id", "engine"), TEXT),
         **dict.fromkeys(("loaded", "loopback_only"), FLAG),
@@ -206,7 +208,7 @@ SERVED = Fields(
         "aliases": TEXTS,
     }
 )
-TASK = Fields(
+TASK = MapSchema(
     {},
     {
         "workload_class": TEXT,
@@ -216,7 +218,7 @@ TASK = Fields(
         "context_tokens": INT,
         "preferred_backends": TEXTS,
         "requirement": TEXT,
-        "model": Fields({}, {"name": TEXT}),
-        "demand": Fields({}, {"memory": INT, "gpu_memory": INT, "resources": by_name(INT)}),
+        "model": MapSchema({}, {"name": TEXT}),
+        "demand": MapSchema({}, {"memory": INT, "gpu_memory": INT, "resources": string_map_schema(INT)}),
     },
 )

@@ -47,36 +47,36 @@ class WorkerHealth:
         # These two timestamps are infinite while no check awaits a response, and while checks do not fail.
         self._oldest_open_check_at = math.inf
         self._failing_since = math.inf
-        self._failures = 0
+        self._consecutive_failures = 0
         self._failed_for_s = 0.0
         self._error = ""
 
-    def asked(self, now: float) -> None:
+    def record_check_started(self, now: float) -> None:
         """Records that a health check has started.
 
         Unresponsiveness is measured from the oldest check without a response.
         """
         self._oldest_open_check_at = min(self._oldest_open_check_at, now)
 
-    def answered(self, now: float, error: str = "") -> None:
+    def record_check_result(self, now: float, error: str = "") -> None:
         """Records the result of a health check. `error` says why the check failed, and is "" if it passed."""
         # Count a long wait for this result as one more failure. Otherwise a single late error would make the
         # unresponsive worker ready again.
         if self._is_unresponsive(now):
-            self._failures += 1
+            self._consecutive_failures += 1
         self._oldest_open_check_at = math.inf
         self._error = error
         if error:
             self._failing_since = min(self._failing_since, now)
-            self._failures += 1
+            self._consecutive_failures += 1
             self._failed_for_s = now - self._failing_since
         else:
             self.has_served = True
-            self._failures = 0
+            self._consecutive_failures = 0
             self._failed_for_s = 0.0
             self._failing_since = math.inf
 
-    def excused(self) -> None:
+    def record_check_skipped(self) -> None:
         """Records that a health check could not be made, for a reason that is not the worker's fault.
 
         This resets the timers that measure how long the worker has been unresponsive or failing.
@@ -84,13 +84,15 @@ class WorkerHealth:
         self._oldest_open_check_at = self._failing_since = math.inf
 
     def is_ready(self, now: float) -> bool:
-        return self.has_served and self._failures < _FAILURES_UNTIL_UNREADY and not self._is_unresponsive(now)
+        return (
+            self.has_served and self._consecutive_failures < _FAILURES_UNTIL_UNREADY and not self._is_unresponsive(now)
+        )
 
-    def problem(self, now: float) -> str:
+    def describe_current_failure(self, now: float) -> str:
         """Returns a message that says why the worker's health check is currently failing, or "" if it is not."""
         return "it does not answer its check" if self._is_unresponsive(now) else self._error
 
-    def overdue(self, now: float) -> str:
+    def describe_exceeded_limit(self, now: float) -> str:
         """Returns a message if the worker has been failing or unresponsive for longer than allowed; otherwise ""."""
         if self.has_served and self._failed_for_s >= self._failing_limit_s:
             return f"the worker failed its check for {self._failing_limit_s:g} s: {self._error}"
@@ -98,7 +100,7 @@ class WorkerHealth:
             return f"the worker did not answer its check for {self._silent_limit_s:g} s"
         return ""
 
-    def labels(self, now: float) -> dict[str, str | bool]:
+    def build_health_labels(self, now: float) -> dict[str, str | bool]:
         """Returns the health labels for the worker's entry in the state `starting`.
 
         That entry is what the cluster sees whenever the worker is not ready.
@@ -107,7 +109,7 @@ class WorkerHealth:
             return {}
         if self.is_ready(now):
             return {SERVED: True}
-        if self.overdue(now):
+        if self.describe_exceeded_limit(now):
             return {SERVED: True, HEALTH: OVERDUE}
         return {SERVED: True, HEALTH: SILENT if self._is_unresponsive(now) else FAILING}
 
@@ -115,7 +117,9 @@ class WorkerHealth:
         return now >= self._oldest_open_check_at + min(UNREADY_SECONDS, self._silent_limit_s)
 
 
-def is_left_to_supervisor(unhealthy_worker: Worker, workers: Iterable[Worker], supervisors: Iterable[Worker]) -> bool:
+def must_leave_stop_to_supervisor(
+    unhealthy_worker: Worker, workers: Iterable[Worker], supervisors: Iterable[Worker]
+) -> bool:
     """Returns True if a worker that has been unhealthy for too long must be left for its supervisor to stop.
 
     That is the case if no other worker of the service is serving, and the service has a supervisor of shoal 0.5 or

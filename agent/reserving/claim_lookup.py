@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from ...placement.nodes.node_record import NodeRecord, NodeState
 from ..callers.caller import Caller
 from ..errors import Refused, ShoalError, TryAgain
-from ..protocol.claim_ids import is_made_up
+from ..protocol.claim_ids import is_generated_claim_id
 from ..protocol.frames import Answer
 from .local_agent import RequestingAgent
 from .owner_client import OwnerClient, run_concurrently
@@ -192,7 +192,9 @@ def is_same_user(agent: RequestingAgent, caller: Caller, name: str) -> bool:
 
 
 def _matches_prefix(row: Mapping[str, Any], wanted: str, match_mode: IdMatchMode) -> bool:
-    is_short = match_mode is not IdMatchMode.EXACT and len(wanted) >= _SHORTEST and is_made_up(_group_id(row))
+    is_short = (
+        match_mode is not IdMatchMode.EXACT and len(wanted) >= _SHORTEST and is_generated_claim_id(_group_id(row))
+    )
     return (is_short or match_mode is IdMatchMode.PREFIX) and row["claim_id"].startswith(wanted)
 
 

@@ -32,7 +32,7 @@ from ..node.claims.queue_messages import (
     WaitGroupSummary,
     ticket_status_from_plain,
 )
-from ..protocol.claim_terms import known_to, terms_for
+from ..protocol.claim_terms import drop_options_newer_than, select_claim_options_for_call
 from ..protocol.frames import Answer
 from .call_queue import NodeCallQueue, UserRequestQueue
 from .local_agent import RequestingAgent
@@ -239,7 +239,10 @@ class OwnerClient:
         If `summary` is None, withdraws the ticket instead. Returns the ticket's `TicketStatus`, which includes its
         position in the queue. Raises the same errors as `call_node`.
         """
-        node, terms = part.node, known_to(part.node.version, terms_for("ticket", request.terms))
+        node, terms = (
+            part.node,
+            drop_options_newer_than(part.node.version, select_claim_options_for_call("ticket", request.terms)),
+        )
         arguments = {**self.demand_arguments(request, part), **terms, "ticket": request.ticket}
         if summary is not None and node.is_before_0_3:
             arguments |= _ticket_arguments_for_0_2(summary)

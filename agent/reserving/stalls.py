@@ -124,8 +124,8 @@ class StalledSearchWatchdog:
             claiming = [search for search in self._searches if search.watch.node_id]
             for search in claiming:
                 watch = search.watch
-                watch.polls += 1
-                watch.is_stalled = watch.polls >= self._patience or watch.node_id in self._avoided
+                watch.unanswered_checks += 1
+                watch.is_stalled = watch.unanswered_checks >= self._patience or watch.node_id in self._avoided
             stalled = [search for search in claiming if search.watch.is_stalled]
             if stalled and await self._should_abandon_nodes(stalled):
                 for search in stalled:

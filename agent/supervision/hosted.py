@@ -12,10 +12,10 @@ from functools import partial
 from typing import Any, Protocol
 
 from ..client.client import Client
-from ..client.host_loop import HostLoop, current_loop
-from ..client.loops.in_thread import in_thread
-from ..client.protocol import ENDING_SECONDS
-from ..client.start_claims import interruptible_start
+from ..client.host_loop import HostLoop, bridge_to_current_loop
+from ..client.loops.in_thread import start_in_thread
+from ..client.protocol import STREAM_END_TIMEOUT_SECONDS
+from ..client.start_claims import get_interruptible_start_claims
 from ..client.values import Worker
 from ..errors import DeadlinePassed, UsageError
 from .observer import WatchingClient
@@ -43,7 +43,7 @@ class AsyncSupervisor:
         while timeout is None:
             with contextlib.suppress(DeadlinePassed):
                 return await self.wait(_WAIT_SLICE_SECONDS)
-        return await self._loop.result(in_thread(_THREAD_NAME, lambda: self._supervisor.wait(timeout)))
+        return await self._loop.wait_for_result(start_in_thread(_THREAD_NAME, lambda: self._supervisor.wait(timeout)))
 
 
 class SupervisorContextManager:
@@ -94,16 +94,16 @@ class SupervisorContextManager:
 
         Starting and stopping the supervisor both block, so each runs in a thread to keep the event loop responsive.
         """
-        loop = current_loop()
+        loop = bridge_to_current_loop()
         stack = contextlib.ExitStack()
         # If `stop_supervisor` gives up waiting for the startup, it completes this future, which closes the client.
         abandoned = Future[None]()
-        startup = in_thread(_THREAD_NAME, lambda: stack.enter_context(self._run_supervisor(loop, abandoned)))
+        startup = start_in_thread(_THREAD_NAME, lambda: stack.enter_context(self._run_supervisor(loop, abandoned)))
 
         def stop_supervisor() -> None:
             # After an early cancellation, the supervisor may still be starting. With a frozen agent, that takes up to a
             # minute. So wait only briefly, then disconnect, and clean up once the startup has ended.
-            if self._embedded is None and wait([startup], ENDING_SECONDS).not_done:
+            if self._embedded is None and wait([startup], STREAM_END_TIMEOUT_SECONDS).not_done:
                 abandoned.set_result(None)
                 startup.add_done_callback(lambda _: stack.close())
                 return
@@ -111,12 +111,12 @@ class SupervisorContextManager:
             stack.close()
 
         try:
-            yield AsyncSupervisor(await loop.result(startup), loop)
+            yield AsyncSupervisor(await loop.wait_for_result(startup), loop)
         finally:
-            await loop.close(after=in_thread(_THREAD_NAME, stop_supervisor))
+            await loop.close(after=start_in_thread(_THREAD_NAME, stop_supervisor))
 
 
 def _run_awaitable_in_event_loop(loop: HostLoop, started: Awaitable[object]) -> object:
     """Runs an async `start` function as a task of the program's event loop, and blocks until the task has finished."""
-    start = interruptible_start()
-    return loop.run(started, first=start and start.runs_here)
+    start = get_interruptible_start_claims()
+    return loop.run_from_thread(started, on_task_start=start and start.bind_to_current_task)

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from ...capabilities.values.errors import ValueRefused
 from ...capabilities.values.values import check_key
-from ..client.placement_rules import Rules, check_for_workers
+from ..client.placement_rules import Rules, validate_rules_for_workers
 from ..errors import BadArgument, NoMatch
 from .core.values import CapacitySearch, NodeTopology
 
@@ -30,7 +30,7 @@ _ROW_FIELD_BY_LABEL = {"node.name": "name", "node.id": "node_id"}
 
 def check_placement_rules(rules: Rules, count: int) -> None:
     """Raises BadArgument if a supervisor cannot enforce these placement rules for `count` workers."""
-    check_for_workers(rules)
+    validate_rules_for_workers(rules)
     for keyword in filter(rules.get, ("spread", "anti_affinity")):
         # The label is pasted into a requirement. An invalid key would cause a syntax error there, or add a term.
         try:

@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any
 from ...capabilities.values.errors import closest_match
 from ..client.values import Worker
 from ..errors import BadArgument, NoMatch, Partial, Refused, ShoalError, TryAgain, Unreachable
-from ..protocol.acting import acting_supervisor, has_revisions
-from ..protocol.claim_ids import new_id
-from ..protocol.on_demand import count_of, demand_state
+from ..protocol.acting import choose_active_supervisor, publishes_revision
+from ..protocol.claim_ids import generate_claim_id
+from ..protocol.on_demand import desired_worker_count, read_on_demand_state
 from ..protocol.worker_labels import COUNT, REVISION
 from .core.events import SupervisorEvent, describe_worker, warning_event
 from .core.roles import revision_for_update
@@ -51,14 +51,14 @@ def next_revision(
     if not service.digest:
         raise BadArgument("an update needs a version, to tell the new workers from the old", path="version")
     user = _fetch_user_name(client)
-    view = _read_view_after_conflicts_clear(client, service.name, user, lambda other: not has_revisions(other))
-    old_nodes = [supervisor.node for supervisor in view.supervisors if not has_revisions(supervisor)]
+    view = _read_view_after_conflicts_clear(client, service.name, user, lambda other: not publishes_revision(other))
+    old_nodes = [supervisor.node for supervisor in view.supervisors if not publishes_revision(supervisor)]
     if old_nodes:
         text = f"a supervisor of release 0.4 has {service.name} on {' and '.join(old_nodes)}, and would undo an update"
         raise Refused(text, hint="stop that supervisor first; its workers keep running")
 
-    active = acting_supervisor(view.supervisors)
-    current_count = len(view.workers) if active is None else count_of(active)
+    active = choose_active_supervisor(view.supervisors)
+    current_count = len(view.workers) if active is None else desired_worker_count(active)
     if report_hint and service.count == current_count and not restart:
         running_digests = {Revision.from_labels(worker).digest for worker in view.workers}
         if running_digests == {service.digest}:
@@ -122,7 +122,7 @@ def _refuse_if_supervised(name: str, view: ServiceView) -> None:
         return
     nodes = " and ".join(supervisor.node for supervisor in view.supervisors)
     hint = f"stop it first: with Ctrl-C, or on its node with shoal supervise {name} --uninstall"
-    if demand_state(view.supervisors) is not None:
+    if read_on_demand_state(view.supervisors) is not None:
         hint += f". To unload the model only until its next request: shoal cancel --name {name} --everywhere"
     raise Refused(f"a supervisor of {name} runs on {nodes}, and would start the workers again", hint=hint)
 
@@ -225,7 +225,7 @@ def _fetch_user_name(client: AnyClient) -> str:
     """
     while is_joining(client.status()):
         time.sleep(_POLL_SECONDS)
-    with contextlib.closing(SupervisorRegistration(client, new_id(), new_id())) as registration:
+    with contextlib.closing(SupervisorRegistration(client, generate_claim_id(), generate_claim_id())) as registration:
         registration.publish_labels({COUNT: 0, REVISION: 0})
     time.sleep(PEER_DISCOVERY_SECONDS)
     return registration.user

@@ -16,7 +16,7 @@ import sys
 import time
 
 import trio
-from shoal.agent.api.answer_forms import Later, allow_gc_pauses
+from shoal.agent.api.answer_forms import DeferredResponse, allow_disabling_gc
 from shoal.agent.daemon.process import SWITCH_SECONDS
 from shoal.placement import View, explain_placement
 
@@ -83,13 +83,13 @@ def explaining(nodes):
     """Returns a function that explains one placement after the other, as the API does in a thread."""
     chance = random.Random(nodes)
     view, tasks = View.of(cluster(chance, nodes)), itertools.cycle([task(chance) for _ in range(20)])
-    work = Later(lambda: explain_placement(view, next(tasks), now=NOW)).compute
+    work = DeferredResponse(lambda: explain_placement(view, next(tasks), now=NOW)).compute
     work()
     return work
 
 
 def main():
-    allow_gc_pauses()
+    allow_disabling_gc()
     nodes = int(sys.argv[1]) if len(sys.argv) > 1 else 10_000
     seconds = float(sys.argv[2]) if len(sys.argv) > 2 else 5.0
     work, found = explaining(nodes), {"idle": trio.run(round_trips, seconds, None)}

@@ -151,7 +151,7 @@ def api_facts():
         from shoal.agent.api.http.routes import Routes
         from shoal.agent.config.settings import SETTINGS
 
-        calls = [table._load(name) for names in table.MODULES.values() for name in names]
+        calls = [table._import_call_handler(name) for names in table.MODULES.values() for name in names]
         yield from (f"route {route.method} {route.path}" for route in Routes(calls).routes)
         yield from _openapi_facts(Routes(calls).routes)
     for call in calls:

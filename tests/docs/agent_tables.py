@@ -52,11 +52,11 @@ def calls() -> str:
 
 def errors() -> str:
     """Lists the kinds of errors, with the exit code of the command line and the HTTP status."""
-    from shoal.agent.api.http.faults import status_of
+    from shoal.agent.api.http.faults import http_status_for_error
     from shoal.agent.errors import ShoalError
 
     kinds = sorted(ShoalError.by_kind.items(), key=lambda item: (item[1].exit_code, item[0]))
-    rows = [(f"`{k}`", str(c.exit_code), str(int(status_of(c))), _first_line(c)) for k, c in kinds]
+    rows = [(f"`{k}`", str(c.exit_code), str(int(http_status_for_error(c))), _first_line(c)) for k, c in kinds]
     return table(("kind", "exit code", "HTTP", "meaning"), rows)
 
 

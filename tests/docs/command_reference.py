@@ -33,13 +33,13 @@ def _rows(parser):
     left_out = COMMON | SETTING_FLAGS if _takes_settings(parser) else COMMON
     return [
         (_usage(action), _meaning(action))
-        for action in (*parser.positionals(), *parser.shown_options())
+        for action in (*parser.positionals(), *parser.options_shown_in_help())
         if action.help != argparse.SUPPRESS and left_out.isdisjoint(action.option_strings)
     ]
 
 
 def _takes_settings(parser):
-    return set(parser.option_words()) >= SETTING_FLAGS
+    return set(parser.option_names()) >= SETTING_FLAGS
 
 
 def _flag(row):

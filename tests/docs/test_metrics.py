@@ -103,7 +103,7 @@ def counted_texts(folder):
     for path in (TREE / folder).rglob("*.py"):
         for node in ast.walk(ast.parse(path.read_text())):
             if isinstance(node, ast.Call) and re.search(
-                r"(core|api)\.count$|\._count(_failure)?$", ast.unparse(node.func)
+                r"core\.count$|api\.increment_counter$|\._count(_failure)?$", ast.unparse(node.func)
             ):
                 given = node.args[0]
             elif isinstance(node, ast.Subscript) and ast.unparse(node.value).endswith(".counters"):

@@ -24,10 +24,10 @@ from ....placement.wire.replies import failure_to_map, observation_to_map
 from ....placement.wire.requests import check_memory_mb
 from ...callers.caller import Level
 from ..agent_handle import AgentHandle
-from ..answer_forms import in_pages
-from ..arguments import Argument, refuse
+from ..answer_forms import paginate_response
+from ..arguments import Argument, bad_argument_error
 from ..node_maps import NODE, OPTIONAL_NODE, find_node
-from ..registry import Answer, Pages, Request, command, query
+from ..registry import Answer, PagedResponse, Request, command, query
 from ..task_arguments import OPTIONAL_TASK, TASK
 
 # Maximum size of a name in a history record, such as a tool's name. These names are stored, sent to every node, and
@@ -52,16 +52,16 @@ async def observe(request: Request) -> Answer:
 
     A successful run also deletes the node's recorded failures for the task's workload class.
     """
-    return _record_run(request, is_own=False)
+    return _record_run(request, for_caller_only=False)
 
 
 @command(*_RUN_ARGUMENTS, level=Level.WRITE)
 async def observe_own(request: Request) -> Answer:
     """Records a run as `observe` does, but only for the later placements of the calling user. Deletes no failures."""
-    return _record_run(request, is_own=True)
+    return _record_run(request, for_caller_only=True)
 
 
-def _record_run(request: Request, *, is_own: bool) -> Answer:
+def _record_run(request: Request, *, for_caller_only: bool) -> Answer:
     """Records one run of a task, and returns the response to `observe` or `observe_own`.
 
     With `for_caller_only`, the run affects only the calling user's placements, and deletes no recorded failures.
@@ -71,12 +71,12 @@ def _record_run(request: Request, *, is_own: bool) -> Answer:
     measures = {name: arguments[name] for name in _MEASUREMENT_NAMES if arguments[name] is not None}
     scope = recording_scope(node.node_id, arguments["task"])
     _validate_scope_names(scope)
-    if is_own:
+    if for_caller_only:
         scope = per_user_scope(scope, user_name_for_uid(request.caller.uid))
     run = Observation(scope=scope, observed_at=agent.unix_time(), uid=request.caller.uid, **measures)
-    agent.histories.observe(run, lifts_failures=not is_own)
+    agent.histories.observe(run, lifts_failures=not for_caller_only)
     merged = agent.histories.state(agent.now(), agent.unix_time()).observations.get(run.scope)
-    return {"observation": _format_run_entry(merged or run, agent), **_warnings(agent)}
+    return {"observation": _format_run_entry(merged or run, agent), **_clock_skew_warning_fields(agent)}
 
 
 @command(
@@ -104,7 +104,10 @@ async def fail(request: Request) -> Answer:
     if detailed_scope != class_scope:
         agent.histories.fail(detailed_scope, arguments["failure"], unix_now, request.caller.uid)
     record = agent.histories.fail(class_scope, arguments["failure"], unix_now, request.caller.uid)
-    return {"failure": None if record is None else _format_failure_entry(record, agent), **_warnings(agent)}
+    return {
+        "failure": None if record is None else _format_failure_entry(record, agent),
+        **_clock_skew_warning_fields(agent),
+    }
 
 
 @command(NODE, OPTIONAL_TASK)
@@ -126,11 +129,11 @@ async def override(request: Request) -> Answer:
     ]
     for record in lifted:
         agent.histories.lift(record.scope, request.caller.uid)
-    return {"lifted": [_format_failure_entry(record, agent) for record in lifted], **_warnings(agent)}
+    return {"lifted": [_format_failure_entry(record, agent) for record in lifted], **_clock_skew_warning_fields(agent)}
 
 
 @query(OPTIONAL_NODE)
-def history(request: Request) -> Pages:
+def history(request: Request) -> PagedResponse:
     """Lists the records of `fail` and `observe` that have not expired, for all nodes or for one `node_id`.
 
     Failures are listed first, followed by runs from newest to oldest.
@@ -148,7 +151,7 @@ def history(request: Request) -> Pages:
         ({"what": "failure", **_format_failure_entry(record, agent)} for record in failures),
         ({"what": "run", **_format_run_entry(run, agent)} for run in runs),
     )
-    return in_pages(rows, _warnings(agent), name="history")
+    return paginate_response(rows, _clock_skew_warning_fields(agent), list_field="history")
 
 
 def _format_failure_entry(record: FailureRecord, agent: AgentHandle) -> dict[str, Any]:
@@ -180,13 +183,13 @@ def _recorded_by_fields(record: FailureRecord | Observation, agent: AgentHandle)
     return {"recorded_by": node_id, "recorded_by_name": _node_name_or_empty(agent.view, node_id), "uid": record.uid}
 
 
-def _warnings(agent: AgentHandle) -> Answer:
+def _clock_skew_warning_fields(agent: AgentHandle) -> Answer:
     """Returns a warning if this machine's wall clock is wrong, because history times are shown in wall-clock time."""
     return {"warnings": [agent.clock_skew_warning] if agent.clock_skew_warning else []}
 
 
-def _node_name_or_empty(view: View, node: str) -> str:
-    record = view.get(node)
+def _node_name_or_empty(view: View, node_id: str) -> str:
+    record = view.get(node_id)
     return "" if record is None else record.name
 
 
@@ -194,6 +197,8 @@ def _validate_scope_names(scope: ObservationScope | FailureScope) -> None:
     """Raises BadArgument if a name in the key of a history record is too long or has control characters."""
     for name, value in attrs.asdict(scope).items():
         if (size := len(value.encode("utf-8", "replace"))) > _MAX_NAME_BYTES:
-            raise refuse(name, f"expected at most {_MAX_NAME_BYTES} bytes, got {size}", "use a shorter name")
+            raise bad_argument_error(
+                name, f"expected at most {_MAX_NAME_BYTES} bytes, got {size}", "use a shorter name"
+            )
         if not value.isprintable():
-            raise refuse(name, f"expected text without control characters, got {short_repr(value)}")
+            raise bad_argument_error(name, f"expected text without control characters, got {short_repr(value)}")

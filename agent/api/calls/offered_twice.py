@@ -22,7 +22,9 @@ from ..registry import Request
 _MAX_NODES_TO_ASK = 128
 
 
-async def with_gpus_offered_twice(request: Request, collect_facts: Callable[[], Awaitable[DoctorFacts]]) -> DoctorFacts:
+async def collect_facts_with_duplicate_gpus(
+    request: Request, collect_facts: Callable[[], Awaitable[DoctorFacts]]
+) -> DoctorFacts:
     """Returns the result of `collect_facts`, extended with the GPUs that more than one node offers.
 
     The two checks run concurrently, because an unresponsive node delays each of them.

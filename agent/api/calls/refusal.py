@@ -39,7 +39,7 @@ _NON_CAPACITY_REASONS = frozenset(
 )
 
 
-def first_line(
+def format_refusal_reason(
     decision: Decision, outcome: ReserveOutcome, verdict: Verdict, view: View, named_node: tuple[str, str] | None
 ) -> str:
     """Returns the first line of a refusal, which summarises the problem and says why the closest node does not fit.
@@ -122,7 +122,7 @@ def _summarise_why_no_node_fits(
     return f"no node can give {demand_text}"
 
 
-def with_free_copies(nodes_by_label: Answer, decision: Decision, shape: GroupShape) -> Answer:
+def add_free_capacity_per_label_value(nodes_by_label: Answer, decision: Decision, shape: GroupShape) -> Answer:
     """Adds the free capacity to the part of an explanation that counts the nodes for each value of a label.
 
     The new field `copies` says how many of the requested claims fit now on the nodes with one value, such as one rack.

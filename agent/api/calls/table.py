@@ -33,14 +33,16 @@ MODULES: dict[str, tuple[str, ...]] = {
     "history": ("observe", "observe_own", "fail", "override", "history"),
     "keys": ("keys_list", "keys_install", "keys_rotate", "keys_use", "keys_remove", "keys_invite"),
 }
-_MODULE_OF = {name: module for module, names in MODULES.items() for name in names}
+_MODULE_BY_CLIENT_CALL = {name: module for module, names in MODULES.items() for name in names}
 # Maps each call that only other agents may make to the module that declares the call.
-_OF_AGENTS = {"ticket": "line", "signal": "line", "renew_many": "leases"}
+_MODULE_BY_AGENT_ONLY_CALL = {"ticket": "line", "signal": "line", "renew_many": "leases"}
 
 
-def _load(name: str) -> Call:
-    return getattr(import_module(f".{_MODULE_OF.get(name) or _OF_AGENTS[name]}", __package__), name)
+def _import_call_handler(name: str) -> Call:
+    return getattr(
+        import_module(f".{_MODULE_BY_CLIENT_CALL.get(name) or _MODULE_BY_AGENT_ONLY_CALL[name]}", __package__), name
+    )
 
 
 def api_for(agent: AgentHandle) -> Api:
-    return Api(agent, _MODULE_OF, _load, _OF_AGENTS)
+    return Api(agent, _MODULE_BY_CLIENT_CALL, _import_call_handler, _MODULE_BY_AGENT_ONLY_CALL)

@@ -17,11 +17,11 @@ import trio
 from ....capabilities.values.checks import flag, text
 from ...cluster.subscriptions import VITALS, EventsLost, NodeEvent, Subscription
 from ..agent_handle import AgentHandle
-from ..answer_forms import in_pages
+from ..answer_forms import paginate_response
 from ..arguments import Argument
-from ..mistakes import review_labels
-from ..node_maps import LABELS, WORKER_NAME, NodeMaps, by_name, node_to_map
-from ..registry import Answer, Pages, Request, Send, stream
+from ..mistakes import review_labels_argument
+from ..node_maps import LABELS, WORKER_NAME, NodeSerializer, node_to_map, sort_nodes_by_name
+from ..registry import Answer, PagedResponse, Request, Send, stream
 
 # Maximum size of a resume token. Valid tokens have about 30 bytes, so much longer input is refused without being
 # parsed.
@@ -48,9 +48,9 @@ async def watch(request: Request, send: Send) -> None:
     """
     agent, token, service = request.agent, request.arguments["resume"], request.arguments["service"]
     # The events of a watch cannot carry warnings, so a mistake in the argument `labels` is only logged.
-    review_labels(request.arguments["labels"])
+    review_labels_argument(request.arguments["labels"])
     with agent.subscriptions.subscribe(vitals=request.arguments["vitals"], service=service) as subscription:
-        first_event = subscription.begin_watch(token, all_vitals(agent))
+        first_event = subscription.begin_watch(token, current_vitals_events(agent))
         if first_event == "resumed":
             await send({"event": first_event, "isolated": agent.view.isolated, "token": token})
         else:
@@ -58,7 +58,7 @@ async def watch(request: Request, send: Send) -> None:
         await _send_changes(subscription, request, send)
 
 
-def all_vitals(agent: AgentHandle) -> Iterator[NodeEvent]:
+def current_vitals_events(agent: AgentHandle) -> Iterator[NodeEvent]:
     """Returns an event with the current vitals (load and free memory) of each node, for a watch that resumes.
 
     The agent does not keep the vitals events that a disconnected client has missed.
@@ -85,7 +85,7 @@ async def _send_changes(subscription: Subscription, request: Request, send: Send
                 {"event": "bookmark", "isolated": agent.view.isolated, "token": agent.subscriptions.resume_token}
             )
         elif isinstance(change, EventsLost):
-            request.api.count("resync")
+            request.api.increment_counter("resync")
             await _send_snapshot("resync", request, send)
         else:
             await send(_node_event_to_map(change, request))
@@ -95,12 +95,12 @@ async def _send_snapshot(event: str, request: Request, send: Send) -> None:
     # Read the cluster state once, so that all parts of the snapshot are consistent. Changes that happen while the parts
     # are sent wait in the subscription's queue.
     view, token = request.agent.view, request.agent.subscriptions.resume_token
-    rows = NodeMaps(labels=request.arguments["labels"], now=request.agent.now(), here=view.here)
+    rows = NodeSerializer(labels=request.arguments["labels"], now=request.agent.now(), here=view.here)
     final_fields = {"isolated": view.isolated, "token": token}
-    await send_parts(event, in_pages(by_name(view), {}, rows), send, final_fields)
+    await send_event_in_parts(event, paginate_response(sort_nodes_by_name(view), {}, rows), send, final_fields)
 
 
-async def send_parts(event: str, pages: Pages, send: Send, final_fields: Answer) -> None:
+async def send_event_in_parts(event: str, pages: PagedResponse, send: Send, final_fields: Answer) -> None:
     """Sends an event, in several parts if it lists many nodes. Only the last part has the fields in `final_fields`."""
     for part in pages.parts:
         if part.more:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from ....placement.resources.demand import milli_to_units
 from ...errors import ShoalError
-from ..metrics.metric import Metric, MetricKind, Reading, by_key, one
+from ..metrics.metric import Metric, MetricKind, MetricSample, samples_labelled_by_key, unlabelled_sample
 from ..registry import Api
 
 if TYPE_CHECKING:
@@ -25,21 +25,25 @@ INCIDENTS = (
 )  # fmt: skip
 
 
-def _read_call_counts(api: Api) -> Iterator[Reading]:
-    return by_key({name: api.counters[name] for name in api.names})
+def _read_call_counts(api: Api) -> Iterator[MetricSample]:
+    return samples_labelled_by_key({name: api.counters[name] for name in api.call_names})
 
 
-def _read_error_counts(api: Api) -> Iterator[Reading]:
-    return by_key({kind: api.counters[kind] for kind in (ShoalError.kind, *ShoalError.by_kind)})
+def _read_error_counts(api: Api) -> Iterator[MetricSample]:
+    return samples_labelled_by_key({kind: api.counters[kind] for kind in (ShoalError.kind, *ShoalError.by_kind)})
 
 
-def _read_incident_counts(api: Api) -> Iterator[Reading]:
+def _read_incident_counts(api: Api) -> Iterator[MetricSample]:
     """Yields the value of each API counter that counts neither a call nor an error, such as "slow requests"."""
-    call_and_error_names = {*api.names, ShoalError.kind, *ShoalError.by_kind}
-    return by_key({name: api.counters[name] for name in {*INCIDENTS, *api.counters} - call_and_error_names})
+    call_and_error_names = {*api.call_names, ShoalError.kind, *ShoalError.by_kind}
+    return samples_labelled_by_key(
+        {name: api.counters[name] for name in {*INCIDENTS, *api.counters} - call_and_error_names}
+    )
 
 
-def _sum_over_waiting_tasks_by_user(api: Api, amount_per_task: Callable[[WaitingRequest], float]) -> Iterator[Reading]:
+def _sum_over_waiting_tasks_by_user(
+    api: Api, amount_per_task: Callable[[WaitingRequest], float]
+) -> Iterator[MetricSample]:
     """Sums an amount, such as requested GPUs, over the waiting tasks of each user.
 
     `amount_per_task` returns the amount for a single task of a waiting request.
@@ -47,7 +51,7 @@ def _sum_over_waiting_tasks_by_user(api: Api, amount_per_task: Callable[[Waiting
     by_user: dict[str, float] = defaultdict(float)
     for waiter in api.coordinator.waitlist.waiting_requests() if api.has_coordinator else ():
         by_user[waiter.caller.name or str(waiter.caller.uid)] += waiter.tasks * amount_per_task(waiter)
-    return by_key(by_user)
+    return samples_labelled_by_key(by_user)
 
 
 METRICS: tuple[Metric[Api], ...] = (
@@ -87,14 +91,14 @@ METRICS: tuple[Metric[Api], ...] = (
         help="Latency of requests, by call. Streams are not measured.",
         labels=("call",),
         unit="seconds",
-        read=lambda api: by_key(api.seconds),
+        read=lambda api: samples_labelled_by_key(api.call_durations),
     ),
     Metric(
         name="shoal_api_connections",
         kind=MetricKind.GAUGE,
         help="Open connections of clients, by kind: socket, http, tcp for HTTP on a port, or metrics.",
         labels=("kind",),
-        read=lambda api: by_key(api.connections),
+        read=lambda api: samples_labelled_by_key(api.connections),
     ),
     Metric(
         name="shoal_api_incidents_total",
@@ -107,6 +111,6 @@ METRICS: tuple[Metric[Api], ...] = (
         name="shoal_api_watchers",
         kind=MetricKind.GAUGE,
         help="Subscriptions to changes of the cluster.",
-        read=lambda api: one(len(api.agent.subscriptions)),
+        read=lambda api: unlabelled_sample(len(api.agent.subscriptions)),
     ),
 )

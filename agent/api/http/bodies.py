@@ -1,8 +1,8 @@
 """Encodes the results of API calls as JSON response bodies, and the events of streaming calls.
 
-A paged result (`Pages`) becomes a single JSON object that contains one long list. The list is encoded a few rows at a
-time, so that other tasks can run in between, and the whole text is never in memory. The `connection` module sends the
-chunks.
+A paged result (`PagedResponse`) becomes a single JSON object that contains one long list. The list is encoded a few
+rows at a time, so that other tasks can run in between, and the whole text is never in memory. The `connection` module
+sends the chunks.
 """
 
 from __future__ import annotations
@@ -12,12 +12,12 @@ from collections.abc import Callable, Iterator
 from itertools import chain
 from typing import Any, NamedTuple
 
-from ..registry import Answer, Pages
+from ..registry import Answer, PagedResponse
 
 JSON = "application/json"
 
 # Maximum number of list items to encode per chunk. Encoding this many large items blocks the event loop for about 1 ms.
-_ROWS = 32
+_ROWS_PER_CHUNK = 32
 
 
 def _encode_json(value: Any) -> bytes:
@@ -25,21 +25,21 @@ def _encode_json(value: Any) -> bytes:
     return json.dumps(value, ensure_ascii=False, separators=(",", ":")).encode("utf-8", "replace")
 
 
-def json_line(value: Any) -> bytes:
+def encode_json_line(value: Any) -> bytes:
     return _encode_json(value) + b"\n"
 
 
-def pieces(answer: Answer | Pages) -> Iterator[bytes]:
+def encode_json_chunks(answer: Answer | PagedResponse) -> Iterator[bytes]:
     """Yields the JSON response body for the result of an API call, in chunks.
 
     A result that has several pages yields several chunks. Any other result yields exactly one chunk.
     """
-    if not isinstance(answer, Pages):
-        yield json_line(answer)
+    if not isinstance(answer, PagedResponse):
+        yield encode_json_line(answer)
         return
     first_page = next(answer.parts)
     if not first_page.more:
-        yield json_line(first_page.as_map())
+        yield encode_json_line(first_page.as_map())
         return
 
     # Build one JSON object by hand: `{<fixed fields>,"<list name>":[<rows of all pages>]}`.
@@ -47,9 +47,9 @@ def pieces(answer: Answer | Pages) -> Iterator[bytes]:
     comma = b"," if len(unclosed_object) > 1 else b""
     prefix = unclosed_object + comma + _encode_json(first_page.name) + b":["
     for page in chain((first_page,), answer.parts):
-        for start in range(0, len(page.items), _ROWS):
+        for start in range(0, len(page.items), _ROWS_PER_CHUNK):
             # Strip the brackets, so that the rows continue the list that is already open.
-            yield prefix + _encode_json(page.rows(start, start + _ROWS))[1:-1]
+            yield prefix + _encode_json(page.rows(start, start + _ROWS_PER_CHUNK))[1:-1]
             prefix = b","
     yield b"]}\n"
 
@@ -58,7 +58,7 @@ class StreamFormat(NamedTuple):
     """A wire format for streaming responses, such as JSON Lines or server-sent events."""
 
     media_type: str
-    event: Callable[[Answer], bytes]
+    encode_event: Callable[[Answer], bytes]
     heartbeat: bytes
     """The bytes to send as a keep-alive. They contain no event, so clients ignore them."""
 
@@ -75,5 +75,5 @@ def _encode_server_sent_event(message: Answer) -> bytes:
     return head.encode() + b"data: " + _encode_json(message) + b"\n\n"
 
 
-JSON_LINES = StreamFormat("application/jsonl", json_line, b"\n")
+JSON_LINES = StreamFormat("application/jsonl", encode_json_line, b"\n")
 EVENT_STREAM = StreamFormat("text/event-stream", _encode_server_sent_event, b": beat\n\n")

@@ -20,13 +20,13 @@ from ...errors import UnknownCall
 from ..arguments import Argument, check_arguments
 from ..node_maps import WORKER_NAME
 from ..registry import Api, Call, Command
-from .bodies import JSON, json_line
-from .documents import HttpResponse, metrics, readiness, status_page
+from .bodies import JSON, encode_json_line
+from .documents import HttpResponse, build_metrics_response, build_readiness_response, build_status_page
 from .message import HttpRequest
 from .openapi import DEADLINE, document
 from .origin import check_origin
-from .query_text import from_body, from_query, merge_arguments
-from .routes import GET, Routes, allow, no_such_method
+from .query_text import merge_arguments, parse_body_arguments, parse_query_arguments
+from .routes import GET, Routes, format_allow_header, method_not_allowed_error
 
 _ResponseOrAwaitable = HttpResponse | Awaitable[HttpResponse]
 _EndpointHandler = Callable[[HttpRequest], _ResponseOrAwaitable]
@@ -43,7 +43,7 @@ class RoutedCall:
     """The time on trio's clock at which the call times out. Infinite for queries and streams."""
 
 
-class HttpDispatch:
+class HttpApiRouter:
     """Routes the HTTP requests for the agent's API.
 
     `loopback` is true for the loopback TCP port, to which every local user can connect, and false for the Unix socket.
@@ -53,15 +53,15 @@ class HttpDispatch:
         self.api = api
         self._loopback = loopback
         self._routes = Routes(api.calls)
-        self._documents = _build_monitoring_handlers(api)
-        self._documents["v1", "openapi.json"] = lambda _: self._openapi_response
+        self._handlers_by_path = _build_monitoring_handlers(api)
+        self._handlers_by_path["v1", "openapi.json"] = lambda _: self._openapi_response
         # Serve the status page only over TCP, because browsers cannot use a Unix socket.
         if loopback:
-            self._documents["",] = lambda _: status_page()
+            self._handlers_by_path["",] = lambda _: build_status_page()
 
     @functools.cached_property
     def _openapi_response(self) -> HttpResponse:
-        return HttpResponse(json_line(document(self._routes.routes)), JSON)
+        return HttpResponse(encode_json_line(document(self._routes.routes)), JSON)
 
     def route(self, request: HttpRequest) -> RoutedCall | _ResponseOrAwaitable:
         """Returns the API call that a request asks for, or the response itself for a path such as `/metrics`.
@@ -71,16 +71,16 @@ class HttpDispatch:
             malformed.
         """
         check_origin(request.authority, request.headers, loopback=self._loopback)
-        handler = self._documents.get(request.path)
+        handler = self._handlers_by_path.get(request.path)
         if handler is not None:
             return _serve_read_only_endpoint(handler, request)
         if request.method == "OPTIONS":
-            return _build_options_response(self._routes.matches(request.path))
-        return self._call(request)
+            return _build_options_response(self._routes.match_routes_by_method(request.path))
+        return self._route_to_api_call(request)
 
-    def _call(self, request: HttpRequest) -> RoutedCall:
+    def _route_to_api_call(self, request: HttpRequest) -> RoutedCall:
         """Finds the API call for a request, and collects its arguments from the path, query string and body."""
-        route, path_parameters = self._routes.find(request.method, request.path)
+        route, path_parameters = self._routes.find_route(request.method, request.path)
         call = route.call
         query_pairs = request.query
         deadline = math.inf
@@ -89,11 +89,11 @@ class HttpDispatch:
             deadline = _parse_deadline_parameter([pair for pair in query_pairs if pair[0] == DEADLINE.name])
             query_pairs = tuple(pair for pair in query_pairs if pair[0] != DEADLINE.name)
 
-        query_arguments = from_query(call.arguments, query_pairs)
-        path_arguments = from_query(call.arguments, path_parameters.items())
+        query_arguments = parse_query_arguments(call.arguments, query_pairs)
+        path_arguments = parse_query_arguments(call.arguments, path_parameters.items())
         arguments = merge_arguments(query_arguments, path_arguments)
         if request.body:
-            body_arguments = from_body(request.body, request.headers.get("content-type", ""))
+            body_arguments = parse_body_arguments(request.body, request.headers.get("content-type", ""))
             arguments = merge_arguments(body_arguments, arguments)
 
         last_event_id = request.headers.get("last-event-id")
@@ -104,7 +104,7 @@ class HttpDispatch:
         return RoutedCall(call, arguments, deadline)
 
 
-class MonitoringDispatch:
+class MonitoringRouter:
     """Routes the requests on the metrics port (setting `api.metrics`).
 
     Any machine can reach that port, so it serves only monitoring endpoints and no API calls.
@@ -112,7 +112,7 @@ class MonitoringDispatch:
 
     def __init__(self, api: Api) -> None:
         self.api = api
-        self._documents = _build_monitoring_handlers(api)
+        self._handlers_by_path = _build_monitoring_handlers(api)
 
     def route(self, request: HttpRequest) -> _ResponseOrAwaitable:
         """Returns the response for a monitoring endpoint, such as `/metrics`.
@@ -120,9 +120,9 @@ class MonitoringDispatch:
         Raises UnknownCall for any other path, and HttpFault for a cross-origin request or an unsupported method.
         """
         check_origin(request.authority, request.headers, loopback=False)
-        handler = self._documents.get(request.path)
+        handler = self._handlers_by_path.get(request.path)
         if handler is None:
-            served_paths = ", ".join("/" + "/".join(path) for path in self._documents)
+            served_paths = ", ".join("/" + "/".join(path) for path in self._handlers_by_path)
             raise UnknownCall(f"this port serves only {served_paths}", hint="the API and the page are at api.http")
         return _serve_read_only_endpoint(handler, request)
 
@@ -130,10 +130,10 @@ class MonitoringDispatch:
 def _build_monitoring_handlers(api: Api) -> dict[tuple[str, ...], _EndpointHandler]:
     """Returns the handlers of the monitoring endpoints, keyed by the segments of their URL paths."""
     return {
-        ("metrics",): lambda request: metrics(api, request.headers.get("accept", "")),
+        ("metrics",): lambda request: build_metrics_response(api, request.headers.get("accept", "")),
         ("healthz",): lambda _: HttpResponse(b"ok\n"),
-        ("readyz",): lambda _: readiness(api.agent),
-        ("targets",): lambda _: HttpResponse(json_line(api.agent.scrape_targets()), JSON),
+        ("readyz",): lambda _: build_readiness_response(api.agent),
+        ("targets",): lambda _: HttpResponse(encode_json_line(api.agent.scrape_targets()), JSON),
         ("targets", "workers"): lambda request: _serve_worker_scrape_targets(api, request),
     }
 
@@ -142,10 +142,10 @@ def _serve_worker_scrape_targets(api: Api, request: HttpRequest) -> HttpResponse
     """Lists workers as Prometheus scrape targets, filtered by the optional query parameters `name` and `user`."""
     agent = api.agent
     declared_arguments = (WORKER_NAME, _USER_ARGUMENT)
-    filters = check_arguments(declared_arguments, from_query(declared_arguments, request.query))
+    filters = check_arguments(declared_arguments, parse_query_arguments(declared_arguments, request.query))
     named_workers = agent.saved_workers.list_workers(agent.view, filters["name"], agent.now()).workers
     workers = (worker for worker in named_workers if filters["user"] in (None, worker.user))
-    return HttpResponse(json_line(worker_scrape_targets(workers, agent.view)), JSON)
+    return HttpResponse(encode_json_line(worker_scrape_targets(workers, agent.view)), JSON)
 
 
 def _serve_read_only_endpoint(handler: _EndpointHandler, request: HttpRequest) -> _ResponseOrAwaitable:
@@ -154,7 +154,7 @@ def _serve_read_only_endpoint(handler: _EndpointHandler, request: HttpRequest) -
     Raises HttpFault for any other method.
     """
     if request.method not in (GET, "HEAD", "OPTIONS"):
-        raise no_such_method(request.method, [GET])
+        raise method_not_allowed_error(request.method, [GET])
     return _build_options_response([GET]) if request.method == "OPTIONS" else handler(request)
 
 
@@ -163,9 +163,9 @@ def _parse_deadline_parameter(query_pairs: Sequence[tuple[str, str]]) -> float:
 
     Raises BadArgument if the value is invalid.
     """
-    checked = check_arguments((DEADLINE,), from_query((DEADLINE,), query_pairs))
+    checked = check_arguments((DEADLINE,), parse_query_arguments((DEADLINE,), query_pairs))
     return trio.current_time() + checked[DEADLINE.name] / 1000
 
 
 def _build_options_response(methods: Iterable[str]) -> HttpResponse:
-    return HttpResponse(b"", headers={"allow": allow(methods)})
+    return HttpResponse(b"", headers={"allow": format_allow_header(methods)})

@@ -17,11 +17,11 @@ import attrs
 
 from ..agent_handle import AgentHandle
 from ..metrics.exposition import OPENMETRICS, PROMETHEUS, encode_metrics, wants_openmetrics
-from ..metrics.metric import read_all
+from ..metrics.metric import read_metric_families
 from ..registry import Api
 from .api_metrics import METRICS
 
-_PAGE = Path(__file__).with_name("page")
+_PAGE_DIRECTORY = Path(__file__).with_name("page")
 # Patterns that find the links to CSS and JavaScript files in `page.html`. Each key is the HTML tag in which the linked
 # file is inlined.
 _LINK_PATTERN_BY_TAG = {
@@ -41,18 +41,18 @@ class HttpResponse:
 
 
 @functools.cache
-def status_page() -> HttpResponse:
+def build_status_page() -> HttpResponse:
     """Returns the status page as a single HTML file, with its scripts and style sheet inlined.
 
     The Content-Security-Policy header allows only those scripts and that style sheet, and requests only to this agent.
     The policy lists their hashes, so it does not need `unsafe-inline`.
     """
-    html = (_PAGE / "page.html").read_bytes()
+    html = (_PAGE_DIRECTORY / "page.html").read_bytes()
     hashes_by_tag = {"script": "", "style": ""}
     for tag, pattern in _LINK_PATTERN_BY_TAG.items():
         for link in pattern.finditer(html):
             file_name = link[1].decode()
-            content = (_PAGE / file_name).read_bytes()
+            content = (_PAGE_DIRECTORY / file_name).read_bytes()
             html = html.replace(link[0], b"<%b>%b</%b>" % (tag, content, tag))
             hashes_by_tag[tag.decode()] += f" {_format_csp_hash(content)}"
 
@@ -80,7 +80,7 @@ def _format_csp_hash(content: bytes) -> str:
     return f"'sha256-{b64encode(hashlib.sha256(content).digest()).decode()}'"
 
 
-def readiness(agent: AgentHandle) -> HttpResponse:
+def build_readiness_response(agent: AgentHandle) -> HttpResponse:
     """Returns the response for `/readyz`: 503 while clients should not use this agent to place work, or else 200."""
     if reason := _find_reason_not_ready(agent):
         return HttpResponse(f"not ready: {reason}\n".encode(), status=HTTPStatus.SERVICE_UNAVAILABLE)
@@ -101,12 +101,16 @@ def _find_reason_not_ready(agent: AgentHandle) -> str:
     return ""
 
 
-async def metrics(api: Api, accept: str) -> HttpResponse:
+async def build_metrics_response(api: Api, accept_header: str) -> HttpResponse:
     """Returns the response for `/metrics`, in the format that the client's `Accept` header prefers."""
     # Import lazily, so that an agent whose metrics are never scraped does not load these modules.
-    from ..calls.services import services_of
-    from .service_metrics import service_families
+    from ..calls.services import list_service_statuses
+    from .service_metrics import collect_service_metrics
 
-    openmetrics = wants_openmetrics(accept)
-    families = (*await api.agent.collect_metrics(), *service_families(services_of(api.agent)), *read_all(METRICS, api))
+    openmetrics = wants_openmetrics(accept_header)
+    families = (
+        *await api.agent.collect_metrics(),
+        *collect_service_metrics(list_service_statuses(api.agent)),
+        *read_metric_families(METRICS, api),
+    )
     return HttpResponse(encode_metrics(families, openmetrics=openmetrics), OPENMETRICS if openmetrics else PROMETHEUS)

@@ -14,7 +14,7 @@ from typing import Any
 
 from ... import errors
 
-PROBLEM = "application/problem+json"
+PROBLEM_MEDIA_TYPE = "application/problem+json"
 
 # The HTTP status for each error class. A class that is not listed gets the status of its nearest listed base class.
 _STATUS_BY_ERROR_CLASS: dict[type, HTTPStatus] = {
@@ -43,7 +43,7 @@ class HttpFault(Exception):
         self.headers: dict[str, str] = dict(headers or {})
 
 
-def malformed(message: str, status: HTTPStatus = HTTPStatus.BAD_REQUEST) -> HttpFault:
+def malformed_request_error(message: str, status: HTTPStatus = HTTPStatus.BAD_REQUEST) -> HttpFault:
     """Returns the error for a request that is malformed, too large or too slow.
 
     The server closes the connection after it has responded with this error.
@@ -51,7 +51,7 @@ def malformed(message: str, status: HTTPStatus = HTTPStatus.BAD_REQUEST) -> Http
     return HttpFault(status, errors.BadFrame(message))
 
 
-def fault_of(error: errors.ShoalError) -> HttpFault:
+def error_to_http_fault(error: errors.ShoalError) -> HttpFault:
     """Wraps an error from an API call in an `HttpFault` with the matching HTTP status.
 
     If the error suggests a delay before retrying, the response gets a `Retry-After` header.
@@ -59,14 +59,14 @@ def fault_of(error: errors.ShoalError) -> HttpFault:
     headers: dict[str, str] = {}
     if error.retry_ms is not None:
         headers["retry-after"] = str(max(1, round(error.retry_ms / 1000)))
-    return HttpFault(status_of(type(error)), error, headers)
+    return HttpFault(http_status_for_error(type(error)), error, headers)
 
 
-def status_of(error_class: type[errors.ShoalError]) -> HTTPStatus:
+def http_status_for_error(error_class: type[errors.ShoalError]) -> HTTPStatus:
     return next(_STATUS_BY_ERROR_CLASS[base] for base in error_class.__mro__ if base in _STATUS_BY_ERROR_CLASS)
 
 
-def problem(fault: HttpFault) -> bytes:
+def encode_problem_details(fault: HttpFault) -> bytes:
     """Encodes an error as a JSON problem details body (RFC 9457).
 
     Besides the standard members, the body has the fields that errors have on the agent's msgpack socket, such as `kind`

@@ -15,7 +15,7 @@ _FORMAT_BY_NUMBER_TYPE = {"integer": "int64", "number": "double"}
 _NULL = {"type": "null"}
 
 
-def for_generators(exact_schema: Mapping[str, Any]) -> dict[str, Any]:
+def simplify_schema_for_codegen(exact_schema: Mapping[str, Any]) -> dict[str, Any]:
     """Returns a simplified copy of a JSON Schema, which OpenAPI code generators can handle.
 
     In the copy, numbers have an explicit 64-bit format, and the only unions are those of one type with null.
@@ -31,9 +31,11 @@ def for_generators(exact_schema: Mapping[str, Any]) -> dict[str, Any]:
         schema["format"] = _FORMAT_BY_NUMBER_TYPE[schema["type"]]
     for keyword in ("items", "additionalProperties"):
         if isinstance(schema.get(keyword), dict):
-            schema[keyword] = for_generators(schema[keyword])
+            schema[keyword] = simplify_schema_for_codegen(schema[keyword])
     if schema.get("properties"):
-        schema["properties"] = {name: for_generators(field) for name, field in schema["properties"].items()}
+        schema["properties"] = {
+            name: simplify_schema_for_codegen(field) for name, field in schema["properties"].items()
+        }
         # Allow unknown fields. Otherwise a generated Go client would reject fields that a later release adds.
         schema.setdefault("additionalProperties", True)
     return schema
@@ -65,7 +67,7 @@ def _merge_union_alternatives(alternatives: Sequence[Mapping[str, Any]]) -> dict
     else:
         return {"x-shoal-any-of": list(alternatives)}
 
-    simplified = for_generators(merged)
+    simplified = simplify_schema_for_codegen(merged)
     if _NULL not in alternatives:
         return simplified
     if "type" not in simplified or "enum" in simplified:

@@ -17,7 +17,7 @@ from ....gossip.values.member import Address
 from ...callers.caller import Caller, Level
 from ...errors import AddressInUse, AddressUnusable
 from ...forks import close_socket_in_children
-from ..socket.listener import BACKLOG, Listening
+from ..socket.listener import BACKLOG, BaseListener
 
 # The uid given to TCP clients, whose user cannot be identified. No real user has this uid.
 UNKNOWN_UID = -1
@@ -25,12 +25,12 @@ _ANONYMOUS_CALLER = Caller(UNKNOWN_UID, frozenset(), Level.READ)
 
 
 @attrs.define
-class LoopbackListener(Listening):
+class LoopbackListener(BaseListener):
     """A listening TCP socket for HTTP. Despite the class name, the metrics port may be on any address."""
 
     group: int | None = None
     missing_group: str = ""
-    missing: Address | None = None
+    unavailable_address: Address | None = None
     """The address to listen on, if this machine does not have that address yet. None once the socket is bound.
 
     While the address is missing, `sock` is only a placeholder, and the server retries the bind periodically.
@@ -40,13 +40,13 @@ class LoopbackListener(Listening):
 
     @property
     def address(self) -> Address:
-        return self.missing or self.sock.getsockname()[:2]
+        return self.unavailable_address or self.sock.getsockname()[:2]
 
     @property
-    def is_lost(self) -> bool:
-        return self.missing is not None
+    def needs_rebind(self) -> bool:
+        return self.unavailable_address is not None
 
-    def identify(self, _sock: socket.socket, _group_calls: frozenset[str], /) -> Caller:
+    def identify_client(self, _sock: socket.socket, _group_calls: frozenset[str], /) -> Caller:
         return _ANONYMOUS_CALLER
 
     def rebind(self) -> LoopbackListener:
@@ -54,10 +54,10 @@ class LoopbackListener(Listening):
 
         Raises AddressInUse or AddressUnusable if the bind fails again.
         """
-        return self if self.missing is None else _bind_and_listen(self.missing, self.purpose)
+        return self if self.unavailable_address is None else _bind_and_listen(self.unavailable_address, self.purpose)
 
 
-def listen(address: Address, purpose: str = "HTTP") -> LoopbackListener:
+def open_tcp_listener(address: Address, purpose: str = "HTTP") -> LoopbackListener:
     """Returns a TCP listener for an address. If this machine lacks the address, the listener is bound later.
 
     For example, ::1 is missing while IPv6 is disabled. The agent serves its other sockets in the meantime. The `path`
@@ -74,7 +74,7 @@ def listen(address: Address, purpose: str = "HTTP") -> LoopbackListener:
             raise
         # Use an unbound UDP socket as a placeholder. It has no port, so it never becomes readable.
         placeholder = close_socket_in_children(socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
-        return LoopbackListener(address_text(address), placeholder, missing=address, purpose=purpose)
+        return LoopbackListener(address_text(address), placeholder, unavailable_address=address, purpose=purpose)
 
 
 def _bind_and_listen(address: Address, purpose: str) -> LoopbackListener:

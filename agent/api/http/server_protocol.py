@@ -18,32 +18,32 @@ from ..socket.base_connection import BaseConnection
 from ..socket.server import ServerProtocol
 
 if TYPE_CHECKING:
-    from .dispatch import HttpDispatch, MonitoringDispatch
+    from .dispatch import HttpApiRouter, MonitoringRouter
 
 
-def http(api: Api, *, loopback: bool) -> ServerProtocol:
+def build_http_api_protocol(api: Api, *, loopback: bool) -> ServerProtocol:
     """Returns the protocol that serves the HTTP API: on the loopback TCP port if `loopback`, else on a Unix socket."""
 
-    def dispatch() -> HttpDispatch:
-        from .dispatch import HttpDispatch
+    def dispatch() -> HttpApiRouter:
+        from .dispatch import HttpApiRouter
 
-        return HttpDispatch(api, loopback=loopback)
+        return HttpApiRouter(api, loopback=loopback)
 
     return _build_server_protocol("tcp" if loopback else "http", dispatch)
 
 
-def monitoring(api: Api) -> ServerProtocol:
+def build_monitoring_protocol(api: Api) -> ServerProtocol:
     """Returns the protocol that serves metrics and health checks on the metrics port (setting `api.metrics`)."""
 
-    def dispatch() -> MonitoringDispatch:
-        from .dispatch import MonitoringDispatch
+    def dispatch() -> MonitoringRouter:
+        from .dispatch import MonitoringRouter
 
-        return MonitoringDispatch(api)
+        return MonitoringRouter(api)
 
     return _build_server_protocol("metrics", dispatch)
 
 
-def _build_server_protocol(name: str, create_router: Callable[[], HttpDispatch | MonitoringDispatch]) -> ServerProtocol:
+def _build_server_protocol(name: str, create_router: Callable[[], HttpApiRouter | MonitoringRouter]) -> ServerProtocol:
     """Returns an HTTP server protocol whose connections share one router, created when the first client connects."""
     get_router = functools.cache(create_router)
 
@@ -57,8 +57,10 @@ def _build_server_protocol(name: str, create_router: Callable[[], HttpDispatch |
 
 def _encode_connection_refusal(error: ShoalError) -> bytes:
     """Returns the HTTP error response for a connection that is refused before its request is read."""
-    from .faults import PROBLEM, fault_of, problem
-    from .message import Exchange
+    from .faults import PROBLEM_MEDIA_TYPE, encode_problem_details, error_to_http_fault
+    from .message import HttpServerCodec
 
-    fault = fault_of(error)
-    return Exchange().whole(fault.status, {"content-type": PROBLEM, **fault.headers}, problem(fault), close=True)
+    fault = error_to_http_fault(error)
+    return HttpServerCodec().encode_response(
+        fault.status, {"content-type": PROBLEM_MEDIA_TYPE, **fault.headers}, encode_problem_details(fault), close=True
+    )

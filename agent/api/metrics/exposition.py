@@ -9,7 +9,7 @@ import math
 from collections.abc import Iterable, Iterator, Sequence
 
 from ....gossip.values.histogram import Histogram
-from .metric import Family, MetricKind
+from .metric import MetricFamily, MetricKind
 
 PROMETHEUS = "text/plain; version=0.0.4; charset=utf-8"
 OPENMETRICS = "application/openmetrics-text; version=1.0.0; charset=utf-8"
@@ -39,7 +39,7 @@ def _parse_quality_value(text: str) -> float:
     return weight if 0.0 <= weight <= 1.0 else 0.0
 
 
-def encode_metrics(families: Iterable[Family], *, openmetrics: bool) -> bytes:
+def encode_metrics(families: Iterable[MetricFamily], *, openmetrics: bool) -> bytes:
     """Encodes metrics as the body of a `/metrics` response, in the OpenMetrics or the Prometheus text format."""
     lines = [line for family in families for line in _format_metric_lines(family, openmetrics=openmetrics)]
     if openmetrics:
@@ -47,7 +47,7 @@ def encode_metrics(families: Iterable[Family], *, openmetrics: bool) -> bytes:
     return ("\n".join(lines) + "\n").encode("utf-8", "replace")
 
 
-def _format_metric_lines(family: Family, *, openmetrics: bool) -> Iterator[str]:
+def _format_metric_lines(family: MetricFamily, *, openmetrics: bool) -> Iterator[str]:
     """Yields the text lines for one metric: its metadata, followed by its samples."""
     metric = family.metric
     metadata_name = metric.name

@@ -24,7 +24,7 @@ from ....gossip.values.histogram import Histogram
 Source = TypeVar("Source")
 # One sample of a metric: the label values, in the order in which the metric declares its labels, and the measured
 # value.
-Reading = tuple[tuple[str, ...], float | Histogram]
+MetricSample = tuple[tuple[str, ...], float | Histogram]
 
 
 class MetricKind(enum.StrEnum):
@@ -47,10 +47,12 @@ class Metric(Generic[Source]):
     help: str
     labels: tuple[str, ...] = ()
     unit: str = ""
-    read: Callable[[Source], Iterable[Reading]]
+    read: Callable[[Source], Iterable[MetricSample]]
 
 
-def metric(name: str, help_text: str, read: Callable[[Source], Iterable[Reading]], *labels: str) -> Metric[Source]:
+def declare_metric(
+    name: str, help_text: str, read_samples: Callable[[Source], Iterable[MetricSample]], *labels: str
+) -> Metric[Source]:
     """Declares a counter if the name ends with `_total`, and otherwise a gauge.
 
     If the name ends with `_seconds` or `_bytes`, apart from `_total`, that suffix becomes the metric's unit.
@@ -58,31 +60,31 @@ def metric(name: str, help_text: str, read: Callable[[Source], Iterable[Reading]
     kind = MetricKind.COUNTER if name.endswith("_total") else MetricKind.GAUGE
     suffix = name.removesuffix("_total").rpartition("_")[2]
     unit = suffix if suffix in ("seconds", "bytes") else ""
-    return Metric(name=name, kind=kind, help=help_text, labels=labels, unit=unit, read=read)
+    return Metric(name=name, kind=kind, help=help_text, labels=labels, unit=unit, read=read_samples)
 
 
 @attrs.frozen
-class Family:
+class MetricFamily:
     """The declaration of a metric, together with the samples that were read for one scrape."""
 
     metric: Metric[object]
-    readings: tuple[Reading, ...]
+    readings: tuple[MetricSample, ...]
 
 
-def read_all(metrics: Iterable[Metric[Source]], source: Source) -> Iterator[Family]:
+def read_metric_families(metrics: Iterable[Metric[Source]], source: Source) -> Iterator[MetricFamily]:
     """Reads each metric's current samples from `source`. Metrics that have no samples are skipped."""
     for declared in metrics:
         readings = tuple(declared.read(source))
         if readings:
-            yield Family(declared, readings)  # pyright: ignore[reportArgumentType] - `read` is not called again
+            yield MetricFamily(declared, readings)  # pyright: ignore[reportArgumentType] - `read` is not called again
 
 
-def by_key(values: Mapping[str, float] | Mapping[str, Histogram]) -> Iterator[Reading]:
+def samples_labelled_by_key(values: Mapping[str, float] | Mapping[str, Histogram]) -> Iterator[MetricSample]:
     """Yields one sample for each entry of `values`, using the entry's key as the value of the metric's only label."""
     for key, value in sorted(values.items()):
         yield (key,), value
 
 
-def one(value: float) -> tuple[Reading]:
+def unlabelled_sample(value: float) -> tuple[MetricSample]:
     """Wraps a value as the only sample of a metric that has no labels."""
     return (((), value),)

@@ -17,18 +17,18 @@ from typing import NoReturn
 
 import attrs
 
-from ...callers.caller import group_id
+from ...callers.caller import look_up_group_id
 from ...errors import BadConfiguration, ShoalError
 from ...forks import close_socket_in_children
-from .listener import Listening, file_identity
+from .listener import BaseListener, read_device_and_inode
 
 # The first descriptor after standard input, output and error, as sd_listen_fds(3) defines it.
-_FIRST = 3
+_FIRST_PASSED_FD = 3
 _HINT = "compare ListenStream= of shoal.socket (systemctl cat shoal.socket) with api.socket"
 
 
 @attrs.define
-class ActivatedListener(Listening):
+class ActivatedListener(BaseListener):
     """A listening socket that systemd passed to the agent. systemd keeps the socket and its file after `close`.
 
     `group` is None if the socket file does not belong to the configured Unix group.
@@ -37,16 +37,16 @@ class ActivatedListener(Listening):
     _file: tuple[int, int]
 
     @property
-    def is_lost(self) -> bool:
+    def needs_rebind(self) -> bool:
         """True if the socket file was deleted or replaced, so that its path no longer leads to this socket."""
-        return self.sock.fileno() >= 0 and file_identity(self.path) != self._file
+        return self.sock.fileno() >= 0 and read_device_and_inode(self.path) != self._file
 
-    def find_group(self) -> bool:
+    def retry_group_lookup(self) -> bool:
         """Repeats the lookup of the configured Unix group, which did not exist earlier.
 
         Returns True, and records the group, if the group exists now and owns the socket file.
         """
-        gid = group_id(self.missing_group)
+        gid = look_up_group_id(self.missing_group)
         if gid is None or Path(self.path).stat().st_gid != gid:
             return False
         self.group: int | None = gid
@@ -60,7 +60,7 @@ class ActivatedListener(Listening):
         )
 
 
-def take_activated(environment: MutableMapping[str, str] = os.environ) -> socket.socket | None:
+def take_systemd_socket(environment: MutableMapping[str, str] = os.environ) -> socket.socket | None:
     """Returns the listening socket that systemd passed to this process, or None if it passed no socket.
 
     Child processes inherit neither the socket nor the `LISTEN_*` environment variables.
@@ -75,10 +75,10 @@ def take_activated(environment: MutableMapping[str, str] = os.environ) -> socket
     if count != "1":
         raise BadConfiguration(f"expected one socket from systemd, for api.socket, got {count}", hint=_HINT)
     try:
-        sock = socket.socket(fileno=_FIRST)
+        sock = socket.socket(fileno=_FIRST_PASSED_FD)
     except OSError as error:
         raise BadConfiguration(
-            f"descriptor {_FIRST} from systemd is not a socket: {error.strerror}", hint=_HINT
+            f"descriptor {_FIRST_PASSED_FD} from systemd is not a socket: {error.strerror}", hint=_HINT
         ) from error
     is_listening = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN)
     if (sock.family, sock.type, bool(is_listening)) != (socket.AF_UNIX, socket.SOCK_STREAM, True):
@@ -89,7 +89,7 @@ def take_activated(environment: MutableMapping[str, str] = os.environ) -> socket
     return close_socket_in_children(sock)
 
 
-def activated_listener(sock: socket.socket, path: str, group: str) -> ActivatedListener:
+def listener_from_systemd_socket(sock: socket.socket, path: str, group: str) -> ActivatedListener:
     """Returns a listener for the socket that systemd passed, after checking that the socket is bound to `path`.
 
     The listener uses a duplicate of the descriptor, so that the socket stays open if the agent fails to start.
@@ -98,12 +98,12 @@ def activated_listener(sock: socket.socket, path: str, group: str) -> ActivatedL
         BadConfiguration: `path` does not lead to this socket.
     """
     bound_path = sock.getsockname()
-    file_id = file_identity(path)
+    file_id = read_device_and_inode(path)
     if bound_path != path or file_id is None:
         raise BadConfiguration(
             f"systemd listens on {bound_path or 'no path'}, but api.socket is {path or 'off'}", hint=_HINT
         )
-    configured_gid = group_id(group)
+    configured_gid = look_up_group_id(group)
     file_gid = Path(path).stat().st_gid
     # Use the configured Unix group only if it owns the socket file. A group that does not exist is looked up again
     # later.

@@ -14,11 +14,11 @@ import attrs
 import trio
 
 from ...callers.caller import Caller, Level
-from ...callers.shares import Shares
+from ...callers.shares import FairShareLimiter
 
 # Maximum number of client connections. One user can have half of them, which is enough for a runtime such as Ray with
 # 4096 workers. Each connection needs a file descriptor and about 8 KiB.
-CONNECTIONS = 8192
+MAX_CLIENT_CONNECTIONS = 8192
 # Additional connections for root and the agent's user, so that an operator can always connect.
 RESERVED = 64
 # Number of file descriptors that client connections must leave free for gossip, files, hardware detection and
@@ -26,7 +26,7 @@ RESERVED = 64
 OTHER_DESCRIPTORS = 256
 # The connection limit never falls below this number, even if the process has few file descriptors. This is safe because
 # the server survives running out of descriptors.
-FEWEST = 64
+MIN_CONNECTION_LIMIT = 64
 # Minimum age in seconds of a connection that is preferred for eviction when an administrator needs a slot. A younger
 # connection may be in the middle of its call.
 MIN_EVICTION_AGE_SECONDS = 1.0
@@ -46,12 +46,12 @@ class AdmittedClient:
     is_evicted: bool = False
 
 
-class Admission:
+class ConnectionLimiter:
     """Tracks the client connections of one agent by user, and enforces the limits on their number."""
 
     def __init__(self, limit: int | None = None) -> None:
         """Allows `limit` connections in total. The default is derived from the process's file descriptor limit."""
-        self._shares = Shares(connection_limit() if limit is None else limit)
+        self._shares = FairShareLimiter(connection_limit() if limit is None else limit)
         self._admitted: dict[int, dict[AdmittedClient, None]] = {}
 
     @property
@@ -59,7 +59,7 @@ class Admission:
         return self._shares.total
 
     @property
-    def count(self) -> int:
+    def connection_count(self) -> int:
         return self._shares.held
 
     def admit(self, caller: Caller, now: float) -> AdmittedClient | None:
@@ -69,24 +69,24 @@ class Admission:
         connection is evicted.
         """
         is_admin = caller.level is Level.ADMIN
-        has_slot = self._shares.take(caller.uid, beyond=RESERVED if is_admin else 0)
+        has_slot = self._shares.try_allocate(caller.uid, overdraft=RESERVED if is_admin else 0)
         if not has_slot:
             if not is_admin:
                 return None
             victim = self._choose_client_to_evict(now)
-            self._remove(victim)
+            self._remove_client(victim)
             victim.is_evicted = True
             victim.scope.cancel()
-            self._shares.take(caller.uid, beyond=RESERVED)
+            self._shares.try_allocate(caller.uid, overdraft=RESERVED)
         client = AdmittedClient(caller.uid, now)
         # Each user's connections are stored as dict keys, to keep them in the order of admission.
         self._admitted.setdefault(caller.uid, {})[client] = None
         return client
 
-    def leave(self, client: AdmittedClient) -> None:
+    def release_slot(self, client: AdmittedClient) -> None:
         """Releases the slot of a connection. Does nothing if `admit` has already evicted the connection."""
         if client in self._admitted.get(client.uid, ()):
-            self._remove(client)
+            self._remove_client(client)
 
     def _choose_client_to_evict(self, now: float) -> AdmittedClient:
         """Returns the connection to evict, which belongs to the user with the most connections.
@@ -98,20 +98,20 @@ class Admission:
         settled = (client for client in reversed(clients) if now - client.since >= MIN_EVICTION_AGE_SECONDS)
         return next(settled, next(iter(clients)))
 
-    def _remove(self, client: AdmittedClient) -> None:
+    def _remove_client(self, client: AdmittedClient) -> None:
         clients = self._admitted[client.uid]
         del clients[client]
         if not clients:
             del self._admitted[client.uid]
-        self._shares.give_back(client.uid)
+        self._shares.release(client.uid)
 
 
 def connection_limit() -> int:
     """Returns how many client connections this process can serve within its soft limit on file descriptors."""
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == resource.RLIM_INFINITY:
-        return CONNECTIONS
-    return max(FEWEST, min(CONNECTIONS, soft - OTHER_DESCRIPTORS - RESERVED))
+        return MAX_CLIENT_CONNECTIONS
+    return max(MIN_CONNECTION_LIMIT, min(MAX_CLIENT_CONNECTIONS, soft - OTHER_DESCRIPTORS - RESERVED))
 
 
 def pidfd_limit() -> int:
@@ -120,4 +120,4 @@ def pidfd_limit() -> int:
     This is the number of file descriptors left after all other uses, but at least `MIN_CONNECTION_LIMIT`.
     """
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    return max(FEWEST, soft - connection_limit() - OTHER_DESCRIPTORS - RESERVED)
+    return max(MIN_CONNECTION_LIMIT, soft - connection_limit() - OTHER_DESCRIPTORS - RESERVED)

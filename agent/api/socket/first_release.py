@@ -50,7 +50,7 @@ def is_from_first_release(message: Mapping[str, Any]) -> bool:
     return "deadline_ms" in message
 
 
-def without_unknowns(response: Answer) -> Answer:
+def to_first_release_format(response: Answer) -> Answer:
     """Returns a response, or one page of it, without the null fields that shoal's first release did not send."""
     response = _without_null_fields(response, _OPTIONAL_RESPONSE_FIELDS)
     if "nodes" in response:

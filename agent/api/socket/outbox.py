@@ -10,13 +10,13 @@ from collections import deque
 
 import trio
 
-from ...callers.shares import Hold
+from ...callers.shares import UserAllocation
 
 # Size in bytes at which a client's send buffer counts as full. The client's requests and streams then wait, so that a
 # slow reader cannot fill the agent's memory.
 HELD_BYTES = 1 << 20
 # Seconds after which a client that reads nothing is disconnected, and its send buffer is dropped.
-STALLED_SECONDS = 60.0
+STALL_TIMEOUT_SECONDS = 60.0
 
 
 class Outbox:
@@ -29,52 +29,52 @@ class Outbox:
     `close` afterwards.
     """
 
-    def __init__(self, sock: socket.socket, memory_account: Hold, connection_scope: trio.CancelScope) -> None:
+    def __init__(self, sock: socket.socket, memory_account: UserAllocation, connection_scope: trio.CancelScope) -> None:
         self._sock = sock
-        self._connection = connection_scope
+        self._connection_scope = connection_scope
         self.has_stalled: bool = False
         self._queue: deque[memoryview] = deque()
-        self._held = memory_account
+        self._memory_account = memory_account
         self._has_data = trio.Event()
-        self._waiting = trio.lowlevel.ParkingLot()
+        self._waiting_tasks = trio.lowlevel.ParkingLot()
 
     @property
-    def full(self) -> bool:
-        return self._held.amount >= HELD_BYTES
+    def is_full(self) -> bool:
+        return self._memory_account.amount >= HELD_BYTES
 
-    def put(self, frame: bytes) -> None:
+    def send_or_buffer(self, frame: bytes) -> None:
         """Sends as much of the frame as the socket accepts now, and buffers the rest. Never waits."""
         unsent = memoryview(frame)
         if not self._queue:
-            unsent = unsent[self._send(unsent) :]
+            unsent = unsent[self._send_nonblocking(unsent) :]
         if not unsent:
             return
-        if not self._held.resize(self._held.amount + len(unsent)):
-            self._connection.cancel()
+        if not self._memory_account.resize(self._memory_account.amount + len(unsent)):
+            self._connection_scope.cancel()
             return
         self._queue.append(unsent)
         self._has_data.set()
 
     async def send(self, frame: bytes) -> None:
         """Sends or buffers one frame, lets other tasks run, and then waits while the send buffer is full."""
-        self.put(frame)
+        self.send_or_buffer(frame)
         await trio.lowlevel.checkpoint()
         await self.wait_for_space()
 
     def close(self) -> None:
         """Discards the unsent data, and returns its memory to the user's quota."""
         self._queue.clear()
-        self._held.resize(0)
+        self._memory_account.resize(0)
 
     async def wait_for_space(self) -> None:
         """Waits until the send buffer is no longer full."""
-        while self.full:
-            await self._waiting.park()
+        while self.is_full:
+            await self._waiting_tasks.park()
 
-    async def drained(self) -> None:
+    async def wait_until_drained(self) -> None:
         """Waits until all buffered data is sent. A client that has stopped sending may still read its responses."""
         while self._queue:
-            await self._waiting.park()
+            await self._waiting_tasks.park()
 
     @trio.lowlevel.enable_ki_protection
     async def run(self) -> None:
@@ -83,25 +83,25 @@ class Outbox:
             await self._has_data.wait()
             self._has_data = trio.Event()
             while self._queue:
-                with trio.move_on_after(STALLED_SECONDS) as stalled:
+                with trio.move_on_after(STALL_TIMEOUT_SECONDS) as stalled:
                     await trio.lowlevel.wait_writable(self._sock)
                 if stalled.cancelled_caught:
                     self.has_stalled = True
-                    self._connection.cancel()
+                    self._connection_scope.cancel()
                     return
                 self._send_oldest_chunk()
 
     def _send_oldest_chunk(self) -> None:
         first = self._queue[0]
-        sent = self._send(first)
-        self._held.resize(self._held.amount - sent)
+        sent = self._send_nonblocking(first)
+        self._memory_account.resize(self._memory_account.amount - sent)
         if sent == len(first):
             self._queue.popleft()
         else:
             self._queue[0] = first[sent:]
-        self._waiting.unpark_all()
+        self._waiting_tasks.unpark_all()
 
-    def _send(self, data: memoryview) -> int:
+    def _send_nonblocking(self, data: memoryview) -> int:
         """Sends data without blocking, and returns the number of bytes sent.
 
         If the socket is broken, cancels the connection and reports all bytes as sent.
@@ -111,5 +111,5 @@ class Outbox:
         except BlockingIOError:
             return 0
         except OSError:
-            self._connection.cancel()
+            self._connection_scope.cancel()
             return len(data)

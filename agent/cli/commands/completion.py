@@ -14,7 +14,7 @@ from collections.abc import Sequence
 
 from .. import output
 from ..command import Subcommand
-from ..completer import completions
+from ..completer import find_completions
 from ..parser import positional
 
 _BASH_SCRIPT = """\
@@ -71,16 +71,16 @@ class _CompletionCommand(Subcommand):
     The form `shoal completion words -- ...` bypasses argparse, because argparse would interpret the `--`.
     """
 
-    def main(self, name: str, words: Sequence[str]) -> int:
-        if tuple(words[:2]) != _COMPLETION_REQUEST_PREFIX:
-            return super().main(name, words)
-        kind, candidates = completions(words[2:])
-        output.write("\n".join([kind, *candidates]))
+    def main(self, name: str, arguments: Sequence[str]) -> int:
+        if tuple(arguments[:2]) != _COMPLETION_REQUEST_PREFIX:
+            return super().main(name, arguments)
+        kind, candidates = find_completions(arguments[2:])
+        output.write_lines("\n".join([kind, *candidates]))
         return 0
 
 
 def _print_completion_script(options: argparse.Namespace) -> None:
-    output.write(SCRIPTS[options.shell].rstrip())
+    output.write_lines(SCRIPTS[options.shell].rstrip())
 
 
 _SHELL_ARGUMENT = positional(

@@ -14,8 +14,8 @@ from collections.abc import Iterator, Sequence
 
 from ...errors import NoPermission, ShoalError, UnknownCall, Unreachable
 from .. import output
-from ..command import client, command
-from ..demand import require_support
+from ..command import command, create_agent_client
+from ..demand import require_demand_support
 from ..output import TableRow
 from ..parser import flag
 from .doctor_ssh import check_logins
@@ -49,9 +49,9 @@ def doctor(options: argparse.Namespace) -> int:
         output.write_table(findings, _FINDING_COLUMNS)
         unique_fixes = dict.fromkeys((finding["check"], finding["todo"]) for finding in findings if finding["todo"])
         if unique_fixes:
-            output.write("\nwhat to do")
+            output.write_lines("\nwhat to do")
         for check_name, fix in unique_fixes:
-            output.write(output.printable(f"  {check_name}: {fix}"))
+            output.write_lines(output.to_printable(f"  {check_name}: {fix}"))
     return 0 if report["well"] else 1
 
 
@@ -59,8 +59,8 @@ def _run_gpu_isolation_test(options: argparse.Namespace) -> int:
     """Claims each free GPU of this node, and checks that CUDA or HIP then sees only that GPU. Returns the exit code."""
     from .resources.gpu_trial import trial, write_report
 
-    shoal = client(options)
-    require_support(shoal, "shoal doctor --gpus")
+    shoal = create_agent_client(options)
+    require_demand_support(shoal, "shoal doctor --gpus")
     report = trial(shoal)
     if options.output == "json":
         output.write_json(report)
@@ -75,7 +75,7 @@ def _answer(options: argparse.Namespace) -> TableRow:
     In the report, `findings` lists the results, and `well` is True if the node and its cluster are healthy.
     """
     try:
-        shoal = client(options)
+        shoal = create_agent_client(options)
         agent_report = shoal.doctor()
     except (Unreachable, NoPermission) as error:
         fix = error.hint or "start an agent with shoal run"

@@ -143,5 +143,5 @@ def _read_recent_login_refusal(refusal_file: Path) -> str:
         age = time.time() - refusal_file.stat().st_mtime
         # Allow a negative age, because the file may be on a file server whose clock is ahead.
         if abs(age) < _PAUSE_AFTER_REFUSAL_S:
-            return f"{output.age(max(0, int(1000 * age)))} ago: {refusal_file.read_text('utf-8', 'replace')}"
+            return f"{output.format_age_ms(max(0, int(1000 * age)))} ago: {refusal_file.read_text('utf-8', 'replace')}"
     return ""

@@ -12,10 +12,10 @@ from collections.abc import Sequence
 from ....capabilities.support.phrases import format_times, pluralise, short_id
 from ...errors import NoMatch, UsageError
 from .. import output
-from ..command import FORMATS, ask, command
+from ..command import FORMATS, call_agent, command
 from ..output import Answer, TableRow
-from ..parser import duration, flag, option, positional, positive
-from ..tasks import BACKENDS, WORK, work_argument
+from ..parser import flag, option, parse_duration_up_to_year, parse_positive_int, positional
+from ..tasks import BACKENDS, WORK_ARGUMENTS, build_history_task_argument
 
 # The failure classes that `shoal fail` accepts, which the agent also validates. The classes that exclude a node from
 # placement are listed first.
@@ -30,14 +30,14 @@ _NODE = positional("node", "name, id or id prefix of the node")
 
 @command(
     _NODE,
-    *WORK,
+    *WORK_ARGUMENTS,
     option("--tool NAME", "a program that the run needed; repeatable", action="append"),
     option("--prefer", "a backend that the run asked for; repeatable", action="append", choices=BACKENDS),
     flag("--failed", "the run failed; see also shoal fail"),
-    option("--took TIME", "duration of the run, such as 90s", type=duration),
+    option("--took TIME", "duration of the run, such as 90s", type=parse_duration_up_to_year),
     option("--peak-ram AMOUNT", "peak memory use of the run, such as 7.5GiB"),
     option("--peak-vram AMOUNT", "peak GPU memory use of the run"),
-    option("--samples N", "number of runs that these values summarise [default: 1]", type=positive),
+    option("--samples N", "number of runs that these values summarise [default: 1]", type=parse_positive_int),
 )
 def observe(options: argparse.Namespace) -> None:
     """Records the outcome, duration and peak memory of a run on a node, for use in later placements."""
@@ -48,26 +48,28 @@ def observe(options: argparse.Namespace) -> None:
         "peak_vram_mb": options.peak_vram,
         "samples": options.samples,
     }
-    task = work_argument(options)
+    task = build_history_task_argument(options)
     if not task:
         raise UsageError("no task was given", hint=f"say what ran: shoal observe {options.node} 'run a 7b model'")
-    response = ask(options, "observe", node=options.node, task=task, **measurements)
-    output.warn_of(response)
+    response = call_agent(options, "observe", node=options.node, task=task, **measurements)
+    output.print_response_warnings(response)
     run = response["observation"]
-    summary = f"{output.printable(run['name'])}, {_format_kind_of_work(run)}: {_format_run_measurements(run)}"
-    output.write_outcome(options.output, response, summary)
+    summary = f"{output.to_printable(run['name'])}, {_format_kind_of_work(run)}: {_format_run_measurements(run)}"
+    output.write_command_result(options.output, response, summary)
 
 
 @command(
     _NODE,
     positional("failure", f"one of: {', '.join(_FAILURE_CLASSES)}", choices=_FAILURE_CLASSES, metavar="FAILURE"),
-    *WORK,
+    *WORK_ARGUMENTS,
 )
 def fail(options: argparse.Namespace) -> None:
     """Records that work failed on a node, so that placement avoids the node for that kind of work."""
-    response = ask(options, "fail", node=options.node, failure=options.failure, task=work_argument(options) or None)
-    output.warn_of(response)
-    output.write_outcome(options.output, response, _describe_failure_effect(response["failure"]))
+    response = call_agent(
+        options, "fail", node=options.node, failure=options.failure, task=build_history_task_argument(options) or None
+    )
+    output.print_response_warnings(response)
+    output.write_command_result(options.output, response, _describe_failure_effect(response["failure"]))
 
 
 def _describe_failure_effect(failure: TableRow | None) -> str:
@@ -79,35 +81,37 @@ def _describe_failure_effect(failure: TableRow | None) -> str:
     if failure["blocking"] and work == _ALL_WORK:
         effect = "no work is placed on that node"
     cause = f"{failure['failure_class']}, {format_times(failure['count'])}"
-    return output.printable(f"{failure['name']}: {effect} for {_format_hours_or_days(failure['for_s'])} ({cause})")
+    return output.to_printable(f"{failure['name']}: {effect} for {_format_hours_or_days(failure['for_s'])} ({cause})")
 
 
-@command(_NODE, *WORK)
+@command(_NODE, *WORK_ARGUMENTS)
 def override(options: argparse.Namespace) -> int:
     """Cancels the effect of a node's recorded failures on placement. Exits with 3 if no failure matches."""
-    response = ask(options, "override", node=options.node, task=work_argument(options) or None)
-    output.warn_of(response)
+    response = call_agent(options, "override", node=options.node, task=build_history_task_argument(options) or None)
+    output.print_response_warnings(response)
     lines = (
-        f"{output.printable(row['name'])}: {_format_kind_of_work(row)} may run on that node again"
+        f"{output.to_printable(row['name'])}: {_format_kind_of_work(row)} may run on that node again"
         for row in response["lifted"]
     )
-    output.write_outcome(options.output, response, *lines)
+    output.write_command_result(options.output, response, *lines)
     if response["lifted"]:
         return 0
-    return output.report(
+    return output.print_error(
         NoMatch(f"no failures are recorded for {options.node}", hint="shoal history lists all failures")
     )
 
 
 @command(
     positional("node", "show only the entries about this node", nargs="?"),
-    option("--since TIME", "only entries up to this age, such as 2h or 7d [default: all]", type=duration),
+    option(
+        "--since TIME", "only entries up to this age, such as 2h or 7d [default: all]", type=parse_duration_up_to_year
+    ),
     formats=FORMATS,
 )
 def history(options: argparse.Namespace) -> None:
     """Lists the recorded runs and failures of all nodes, or of one node."""
-    response = ask(options, "history", node=options.node)
-    output.warn_of(response)
+    response = call_agent(options, "history", node=options.node)
+    output.print_response_warnings(response)
     if options.since is not None:
         response["history"] = [row for row in response["history"] if row["age_s"] <= options.since]
     output.write_rows(response, response["history"], options.output, _HISTORY_COLUMNS)
@@ -124,13 +128,13 @@ def _format_kind_of_work(history_entry: TableRow) -> str:
         if history_entry.get(key)
     ]
     first, *rest = dict.fromkeys(names) or [_ALL_WORK]
-    return output.printable(first + (f" ({', '.join(rest)})" if rest else ""))
+    return output.to_printable(first + (f" ({', '.join(rest)})" if rest else ""))
 
 
 def _format_run_measurements(run: TableRow) -> str:
     runs = pluralise(run["samples"], "run")
     took = f", {run['wall_ms'] / 1000:g} s each" if run["wall_ms"] > 1 else ""
-    peaks = [f", up to {output.amount(run[key])} of {what}" for key, what in _PEAK_MEMORY_FIELDS if run[key]]
+    peaks = [f", up to {output.format_mebibytes(run[key])} of {what}" for key, what in _PEAK_MEMORY_FIELDS if run[key]]
     return runs + took + "".join(peaks) + ("" if run["success"] else ", the last one failed")
 
 
@@ -166,7 +170,7 @@ _HISTORY_COLUMNS: Sequence[output.Column] = (
     ("NODE", lambda row: row["name"] or short_id(row["node"])),
     ("WHAT", lambda row: row["what"]),
     ("WORK", _format_kind_of_work),
-    ("SEEN", lambda row: f"{output.age(row['age_s'] * 1000)} ago"),
+    ("SEEN", lambda row: f"{output.format_age_ms(row['age_s'] * 1000)} ago"),
     ("HOW", _state),
     ("RECORDED", _format_recording_user_and_node),
 )

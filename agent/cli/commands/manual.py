@@ -68,7 +68,7 @@ _EXIT_CODES = (
 )
 def manual(options: argparse.Namespace) -> None:
     """Prints the roff source of the manual page shoal(1) or shoal.toml(5)."""
-    output.write((command_page() if options.page == COMMANDS_PAGE else settings_page()).rstrip())
+    output.write_lines((command_page() if options.page == COMMANDS_PAGE else settings_page()).rstrip())
 
 
 def command_page() -> str:
@@ -124,7 +124,7 @@ def _format_command_subsection(name: str) -> str:
     parser = command_of(name).parser(name)
     usage = " ".join(parser.format_usage().removeprefix("usage: ").split())
     lines = [f".SS {_escape_roff(name)}", _text(str(parser.description)), ".PP", f".B {_escape_roff(usage)}"]
-    options = [*parser.positionals(), *parser.shown_options()]
+    options = [*parser.positionals(), *parser.options_shown_in_help()]
     lines += [
         _format_argument_as_roff(action)
         for action in options

@@ -11,9 +11,9 @@ from collections.abc import Sequence
 
 from ...errors import BadRequirement, NoMatch, Refused
 from .. import output
-from ..command import client, command
+from ..command import command, create_agent_client
 from ..output import TableRow
-from ..parser import condition, positional
+from ..parser import constraint_option, positional
 from ..requirement_hints import requirement_hints
 
 # For each model server, the setting that makes the server listen on all addresses instead of only on loopback.
@@ -25,7 +25,7 @@ _NO_MODELS_HINT = (
 
 @command(
     positional("name", "only the models whose name contains this [default: all]", nargs="?", default=""),
-    condition("--require REQ", "only the nodes that satisfy this requirement"),
+    constraint_option("--require REQ", "only the nodes that satisfy this requirement"),
     formats=("table", "wide", "json", "jsonl"),
 )
 def models(options: argparse.Namespace) -> int:
@@ -33,7 +33,7 @@ def models(options: argparse.Namespace) -> int:
 
     Exits with 3 if a name or a requirement was given and no model matches.
     """
-    shoal = client(options)
+    shoal = create_agent_client(options)
     agent_info = shoal.hello()
     if "models" not in agent_info["calls"]:
         message = f"the agent (version {agent_info['version']}) is too old for shoal models"
@@ -41,12 +41,12 @@ def models(options: argparse.Namespace) -> int:
     try:
         response = shoal.call("models", {"name": options.name, "requirement": options.require or ""})
     except BadRequirement as error:
-        raise output.with_caret(error, options.require) from None
+        raise output.add_caret_to_error(error, options.require) from None
     unique_warnings = dict.fromkeys([*requirement_hints(options.require), *response.get("warnings", ())])
     output.warn(*unique_warnings)
 
     rows: list[TableRow] = response["models"]
-    is_machine_readable = options.output in output.FOR_PROGRAMS
+    is_machine_readable = options.output in output.MACHINE_READABLE_FORMATS
     if rows or is_machine_readable:
         output.write_rows(response, rows, options.output, _WIDE_COLUMNS if options.output == "wide" else _COLUMNS)
 
@@ -62,7 +62,7 @@ def models(options: argparse.Namespace) -> int:
         return 0
     has_filter = bool(options.name or options.require)
     message = "no engine has such a model" if has_filter else "no engine has a model"
-    output.report(NoMatch(message, hint=_NO_MODELS_HINT))
+    output.print_error(NoMatch(message, hint=_NO_MODELS_HINT))
     return NoMatch.exit_code if has_filter else 0
 
 
@@ -88,7 +88,7 @@ _COLUMNS: Sequence[output.Column] = (
     ("NODE", lambda row: row["node"]),
     ("ENGINE", lambda row: row["engine"]),
     ("STATE", lambda row: "loaded" if row["loaded"] else "on-disk"),
-    ("SIZE", lambda row: "-" if row["size_mb"] is None else output.amount(row["size_mb"])),
+    ("SIZE", lambda row: "-" if row["size_mb"] is None else output.format_mebibytes(row["size_mb"])),
     ("CONTEXT", _context),
     ("URL", _format_model_url),
 )

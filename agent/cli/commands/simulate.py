@@ -15,12 +15,12 @@ from ...config.profiles import PROFILES, settings_of
 from ...errors import ShoalError, UsageError
 from .. import output
 from ..command import command
-from ..parser import between, option
+from ..parser import make_int_range_parser, option
 
 # Maximum number of simulated nodes. Each node keeps a table of all other nodes, so memory use grows quadratically.
 MAX_NODES = 10_000
 
-_parse_count = between(0, 1_000_000)
+_parse_count = make_int_range_parser(0, 1_000_000)
 
 
 def _parse_fraction(text: str) -> float:
@@ -38,7 +38,12 @@ def _parse_fraction(text: str) -> float:
 
 
 @command(
-    option("--nodes N", f"number of nodes, at most {MAX_NODES} [default: 64]", type=between(1, MAX_NODES), default=64),
+    option(
+        "--nodes N",
+        f"number of nodes, at most {MAX_NODES} [default: 64]",
+        type=make_int_range_parser(1, MAX_NODES),
+        default=64,
+    ),
     option(
         "--loss SHARE",
         "fraction of packets that are lost, such as 0.05 [default: 0]",
@@ -80,9 +85,9 @@ def simulate(options: argparse.Namespace) -> int:
     if options.output == "json":
         output.write_json({**summary, "curves": trial.dissemination_curves(report)})
     else:
-        output.write_pairs(summary.items())
+        output.write_key_value_lines(summary.items())
         if plot := trial.plot_curves(report):
-            output.write("\n".join(["", *plot]))
+            output.write_lines("\n".join(["", *plot]))
     return ShoalError.exit_code if report.unnoticed or report.false_failures else 0
 
 

@@ -12,8 +12,8 @@ import time
 
 from ....capabilities.support.phrases import join_truncated
 from .. import output
-from ..columns import schedule_text
-from ..command import FORMATS, client, command
+from ..columns import format_cordon_state
+from ..command import FORMATS, command, create_agent_client
 from ..output import TableRow
 from ..parser import flag
 
@@ -26,14 +26,14 @@ _MAX_LABELS = 8
 def watch(options: argparse.Namespace) -> None:
     """Prints changes in the cluster as they happen, until the user interrupts the command."""
     output_format = options.output
-    last_seen = LastSeen(painted=output.colours())
-    for event in client(options).events(labels=output_format != "name", vitals=options.vitals):
+    last_seen = LastSeen(painted=output.should_use_colour())
+    for event in create_agent_client(options).events(labels=output_format != "name", vitals=options.vitals):
         if output_format in ("json", "jsonl"):
             output.write_json(event, indent=None)
         elif output_format == "name":
-            output.write_words(_nodes(event))
+            output.write_shell_safe_names(_nodes(event))
         else:
-            output.write(*last_seen.lines(event))
+            output.write_lines(*last_seen.lines(event))
         sys.stdout.flush()
 
 
@@ -68,10 +68,10 @@ class LastSeen:
 
     def _line(self, event: TableRow, node: TableRow, detail: str) -> str:
         timestamp = time.strftime("%H:%M:%S", time.localtime(event.get("at")))
-        event_type = output.printable(f"{event['event']:<10}")
+        event_type = output.to_printable(f"{event['event']:<10}")
         cells = (f"{output.node_name(node):<20}", f"{node.get('state', ''):<8}", f"{node.get('addr', ''):<21}", detail)
-        node_text = output.printable("  ".join(cells).rstrip())
-        return f"{timestamp}  {output.paint(event_type) if self._painted else event_type}  {node_text}"
+        node_text = output.to_printable("  ".join(cells).rstrip())
+        return f"{timestamp}  {output.colour_node_state(event_type) if self._painted else event_type}  {node_text}"
 
 
 def _describe_node_change(event: TableRow, old_node: TableRow, node: TableRow) -> str:
@@ -83,9 +83,9 @@ def _describe_node_change(event: TableRow, old_node: TableRow, node: TableRow) -
     if kind == "record":
         return _describe_name_and_label_changes(old_node, node)
     if kind == "vitals":
-        return f"load {output.load(node)}, {output.free(node)} free"
+        return f"load {output.format_load_average(node)}, {output.format_available_memory(node)} free"
     if kind in ("load", "claim-lost"):
-        return output.printable(event.get("detail") or "")
+        return output.to_printable(event.get("detail") or "")
     if kind == "schedule":
         return _describe_scheduling_change(old_node, node)
     if kind == "address":
@@ -103,7 +103,7 @@ def _describe_scheduling_change(old_node: TableRow, new_node: TableRow) -> str:
     weight = f"weight {old_weight} -> {new_node['weight']}" if old_weight != new_node["weight"] else ""
     if old_node.get("schedulable") == new_node["schedulable"] and weight:
         return weight
-    detail = f"schedulable {old_node.get('schedulable', 'unknown')} -> {schedule_text(new_node)}"
+    detail = f"schedulable {old_node.get('schedulable', 'unknown')} -> {format_cordon_state(new_node)}"
     return f"{detail}, {weight}" if weight else detail
 
 
@@ -111,7 +111,7 @@ def _describe_name_and_label_changes(old_node: TableRow, new_node: TableRow) -> 
     """Describes the changes to a node's name and labels. If the old labels are unknown, gives only the label count."""
     if new_node["error"] is not None:
         return f"record unreadable: {new_node['error']}"
-    old_labels, new_labels = output.labels(old_node), output.labels(new_node)
+    old_labels, new_labels = output.get_node_labels(old_node), output.get_node_labels(new_node)
     if old_node.get("labels") is None:
         return f"{len(new_labels)} labels"
     changes = (
@@ -134,8 +134,8 @@ def _format_label_change(key: str, old_labels: TableRow, new_labels: TableRow) -
     if key not in new_labels:
         return f"-{key}"
     if key not in old_labels:
-        return f"+{key}={output.printable(new_labels[key])}"
-    return f"{key} {output.printable(old_labels[key])} -> {output.printable(new_labels[key])}"
+        return f"+{key}={output.to_printable(new_labels[key])}"
+    return f"{key} {output.to_printable(old_labels[key])} -> {output.to_printable(new_labels[key])}"
 
 
 def _nodes(event: TableRow) -> list[TableRow]:

@@ -23,7 +23,7 @@ from ....gossip.wire.keyring import KEY_BYTES
 from ...config.addresses import parse_seed_address
 from ...errors import UsageError
 from ...net.voucher import VOUCHER_BYTES, InvitationVoucher
-from ...protocol.secret_texts import TOKEN_PREFIX, contains_token
+from ...protocol.secret_texts import TOKEN_PREFIX, contains_join_token
 
 PREFIX = "shoal1_"
 _EXPIRING_PREFIX = "shoal2_"
@@ -91,7 +91,7 @@ def _decode_token(prefix: str, base32_text: str) -> Invitation | None:
         cluster, *addresses = body[secret_length:].decode().split("\n")
         # Skip any seed that is itself a join token. Before shoal 0.17, a token pasted into `gossip.seeds` was accepted
         # as a host name, and was copied into new tokens.
-        seeds = tuple(parse_seed_address(address) for address in addresses if not contains_token(address))
+        seeds = tuple(parse_seed_address(address) for address in addresses if not contains_join_token(address))
     except ValueError:
         return None
     # Verify the checksum by encoding the token again. This also detects a typo in the last letter, some of whose bits

@@ -20,7 +20,7 @@ from typing import Any, Literal, get_args
 from ....capabilities.values.checks import check_name
 from ....capabilities.values.errors import ValueRefused
 from ...client import requests
-from ...client.placement_rules import check_for_workers, read_rules, rules_in
+from ...client.placement_rules import job_rules_set_in, parse_placement_rules, validate_rules_for_workers
 from ...errors import BadArgument, DeadlinePassed, ShoalError
 from ...jobs.model.options import as_list, parse_job_options
 from ...jobs.system.ssh import shoal_command_line
@@ -78,7 +78,9 @@ def install(
     # user's job queue.
     if env is not None:
         env = {name: value for name, value in os.environ.items() if name.startswith(("SHOAL_", "XDG_"))} | dict(env)
-    seconds = None if timeout is None else requests.seconds(requests.duration(timeout, "timeout"))
+    seconds = (
+        None if timeout is None else requests.clamp_timeout_seconds(requests.duration_to_seconds(timeout, "timeout"))
+    )
     _run(command_line(kind, names, "--install", options), report, cwd=cwd, env=env, seconds=seconds)
 
 
@@ -118,13 +120,17 @@ def command_line(kind: str, names: Sequence[str], action: str, options: Mapping[
     except ValueRefused as error:
         raise BadArgument(f"argument {error}", path="name") from None
 
-    keywords = {keyword: value for keyword, value in requests.with_requirement(options).items() if value is not None}
+    keywords = {
+        keyword: value
+        for keyword, value in requests.normalize_requirement_keyword(options).items()
+        if value is not None
+    }
     for keyword in _ONLY_IN_PYTHON:
         if keyword in keywords:
             hint = "leave it out, or run this program under a unit of your own"
             raise BadArgument(f"argument {keyword}: an installed service cannot have it", hint=hint, path=keyword)
     if "requirement" in keywords:
-        keywords["require"] = requests.requirement_text(keywords.pop("requirement"))
+        keywords["require"] = requests.requirement_to_text(keywords.pop("requirement"))
 
     # Only a supervisor takes a worker command and placement rules.
     worker_command = parse_job_options(keywords.pop("command", ())).command if kind == "supervise" else ()
@@ -137,21 +143,25 @@ def command_line(kind: str, names: Sequence[str], action: str, options: Mapping[
 
 def _placement_rules_to_flags(options: object) -> list[str]:
     """Validates the placement rules in `options`, and converts them to flags of `shoal supervise`."""
-    rules = read_rules(options)
-    check_for_workers(rules)
-    return [f"{rule.flag}={text}" for rule in rules_in(rules) for text in rule.form.texts(rules[rule.keyword])]
+    rules = parse_placement_rules(options)
+    validate_rules_for_workers(rules)
+    return [
+        f"{rule.flag}={text}"
+        for rule in job_rules_set_in(rules)
+        for text in rule.form.format_flag_values(rules[rule.keyword])
+    ]
 
 
 def _keywords_to_flags(kind: str, keywords: Mapping[str, Any]) -> list[str]:
     """Converts Python keyword arguments to flags of the subcommand `kind`, such as `count=3` to "--count=3"."""
-    action_by_flag = command_of(kind).parser(kind).options_by_word()
+    action_by_flag = command_of(kind).parser(kind).options_by_name()
     flag_by_keyword = {
         _KEYWORDS.get(flag, flag[2:].replace("-", "_")): flag
         for flag in action_by_flag
         if flag.startswith("--") and flag not in _FLAGS_WITHOUT_KEYWORD
     }
     arguments: list[str] = []
-    for keyword, value in requests.demand(keywords, flag_by_keyword).items():
+    for keyword, value in requests.build_resource_arguments(keywords, flag_by_keyword).items():
         flag = flag_by_keyword[keyword]
         action = action_by_flag[flag]
         if action.nargs == 0:
@@ -176,7 +186,7 @@ def _text(value: Any, *, is_time: bool) -> str:
     With `is_time`, a number or timedelta is formatted in seconds, such as "90s".
     """
     if is_time and not isinstance(value, str):
-        return str(requests.duration(value, "time")).removesuffix(".0") + "s"
+        return str(requests.duration_to_seconds(value, "time")).removesuffix(".0") + "s"
     return os.fsdecode(value) if hasattr(value, "__fspath__") else str(value)
 
 

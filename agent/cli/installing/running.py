@@ -118,7 +118,7 @@ def run_installed(folder: str, main: Callable[[Sequence[str], Mapping[str, objec
     try:
         _apply_stored_environment(installed)
     except OSError as error:
-        exit_code = output.report(
+        exit_code = output.print_error(
             Refused(f"cannot enter {installed.directory}, where the command was installed: {error.strerror}")
         )
     else:
@@ -172,7 +172,11 @@ def await_agent(socket_path: str | None, run: UnitRun | None = None) -> None:
             if run is None and time.monotonic() >= deadline:
                 raise
             if not has_printed_notice:
-                print(f"shoal: waiting for the agent: {output.escaped(error.message)}", file=sys.stderr, flush=True)
+                print(
+                    f"shoal: waiting for the agent: {output.replace_unprintable(error.message)}",
+                    file=sys.stderr,
+                    flush=True,
+                )
             has_printed_notice = True
             time.sleep(_POLL_SECONDS)
         else:

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 
 from .. import claim_texts, service_texts
 from ..columns import GONE_STATES, LIVING_STATES, NodeColumn
-from ..output import TableRow, aligned, amount, labels, node_name, printable, vital
+from ..output import TableRow, align_columns, format_mebibytes, get_node_labels, get_node_vital, node_name, to_printable
 from . import amounts
 from .amounts import CLAIMED, FOREIGN, FREE, KEPT, LEGEND, SHARED
 from .state import BUSY, SHOWN, USED, TopState, count_text, memory_text
@@ -103,7 +103,7 @@ def _pad_to_screen_size(lines: list[StyledLine], width: int, height: int) -> lis
 
 
 def _truncate_lines_to_width(lines: Sequence[StyledLine], width: int) -> list[StyledLine]:
-    return [(printable(text)[:width], style) for text, style in lines]
+    return [(to_printable(text)[:width], style) for text, style in lines]
 
 
 def _render_title_line(state: TopState, clock: str) -> str:
@@ -128,7 +128,7 @@ def _render_down_services_line(state: TopState) -> list[StyledLine]:
 
     The list of services further down may not fit in a small terminal.
     """
-    down = [service_texts.title(service) for service in state.services if service.level == "problem"]
+    down = [service_texts.format_service_title(service) for service in state.services if service.level == "problem"]
     return [(f"DOWN: {', '.join(down)}", _BAD)] if down else []
 
 
@@ -150,10 +150,12 @@ def _render_resource_totals(rows: Sequence[TableRow], width: int) -> list[str]:
 
 def _render_load_and_memory_totals(live_nodes: Sequence[TableRow]) -> str:
     """Returns one line with the total CPU count, load average and memory of the given nodes."""
-    cpus, ram = (sum(_int_or_zero(labels(row).get(key)) for row in live_nodes) for key in ("cpu_count", "ram_mb"))
-    free = sum(_int_or_zero(vital(row, "ram_available_mb")) for row in live_nodes)
-    load = sum(_int_or_zero(vital(row, "load1_centi")) for row in live_nodes) / 100
-    return f"{cpus} CPUs, load {load:.1f}  memory {amount(ram)}, {amount(free)} free"
+    cpus, ram = (
+        sum(_int_or_zero(get_node_labels(row).get(key)) for row in live_nodes) for key in ("cpu_count", "ram_mb")
+    )
+    free = sum(_int_or_zero(get_node_vital(row, "ram_available_mb")) for row in live_nodes)
+    load = sum(_int_or_zero(get_node_vital(row, "load1_centi")) for row in live_nodes) / 100
+    return f"{cpus} CPUs, load {load:.1f}  memory {format_mebibytes(ram)}, {format_mebibytes(free)} free"
 
 
 def _int_or_zero(value: object) -> int:
@@ -175,9 +177,9 @@ def _waiting(state: TopState, available_lines: int) -> list[StyledLine]:
     visible_waiters = state.waiters[: max(1, available_lines // 2)]
     rows = [
         (
-            claim_texts.time_text(waiter["waited_s"]),
+            claim_texts.format_seconds(waiter["waited_s"]),
             amounts.user_of(waiter),
-            claim_texts.wanted(waiter),
+            claim_texts.format_requested_resources(waiter),
             _describe_waiting_request(waiter),
             waiter.get("prospect") or "",  # The agent's estimate of when the request will be granted.
         )
@@ -185,12 +187,12 @@ def _waiting(state: TopState, available_lines: int) -> list[StyledLine]:
     ]
     # One row may stand for several identical requests.
     request_count = sum(waiter.get("count", 1) for waiter in state.waiters)
-    return [(f"WAITING: {request_count}", _HEAD), *((line, "") for line in aligned(rows))]
+    return [(f"WAITING: {request_count}", _HEAD), *((line, "") for line in align_columns(rows))]
 
 
 def _describe_waiting_request(waiter: TableRow) -> str:
     """Returns the job id and note of a waiting request, and says how many identical requests it stands for."""
-    job_id = claim_texts.job(waiter)
+    job_id = claim_texts.qualified_job_id(waiter)
     description = " ".join(filter(None, (job_id and f"job {job_id}", waiter["note"])))
     count = waiter.get("count", 1)
     if count == 1:
@@ -227,10 +229,10 @@ def _render_workers_panel(state: TopState, available_lines: int) -> list[StyledL
     failed_services = [service for service in services if service.failure and not service.unhealthy]
     services_with_failure_line = failed_services[: max_lines - len(services)]
     lines: list[StyledLine] = [(f"WORKERS: {len(workers)}", _HEAD)]
-    for service, line in zip(services, aligned(rows), strict=True):
+    for service, line in zip(services, align_columns(rows), strict=True):
         lines.append((line, _STYLE_BY_SERVICE_LEVEL[service.level]))
         if service in services_with_failure_line:
-            lines.append((f"  {service_texts.last_failure(service, state.asked_at)}", _DIM))
+            lines.append((f"  {service_texts.format_last_failure(service, state.asked_at)}", _DIM))
     return lines
 
 
@@ -263,7 +265,7 @@ def _format_gpu_utilisation(row: TableRow) -> str:
 
 def _format_gpu_memory_bar(row: TableRow) -> str:
     gpu = row["device"]
-    sizes = f"{amount(gpu['free_mb']):>5}/{amount(gpu['memory_mb'])}" if gpu["memory_mb"] else ""
+    sizes = f"{format_mebibytes(gpu['free_mb']):>5}/{format_mebibytes(gpu['memory_mb'])}" if gpu["memory_mb"] else ""
     return f"{amounts.bar(amounts.memory_parts(gpu), _MEMORY_BAR_WIDTH)} {sizes}"
 
 
@@ -272,17 +274,19 @@ def _format_gpu_users(row: TableRow) -> str:
     gpu = row["device"]
     claims = [claim for claim in row["claims"] if gpu["index"] in claim["gpus"] and gpu["claimed_share"]]
     # Setting `gpu_share` to 1 keeps the claimed fraction of the GPU out of the text.
-    claim_descriptions = (amounts.user_of(claim) + claim_texts.about({**claim, "gpu_share": 1}) for claim in claims)
+    claim_descriptions = (
+        amounts.user_of(claim) + claim_texts.format_claim_details({**claim, "gpu_share": 1}) for claim in claims
+    )
     claimed_text = ", ".join(dict.fromkeys(claim_descriptions))
 
     unclaimed_text = _UNCLAIMED_GPU_TEXTS.get(gpu["state"]) or ": ".join(filter(None, (gpu["state"], gpu.get("fault"))))
     if gpu["state"] == "busy":
         # The GPU is in use without a claim, so describe its processes if they are known.
-        process_descriptions = map(claim_texts.unclaimed, row["activity"].get("processes", ()))
+        process_descriptions = map(claim_texts.format_unclaimed_process, row["activity"].get("processes", ()))
         unclaimed_text = ", ".join(dict.fromkeys(process_descriptions)) or unclaimed_text
 
     # Take the idle time from the oldest claim, which has observed the GPU for longest.
-    idle_time = claim_texts.idle(claims[0]) if claims else ""
+    idle_time = claim_texts.format_gpu_idle_time(claims[0]) if claims else ""
     prefix = f"idle {idle_time}: " if idle_time else ""
     suffix = "" if amounts.is_open(row) else "; the node takes no work"
     return prefix + (claimed_text or unclaimed_text) + suffix
@@ -354,7 +358,7 @@ def _fit_column_widths(columns: Sequence[NodeColumn], rows: Sequence[TableRow], 
 
 
 def _format_table_cell(column: NodeColumn, row: TableRow) -> str:
-    return printable(column.cell(row))[: _MAX_WIDTHS.get(column.key)]
+    return to_printable(column.cell(row))[: _MAX_WIDTHS.get(column.key)]
 
 
 def _join_aligned_cells(cells: Sequence[str], widths: Sequence[int], columns: Sequence[NodeColumn]) -> str:
@@ -384,6 +388,6 @@ def _choose_row_style(row: TableRow) -> str:
         return ""
     full = any(isinstance(value := column.value(row), float) and value >= _FULL_PERCENT for column in (BUSY, USED))
     cpus = amounts.pool_of(row, "cpus")
-    if cpus and _int_or_zero(vital(row, "load1_centi")) > _OVERLOAD_PERCENT * cpus["total"]:
+    if cpus and _int_or_zero(get_node_vital(row, "load1_centi")) > _OVERLOAD_PERCENT * cpus["total"]:
         return _BAD
     return _WARN if full else ""

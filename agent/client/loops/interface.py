@@ -112,7 +112,7 @@ class EventLoop(ABC):
         Returns after `listener.connection_made` has been called.
         """
 
-    async def wait_at_most(self, seconds: float, event: AsyncEvent) -> None:
+    async def wait_for_event_or_timeout(self, seconds: float, event: AsyncEvent) -> None:
         with contextlib.suppress(TimeoutError):
             async with self.timeout(seconds):
                 await event.wait()

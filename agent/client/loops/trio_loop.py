@@ -113,7 +113,7 @@ class _TrioSocket:
         self._listener = listener
         self._unsent = bytearray()
         """The bytes that did not fit into the socket's buffer. A background task sends them while there are any."""
-        _TrioTask(self._receive)
+        _TrioTask(self._receive_until_closed)
 
     @property
     def _is_open(self) -> bool:
@@ -154,7 +154,7 @@ class _TrioSocket:
                 await trio.lowlevel.wait_writable(self._socket)
                 self._send_without_blocking()
 
-    async def _receive(self) -> None:
+    async def _receive_until_closed(self) -> None:
         """Passes incoming data to the listener. When the connection ends, closes the socket and tells the listener."""
         try:
             while self._is_open:

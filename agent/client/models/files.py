@@ -16,10 +16,10 @@ from ....capabilities.engines.model_shape import MAX_LAYERS, MAX_SUM, ModelShape
 from .config import LayerKind, ModelConfig
 from .folder import Folder, LocalFolder
 from .gguf import FILE_TYPES, GgufHeader, read_header
-from .parameters import mean_bits, parameters_of, quantisation_of
-from .weights import IncompleteError, is_weights, is_whole, weights_bytes
+from .parameters import detect_quantisation, estimate_parameter_counts, mean_bits_per_weight
+from .weights import IncompleteDownloadError, is_weights_file, measure_weights_bytes, verify_weights_file
 
-Described = dict[str, Any]
+ModelFigures = dict[str, Any]
 
 # The names of a model's configuration file. Mistral's own format uses `params.json`.
 _CONFIG_FILE_NAMES = ("config.json", "params.json")
@@ -41,7 +41,7 @@ class NoModelError(ValueError):
     """The folder does not have the model that was asked for."""
 
 
-def figures_of(model_path: str) -> Described:
+def figures_of(model_path: str) -> ModelFigures:
     """Returns the size and dimensions of the model at a local path.
 
     The path may be a folder, a GGUF file, another weights file, or a JSON configuration in the model's folder.
@@ -54,22 +54,22 @@ def figures_of(model_path: str) -> Described:
     folder.open(path.name).close()
     if path.suffix.lower() == ".json":
         return _read_hugging_face_figures(folder, _model_name_from_folder(path.parent), path.name)
-    if is_weights(path.name) and not _is_gguf(folder, path.name):
+    if is_weights_file(path.name) and not _is_gguf(folder, path.name):
         # Call this only for its error: it raises ValueError if the weights file is damaged.
-        is_whole(folder, path.name)
+        verify_weights_file(folder, path.name)
         return _build_figures_map(path.stem, ModelShape(), weights_mb=_bytes_to_mib_rounded_up(path.stat().st_size))
     return _read_gguf_figures(folder, path.name)
 
 
-def read_repository_figures(folder: Folder, name: str, quantisation: str) -> Described:
+def read_repository_figures(folder: Folder, name: str, quantisation: str) -> ModelFigures:
     """Returns the size and dimensions of the model in a repository on the Hugging Face hub or in its local cache.
 
     `quantisation` selects one of the repository's GGUF files, and may be empty. Weights that are not downloaded yet are
     counted too, because the inference engine would download them.
     """
     gguf_models = list(_iter_repository_gguf_models(folder))
-    if not quantisation and (not gguf_models or any(map(is_weights, folder.files))):
-        return _read_folder_figures(folder, name, may_lack=True)
+    if not quantisation and (not gguf_models or any(map(is_weights_file, folder.files))):
+        return _read_folder_figures(folder, name, allow_incomplete=True)
 
     # Choose the shortest file name that has the quantisation as a whole word, or else the repository's only model.
     escaped = re.escape(quantisation or _DEFAULT_QUANTISATION)
@@ -77,28 +77,30 @@ def read_repository_figures(folder: Folder, name: str, quantisation: str) -> Des
     matching = [(parent, file_name) for parent, file_name in gguf_models if pattern.search(file_name)]
     if matching or (len(gguf_models) == 1 and not quantisation):
         parent, file_name = min(matching or gguf_models, key=lambda model: len(model[1]))
-        return _read_gguf_figures(parent, file_name) | {"name": _name(f"{name}:{quantisation}".rstrip(":"))}
+        return _read_gguf_figures(parent, file_name) | {
+            "name": _sanitise_model_name(f"{name}:{quantisation}".rstrip(":"))
+        }
 
     available = ", ".join(file_name for _, file_name in gguf_models[:_MAX_FILES_IN_ERROR])
     if len(gguf_models) > _MAX_FILES_IN_ERROR:
         available += ", ..."
     wanted = quantisation or f"{_DEFAULT_QUANTISATION}; name another as {name}:QUANT"
     raise NoModelError(
-        f"{folder.where()} has no GGUF file of {wanted}" + (f"; it has {available}" if available else "")
+        f"{folder.display_path()} has no GGUF file of {wanted}" + (f"; it has {available}" if available else "")
     )
 
 
-def _read_folder_figures(folder: Folder, name: str, *, may_lack: bool = False) -> Described:
+def _read_folder_figures(folder: Folder, name: str, *, allow_incomplete: bool = False) -> ModelFigures:
     """Returns the size and dimensions of the model in a folder, which has Hugging Face weights or one GGUF model.
 
     If the folder has both, the Hugging Face weights are used.
     """
     files = _list_gguf_models(folder)
     config = next((config for config in _CONFIG_FILE_NAMES if config in folder.files), "")
-    if not files or any(map(is_weights, folder.files)):
-        return _read_hugging_face_figures(folder, name, config, may_lack=may_lack)
+    if not files or any(map(is_weights_file, folder.files)):
+        return _read_hugging_face_figures(folder, name, config, allow_incomplete=allow_incomplete)
     if len(files) > 1:
-        raise ValueError(f"the folder {folder.where()} has {len(files)} GGUF models; name one file")
+        raise ValueError(f"the folder {folder.display_path()} has {len(files)} GGUF models; name one file")
     return _read_gguf_figures(folder, files[0])
 
 
@@ -108,7 +110,7 @@ def _list_gguf_models(folder: Folder) -> list[str]:
     Image projectors (mmproj) and calibration matrices (imatrix) are GGUF files but not models, so they are skipped.
     """
     files = (name for name in folder.files if name.endswith(".gguf") and not re.search("mmproj|^imatrix", name))
-    return list(dict.fromkeys(next(_parts(name)) for name in files))
+    return list(dict.fromkeys(next(_iter_gguf_part_names(name)) for name in files))
 
 
 def _iter_repository_gguf_models(folder: Folder) -> Iterator[tuple[Folder, str]]:
@@ -121,11 +123,11 @@ def _iter_repository_gguf_models(folder: Folder) -> Iterator[tuple[Folder, str]]
     )
 
 
-def _parts(name: str) -> Iterator[str]:
+def _iter_gguf_part_names(file_name: str) -> Iterator[str]:
     """Yields the names of all parts of a split GGUF model (`NAME-00001-of-00003.gguf`), or just `name` if unsplit."""
-    split = _GGUF_PART_NAME.fullmatch(name)
+    split = _GGUF_PART_NAME.fullmatch(file_name)
     if split is None or not int(split[2]):
-        return iter((name,))
+        return iter((file_name,))
     return (f"{split[1]}-{part:05}-of-{split[2]}.gguf" for part in range(1, int(split[2]) + 1))
 
 
@@ -139,20 +141,20 @@ def _read_gguf_header(folder: Folder, name: str) -> GgufHeader:
         try:
             return read_header(file)
         except ValueError as error:
-            raise ValueError(f"{folder.where(name)} is not a valid GGUF file: {error}") from None
+            raise ValueError(f"{folder.display_path(name)} is not a valid GGUF file: {error}") from None
 
 
-def _read_gguf_figures(folder: Folder, file_name: str) -> Described:
+def _read_gguf_figures(folder: Folder, file_name: str) -> ModelFigures:
     """Returns the size and dimensions of a GGUF model, given the name of its file or of any of its parts."""
     # Take the metadata from the first part, and add up the parameters and sizes of all parts.
-    headers = (_read_gguf_header(folder, part) for part in _parts(file_name))
+    headers = (_read_gguf_header(folder, part) for part in _iter_gguf_part_names(file_name))
     metadata, parameters, size_bytes = next(headers)
     for header in headers:
         parameters += header.parameters
         size_bytes += header.size
     if parameters > MAX_SUM:
         raise ValueError(
-            f"{folder.where(file_name)} is not a valid GGUF file: its tensors have {parameters} parameters"
+            f"{folder.display_path(file_name)} is not a valid GGUF file: its tensors have {parameters} parameters"
         )
 
     # Layers can differ, so use the largest number of heads, and the mean number of KV heads (rounded up).
@@ -181,44 +183,48 @@ def _read_gguf_figures(folder: Folder, file_name: str) -> Described:
     )
 
 
-def _read_hugging_face_figures(folder: Folder, name: str, config_file: str, *, may_lack: bool = False) -> Described:
+def _read_hugging_face_figures(
+    folder: Folder, name: str, config_file: str, *, allow_incomplete: bool = False
+) -> ModelFigures:
     """Returns the size and dimensions of a model that is stored as a configuration file and weights files.
 
     `config_file` is empty if the folder has no configuration. An incomplete download is an error, unless `may_lack` is
     True; the weights then count with their full size.
     """
-    config = ModelConfig(folder.json(config_file) if config_file else {})
+    config = ModelConfig(folder.read_json(config_file) if config_file else {})
     try:
-        size_bytes = weights_bytes(folder)
-    except IncompleteError as error:
-        if not may_lack:
+        size_bytes = measure_weights_bytes(folder)
+    except IncompleteDownloadError as error:
+        if not allow_incomplete:
             raise
         size_bytes = error.size
 
     # If the size of the weights is unknown, estimate the number of parameters from the configuration instead.
-    parameter_counts = parameters_of(config)
+    parameter_counts = estimate_parameter_counts(config)
     parameters = 0 if size_bytes else min(MAX_SUM, sum(parameter_counts))
     if not (size_bytes or parameters):
         if not config_file:
             raise NoModelError(
-                f"the folder {folder.where()} has neither config.json nor a GGUF file, and no other weights"
+                f"the folder {folder.display_path()} has neither config.json nor a GGUF file, and no other weights"
             )
         size_bytes = _measure_largest_export_bytes(folder)
         if not size_bytes:
-            raise NoModelError(f"{folder.where(config_file)} gives no size of a model, and its folder has no weights")
+            raise NoModelError(
+                f"{folder.display_path(config_file)} gives no size of a model, and its folder has no weights"
+            )
 
-    quantisation = quantisation_of(config, name)
+    quantisation = detect_quantisation(config, name)
     if parameters and not quantisation:
         quantisation = "F32" if parameters < _SMALL_MODEL_PARAMETERS else "BF16"
-    kv_heads, key_length, value_length = config.attention(LayerKind.FULL)
+    kv_heads, key_length, value_length = config.kv_dimensions(LayerKind.FULL)
     return _build_figures_map(
         name,
         config.shape,
-        (len(config.kinds), config.heads, kv_heads, key_length, value_length or config.number("kv_lora_rank")),
+        (len(config.layer_kinds), config.heads, kv_heads, key_length, value_length or config.number("kv_lora_rank")),
         weights_mb=_bytes_to_mib_rounded_up(size_bytes),
         parameters=parameters,
         quantisation=quantisation,
-        bits=mean_bits(config, parameter_counts, quantisation) if parameters else 0,
+        bits=mean_bits_per_weight(config, parameter_counts, quantisation) if parameters else 0,
         max_context=min(config.max_context, _MAX_CONTEXT),
     )
 
@@ -229,12 +235,12 @@ def _measure_largest_export_bytes(folder: Folder) -> int:
     Subfolders with their own configuration file are skipped, because they hold other models.
     """
     exports = (child for child in folder.folders.values() if not any(map(child.files.get, _CONFIG_FILE_NAMES)))
-    return max(map(weights_bytes, exports), default=0)
+    return max(map(measure_weights_bytes, exports), default=0)
 
 
 def _build_figures_map(
     name: str, shape: ModelShape | None, attention: tuple[int, ...] = (), **figures: object
-) -> Described:
+) -> ModelFigures:
     """Builds the map that describes a model to the agent, omitting all values that are zero or empty.
 
     `attention` holds the numbers of layers, heads and KV heads, and the key and value lengths. Agents of shoal 0.2
@@ -242,8 +248,8 @@ def _build_figures_map(
     """
     if max(attention, default=0) <= _MAX_DIMENSION:
         figures |= zip(("layers", "heads", "kv_heads", "key_length", "value_length"), attention, strict=False)
-    all_figures = {"name": _name(name).strip(), **figures}
-    result: Described = {key: value for key, value in all_figures.items() if value}
+    all_figures = {"name": _sanitise_model_name(name).strip(), **figures}
+    result: ModelFigures = {key: value for key, value in all_figures.items() if value}
     if shape is not None:
         result["shape"] = {key: value for key, value in shape._asdict().items() if value}
     return result
@@ -259,7 +265,7 @@ def _model_name_from_folder(path: Path) -> str:
     return folder.parent.parent.name.rpartition("--")[2] if folder.parent.name == "snapshots" else folder.name
 
 
-def _name(text: str) -> str:
+def _sanitise_model_name(text: str) -> str:
     return "".join(character if character.isprintable() else "?" for character in text[:_MAX_NAME_LENGTH])
 
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from .node import Node, nodes_of
-from .old_names import change_map
+from .old_names import change_to_legacy_dict
 
 ChangeKind = Literal[
     "joined", "suspected", "refuted", "failed", "left", "replaced", "forgotten", "address", "record", "schedule",
@@ -39,10 +39,10 @@ class Change(NamedTuple):
     if not TYPE_CHECKING:
 
         def __getitem__(self, key):  # noqa: ANN001, ANN204
-            return change_map(self)[key] if isinstance(key, str) else tuple.__getitem__(self, key)
+            return change_to_legacy_dict(self)[key] if isinstance(key, str) else tuple.__getitem__(self, key)
 
         def __contains__(self, key):  # noqa: ANN001, ANN204
-            return tuple.__contains__(self, key) or (isinstance(key, str) and key in change_map(self))
+            return tuple.__contains__(self, key) or (isinstance(key, str) and key in change_to_legacy_dict(self))
 
     @property
     def record(self) -> Any:
@@ -51,7 +51,7 @@ class Change(NamedTuple):
 
     def get(self, key: str, default: Any = None) -> Any:
         """Looks up a key like `dict.get`. Kept for programs from shoal's first release, where events were dicts."""
-        return change_map(self).get(key, default)
+        return change_to_legacy_dict(self).get(key, default)
 
     @classmethod
     def of(cls, event: Mapping[str, Any]) -> Change:

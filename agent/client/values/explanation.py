@@ -10,8 +10,8 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from .node import Node, nodes_of
-from .old_names import KeepsOrigin
-from .picture import OfPicture, Picture
+from .old_names import RawResponseMixin
+from .picture import Picture, ViewSummaryMixin
 
 
 class Line(NamedTuple):
@@ -45,7 +45,7 @@ class NearMiss(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Explanation(OfPicture, KeepsOrigin):
+class Explanation(ViewSummaryMixin, RawResponseMixin):
     """The reasons why nodes were chosen or excluded.
 
     The lists may be truncated, but the counts cover all nodes. The listed nodes have no labels; use `show(node)` for
@@ -82,7 +82,7 @@ class Explanation(OfPicture, KeepsOrigin):
         asked_row = plain.get("node")
         return cls(
             verdict=plain["verdict"],
-            lines=_lines(plain["lines"]),
+            lines=_parse_explanation_lines(plain["lines"]),
             chosen=nodes_of(plain["chosen"]),
             eligible=nodes_of(plain["eligible"]),
             eligible_count=plain["eligible_count"],
@@ -98,9 +98,9 @@ class Explanation(OfPicture, KeepsOrigin):
         ).made_of(plain)
 
 
-def _lines(rows: Sequence[Mapping[str, Any]]) -> tuple[Line, ...]:
+def _parse_explanation_lines(rows: Sequence[Mapping[str, Any]]) -> tuple[Line, ...]:
     return tuple(Line(row.get("kind", ""), row["text"]) for row in rows)
 
 
 def _parse_excluded_node(row: Mapping[str, Any]) -> Excluded:
-    return Excluded(Node.of(row), _lines(row["reasons"]))
+    return Excluded(Node.of(row), _parse_explanation_lines(row["reasons"]))

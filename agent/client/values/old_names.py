@@ -12,7 +12,7 @@ from operator import attrgetter
 from typing import Any, Self
 
 # The keys that a node's dict had only sometimes in shoal's first release. Old programs read them with `node.get(key)`.
-OPTIONAL_OF_NODE = frozenset(
+OPTIONAL_NODE_KEYS = frozenset(
     {"labels", "vitals", "vitals_age_ms", "here", "schedulable", "udp_broken", "error", "devices", "engines"}
 )
 _REQUIRED_NODE_KEYS = ("node_id", "name", "addr", "state", "generation", "incarnation")
@@ -34,14 +34,14 @@ class _KeyWithHint(str):
         return str, (str(self),)
 
 
-def missing_key(key: str, hint: str) -> KeyError:
+def key_error_with_hint(key: str, hint: str) -> KeyError:
     """Returns a KeyError for `key` whose message also shows `hint`."""
     with_hint = _KeyWithHint(key)
     with_hint.hint = hint
     return KeyError(with_hint)
 
 
-class ReadsAsMap:
+class LegacyDictAccessMixin:
     """A mixin that supports `result["key"]` and `"key" in result`, because shoal's first release returned dicts."""
 
     __slots__ = ()
@@ -60,7 +60,7 @@ class ReadsAsMap:
         return key in self._old_map()
 
 
-class KeepsOrigin(ReadsAsMap):
+class RawResponseMixin(LegacyDictAccessMixin):
     """A mixin for a result that keeps the raw data from which it was built, to support dict-style access.
 
     The raw data is the agent's response map or, in an embedded agent, an object of `shoal.placement`.
@@ -82,7 +82,7 @@ class KeepsOrigin(ReadsAsMap):
         return self._old_map().get(key, default)
 
 
-class WasPlacements(KeepsOrigin):
+class LegacyDecisionAttributesMixin(RawResponseMixin):
     """A mixin with the attributes that a `Decision` had in the embedded agent of shoal's first release.
 
     The attributes exist only on a decision from an embedded agent, not on a decision that came over a socket.
@@ -129,7 +129,7 @@ def drop_none_values(fields: Mapping[str, Any], *names: str) -> dict[str, Any]:
     return {name: value for name, value in fields.items() if value is not None or (names and name not in names)}
 
 
-def node_map(node: Any) -> dict[str, Any]:
+def node_to_legacy_dict(node: Any) -> dict[str, Any]:
     """Converts a `Node` to the dict that shoal's first release returned for a node."""
     row = {name: getattr(node, name) for name in (*_REQUIRED_NODE_KEYS, "weight", "error")}
     row |= {
@@ -143,9 +143,15 @@ def node_map(node: Any) -> dict[str, Any]:
     return drop_none_values(row)
 
 
-def change_map(change: Any) -> dict[str, Any]:
+def change_to_legacy_dict(change: Any) -> dict[str, Any]:
     """Converts a `Change` to the event dict that `watch` yielded in shoal's first release."""
     if change.kind in ("snapshot", "resync"):
-        return {"event": change.kind, "nodes": list(map(node_map, change.nodes)), "isolated": change.isolated}
-    nodes = {name: node_map(node) for name in ("node", "other") if (node := getattr(change, name)) is not None}
+        return {
+            "event": change.kind,
+            "nodes": list(map(node_to_legacy_dict, change.nodes)),
+            "isolated": change.isolated,
+        }
+    nodes = {
+        name: node_to_legacy_dict(node) for name in ("node", "other") if (node := getattr(change, name)) is not None
+    }
     return {"event": change.kind, "node_id": change.node_id, "at": change.at, **nodes}

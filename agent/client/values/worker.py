@@ -8,8 +8,8 @@ from types import MappingProxyType
 from typing import Any, Literal, NamedTuple, Never, Self
 
 from ...errors import BadArgument
-from .node import Label, reduce_fields
-from .picture import OfPicture, Picture
+from .node import Label, reduce_to_constructor_call
+from .picture import Picture, ViewSummaryMixin
 
 
 class Worker(NamedTuple):
@@ -39,7 +39,7 @@ class Worker(NamedTuple):
         return hash((self.name, self.instance, self.node_id))
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return reduce_fields(Worker, self._asdict())
+        return reduce_to_constructor_call(Worker, self._asdict())
 
     def __repr__(self) -> str:
         return f"Worker({self.name!r}, {self.instance!r}, {self.handle!r}, node={self.node!r}, state={self.state!r})"
@@ -52,7 +52,7 @@ class Worker(NamedTuple):
         return cls(**fields)
 
 
-class Workers(tuple[Worker, ...], OfPicture):  # noqa: SLOT001 - a tuple cannot have a slot
+class Workers(tuple[Worker, ...], ViewSummaryMixin):  # noqa: SLOT001 - a tuple cannot have a slot
     """The result of `workers`: a tuple of workers, in the order in which a client should try them.
 
     `supervisors` lists the running supervisors of these workers; each has its desired number of workers in the label

@@ -8,9 +8,9 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from ...client.claim import NotReserved
-from ...client.models.engine_jobs import job_variables
+from ...client.models.engine_jobs import model_server_variables
 from ...errors import NoMatch, Refused, TryAgain, UnknownNode
-from ...protocol.claim_ids import new_id
+from ...protocol.claim_ids import generate_claim_id
 from ..claiming.agent_client import JobClient, build_reserve_call_arguments, wait_arguments
 from ..claiming.node_backoff import NodeBackoff
 from ..model.keeper_messages import CopyEnded, exit_report_for_error
@@ -83,7 +83,9 @@ class JobStarter:
         waited_s = 0.0 if self._is_first_try else now - self._began_at
         self._is_first_try = False
         wait_s = min(self._deadline, self._backoff.next_retry_at(now)) - now
-        request = build_reserve_call_arguments(self._spec, new_id(), [*faults]) | wait_arguments(wait_s, waited_s)
+        request = build_reserve_call_arguments(self._spec, generate_claim_id(), [*faults]) | wait_arguments(
+            wait_s, waited_s
+        )
         typing_s = _TYPING_SECONDS if self._observer.may_prompt else 0.0
         request["adopt_s"] = max(request.get("ttl_s", 60), typing_s)
         try:
@@ -104,7 +106,7 @@ class JobStarter:
             if not node_faults:
                 self._observer.on_granted(answer)
                 spec = self._spec
-                spec = spec.replace(variables={**spec.variables, **encode_variables(job_variables(answer))})
+                spec = spec.replace(variables={**spec.variables, **encode_variables(model_server_variables(answer))})
                 spec = spec.replace(terms=spec.terms.replace(skips_foreign=self._skips_arch_mismatch))
                 run = JobRun(spec, claims, request["handover"], make_copy)
                 run.run(warn=self._observer.on_warning, on_started=stream.close)

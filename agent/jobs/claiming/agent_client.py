@@ -16,15 +16,15 @@ from typing import TYPE_CHECKING, Any
 from ....capabilities.record.release_features import lacks_feature, upgrade_message
 from ...client.checked_client import CheckedClient
 from ...client.claim import NotReserved
-from ...client.methods.holding import Holding
-from ...client.requests import given
+from ...client.methods.holding import HeldResource
+from ...client.requests import build_call_arguments
 from ...errors import BadArgument, Refused, ShoalError, UnknownNode, UsageError
-from ...protocol.claim_terms import TERMS, known_to
+from ...protocol.claim_terms import TERMS, drop_options_newer_than
 from ..model.plain import PlainValue
 from ..model.spec import requests_no_resources
 
 if TYPE_CHECKING:
-    from ...client.hints import Answers
+    from ...client.hints import ResponseStream
     from ..model.keeper_messages import CopyEnded
     from ..model.spec import ClaimRow, JobSpec
 
@@ -50,7 +50,7 @@ def build_reserve_call_arguments(
         options["avoid"] = [*options.get("avoid", ()), *avoid]
     features = [*spec.required_features, "submit"] if is_submitted else spec.required_features
     # `given` drops the arguments whose value is None.
-    optional_arguments = given(
+    optional_arguments = build_call_arguments(
         time_s=spec.terms.time_s,
         grace_s=spec.terms.stop_timeout_s,
         options=options or None,
@@ -69,7 +69,7 @@ def feature_filter_arguments(version: str, features: Sequence[str], time_s: floa
     `version` is the agent's release. An agent before 0.5 has no such filter, so the result is empty, and an unsuitable
     node is refused only when the job starts.
     """
-    return {} if lacks_feature(version, "serving") else given(features=list(features), time_s=time_s)
+    return {} if lacks_feature(version, "serving") else build_call_arguments(features=list(features), time_s=time_s)
 
 
 def node_requirement(request: Mapping[str, Any]) -> str:
@@ -139,14 +139,14 @@ class JobClient(CheckedClient):
     def _log_value_warnings(self, answer: Mapping[str, Any]) -> None:
         """Overrides the base class to log no warnings. The code that starts a job shows them to the user itself."""
 
-    def _next(self, answers: Answers, timeout: float | None) -> dict[str, Any]:
-        answer = super()._next(answers, timeout)
+    def _next(self, stream: ResponseStream, timeout: float | None) -> dict[str, Any]:
+        answer = super()._next(stream, timeout)
         self.last_wait_status = answer.get("waiting")
         return answer
 
     def wait_for_claims(
         self, args: Mapping[str, Any], on_wait: Callable[[str, float], object] | None = None
-    ) -> tuple[Answers, dict[str, Any]]:
+    ) -> tuple[ResponseStream, dict[str, Any]]:
         """Requests claims, and waits until they are granted. Raises NotReserved if they are not.
 
         Returns an open stream and the agent's response. The claims are held until the caller closes the stream.
@@ -164,7 +164,7 @@ class JobClient(CheckedClient):
 
     def _reserve_with_old_agent_fallback(
         self, args: Mapping[str, Any], on_wait: Callable[[str, float], object] | None
-    ) -> tuple[Answers, dict[str, Any]]:
+    ) -> tuple[ResponseStream, dict[str, Any]]:
         """Requests claims. If an older agent rejects an argument, retries once without the arguments that it lacks."""
         try:
             return self._granted(dict(args), on_wait)
@@ -188,7 +188,7 @@ class JobClient(CheckedClient):
             # older agents too, which merely could not filter out the nodes that lacked them.
             if lacks_feature("0.3.0", name) and lacks_feature(version, name):
                 raise Refused(upgrade_message(version, name, "the agent of this node"))
-        return known_to(version, args)
+        return drop_options_newer_than(version, args)
 
     def dry_run_request(self, args: Mapping[str, Any]) -> None:
         """Raises NotReserved unless the agent would grant the request now. No resources stay reserved."""
@@ -271,9 +271,9 @@ class JobClient(CheckedClient):
         peers = missing_peers(self.call("status"))
         return [peer.get("name") or peer["address"] for peer in peers if include_long_dead or "died_at" not in peer]
 
-    def keep_renewing(self, holding: Holding) -> None:
+    def keep_renewing(self, holding: HeldResource) -> None:
         """Keeps claims or a server's registration alive at the agent, until they are lost or given up. It blocks."""
-        self._maintain(None, holding)
+        self._keep_stream_open(None, holding)
 
     def record_run(self, name: str, claim: ClaimRow, end: CopyEnded) -> str:
         """Reports a finished run to the agent, which uses it to place the user's later jobs of the same name.

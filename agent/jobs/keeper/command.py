@@ -126,7 +126,7 @@ class RunningCommand:
             if self._ignores_hangup:
                 signal.signal(signal.SIGHUP, signal.SIG_IGN)
             run_environment.apply_rlimits(terms)
-            claim_marks.mark_this_process(launch.socket, launch.claim["claim_id"])
+            claim_marks.tag_process_with_claim(launch.socket, launch.claim["claim_id"])
             _exec_command(self.containers.arguments, environment, self._arch_mismatch)
         except (OSError, ValueError) as error:
             # An empty program name raises ValueError.

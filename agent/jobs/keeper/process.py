@@ -247,7 +247,7 @@ class _KeeperLoop:
             launch, self._handle_agent_replaced, delays_shutdown=_should_delay_shutdown(terms, hooks)
         )
         self._claim = Claim(launch.claim, node_id=launch.claim["node"], expires_s=_SETUP_TIMEOUT_SECONDS)
-        self._lease = Lease([self._claim], threading.Event(), handover=launch.handover, changed=self._wake_loop)
+        self._lease = Lease([self._claim], threading.Event(), handover=launch.handover, on_change=self._wake_loop)
         # The command, and the objects that monitor it.
         self._command: RunningCommand | None = None
         self._worker: PublishedWorker | None = None
@@ -351,7 +351,7 @@ class _KeeperLoop:
         """
         self._is_agent_replaced = True
         self._lease.notice_seconds = 0.0
-        self._lease.lose("its agent has come back without its state")
+        self._lease.mark_lost("its agent has come back without its state")
 
     def _wake_loop(self) -> None:
         self._inbox.post(None, None)

@@ -9,7 +9,7 @@ from types import MappingProxyType
 from typing import Any
 
 from ...client import requests
-from ...client.placement_rules import Rules, as_options, check_for_job, read_rules
+from ...client.placement_rules import Rules, parse_placement_rules, rules_to_request_options, validate_rules_for_job
 from ...errors import BadArgument
 from .plain import PlainValue
 
@@ -70,16 +70,16 @@ class JobOptions(PlainValue):
 
     @property
     def demand(self) -> dict[str, Any]:
-        return requests.given(**{name: getattr(self, name) for name in RESOURCE_OPTIONS})
+        return requests.build_call_arguments(**{name: getattr(self, name) for name in RESOURCE_OPTIONS})
 
     @property
     def request(self) -> dict[str, Any]:
         """The requested resources and placement options, as arguments of `reserve`. Raises BadArgument."""
-        check_for_job(self.rules, self.copies)
-        return self.demand | requests.given(
+        validate_rules_for_job(self.rules, self.copies)
+        return self.demand | requests.build_call_arguments(
             requirement=self.require,
             node=self.node,
-            options=as_options(self.rules) or None,
+            options=rules_to_request_options(self.rules) or None,
             copies=self.copies,
             strategy=self.strategy,
             ttl_s=None if self.ttl is None else math.ceil(self.ttl),
@@ -98,16 +98,16 @@ def parse_job_options(command: Iterable[object], **keywords: Any) -> JobOptions:
             raise BadArgument(f"argument {name}: expected a list of texts, got one text", path=name)
 
     # `requirement` is an alias of `require`.
-    requirement = requests.one_requirement(fields.pop("requirement", None), fields.get("require"))
+    requirement = requests.resolve_requirement_alias(fields.pop("requirement", None), fields.get("require"))
     if requirement is not None:
-        fields["require"] = requests.requirement_text(requirement)
+        fields["require"] = requests.requirement_to_text(requirement)
     # The keywords `options` and `avoid` together make up the placement rules.
-    avoided_nodes = as_list(requests.plain(fields.pop("avoid", ())))
-    fields["rules"] = read_rules(fields.pop("options", None), avoided_nodes)
+    avoided_nodes = as_list(requests.to_plain_value(fields.pop("avoid", ())))
+    fields["rules"] = parse_placement_rules(fields.pop("options", None), avoided_nodes)
 
     for name, value in fields.items():
         if name in _DURATION_OPTIONS:
-            fields[name] = requests.duration(value, name)
+            fields[name] = requests.duration_to_seconds(value, name)
         elif name in ("cwd", "log", "error_log"):
             fields[name] = os.fsdecode(value) or None
         elif name in ("after", "after_any"):

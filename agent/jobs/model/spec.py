@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from ....capabilities.support.phrases import format_duration
-from ...protocol.environment import set_by_claim, without_claim
+from ...protocol.environment import build_claim_variables, strip_claim_variables
 from ...protocol.worker_labels import IDLE, REVISION
 from .plain import PlainValue
 
@@ -164,7 +164,7 @@ class JobSpec(PlainValue):
         `handover` is the secret with which the process on the claimed node takes over the claim.
         """
         claim = claims[rank]
-        assigned = set_by_claim(claim, without_claim(_decode_variables(self.variables)))
+        assigned = build_claim_variables(claim, strip_claim_variables(_decode_variables(self.variables)))
         assigned |= {"SHOAL_NODE": claim["name"], "SHOAL_CLAIM": claim["claim_id"]}
         if "copies" in self.request or self.is_distributed:
             assigned |= _rank_and_host_env_variables(claims, rank)
@@ -218,7 +218,7 @@ class CopyLaunch(PlainValue):
         dropped = _PARENT_JOB_VARIABLES | {b"LOCAL_RANK"} if self.cluster_host else _PARENT_JOB_VARIABLES
         kept = {
             name: value
-            for name, value in encode_variables(without_claim(_decode_variables(inherited))).items()
+            for name, value in encode_variables(strip_claim_variables(_decode_variables(inherited))).items()
             if name not in dropped
         }
         return {**kept, **self.assigned, b"PWD": self.directory, b"SHOAL_API_SOCKET": self.socket.encode()}

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 from ....capabilities.values.checks import Check, check_name, map_of
 from ....capabilities.values.errors import ValueRefused, short_repr
 from ...client import requests
-from ...client.models.engine_jobs import job_task
+from ...client.models.engine_jobs import build_job_task
 from ...errors import BadArgument, UsageError
 from ..keeper import run_environment
 from ..model.spec import IN_PLACE_VARIABLE, PORT_PLACEHOLDER, JobSpec, encode_variables, requests_no_resources
@@ -68,7 +68,7 @@ def build_job_spec(agent: Client, options: JobOptions, *, reads_command: bool = 
     # Build the resource request. Its `task` describes the workload, so that the agent can work out what it needs.
     request = options.request
     engine_command = command if reads_command else ()
-    task = job_task(
+    task = build_job_task(
         engine_command, options.model, options.context, request, agent.hello, directory=directory, variables=environment
     )
     task = task or {}
@@ -151,7 +151,7 @@ def validated_labels(labels: object) -> dict[str, Any]:
 
     check_labels = map_of(Check(check_key, {}), Check(check_value, {}), max_items=_MAX_USER_LABELS)
     try:
-        return dict(check_labels(requests.plain(labels), "labels"))
+        return dict(check_labels(requests.to_plain_value(labels), "labels"))
     except ValueRefused as error:
         raise BadArgument(f"argument {error}", path="labels") from None
 

@@ -11,7 +11,7 @@ import re
 from typing import TYPE_CHECKING
 
 from ....capabilities.engines.commands import VLLM_MIN_COMPUTE
-from ...protocol.environment import without_claim
+from ...protocol.environment import strip_claim_variables
 from ..model.plain import PlainValue
 
 if TYPE_CHECKING:
@@ -123,7 +123,7 @@ def thread_oversubscription_hints(spec: JobSpec) -> list[str]:
     if "torch" not in text:
         return []
     text = re.sub(_MENTION_PATTERN, "", text)
-    inherited = without_claim({os.fsdecode(name): os.fsdecode(value) for name, value in spec.variables.items()})
+    inherited = strip_claim_variables({os.fsdecode(name): os.fsdecode(value) for name, value in spec.variables.items()})
     if "OMP_NUM_THREADS" in inherited or "OMP_NUM_THREADS" in text:
         return []
     ranks = max((_torchrun_rank_count(command, spec) for command in re.findall(_TORCHRUN_PATTERN, text)), default=0)

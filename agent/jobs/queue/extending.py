@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from ....capabilities.record.release_features import upgrade_message
 from ...client.claim import NotReserved
 from ...errors import BadArgument, NoMatch, Refused, ShoalError, TryAgain
-from ...protocol.claim_ids import new_id
+from ...protocol.claim_ids import generate_claim_id
 from ..claiming.agent_client import IGNORE_PEAK_MEMORY, JobClient, build_reserve_call_arguments
 from ..model.spec import JobSpec
 from .batch import UNKNOWN, JobId
@@ -83,7 +83,7 @@ def _check_job_schedulable_with_new_time_limit(agent: JobClient, extended_spec: 
     """Raises Refused if no node could ever start the job with its longer time limit."""
     try:
         agent.dry_run_request(
-            build_reserve_call_arguments(extended_spec, new_id(), [], is_submitted=True) | IGNORE_PEAK_MEMORY
+            build_reserve_call_arguments(extended_spec, generate_claim_id(), [], is_submitted=True) | IGNORE_PEAK_MEMORY
         )
     except NotReserved as refusal:
         if refusal.verdict == "infeasible":

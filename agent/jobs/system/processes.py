@@ -191,7 +191,7 @@ def job_pids_for_claim(claim_id: str) -> Iterator[int]:
     """
     claim_variable = f"SHOAL_CLAIM={claim_id}".encode()
     queue_flags = {QUEUE_FLAG.encode(), RUNNER_FLAG.encode()}
-    marked_pids = set(claim_marks.under_claim(claim_id, os.getuid()))
+    marked_pids = set(claim_marks.find_pids_of_claim(claim_id, os.getuid()))
     for pid in _all_pids():
         is_under_claim = pid in marked_pids or claim_variable in read_proc_file(pid, "environ").split(b"\0")
         if is_under_claim and queue_flags.isdisjoint(read_proc_file(pid, "cmdline").split(b"\0")):

@@ -253,7 +253,7 @@ class ClaimManager:
         A job's claim is renewed by a separate process, the job's keeper. If the keeper is killed, the renewals stop,
         but processes that the job started in other sessions may still be using the claimed GPUs.
         """
-        if claim.adopted_by is None or not any(claim_marks.under_claim(claim.claim_id, claim.adopted_by)):
+        if claim.adopted_by is None or not any(claim_marks.find_pids_of_claim(claim.claim_id, claim.adopted_by)):
             return False
         self.ledger.set_lease_expiry(claim, self.now() + _SURVIVOR_SECONDS)
         self._schedule_check()
@@ -272,7 +272,7 @@ class ClaimManager:
             and not self.outcome_counts["granted"]
             and self.now() < self._made_at + GRANT_PAUSE_SECONDS
         )
-        return is_fresh and bool(socket) and any(claim_marks.under_agent(socket))
+        return is_fresh and bool(socket) and any(claim_marks.find_job_pids_of_agent(socket))
 
     async def cancel(self, claim: Claim, why: str = "was cancelled") -> None:
         """Cancels a claim and notifies the node that requested it.

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from ....capabilities.record.release_features import lacks_feature
-from ...protocol.worker_labels import LEAVES_SMALL_GPUS, MOVES, VERSION, text_label
+from ...protocol.worker_labels import LEAVES_SMALL_GPUS, MOVES, VERSION, get_text_label
 
 if TYPE_CHECKING:
     from ...client.values import Worker
@@ -57,5 +57,5 @@ class CommonFeatures(NamedTuple):
 
 def has_feature(supervisor: Worker, feature: str) -> bool:
     """Returns True if the supervisor's release of shoal has the feature. An unknown release counts as too old."""
-    release = text_label(supervisor.labels, VERSION)
+    release = get_text_label(supervisor.labels, VERSION)
     return bool(release) and not lacks_feature(release, feature)

@@ -56,7 +56,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from ....capabilities.support.phrases import format_duration
-from ...protocol.on_demand import ALONE, LOAD_FAILED, DemandState, Phase, demand_state
+from ...protocol.on_demand import ALONE, LOAD_FAILED, OnDemandServiceState, Phase, read_on_demand_state
 from ...protocol.worker_labels import COUNT, IDLE, MISTAKE
 from .load_attempts import LoadAttempt, ModelLoadNodeSelector
 from .node_failures import NodeFailureTracker
@@ -200,7 +200,7 @@ class OnDemandController:
 
         An on-demand service runs its one worker only while it is needed. `is_updating` is True during a rolling update.
         """
-        state_of_active = demand_state(view.supervisors)
+        state_of_active = read_on_demand_state(view.supervisors)
         self.is_on_demand = self._idle_seconds > 0 or state_of_active is not None
         self._has_stable_worker = any(observed.is_stable and observed.is_serving for observed in sets.current)
         if sets.replicas:
@@ -369,27 +369,29 @@ class OnDemandController:
             labels[LOAD_FAILED] = True
         return labels
 
-    def _demand_state(self, sets: WorkerSets, now: float) -> DemandState:
+    def _demand_state(self, sets: WorkerSets, now: float) -> OnDemandServiceState:
         """Returns the phase of the on-demand service, with an explanation for the user where there is one."""
         if sets.serving:
-            return DemandState(Phase.AWAKE)
+            return OnDemandServiceState(Phase.AWAKE)
         backoff = self._active_backoff(now)
         if backoff:
             duration = format_duration(backoff.seconds)
-            return DemandState(Phase.FAILED, f"its load has failed, so it backs off for {duration}")
+            return OnDemandServiceState(Phase.FAILED, f"its load has failed, so it backs off for {duration}")
         if self._vanished.delays_start(now):
             # Report "waking" until it is known why the worker vanished, so that proxies keep holding their requests.
-            return DemandState(Phase.WAKING)
+            return OnDemandServiceState(Phase.WAKING)
         if sets.loading:
-            return DemandState(Phase.WAKING, f"it is loading on {sets.loading[0].worker.node}")
+            return OnDemandServiceState(Phase.WAKING, f"it is loading on {sets.loading[0].worker.node}")
         if sets.replicas:
             # The worker has loaded its model, but is failing its health check at the moment.
-            return DemandState(Phase.AWAKE)
+            return OnDemandServiceState(Phase.AWAKE)
         if not self.wants_worker:
-            return DemandState(Phase.ASLEEP, self._asleep_reason)
+            return OnDemandServiceState(Phase.ASLEEP, self._asleep_reason)
         if self._start_progress.is_blocked(now):
-            return DemandState(Phase.BLOCKED, self._start_progress.reason or "its job has not started; see shoal jobs")
-        return DemandState(Phase.WAKING, self._start_progress.reason)
+            return OnDemandServiceState(
+                Phase.BLOCKED, self._start_progress.reason or "its job has not started; see shoal jobs"
+            )
+        return OnDemandServiceState(Phase.WAKING, self._start_progress.reason)
 
 
 def _is_failed_load(observed: ObservedWorker, start_number: int, failure: StartFailure) -> bool:

@@ -30,7 +30,7 @@ from __future__ import annotations
 
 import math
 
-from ...protocol.worker_labels import ADVICE, OVERDUE, SYMPTOM, text_label
+from ...protocol.worker_labels import ADVICE, OVERDUE, SYMPTOM, get_text_label
 from .events import ActionOutbox, SupervisorEvent, describe_worker
 from .roles import SupervisorRole
 from .values import GOSSIP_SETTLE_SECONDS, StopCause, StopWorker
@@ -133,7 +133,7 @@ def _has_stop_request_timed_out(observed: ObservedWorker, now: float) -> bool:
 def _stop_reason_text(observed: ObservedWorker, cause: StopCause) -> str:
     if cause is StopCause.OUTDATED and observed.worker.state == "starting":
         return "it is outdated and not ready"
-    diagnosis = text_label(observed.worker.labels, ADVICE) or text_label(observed.worker.labels, SYMPTOM)
+    diagnosis = get_text_label(observed.worker.labels, ADVICE) or get_text_label(observed.worker.labels, SYMPTOM)
     if cause is StopCause.START_TIMEOUT and diagnosis:
         return f"{cause.value}; it {diagnosis}"
     return cause.value

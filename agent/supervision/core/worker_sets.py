@@ -25,7 +25,7 @@ from ...protocol.worker_labels import (
     SYMPTOM,
     TROUBLE,
     UNCHECKED,
-    text_label,
+    get_text_label,
 )
 from .events import SupervisorAction, SupervisorEvent, describe_worker, failure_event
 from .node_order import CrowdingKey, WorkerDistribution
@@ -93,7 +93,7 @@ class ObservedWorker:
     @property
     def health_problem(self) -> str:
         """The way in which the worker fails its health check: `SILENT`, `FAILING` or `OVERDUE`; "" if it does not."""
-        return "" if self.is_serving else text_label(self.worker.labels, HEALTH)
+        return "" if self.is_serving else get_text_label(self.worker.labels, HEALTH)
 
     @property
     def speed(self) -> SpeedClass:
@@ -177,11 +177,11 @@ class ObservedWorker:
 
     def _report_new_diagnoses(self) -> Iterator[SupervisorAction]:
         """Yields a log event for each new explanation, in the worker's labels, of why the worker is not ready."""
-        advice = text_label(self.worker.labels, ADVICE)
+        advice = get_text_label(self.worker.labels, ADVICE)
         if advice and advice != self.logged_advice:
             self.logged_advice = advice
             yield failure_event(f"{describe_worker(self.worker)} {advice}", is_warning=True)
-        symptom = text_label(self.worker.labels, SYMPTOM)
+        symptom = get_text_label(self.worker.labels, SYMPTOM)
         if symptom and symptom != self.logged_symptom:
             self.logged_symptom = symptom
             yield SupervisorEvent(f"{describe_worker(self.worker)} {symptom}")
@@ -202,7 +202,7 @@ class ObservedWorker:
         has_own_health_time = PATIENT in self.worker.labels
         if self.health_problem == OVERDUE or (is_long_silent and not has_own_health_time):
             return StopCause.UNHEALTHY
-        return _CAUSE_BY_TROUBLE_LABEL.get(text_label(self.worker.labels, TROUBLE))
+        return _CAUSE_BY_TROUBLE_LABEL.get(get_text_label(self.worker.labels, TROUBLE))
 
 
 class WorkerSets(NamedTuple):
@@ -473,7 +473,7 @@ def _start_time_of_newest_replaced_actor_by_node(workers: Sequence[ObservedWorke
     for observed in workers:
         if not observed.is_serving:
             continue
-        for entry in text_label(observed.worker.labels, FOLLOWS).split():
+        for entry in get_text_label(observed.worker.labels, FOLLOWS).split():
             node_id_prefix, _, started = entry.partition(":")
             if started.isdecimal():
                 latest_start[node_id_prefix] = max(int(started), latest_start.get(node_id_prefix, 0))

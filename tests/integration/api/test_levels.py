@@ -1,7 +1,7 @@
 """Permissions of the calls, and the log of the users who made them."""
 
 import pytest
-from shoal.agent.api.audit import SUMMED_SECONDS, Audit
+from shoal.agent.api.audit import RATE_LIMIT_WINDOW_SECONDS, AuditLog
 from shoal.agent.api.calls.table import api_for
 from shoal.agent.api.registry import Command, Stream
 from shoal.agent.callers.caller import Caller, Level
@@ -21,7 +21,7 @@ def trusted(*calls):
 
 async def run(backend, name, arguments, caller):
     api = api_for(backend)
-    call = api.call(name)
+    call = api.get_call(name)
     return await call.run(api.request(call, arguments, caller))
 
 
@@ -30,7 +30,7 @@ async def run(backend, name, arguments, caller):
 )
 def test_what_reaches_beyond_the_own_labels_takes_an_administrator(backend, call):
     with pytest.raises(NoPermission, match="needs admin permission; this user has write permission"):
-        api_for(backend).request(api_for(backend).call(call), {}, MEMBER)
+        api_for(backend).request(api_for(backend).get_call(call), {}, MEMBER)
 
 
 async def test_the_configuration_may_give_a_call_to_the_group(backend):
@@ -146,40 +146,40 @@ def test_keys_are_never_logged_and_what_is_long_is_cut(backend):
     api = api_for(backend)
     with capture_logs() as logs:
         for name in ("keys_install", "keys_rotate"):
-            api.audit.write(api.call(name), {"key": "sesame", "here": True}, ADMIN, "ok")
-        api.audit.write(api.call("fail"), {"node": "x" * 5000}, ADMIN, "bad-argument")
-        api.audit.write(api.call("fail"), "nonsense", ADMIN, "bad-argument")
+            api.audit.log_call(api.get_call(name), {"key": "sesame", "here": True}, ADMIN, "ok")
+        api.audit.log_call(api.get_call("fail"), {"node": "x" * 5000}, ADMIN, "bad-argument")
+        api.audit.log_call(api.get_call("fail"), "nonsense", ADMIN, "bad-argument")
     assert "sesame" not in str(logs)
     assert max(len(str(line)) for line in logs) < 500
 
 
 def test_a_flood_of_refused_calls_hides_no_other_line(backend):
     api = api_for(backend)
-    cordon, labels, release = map(api.call, ("cordon", "labels_set", "release"))
+    cordon, labels, release = map(api.get_call, ("cordon", "labels_set", "release"))
     with capture_logs() as logs:
         for _ in range(10_000):
-            api.audit.write(cordon, {"node": "n2"}, MEMBER, "no-permission")
+            api.audit.log_call(cordon, {"node": "n2"}, MEMBER, "no-permission")
         for number in range(50):
-            api.audit.write(labels, {"labels": {"zone": number}}, MEMBER, "ok")
-        backend.time += SUMMED_SECONDS
-        api.audit.write(cordon, {"node": "n2"}, MEMBER, "no-permission")
+            api.audit.log_call(labels, {"labels": {"zone": number}}, MEMBER, "ok")
+        backend.time += RATE_LIMIT_WINDOW_SECONDS
+        api.audit.log_call(cordon, {"node": "n2"}, MEMBER, "no-permission")
         for _ in range(10_000):
-            api.audit.write(release, {"claim_id": "none"}, MEMBER, "ok")
+            api.audit.log_call(release, {"claim_id": "none"}, MEMBER, "ok")
     assert [line["outcome"] for line in logs[:61]] == ["no-permission"] * 10 + ["ok"] * 50 + ["no-permission"]
     assert logs[60]["since_last_line"] == 9990
     assert len(logs) == 61 + 1000
 
 
 def test_runs_of_a_busy_runtime_are_summed(backend):
-    audit, observe = Audit(backend), api_for(backend).call("observe")
+    audit, observe = AuditLog(backend), api_for(backend).get_call("observe")
     with capture_logs() as logs:
         for _ in range(50):
-            audit.write(observe, {"node": "n2"}, MEMBER, "ok")
-        audit.write(observe, {"node": "n2"}, ADMIN, "ok")
-        backend.time += SUMMED_SECONDS
-        audit.write(observe, {"node": "n3"}, MEMBER, "ok")
-        audit.write(observe, {"node": "n3"}, MEMBER, "ok")
-        audit.close()
+            audit.log_call(observe, {"node": "n2"}, MEMBER, "ok")
+        audit.log_call(observe, {"node": "n2"}, ADMIN, "ok")
+        backend.time += RATE_LIMIT_WINDOW_SECONDS
+        audit.log_call(observe, {"node": "n3"}, MEMBER, "ok")
+        audit.log_call(observe, {"node": "n3"}, MEMBER, "ok")
+        audit.flush_suppressed_counts()
     assert [(line["uid"], line.get("since_last_line")) for line in logs] == [
         (1000, None),
         (0, None),

@@ -16,7 +16,11 @@ from shoal.agent.callers.caller import Caller, Level
 from tests.deadlines import PATIENCE
 
 UID = os.getuid() + 4242
-WRITE_CALLS = [name for name in (*table._MODULE_OF, *table._OF_AGENTS) if table._load(name).level is Level.WRITE]
+WRITE_CALLS = [
+    name
+    for name in (*table._MODULE_BY_CLIENT_CALL, *table._MODULE_BY_AGENT_ONLY_CALL)
+    if table._import_call_handler(name).level is Level.WRITE
+]
 WORKER = {"runtime": "cart", "instance": "one"}
 TASK = {"workload_class": "go-build"}
 
@@ -38,7 +42,7 @@ class Member:
     async def call_of_agent(self, name, **arguments):
         """Makes a call that no socket offers, as the agent does for this user."""
         api = self.lab[self.home]._agent.api
-        call = api.call_of_agent(name)
+        call = api.get_call_for_agent(name)
         return await call.run(api.request(call, arguments, Caller(UID, frozenset(), Level.WRITE)))
 
     async def claim(self, **terms):
@@ -57,9 +61,9 @@ def test_the_write_calls_are_those_that_have_a_use():
 async def test_a_member_uses_each_write_call(open_lab, wire_of, monkeypatch, name, home):
     use = globals()[f"use_{name}"]
     groups = frozenset({os.getgid()})
-    monkeypatch.setattr("shoal.agent.api.socket.listener.group_id", lambda _name: os.getgid())
-    monkeypatch.setattr(caller, "_linux_peer", lambda _socket: (os.getpid(), UID, groups))
-    monkeypatch.setattr(caller, "_darwin_peer", lambda _socket: (UID, groups))
+    monkeypatch.setattr("shoal.agent.api.socket.listener.look_up_group_id", lambda _name: os.getgid())
+    monkeypatch.setattr(caller, "_read_linux_peer_credentials", lambda _socket: (os.getpid(), UID, groups))
+    monkeypatch.setattr(caller, "_read_macos_peer_credentials", lambda _socket: (UID, groups))
 
     async def connect():
         wire = wire_of(await stack.enter_async_context(await trio.open_unix_socket(lab.folder / f"{home}.sock")))

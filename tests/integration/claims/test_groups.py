@@ -103,7 +103,7 @@ async def test_a_group_whose_last_node_does_not_answer_claims_nothing(open_lab):
 @pytest.mark.parametrize(("copies", "last_call"), [(1, "claim"), (2, "renew")])
 async def test_claims_of_a_cancelled_request_end_although_their_node_is_slow(open_lab, monkeypatch, copies, last_call):
     async with open_lab(desk=0, a=1, b=1) as lab:
-        ask, answers_again = remote.RemoteCalls.ask, trio.Event()
+        ask, answers_again = remote.RemoteCallSender.forward_call, trio.Event()
 
         async def slow(self, node, call, *arguments):
             if call == "release":
@@ -114,7 +114,7 @@ async def test_claims_of_a_cancelled_request_end_although_their_node_is_slow(ope
                 await trio.lowlevel.checkpoint()
             return answer
 
-        monkeypatch.setattr(remote.RemoteCalls, "ask", slow)
+        monkeypatch.setattr(remote.RemoteCallSender, "forward_call", slow)
         with trio.CancelScope() as request:
             await lab.call("desk", "reserve", claim_id="g", gpus=1, copies=copies)
         assert len(lab.held()) == copies

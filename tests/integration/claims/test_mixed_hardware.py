@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 import trio
-from shoal.agent.client.models.engine_jobs import job_notes
+from shoal.agent.client.models.engine_jobs import collect_job_warnings
 from shoal.agent.client.values import Worker
 from shoal.agent.jobs.claiming.agent_client import JobClient
 from shoal.agent.jobs.model.options import parse_job_options
@@ -524,7 +524,7 @@ async def test_a_model_that_gets_graphics_names_a_card_of_unknown_size(open_clus
     async with open_cluster("arc", "raphael") as cluster:
         answer = await cluster.call("reserve", claim_id="c", **SMALL)
         assert answer["claims"][0]["name"] == "raphael"
-        assert job_notes(answer, {})[-1].endswith("set that node's label gpu_vram_mb")
+        assert collect_job_warnings(answer, {})[-1].endswith("set that node's label gpu_vram_mb")
 
 
 async def test_hints_name_the_label_that_helps(open_cluster):
@@ -539,7 +539,7 @@ async def test_hints_name_the_label_that_helps(open_cluster):
                 assert ("--gpu-memory, or require gpu_memory_mb" in why) is is_told, why
         assert "warnings" not in cluster.agent.call("place", SMALL)["need"]
         answer = await cluster.call("reserve", claim_id="c", node="arc", wait_s=True, **SMALL)
-        assert job_notes(answer, {})[-1].endswith("set that node's label gpu_vram_mb")
+        assert collect_job_warnings(answer, {})[-1].endswith("set that node's label gpu_vram_mb")
 
 
 async def test_the_trial_of_a_fixed_service_learns_when_only_a_cpu_is_left(open_cluster):

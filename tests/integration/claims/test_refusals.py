@@ -1,6 +1,6 @@
 """The first line of a refusal leads to its cause, and a grant quotes only the words that the call does not obey."""
 
-from shoal.agent.cli.explanation import reason_lines
+from shoal.agent.cli.explanation import format_reason_lines
 
 
 async def refusal(lab, **wanted):
@@ -41,7 +41,7 @@ async def test_a_group_with_same_is_told_the_free_capacity_of_each_domain(open_l
         assert answer["explanation"]["places"] == {
             "rack": [{"value": "b", "nodes": 1, "copies": 3}, {"value": "a", "nodes": 2, "copies": 2}]
         }
-        assert "copies that fit now by rack\n  b  3\n  a  2" in "\n".join(reason_lines(answer, whole=False))
+        assert "copies that fit now by rack\n  b  3\n  a  2" in "\n".join(format_reason_lines(answer, unabridged=False))
 
 
 async def test_the_nearest_domain_is_printed_as_a_user_writes_it(open_lab):

@@ -16,7 +16,7 @@ import pytest
 from shoal import placement
 from shoal.agent import NotReserved, submit
 from shoal.agent.cli import main
-from shoal.agent.client.placement_rules import rules_text
+from shoal.agent.client.placement_rules import format_rules_as_flags
 from shoal.agent.jobs.model.spec import JobSpec
 from shoal.agent.jobs.submitting import build_reserve_call_arguments
 from shoal.placement.wire.requests import options_from_map, policy_from_map
@@ -228,7 +228,7 @@ def flags_of(cluster, given, copies_flag="--copies"):
             file.write_text(json.dumps(value))
             words += [value] if isinstance(value, str) else ["--file", str(file)]
         elif name == "options":
-            words += shlex.split(rules_text(value))
+            words += shlex.split(format_rules_as_flags(value))
             words += [f"--fallback={text}" for text in value.get("fallbacks", ())]
         elif name == "resources":
             words += [f"--resource={counter}={amount}" for counter, amount in value.items()]

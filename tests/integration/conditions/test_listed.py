@@ -68,7 +68,7 @@ def interface():
                 yield f"method {name}", keywords_of(method)
     for names in table.MODULES.values():
         for name in names:
-            yield f"call {name}", {argument.name for argument in table._load(name).arguments}
+            yield f"call {name}", {argument.name for argument in table._import_call_handler(name).arguments}
     for name in COMMANDS:
         flags = command_of(name).parser(name)._option_string_actions
         yield f"command {name}", {flag[2:].replace("-", "_") for flag in flags if flag.startswith("--")}

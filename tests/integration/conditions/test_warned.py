@@ -169,7 +169,7 @@ def test_a_doubtful_request_gets_one_warning_and_its_sound_spelling_none(entry, 
     assert doubts
     channel = channel_of(entry)
     for doubtful, sound, said in doubts:
-        value_warnings._log.cache_clear()
+        value_warnings._log_warning_once.cache_clear()
         told = ask(entry, doubtful)
         assert sum(said in text for text in told[channel]) == 1, (doubtful, told)
         if channel != "log":
@@ -183,7 +183,7 @@ def test_a_doubtful_request_gets_one_warning_and_its_sound_spelling_none(entry, 
 @pytest.mark.parametrize("handle", ["client", "aio", "replica", "aio replica", "embedded"])
 def test_a_call_that_returns_a_list_logs_a_warning_once_and_a_hint_never(cluster, caplog, handle):
     shoal = cluster.handles[handle]
-    value_warnings._log.cache_clear()
+    value_warnings._log_warning_once.cache_clear()
     for _ in range(2):
         assert cluster.finished(shoal.find_suitable_nodes("!battery, absent")) == ()
         assert cluster.finished(shoal.members("!battery, absent")) == ()

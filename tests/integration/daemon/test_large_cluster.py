@@ -19,7 +19,7 @@ def config(*seeds):
 
 
 async def test_the_calls_are_imported_in_a_thread_when_the_cluster_becomes_large(monkeypatch):
-    load, asked, threads = table._load, threading.Event(), set()
+    load, asked, threads = table._import_call_handler, threading.Event(), set()
 
     def noted(name):
         threads.add(threading.current_thread())
@@ -27,7 +27,7 @@ async def test_the_calls_are_imported_in_a_thread_when_the_cluster_becomes_large
             asked.set()
         return load(name)
 
-    monkeypatch.setattr(table, "_load", noted)
+    monkeypatch.setattr(table, "_import_call_handler", noted)
     monkeypatch.setattr("shoal.agent.cluster.roster.LARGE_CLUSTER_NODES", 2)
     async with open_agent(config()) as one:
         await trio.testing.wait_all_tasks_blocked()

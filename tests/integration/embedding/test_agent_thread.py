@@ -337,7 +337,7 @@ def test_events_give_a_snapshot_of_several_pages_as_one_event(config, monkeypatc
 
 
 def test_events_that_are_not_read_are_merged_and_end_with_the_agent(config, monkeypatch):
-    monkeypatch.setattr("shoal.agent.embedding.streams.CREDIT", 2)
+    monkeypatch.setattr("shoal.agent.embedding.streams.INITIAL_STREAM_CREDIT", 2)
     with AgentThread(config()) as agent:
         events = agent.events()
         next(events)

@@ -17,7 +17,7 @@ def delay_claim(monkeypatch):
     """Returns a function that delays the next claim at its target, before or after the grant, until `go` is set."""
     claim = ClaimManager.grant_claims
     for limit in (
-        "api.remote.ANSWER_SECONDS",
+        "api.remote.RESPONSE_TIMEOUT_SECONDS",
         "reserving.owner_client.NODE_TIMEOUT_SECONDS",
         "reserving.coordinator.REQUEST_TIMEOUT_SECONDS",
     ):

@@ -7,7 +7,7 @@ import attrs
 import pytest
 import trio
 from shoal.agent import aio
-from shoal.agent.api.remote import RemoteCalls
+from shoal.agent.api.remote import RemoteCallSender
 from shoal.agent.client.client import Client
 from shoal.agent.errors import BadArgument, Refused, TryAgain, UsageError
 from shoal.agent.node.claims.claim_manager import ClaimManager
@@ -171,7 +171,7 @@ async def test_without_a_key_or_against_a_setting_nothing_is_changed_from_elsewh
 
 
 async def test_a_wrong_estimate_of_the_other_clock_is_corrected_and_the_call_repeated(pair, monkeypatch):
-    monkeypatch.setattr(RemoteCalls, "_clock_of", lambda *_: 1e6)
+    monkeypatch.setattr(RemoteCallSender, "_estimate_node_clock", lambda *_: 1e6)
     async with pair() as (ask, _, second):
         assert (await ask(lambda one: one.claim("a", node="two", gpus=1)))["granted"]
         assert len(await second.claims()) == 1
@@ -182,7 +182,7 @@ async def test_a_dead_agent_is_not_asked(pair):
         (seen,) = (record for record in first.view if record.name == "two")
         gone = attrs.evolve(seen, state=NodeState.DEAD)
         with pytest.raises(TryAgain, match="two is dead, so its agent cannot answer"):
-            await RemoteCalls(driver=None, heard=None).ask(gone, "claims", {}, 0)
+            await RemoteCallSender(driver=None, on_claims_received=None).forward_call(gone, "claims", {}, 0)
 
 
 async def test_the_host_of_an_agent_claims_and_holds_without_a_socket(pair):

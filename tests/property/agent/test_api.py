@@ -3,8 +3,13 @@
 from hypothesis import given
 from hypothesis import strategies as st
 from shoal.agent.api.calls.table import api_for
-from shoal.agent.api.socket.requests import CONTROLS, request_id, scope, take_credit
-from shoal.agent.api.task_arguments import parse
+from shoal.agent.api.socket.requests import (
+    CONTROL_HANDLERS,
+    cancel_scope_for_request,
+    parse_request_id,
+    split_off_initial_credit,
+)
+from shoal.agent.api.task_arguments import parse_requirement_and_selector
 from shoal.agent.callers.caller import Caller, Level
 from shoal.agent.errors import BadArgument, BadRequirement, UnknownCall
 
@@ -38,7 +43,7 @@ def refused(kind, check):
 
 @given(st.sampled_from([call.name for call in api_for(None).calls]), ARGUMENTS)
 def test_any_arguments_are_checked_or_refused(name, arguments):
-    call = API.call(name)
+    call = API.get_call(name)
     error = refused((BadArgument, BadRequirement), lambda: API.request(call, arguments, ADMIN))
     if error is None:
         request = API.request(call, arguments, ADMIN)
@@ -47,21 +52,21 @@ def test_any_arguments_are_checked_or_refused(name, arguments):
 
 @given(VALUES)
 def test_any_name_is_a_call_or_unknown(name):
-    error = refused(UnknownCall, lambda: API.call(name))
+    error = refused(UnknownCall, lambda: API.get_call(name))
     assert error is None or error.hint
 
 
-@given(VALUES, VALUES, st.sampled_from(sorted(CONTROLS)))
+@given(VALUES, VALUES, st.sampled_from(sorted(CONTROL_HANDLERS)))
 def test_the_fields_around_a_call_are_checked_too(value, arguments, control):
-    refused(BadArgument, lambda: request_id({"id": value}))
-    refused(BadArgument, lambda: take_credit({"credit": value}))
-    refused(BadArgument, lambda: take_credit(arguments))
-    refused(BadArgument, lambda: CONTROLS[control]({}, arguments))
+    refused(BadArgument, lambda: parse_request_id({"id": value}))
+    refused(BadArgument, lambda: split_off_initial_credit({"credit": value}))
+    refused(BadArgument, lambda: split_off_initial_credit(arguments))
+    refused(BadArgument, lambda: CONTROL_HANDLERS[control]({}, arguments))
     if type(value) is not int and value is not None:
-        assert refused(BadArgument, lambda: scope({"deadline_ms": value}))
+        assert refused(BadArgument, lambda: cancel_scope_for_request({"deadline_ms": value}))
 
 
 @given(st.text(max_size=60) | st.text("gpu_nvidiaram mb>=<!,()|[]*\"'0123456789GiB ", max_size=40))
 def test_any_text_is_a_requirement_or_one_typed_error(text):
-    error = refused(BadRequirement, lambda: parse(text))
+    error = refused(BadRequirement, lambda: parse_requirement_and_selector(text))
     assert error is None or error.details.get("column", 1) in range(1, len(text) + 2)

@@ -21,7 +21,7 @@ def as_argument(text):
 
 
 def words_of(name):
-    return command_of(name).parser(name).option_words()
+    return command_of(name).parser(name).option_names()
 
 
 OPTIONS = {name: [word for word in words_of(name) if word != "--socket"] for name in NAMES}

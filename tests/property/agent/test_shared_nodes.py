@@ -7,9 +7,9 @@ import attrs
 import msgpack
 from hypothesis import given
 from hypothesis import strategies as st
-from shoal.agent.api.node_maps import NodeMaps
+from shoal.agent.api.node_maps import NodeSerializer
 from shoal.agent.client.protocol import PageJoiner
-from shoal.agent.client.shared_nodes import read_found
+from shoal.agent.client.shared_nodes import build_find_result_with_shared_nodes
 from shoal.agent.client.values import Found, Node
 from shoal.capabilities import DeviceGroup, NodeCapabilities
 from shoal.placement import NodeRecord, NodeState, NodeVitals, Schedulable, ScheduleNote
@@ -54,7 +54,7 @@ FIELDS = {
 STEPS = st.tuples(
     st.sampled_from(IDS),
     st.fixed_dictionaries({}, optional=FIELDS),
-    st.builds(NodeMaps, st.sampled_from([True, True, False, ("rack",)]), TIMES, st.sampled_from(IDS)),
+    st.builds(NodeSerializer, st.sampled_from([True, True, False, ("rack",)]), TIMES, st.sampled_from(IDS)),
     st.integers(0, len(IDS)),
 )
 HEAD = {"total": 7, "fallback": 1, "warnings": ["odd"], "view": {"known": 9}, "explanation": None}
@@ -66,9 +66,9 @@ def received(message):
 
 def shared_way(writer, records, split):
     pages = PageJoiner(keep_compact=True)
-    pages.add(received({"ok": HEAD, "compact": writer.compact(records[:split]), "more": True}))
-    pages.add(received({"ok": {}, "compact": writer.compact(records[split:])}))
-    return read_found(pages.answer)
+    pages.add(received({"ok": HEAD, "compact": writer.pack_compact_rows(records[:split]), "more": True}))
+    pages.add(received({"ok": {}, "compact": writer.pack_compact_rows(records[split:])}))
+    return build_find_result_with_shared_nodes(pages.response)
 
 
 def plain_way(writer, records):

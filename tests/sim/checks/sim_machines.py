@@ -145,7 +145,7 @@ class Machine:
             self.agent.parts.address_watcher._announce_new_address((host, PORT))
 
     async def call(self, name, **arguments):
-        call = self.agent.api.call(name)
+        call = self.agent.api.get_call(name)
         answer = call.run(self.agent.api.request(call, arguments, _ADMIN))
         return await answer if isinstance(call, Command) else answer
 

@@ -61,7 +61,7 @@ def run_agent(config, *more):
 
 
 def run_forwarder(seed):
-    call_node = remote.RemoteCalls.ask
+    call_node = remote.RemoteCallSender.forward_call
 
     async def ask(agent, node, name, arguments, caller):
         current.set(arguments.get("claim_id", ""))
@@ -72,8 +72,8 @@ def run_forwarder(seed):
         await between_steps(connection.send_all, "before-send", "half-sent")(frame[: len(frame) // 2])
         await connection.send_all(frame[len(frame) // 2 :])
 
-    remote.RemoteCalls.ask, tcp._send_frame = ask, send_in_halves
-    remote.ANSWER_SECONDS = 60  # a call waits at its step until all others have reached theirs
+    remote.RemoteCallSender.forward_call, tcp._send_frame = ask, send_in_halves
+    remote.RESPONSE_TIMEOUT_SECONDS = 60  # a call waits at its step until all others have reached theirs
     take = ConnectionPool.take_idle
     ConnectionPool.take_idle = lambda kept, route: (
         None if current.get().endswith(":before-connect") else take(kept, route)

@@ -75,7 +75,7 @@ def run_agent():
         directory.write_json_atomically = line_by_line(directory.write_json_atomically)
     else:
         ChangeLog._write = line_by_line(ChangeLog._write)
-    Outbox.put = between_steps(Outbox.put, "the answer")
+    Outbox.send_or_buffer = between_steps(Outbox.send_or_buffer, "the answer")
     unix = Clock.unix
     Clock.unix = lambda clock: unix(clock) + skipped.value
     sys.argv[1:] = ["run", "--config", CONFIG]

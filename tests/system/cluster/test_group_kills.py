@@ -34,8 +34,10 @@ def dying(function, read):
         return answer
     return wrapped
 
-remote.RemoteCalls.ask = dying(remote.RemoteCalls.ask, lambda *args: args[2:4])
-remote._run = dying(remote._run, lambda *args: (args[2]["call"], args[2]["args"]))
+remote.RemoteCallSender.forward_call = dying(remote.RemoteCallSender.forward_call, lambda *args: args[2:4])
+remote._check_and_run_remote_call = dying(
+    remote._check_and_run_remote_call, lambda *args: (args[2]["call"], args[2]["args"])
+)
 ledger.HOLD_SECONDS = 4
 cli.main()
 """

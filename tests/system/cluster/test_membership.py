@@ -63,7 +63,7 @@ def test_the_leave_command_ends_the_agent(cluster, shoal, eventually):
 def test_a_client_that_goes_in_the_middle_of_a_leave_leaves_no_agent_behind(cluster, eventually):
     one, two = cluster("one", "two")
     connection = ClientConnection(str(two.socket), 10.0)
-    connection._send("leave", {}, 10.0)
+    connection._send_request("leave", {}, 10.0)
     eventually(lambda: one.states()["two"] == "left")
     connection.close()
     assert two.process.wait(STOP_SECONDS) == 0

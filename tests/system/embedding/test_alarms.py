@@ -9,7 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 from shoal.agent import AgentProcess, Client, Config, ShoalError
-from shoal.agent.client.value_warnings import value_warnings
+from shoal.agent.client.value_warnings import fetch_value_warnings
 from shoal.agent.errors import Unreachable
 from shoal.agent.jobs.queue.batch import JobId
 from shoal.agent.jobs.queue.client_messages import AwaitJob
@@ -61,7 +61,7 @@ def test_an_alarm_is_not_taken_for_an_agent_that_gives_no_warnings(directory):
         silent.bind(path := str(directory / "silent.sock"))
         silent.listen()
         with alarm() as error, pytest.raises(Unreachable) as caught:
-            value_warnings(Client(path, PATIENCE), {"requirement": "ram_mb>=8GiB"})
+            fetch_value_warnings(Client(path, PATIENCE), {"requirement": "ram_mb>=8GiB"})
     assert caught.value.__cause__ is error
 
 

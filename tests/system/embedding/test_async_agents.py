@@ -94,7 +94,9 @@ async def test_the_check_of_a_frozen_service_can_be_cancelled_and_starts_no_agen
     service.send(signal.SIGSTOP)
     started = []
     monkeypatch.setattr("shoal.agent.embedding.local_choice._ANSWER_SECONDS", 3600)
-    monkeypatch.setattr("shoal.agent.embedding.child_start._start", lambda *given: started.append(given))
+    monkeypatch.setattr(
+        "shoal.agent.embedding.child_start._spawn_agent_and_wait_until_ready", lambda *given: started.append(given)
+    )
     block = aio.open_local_agent(config(service.socket))
     assert await loop.cancel(partial(stay_in, loop, block), after=partial(loop.sleep, 0.1))
     assert not started

@@ -173,9 +173,17 @@ PLACES = {
         "socket.socket(socket.AF_INET, socket.SOCK_DGRAM).sendto(b'x', agent.address)",
     ),
     "timers": ("net.driver", "GossipDriver.execute", "pass"),
-    "accepting": ("api.socket.server", "Server._admit", "open = await trio.open_unix_socket(WHERE + '/api.sock')"),
-    "a call": ("api.socket.connection", "greeting", "open = await trio.open_unix_socket(WHERE + '/api.sock')"),
-    "http": ("api.http.connection", "Exchange", "open = await trio.open_unix_socket(WHERE + '/http.sock')"),
+    "accepting": (
+        "api.socket.server",
+        "Server._admit_or_refuse_client",
+        "open = await trio.open_unix_socket(WHERE + '/api.sock')",
+    ),
+    "a call": (
+        "api.socket.connection",
+        "build_hello_message",
+        "open = await trio.open_unix_socket(WHERE + '/api.sock')",
+    ),
+    "http": ("api.http.connection", "HttpServerCodec", "open = await trio.open_unix_socket(WHERE + '/http.sock')"),
 }
 
 

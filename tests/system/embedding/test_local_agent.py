@@ -8,7 +8,7 @@ import pytest
 import structlog
 import trio
 from shoal.agent import AgentProcess, Client, Config, EmbeddedAgent, Job, open_local_agent
-from shoal.agent.embedding.local_choice import LocalAgent, local_agent
+from shoal.agent.embedding.local_choice import LocalAgent, probe_local_agent
 
 
 @pytest.fixture
@@ -39,13 +39,13 @@ async def test_it_starts_beside_another_programs_agent_if_it_can(config, monkeyp
             ({"cluster": "lab"}, "not lab"),
             ({"seeds": ["127.0.0.1:1"]}, "it knows none of the seeds"),
         ):
-            found = local_agent(first, config(**settings)).difference
+            found = probe_local_agent(first, config(**settings)).difference
             assert (found.endswith(difference), bool(found)) == (True, bool(difference))
         assert "agent.other_cluster" not in capfd.readouterr().err
         async with open_local_agent(config(cluster="lab")):
             assert "agent.other_cluster" in capfd.readouterr().err
 
-        replacement = LocalAgent.replacement
+        replacement = LocalAgent.config_for_separate_agent
         monkeypatch.setattr(
             LocalAgent,
             "replacement",
@@ -69,7 +69,7 @@ async def test_a_second_program_supervises_a_command_and_the_shared_name_means_t
     monkeypatch.setenv("XDG_STATE_HOME", str(directory / "state"))
     settings = config("box", bind="127.0.0.1:0")
     with AgentProcess(settings) as first:
-        replacement = LocalAgent.replacement
+        replacement = LocalAgent.config_for_separate_agent
         monkeypatch.setattr(
             LocalAgent,
             "replacement",

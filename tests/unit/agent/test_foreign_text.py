@@ -12,8 +12,8 @@ import pytest
 import shoal.agent.client.checked_client  # noqa: F401 - its base class must be the real client, which tests here replace
 import structlog
 from shoal.agent.cli import columns, output
-from shoal.agent.cli.completer import completions
-from shoal.agent.cli.output import escaped, with_caret
+from shoal.agent.cli.completer import find_completions
+from shoal.agent.cli.output import add_caret_to_error, replace_unprintable
 from shoal.agent.daemon import log_setup
 from shoal.agent.errors import BadRequirement, ShoalError
 
@@ -106,29 +106,31 @@ def _completed(text, monkeypatch=pytest.MonkeyPatch):
 
     with monkeypatch.context() as patch:
         patch.setattr("shoal.agent.client.client.Client", Client)
-        return "\n".join(completions(["show", ""])[1])
+        return "\n".join(find_completions(["show", ""])[1])
 
 
 def _listed(text, capsys, keys):
-    shown = [columns.column_named(key, "--columns").shown for key in keys]
+    shown = [columns.parse_column_key(key, "--columns").shown for key in keys]
     return _shown(lambda: output.write_table([_row(text)], shown), capsys)
 
 
 PLACES = {
-    "table": lambda text, capsys: _listed(text, capsys, columns.MEMBERS_KEYS),
-    "wide table": lambda text, capsys: _listed(text, capsys, columns.WIDE_KEYS),
+    "table": lambda text, capsys: _listed(text, capsys, columns.MEMBERS_COLUMN_KEYS),
+    "wide table": lambda text, capsys: _listed(text, capsys, columns.WIDE_COLUMN_KEYS),
     "csv": lambda text, capsys: _shown(
-        lambda: output.write_csv([_row(text)], [(text, columns.COLUMNS[key].value) for key in columns.MEMBERS_KEYS]),
+        lambda: output.write_csv(
+            [_row(text)], [(text, columns.COLUMNS[key].value) for key in columns.MEMBERS_COLUMN_KEYS]
+        ),
         capsys,
     ),
     "label column": lambda text, capsys: _listed(text, capsys, (f"label:{text or 'zone'}",)),
-    "pairs": lambda text, capsys: _shown(lambda: output.write_pairs([(text, text)]), capsys),
+    "pairs": lambda text, capsys: _shown(lambda: output.write_key_value_lines([(text, text)]), capsys),
     "json": lambda text, capsys: _shown(lambda: output.write_json(_row(text)), capsys),
-    "names": lambda text, capsys: _shown(lambda: output.write_words([_row(text)]), capsys),
+    "names": lambda text, capsys: _shown(lambda: output.write_shell_safe_names([_row(text)]), capsys),
     "completion": lambda text, capsys: _completed(text),
-    "error": lambda text, capsys: _shown(lambda: output.report(ShoalError(text, hint=text)), capsys),
-    "caret": lambda text, capsys: with_caret(BadRequirement("wrong", column=2), text).message,
-    "message": lambda text, capsys: escaped(text),
+    "error": lambda text, capsys: _shown(lambda: output.print_error(ShoalError(text, hint=text)), capsys),
+    "caret": lambda text, capsys: add_caret_to_error(BadRequirement("wrong", column=2), text).message,
+    "message": lambda text, capsys: replace_unprintable(text),
     "log for people": lambda text, capsys: _log("human", text),
     "log without the journal": lambda text, capsys: _log("auto", text),
     "log for the journal": lambda text, capsys: _journal(text),
@@ -147,7 +149,7 @@ def test_no_text_can_control_the_terminal_or_add_a_line(place, text, capsys):
     lines = len(PLACES[place]("harmless", capsys).split("\n"))
     assert len(written.split("\n")) <= lines + (text.count("\n") if place in ("error", "traceback") else 0)
     if place in WORDS:
-        assert all(word == "" or output.is_word(word) for word in written.split("\n"))
+        assert all(word == "" or output.is_shell_safe_word(word) for word in written.split("\n"))
 
 
 @pytest.mark.parametrize("text", TEXTS)
@@ -158,5 +160,6 @@ def test_json_gives_the_text_back(text, capsys):
 
 def test_words_fall_back_to_the_id(capsys):
     assert (
-        _shown(lambda: output.write_words([_row("$(id)"), _row("n1"), {"name": "-o"}]), capsys) == f"{'5' * 32}\nn1\n"
+        _shown(lambda: output.write_shell_safe_names([_row("$(id)"), _row("n1"), {"name": "-o"}]), capsys)
+        == f"{'5' * 32}\nn1\n"
     )

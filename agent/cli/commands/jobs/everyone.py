@@ -11,8 +11,8 @@ import re
 from collections.abc import Iterable, Sequence
 
 from ... import claim_texts, output
-from ...command import client, present
-from ...demand import knows_limits, require_support
+from ...command import create_agent_client, drop_none_values
+from ...demand import require_demand_support, supports_time_limits
 from ...output import Answer, Column, TableRow
 from ..resources import texts
 
@@ -24,12 +24,12 @@ _GANG_SUFFIX_PATTERN = re.compile(r"\.[0-9]+$")
 
 def show_everyone(options: argparse.Namespace) -> int:
     """Prints the running and waiting jobs of all users. Returns the exit code."""
-    shoal = client(options)
-    require_support(shoal, "jobs --everyone")
-    response = shoal.call("claims", present(all=True, fold=knows_limits(shoal.hello()) or None))
+    shoal = create_agent_client(options)
+    require_demand_support(shoal, "jobs --everyone")
+    response = shoal.call("claims", drop_none_values(all=True, fold=supports_time_limits(shoal.hello()) or None))
     rows = jobs_of(response["claims"], response.get("waiters", ()))
     if options.output == "name":
-        output.write(*(output.printable(row["id"]) for row in rows))
+        output.write_lines(*(output.to_printable(row["id"]) for row in rows))
     else:
         output.write_rows({"jobs": rows}, rows, options.output, _COLUMNS)
     return texts.report_unanswered(response, "the list has only the other nodes")
@@ -44,7 +44,9 @@ def jobs_of(claims: Iterable[TableRow], waiters: Iterable[TableRow]) -> list[Ans
     rows_by_job: dict[tuple[str, str], tuple[list[TableRow], list[TableRow]]] = {}
     for list_index, rows in enumerate((claims, waiters)):
         for row in rows:
-            job_id = _TASK_INDEX_PATTERN.sub("", claim_texts.job(row)) or _GANG_SUFFIX_PATTERN.sub("", row["claim_id"])
+            job_id = _TASK_INDEX_PATTERN.sub("", claim_texts.qualified_job_id(row)) or _GANG_SUFFIX_PATTERN.sub(
+                "", row["claim_id"]
+            )
             rows_by_job.setdefault((row["user"], job_id), ([], []))[list_index].append(row)
     sorted_by_user = sorted(rows_by_job.items(), key=lambda item: item[0][0])
     return [_build_job_summary_row(user, job_id, *job_rows) for (user, job_id), job_rows in sorted_by_user]
@@ -91,7 +93,7 @@ def idle_text(idle_seconds: float | None) -> str:
 
     Short pauses are normal, for example while a job loads its data.
     """
-    time = claim_texts.idle({"idle_s": idle_seconds})
+    time = claim_texts.format_gpu_idle_time({"idle_s": idle_seconds})
     return time and f"GPU idle for {time}"
 
 
@@ -110,7 +112,7 @@ _COLUMNS: Sequence[Column] = (
     ("STATE", _format_job_state),
     ("GPUS", lambda row: f"{row['gpus']:g}" if row["gpus"] else "-"),
     ("NODES", lambda row: ",".join(row["nodes"]) or "-"),
-    ("TIME", lambda row: claim_texts.time_text(row["run_s"])),
-    ("ENDS", claim_texts.end),
+    ("TIME", lambda row: claim_texts.format_seconds(row["run_s"])),
+    ("ENDS", claim_texts.format_time_until_end),
     ("REASON", lambda row: "; ".join(filter(None, (idle_text(row["idle_s"]), row["reason"])))),
 )

@@ -16,7 +16,7 @@ from ....jobs.queue.extending import check_agent_supports_time_extension, extend
 from ... import claim_texts, output
 from ...command import TIMEOUT_S, Subcommand
 from ...output import Answer
-from ...parser import duration, positional
+from ...parser import parse_duration_up_to_year, positional
 
 _JOB_ID_PATTERN = re.compile(r"[0-9]+(_[0-9]+)?(@\S+)?")
 _DURATION_PATTERN = re.compile(r"\+?(([0-9.]+(s|m|min|h|d))+|[0-9-]+(:[0-9]+)+)")
@@ -29,21 +29,21 @@ def _parse_time_to_add(text: str) -> float:
     """
     if lacks_unit(text := text.strip().removeprefix("+")):
         raise argparse.ArgumentTypeError(f"{text} needs a unit, such as {text}m or {text}h")
-    return duration(text)
+    return parse_duration_up_to_year(text)
 
 
 class _ExtendCommand(Subcommand):
     """The `shoal extend` command. It rejects a negative time or swapped arguments with a helpful message."""
 
-    def main(self, name: str, words: Sequence[str]) -> int:
-        for word, following in zip(words, (*words[1:], ""), strict=False):
+    def main(self, name: str, arguments: Sequence[str]) -> int:
+        for word, following in zip(arguments, (*arguments[1:], ""), strict=False):
             # Catch a negative time here. argparse would treat it as an option, and report that the time is missing.
             if re.match("-[0-9]", word):
                 hint = "to end a job sooner, use shoal cancel JOB"
                 raise UsageError(f"a time limit can only be made longer, and {word} would shorten it", hint=hint)
             if _DURATION_PATTERN.fullmatch(word) and _JOB_ID_PATTERN.fullmatch(following):
                 raise UsageError("the job comes before the time", hint=f"write shoal extend {following} {word}")
-        return super().main(name, words)
+        return super().main(name, arguments)
 
 
 def _extend_job_or_claim(options: argparse.Namespace) -> None:
@@ -55,8 +55,10 @@ def _extend_job_or_claim(options: argparse.Namespace) -> None:
     if result["running"] + result["waiting"] > 1:
         parts.append(f"for {pluralise(result['running'] + result['waiting'], 'task')}")
     elif result["left_s"] is not None:
-        parts.append(f"{claim_texts.end({'ends_s': result['left_s']})} left")
-    output.write_outcome(options.output, {"id": options.id, **result}, output.escaped(", ".join(parts)))
+        parts.append(f"{claim_texts.format_time_until_end({'ends_s': result['left_s']})} left")
+    output.write_command_result(
+        options.output, {"id": options.id, **result}, output.replace_unprintable(", ".join(parts))
+    )
 
 
 def _try_extend_job(agent: JobClient, typed_id: str, extra_seconds: float) -> Answer | None:

@@ -11,7 +11,7 @@ import time
 from collections.abc import Sequence
 
 from .....capabilities.values.errors import closest_match
-from ....client.services import ask_services
+from ....client.services import fetch_service_statuses
 from ....errors import BadArgument, Refused, ShoalError, UnknownCall, Unreachable, UsageError
 from ....jobs.claiming.agent_client import JobClient
 from ....jobs.model.keeper_messages import CANCELLED
@@ -21,7 +21,7 @@ from ....jobs.queue.client_messages import ListJobs
 from ....protocol.service_status import ServiceStatus
 from ... import claim_texts, output
 from ...output import TableRow
-from ...service_texts import last_failure
+from ...service_texts import format_last_failure
 from .elsewhere import from_each, home_queues, listed
 
 # Maximum number of finished jobs to search in each job queue, starting with the newest.
@@ -67,7 +67,7 @@ class NamedJobs:
             except ShoalError as error:
                 output.warn(f"the worker on {worker['node']} is left out: {error.message}")
             else:
-                job_ids |= {claim_texts.job(claim) for claim in response["claims"] if claim.get("job")}
+                job_ids |= {claim_texts.qualified_job_id(claim) for claim in response["claims"] if claim.get("job")}
         return [parse_job_id(job_id) for job_id in sorted(job_ids)]
 
     def is_published(self) -> bool:
@@ -80,9 +80,9 @@ class NamedJobs:
 
         The log of the newest worker does not contain that error yet.
         """
-        for service in ask_services(self._agent, self._name):
+        for service in fetch_service_statuses(self._agent, self._name):
             if service.state == "down" and service.failure and belongs_to_current_user(service.to_map()):
-                output.warn(f"{self._name} is down; {service.unhealthy or last_failure(service, time.time())}")
+                output.warn(f"{self._name} is down; {service.unhealthy or format_last_failure(service, time.time())}")
 
     def _published(self) -> TableRow:
         """Returns the workers and supervisors of all users that are published under this name."""
@@ -123,7 +123,7 @@ class NamedJobs:
         name = self._name
         services: list[ServiceStatus] = []
         with contextlib.suppress(UnknownCall):
-            services = ask_services(self._agent)
+            services = fetch_service_statuses(self._agent)
         same_name = [service for service in services if service.name == name]
         own_service = next((service for service in same_name if belongs_to_current_user(service.to_map())), None)
 

@@ -35,7 +35,7 @@ def _find_job_waiters_and_claims(agent: JobClient, target: JobId) -> list[TableR
     for row in (*response.get("waiters", ()), *response["claims"]):
         # Skip a row whose `job` field is not a job id. Any program may put arbitrary text in that field.
         with contextlib.suppress(UsageError):
-            job_id = parse_job_id(claim_texts.job(row))
+            job_id = parse_job_id(claim_texts.qualified_job_id(row))
             job_id = job_id if target.node else job_id.replace(node="")
             if target in (job_id, job_id.replace(task=None)):
                 rows.append(row)
@@ -64,7 +64,7 @@ def owner_hint(agent: JobClient, target: JobId) -> str | None:
         return None
     if not rows or any(map(belongs_to_current_user, rows)):
         return None
-    user, full_id = rows[0]["user"], target.replace(node=parse_job_id(claim_texts.job(rows[0])).node)
+    user, full_id = rows[0]["user"], target.replace(node=parse_job_id(claim_texts.qualified_job_id(rows[0])).node)
     how = "to cancel it: shoal" if is_admin else f"only {user} or an administrator can cancel it: sudo shoal"
     return f"{user} has a job {full_id}; {how} cancel {full_id}"
 
@@ -152,14 +152,16 @@ def cancel_all_of(agent: JobClient, user: str) -> tuple[list[Answer], int]:
             # The claim has already ended, for example together with another claim of its gang-scheduled job.
             continue
         except ShoalError as error:
-            output.report(error)
+            output.print_error(error)
             exit_code = Partial.exit_code
         else:
-            identity = {"id": claim_texts.job(row) or claim_id, "was": response["was"], "user": user}
+            identity = {"id": claim_texts.qualified_job_id(row) or claim_id, "was": response["was"], "user": user}
             cancelled.append({**identity, "tasks": row.get("count", 1), "is_ending": bool(response["limit_s"])})
 
     if silent_nodes := [row["name"] for row in listing.get("unanswered", ())]:
-        exit_code = output.report(Partial(f"{listed(silent_nodes)} did not answer, and may have more work of {user}"))
+        exit_code = output.print_error(
+            Partial(f"{listed(silent_nodes)} did not answer, and may have more work of {user}")
+        )
     if not cancelled and not exit_code:
         output.warn(f"{user} has no claims or waiters")
     output.warn(*_warnings_that_work_may_restart(agent, user, [row for _, row in user_work]))

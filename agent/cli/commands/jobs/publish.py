@@ -9,12 +9,12 @@ import sys
 from ... import output
 from ...command import command
 from ...installing import INSTALL_OPTIONS, await_agent, install, serves, uninstall
-from ...parser import between, option, positional
+from ...parser import make_int_range_parser, option, positional
 
 
 @command(
     positional("name", "the name under which clients find the server", metavar="NAME"),
-    option("--port N", "the port on which the server listens", type=between(1, 65535)),
+    option("--port N", "the port on which the server listens", type=make_int_range_parser(1, 65535)),
     option(
         "--health PATH", "the server is ready while a GET of this path returns 2xx [default: while its port is open]"
     ),
@@ -38,7 +38,7 @@ def publish(options: argparse.Namespace) -> int:
         options.name,
         port=options.port,
         health=options.health,
-        report=lambda text: output.write_event(text, options.output),
+        report=lambda text: output.write_timestamped_message(text, options.output),
         socket_path=options.socket or None,
     ) as server:
         # Wait until the server is ready. If this command runs in a systemd unit, then report that it works.

@@ -63,13 +63,13 @@ def trial(shoal: Client) -> Answer:
 
 def write_report(report: Answer) -> None:
     """Prints the results of `shoal doctor --gpus` as a table, followed by advice on any problems."""
-    output.write(output.printable(", ".join(f"{key} {value}" for key, value in report["machine"].items())))
+    output.write_lines(output.to_printable(", ".join(f"{key} {value}" for key, value in report["machine"].items())))
     if not report["gpus"]:
-        output.write("this node offers no GPU; shoal doctor and shoal detect --explain may say why")
+        output.write_lines("this node offers no GPU; shoal doctor and shoal detect --explain may say why")
         return
     output.write_table(report["gpus"], _COLUMNS)
     for todo in {row["todo"] for row in report["gpus"] if "todo" in row}:
-        output.write(f"\nwhat to do\n  {todo}")
+        output.write_lines(f"\nwhat to do\n  {todo}")
     # A row has `variables` only if its GPU was claimed. A GPU with a known fault is never claimed, so it needs no
     # warning.
     if any(row["level"] == _PROBLEM and row["variables"] for row in report["gpus"]):

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from ....errors import Partial
 from ... import output
-from ...claim_texts import share
+from ...claim_texts import format_gpu_share
 from ...output import Answer, TableRow
 
 
@@ -16,18 +16,18 @@ def holding(claim: TableRow, *, identities: bool = True) -> str:
     cpus = claim.get("cpus")
     parts = (
         f"{cpus:g} {'CPU' if cpus == 1 else 'CPUs'}" if cpus else "",
-        output.amount(claim["memory_mb"]) if claim["memory_mb"] else "",
+        output.format_mebibytes(claim["memory_mb"]) if claim["memory_mb"] else "",
         _format_claimed_gpus(claim, identities=identities),
         counters(claim),
     )
-    return output.printable(", ".join(filter(None, parts)) or "no resources")
+    return output.to_printable(", ".join(filter(None, parts)) or "no resources")
 
 
 def _format_claimed_gpus(claim: TableRow, *, identities: bool) -> str:
     if not claim["gpus"]:
         return ""
-    part = share(claim)
-    memory = output.amount(claim["gpu_memory_mb"]) if part and claim.get("gpu_memory_mb") else ""
+    part = format_gpu_share(claim)
+    memory = output.format_mebibytes(claim["gpu_memory_mb"]) if part and claim.get("gpu_memory_mb") else ""
     details = ", ".join(filter(None, (memory, gpu_ids(claim) if identities else "")))
     return (f"{part} of " if part else "") + f"GPU {numbers(claim)}" + (f" ({details})" if details else "")
 
@@ -57,4 +57,4 @@ def report_unanswered(response: Answer, consequence: str) -> int:
     `consequence` tells the user how that affects the output. Returns the exit code, which is 0 if all nodes responded.
     """
     missing = [f"{output.node_name(node)} ({node['reason']})" for node in response.get("unanswered", ())]
-    return output.report(Partial(f"no answer from {', '.join(missing)}; {consequence}")) if missing else 0
+    return output.print_error(Partial(f"no answer from {', '.join(missing)}; {consequence}")) if missing else 0

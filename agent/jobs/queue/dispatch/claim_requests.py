@@ -37,7 +37,7 @@ import sqlite3
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from ....client.placement_rules import among_copies, rules_text
+from ....client.placement_rules import format_rules_as_flags, select_cross_node_rules
 from ....errors import BadFrame
 from ...claiming.agent_client import IGNORE_PEAK_MEMORY, build_reserve_call_arguments, new_secret, wait_arguments
 from ...claiming.node_backoff import NodeBackoff
@@ -151,8 +151,8 @@ class _SharedClaimRequest:
             return self.waiter.waiting_text
         text = self.waiter.start_forecast if self.asked.job == job else f"behind job {self.asked.job}"
         # Add the placement rules, because a forecast alone does not explain why the job cannot use free capacity.
-        if rules := among_copies(self.args.get("options", {})):
-            text += f" (with {rules_text(rules)})"
+        if rules := select_cross_node_rules(self.args.get("options", {})):
+            text += f" (with {format_rules_as_flags(rules)})"
         return text
 
     def withdraw(self) -> None:

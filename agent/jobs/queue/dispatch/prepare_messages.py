@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
-from ....client.models.engine_jobs import SLOW_WAYS, job_notes, job_variables
+from ....client.models.engine_jobs import CPU_RUN_MODES, collect_job_warnings, model_server_variables
 from ....protocol.frames import REPLY_BYTES, encode
 from ....protocol.worker_labels import DIGEST, ON_CPU
 from ...detached.runner_messages import PrepareCopy
@@ -50,7 +50,7 @@ def build_prepare_messages(  # noqa: PLR0913 - each argument supplies a part of 
     for rank, claim in enumerate(claims):
         # Add what is specific to this copy.
         launch = spec.build_launch(claims, rank, handover)
-        assigned_variables = {**launch.assigned, **task_variables, **encode_variables(job_variables(answer))}
+        assigned_variables = {**launch.assigned, **task_variables, **encode_variables(model_server_variables(answer))}
         is_local = claim["node_id"] == claim["holder"]
 
         # Collect the placeholders for the log's path, and the lines with which the log begins.
@@ -58,7 +58,7 @@ def build_prepare_messages(  # noqa: PLR0913 - each argument supplies a part of 
         placeholders |= {"name": spec.name or "job", "node": claim["name"]}
         rank_suffix = f".{rank}" if len(claims) > 1 else ""
         default_log = f"{shown_id}{rank_suffix}.log".encode()
-        notes = job_notes(answer, spec.request)
+        notes = collect_job_warnings(answer, spec.request)
         if attempt_number > 1:
             notes = [f"attempt {attempt_number} on {claim['name']}", *notes]
 
@@ -89,6 +89,6 @@ def with_cpu_fallback_label(terms: JobTerms, need: Mapping[str, Any]) -> JobTerm
     This cannot be done at submission. Only the agent's answer (`need`) says whether the worker runs on the CPU.
     """
     labels = terms.labels or {}
-    if DIGEST in labels and need.get("way") in SLOW_WAYS and need.get("may_use_gpus", True):
+    if DIGEST in labels and need.get("way") in CPU_RUN_MODES and need.get("may_use_gpus", True):
         return terms.replace(labels={**labels, ON_CPU: need["way"]})
     return terms

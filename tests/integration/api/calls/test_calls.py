@@ -157,5 +157,7 @@ async def test_wait_notices_new_vitals_when_the_requirement_has_their_age(backen
     nursery.start_soon(measure)
     api, arguments = api_for(backend), {"members": 1, "requirement": "node.age<5"}
     with trio.fail_after(15):
-        answer = await api.run_here(api.call("wait"), arguments, Caller(0, frozenset(), Level.ADMIN))
+        answer = await api.run_command_for_host_program(
+            api.get_call("wait"), arguments, Caller(0, frozenset(), Level.ADMIN)
+        )
     assert answer["alive"] == 1

@@ -7,7 +7,7 @@ import structlog
 import trio
 from shoal.agent.api.calls.table import api_for
 from shoal.agent.api.http import loopback
-from shoal.agent.api.http.server_protocol import http
+from shoal.agent.api.http.server_protocol import build_http_api_protocol
 from shoal.agent.api.socket.listener import open_listener
 from shoal.agent.api.socket.server import Server
 
@@ -77,14 +77,16 @@ def http_path(tmp_path):
 async def http_api(nursery, backend, http_path):
     """Serves the API of the fake backend by HTTP, on a Unix socket and on the TCP port `http_api.port`."""
     api = api_for(backend)
-    port = loopback.listen(("127.0.0.1", 0))
+    port = loopback.open_tcp_listener(("127.0.0.1", 0))
     api.port = port.sock.getsockname()[1]
     with structlog.testing.capture_logs() as logs:
         api.logs = logs
         await nursery.start(
-            Server(api, open_listener(http_path, "no-such-group"), protocol=http(api, loopback=False)).run
+            Server(
+                api, open_listener(http_path, "no-such-group"), protocol=build_http_api_protocol(api, loopback=False)
+            ).run
         )
-        await nursery.start(Server(api, port, protocol=http(api, loopback=True)).run)
+        await nursery.start(Server(api, port, protocol=build_http_api_protocol(api, loopback=True)).run)
         yield api
 
 

@@ -9,8 +9,8 @@ import weakref
 import pytest
 import trio
 from shoal.agent.api.http import connection
-from shoal.agent.api.socket.admission import Admission
-from shoal.agent.api.socket.outbox import HELD_BYTES, STALLED_SECONDS
+from shoal.agent.api.socket.admission import ConnectionLimiter
+from shoal.agent.api.socket.outbox import HELD_BYTES, STALL_TIMEOUT_SECONDS
 
 GET = b"GET /v1/version HTTP/1.1\r\nHost: localhost\r\n\r\n"
 
@@ -55,7 +55,7 @@ async def test_a_client_that_is_gone_does_not_keep_a_command(http_client, http_a
         await client.send("GET", "/v1/wait?members=99")
         await trio.testing.wait_all_tasks_blocked()
         assert len(http_api.agent.subscriptions) == 1
-    await trio.sleep(connection.ENDED_SECONDS + 1)
+    await trio.sleep(connection.HALF_CLOSE_TIMEOUT_SECONDS + 1)
     assert len(http_api.agent.subscriptions) == 0
 
 
@@ -63,7 +63,7 @@ async def test_a_connection_is_kept_and_ends_when_it_is_idle(http_client, autoju
     async with http_client("tcp") as client:
         for _ in range(3):
             assert (await client.ask("GET", "/v1/version"))[0] == 200
-            await trio.sleep(connection.IDLE_SECONDS - 1)
+            await trio.sleep(connection.IDLE_TIMEOUT_SECONDS - 1)
         assert await client.rest() == b""
     async with http_client("tcp") as client:
         await client.send("GET", "/v1/version", connection="close")
@@ -72,8 +72,8 @@ async def test_a_connection_is_kept_and_ends_when_it_is_idle(http_client, autoju
 
 
 BEGUN = {
-    b"GET /v1/ver": connection.HEAD_SECONDS,
-    b"POST /v1/find HTTP/1.1\r\nHost: localhost\r\nContent-Length: 9\r\n\r\n{": connection.BODY_SECONDS,
+    b"GET /v1/ver": connection.HEADER_TIMEOUT_SECONDS,
+    b"POST /v1/find HTTP/1.1\r\nHost: localhost\r\nContent-Length: 9\r\n\r\n{": connection.BODY_TIMEOUT_SECONDS,
 }
 
 
@@ -102,7 +102,7 @@ async def test_slow_single_bytes_do_not_extend_the_time_limit(http_client, autoj
             answer = await client.rest()
             nursery.cancel_scope.cancel()
         assert statuses(answer) == [408]
-        assert trio.current_time() - start < connection.HEAD_SECONDS + 5
+        assert trio.current_time() - start < connection.HEADER_TIMEOUT_SECONDS + 5
 
 
 @pytest.mark.parametrize(
@@ -148,15 +148,15 @@ async def test_a_client_that_does_not_read_uses_limited_memory_and_is_disconnect
     backend.view = backend.view.of([make_node(n) for n in range(5000)], here=backend.node_id)
     async with http_client() as client:
         await client.raw(b"GET /v1/members HTTP/1.1\r\nHost: localhost\r\n\r\n" * 50)
-        await trio.sleep(STALLED_SECONDS + 1)
+        await trio.sleep(STALL_TIMEOUT_SECONDS + 1)
         assert http_api.counters["stalled clients"] == 1
         with pytest.raises(trio.BrokenResourceError):
             await client.raw(b"x" * HELD_BYTES)
 
 
 async def test_connections_over_the_limit_get_an_error(http_client, monkeypatch):
-    admit = Admission(4).admit
-    monkeypatch.setattr(Admission, "admit", lambda _, *given: admit(*given))
+    admit = ConnectionLimiter(4).admit
+    monkeypatch.setattr(ConnectionLimiter, "admit", lambda _, *given: admit(*given))
     async with http_client("tcp") as one, http_client("tcp") as two, http_client("tcp") as three:
         for client in (one, two):
             assert (await client.ask("GET", "/v1/version"))[0] == 200
@@ -227,13 +227,13 @@ async def test_two_hundred_slow_clients_on_each_socket_delay_nobody(http_client,
 
 async def test_half_a_request_is_free_at_the_end_also_after_a_failed_command(http_client, monkeypatch, eventually):
     """The traceback of the failure refers to the connection until the next garbage collection."""
-    exchanges, make = weakref.WeakSet(), connection.Exchange
+    exchanges, make = weakref.WeakSet(), connection.HttpServerCodec
 
     def watched():
         exchanges.add(exchange := make())
         return exchange
 
-    monkeypatch.setattr(connection, "Exchange", watched)
+    monkeypatch.setattr(connection, "HttpServerCodec", watched)
     gc.disable()
     try:
         async with http_client() as client:

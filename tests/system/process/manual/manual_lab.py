@@ -166,10 +166,10 @@ def start_cluster():
     import shoal.agent.daemon.process  # noqa: F401
     from shoal.agent import Client, ShoalError, cli
     from shoal.agent.cli.demo.demo import HARDWARE
-    from shoal.agent.embedding.embed import _import_calls
+    from shoal.agent.embedding.embed import _preload_lazy_modules
     from shoal.agent.node import identity
 
-    _import_calls()
+    _preload_lazy_modules()
     key = Path("/etc/shoal/gossip.key")
     key.touch(mode=0o600)
     key.write_bytes(base64.b64encode(os.urandom(32)))

@@ -5,7 +5,7 @@ import time
 
 import pytest
 import trio
-from shoal.agent.api.turns import SLICE_SECONDS, ByUser, Turns
+from shoal.agent.api.turns import SLICE_SECONDS, FairScheduler, RoundRobinUserQueue
 
 ME, ANOTHER = 1000, 1001
 
@@ -17,21 +17,21 @@ def busy(seconds):
 
 
 async def test_alone_nobody_waits(nursery):
-    turns = Turns()
-    assert await turns.take(ME, lambda: 7) == 7
+    turns = FairScheduler()
+    assert await turns.run_in_turn(ME, lambda: 7) == 7
     with trio.CancelScope() as scope:
         scope.cancel()
-        await turns.take(ME, int)
+        await turns.run_in_turn(ME, int)
     assert not scope.cancelled_caught
 
 
 async def test_others_get_the_loop_between_two_slices(nursery):
-    turns, done, seen = Turns(), [], []
+    turns, done, seen = FairScheduler(), [], []
     nursery.start_soon(turns.run)
 
     async def client(number):
         for _ in range(3):
-            await turns.take(ME, lambda: busy(SLICE_SECONDS))
+            await turns.run_in_turn(ME, lambda: busy(SLICE_SECONDS))
             done.append(number)
 
     async def gossip():
@@ -48,12 +48,12 @@ async def test_others_get_the_loop_between_two_slices(nursery):
 
 
 async def test_work_that_fails_and_work_that_is_cancelled_keep_nobody_waiting(nursery):
-    turns = Turns()
+    turns = FairScheduler()
     nursery.start_soon(turns.run)
 
     async def fails():
         try:
-            await turns.take(ME, lambda: busy(SLICE_SECONDS) or 1 / 0)
+            await turns.run_in_turn(ME, lambda: busy(SLICE_SECONDS) or 1 / 0)
         except ZeroDivisionError:
             return
 
@@ -61,19 +61,19 @@ async def test_work_that_fails_and_work_that_is_cancelled_keep_nobody_waiting(nu
         for _ in range(5):
             clients.start_soon(fails)
         with trio.move_on_after(0) as scope:
-            await turns.take(ME, int)
-            await turns.take(ME, int)
+            await turns.run_in_turn(ME, int)
+            await turns.run_in_turn(ME, int)
         del scope
     with trio.fail_after(5):
-        assert await turns.take(ME, lambda: 3) == 3
+        assert await turns.run_in_turn(ME, lambda: 3) == 3
 
 
 async def test_a_crowd_of_one_user_keeps_no_other_user_waiting(nursery):
-    turns, done = Turns(), []
+    turns, done = FairScheduler(), []
     nursery.start_soon(turns.run)
 
     async def client(uid):
-        await turns.take(uid, lambda: busy(SLICE_SECONDS))
+        await turns.run_in_turn(uid, lambda: busy(SLICE_SECONDS))
         done.append(uid)
 
     async with trio.open_nursery() as clients:
@@ -85,16 +85,16 @@ async def test_a_crowd_of_one_user_keeps_no_other_user_waiting(nursery):
 
 
 async def test_a_queue_drains_by_a_whole_slice_of_work_in_each_turn_of_the_loop(nursery, mock_clock):
-    turns, done, counts = Turns(), [], []
+    turns, done, counts = FairScheduler(), [], []
     nursery.start_soon(turns.run)
 
     def work():
         mock_clock.jump(SLICE_SECONDS / 9.5)
         done.append(1)
 
-    await turns.take(ME, lambda: mock_clock.jump(SLICE_SECONDS))
+    await turns.run_in_turn(ME, lambda: mock_clock.jump(SLICE_SECONDS))
     for _ in range(100):
-        nursery.start_soon(turns.take, ME, work)
+        nursery.start_soon(turns.run_in_turn, ME, work)
     for _ in range(15):
         counts.append(len(done))
         await trio.lowlevel.checkpoint()
@@ -104,12 +104,12 @@ async def test_a_queue_drains_by_a_whole_slice_of_work_in_each_turn_of_the_loop(
 
 
 async def test_queued_work_gives_its_caller_the_result_or_error_and_is_dropped_after_a_cancel(nursery, mock_clock):
-    turns, done = Turns(), []
+    turns, done = FairScheduler(), []
     nursery.start_soon(turns.run)
 
     async def queued(work):
-        await turns.take(ME, lambda: mock_clock.jump(2 * SLICE_SECONDS))
-        return await turns.take(ME, work)
+        await turns.run_in_turn(ME, lambda: mock_clock.jump(2 * SLICE_SECONDS))
+        return await turns.run_in_turn(ME, work)
 
     with trio.CancelScope() as scope:
         scope.cancel()
@@ -121,7 +121,7 @@ async def test_queued_work_gives_its_caller_the_result_or_error_and_is_dropped_a
 
 
 def test_users_are_taken_by_turns_and_what_is_of_one_user_in_order():
-    queue = ByUser()
+    queue = RoundRobinUserQueue()
     for uid, item in ((ME, 1), (ME, 2), (ME, 3), (ANOTHER, 4), (ANOTHER, 5)):
         queue.put(uid, item)
     assert list(queue.drain()) == [1, 4, 2, 5, 3]

@@ -3,7 +3,7 @@
 import pytest
 import shoal.agent.client.checked_client  # noqa: F401 - its base class must be the real client, which tests here replace
 from shoal.agent.cli.command import command_of
-from shoal.agent.cli.completer import FILES, WORDS, completions
+from shoal.agent.cli.completer import FILES, WORDS, find_completions
 from shoal.agent.cli.entry import main
 from shoal.agent.cli.table import COMMANDS
 from shoal.agent.errors import ShoalError
@@ -41,7 +41,7 @@ def cluster(monkeypatch):
 
 def words(line):
     """Returns the candidates for the end of a line; `_` stands for an empty last word."""
-    kind, found = completions(["" if word == "_" else word for word in line.split()])
+    kind, found = find_completions(["" if word == "_" else word for word in line.split()])
     return found if kind == WORDS else kind
 
 
@@ -140,14 +140,14 @@ def test_an_agent_that_does_not_answer_gives_no_words(monkeypatch, answer):
 def test_every_command_completes_its_options_and_arguments(cluster):
     for name in COMMANDS:
         assert "--help" in words(f"{name} --h"), name
-        for option in command_of(name).parser(name).option_words():
+        for option in command_of(name).parser(name).option_names():
             words(f"{name} {option} _")
         words(f"{name} _")
         words(f"{name} a b c d _")
 
 
 def test_a_requirement_in_quotes_is_completed_after_a_space(cluster):
-    assert completions(["find", "'zone=a, !gpu_n"]) == (WORDS, ["zone=a, !gpu_name"])
+    assert find_completions(["find", "'zone=a, !gpu_n"]) == (WORDS, ["zone=a, !gpu_name"])
 
 
 def test_the_scripts_can_ask_about_any_word(capsys):
@@ -155,4 +155,4 @@ def test_the_scripts_can_ask_about_any_word(capsys):
     for last in ("--", "-", "--lim", "-o--", "--output=--"):
         assert main(["completion", "words", "--", "find", last]) == 0
         found = capsys.readouterr().out.splitlines()
-        assert found == [WORDS, *completions(["find", last])[1]]
+        assert found == [WORDS, *find_completions(["find", last])[1]]

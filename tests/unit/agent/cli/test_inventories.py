@@ -1,5 +1,5 @@
 import yaml
-from shoal.agent.cli.inventories import ansible, hostfile
+from shoal.agent.cli.inventories import format_ansible_inventory, format_mpi_hostfile
 
 
 def row(name, number, **labels):
@@ -9,14 +9,14 @@ def row(name, number, **labels):
 def test_names_that_a_tool_would_misread_are_replaced():
     rows = [row("twin", 1), row("twin", 2), row("-oProxyCommand=x", 3), row("", 4), row("a", 5, cpu_usable_milli=2500)]
     expected = [*(f"fd00::{number} slots=1" for number in range(1, 5)), "a slots=2"]
-    assert [*hostfile(rows, None, by_address=False)] == expected
-    hosts = yaml.safe_load("\n".join(ansible(rows)))["all"]["hosts"]
+    assert [*format_mpi_hostfile(rows, None, by_address=False)] == expected
+    hosts = yaml.safe_load("\n".join(format_ansible_inventory(rows)))["all"]["hosts"]
     assert [*hosts] == [*(f"node-{number:032x}" for number in range(1, 5)), "a"]
 
 
 def test_labels_keep_their_type_and_text():
     labels = {"rack.row": 1, "rack_row": 2, "node_id": "x", "a": "7", "b": '\U0001f41f\x85"\\', "c": True}
-    variables = yaml.safe_load("\n".join(ansible([row("no", 1, **labels)])))["all"]["hosts"]["no"]
+    variables = yaml.safe_load("\n".join(format_ansible_inventory([row("no", 1, **labels)])))["all"]["hosts"]["no"]
     assert variables == {
         "ansible_host": "fd00::1", "shoal_node_id": f"{1:032x}", "shoal_rack_row": 2, "shoal_a": "7",
         "shoal_b": labels["b"], "shoal_c": True,
@@ -24,15 +24,15 @@ def test_labels_keep_their_type_and_text():
 
 
 def test_an_empty_inventory_is_valid():
-    assert yaml.safe_load("\n".join(ansible([]))) == {"all": {"hosts": {}, "children": {}}}
+    assert yaml.safe_load("\n".join(format_ansible_inventory([]))) == {"all": {"hosts": {}, "children": {}}}
 
 
 def test_words_of_a_tool_are_no_hosts():
     names = ("cpu", "max-slots", "localhost", "n1.lab-a", "n1.lab-b", "n2.lab-a", "cpu1", "all", "shoal_gpu")
     rows = [row(name, number) for number, name in enumerate(names, 1)]
-    hosts = [line.split()[0] for line in hostfile(rows, None, by_address=False)]
+    hosts = [line.split()[0] for line in format_mpi_hostfile(rows, None, by_address=False)]
     assert hosts == [*(f"fd00::{number}" for number in range(1, 6)), *names[5:]]
-    assert [*yaml.safe_load("\n".join(ansible(rows)))["all"]["hosts"]] == [
+    assert [*yaml.safe_load("\n".join(format_ansible_inventory(rows)))["all"]["hosts"]] == [
         *names[:7],
         f"node-{8:032x}",
         f"node-{9:032x}",
@@ -41,4 +41,7 @@ def test_words_of_a_tool_are_no_hosts():
 
 def test_a_template_with_other_delimiters_is_marked_as_text():
     template = "#jinja2:variable_start_string:'[[',variable_end_string:']]'\n[[ 6*7 ]]"
-    assert any(line.startswith('      shoal_room: !unsafe "#jinja2') for line in ansible([row("a", 1, room=template)]))
+    assert any(
+        line.startswith('      shoal_room: !unsafe "#jinja2')
+        for line in format_ansible_inventory([row("a", 1, room=template)])
+    )

@@ -3,7 +3,7 @@
 import pytest
 from shoal.agent.cli import main
 from shoal.agent.cli.command import command_of
-from shoal.agent.cli.overridden import repeated_flags
+from shoal.agent.cli.overridden import repeated_option_warnings
 from shoal.agent.cli.parser import REPEATABLE
 from shoal.agent.cli.table import COMMANDS
 
@@ -21,13 +21,13 @@ JOB_COMMANDS = ("exec", "submit", "supervise")
 @pytest.mark.parametrize("name", [name for name in COMMANDS if name not in JOB_COMMANDS])
 def test_every_flag_that_selects_nodes_warns_when_it_is_repeated(name):
     parser = command_of(name).parser(name)
-    actions = parser.options_by_word().values()
+    actions = parser.options_by_name().values()
     if not any(action.metavar in ("REQ", "SEL") for action in actions):
-        assert not parser.options_by_word().keys() & CONDITIONS
+        assert not parser.options_by_name().keys() & CONDITIONS
         return
     single = (action for action in actions if action.nargs is None and not isinstance(action, REPEATABLE))
     for flag in {action.option_strings[-1] for action in single} - NO_CONDITIONS:
-        assert list(repeated_flags(parser, [flag, "a", flag, "b"], only_conditions=True)), flag
+        assert list(repeated_option_warnings(parser, [flag, "a", flag, "b"], only_constraints=True)), flag
 
 
 @pytest.mark.parametrize("flag", CONDITIONS)

@@ -6,7 +6,15 @@ from pathlib import Path
 import pytest
 from shoal.agent.cli import tasks as cli_tasks
 from shoal.agent.cli.parser import Parser
-from shoal.agent.cli.tasks import RANKING, WORK, option_arguments, selection, task_arguments, task_from, work_argument
+from shoal.agent.cli.tasks import (
+    RANKING_OPTIONS,
+    WORK_ARGUMENTS,
+    build_history_task_argument,
+    build_node_selection_argument,
+    build_place_arguments,
+    node_selection_options,
+    read_task_file,
+)
 from shoal.agent.client import rule_forms
 from shoal.agent.errors import UsageError
 from shoal.placement.request.options import MAX_WEIGHT, Pick
@@ -16,14 +24,14 @@ from shoal.placement.wire.requests import _SWITCHES, MAX_LIST
 
 @pytest.fixture
 def placing():
-    parser = Parser("place", [*cli_tasks.TASK, *selection(placing=True), *RANKING])
-    return lambda *words: task_arguments(parser.parse(words))
+    parser = Parser("place", [*cli_tasks.TASK_ARGUMENTS, *node_selection_options(for_place=True), *RANKING_OPTIONS])
+    return lambda *words: build_place_arguments(parser.parse(words))
 
 
 @pytest.fixture
 def finding():
-    parser = Parser("find", selection(placing=False))
-    return lambda *words: option_arguments(parser.parse(words))
+    parser = Parser("find", node_selection_options(for_place=False))
+    return lambda *words: build_node_selection_argument(parser.parse(words))
 
 
 def test_words_and_flags_make_a_task(placing):
@@ -185,7 +193,7 @@ def test_what_cannot_be_meant_is_refused(placing, finding, tmp_path):
             placing(*words)
 
 
-@pytest.mark.parametrize("arguments", [cli_tasks.TASK, WORK])
+@pytest.mark.parametrize("arguments", [cli_tasks.TASK_ARGUMENTS, WORK_ARGUMENTS])
 @pytest.mark.parametrize("given", ["", " ", "-", "task.toml", "task.json"])
 def test_an_empty_task_is_not_all_work(tmp_path, monkeypatch, arguments, given):
     """The text may come from a variable that is not set, or from a file that another program did not write."""
@@ -195,20 +203,20 @@ def test_an_empty_task_is_not_all_work(tmp_path, monkeypatch, arguments, given):
         given = str(tmp_path / given)
         Path(given).write_text("{}" if given.endswith("json") else "# nothing\n")
     with pytest.raises(UsageError, match="is empty"):
-        work_argument(parser.parse([given] if given.strip() == "" else ["--file", given]))
+        build_history_task_argument(parser.parse([given] if given.strip() == "" else ["--file", given]))
 
 
 def test_options_alone_are_no_work(tmp_path):
     file = tmp_path / "task.toml"
     file.write_text("[options]\ncount = 2\n")
-    parser = Parser("fail", WORK)
+    parser = Parser("fail", WORK_ARGUMENTS)
     with pytest.raises(UsageError, match="does not name any work"):
-        work_argument(parser.parse(["--file", str(file)]))
+        build_history_task_argument(parser.parse(["--file", str(file)]))
 
 
 def test_a_byte_order_mark_is_no_part_of_standard_input(monkeypatch):
     monkeypatch.setattr("sys.stdin", io.StringIO('\ufeff{"runtime": "ollama"}'))
-    assert task_from("-") == {"runtime": "ollama"}
+    assert read_task_file("-") == {"runtime": "ollama"}
 
 
 def test_standard_input_that_is_no_text_is_refused(placing, monkeypatch):
@@ -218,12 +226,15 @@ def test_standard_input_that_is_no_text_is_refused(placing, monkeypatch):
 
 
 def test_work_is_told_by_what_distinguishes_it(tmp_path):
-    parser = Parser("fail", WORK)
+    parser = Parser("fail", WORK_ARGUMENTS)
     file = tmp_path / "task.json"
     file.write_text(json.dumps(TASK))
-    assert work_argument(parser.parse([])) == {}
-    assert work_argument(parser.parse(["--class", "go-build"])) == {"workload_class": "go-build"}
-    assert work_argument(parser.parse(["--file", str(file)])) == {"description": "x", "required_tools": ["git"]}
+    assert build_history_task_argument(parser.parse([])) == {}
+    assert build_history_task_argument(parser.parse(["--class", "go-build"])) == {"workload_class": "go-build"}
+    assert build_history_task_argument(parser.parse(["--file", str(file)])) == {
+        "description": "x",
+        "required_tools": ["git"],
+    }
     assert isinstance(parser.parse([]), argparse.Namespace)
 
 
@@ -231,7 +242,7 @@ def test_what_a_command_repeats_of_placement_is_what_stands_there():
     """The command line repeats these values, because importing placement would slow its start."""
     repeated = (cli_tasks.BACKENDS, rule_forms._MAX_WEIGHT, rule_forms._MAX_SKEW)
     assert repeated == (BACKENDS, MAX_WEIGHT, MAX_LIST)
-    assert tuple(Pick) == cli_tasks._PICKS
+    assert tuple(Pick) == cli_tasks._PICK_STRATEGIES
     assert tuple(_SWITCHES) == cli_tasks.RULES
 
 

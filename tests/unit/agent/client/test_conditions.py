@@ -2,7 +2,7 @@
 
 import pytest
 from shoal.agent.client import protocol, requests
-from shoal.agent.client.conditions import replaced_amounts
+from shoal.agent.client.conditions import warnings_for_overridden_amounts
 from shoal.agent.errors import BadRequirement
 from shoal.capabilities import parse_requirement
 from shoal.placement import Demand, Task, recording_scope
@@ -10,28 +10,34 @@ from shoal.placement import Demand, Task, recording_scope
 
 def test_a_requirement_cannot_reach_into_that_of_the_task():
     with pytest.raises(BadRequirement):
-        requests.task_with({"requirement": "hipaa"}, "ssd) | (spot")
+        requests.merge_requirement_into_task({"requirement": "hipaa"}, "ssd) | (spot")
 
 
 def test_the_runs_of_a_requirement_stay_recorded_under_its_text():
-    assert recording_scope("a", requests.task_with(parse_requirement("zone=b"))) == recording_scope("a", "zone=b")
+    assert recording_scope("a", requests.merge_requirement_into_task(parse_requirement("zone=b"))) == recording_scope(
+        "a", "zone=b"
+    )
 
 
 def test_only_an_older_agent_gets_a_text_as_a_requirement():
     args = {"task": "price<=number(0.5)"}
-    assert protocol.for_agent(args, {"version": "0.14.0"})["task"]["requirement"] == args["task"]
-    assert protocol.for_agent(args, {"version": "0.15.0"}) == args
+    assert protocol.adapt_arguments_to_agent(args, {"version": "0.14.0"})["task"]["requirement"] == args["task"]
+    assert protocol.adapt_arguments_to_agent(args, {"version": "0.15.0"}) == args
     literal = {"task": {"description": "has(rack)", "infer": False}}
-    assert protocol.for_agent(literal, {"version": "0.14.0"}) == literal
+    assert protocol.adapt_arguments_to_agent(literal, {"version": "0.14.0"}) == literal
 
 
 def test_the_warning_names_only_the_amounts_that_are_replaced():
     task = Task(demand=Demand(cpus_milli=2000, gpu_milli=8000), memory_request_mb=4096)
-    assert "task's gpus=8, because" in replaced_amounts(task, {"cpus": 2})[0]
-    assert "memory_request_mb=4096" in replaced_amounts(task, {"memory": "1GiB"}, reserves=True)[0]
-    assert replaced_amounts(task, {"cpus": 2, "gpus": 8}) == replaced_amounts(task, {"cpus": None}) == ()
+    assert "task's gpus=8, because" in warnings_for_overridden_amounts(task, {"cpus": 2})[0]
+    assert "memory_request_mb=4096" in warnings_for_overridden_amounts(task, {"memory": "1GiB"}, is_reservation=True)[0]
+    assert (
+        warnings_for_overridden_amounts(task, {"cpus": 2, "gpus": 8})
+        == warnings_for_overridden_amounts(task, {"cpus": None})
+        == ()
+    )
 
 
 def test_the_hint_for_a_timeout_names_wait():
     with pytest.raises(TypeError, match="did you mean 'wait'"):
-        requests.reserve({"cpus": 1, "timeout": 5})
+        requests.build_reserve_arguments({"cpus": 1, "timeout": 5})

@@ -3,7 +3,12 @@ import subprocess
 import sys
 
 import pytest
-from shoal.agent.client.models.engine_jobs import described_files, job_notes, job_task, job_variables
+from shoal.agent.client.models.engine_jobs import (
+    build_job_task,
+    collect_job_warnings,
+    model_server_variables,
+    read_model_in_description,
+)
 from shoal.agent.errors import BadArgument, UsageError
 
 VLLM = ["vllm", "serve", "me/m-8b", "-tp", "2", "--api-key", "secret"]
@@ -12,7 +17,7 @@ SERVED = {"model": "m", "node": "box", "engine": "vllm", "loaded": True, "url": 
 
 
 def task(command, model=None, context=None, calls=("models",), **demand):
-    return job_task(command, model, context, demand, lambda: {"calls": calls})
+    return build_job_task(command, model, context, demand, lambda: {"calls": calls})
 
 
 def test_the_command_is_read_unless_the_user_gave_gpus_or_the_agent_is_older():
@@ -30,33 +35,39 @@ def test_files_are_read_where_the_caller_has_them(tmp_path):
     config = {"hidden_size": 64, "num_hidden_layers": 2, "num_attention_heads": 4}
     (tmp_path / "config.json").write_text(json.dumps(config))
     (tmp_path / "model.safetensors").write_bytes(bytes(2 << 20))
-    assert task(["vllm", "serve", str(tmp_path)])["model"] == described_files(f"vllm serve {tmp_path}")["model"]
-    assert described_files(f"vllm serve {tmp_path}/elsewhere") == described_files(f"ollama run {tmp_path}") == {}
+    assert (
+        task(["vllm", "serve", str(tmp_path)])["model"] == read_model_in_description(f"vllm serve {tmp_path}")["model"]
+    )
+    assert (
+        read_model_in_description(f"vllm serve {tmp_path}/elsewhere")
+        == read_model_in_description(f"ollama run {tmp_path}")
+        == {}
+    )
 
 
 def test_a_damaged_file_is_an_error_for_a_question_but_stops_no_job(tmp_path):
     (path := tmp_path / "m.gguf").write_bytes(b"GGUF")
     assert list(task(["llama-server", "-m", str(path)])) == ["command"]
     with pytest.raises(BadArgument, match=r"m\.gguf"):
-        described_files(f"llama-server -m {path}")
+        read_model_in_description(f"llama-server -m {path}")
 
 
 def test_a_job_is_told_the_url_and_that_it_has_no_gpu():
     answer = {"claims": [{"gpus": []}], "need": {"way": "one_gpu"}, "served": SERVED}
-    where, without = job_notes(answer, {})
+    where, without = collect_job_warnings(answer, {})
     assert (URL in where, "no GPU is claimed" in without) == (True, True)
-    assert job_notes(answer | {"claims": [{"gpus": [0]}]}, {}) == [where]
-    assert job_variables(answer) == {"SHOAL_MODEL_URL": URL, "SHOAL_MODEL_NAME": "m"}
-    assert job_variables({"served": SERVED | {"url": None}}) == job_variables({}) == {}
-    assert job_notes({"claims": [{"gpus": []}]}, {}) == []
-    assert job_notes({"claims": [{"gpus": [0]}], "need": {"way": "one_gpu", "advice": "pass -c 8192"}}, {}) == [
-        "pass -c 8192"
-    ]
+    assert collect_job_warnings(answer | {"claims": [{"gpus": [0]}]}, {}) == [where]
+    assert model_server_variables(answer) == {"SHOAL_MODEL_URL": URL, "SHOAL_MODEL_NAME": "m"}
+    assert model_server_variables({"served": SERVED | {"url": None}}) == model_server_variables({}) == {}
+    assert collect_job_warnings({"claims": [{"gpus": []}]}, {}) == []
+    assert collect_job_warnings(
+        {"claims": [{"gpus": [0]}], "need": {"way": "one_gpu", "advice": "pass -c 8192"}}, {}
+    ) == ["pass -c 8192"]
 
 
 def test_another_command_loads_no_table_and_asks_no_agent():
     program = "import sys, shoal.agent.client.models.engine_jobs as it\n"
-    program += "it.job_task(['make'], None, None, {}, None); print(*sys.modules)"
+    program += "it.build_job_task(['make'], None, None, {}, None); print(*sys.modules)"
     loaded = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout
     assert "engine_commands" not in loaded
 
@@ -67,7 +78,7 @@ def test_a_command_is_read_with_the_directory_and_the_variables_of_its_job(tmp_p
     (tmp_path / "mine/model.safetensors").write_bytes(bytes(2 << 20))
     own = {"directory": bytes(tmp_path), "variables": {b"LLAMA_ARG_N_PARALLEL": b"2"}}
     vllm, llama = (
-        job_task(command, None, None, {}, lambda: {"calls": ["models"]}, **own)
+        build_job_task(command, None, None, {}, lambda: {"calls": ["models"]}, **own)
         for command in (["vllm", "serve", "./mine"], ["llama-server", "-m", "a.gguf"])
     )
     assert (vllm["model"]["weights_mb"], llama["command"]) == (2, ["llama-server", "-np=2", "-m=a.gguf"])
@@ -75,5 +86,5 @@ def test_a_command_is_read_with_the_directory_and_the_variables_of_its_job(tmp_p
 
 def test_a_warning_brings_the_advice_to_claim_a_gpu_only_for_a_model():
     answer = {"claims": [{"gpus": []}], "warnings": ["a warning"]}
-    assert job_notes(answer, {"copies": 3, "task": {"workload_class": "build"}}) == ["a warning"]
-    assert job_notes(answer, {"task": {"model": "mine"}})[-1].endswith("add --gpus 1")
+    assert collect_job_warnings(answer, {"copies": 3, "task": {"workload_class": "build"}}) == ["a warning"]
+    assert collect_job_warnings(answer, {"task": {"model": "mine"}})[-1].endswith("add --gpus 1")

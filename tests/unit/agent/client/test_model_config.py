@@ -2,7 +2,7 @@
 
 import pytest
 from shoal.agent.client.models.config import ModelConfig
-from shoal.agent.client.models.parameters import quantisation_of
+from shoal.agent.client.models.parameters import detect_quantisation
 
 ORIGINAL = {"original_max_position_embeddings": 4096}
 
@@ -46,4 +46,4 @@ def compressed(**weights):
     ],
 )
 def test_the_quantisation_is_read_from_the_method_or_the_name(method, name, quantisation):
-    assert quantisation_of(ModelConfig({"quantization_config": method}), name) == quantisation
+    assert detect_quantisation(ModelConfig({"quantization_config": method}), name) == quantisation

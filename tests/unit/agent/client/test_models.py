@@ -13,7 +13,7 @@ import urllib.parse
 
 import pytest
 from shoal.agent.client.models import model_task
-from shoal.agent.client.models.engine_jobs import described_files
+from shoal.agent.client.models.engine_jobs import read_model_in_description
 from shoal.agent.errors import BadArgument, BadConfiguration
 from shoal.placement.models.need import estimate_model_memory
 from shoal.placement.wire.requests import task_from_map
@@ -297,8 +297,8 @@ def test_a_repository_is_first_looked_up_in_the_cache(cache):
     make(home / "snapshots/new", CONFIG).joinpath("model.safetensors").symlink_to("../../blobs/abc")
     model = model_task("me/mine")["model"]
     assert (model["name"], model["weights_mb"], model["layers"]) == ("me/mine", 3, 32)
-    assert described_files("train in/out with me/mine, please") == {"model": model}
-    assert described_files("run me/mine in 4-bit") == {}
+    assert read_model_in_description("train in/out with me/mine, please") == {"model": model}
+    assert read_model_in_description("run me/mine in 4-bit") == {}
     assert model_task("me/other") == {"model": "me/other"}
 
 

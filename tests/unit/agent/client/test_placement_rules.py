@@ -7,9 +7,15 @@ from shoal.agent.cli.command import command_of
 from shoal.agent.cli.commands.jobs.options import options_of
 from shoal.agent.cli.commands.resources.reserving import request_of
 from shoal.agent.cli.installing.functions import command_line
-from shoal.agent.cli.rule_flags import typed_rules
+from shoal.agent.cli.rule_flags import parse_placement_rule_flags
 from shoal.agent.client import hints
-from shoal.agent.client.placement_rules import JOB_RULES, RULES, flag_values, read_rules, rules_text
+from shoal.agent.client.placement_rules import (
+    JOB_RULES,
+    RULES,
+    flag_values_by_rule,
+    format_rules_as_flags,
+    parse_placement_rules,
+)
 from shoal.agent.errors import BadArgument
 from shoal.agent.jobs.model.options import parse_job_options
 from shoal.capabilities import parse_requirement
@@ -43,8 +49,8 @@ def test_each_option_of_the_agent_is_declared():
 @pytest.mark.parametrize("rule", JOB_RULES, ids=lambda rule: rule.keyword)
 def test_a_flag_means_the_same_everywhere(rule):
     line = EXAMPLES[rule.keyword]
-    rules = typed_rules(parsed("find", line))
-    sent = [typed_rules(parsed(command, line)) for command in ("place", "explain")]
+    rules = parse_placement_rule_flags(parsed("find", line))
+    sent = [parse_placement_rule_flags(parsed(command, line)) for command in ("place", "explain")]
     sent += [options_of(parsed(command, f"{line} --copies 2")).request["options"] for command in ("exec", "submit")]
     sent.append(request_of(parsed("claim", f"{line} --copies 2"), {})["options"])
     sent.append(parse_job_options(["true"], copies=2, options=rules).request["options"])
@@ -54,11 +60,13 @@ def test_a_flag_means_the_same_everywhere(rule):
     meant = options_from_map(rules, "")
     assert meant != Options()
     assert [options_from_map(each, "") for each in sent] == [meant] * len(sent)
-    assert rules_text(rules) == line
+    assert format_rules_as_flags(rules) == line
 
 
 def test_flags_maps_and_objects_give_one_digest():
-    flags = typed_rules(parsed("find", "--avoid b,a --spread rack:1 --anti-affinity host --prefer 1:zone=a"))
+    flags = parse_placement_rule_flags(
+        parsed("find", "--avoid b,a --spread rack:1 --anti-affinity host --prefer 1:zone=a")
+    )
     maps = {"spread": {"label": "rack"}, "anti_affinity": {"label": "host"}, "prefer": [{"requirement": "zone=a"}]}
     objects = Options(
         spread=Spread(label="rack"),
@@ -66,8 +74,12 @@ def test_flags_maps_and_objects_give_one_digest():
         prefer=(Preference(requirement=parse_requirement("zone=a")),),
     )
     expected = {"avoid": ["a", "b"], "spread": ["rack"], "anti_affinity": ["host"], "prefer": ["zone=a"]}
-    for rules in (flags, read_rules(maps | {"avoid": "b"}, ["a"]), read_rules(objects, ["a", "b"])):
-        assert flag_values(rules) == expected
+    for rules in (
+        flags,
+        parse_placement_rules(maps | {"avoid": "b"}, ["a"]),
+        parse_placement_rules(objects, ["a", "b"]),
+    ):
+        assert flag_values_by_rule(rules) == expected
 
 
 @pytest.mark.parametrize("unset", [None, {}, Options(), {"same": (), "spread": None}])

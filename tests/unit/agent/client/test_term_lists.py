@@ -12,13 +12,13 @@ def call_with(wanted):
 
 
 def test_only_an_older_agent_gets_the_text():
-    assert protocol.for_agent(call_with(CHEAP), {"version": "0.15.0"}) == call_with("price<2")
-    assert protocol.for_agent(call_with(CHEAP), {"version": "0.16.0"}) == call_with(CHEAP)
+    assert protocol.adapt_arguments_to_agent(call_with(CHEAP), {"version": "0.15.0"}) == call_with("price<2")
+    assert protocol.adapt_arguments_to_agent(call_with(CHEAP), {"version": "0.16.0"}) == call_with(CHEAP)
 
 
 def test_options_without_a_task_are_rewritten_too():
     args = {"options": {"fallbacks": [CHEAP]}}
-    assert protocol.depends_on_release(args)
-    assert protocol.range_query(args, {"version": "0.14.0"}) is None
-    assert protocol.for_agent(args, {"version": "0.14.0"}) == {"options": {"fallbacks": ["price<2"]}}
-    assert not protocol.depends_on_release(call_with(LARGE))
+    assert protocol.may_need_rewrite_for_older_agent(args)
+    assert protocol.build_range_labels_query(args, {"version": "0.14.0"}) is None
+    assert protocol.adapt_arguments_to_agent(args, {"version": "0.14.0"}) == {"options": {"fallbacks": ["price<2"]}}
+    assert not protocol.may_need_rewrite_for_older_agent(call_with(LARGE))

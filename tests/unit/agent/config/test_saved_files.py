@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 from shoal import agent
-from shoal.agent.cli.tasks import task_from
+from shoal.agent.cli.tasks import read_task_file
 from shoal.agent.config.config import MAX_LABELS, load_config
 from shoal.agent.config.key_file import read_key_lines
 from shoal.agent.errors import BadConfiguration, UsageError
@@ -46,8 +46,8 @@ KINDS = {
         lambda path: parse_toml_labels(SystemReader().read_text(path), path, Findings("labels.d")),
         CITY,
     ),
-    "task": ('# site\ncity = "Z\u00fcrich"\n', task_from, CITY),
-    "json": ('{\n"city": "Z\u00fcrich"}\n', task_from, CITY),
+    "task": ('# site\ncity = "Z\u00fcrich"\n', read_task_file, CITY),
+    "json": ('{\n"city": "Z\u00fcrich"}\n', read_task_file, CITY),
     "keys": ('# f\u00fcr alle\n"a2V5"  # since May\n', lambda path: read_key_lines(path, {}), [(2, "a2V5")]),
     "seeds": ('# f\u00fcr alle\n"10.0.0.1:7"  # head\n', read_seed_file, ([("10.0.0.1", 7)], {})),
 }
@@ -122,7 +122,7 @@ def test_a_mistake_in_toml_is_named_with_its_line(save, line, hint):
 
 def test_a_field_given_twice_in_json_is_refused(save):
     with pytest.raises(UsageError, match="'requirement' is given twice"):
-        task_from(save('{"requirement": "a", "requirement": "b"}'))
+        read_task_file(save('{"requirement": "a", "requirement": "b"}'))
 
 
 def test_variables_may_keep_the_quotes_and_line_ends_of_their_file(tmp_path):

@@ -5,7 +5,7 @@ import pickle
 import pytest
 from shoal.agent.api.node_maps import node_to_map
 from shoal.agent.client.values import Node
-from shoal.agent.embedding.node_values import node_value
+from shoal.agent.embedding.node_values import record_to_node
 from shoal.agent.errors import UsageError
 from shoal.capabilities import NodeCapabilities
 from shoal.capabilities.requirement.runtime_keys import make_runtime_key
@@ -32,7 +32,7 @@ FULL = NodeRecord(
 @pytest.mark.parametrize("labels", [True, False, ("arch", "missing"), ()])
 @pytest.mark.parametrize("record", [BARE, FULL])
 def test_a_node_keeps_the_fields_of_its_answer_whenever_they_are_read(record, labels):
-    nodes = {now: node_value(record, now, FULL.node_id, labels=labels) for now in (9.0, 11.0, 14.5)}
+    nodes = {now: record_to_node(record, now, FULL.node_id, labels=labels) for now in (9.0, 11.0, 14.5)}
     for now, node in nodes.items():
         sent = Node.of(node_to_map(record, labels=labels, now=now, here=FULL.node_id))
         copy = pickle.loads(pickle.dumps(node))
@@ -41,7 +41,7 @@ def test_a_node_keeps_the_fields_of_its_answer_whenever_they_are_read(record, la
         assert [*map(type, node._asdict().values())] == [*map(type, sent._asdict().values())]
 
 
-@pytest.mark.parametrize("node", [Node("a"), node_value(FULL, 11.0, "")])
+@pytest.mark.parametrize("node", [Node("a"), record_to_node(FULL, 11.0, "")])
 def test_no_field_can_be_set(node):
     for name in (*node._asdict(), "other"):
         with pytest.raises(AttributeError):
@@ -56,7 +56,7 @@ def test_a_node_selects_a_runtime_as_the_requirement_does(name, asked):
         Runtime(name="xoscar", instance="b", handle="2", roles=("r",)),
         Runtime(name="xoscar", instance="c", handle="3", actors=("V", "W")),
     )
-    node = node_value(NodeRecord(node_id="a" * 32, name="n", runtimes=runtimes), 0.0, "")
+    node = record_to_node(NodeRecord(node_id="a" * 32, name="n", runtimes=runtimes), 0.0, "")
     if matching := matching_runtimes(runtimes, str(make_runtime_key(name, asked.items()))):
         assert node.runtime(name, **asked).handle == matching[0].handle
     else:

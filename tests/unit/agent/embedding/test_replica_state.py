@@ -47,7 +47,7 @@ class Program:
     def query_at(self, now):
         """Does what a replica does before a query. Returns the seconds that the query has waited."""
         self.now = now
-        while not self.replica.judge_silence():
+        while not self.replica.try_decide_if_outdated():
             self.now += 0.05
         return self.now - now
 
@@ -77,7 +77,7 @@ def test_after_30_silent_seconds_answers_warn_and_only_strict_ones_change(caplog
 def test_a_program_that_was_blocked_reads_its_messages_before_it_doubts(caplog):
     program = Program()
     for program.now in (40, 50):  # another task blocks the loop again
-        assert not any(program.replica.judge_silence() for _ in range(100))
+        assert not any(program.replica.try_decide_if_outdated() for _ in range(100))
     program.replica.take(message("changed"))
     assert (program.query_at(50), program.replica.find().warnings, caplog.messages) == (0, (), [])
 

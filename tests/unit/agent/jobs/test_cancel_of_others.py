@@ -87,7 +87,7 @@ def test_nothing_is_cancelled_that_may_not_be_meant(agent, error):
     ],
 )
 def test_the_refusal_names_the_owner_and_the_way(word, level, hint, monkeypatch):
-    monkeypatch.setattr(control, "knows_limits", lambda _hello: False)
+    monkeypatch.setattr(control, "supports_time_limits", lambda _hello: False)
     agent = Agent([row("ann", "1_2"), row("bob", "11")], level=level)
     with pytest.raises(NoMatch, match=f"there is no job {word} of yours") as refused:
         cancel(agent, word)

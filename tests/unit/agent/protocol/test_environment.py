@@ -1,22 +1,26 @@
 import pickle
 
 import pytest
-from shoal.agent.client.claim import Claim, received
+from shoal.agent.client.claim import Claim, mark_claim_received
 from shoal.agent.node.gpus import GpuDevice, gpu_environment
-from shoal.agent.protocol.environment import OF_CLAIMS, environment_for
+from shoal.agent.protocol.environment import ALLOWED_CLAIM_VARIABLES, build_claim_environment
 from shoal.capabilities import DeviceGroup
 
 CLAIM = {"env": {"CUDA_VISIBLE_DEVICES": "GPU-a,GPU-b", "OMP_NUM_THREADS": "4"}, "gpu_uuids": ["GPU-a", "GPU-b"]}
 
 
 def test_numbers_come_with_their_order_and_uuids_stay_at_hand():
-    made = environment_for(CLAIM | {"cuda_numbers": [2, 0]}, {"CUDA_DEVICE_ORDER": "FASTEST_FIRST"})
+    made = build_claim_environment(CLAIM | {"cuda_numbers": [2, 0]}, {"CUDA_DEVICE_ORDER": "FASTEST_FIRST"})
     assert (made["CUDA_VISIBLE_DEVICES"], made["CUDA_DEVICE_ORDER"]) == ("2,0", "PCI_BUS_ID")
-    assert made["SHOAL_GPU_UUIDS"] == environment_for(CLAIM | {"cuda_numbers": None}, {})["CUDA_VISIBLE_DEVICES"]
+    assert (
+        made["SHOAL_GPU_UUIDS"] == build_claim_environment(CLAIM | {"cuda_numbers": None}, {})["CUDA_VISIBLE_DEVICES"]
+    )
 
 
 def test_another_node_cannot_choose_the_programs_that_run():
-    made = environment_for({"env": {"PATH": "/x", "LD_PRELOAD": "/x.so"}}, {"PATH": "/bin", "HIP_VISIBLE_DEVICES": "1"})
+    made = build_claim_environment(
+        {"env": {"PATH": "/x", "LD_PRELOAD": "/x.so"}}, {"PATH": "/bin", "HIP_VISIBLE_DEVICES": "1"}
+    )
     assert made == {"PATH": "/bin", "SHOAL_GPU_UUIDS": ""}
 
 
@@ -24,26 +28,29 @@ def test_another_node_cannot_choose_the_programs_that_run():
 @pytest.mark.parametrize("address", [None, "0000:01:00.0"])
 def test_every_variable_that_an_owner_sets_is_taken(vendor, address):
     device = GpuDevice(0, DeviceGroup(kind="gpu", vendor=vendor), address=address, machine_vendors=(vendor, "amd"))
-    assert gpu_environment([device]).keys() <= OF_CLAIMS
+    assert gpu_environment([device]).keys() <= ALLOWED_CLAIM_VARIABLES
 
 
 def test_the_user_s_threads_win_and_those_of_an_outer_claim_do_not():
     outer = {"env": {**gpu_environment([]), "OMP_NUM_THREADS": "16"}}
-    assert environment_for(CLAIM, environment_for(outer, {"OMP_NUM_THREADS": "2"}))["OMP_NUM_THREADS"] == "2"
-    assert environment_for(CLAIM, environment_for(outer, {})) == environment_for(CLAIM, {})
+    assert (
+        build_claim_environment(CLAIM, build_claim_environment(outer, {"OMP_NUM_THREADS": "2"}))["OMP_NUM_THREADS"]
+        == "2"
+    )
+    assert build_claim_environment(CLAIM, build_claim_environment(outer, {})) == build_claim_environment(CLAIM, {})
 
 
 @pytest.mark.filterwarnings("error")
 def test_the_environment_of_another_node_s_claim_warns_where_it_was_granted():
-    claim = received(Claim(CLAIM, name="there", node_id="2", holder="1"))
+    claim = mark_claim_received(Claim(CLAIM, name="there", node_id="2", holder="1"))
     with pytest.warns(RuntimeWarning, match="the claim is on there"):
         claim.environ()
     assert claim.environ({})["SHOAL_GPU_UUIDS"] == "GPU-a,GPU-b"
-    assert pickle.loads(pickle.dumps(claim)).environ() == received(Claim(claim, holder="2")).environ()
+    assert pickle.loads(pickle.dumps(claim)).environ() == mark_claim_received(Claim(claim, holder="2")).environ()
 
 
 def test_apptainer_gets_the_claimed_gpus_in_place_of_an_earlier_choice():
     claim = {"env": {"CUDA_VISIBLE_DEVICES": "GPU-a"}, "cuda_numbers": [3]}
-    found = environment_for(claim, {"APPTAINERENV_HIP_VISIBLE_DEVICES": "0", "APPTAINERENV_OWN": "1"})
+    found = build_claim_environment(claim, {"APPTAINERENV_HIP_VISIBLE_DEVICES": "0", "APPTAINERENV_OWN": "1"})
     passed = {name.partition("_")[2]: value for name, value in found.items() if name.startswith("APPTAINERENV_")}
     assert passed == {"CUDA_VISIBLE_DEVICES": "3", "CUDA_DEVICE_ORDER": "PCI_BUS_ID", "OWN": "1"}

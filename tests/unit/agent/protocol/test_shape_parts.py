@@ -1,24 +1,24 @@
 import pytest
 from shoal.agent.protocol.shape_parts import (
     COUNT,
-    DEPTH,
     FLAG,
     INT,
+    MAX_DEPTH,
     NOTHING,
     NUMBER,
     PLAIN,
     SCALAR,
     TEXT,
-    Fields,
-    by_name,
-    many,
-    mismatch,
+    MapSchema,
+    describe_schema_mismatch,
+    list_schema,
     nullable,
+    string_map_schema,
 )
 from shoal.capabilities.values.checks import any_of, one_of
 from shoal.capabilities.values.errors import ValueRefused
 
-NESTED = Fields({"nodes": many(Fields({"name": TEXT}, {"labels": by_name(SCALAR)}))})
+NESTED = MapSchema({"nodes": list_schema(MapSchema({"name": TEXT}, {"labels": string_map_schema(SCALAR)}))})
 
 
 def nested(levels):
@@ -39,10 +39,10 @@ def nested(levels):
         (SCALAR, ["x", 1, False], [1.5, None, []]),
         (nullable(INT), [None, 1], ["x"]),
         (any_of(TEXT, NOTHING), [None, "x"], [1]),
-        (many(INT), [[], [1, 2]], [{}, "ab", [1, "x"], None]),
-        (by_name(INT), [{}, {"a": 1}], [[], {"a": "x"}, {b"a": 1}]),
+        (list_schema(INT), [[], [1, 2]], [{}, "ab", [1, "x"], None]),
+        (string_map_schema(INT), [{}, {"a": 1}], [[], {"a": "x"}, {b"a": 1}]),
         (one_of("run", "failure"), ["run"], ["runs", 5, []]),
-        (many(INT).where(len, "some"), [[1]], [[], ["x"]]),
+        (list_schema(INT).where(len, "some"), [[1]], [[], ["x"]]),
         (
             NESTED,
             [{"nodes": []}, {"nodes": [{"name": "n", "labels": {"a": 1}, "new": [None]}], "more": {"x": 1.5}}],
@@ -50,8 +50,8 @@ def nested(levels):
         ),
         (
             PLAIN,
-            [None, {"a": [1, "x", None, {"b": 0.5}]}, nested(DEPTH - 1)],
-            [b"x", [b"x"], {1: 2}, nested(DEPTH + 1), [float("nan")]],
+            [None, {"a": [1, "x", None, {"b": 0.5}]}, nested(MAX_DEPTH - 1)],
+            [b"x", [b"x"], {1: 2}, nested(MAX_DEPTH + 1), [float("nan")]],
         ),
     ],
 )
@@ -82,4 +82,4 @@ def test_what_fits_and_what_does_not(shape, fits, others):
 def test_the_refusal_leads_to_the_place(value, path, wanted, got):
     with pytest.raises(ValueRefused) as caught:
         NESTED(value)
-    assert mismatch(caught.value) == f"expected {wanted}{path and ' at '}{path}, got {got}"
+    assert describe_schema_mismatch(caught.value) == f"expected {wanted}{path and ' at '}{path}, got {got}"

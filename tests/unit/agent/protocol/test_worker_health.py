@@ -3,25 +3,25 @@
 from types import SimpleNamespace
 
 import pytest
-from shoal.agent.protocol.worker_health import WorkerHealth, is_left_to_supervisor
+from shoal.agent.protocol.worker_health import WorkerHealth, must_leave_stop_to_supervisor
 from shoal.agent.protocol.worker_labels import HEALTH, REVISION, SERVED
 
 
 def served(limit_s=None):
     health = WorkerHealth(limit_s)
-    health.answered(0)
+    health.record_check_result(0)
     return health
 
 
 def state(health, now):
-    return "ready" if health.is_ready(now) else health.labels(now)[HEALTH]
+    return "ready" if health.is_ready(now) else health.build_health_labels(now)[HEALTH]
 
 
 def states_after(health, *checks):
     states = []
     for now, error in checks:
-        health.asked(now)
-        health.answered(now, error)
+        health.record_check_started(now)
+        health.record_check_result(now, error)
         states.append(state(health, now))
     return states
 
@@ -29,54 +29,62 @@ def states_after(health, *checks):
 def test_loading_may_take_any_time():
     health = WorkerHealth()
     for now in (0, 1000):
-        health.answered(now, "503")
-    health.asked(1001)
-    assert (health.is_ready(9999), health.overdue(9999), health.labels(9999)) == (False, "", {})
+        health.record_check_result(now, "503")
+    health.record_check_started(1001)
+    assert (health.is_ready(9999), health.describe_exceeded_limit(9999), health.build_health_labels(9999)) == (
+        False,
+        "",
+        {},
+    )
 
 
 def test_silence_has_two_minutes_and_a_late_answer_is_a_success():
     health = served()
-    health.asked(100)
-    health.asked(109)
+    health.record_check_started(100)
+    health.record_check_started(109)
     assert [state(health, now) for now in (109.9, 110, 219.9, 220)] == ["ready", "silent", "silent", "overdue"]
-    health.answered(230)
-    assert (state(health, 230), health.overdue(230), health.labels(230)) == ("ready", "", {SERVED: True})
+    health.record_check_result(230)
+    assert (state(health, 230), health.describe_exceeded_limit(230), health.build_health_labels(230)) == (
+        "ready",
+        "",
+        {SERVED: True},
+    )
 
 
 def test_errors_have_thirty_seconds():
     health = served()
     checks = (10, "500"), (11, "500"), (39, "500"), (40, "refused")
     assert states_after(health, *checks) == ["ready", "failing", "failing", "overdue"]
-    assert health.overdue(40) == "the worker failed its check for 30 s: refused"
+    assert health.describe_exceeded_limit(40) == "the worker failed its check for 30 s: refused"
 
 
 def test_a_success_resets_the_number_and_the_time_of_failed_checks():
     checks = (10, "500"), (11, "500"), (35, ""), (41, "500"), (70, "500"), (71, "500"), (72, "")
     health = served()
     assert states_after(health, *checks) == ["ready", "failing", "ready", "ready", "failing", "overdue", "ready"]
-    assert health.overdue(72) == ""
+    assert health.describe_exceeded_limit(72) == ""
 
 
 def test_one_error_does_not_shorten_the_limit_of_silence():
     health = served()
-    health.answered(1, "reset")
-    health.asked(2)
+    health.record_check_result(1, "reset")
+    health.record_check_started(2)
     assert state(health, 121) == "silent"
 
 
 @pytest.mark.parametrize("limit", [5, 600])
 def test_the_health_time_sets_both_limits(limit):
     silent = served(limit)
-    silent.asked(0)
-    assert (silent.overdue(limit - 1), state(silent, limit)) == ("", "overdue")
+    silent.record_check_started(0)
+    assert (silent.describe_exceeded_limit(limit - 1), state(silent, limit)) == ("", "overdue")
     assert states_after(served(limit), (0, "500"), (limit - 1, "500"), (limit, "500"))[1:] == ["failing", "overdue"]
 
 
 def test_time_without_an_address_counts_for_nothing():
     health = served()
-    health.answered(1, "unreachable")
-    health.asked(2)
-    health.excused()
+    health.record_check_result(1, "unreachable")
+    health.record_check_started(2)
+    health.record_check_skipped()
     assert (state(health, 500), states_after(health, (500, "500"))) == ("ready", ["failing"])
 
 
@@ -95,10 +103,10 @@ def row(instance, state="ready", user="ann", labels=(REVISION,)):
     ],
 )
 def test_an_overdue_worker_is_left_to_its_supervisor_while_none_is_ready(others, supervisors, is_left):
-    assert is_left_to_supervisor(row("a"), [row("a"), *others], supervisors) == is_left
+    assert must_leave_stop_to_supervisor(row("a"), [row("a"), *others], supervisors) == is_left
 
 
 def test_a_late_error_does_not_make_a_silent_worker_ready():
     health = served()
-    health.asked(100)
+    health.record_check_started(100)
     assert states_after(health, (120, "503"), (121, "")) == ["failing", "ready"]

@@ -2,7 +2,7 @@
 
 import math
 
-from shoal.agent.client.start_claims import note_claims
+from shoal.agent.client.start_claims import record_claims_for_supervisor
 from shoal.agent.errors import TryAgain
 
 FAILED = "ended before a worker appeared"
@@ -10,7 +10,7 @@ FAILED = "ended before a worker appeared"
 
 def hand_over(cluster, claim_id, node, seconds):
     cluster.holding[claim_id] = node, cluster.clock.now + seconds
-    note_claims([{"claim_id": claim_id, "node_id": f"id-{node}", "name": node}], is_handover=True)
+    record_claims_for_supervisor([{"claim_id": claim_id, "node_id": f"id-{node}", "name": node}], is_handover=True)
 
 
 def test_a_start_has_failed_when_all_its_claims_have_ended_and_is_retried_with_backoff(cluster, clock):

@@ -3,7 +3,7 @@
 import pytest
 from shoal.agent import supervise
 from shoal.agent.errors import BadArgument, Refused, TryAgain
-from shoal.agent.protocol.on_demand import DemandState, Phase, demand_state
+from shoal.agent.protocol.on_demand import OnDemandServiceState, Phase, read_on_demand_state
 from shoal.agent.supervision.core.values import Revision
 from supervision_scene import NEW, Scene, new, supervisor, worker
 
@@ -15,7 +15,7 @@ def on_demand(*workers, **more):
 
 
 def state(scene):
-    return demand_state([supervisor("a0", 0)._replace(labels=scene.core.labels_to_publish(scene.now))])
+    return read_on_demand_state([supervisor("a0", 0)._replace(labels=scene.core.labels_to_publish(scene.now))])
 
 
 def wake(scene, instance="a1"):
@@ -28,13 +28,13 @@ def test_only_a_held_request_starts_a_worker_and_always_through_the_wait_queue()
     scene = on_demand()
     scene.demand = RUNNING
     assert scene.run(60) == []
-    assert (state(scene), scene.label("count")) == (DemandState(Phase.ASLEEP), 0)
+    assert (state(scene), scene.label("count")) == (OnDemandServiceState(Phase.ASLEEP), 0)
     assert scene.core.next_reconcile_time(scene.now) == float("inf")
     scene.demand = HELD
     assert scene.run(5) == ["start None"]
     assert (state(scene).phase, scene.label("count")) == (Phase.WAKING, 0)
     scene.show(worker("a1", "starting"))
-    assert (state(scene), scene.label("count")) == (DemandState(Phase.WAKING, "it is loading on a"), 1)
+    assert (state(scene), scene.label("count")) == (OnDemandServiceState(Phase.WAKING, "it is loading on a"), 1)
     scene.demand = {}
     assert scene.show(worker("a1"), seconds=1000) == []
     assert state(scene).phase is Phase.AWAKE
@@ -44,7 +44,7 @@ def test_a_start_behind_a_job_is_blocked_and_ends_with_its_request():
     scene = on_demand(free="", is_busy=True)
     scene.demand = HELD
     assert scene.run(11) == ["start None"]
-    assert state(scene) == DemandState(Phase.BLOCKED, "no GPU is free")
+    assert state(scene) == OnDemandServiceState(Phase.BLOCKED, "no GPU is free")
     scene.demand = {}
     assert scene.run() == ["withdraw 1"]
     assert (state(scene).phase, scene.warnings) == (Phase.ASLEEP, [])
@@ -56,7 +56,7 @@ def test_an_eviction_soon_after_the_load_is_no_failure():
     scene.show(worker("a1"))
     scene.demand = RUNNING | {"stop_reasons": {"a1": "was evicted for job 7 of bob"}}
     assert scene.show() == []
-    assert state(scene) == DemandState(Phase.ASLEEP, "its worker on a was evicted for job 7 of bob")
+    assert state(scene) == OnDemandServiceState(Phase.ASLEEP, "its worker on a was evicted for job 7 of bob")
     scene.demand = HELD
     assert scene.run() == ["start None"]
 
@@ -118,7 +118,7 @@ def test_requests_are_failed_only_when_the_cause_is_known():
     assert state(scene).phase is Phase.WAKING
     scene.fail(1)
     scene.run()
-    assert state(scene) == DemandState(Phase.FAILED, "its load has failed, so it backs off for 10s")
+    assert state(scene) == OnDemandServiceState(Phase.FAILED, "its load has failed, so it backs off for 10s")
 
 
 def test_a_failure_counts_once_if_the_job_ends_before_its_worker_is_gone():

@@ -4,8 +4,8 @@ import math
 from pathlib import Path
 
 import pytest
-from shoal.agent.client.methods.holding import Reserving
-from shoal.agent.client.start_claims import note_claims
+from shoal.agent.client.methods.holding import PendingReservation
+from shoal.agent.client.start_claims import record_claims_for_supervisor
 from shoal.agent.errors import Refused, Unreachable, UpdateFailed
 
 
@@ -62,12 +62,12 @@ def test_a_worker_with_another_claim_ends_no_job_that_publishes_the_service(
 def test_a_worker_with_another_claim_ends_no_start_that_waits_in_reserve(cluster, clock, then, calls):
     def start(node, **_):
         nodes.append(node)
-        reserving = Reserving({"wait_s": True}, None)
-        reserving.waiting("next in line")
+        reserving = PendingReservation({"wait_s": True}, None)
+        reserving.report_progress("next in line")
         if then == "is refused":
-            reserving.pause_after(Refused("no"), has_connected=True)
+            reserving.retry_delay_after(Refused("no"), has_connected=True)
         if then == "keeps its claim":
-            note_claims([{"claim_id": "download", "node_id": "id-a"}])
+            record_claims_for_supervisor([{"claim_id": "download", "node_id": "id-a"}])
         if then != "returns":
             clock.sleep(100)
 
@@ -82,7 +82,7 @@ def test_a_worker_with_another_claim_ends_no_start_that_waits_in_reserve(cluster
 
 def test_starts_on_two_nodes_may_choose_the_same_claim_id(cluster, clock):
     def start(node, **_):
-        note_claims([{"claim_id": "actor", "node_id": f"id-{node}"}])
+        record_claims_for_supervisor([{"claim_id": "actor", "node_id": f"id-{node}"}])
         clock.sleep(1)
         if node == "a":
             cluster.add_worker("a", claim_id="actor")
@@ -98,7 +98,7 @@ def test_a_worker_on_the_claim_of_an_earlier_start_ends_the_open_start(cluster, 
     def start(**_):
         if not pool:
             pool.extend(["first", "second", "third"])
-            note_claims([{"claim_id": claim_id, "node_id": "id-a"} for claim_id in pool])
+            record_claims_for_supervisor([{"claim_id": claim_id, "node_id": "id-a"} for claim_id in pool])
         cluster.add_worker("a", claim_id=pool.pop())
 
     pool = []
@@ -113,7 +113,7 @@ def test_a_worker_that_claims_for_itself_is_replaced_although_its_start_handed_a
     cluster, clock, monkeypatch
 ):
     def start(node, **_):
-        note_claims([{"claim_id": "cache", "node_id": f"id-{node}", "name": node}], is_handover=True)
+        record_claims_for_supervisor([{"claim_id": "cache", "node_id": f"id-{node}", "name": node}], is_handover=True)
         workers.append(cluster.add_worker(node))
 
     monkeypatch.setattr(
@@ -134,7 +134,9 @@ def test_a_queued_start_ends_with_its_worker_although_the_owner_of_the_gpu_has_g
         claim_id, node = unused.pop()
         owner = f"beside-{node}"
         cluster.add_node(owner, slots=0)
-        note_claims([{"claim_id": claim_id, "node_id": f"id-{owner}", "name": owner}], is_handover=True)
+        record_claims_for_supervisor(
+            [{"claim_id": claim_id, "node_id": f"id-{owner}", "name": owner}], is_handover=True
+        )
         clock.sleep(2)
         cluster.add_worker(node, claim_id=claim_id)
 
@@ -151,7 +153,9 @@ def test_a_queued_start_ends_with_its_worker_although_the_owner_of_the_gpu_has_g
 def test_a_worker_that_returns_does_not_end_the_start_that_loads_on_its_node(cluster, clock, monkeypatch):
     def start(node, **_):
         nodes.append(node)
-        note_claims([{"claim_id": f"new-{len(nodes)}", "node_id": "id-a", "name": "a"}], is_handover=True)
+        record_claims_for_supervisor(
+            [{"claim_id": f"new-{len(nodes)}", "node_id": "id-a", "name": "a"}], is_handover=True
+        )
 
     monkeypatch.setattr("shoal.agent.supervision.loop.watch_for_actor_load_failure", lambda *_: None)
     nodes = []
@@ -171,7 +175,7 @@ def test_a_worker_that_returns_does_not_end_the_start_that_loads_on_its_node(clu
 def test_a_worker_that_returns_on_the_claim_of_an_earlier_start_makes_its_replacement_a_surplus(cluster, clock):
     def start(**_):
         if not cluster.rows and not away:  # the later actors are slow, and will claim for themselves
-            note_claims([{"claim_id": "first", "node_id": "id-a"}])
+            record_claims_for_supervisor([{"claim_id": "first", "node_id": "id-a"}])
             cluster.add_worker("a", claim_id="first")
 
     away = []

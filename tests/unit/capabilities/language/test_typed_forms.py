@@ -1,7 +1,7 @@
 """Requirements as people type and paste them: read as meant, or refused with the cause."""
 
 import pytest
-from shoal.agent.cli.output import amount
+from shoal.agent.cli.output import format_mebibytes
 from shoal.capabilities import NodeCapabilities
 from shoal.capabilities.language.parser import MAX_TEXT, parse_requirement
 from shoal.capabilities.language.scanner import MAX_TOKENS
@@ -53,7 +53,7 @@ def test_a_form_with_two_meanings_is_refused_with_the_cause(typed, cause):
 
 @pytest.mark.parametrize("mb", [1024, 1280, 15_360, 24_564, 81_559, 102_399, 128_700, 143_771, 1_031_000, 2_063_000])
 def test_an_amount_from_a_table_finds_its_node(mb):
-    shown = amount(mb)
+    shown = format_mebibytes(mb)
     for operator in (">=", "=", "<=", ">", "!=", "<"):
         assert holds(f"ram_mb{operator}{shown}", ram_mb=mb) is (operator in (">=", "=", "<="))
     assert not holds(f"ram_mb>={shown}", ram_mb=mb * 89 // 100)

@@ -5,12 +5,12 @@ import pickle
 
 import attrs
 import pytest
-from shoal.agent.api.node_maps import NodeMaps
-from shoal.agent.client.shared_nodes import read_found
+from shoal.agent.api.node_maps import NodeSerializer
+from shoal.agent.client.shared_nodes import build_find_result_with_shared_nodes
 from shoal.agent.client.values import Node
 from shoal.agent.client.values.outcome import ShownNode
 from shoal.agent.cluster.record_maps import record_from_map, record_to_map
-from shoal.agent.embedding.node_values import node_value
+from shoal.agent.embedding.node_values import record_to_node
 from shoal.capabilities import NodeCapabilities, parse_requirement
 from shoal.placement import NodeRecord, Options, Preference, Task, View, filter_candidates, find_suitable_nodes, place
 from shoal.placement.nodes.only_for import is_admitted_by_only_for_setting, only_for_term_text
@@ -65,10 +65,10 @@ def test_the_advised_term_asks_for_the_node(value):
 
 
 def test_the_nodes_of_clients_and_their_copies_keep_the_setting():
-    maps = NodeMaps(labels=True, now=1.0, here="")
+    maps = NodeSerializer(labels=True, now=1.0, here="")
     row = maps.as_map(DESK)
-    (found,) = read_found({"compact": [maps.compact([DESK])], "matching": 1})
-    for node in (Node.of(row), ShownNode.of_answer({"node": row}), found, node_value(DESK, 1.0, "")):
+    (found,) = build_find_result_with_shared_nodes({"compact": [maps.pack_compact_rows([DESK])], "matching": 1})
+    for node in (Node.of(row), ShownNode.of_answer({"node": row}), found, record_to_node(DESK, 1.0, "")):
         for each in (node, node._replace(weight=1), copy.deepcopy(node), pickle.loads(pickle.dumps(node))):
             assert each.only_for == "owner"
             assert not filter_candidates([each], Task()).eligible

@@ -2,8 +2,8 @@
 
 import attrs
 import pytest
-from shoal.agent.client.library_values import as_maps
-from shoal.agent.client.requests import plain
+from shoal.agent.client.library_values import convert_placement_arguments
+from shoal.agent.client.requests import to_plain_value
 from shoal.agent.errors import BadArgument
 from shoal.capabilities import parse_requirement
 from shoal.placement import (
@@ -31,7 +31,7 @@ MODEL = model_from_name("llama3:8b")
 
 
 def sent(name, value):
-    return plain(as_maps({name: value}))
+    return to_plain_value(convert_placement_arguments({name: value}))
 
 
 @pytest.mark.parametrize(

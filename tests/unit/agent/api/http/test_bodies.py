@@ -1,33 +1,33 @@
 import json
 
 import pytest
-from shoal.agent.api.answer_forms import PAGE_ROWS, in_pages
-from shoal.agent.api.http.bodies import EVENT_STREAM, JSON_LINES, pieces
+from shoal.agent.api.answer_forms import PAGE_ROWS, paginate_response
+from shoal.agent.api.http.bodies import EVENT_STREAM, JSON_LINES, encode_json_chunks
 
 
 @pytest.mark.parametrize("count", [0, 1, PAGE_ROWS, PAGE_ROWS + 1, 3 * PAGE_ROWS + 7])
 @pytest.mark.parametrize("head", [{}, {"isolated": False, "text": 'a"[\n'}])
 def test_pages_are_one_map(count, head):
     rows = [{"name": f"n{number}", "labels": {}} for number in range(count)]
-    found = list(pieces(in_pages(iter(rows), dict(head))))
+    found = list(encode_json_chunks(paginate_response(iter(rows), dict(head))))
     assert json.loads(b"".join(found)) == {**head, "nodes": rows}
     assert (len(found) > 1) == (count > PAGE_ROWS)
     assert max(map(len, found)) < 20_000
 
 
 def test_a_line_is_one_answer():
-    assert JSON_LINES.event({"event": "joined", "text": "a\nb"}).count(b"\n") == 1
+    assert JSON_LINES.encode_event({"event": "joined", "text": "a\nb"}).count(b"\n") == 1
 
 
 def test_an_event_has_id_and_name():
-    event = EVENT_STREAM.event({"event": "joined", "text": "a\r\nb", "token": "x-1"})
+    event = EVENT_STREAM.encode_event({"event": "joined", "text": "a\r\nb", "token": "x-1"})
     assert event.startswith(b"id: x-1\nevent: joined\ndata: {")
     assert event.endswith(b"}\n\n")
     assert event.count(b"\n") == 4
     assert b"\r" not in event
-    assert not EVENT_STREAM.event({"event": "snapshot", "partial": True}).startswith(b"id")
+    assert not EVENT_STREAM.encode_event({"event": "snapshot", "partial": True}).startswith(b"id")
 
 
 def test_a_lone_surrogate_is_replaced():
-    (line,) = pieces({"text": "\ud800"})
+    (line,) = encode_json_chunks({"text": "\ud800"})
     assert json.loads(line) == {"text": "?"}

@@ -2,19 +2,19 @@
 
 import re
 
-from shoal.agent.api.http.documents import status_page
+from shoal.agent.api.http.documents import build_status_page
 
 
 def test_the_policy_has_the_hashes_of_the_page_and_nothing_unsafe():
-    policy = status_page().headers["content-security-policy"]
+    policy = build_status_page().headers["content-security-policy"]
     assert policy.startswith("default-src 'none'; script-src 'sha256-")
     assert "unsafe" not in policy
     assert "http" not in policy
-    assert status_page() is status_page()
+    assert build_status_page() is build_status_page()
 
 
 def test_the_page_names_no_other_place_and_sets_no_markup():
-    text = status_page().body.decode()
+    text = build_status_page().body.decode()
     assert set(re.findall(r"""(?:src|href)="([^"]*)""", text)) == {"data:,"}
     for unsafe in ("http:", "https:", "innerHTML", "outerHTML", "insertAdjacentHTML", "eval(", " style=", " onclick="):
         assert unsafe not in text, unsafe

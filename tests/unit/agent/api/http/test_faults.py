@@ -1,13 +1,13 @@
 import json
 
 import pytest
-from shoal.agent.api.http.faults import HttpFault, fault_of, problem, status_of
+from shoal.agent.api.http.faults import HttpFault, encode_problem_details, error_to_http_fault, http_status_for_error
 from shoal.agent.errors import BadRequirement, Busy, ShoalError, UnknownNode, from_wire
 
 
 def test_each_kind_has_a_status_of_an_error():
     for kind in ShoalError.by_kind.values():
-        assert 400 <= status_of(kind) < 600, kind
+        assert 400 <= http_status_for_error(kind) < 600, kind
 
 
 @pytest.mark.parametrize(
@@ -19,12 +19,12 @@ def test_each_kind_has_a_status_of_an_error():
     ],
 )  # fmt: skip
 def test_kinds_have_the_status_that_clients_expect(kind, status):
-    assert status_of(ShoalError.by_kind[kind]) == status
+    assert http_status_for_error(ShoalError.by_kind[kind]) == status
 
 
 def test_a_problem_document_has_the_fields_of_a_socket_error():
     error = BadRequirement("no good", hint="write it so", column=3, path="requirement")
-    body = json.loads(problem(fault_of(error)))
+    body = json.loads(encode_problem_details(error_to_http_fault(error)))
     assert body == {
         "type": "urn:shoal:error:bad-requirement",
         "title": "bad requirement",
@@ -40,6 +40,6 @@ def test_a_problem_document_has_the_fields_of_a_socket_error():
 
 
 def test_a_time_to_try_again_is_a_header_too():
-    assert fault_of(Busy("full", retry_ms=1000)).headers == {"retry-after": "1"}
-    assert fault_of(UnknownNode("none")).headers == {}
-    assert isinstance(fault_of(Busy("full")), HttpFault)
+    assert error_to_http_fault(Busy("full", retry_ms=1000)).headers == {"retry-after": "1"}
+    assert error_to_http_fault(UnknownNode("none")).headers == {}
+    assert isinstance(error_to_http_fault(Busy("full")), HttpFault)

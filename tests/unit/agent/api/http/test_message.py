@@ -3,7 +3,7 @@
 import pytest
 from shoal.agent.api.http import message
 from shoal.agent.api.http.faults import HttpFault
-from shoal.agent.api.http.message import Exchange
+from shoal.agent.api.http.message import HttpServerCodec
 
 HOST = b"Host: localhost\r\n"
 
@@ -14,19 +14,19 @@ def request(line=b"GET /v1/members HTTP/1.1", *headers, host=HOST, body=b""):
 
 def read(data, step=None):
     """Answers all requests of one connection. Returns them, and the fault or the reason that ended the connection."""
-    exchange, found = Exchange(), []
+    exchange, found = HttpServerCodec(), []
     pieces = [data] if step is None else [data[at : at + step] for at in range(0, len(data), step)]
     try:
         for piece in pieces:
             exchange.feed(piece)
             while (asked := exchange.next_request()) is not None:
                 found.append(asked)
-                exchange.whole(200, {}, b"ok")
-                if not exchange.next_cycle():
+                exchange.encode_response(200, {}, b"ok")
+                if not exchange.prepare_for_next_request():
                     return found, "closed"
     except HttpFault as fault:
         return found, int(fault.status)
-    return found, exchange.stage
+    return found, exchange.request_stage
 
 
 def test_a_request_is_taken_apart():
@@ -125,14 +125,14 @@ def test_broken_chunks_are_refused(chunks):
 
 
 OVERSIZED = [
-    (b"GET /" + b"a" * message.TARGET_BYTES + b" HTTP/1.1\r\n", 414),
-    (b"GET /" + b"a" * 3 * message.TARGET_BYTES, 414),
-    (request(b"GET / HTTP/1.1", b"X: " + b"a" * message.HEAD_BYTES), 431),
-    (request(b"GET / HTTP/1.1", *[b"X: a"] * (message.HEADERS + 2)), 431),
-    (b"GET / HTTP/1.1\r\n" + b"X: " + b"a" * message.HEAD_BYTES, 431),
-    (request(b"POST / HTTP/1.1", b"Content-Length: %d" % (message.BODY_BYTES + 1)), 413),
+    (b"GET /" + b"a" * message.MAX_REQUEST_LINE_BYTES + b" HTTP/1.1\r\n", 414),
+    (b"GET /" + b"a" * 3 * message.MAX_REQUEST_LINE_BYTES, 414),
+    (request(b"GET / HTTP/1.1", b"X: " + b"a" * message.MAX_HEAD_BYTES), 431),
+    (request(b"GET / HTTP/1.1", *[b"X: a"] * (message.MAX_HEADER_COUNT + 2)), 431),
+    (b"GET / HTTP/1.1\r\n" + b"X: " + b"a" * message.MAX_HEAD_BYTES, 431),
+    (request(b"POST / HTTP/1.1", b"Content-Length: %d" % (message.MAX_BODY_BYTES + 1)), 413),
     (request(b"POST / HTTP/1.1", b"Content-Length: " + b"9" * 30), 400),
-    (request(b"GET /?" + b"&".join(b"a=1" for _ in range(message.QUERY_FIELDS + 1)) + b" HTTP/1.1"), 400),
+    (request(b"GET /?" + b"&".join(b"a=1" for _ in range(message.MAX_QUERY_FIELDS + 1)) + b" HTTP/1.1"), 400),
 ]
 
 
@@ -143,9 +143,9 @@ def test_what_is_too_large_is_refused_before_it_is_held(data, status):
 
 def test_a_body_in_chunks_is_bounded_too():
     chunk = b"%x\r\n" % 60_000 + b"a" * 60_000 + b"\r\n"
-    exchange = Exchange()
+    exchange = HttpServerCodec()
     exchange.feed(request(b"POST / HTTP/1.1", b"Transfer-Encoding: chunked"))
-    for _ in range(message.BODY_BYTES // 60_000):
+    for _ in range(message.MAX_BODY_BYTES // 60_000):
         exchange.feed(chunk)
         assert exchange.next_request() is None
     exchange.feed(chunk)
@@ -175,39 +175,39 @@ def test_what_is_no_request_has_its_status(data, status):
 
 def test_a_connection_that_ends_within_a_request():
     for begun in (b"GET / HT", request(b"POST / HTTP/1.1", b"Content-Length: 5", body=b"{}")):
-        exchange = Exchange()
+        exchange = HttpServerCodec()
         exchange.feed(begun)
         assert exchange.next_request() is None
         exchange.feed(b"")
         with pytest.raises(HttpFault, match="ended in the middle of"):
             exchange.next_request()
-    exchange = Exchange()
+    exchange = HttpServerCodec()
     exchange.feed(b"")
     assert exchange.next_request() is None
-    assert exchange.ended
+    assert exchange.is_input_exhausted
 
 
 def test_a_client_that_waits_for_a_go_ahead_gets_one():
-    exchange = Exchange()
+    exchange = HttpServerCodec()
     exchange.feed(request(b"POST /v1/find HTTP/1.1", b"Content-Length: 2", b"Expect: 100-continue"))
     assert exchange.next_request() is None
-    assert exchange.wants_continue
-    assert exchange.send_continue().startswith(b"HTTP/1.1 100 ")
-    assert not exchange.wants_continue
+    assert exchange.is_client_awaiting_100_continue
+    assert exchange.encode_100_continue().startswith(b"HTTP/1.1 100 ")
+    assert not exchange.is_client_awaiting_100_continue
     exchange.feed(b"{}")
     assert exchange.next_request().body == b"{}"
 
 
 def test_an_answer_to_head_has_the_length_and_no_body():
-    exchange = Exchange()
+    exchange = HttpServerCodec()
     exchange.feed(request(b"HEAD / HTTP/1.1"))
     exchange.next_request()
-    answer = exchange.whole(200, {"content-type": "text/plain"}, b"hello")
+    answer = exchange.encode_response(200, {"content-type": "text/plain"}, b"hello")
     assert answer.endswith(b"\r\n\r\n")
     assert b"content-length: 5" in answer
-    assert exchange.next_cycle()
+    assert exchange.prepare_for_next_request()
 
 
 def test_the_date_is_as_http_has_it(monkeypatch):
     monkeypatch.setattr(message.time, "time", lambda: 784111777)
-    assert b"\r\ndate: Sun, 06 Nov 1994 08:49:37 GMT\r\n" in Exchange().whole(400, {}, b"", close=True)
+    assert b"\r\ndate: Sun, 06 Nov 1994 08:49:37 GMT\r\n" in HttpServerCodec().encode_response(400, {}, b"", close=True)

@@ -3,7 +3,7 @@ import time
 import pytest
 from shoal.agent.api.calls.table import api_for
 from shoal.agent.api.http.faults import HttpFault
-from shoal.agent.api.http.query_text import from_body, from_query, merge_arguments
+from shoal.agent.api.http.query_text import merge_arguments, parse_body_arguments, parse_query_arguments
 from shoal.agent.errors import BadArgument
 
 DECLARED = {call.name: call.arguments for call in api_for(None).calls}
@@ -42,7 +42,7 @@ DECLARED = {call.name: call.arguments for call in api_for(None).calls}
     ],
 )  # fmt: skip
 def test_texts_become_what_the_argument_takes(call, pairs, arguments):
-    assert from_query(DECLARED[call], pairs) == arguments
+    assert parse_query_arguments(DECLARED[call], pairs) == arguments
 
 
 @pytest.mark.parametrize(
@@ -60,18 +60,18 @@ def test_texts_become_what_the_argument_takes(call, pairs, arguments):
 )
 def test_what_stands_for_nothing_is_refused(pairs, says):
     if says is None:
-        assert from_query(DECLARED["find"], pairs) == {"options": {"count": 2}}
+        assert parse_query_arguments(DECLARED["find"], pairs) == {"options": {"count": 2}}
         return
     with pytest.raises(BadArgument, match=says):
-        from_query(DECLARED["find"], pairs)
+        parse_query_arguments(DECLARED["find"], pairs)
 
 
 @pytest.mark.parametrize(
     "kind", ["", "application/json", "application/json; charset=utf-8", "application/x-www-form-urlencoded", "a/b+json"]
 )
 def test_json_is_taken_under_the_names_that_people_send_it(kind):
-    assert from_body(b'{"limit": 1}', kind) == {"limit": 1}
-    assert from_body(b" \r\n", kind) == {}
+    assert parse_body_arguments(b'{"limit": 1}', kind) == {"limit": 1}
+    assert parse_body_arguments(b" \r\n", kind) == {}
 
 
 @pytest.mark.parametrize(
@@ -90,14 +90,14 @@ def test_json_is_taken_under_the_names_that_people_send_it(kind):
 )
 def test_a_body_that_is_no_map_is_refused(body):
     with pytest.raises(BadArgument) as caught:
-        from_body(body, "application/json")
+        parse_body_arguments(body, "application/json")
     assert len(caught.value.message) < 400
 
 
 @pytest.mark.parametrize("kind", ["text/plain", "multipart/form-data; boundary=x", "application/xml"])
 def test_a_body_of_another_type_is_refused(kind):
     with pytest.raises(HttpFault) as caught:
-        from_body(b"{}", kind)
+        parse_body_arguments(b"{}", kind)
     assert caught.value.status == 415
 
 
@@ -114,7 +114,7 @@ def test_a_repeated_key_is_found_in_linear_time():
     def seconds(last):
         began = time.process_time()
         with pytest.raises(BadArgument, match=f"'{last}' appears twice"):
-            from_body(f'{{{members},"{last}":0}}'.encode(), "")
+            parse_body_arguments(f'{{{members},"{last}":0}}'.encode(), "")
         return time.process_time() - began
 
     assert seconds(29_999) < 50 * seconds(0)

@@ -1,13 +1,13 @@
 import pytest
 from shoal.agent.api.calls.table import api_for
 from shoal.agent.api.http.faults import HttpFault
-from shoal.agent.api.http.routes import Routes, allow
+from shoal.agent.api.http.routes import Routes, format_allow_header
 
 ROUTES = Routes(api_for(None).calls)
 
 
 def find(method, path):
-    route, texts = ROUTES.find(method, tuple(path.split("/")[1:]))
+    route, texts = ROUTES.find_route(method, tuple(path.split("/")[1:]))
     return route.call.name, texts
 
 
@@ -79,4 +79,4 @@ def test_what_changes_something_is_never_done_by_get():
 
 
 def test_allow_names_each_method_once():
-    assert allow(["GET", "GET", "POST"]) == "GET, POST, HEAD, OPTIONS"
+    assert format_allow_header(["GET", "GET", "POST"]) == "GET, POST, HEAD, OPTIONS"

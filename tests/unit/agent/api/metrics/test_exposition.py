@@ -4,7 +4,7 @@ import pytest
 from prometheus_client.openmetrics.parser import text_string_to_metric_families as openmetrics
 from prometheus_client.parser import text_string_to_metric_families as prometheus
 from shoal.agent.api.metrics.exposition import encode_metrics, wants_openmetrics
-from shoal.agent.api.metrics.metric import Family, Metric, MetricKind, read_all
+from shoal.agent.api.metrics.metric import Metric, MetricFamily, MetricKind, read_metric_families
 from shoal.gossip.values.histogram import Histogram
 
 NASTY = 'a "quoted" \\ back\nslash é'
@@ -39,7 +39,7 @@ def samples(families):
 
 @pytest.mark.parametrize(("parse", "is_openmetrics"), [(prometheus, False), (openmetrics, True)])
 def test_both_formats_are_read_back(parse, is_openmetrics):
-    text = encode_metrics(read_all(METRICS, None), openmetrics=is_openmetrics).decode()
+    text = encode_metrics(read_metric_families(METRICS, None), openmetrics=is_openmetrics).decode()
     families = list(parse(text))
     assert {family.name: family.type for family in families} == {
         "a": "counter",
@@ -82,6 +82,6 @@ def test_the_format_is_what_the_client_would_rather_have(accept, wanted):
 def test_a_family_holds_the_readings_of_one_moment():
     seen = [((), 1)]
     metric = Metric(name="x", kind=MetricKind.GAUGE, help="X.", read=lambda _: seen)
-    (family,) = read_all([metric], None)
+    (family,) = read_metric_families([metric], None)
     seen.append(((), 2))
-    assert family == Family(metric, (((), 1),))
+    assert family == MetricFamily(metric, (((), 1),))

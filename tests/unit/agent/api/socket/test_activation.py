@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 from shoal.agent.api.socket import activation
-from shoal.agent.api.socket.activation import activated_listener, take_activated
+from shoal.agent.api.socket.activation import listener_from_systemd_socket, take_systemd_socket
 from shoal.agent.errors import BadConfiguration, ShoalError
 
 
@@ -20,7 +20,7 @@ def given(monkeypatch):
     """Passes a descriptor as systemd does, but not as number 3, which the test runner uses."""
 
     def given(descriptor, **changed):
-        monkeypatch.setattr(activation, "_FIRST", os.dup(descriptor))
+        monkeypatch.setattr(activation, "_FIRST_PASSED_FD", os.dup(descriptor))
         return {"LISTEN_PID": str(os.getpid()), "LISTEN_FDS": "1", "LISTEN_FDNAMES": "api", "PATH": "/bin"} | changed
 
     return given
@@ -36,42 +36,42 @@ def listening(path):
 
 def test_the_socket_outlives_the_agent_that_served_it(listening, path, given):
     environment = given(listening.fileno())
-    with take_activated(environment) as sock:
+    with take_systemd_socket(environment) as sock:
         assert environment == {"PATH": "/bin"}, "child processes must not use the socket too"
         assert not sock.get_inheritable()
         for _ in range(2):
-            listener = activated_listener(sock, path, "no-such-group-here")
+            listener = listener_from_systemd_socket(sock, path, "no-such-group-here")
             with socket.socket(socket.AF_UNIX) as client:
                 client.connect(path)
                 listener.sock.accept()[0].close()
-            assert not listener.is_lost
+            assert not listener.needs_rebind
             listener.close()
             assert Path(path).exists()
 
 
 def test_a_socket_for_another_process_is_not_used(listening, given):
-    assert take_activated(given(listening.fileno(), LISTEN_PID=str(os.getppid()))) is None
-    assert take_activated({}) is None
+    assert take_systemd_socket(given(listening.fileno(), LISTEN_PID=str(os.getppid()))) is None
+    assert take_systemd_socket({}) is None
 
 
 def test_anything_but_one_listening_unix_socket_is_refused(tmp_path, listening, given):
     with pytest.raises(BadConfiguration, match=r"expected one socket from systemd, for api\.socket, got 2") as caught:
-        take_activated(given(listening.fileno(), LISTEN_FDS="2"))
+        take_systemd_socket(given(listening.fileno(), LISTEN_FDS="2"))
     assert "shoal.socket" in caught.value.hint
     with (tmp_path / "file").open("w") as file, pytest.raises(BadConfiguration, match="is not a socket"):
-        take_activated(given(file.fileno()))
+        take_systemd_socket(given(file.fileno()))
     with socket.socket(socket.AF_UNIX) as idle, pytest.raises(BadConfiguration, match="not a listening Unix"):
-        take_activated(given(idle.fileno()))
+        take_systemd_socket(given(idle.fileno()))
     with socket.create_server(("127.0.0.1", 0)) as tcp, pytest.raises(BadConfiguration, match="not a listening Unix"):
-        take_activated(given(tcp.fileno()))
+        take_systemd_socket(given(tcp.fileno()))
 
 
 def test_a_socket_where_no_client_looks_is_refused_and_a_deleted_one_is_told(listening, path):
     with pytest.raises(BadConfiguration, match=r"systemd listens on .*/api.sock, but api.socket is /run/other.sock"):
-        activated_listener(listening, "/run/other.sock", "")
-    listener = activated_listener(listening, path, "")
+        listener_from_systemd_socket(listening, "/run/other.sock", "")
+    listener = listener_from_systemd_socket(listening, path, "")
     Path(path).unlink()
-    assert listener.is_lost
+    assert listener.needs_rebind
     with pytest.raises(ShoalError, match="is gone, and only systemd can create it"):
         listener.rebind()
     listener.close()

@@ -4,7 +4,13 @@ import resource
 
 import pytest
 from shoal.agent.api.socket import admission
-from shoal.agent.api.socket.admission import CONNECTIONS, FEWEST, RESERVED, Admission, connection_limit
+from shoal.agent.api.socket.admission import (
+    MAX_CLIENT_CONNECTIONS,
+    MIN_CONNECTION_LIMIT,
+    RESERVED,
+    ConnectionLimiter,
+    connection_limit,
+)
 from shoal.agent.callers.caller import Caller, Level
 from shoal.agent.daemon.process import DESCRIPTOR_LIMIT, raise_descriptor_limit
 
@@ -17,23 +23,23 @@ def admitted(connections, caller, wanted, at=0.0):
 
 
 def test_one_user_does_not_lock_out_another():
-    connections = Admission(100)
+    connections = ConnectionLimiter(100)
     assert len(admitted(connections, ANN, 1000)) == 50
     assert len(admitted(connections, BOB, 1000)) == 25
-    assert connections.count == 75
+    assert connections.connection_count == 75
 
 
 def test_a_closed_connection_frees_its_place():
-    connections = Admission(2)
+    connections = ConnectionLimiter(2)
     (seat,) = admitted(connections, ANN, 5)
-    connections.leave(seat)
-    connections.leave(seat)
-    assert connections.count == 0
+    connections.release_slot(seat)
+    connections.release_slot(seat)
+    assert connections.connection_count == 0
     assert admitted(connections, ANN, 5)
 
 
 def test_an_administrator_can_connect_when_others_use_all_connections():
-    connections = Admission(100)
+    connections = ConnectionLimiter(100)
     for uid in range(1, 200):
         admitted(connections, Caller(uid, frozenset(), Level.READ), 100)
     assert len(admitted(connections, ROOT, 10)) == 10
@@ -41,7 +47,7 @@ def test_an_administrator_can_connect_when_others_use_all_connections():
 
 
 def test_with_the_reserve_full_a_connection_of_the_user_with_the_most_is_closed():
-    connections = Admission(100)
+    connections = ConnectionLimiter(100)
     kept = admitted(connections, ANN, 100)
     own = admitted(connections, ROOT, 50 + RESERVED, at=1.0)
     fresh = admitted(connections, ROOT, 1, at=1.5)
@@ -53,15 +59,20 @@ def test_with_the_reserve_full_a_connection_of_the_user_with_the_most_is_closed(
     assert fresh[0].is_evicted, "the youngest connection that is older than a second is closed"
     assert not later[0].is_evicted
     assert not any(seat.is_evicted for seat in kept)
-    assert connections.count == 100 + RESERVED
+    assert connections.connection_count == 100 + RESERVED
     for seat in (*own, *fresh, *later, *kept):
-        connections.leave(seat)
-    assert connections.count == 0
+        connections.release_slot(seat)
+    assert connections.connection_count == 0
 
 
 @pytest.mark.parametrize(
     ("soft", "limit"),
-    [(1 << 20, CONNECTIONS), (1024, 704), (256, FEWEST), (resource.RLIM_INFINITY, CONNECTIONS)],
+    [
+        (1 << 20, MAX_CLIENT_CONNECTIONS),
+        (1024, 704),
+        (256, MIN_CONNECTION_LIMIT),
+        (resource.RLIM_INFINITY, MAX_CLIENT_CONNECTIONS),
+    ],
 )
 def test_the_limit_fits_the_descriptors(monkeypatch, soft, limit):
     monkeypatch.setattr(admission.resource, "getrlimit", lambda _: (soft, soft))

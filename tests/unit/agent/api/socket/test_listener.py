@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from shoal.agent.api.socket import listener
 from shoal.agent.api.socket.listener import open_listener
-from shoal.agent.callers.caller import Level, group_id, identify, level_of
+from shoal.agent.callers.caller import Level, identify_socket_peer, look_up_group_id, permission_level_for_user
 from shoal.agent.errors import BadConfiguration, SocketInUse
 from structlog.testing import capture_logs
 
@@ -131,21 +131,21 @@ def deleted(path):
 def test_a_path_that_was_deleted_is_bound_again(tmp_path, lost):
     path = tmp_path / "api.sock"
     first = open_listener(str(path), NO_GROUP)
-    assert not first.is_lost
+    assert not first.needs_rebind
     if lost in ("both", "socket", "file"):
         path.unlink()
     if lost in ("both", "lock"):
         path.with_name("api.sock.lock").unlink()
     if lost == "file":
         path.write_text("not ours")
-        assert first.is_lost
+        assert first.needs_rebind
         with pytest.raises(BadConfiguration, match="is not a socket"):
             first.rebind()
         path.unlink()
-    assert first.is_lost
+    assert first.needs_rebind
     again = first.rebind()
-    first.retire(again)
-    assert not again.is_lost
+    first.close_after_replacement(again)
+    assert not again.needs_rebind
     with socket.socket(socket.AF_UNIX) as client:
         client.connect(str(path))
     with pytest.raises(SocketInUse):
@@ -157,14 +157,14 @@ def test_a_path_that_was_deleted_is_bound_again(tmp_path, lost):
 def test_a_group_that_appears_later_gets_the_socket(path, monkeypatch):
     """The group may come from a directory service that starts after the agent."""
     late = open_listener(path, NO_GROUP)
-    assert (late.group, late.missing_group, late.find_group()) == (None, NO_GROUP, False)
+    assert (late.group, late.missing_group, late.retry_group_lookup()) == (None, NO_GROUP, False)
     Path(path).unlink()
     again = late.rebind()
-    late.retire(again)
-    monkeypatch.setattr(listener, "group_id", lambda name: os.getgid() if name == NO_GROUP else None)
-    assert again.find_group()
+    late.close_after_replacement(again)
+    monkeypatch.setattr(listener, "look_up_group_id", lambda name: os.getgid() if name == NO_GROUP else None)
+    assert again.retry_group_lookup()
     assert (again.group, again.missing_group, Path(path).stat().st_gid) == (os.getgid(), "", os.getgid())
-    assert not again.is_lost
+    assert not again.needs_rebind
     again.close()
 
 
@@ -173,11 +173,11 @@ def test_another_agent_that_took_the_path_keeps_it(tmp_path):
     first = open_listener(str(path), NO_GROUP)
     deleted(path)
     other = open_listener(str(path), NO_GROUP)
-    assert first.is_lost
+    assert first.needs_rebind
     with pytest.raises(SocketInUse):
         first.rebind()
     first.close()
-    assert not other.is_lost, "the agent that lost the path deletes nothing of the other one"
+    assert not other.needs_rebind, "the agent that lost the path deletes nothing of the other one"
     other.close()
 
 
@@ -219,21 +219,21 @@ def test_the_directory_is_locked_against_systemd_tmpfiles(tmp_path):
     ],
 )
 def test_users_and_groups_decide_the_level(uid, groups, group, level):
-    assert level_of(uid, frozenset(groups), agent_uid=990, group=group) is level
+    assert permission_level_for_user(uid, frozenset(groups), agent_uid=990, group=group) is level
 
 
 def test_the_kernel_says_who_calls():
     left, right = socket.socketpair()
     with left, right:
-        caller = identify(left, agent_uid=os.getuid(), group=None)
+        caller = identify_socket_peer(left, agent_uid=os.getuid(), group=None)
     assert caller.uid == os.getuid()
     assert caller.groups >= {os.getgid(), *os.getgroups()}
     assert caller.level is Level.ADMIN
 
 
 def test_an_unknown_group_has_no_id():
-    assert group_id(NO_GROUP) is None
-    assert group_id("a\0b") is None
+    assert look_up_group_id(NO_GROUP) is None
+    assert look_up_group_id("a\0b") is None
 
 
 @pytest.mark.root
@@ -259,7 +259,7 @@ def test_an_empty_directory_gives_way_to_the_socket_at_the_start_and_later(direc
         path.unlink()
         path.mkdir()
         second = first.rebind()
-    first.retire(second)
+    first.close_after_replacement(second)
     assert path.is_socket()
     second.close()
     assert [line["path"] for line in lines if line["event"] == "api.directory_removed"] == [str(path)] * 2

@@ -78,7 +78,7 @@ def test_a_drain_without_a_key_names_the_socket_of_an_agent_on_this_machine(addr
     node = {"node_id": "b", "here": False, "addr": address}
     answers = {"show": {"node": node}, "claims": {"launch": {"socket": "/demo/box.sock"}}}
     monkeypatch.setattr(CheckedClient, "call", lambda _client, name, _args: answers[name])
-    monkeypatch.setattr(control, "ask", refuse)
+    monkeypatch.setattr(control, "call_agent", refuse)
     assert main(["drain", "box", "--reason", "new fan"]) == Refused.exit_code
     assert capsys.readouterr().err.endswith(f"{hint}\n")
 

@@ -4,7 +4,7 @@ import os
 from types import SimpleNamespace
 
 import pytest
-from shoal.agent.cli.requirement_hints import job_hints
+from shoal.agent.cli.requirement_hints import gpu_hints_for_job
 from shoal.agent.jobs.model.options import JobOptions
 from shoal.agent.jobs.preparing.gpu_programs import thread_oversubscription_hints
 from shoal.agent.jobs.preparing.gpu_requirement import model_matches_name
@@ -211,5 +211,5 @@ def test_a_type_of_slurm_matches_whole_words(model, types, others):
 )
 def test_hints_on_a_requirement_are_not_among_the_warnings_of_python(require, options, hint):
     made = build_submission(Cluster(), JobOptions(command=["true"], require=require, **options))
-    assert [hint in text for text in job_hints(made.batch.spec.request)] == ([True] if hint else [])
+    assert [hint in text for text in gpu_hints_for_job(made.batch.spec.request)] == ([True] if hint else [])
     assert not made.warnings
