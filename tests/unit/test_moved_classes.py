@@ -30,13 +30,13 @@ for pickler in cloudpickle, pickle:
 
 @pytest.mark.parametrize("first", ["present", "former"])
 @pytest.mark.parametrize(("present", "former", "name"), MOVED, ids=[name for _, _, name in MOVED])
-def test_a_moved_class_is_pickled_by_its_former_name(present, former, name, first):
+def test_a_moved_class_is_pickled_under_its_former_module_name(present, former, name, first):
     command = [sys.executable, "-c", PROGRAM, {"present": present, "former": former}[first], former, name]
     done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE, check=False)
     assert (done.returncode, done.stderr) == (0, "")
 
 
-def test_a_program_still_finds_the_frame_functions_beside_the_client():
+def test_encode_and_decode_are_still_importable_from_the_client_frames_module():
     from shoal.agent.client.frames import decode, encode
 
     assert decode(encode({"call": "hello"}, 100)[4:]) == {"call": "hello"}

@@ -50,7 +50,7 @@ def problem(wanted, actual):
 
 
 @pytest.mark.parametrize("case", CASES, ids=[case["id"] for case in CASES])
-def test_case(case):
+def test_hardware_detection_gives_the_expected_facts_for_each_reported_machine(case):
     record, facts = facts_of(case["input"])
     problems = {}
     for key, wanted in case["expect"].items():
@@ -63,12 +63,12 @@ def test_case(case):
     assert problems == {}, f"{case['title']}: {case['why']}\n{facts['detect_warnings']}"
 
 
-def test_cases_are_there():
+def test_the_vector_file_has_at_least_53_cases_with_unique_ids():
     assert len(CASES) >= 53
     assert len({case["id"] for case in CASES}) == len(CASES)
 
 
-def test_importing_csv():
+def test_nvidia_smi_csv_is_imported_as_gpu_labels_with_a_warning_for_a_broken_line():
     text = "name, memory.total [MiB], compute_cap\nNVIDIA L4, 23034 MiB, 8.9\nNVIDIA L4, 23034 MiB, 8.9\n\nbroken\n"
     findings = import_query(text, ["name", "memory.total", "compute_cap"])
     assert findings.labels["gpu_count"] == 2

@@ -450,5 +450,5 @@ ALL = {
 
 
 @pytest.mark.parametrize("title", ALL)
-def test_machine(title):
+def test_hardware_detection_gives_the_expected_facts_for_each_kind_of_reported_mistake(title):
     SIBLINGS.check(*ALL[title])

@@ -140,12 +140,12 @@ def kinds(excluded):
 
 
 @cases("extract_model_name")
-def test_extract_model_name(case):
+def test_the_extracted_model_name_matches_the_reference_vectors(case):
     assert extract_model_name(case["input"]["description"]) == case["expected"]["model_name"]
 
 
 @cases("infer_requirements")
-def test_infer_requirements(case):
+def test_inferred_requirements_match_the_reference_vectors(case):
     override = case["input"].get("class_override")
     inference = infer_requirements(case["input"]["description"], (lambda _: override) if override else None)
     expected = dict(case["expected"])
@@ -156,14 +156,14 @@ def test_infer_requirements(case):
 
 
 @cases("observation_scope")
-def test_observation_scope(case):
+def test_the_observation_scope_matches_the_reference_vectors(case):
     given = case["input"]
     scope = observation_scope_for_requirements(given["node"], task(given["task"]), given["selected_tool"])
     assert attrs.asdict(scope) == case["expected"]
 
 
 @cases("min_free_ram")
-def test_min_free_ram(case):
+def test_the_minimum_free_ram_matches_the_reference_vectors(case):
     given = case["input"]
     held = NodeFacts(name="a", turboquant=turboquant(given["turboquant"]))
     asked = Task(min_free_ram_mb=given["min_free_ram_mb"], prefers_turboquant=given["prefers_turboquant"])
@@ -171,14 +171,14 @@ def test_min_free_ram(case):
 
 
 @cases("headroom")
-def test_headroom(case):
+def test_memory_headroom_matches_the_reference_vectors(case):
     nodes = [node(given) for given in case["input"]["nodes"]]
     held = nodes[case["input"]["node_index"]]
     assert headroom(held, task(case["input"]["task"]), total_reserved_mb(nodes)) == case["expected"]["headroom_mb"]
 
 
 @cases("fit_score")
-def test_fit_score(case):
+def test_the_fit_score_matches_the_reference_vectors(case):
     given = case["input"]
     score = functools.partial(
         compute_task_fit_score, node(given["node"]), task(given["task"]), state(given["state"]), now=NOW
@@ -189,7 +189,7 @@ def test_fit_score(case):
 
 
 @cases("filter")
-def test_filter(case):
+def test_eligible_and_excluded_nodes_match_the_reference_vectors(case):
     nodes = [node(given) for given in case["input"]["nodes"]]
     filtered = filter_candidates(nodes, situation(case["input"]))
     assert [held.name for held in filtered.eligible] == case["expected"]["eligible"]
@@ -197,7 +197,7 @@ def test_filter(case):
 
 
 @cases("rank")
-def test_rank(case):
+def test_the_node_ranking_matches_the_reference_vectors(case):
     nodes, asked = [node(given) for given in case["input"]["nodes"]], situation(case["input"])
     ranked = rank_candidates(nodes, asked)
     ranking = Ranking(nodes, asked)
@@ -208,7 +208,7 @@ def test_rank(case):
 
 
 @cases("select")
-def test_select(case):
+def test_the_selected_node_and_its_explanation_match_the_reference_vectors(case):
     expected = case["expected"]
     decision = select_best_node([node(given) for given in case["input"]["nodes"]], situation(case["input"]))
     assert decision.ok == expected["ok"]
@@ -242,7 +242,7 @@ def _original_kind(kind):
 
 
 @cases("memory_model")
-def test_memory_model(case):
+def test_reserved_and_allocatable_memory_match_the_reference_vectors(case):
     given = case["input"]
     total, free, override = given["ram_total_mb"], given["ram_free_mb"], given["system_reserve_mb"]
     facts = NodeFacts("a", resources=Resources(ram_total_mb=total, ram_free_mb=free), system_reserve_mb=override)
@@ -254,7 +254,7 @@ def test_memory_model(case):
 
 
 @cases("failure_memory")
-def test_failure_memory(case):
+def test_failure_backoff_and_lookup_match_the_reference_vectors(case):
     check = {"backoff": _check_backoff, "sequence": _check_sequence, "narrowest": _check_narrowest}[case["group"]]
     check(case["input"], case["expected"])
 
@@ -297,7 +297,7 @@ def _check_narrowest(given, expected):
 
 
 @cases("observation_merge")
-def test_observation_merge(case):
+def test_merged_run_observations_match_the_reference_vectors(case):
     given, expected = case["input"], case["expected"]
     if case["group"] == "freshness":
         seen = Observation(scope=ObservationScope(), observed_at=NOW - given["age_s"])

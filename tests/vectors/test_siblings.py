@@ -714,7 +714,7 @@ ALL = {
 
 
 @pytest.mark.parametrize("title", ALL)
-def test_sibling(title):
+def test_hardware_detection_gives_the_expected_facts_for_variants_of_reported_machines(title):
     check(*ALL[title])
 
 
@@ -731,5 +731,5 @@ def test_sibling(title):
          {"ollama_running": True}),
     ],
 )  # fmt: skip
-def test_every_form_of_input_is_understood(given, expected):
+def test_every_input_format_of_the_detection_vectors_gives_the_expected_facts(given, expected):
     check(given, expected)

@@ -38,12 +38,12 @@ def laid_out(node, now):
         ("strict_spread", 4, {}),
     ],
 )
-def test_each_strategy(laid_out, strategy, copies, layout):
+def test_each_group_strategy_produces_its_expected_layout(laid_out, strategy, copies, layout):
     assert laid_out(strategy, copies, c=2, a=4, b=1, d=0) == layout
 
 
 @pytest.mark.parametrize("strategy", list(Strategy))
-def test_a_layout_is_complete_fits_and_is_in_the_order_of_the_ids(laid_out, strategy):
+def test_a_group_layout_places_all_copies_or_none_within_each_nodes_capacity(laid_out, strategy):
     for sizes, copies in itertools.product(itertools.product(range(4), repeat=3), range(1, 8)):
         room = dict(zip("cab", sizes, strict=True))
         layout = laid_out(strategy, copies, **room)
@@ -52,12 +52,12 @@ def test_a_layout_is_complete_fits_and_is_in_the_order_of_the_ids(laid_out, stra
         assert list(layout) == sorted(layout)
 
 
-def test_a_node_with_old_vitals_is_the_last_choice(laid_out):
+def test_a_node_with_stale_load_metrics_is_used_only_if_the_group_needs_it(laid_out):
     assert laid_out("pack", 2, old="a", a=2, b=1, c=1) == {"b": 1, "c": 1}
     assert laid_out("pack", 3, old="a", a=2, b=1) == {"a": 2, "b": 1}
 
 
-def test_refusals_are_avoided_within_the_limit_of_the_option():
+def test_nodes_that_refused_are_added_to_the_avoid_list_up_to_its_size_limit():
     assert options_after_refusals(Options(avoid=("a",)), ["b"]).avoid == ("a", "b")
     assert (
         len(options_after_refusals(Options(avoid=tuple(map(str, range(MAX_NAMED_NODES)))), ["b"]).avoid)

@@ -55,7 +55,7 @@ def layout(nodes, copies, options, now):
     return {part.node.name: part.copies for part in parts}
 
 
-def test_a_label_of_cards_binds_each_card(racked, now):
+def test_the_same_option_on_a_gpu_label_applies_to_each_individual_gpu(racked, now):
     nodes, options = [racked("a1", MINOR), racked("b1")], Options(same="gpu_vram_max_mb")
     assert layout(nodes, 2, options, now) == {"a1": 1, "b1": 1}
     assert not layout(nodes, 3, options, now)
@@ -65,14 +65,14 @@ def test_a_label_of_cards_binds_each_card(racked, now):
 
 
 @pytest.mark.parametrize("rack", ["7", 7, -1, "true", False, "", "a*", 'row "1", left | up', "1..3", "4GiB"])
-def test_the_granting_node_reads_the_domain_as_it_was_sent(racked, now, rack):
+def test_a_rack_value_of_any_type_survives_in_the_requirement_sent_to_the_granting_node(racked, now, rack):
     (part,) = capacity_now(decided(View.of([racked("a1", rack=rack)]), SAME, now), 1, {})
     received = parse_requirement(str(part.requirement_to_send(None)))
     assert received.satisfied_by(part.node.capabilities)
     assert not received.satisfied_by(racked("a2").capabilities)
 
 
-def test_a_group_takes_the_fewest_minor_cards_that_its_rule_allows(racked, now):
+def test_a_group_takes_the_fewest_small_gpus_that_its_rack_constraint_allows(racked, now):
     nodes = [racked("a1", MINOR, MINOR), racked("b1", MINOR), racked("b2")]
     assert layout(nodes, 2, SAME, now) == {"b1": 1, "b2": 1}
     assert layout(nodes, 3, SAME, now) == {"b1": 2, "b2": 1}
@@ -80,12 +80,12 @@ def test_a_group_takes_the_fewest_minor_cards_that_its_rule_allows(racked, now):
     assert layout(nodes, 2, APART, now) == {"a1": 1, "b1": 1}
 
 
-def test_a_spread_takes_a_node_with_old_vitals_but_no_needless_suspect(racked, now):
+def test_a_spread_group_uses_a_stale_node_but_skips_an_unneeded_suspect_node(racked, now):
     nodes = [racked("a1", LARGE, LARGE), racked("b1", age=9999), racked("c1", state=NodeState.SUSPECT)]
     assert layout(nodes, 3, Options(spread=Spread(label="rack")), now) == {"a1": 2, "b1": 1}
 
 
-def test_a_group_waits_at_whole_racks_and_at_the_rack_that_is_free(racked, now):
+def test_a_same_rack_group_queues_at_whole_racks_including_the_free_rack(racked, now):
     names = [(f"r{rack}{at}", at or rack == 77) for rack in range(100) for at in range(4)]
     view = View.of(racked(name, gpus_taken=() if is_free else (0,)) for name, is_free in names)
     nodes = choose_wait_candidates(decided(view, SAME, now), view, GroupShape.of(4, Strategy.PACK, SAME), ())
@@ -93,13 +93,13 @@ def test_a_group_waits_at_whole_racks_and_at_the_rack_that_is_free(racked, now):
     assert [each.free_copies for each in nodes if each.part.node.name[:-1] == "r77"] == [1] * 4
 
 
-def test_a_list_of_nodes_stays_in_one_domain(racked, now):
+def test_find_with_the_same_option_returns_nodes_of_only_one_rack(racked, now):
     view = View.of(map(racked, ("a1", "b1", "b2")))
     for limit, names in ((None, ["a1"]), (1, ["a1"]), (2, ["b1", "b2"]), (3, ["b1", "b2"])):
         assert [node.name for node in find_suitable_nodes(view, ANY, limit, now=now, options=SAME).nodes] == names
 
 
-def test_explain_follows_a_fallback_and_names_a_rule(racked, now):
+def test_explain_reports_the_fallback_used_and_the_same_rack_constraint(racked, now):
     view = View.of(map(racked, ("a1", "b1")))
     options = Options(fallbacks=(parse_requirement("rack=b"),), spread=Spread(label="node.name"))
     told = explain_find(view, parse_requirement("rack=a, ram_mb<1"), now=now, options=options)
@@ -110,12 +110,12 @@ def test_explain_follows_a_fallback_and_names_a_rule(racked, now):
 
 
 @pytest.mark.parametrize("labels", [list("abcde"), "rack=a", "", [1]])
-def test_bad_labels_are_refused(labels):
+def test_invalid_labels_for_the_same_option_are_refused(labels):
     with pytest.raises(OptionRefused, match="same"):
         Options(same=labels)
 
 
-def test_options_from_an_older_pickle_have_no_rule(monkeypatch):
+def test_options_pickled_by_an_older_release_load_with_defaults_for_new_fields(monkeypatch):
     with monkeypatch.context() as older:
         older.setattr(Options, "__getstate__", lambda _: {"count": 2})
         stored = pickle.dumps(Options())
@@ -131,7 +131,7 @@ def test_options_from_an_older_pickle_have_no_rule(monkeypatch):
         ("", "rack=a", True),
     ],
 )
-def test_a_fallback_keeps_the_gpu_of_the_words_unless_it_is_meant_to_replace_it(racked, now, own, fallback, fits):
+def test_a_fallback_keeps_the_gpu_model_from_the_description_unless_it_replaces_it(racked, now, own, fallback, fits):
     task = task_from_map({"description": "train on an H100", "requirement": own})
     options = Options(fallbacks=(parse_requirement(fallback),))
     assert place(View.of([racked("a1")]), task, policy=Policy.agent, now=now, options=options).ok == fits

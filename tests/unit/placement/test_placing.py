@@ -19,7 +19,7 @@ def fleet(node, count=20):
     return View.of([node(f"n{at:02}", {"ram_limit_mb": 64000}, free=2000 + 1500 * at) for at in range(count)])
 
 
-def test_best_is_the_first_of_the_ranking(node, now):
+def test_the_default_pick_chooses_the_top_ranked_node(node, now):
     decision = place(fleet(node), Task(), now=now)
     assert decision.node.node_id == decision.eligible[0].node_id
     assert decision.runner_up.node_id == decision.eligible[1].node_id
@@ -27,7 +27,7 @@ def test_best_is_the_first_of_the_ranking(node, now):
     assert (decision.ok, decision.is_local, decision.seed) == (True, False, 0)
 
 
-def test_equal_nodes_are_told_apart_by_the_seed(node, now):
+def test_the_seed_breaks_ties_between_equal_nodes(node, now):
     view = View.of([node(f"n{at}", {}) for at in range(8)])
     taken = {place(view, Task(), now=now, options=Options(seed=seed)).node.name for seed in range(40)}
     assert len(taken) == 8
@@ -37,7 +37,7 @@ def test_equal_nodes_are_told_apart_by_the_seed(node, now):
     }
 
 
-def test_two_choices_takes_the_better_of_two(node, now):
+def test_the_two_choices_pick_favours_better_nodes_and_never_takes_the_worst(node, now):
     view = fleet(node)
     options = [Options(seed=seed, pick=Pick.TWO_CHOICES) for seed in range(300)]
     taken = Counter(place(view, Task(), now=now, options=option).node.name for option in options)
@@ -49,14 +49,14 @@ def test_two_choices_takes_the_better_of_two(node, now):
     assert taken["n19"] > taken["n02"]
 
 
-def test_spread_gives_every_fitting_node_its_share(node, now):
+def test_the_spread_pick_chooses_every_eligible_node_for_some_seed(node, now):
     options = [Options(seed=seed, pick=Pick.SPREAD) for seed in range(200)]
     taken = {place(fleet(node), Task(), now=now, options=option).node.name for option in options}
     assert taken == {record.name for record in fleet(node)}
 
 
 @pytest.mark.parametrize("way", [Pick.BEST, Pick.TWO_CHOICES, Pick.SPREAD])
-def test_several_nodes_are_distinct_and_spread(node, now, way):
+def test_a_multi_node_placement_picks_distinct_nodes_evenly_across_zones(node, now, way):
     view = View.of([node(f"n{at}", {"zone": "ab"[at % 2]}) for at in range(8)])
     options = Options(count=4, spread=Spread(label="zone"), pick=way, seed=7)
     chosen = place(view, Task(), now=now, options=options).chosen
@@ -73,7 +73,7 @@ def test_the_local_node_is_preferred_within_a_margin_of_score(node, now):
     assert place(view, Task(), now=now, options=Options(prefer_local=gap)).node.name == "here"
 
 
-def test_fallbacks_replace_the_requirement(node, now):
+def test_a_fallback_replaces_a_requirement_that_no_node_satisfies(node, now):
     view = View.of([node("a", {"zone": "x"})])
     none, some = PlacementRequirement().has("none"), PlacementRequirement().equals("zone", "x")
     decision = place(view, Task(requirement=none), now=now, options=Options(fallbacks=(none, some)))

@@ -15,7 +15,7 @@ from shoal.placement import (
 )
 
 
-def test_records_and_a_task_go_in():
+def test_filter_rank_and_select_accept_plain_node_records_and_agree_with_place():
     labels = {
         "vm": {"cpu_count": 2},
         "small": {"gpu_count": 1, "cpu_count": 8},

@@ -9,7 +9,7 @@ def met(kit, told):
     return one, two
 
 
-def test_an_echo_request_of_either_size_is_answered_and_counted_once(kit, told):
+def test_a_small_or_full_size_echo_request_gets_an_ack_that_is_reported_once(kit, told):
     one, two = met(kit, told)
     for full in (False, True):
         number, (ping,) = one.echo(kit.id(2), 2.0, full=full)
@@ -22,7 +22,7 @@ def test_an_echo_request_of_either_size_is_answered_and_counted_once(kit, told):
         assert (one.echoed(number), one.echoed(number)) == (True, False)
 
 
-def test_an_unanswered_echo_accuses_nobody(kit, told):
+def test_an_unanswered_echo_request_does_not_make_its_target_a_suspect(kit, told):
     one, _two = met(kit, told)
     number, _effects = one.echo(kit.id(2), 2.0, full=False)
     one.echo(kit.id(2), 600.0, full=True)

@@ -28,7 +28,7 @@ def test_a_relayed_ack_of_a_removed_member_is_ignored(kit, probing):
     assert node.member(kit.id(2)) is None
 
 
-def test_a_member_may_be_removed_after_its_ack_over_tcp(kit, probing):
+def test_a_probe_round_ends_quietly_if_its_target_is_removed_after_acking_over_tcp(kit, probing):
     node, request = probing
     node.wake(Token(Purpose.DIRECT, number=request), 1.5)
     node.answered(Token(Purpose.FALLBACK, number=request), ack(kit, request), 1.6)

@@ -60,7 +60,7 @@ def test_a_single_other_node_is_probed_each_time(ordered):
     assert drawn(ordered(1)[1], 3) == []
 
 
-def test_in_a_crowded_table_every_second_probe_goes_to_nodes_that_were_heard(kit, told, ordered):
+def test_in_a_flooded_member_table_every_second_probe_goes_to_a_member_that_sent_a_packet(kit, told, ordered):
     """Otherwise a member could invent ids next to each node on the ring, so that real members are rarely probed."""
     node, order = ordered(1, 7, 8, 9)
     for invented in (2, 3, 4, 5):

@@ -162,7 +162,7 @@ def test_an_accusation_is_marked_as_refused_only_after_a_tcp_reset(kit, bench, o
     assert status.refused_accusers == (status.accusers if refused else ())
 
 
-def test_a_reset_is_no_refusal_after_another_icmp_error_a_packet_of_the_target_or_a_not_me(kit, bench, told):
+def test_a_tcp_reset_does_not_count_as_refused_if_other_packets_contradict_it(kit, bench, told):
     """Repeats the same round, each time with one additional event."""
 
     def refused_with(happens):
@@ -208,7 +208,7 @@ def test_an_icmp_error_is_counted_and_does_not_make_the_target_a_suspect(kit, be
     assert five.shown() is State.ALIVE
 
 
-def test_a_round_asks_relays_and_tcp_once(kit, bench):
+def test_an_indirect_probe_that_started_early_is_not_repeated_at_the_ack_timeout(kit, bench):
     """An answer of another node triggers the indirect requests early, so the later timeout must not send them again."""
     five = bench(5)
     ping, effects = five.probe(1.0)
@@ -319,7 +319,7 @@ def test_another_nodes_ack_or_junk_over_tcp_does_not_prevent_the_suspicion(kit, 
     assert five.shown() is State.SUSPECT
 
 
-def test_a_not_me_answer_starts_the_indirect_probe_at_once(kit, bench):
+def test_a_wrong_node_reply_to_a_ping_starts_the_indirect_probe_at_once(kit, bench):
     five = bench(5)
     ping, _ = five.probe(1.0)
     asked = five.say(wire.NOT_ME, 77, ping.request_id, 1.1)
@@ -446,7 +446,7 @@ def test_a_node_that_is_pinged_as_a_suspect_refutes_in_its_ack(kit, bench):
 
 
 @pytest.mark.parametrize("refused", [(), (3,)])
-def test_a_suspect_learns_of_the_suspicion_from_an_ack_that_is_too_short_for_its_row(kit, told, refused):
+def test_a_suspect_refutes_after_an_ack_that_carries_only_a_short_suspicion_notice(kit, told, refused):
     """The suspected node learns of the suspicion from the answer to its ping. A filter may block all other packets."""
     two, one = kit.node(2), kit.node(1)
     told(one, kit.row(2), sender=2)
@@ -509,7 +509,7 @@ def test_probes_are_counted_and_measured(bench):
     assert two.node.queued >= 0
 
 
-def test_a_node_that_heard_its_clone_is_not_its_own_relay(kit):
+def test_a_node_never_chooses_itself_as_relay_after_a_packet_with_its_own_id(kit):
     node = kit.node(1)
     node._core.record_sender(kit.id(1))
     assert node._parts.prober._choose_relays(kit.id(2), 0.0) == []

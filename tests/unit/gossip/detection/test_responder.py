@@ -32,7 +32,7 @@ def ask_to_ping(rig, target, now=1.0, wait_ms=400):
     rig.parts.responder.relay_ping(request, kit.address(2), now)
 
 
-def test_an_ack_has_vitals_as_soon_as_they_fit(rig):
+def test_an_ack_includes_load_metrics_only_if_they_fit_its_byte_limit(rig):
     assert answer(rig, rig.ping(2), wire.ACK_BYTES + VITALS_BYTES).vitals == rig.core.me.vitals
     assert answer(rig, rig.ping(2), wire.ACK_BYTES + VITALS_BYTES - 1).vitals == b""
 

@@ -125,7 +125,7 @@ def test_over_tcp_only_the_targets_ack_to_this_ping_counts(kit, rig, sender, off
     assert (rig.prober.on_tcp_ping_outcome(request, reply, 1.6) is not None) is counts
 
 
-def test_broken_udp_and_its_repair_are_each_reported_once(kit, rig):
+def test_udp_failure_and_udp_recovery_of_a_member_each_emit_one_event(kit, rig):
     for now in (1.0, 2.0):
         probe = rig.begin(now=now)
         probe.tcp_outcome = b"ack"
@@ -136,7 +136,9 @@ def test_broken_udp_and_its_repair_are_each_reported_once(kit, rig):
 
 
 @pytest.mark.parametrize(("health", "delay", "is_measured"), [(0, 9.5, True), (0, 10.0, False), (1, 19.5, True)])
-def test_a_late_ack_is_measured_for_ten_seconds_or_longer_on_a_slow_node(kit, rig, health, delay, is_measured):
+def test_a_late_ack_updates_the_rtt_only_within_ten_seconds_scaled_by_local_health(
+    kit, rig, health, delay, is_measured
+):
     rig.core.health.raise_score(health)
     probe = rig.begin()
     rig.prober.start_next_probes(1.0 + delay)
@@ -167,7 +169,7 @@ def test_a_node_accuses_nobody_just_after_a_pause(rig, quiet_until, accusations)
 
 
 @pytest.mark.parametrize(("silence", "accusations"), [(7.5, 0), (8.0, 1)])
-def test_an_isolated_node_accuses_only_after_twice_the_shortest_suspicion(kit, silence, accusations):
+def test_an_isolated_node_suspects_a_peer_only_after_twice_the_minimum_suspicion_timeout(kit, silence, accusations):
     rig = Rounds(kit, [2])
     rig.core.health.isolated = True
     rig.fail(rig.begin(now=silence - 1))
@@ -264,7 +266,7 @@ def test_the_missing_nack_of_a_relay_that_became_a_suspect_does_not_worsen_the_l
 
 
 @pytest.mark.parametrize(("now", "witnesses", "is_sweeping"), [(30.5, 1, True), (30.0, 1, False), (30.5, 0, False)])
-def test_nine_failed_probes_of_long_silent_members_start_a_sweep_if_relays_nack(rig, now, witnesses, is_sweeping):
+def test_nine_failed_probes_of_long_silent_members_start_extra_probing_if_relays_nack(rig, now, witnesses, is_sweeping):
     for _ in range(9):
         assert not rig.prober._sweep.is_running
         rig.fail(rig.begin(now=now), witnesses=witnesses)
@@ -273,7 +275,7 @@ def test_nine_failed_probes_of_long_silent_members_start_a_sweep_if_relays_nack(
 
 
 @pytest.mark.parametrize(("now", "goes_on"), [(1.0, True), (40.0, False)])
-def test_only_the_answer_of_a_long_silent_member_slows_a_sweep(kit, rig, now, goes_on):
+def test_extra_probing_is_slowed_only_by_an_ack_from_a_long_silent_member(kit, rig, now, goes_on):
     rig.start_sweep()
     rig.prober.on_ack(rig.ack(2, rig.begin(now=now).request_id), kit.address(2), now)
     assert rig.prober._sweep.is_running is goes_on
@@ -370,7 +372,7 @@ SIGNS_OF_LIFE = {
 
 
 @pytest.mark.parametrize("sign", SIGNS_OF_LIFE)
-def test_a_sign_of_life_restarts_the_grace_period_of_a_member_without_a_route(rig, sign):
+def test_a_sign_of_life_restarts_the_grace_period_before_an_unroutable_member_is_suspected(rig, sign):
     fail_unsent(rig, 1.0)
     SIGNS_OF_LIFE[sign](rig)
     fail_unsent(rig, 30.0)

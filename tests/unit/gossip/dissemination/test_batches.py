@@ -53,7 +53,7 @@ def pulls(node):
     return [effect.to for effect in node.wake(Token(Purpose.PULL), 3.0) if isinstance(effect, Ask)]
 
 
-def test_an_owner_in_a_small_cluster_sends_only_the_difference_to_everybody_at_once(kit, node):
+def test_in_a_small_cluster_a_state_change_is_sent_as_a_delta_to_every_member_at_once(kit, node):
     node.publish(RUNTIMES, ROWS, 0.0)
     effects = node.publish_directly(RUNTIMES, changed := ROWS[:8000] + ROWS[8100:], 1.0)
     sent = kit.opened(effects)
@@ -73,7 +73,7 @@ def test_deltas_are_applied_in_any_order_without_a_pull(kit, node, batch, hear):
     assert (pulls(node), node.queued) == ([], 0)
 
 
-def test_a_delta_without_its_base_is_pulled_although_an_older_one_arrives(kit, node, batch, hear):
+def test_a_delta_with_a_missing_base_triggers_a_pull_even_if_an_older_delta_arrives(kit, node, batch, hear):
     hear(3, batch(3))
     hear(4, batch(1))
     assert pulls(node) == [kit.address(3)]
@@ -96,7 +96,7 @@ def test_a_relay_forwards_a_batch_once_and_splits_its_arc_of_the_ring_among_the_
     assert hear(4, *parts) == []
 
 
-def test_an_arc_of_one_member_gets_the_batch(kit, batch, hear):
+def test_a_relay_forwards_a_batch_to_the_only_member_in_its_ring_range(kit, batch, hear):
     ((message, to),) = kit.opened(hear(4, batch(1), items.pack_item(items.ARC, kit.id(7))))
     assert (message.items.batch.number, to) == (1, kit.address(6))
 
@@ -130,7 +130,7 @@ def test_only_a_full_batch_goes_out_before_the_next_tick(kit, node, hear):
 
 
 @pytest.mark.parametrize(("now", "offers"), [(1.49, 0), (1.4995, 1)])
-def test_an_offer_is_retried_although_its_timer_comes_a_moment_early(kit, node, now, offers):
+def test_a_delta_is_resent_to_the_collector_even_if_the_retry_timer_fires_slightly_early(kit, node, now, offers):
     node._parts.direct_updater._offers.offer_to_collector(
         make_delta(kit.id(5), RUNTIMES, None, kit.section(b"web")), 1.0
     )
@@ -163,7 +163,7 @@ def test_a_flood_of_full_batches_is_relayed_only_within_the_budget(kit, node, he
     assert max(sizes) - kit.frames.overhead <= PAYLOAD_BYTES
 
 
-def test_a_member_asks_once_for_the_batches_that_it_lacks(kit, batch, hear):
+def test_a_member_requests_each_missing_batch_only_once(kit, batch, hear):
     hear(2, batch(1))
     held = items.pack_batch_numbers(items.HELD, [2, 1])
     ((request, to),) = kit.opened(hear(3, held, cookie=77))
@@ -183,7 +183,7 @@ def test_a_batch_is_repeated_only_to_an_address_that_knows_its_cookie(kit, batch
     assert (repeated.items.batch.number, repeated.items.arc_end, to) == (1, None, kit.address(3))
 
 
-def test_any_node_batches_offered_deltas_but_only_those_offered_by_their_owner(kit, node, hear):
+def test_a_node_batches_a_submitted_delta_only_if_the_sender_owns_that_delta(kit, node, hear):
     deltas = {number: make_delta(kit.id(number), RUNTIMES, None, kit.section(b"web")) for number in (2, 3, 4)}
     effects = []
     for sender, owner in ((2, 2), (3, 3), (3, 4)):
@@ -194,7 +194,7 @@ def test_any_node_batches_offered_deltas_but_only_those_offered_by_their_owner(k
     assert to == kit.address(message.items.arc_end[0])
 
 
-def test_a_large_unsent_section_goes_by_gossip_when_an_older_member_joins(kit, node):
+def test_a_large_pending_update_falls_back_to_gossip_when_batching_is_switched_off(kit, node):
     node.publish_directly(RUNTIMES, b"web", 1.0)
     node.publish_directly(RUNTIMES, ROWS, 1.01)
     node.use_batches(is_on=False)

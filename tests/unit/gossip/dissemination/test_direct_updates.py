@@ -50,7 +50,7 @@ def test_each_alive_member_gets_an_update_once_and_nothing_is_queued(kit, among,
     assert node.publish_directly(CLAIMS, b"one", 2.0) == []
 
 
-def test_changes_in_quick_succession_show_here_at_once_and_go_out_together(kit, among):
+def test_rapid_changes_apply_locally_at_once_and_are_sent_in_one_datagram(kit, among):
     node = among(1)
     node.publish_directly(CLAIMS, b"one", 1.0)
     table_hash = node._core.table.hash
@@ -64,7 +64,7 @@ def test_changes_in_quick_succession_show_here_at_once_and_go_out_together(kit, 
     ]
 
 
-def test_an_owner_that_just_heard_a_direct_update_holds_its_own_until_the_end_of_that_tick(kit, among):
+def test_after_receiving_a_direct_update_a_node_delays_its_own_update_until_the_tick_ends(kit, among):
     node = among(2)
     node.receive(kit.gossip(2, items.pack_section_updates([SectionUpdate(CLAIMS, 1, b"x")])), kit.address(2), 1.0)
     assert waits(node.publish_directly(CLAIMS, b"mine", 1.05)) == [pytest.approx(0.15)]
@@ -73,7 +73,7 @@ def test_an_owner_that_just_heard_a_direct_update_holds_its_own_until_the_end_of
 
 
 @pytest.mark.parametrize(("heard_at", "wait"), [(1.17, []), (1.19, [0.14]), (1.21, [0.16])])
-def test_an_update_just_before_the_end_of_a_tick_begins_the_next_tick(kit, among, heard_at, wait):
+def test_a_direct_update_received_near_the_end_of_a_tick_starts_a_new_send_delay(kit, among, heard_at, wait):
     node = among(2)
     for sender, now in ((2, 1.0), (3, heard_at)):
         node.receive(
@@ -82,7 +82,7 @@ def test_an_update_just_before_the_end_of_a_tick_begins_the_next_tick(kit, among
     assert waits(node.publish_directly(CLAIMS, b"mine", 1.25)) == pytest.approx(wait)
 
 
-def test_a_change_of_workers_is_sent_at_once_together_with_the_held_claims(kit, among):
+def test_a_worker_update_is_sent_at_once_and_flushes_the_delayed_claims_update(kit, among):
     node = among(1)
     node.receive(kit.gossip(2, items.pack_section_updates([SectionUpdate(CLAIMS, 1, b"x")])), kit.address(2), 1.0)
     assert sent(kit, node.publish_directly(CLAIMS, b"mine", 1.05)) == []
@@ -101,7 +101,7 @@ def test_sections_that_together_exceed_a_datagram_are_sent_one_after_the_other(k
     assert max(len(effect.data) for effect in effects if isinstance(effect, Send)) <= DATAGRAM_BYTES
 
 
-def test_an_unsent_update_overwrites_no_later_section_and_survives_a_new_generation(among):
+def test_a_pending_update_survives_a_new_node_id_and_does_not_overwrite_newer_state(among):
     node = among(1)
     node.publish_directly(CLAIMS, b"one", 1.0)
     node.publish_directly(CLAIMS, b"two", 1.01)
@@ -119,7 +119,7 @@ def test_a_direct_update_is_sent_to_32_members_at_a_time(kit, among):
     assert len({to for effects in slices for _, to in sent(kit, effects)}) == 70
 
 
-def test_the_next_slice_does_not_wait_for_the_timer_of_held_claims(kit, among):
+def test_an_urgent_update_reaches_members_beyond_the_first_32_before_the_claims_timer_fires(kit, among):
     node = among(40)
     node.receive(kit.gossip(2, items.pack_section_updates([SectionUpdate(CLAIMS, 1, b"x")])), kit.address(2), 1.0)
     assert waits(node.publish_directly(CLAIMS, b"mine", 1.05)) == [pytest.approx(0.15)]
@@ -128,7 +128,7 @@ def test_the_next_slice_does_not_wait_for_the_timer_of_held_claims(kit, among):
     assert node.wake(DUE, 1.2) == []
 
 
-def test_invented_members_at_one_address_get_one_datagram(kit, among):
+def test_many_member_ids_at_one_address_get_only_one_datagram(kit, among):
     node = among(0)
     for number in range(2, 30):
         node.meet(kit.speaker(number), kit.address(2))
@@ -162,7 +162,7 @@ def test_a_section_is_published_without_a_direct_update_if_it_or_the_cluster_is_
         node.publish_directly(CLAIMS, bytes(20_000), 1001.0)
 
 
-def test_a_receiver_stores_the_newest_version_and_relays_only_an_advert(kit, among):
+def test_a_receiver_stores_the_newest_direct_update_and_forwards_only_its_version_and_digest(kit, among):
     node = among(2)
     for version, payload in ((2, b"new"), (1, b"late")):
         update = items.pack_section_updates([SectionUpdate(CLAIMS, version, payload)])

@@ -20,7 +20,7 @@ def answers(effects):
     return [effect for effect in effects if isinstance(effect, AnswerCall)]
 
 
-def test_a_call_comes_with_its_sender_and_its_answer_goes_back(kit, pair):
+def test_a_call_between_nodes_delivers_the_sender_id_and_returns_the_reply(kit, pair):
     one, two = pair
     to, frame, number = one.call(kit.id(2), b"question")
     assert to == kit.address(2)

@@ -125,7 +125,7 @@ def test_an_ack_reports_the_source_of_a_ping_that_came_from_an_unexpected_addres
         (("fd79::2", 7931), ("10.0.0.2", 7931), "held"),
     ],
 )
-def test_a_member_known_by_its_other_ip_family_is_updated_or_told_when_it_states_its_address(kit, held, own, shown):
+def test_a_member_stored_under_its_other_ip_family_is_updated_or_sent_the_stored_address(kit, held, own, shown):
     """Both addresses have the same version, so the tables' hashes are equal. Only the member's own statement decides.
 
     When all nodes would keep the other address, the member is told so and takes a new version.
@@ -179,7 +179,7 @@ def probed(kit, node: Node, now: float):
 
 
 @pytest.mark.parametrize("seen", [("192.0.2.1", 4000), ("10.0.0.1", 7931)], ids=["another", "its own"])
-def test_after_an_ack_reports_its_source_address_a_node_states_its_address_in_every_packet(kit, told, seen):
+def test_a_node_includes_its_address_in_every_packet_after_an_ack_reports_its_source_address(kit, told, seen):
     """A peer that sees the node at its own address, but reports that, has stored a wrong one.
 
     Nothing else reveals this.
@@ -199,7 +199,7 @@ def test_after_an_ack_reports_its_source_address_a_node_states_its_address_in_ev
     assert all(message.items.address == kit.address(1) for message, _ in sent)
 
 
-def test_a_member_corrects_a_wrong_address_for_itself_that_wins_the_tie_break(kit, told):
+def test_a_member_corrects_a_wrong_address_that_a_peer_has_stored_for_it(kit, told):
     """A third node, reached by IPv6, told `one` the packet's source as the address of `two`, which does not know it."""
     one, two, wrong = kit.node(1), kit.node(2), ("fd79::2", 7931)
     row = kit.row(2)
@@ -243,7 +243,7 @@ def test_a_joiner_behind_nat_starts_to_state_its_address_and_is_admitted_after_i
 
 
 @pytest.mark.parametrize("kind", ["sync", "push", "ping"])
-def test_a_stream_that_claims_a_third_address_is_ignored(kit, told, kind):
+def test_a_tcp_request_that_states_an_address_other_than_its_source_is_ignored(kit, told, kind):
     """Seen with real agents: a sync of 318 bytes made three nodes send 6 KB to the address that it claimed."""
     node = kit.node(1)
     told(node, kit.row(2))
@@ -304,7 +304,7 @@ def test_a_member_with_a_key_from_a_missed_rotation_is_pinged_with_the_old_key(k
     assert not [e for e in asleep.receive(short, kit.address(2), 2.2) if isinstance(e, Send)]
 
 
-def test_a_correction_is_no_longer_than_what_it_corrects_until_the_address_is_proven(kit, told):
+def test_a_correction_sent_to_an_unverified_address_is_no_longer_than_the_received_packet(kit, told):
     node = kit.node(1)
     section_versions = tuple(SectionVersion(kind, 1, bytes(8)) for kind in range(1, 6))
     told(node, kit.row(9), sender=9)

@@ -41,7 +41,7 @@ def test_a_leaving_node_gossips_and_acks_its_left_status_for_two_seconds(kit, no
     assert node.me.state is State.LEFT
 
 
-def test_leaving_without_other_members_ends_at_once(kit):
+def test_a_node_without_peers_leaves_the_cluster_without_delay(kit):
     (wake,) = [e for e in kit.node(1).leave(1.0) if isinstance(e, Wake)]
     assert wake.after == 0.0
 
@@ -128,7 +128,7 @@ def test_own_vitals_are_renewed_only_after_a_significant_change_or_when_they_are
     assert node.me.vitals == Vitals(counter=401, ram_available_mb=5000), "ticks of 0.1 s since the first"
 
 
-def test_for_a_new_member_vitals_are_renewed_each_second(kit, told, node):
+def test_load_metrics_are_refreshed_every_second_for_ten_seconds_after_a_member_joins(kit, told, node):
     """Nodes that receive vitals in a ping assume that they are new. Old ones would make this node's clock look late."""
     load = Vitals(ram_available_mb=1000)
     node.set_vitals(load, 1.0)
@@ -160,7 +160,7 @@ def test_a_members_clock_is_estimated_from_its_least_delayed_vitals(kit, node):
     assert arrives(kit, node, 500, 3.0, 70.0) == 16.5
 
 
-def test_a_forged_age_of_vitals_changes_the_clock_of_their_owner_only_until_its_next_packet(kit, node):
+def test_a_forged_metrics_age_skews_a_members_clock_estimate_only_until_its_next_packet(kit, node):
     """The owner cannot notice the forgery, because the counter is correct. Its failures once ended 1.8 h too early."""
     assert arrives(kit, node, 100, 0.0, 30.0) == 20.0
     assert arrives(kit, node, 100, 6000.0, 31.0) == 21.0 - 6000.0
@@ -174,7 +174,7 @@ def test_the_estimate_of_a_members_clock_is_reset_by_a_new_generation(kit, told,
     assert arrives(kit, node, 5, 0.0, 41.0, generation=1001) == 40.5
 
 
-def test_a_suspended_machine_still_reads_the_clocks_of_others_correctly(kit, node):
+def test_clock_estimates_of_peers_are_adjusted_by_the_duration_of_a_suspend(kit, node):
     node.set_vitals(Vitals(load1_centi=1), 10.0)
     began, clock = arrives(kit, node, 100, 0.0, 30.0), node.clock(30.0)
     node.resumed(3600.0, 30.0)
@@ -222,7 +222,7 @@ def test_the_snapshot_keeps_stored_addresses_that_did_not_answer(kit, told):
     assert list(node.snapshot()) == [kit.address(9), kit.address(40)]
 
 
-def test_for_a_restarted_member_vitals_are_renewed_each_second(kit, told, node):
+def test_load_metrics_are_refreshed_every_second_for_ten_seconds_after_a_member_restarts(kit, told, node):
     """It is not new here, but it has lost what it knew about this node's clock."""
     load = Vitals(ram_available_mb=1000)
     node.set_vitals(load, 1.0)

@@ -219,7 +219,7 @@ def test_a_node_that_gets_no_pings_is_not_unreachable_while_fake_members_crowd_i
     assert node.unreachable is unreachable
 
 
-def test_the_last_places_of_a_table_are_for_living_nodes_that_answer_a_ping(kit):
+def test_a_nearly_full_member_table_admits_only_nodes_that_answer_a_ping(kit):
     rig = Rig(kit, range(2, 20), max_members=20)
     rig.hear_of(28, Rank.DEAD)
     rig.add_without_address(29)
@@ -232,7 +232,7 @@ def test_the_last_places_of_a_table_are_for_living_nodes_that_answer_a_ping(kit)
     assert (rig.receivers(Ping), rig.node.alive) == ([], 20)
 
 
-def test_an_id_that_only_the_rate_limit_refuses_is_not_pinged(kit):
+def test_a_new_member_rejected_by_the_rate_limit_is_not_pinged(kit):
     rig = Rig(kit)
     for number in range(10, 70):
         rig.hear_of(number)

@@ -36,7 +36,9 @@ def begin_check(rig, rank=Rank.ALIVE, *, at=66, **status):
         ({"generation": 1005}, True, (1006, 0)),
     ],
 )
-def test_a_node_supersedes_a_higher_status_of_itself_at_once_if_it_has_no_address(kit, rig, status, is_answered, after):
+def test_a_node_overrides_a_higher_status_about_itself_at_once_if_that_status_has_no_address(
+    kit, rig, status, is_answered, after
+):
     rig.parts.refuter.refute_status(kit.status(1, Rank.SUSPECT), 0.0)
     assert rig.parts.refuter.refute_status(kit.status(1, **status)._replace(address=None), 1.0) is is_answered
     assert version(rig) == after
@@ -132,7 +134,7 @@ def test_any_ack_ends_the_identity_check_but_only_a_clones_ack_reports_a_conflic
     ("status", "sends_address"),
     [({}, True), ({"at": 1, "incarnation": 5}, False), ({"generation": 1001}, False), ({"rank": Rank.LEFT}, False)],
 )
-def test_a_node_whose_generation_is_known_at_a_wrong_address_states_its_address_until_it_moves(
+def test_a_node_known_at_a_wrong_address_includes_its_address_in_packets_until_it_changes(
     kit, rig, status, sends_address
 ):
     rig.parts.refuter.on_identity_check_unanswered(begin_check(rig, **status), 2.0)

@@ -71,7 +71,7 @@ def test_more_accusers_shorten_a_suspicion(kit, told):
     assert told(node, kit.row(2, Rank.SUSPECT, accusers=(4, 5)), now=2.0) == []
 
 
-def test_a_reported_death_starts_a_suspicion_and_tells_the_accused(kit, told, node):
+def test_a_gossiped_death_starts_a_suspicion_and_notifies_the_suspected_member(kit, told, node):
     effects = told(node, kit.row(2, Rank.DEAD), now=1.0)
     assert events(effects) == [ChangeKind.SUSPECTED]
     warnings = [m for m, to in kit.opened(effects, GossipMessage) if to == kit.address(2)]
@@ -80,7 +80,7 @@ def test_a_reported_death_starts_a_suspicion_and_tells_the_accused(kit, told, no
     assert events(fire(node, effects, Purpose.SUSPICION, 1.0 + SHORTEST)) == [ChangeKind.FAILED]
 
 
-def test_a_reported_death_is_not_spread_before_it_is_shown(kit, told, node):
+def test_a_gossiped_death_is_not_forwarded_until_the_local_suspicion_times_out(kit, told, node):
     effects = told(node, kit.row(2, Rank.DEAD), now=1.0)
     assert (
         kit.id(2) not in node._parts.broadcaster.rows
@@ -114,7 +114,7 @@ def test_a_death_of_an_unknown_node_makes_no_event_and_no_member(kit, told, node
 
 
 @pytest.mark.parametrize("order", list(permutations(range(4))))
-def test_two_incarnations_and_their_deaths_give_one_result_in_every_order(kit, told, order):
+def test_alive_and_dead_statuses_of_a_member_merge_to_the_same_result_in_any_order(kit, told, order):
     node = kit.node(1)
     claims = [
         kit.row(2, incarnation=1),
@@ -128,7 +128,7 @@ def test_two_incarnations_and_their_deaths_give_one_result_in_every_order(kit, t
     assert shown(kit, node) in {State.DEAD, None}
 
 
-def test_rows_from_a_dead_node_count_only_about_itself_and_the_receiver(kit, told, node):
+def test_gossip_from_a_dead_node_is_accepted_only_about_the_sender_and_the_receiver(kit, told, node):
     effects = told(node, kit.row(9, Rank.SUSPECT, accusers=(2,)), sender=2, now=1.0)
     fire(node, effects, Purpose.SUSPICION, 90.0)
     assert shown(kit, node, 9) is State.DEAD
@@ -153,7 +153,7 @@ def test_a_new_incarnation_with_another_address_reports_an_address_change(kit, t
     assert node.member(kit.id(2)).address == ("10.0.0.200", 1)
 
 
-def test_dead_members_are_removed_and_later_forgotten_and_never_return_by_themselves(kit, told, node):
+def test_a_member_that_left_is_hidden_after_a_day_and_not_revived_by_stale_gossip(kit, told, node):
     told(node, kit.row(2, Rank.LEFT), now=1.0)
     probe = next(e for e in node._core.take_effects() or kit.node(3).start(0.0) if isinstance(e, Wake)).token
     assert events(node.wake(probe, 2.0 + DAY)) == [ChangeKind.FORGOTTEN]
@@ -172,7 +172,7 @@ def test_a_member_that_left_is_reported_as_forgotten_even_if_the_clock_jumps_a_w
     assert node._core.table.get(kit.id(2)) is None
 
 
-def test_only_a_node_that_died_over_a_day_ago_is_long_dead_until_it_is_forgotten(kit, told, node):
+def test_long_dead_lists_only_unforgotten_nodes_that_died_at_least_a_day_ago(kit, told, node):
     for number, rank, age in ((6, Rank.DEAD, 60), (7, Rank.DEAD, DAY), (8, Rank.LEFT, DAY)):
         told(node, kit.row(number, rank), now=DAY + 5, age=int(age))
     assert node.long_dead() == {kit.id(7): 5}

@@ -56,7 +56,7 @@ def test_after_a_long_absence_a_node_corrects_only_rows_about_itself(kit, rig, i
     assert result.outdated_ids == tuple(map(kit.id, corrected))
 
 
-def test_a_dead_senders_row_about_itself_counts_even_after_an_ignored_row(kit, rig):
+def test_a_dead_senders_own_status_is_merged_even_if_an_earlier_item_was_ignored(kit, rig):
     rig.let_die(2, 0.0)
     merge(rig, rows=[kit.row(3, Rank.LEFT), kit.row(2, incarnation=1)])
     assert (rig.entry(2).state, rig.entry(3).state) == (State.ALIVE, State.ALIVE)
@@ -79,13 +79,13 @@ def test_the_slices_of_a_long_message_are_merged_later(kit, rig):
 
 
 @pytest.mark.parametrize(("sender", "pulls"), [(2, 1), (4, 0)])
-def test_only_the_advert_of_a_living_member_starts_a_pull(kit, rig, sender, pulls):
+def test_an_advertised_version_triggers_a_pull_only_if_the_sender_has_not_left(kit, rig, sender, pulls):
     rig.hear_of(4, Rank.LEFT)
     merge(rig, sender, adverts=(SectionAdvert(kit.id(3), 1000, SectionVersion(RECORD, 5, bytes(8))),))
     assert len(rig.delays(Purpose.PULL)) == pulls
 
 
-def test_a_forged_version_of_an_own_section_is_noticed_in_a_batch(kit, rig):
+def test_a_forged_version_of_the_nodes_own_state_in_a_batch_is_overridden(kit, rig):
     merge(rig, batch=DeltaBatch(1, kit.id(2), (SectionDelta(kit.id(1), 1000, RECORD, 5, bytes(8), b""),)))
     assert rig.node.me.sections[RECORD].version == 6
 
@@ -98,14 +98,16 @@ def test_a_senders_new_generation_or_incarnation_is_merged_only_with_an_address(
     assert rig.parts.merger.merge_sender_status(kit.speaker(2), None, 1.0) is RowOutcome.OUTDATED
 
 
-def test_any_packet_confirms_its_sender_after_a_pause(rig):
+def test_any_packet_marks_its_unconfirmed_sender_as_confirmed(rig):
     rig.entry(2).is_unconfirmed = True
     merge(rig)
     assert (rig.entry(2).is_unconfirmed, rig.entry(2).last_contact) == (False, 1.0)
 
 
 @pytest.mark.parametrize(("claimed", "kept", "is_corrected"), [(7, 7, False), (2, 3, True)])
-def test_of_two_addresses_for_one_version_the_greater_is_kept(kit, rig, claimed, kept, is_corrected):
+def test_the_greater_address_wins_when_two_statuses_of_a_member_have_the_same_version(
+    kit, rig, claimed, kept, is_corrected
+):
     address = kit.address(claimed)
     result = rig.parts.merger.merge_message(rig.ack(3, address=address), address, 1.0)
     assert (rig.entry(3).status.address, bool(result.outdated_ids)) == (kit.address(kept), is_corrected)
@@ -123,6 +125,6 @@ def test_the_record_version_in_an_ack_is_merged_only_if_newer_and_of_the_current
     assert (rig.entry(2).section_version(RECORD).digest == b"b" * 8) is is_taken
 
 
-def test_the_vitals_in_an_ack_count_as_just_measured(kit, rig):
+def test_load_metrics_in_an_ack_are_timestamped_with_the_arrival_time(kit, rig):
     rig.parts.merger.merge_summary(rig.ack(2)._replace(vitals=Vitals(counter=1).pack()), 7.0)
     assert rig.node.member(kit.id(2)).vitals_at == 7.0

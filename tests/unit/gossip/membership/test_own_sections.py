@@ -62,13 +62,13 @@ def test_a_forged_version_is_replaced_by_a_higher_one_with_the_true_payload(kit,
     ), "sent at once"
 
 
-def test_a_forged_payload_of_the_same_version_is_replaced_too(kit, told, node):
+def test_a_forged_payload_with_the_current_version_makes_the_owner_publish_a_higher_version(kit, told, node):
     ours = node.me.sections[RECORD]
     told(node, kit.row(1, section_versions=(SectionVersion(RECORD, ours.version, b"\xff" * 8),)), now=5.0)
     assert held(node, RECORD)[1] == ours.version + 1
 
 
-def test_a_section_that_was_never_published_is_withdrawn(kit, told, node):
+def test_forged_state_that_the_node_never_published_is_overridden_with_an_empty_payload(kit, told, node):
     told(node, kit.row(1, section_versions=(SectionVersion(SCHEDULE, 7, section_digest(b"cordoned")),)), now=5.0)
     assert held(node, SCHEDULE)[1:] == (8, b"")
 

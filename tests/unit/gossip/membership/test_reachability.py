@@ -28,7 +28,9 @@ def check(rig, seconds):
         pytest.param(100, [100, 101, 150], 0, id="a ping brought the first suspicion"),
     ],
 )
-def test_repeated_refutations_without_a_ping_mean_unreachable(kit, pinged_at, refuted_at, reports):
+def test_a_node_reports_itself_unreachable_after_repeated_refutations_without_receiving_a_ping(
+    kit, pinged_at, refuted_at, reports
+):
     rig = Rig(kit, probe_interval=2.0)
     rig.parts.reachability.on_ping(pinged_at)
     for now in refuted_at:
@@ -36,7 +38,7 @@ def test_repeated_refutations_without_a_ping_mean_unreachable(kit, pinged_at, re
     assert rig.emitted(Reachability) == [Reachability(unreachable=True, seen=None)] * reports
 
 
-def test_twenty_intervals_without_a_ping_mean_unreachable_until_the_next_ping(kit):
+def test_a_node_reports_itself_unreachable_from_20_intervals_without_a_ping_until_the_next_ping(kit):
     rig = Rig(kit, probe_interval=2.0)
     rig.core.record_observed_address(kit.address(66))
     check(rig, range(100, 140))

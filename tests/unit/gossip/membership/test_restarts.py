@@ -21,7 +21,7 @@ def rig(kit):
     return rig
 
 
-def test_after_30_seconds_a_section_that_no_row_names_is_reported_once_as_gone(kit, rig):
+def test_state_that_a_restarted_member_does_not_republish_in_30_s_is_reported_gone_once(kit, rig):
     rig.parts.member_updater.stop_awaiting_restarted_members(39.9)
     assert rig.entry(2).awaited_section_kinds() == (RECORD, ENGINES)
     rig.parts.member_updater.stop_awaiting_restarted_members(40.0)

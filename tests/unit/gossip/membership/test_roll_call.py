@@ -108,7 +108,7 @@ def test_a_reported_death_without_accusers_starts_no_roll_call(kit, node, told):
     assert not wakes(told(node, kit.row(40, Rank.DEAD), now=10.0), Purpose.ROLL_CALL)
 
 
-def test_while_suspicions_are_refuted_only_near_suspects_are_probed(kit, node, told, suspect):
+def test_after_recent_refutations_only_suspects_that_are_near_on_the_ring_are_probed(kit, node, told, suspect):
     suspect(40, 10.0, OTHERS)
     told(node, kit.row(40, incarnation=1), now=10.0)
     assert not pinged(kit, call(node, 10.0))
@@ -126,7 +126,7 @@ def test_a_roll_call_just_after_a_pause_of_this_node_probes_nobody(kit, node, su
 
 
 @pytest.mark.parametrize(("accusers", "is_held"), [(OTHERS, True), (OTHERS[:2], False)])
-def test_a_suspect_is_declared_dead_later_if_another_refutes_a_confirmed_suspicion(
+def test_a_suspicion_is_extended_when_another_member_refutes_a_confirmed_suspicion(
     kit, node, told, suspect, accusers, is_held
 ):
     (timer,) = wakes(suspect(40, 0.0, OTHERS), Purpose.SUSPICION)

@@ -50,7 +50,7 @@ def repeated_by_tcp(node, effects):
 
 
 @every_kind
-def test_a_stranger_whose_port_is_closed_changes_nothing_by_either_transport(kit, node, say_left, kind):
+def test_an_unknown_sender_with_a_closed_port_cannot_change_the_member_table_by_tcp_or_udp(kit, node, say_left, kind):
     before = node._core.table.hash
     (ask,) = repeated_by_tcp(node, say_left(kind, kit.speaker(66), 66))
     node.answered(ask.token, ConnectionRefused(closed=True), 1.6)
@@ -98,7 +98,7 @@ def test_an_unknown_senders_stream_is_merged_only_after_its_own_ack_to_the_right
 
 
 @pytest.mark.parametrize("udp_works", [True, False])
-def test_a_joining_node_appears_with_its_record_after_its_answer(kit, node, udp_works):
+def test_a_joining_node_becomes_a_member_only_after_it_acks_a_ping_over_udp_or_tcp(kit, node, udp_works):
     joiner = kit.node(7)
     joiner.publish(SectionKind.RECORD, b"seven", 0.0)
     (join,) = joiner.resolved([node.address], 1.0)
@@ -168,12 +168,14 @@ def push(rig, sender, claimed, source, size=0, **version):
         pytest.param(66, 1, 1, [], id="a stranger with this node's address"),
     ],
 )
-def test_an_unproven_sender_is_pinged_only_if_its_ack_could_bring_an_update(kit, sender, claimed, source, pinged):
+def test_an_unverified_sender_is_pinged_only_if_its_ack_could_update_the_member_table(
+    kit, sender, claimed, source, pinged
+):
     rig = Rig(kit)
     assert (push(rig, sender, claimed, source), rig.receivers(Ping)) == ([], pinged)
 
 
-def test_ten_dead_members_a_second_are_pinged_when_their_streams_come_from_another_host(kit):
+def test_pings_to_dead_members_that_connect_from_another_host_are_limited_to_ten_a_second(kit):
     rig = Rig(kit)
     for number in range(10, 30):
         rig.hear_of(number, Rank.DEAD)
@@ -189,7 +191,7 @@ def test_requests_share_a_ping_only_if_they_claim_the_same_address(kit):
     assert requests == [[], [1.5], [1.5]]
 
 
-def test_the_ping_over_tcp_has_two_intervals_for_its_answer(kit):
+def test_the_tcp_ping_that_verifies_a_sender_times_out_after_two_probe_intervals(kit):
     rig = Rig(kit, probe_interval=3.0)
     push(rig, 7, 7, 7)
     rig.parts.stream_senders.on_udp_timeout(rig.emitted(Wake)[-1].token, 1.5)

@@ -55,7 +55,7 @@ def test_the_timer_of_a_suspect_that_left_or_was_removed_does_nothing(kit, rig):
 
 
 @pytest.mark.parametrize(("rank", "shown"), [(Rank.SUSPECT, State.SUSPECT), (Rank.DEAD, State.DEAD)])
-def test_a_member_that_is_dead_or_unconfirmed_gets_no_time_to_refute_a_death(rig, rank, shown):
+def test_a_gossiped_status_applies_at_once_to_a_member_that_is_dead_or_unconfirmed(rig, rank, shown):
     rig.let_die(2, 0.0)
     rig.entry(3).is_unconfirmed = True
     for number in (2, 3):
@@ -95,7 +95,7 @@ def test_the_return_of_a_dead_member_extends_no_other_suspicion(kit, rig):
     assert rig.entry(2).state is State.DEAD
 
 
-def test_refutations_make_a_node_warn_its_other_suspects_once_an_interval(rig):
+def test_refutations_make_a_node_notify_its_other_suspects_at_most_once_per_interval(rig):
     rig.hear_of(2, Rank.SUSPECT, accusers=(1,))
     for incarnation, now in enumerate([0.0, 1.0, 1.5, 2.0]):
         rig.hear_of(3, Rank.SUSPECT, accusers=(1, 8, 9), incarnation=incarnation, now=now)
@@ -125,7 +125,7 @@ def test_suspicions_and_deaths_are_gossiped_without_the_versions_of_sections(kit
     assert rig.next_gossip().rows == (kit.row(2, Rank.DEAD),)
 
 
-def test_a_table_counts_as_young_after_a_return_from_death_but_not_after_a_refutation(rig):
+def test_a_dead_members_return_counts_as_recent_cluster_growth_but_a_refutation_does_not(rig):
     rig.hear_of(2, Rank.SUSPECT)
     rig.let_die(3, 0.0)
     for number, is_young in [(2, False), (3, True)]:

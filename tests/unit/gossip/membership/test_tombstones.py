@@ -36,7 +36,7 @@ def test_a_member_that_left_is_shown_for_a_day_and_remembered_for_a_week(kit, ri
     ("section_versions", "age", "is_kept"),
     [((), 7 * DAY, True), ((), 7 * DAY + 1, False), (TRANSIENT, DAY - 1, True), (TRANSIENT, DAY, False)],
 )
-def test_a_tombstone_that_this_node_would_drop_is_not_taken_from_others(rig, section_versions, age, is_kept):
+def test_a_gossiped_tombstone_older_than_the_retention_period_is_ignored(rig, section_versions, age, is_kept):
     rig.hear_of(7, Rank.LEFT, section_versions=section_versions, age=age)
     assert (rig.entry(7) is not None) is is_kept
 
@@ -52,7 +52,7 @@ def test_an_age_in_the_row_of_a_living_member_is_ignored(rig, number):
     assert not rig.entry(number).is_reaped
 
 
-def test_a_forgotten_member_counts_as_a_day_old_but_not_as_timed_out(kit, rig):
+def test_forgetting_a_member_backdates_its_end_by_a_day_without_marking_it_timed_out(kit, rig):
     rig.parts.member_updater.forget_member(kit.id(2), 100.0)
     rig.parts.member_updater.reap_gone_members(101.0)
     assert (rig.entry(2).ended_at, rig.entry(2).has_timed_out) == (100.0 - DAY, False)
@@ -64,7 +64,7 @@ def test_a_tombstone_with_a_new_incarnation_rejoins_as_an_ordinary_member(rig):
     assert (rig.changes(), rig.entry(7).is_reaped, rig.entry(7).is_tombstone) == ([ChangeKind.JOINED], False, False)
 
 
-def test_a_transient_member_is_forgotten_five_intervals_after_its_end_and_others_are_told(kit):
+def test_a_transient_member_is_gossiped_as_forgotten_five_intervals_after_it_leaves(kit):
     rig = Rig(kit, probe_interval=2.0)
     rig.hear_of(2, Rank.LEFT, section_versions=TRANSIENT, now=100.0)
     rig.hear_of(3, Rank.LEFT, now=100.0)
@@ -127,7 +127,9 @@ def test_forgetting_a_member_is_gossiped_before_other_updates(kit, rig):
         pytest.param(Rank.DEAD, 100, DAY, False, False, id="the member has not left"),
     ],
 )
-def test_an_age_that_jumps_to_a_day_shows_that_a_member_was_forgotten(rig, rank, now, age, was_paused, is_forgotten):
+def test_a_member_is_marked_forgotten_when_its_gossiped_tombstone_age_jumps_to_a_day(
+    rig, rank, now, age, was_paused, is_forgotten
+):
     rig.let_die(2, 0.0)
     rig.hear_of(2, rank)
     rig.entry(2).is_unconfirmed = was_paused

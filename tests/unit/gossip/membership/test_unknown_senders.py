@@ -72,7 +72,7 @@ STRANGE = {
 
 
 @pytest.mark.parametrize("kind", STRANGE)
-def test_an_unknown_sender_changes_nothing_and_gets_no_more_than_it_sent(kit, node, kind):
+def test_an_unknown_senders_datagram_adds_no_member_and_is_not_amplified(kit, node, kind):
     data = STRANGE[kind](kit, items.pack_row(kit.row(30)))
     sent = [e for e in node.receive(data, VICTIM, 1.0) if isinstance(e, Send)]
     assert len(node._core.table) == 1
@@ -161,7 +161,7 @@ def test_a_not_me_from_an_unknown_node_ends_the_identity_check(kit, node):
     assert (node.me.incarnation, node.alive) == (4, 2)
 
 
-def test_a_new_node_at_a_members_old_address_is_admitted_by_its_not_me(kit, node):
+def test_a_new_node_that_answers_a_ping_meant_for_the_previous_owner_of_its_address_is_admitted(kit, node):
     node.meet(kit.speaker(2), kit.address(2))
     node._parts.prober.ping_dead_member(node._core.table.get(kit.id(2)), 1.0)
     ((asked, _),) = kit.opened(node._core.take_effects(), Ping)
@@ -204,7 +204,7 @@ def test_an_invalid_source_address_does_not_replace_a_members_address(kit, sourc
 
 
 @pytest.mark.parametrize("padding", [0, 20, 60, 100, 150, 400])
-def test_all_answers_to_an_unknown_senders_page_request_are_together_no_longer_than_it(kit, node, padding):
+def test_replies_to_an_unknown_senders_sync_request_total_no_more_bytes_than_the_request(kit, node, padding):
     body = (items.pack_position(SyncPosition()), items.pack_bucket_hashes([0] * 64), items.pack_padding(padding))
     request = kit.frames.wrap(wire.pack_message(wire.PAGE, kit.speaker(9), body, request_id=7))
     sent = [effect.data for effect in node.receive(request, VICTIM, 1.0) if isinstance(effect, Send)]
@@ -228,7 +228,7 @@ def test_the_address_in_an_ack_is_believed_only_from_a_member_or_from_the_pinged
     assert senders.sender_address(answer, kit.address(source)) == kit.address(believed)
 
 
-def test_ping_requests_and_relayed_acks_do_not_show_where_their_sender_is(kit):
+def test_no_sender_address_is_derived_from_a_ping_request_or_a_relayed_ack(kit):
     rig = Rig(kit)
     request = PingRequest(1, kit.speaker(2), kit.id(3), 1000, kit.address(3), 400, MessageItems(address=kit.address(3)))
     for message in (request, rig.ack(2)._replace(flags=MessageFlag.RELAYED)):

@@ -29,5 +29,5 @@ def test_a_node_logs_another_one_that_claims_its_own_address(kit):
         pytest.param([(3 + start % 2, 1 + start) for start in range(20)], id="two systems on one machine"),
     ],
 )
-def test_nodes_that_follow_each_other_at_an_address_are_no_conflict(kit, senders):
+def test_nodes_that_use_one_address_in_succession_are_not_logged_as_a_conflict(kit, senders):
     assert conflicts(kit, senders) == []

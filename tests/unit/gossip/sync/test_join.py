@@ -113,14 +113,14 @@ def test_an_attempt_asks_three_remembered_addresses_after_the_seeds(kit):
     assert (asked[0], len({*asked})) == (kit.address(1), 4)
 
 
-def test_a_node_that_has_joined_asks_only_the_seeds_that_are_not_members(kit):
+def test_a_joined_node_contacts_only_the_seeds_that_are_not_yet_members(kit):
     seed, node = kit.node(1), kit.node(2)
     Wire(kit, node, seed).run()
     node.join(NOW)
     assert [ask.to for ask in asks(node.resolved([seed.address, kit.address(3)], NOW))] == [kit.address(3)]
 
 
-def test_a_busy_seed_that_names_nobody_is_asked_again(kit, monkeypatch):
+def test_a_join_is_retried_at_a_busy_seed_that_offers_no_redirect(kit, monkeypatch):
     monkeypatch.setattr("shoal.gossip.sync.sync_server._MAX_JOINS_PER_WINDOW", 0)
     seed, node = kit.node(1), kit.node(2)
     (ask,) = node.resolved([seed.address], NOW)
@@ -128,7 +128,7 @@ def test_a_busy_seed_that_names_nobody_is_asked_again(kit, monkeypatch):
     assert [again.to for again in asks(node.wake(timer.token, NOW))] == [seed.address]
 
 
-def test_a_remembered_address_that_answers_late_is_found_by_the_search():
+def test_a_stored_peer_address_that_comes_online_late_still_joins_the_cluster():
     cluster = Cluster(3, Settings.lan(), seed=1)
     cluster.start(within=1.0)
     cluster.run(10.0)
@@ -160,7 +160,7 @@ def test_of_several_seeds_only_one_is_asked_for_the_later_pages(kit):
     assert carried.count(SyncRequest) == alone.count(SyncRequest) + 2
 
 
-def test_sections_that_no_page_has_room_for_are_pulled(kit, monkeypatch):
+def test_member_state_too_large_for_a_sync_page_is_pulled_after_the_join(kit, monkeypatch):
     monkeypatch.setattr("shoal.gossip.sync.sync_server.MAX_ITEMS_BYTES", 1000)
     joiner = kit.node(2)
     Wire(kit, joiner, seed_of(kit, 1, payload_bytes=400)).run()
@@ -185,7 +185,7 @@ def test_between_the_pages_a_joiner_takes_part_in_no_other_sync(kit):
     assert (is_refused(), starts_one(), joiner.joined) == (False, True, True)
 
 
-def test_a_join_whose_seed_ends_after_the_first_page_is_tried_again(kit):
+def test_a_join_is_retried_if_the_seed_refuses_connections_after_the_first_page(kit):
     seed, joiner = seed_of(kit, 1), kit.node(2)
     carried = Wire(kit, joiner, seed)
     while not carried.requests:
@@ -212,7 +212,7 @@ def test_a_page_that_times_out_is_retried_twice(kit, timeouts):
     assert (carried.count(PullRequest), joiner._core.is_loading_table) == (0, False)
 
 
-def test_a_node_that_was_off_during_a_forget_hears_of_it_when_it_joins(kit):
+def test_a_joining_node_learns_which_nodes_were_forgotten_while_it_was_offline(kit):
     seed, late = kit.node(1), kit.node(2, remembered=[kit.address(7)])
     seed.forget_absent(kit.id(7), kit.address(7), 1.0)
     assert late.missing_addresses() == (kit.address(7),)
@@ -220,7 +220,7 @@ def test_a_node_that_was_off_during_a_forget_hears_of_it_when_it_joins(kit):
     assert (late.forgotten(), late.missing_addresses(), late.member(kit.id(7))) == ({kit.id(7)}, (), None)
 
 
-def test_the_tombstone_of_an_absent_node_does_not_hide_one_that_runs(kit, told):
+def test_forgetting_an_absent_node_does_not_hide_that_node_if_it_is_still_running(kit, told):
     cut_off, other = kit.node(1), kit.node(2)
     told(other, kit.row(7))
     cut_off.forget_absent(kit.id(7), kit.address(7), 1.0)

@@ -80,7 +80,7 @@ def test_the_first_node_whose_only_seed_is_itself_has_joined(kit):
     assert node.joined
 
 
-def test_seeds_are_resolved_again_for_ever(kit):
+def test_seed_resolution_is_retried_indefinitely_with_a_backoff_of_at_most_15_s(kit):
     node = kit.node(2)
     effects = node.join(0.0)
     pauses = []
@@ -235,7 +235,7 @@ def test_a_joiner_receives_a_large_table_in_several_pages(kit, pair, told, monke
     assert "PushRequest" not in pair.kinds()
 
 
-def test_a_sync_tells_how_long_ago_a_member_left(kit, pair, told):
+def test_a_sync_transfers_the_time_at_which_a_member_left(kit, pair, told):
     seed, joiner = kit.node(1), kit.node(2)
     told(seed, kit.row(30, Rank.LEFT), sender=3, now=10.0)
     pair.carry(joiner, seed, joiner.resolved([kit.address(1)], 100.0), 100.0)
@@ -257,7 +257,7 @@ def test_comparing_bucket_hashes_returns_the_indexes_that_differ():
     assert differing_buckets(ours, theirs) == {3, 63}
 
 
-def test_dead_members_and_unreached_seeds_are_always_pinged_again(kit, told):
+def test_dead_members_and_unreached_seeds_are_pinged_periodically(kit, told):
     node = kit.node(1)
     node.join(0.0)
     node.resolved([kit.address(1), kit.address(50)], 0.0)
@@ -274,7 +274,7 @@ def test_dead_members_and_unreached_seeds_are_always_pinged_again(kit, told):
     assert {kit.address(2), kit.address(50)} <= reached
 
 
-def test_the_dead_are_pinged_until_their_tombstone_is_dropped(kit, told):
+def test_dead_members_are_pinged_until_their_tombstone_is_dropped(kit, told):
     """Two sites were disconnected for a weekend. No other node can tell them of each other."""
     node = kit.node(1)
     for timer in [e for e in told(node, kit.row(2, Rank.SUSPECT), now=1.0) if isinstance(e, Wake)]:
@@ -291,7 +291,7 @@ def test_the_dead_are_pinged_until_their_tombstone_is_dropped(kit, told):
     assert not pinged(7 * DAY + 200)
 
 
-def test_nodes_lost_today_are_pinged_although_many_died_long_ago(kit, told):
+def test_a_recently_dead_member_is_pinged_more_often_than_many_long_dead_members(kit, told):
     node = kit.node(1)
     for number in range(20, 200):
         told(node, kit.row(number, Rank.DEAD), age=int(2 * DAY))
@@ -303,7 +303,7 @@ def test_nodes_lost_today_are_pinged_although_many_died_long_ago(kit, told):
     assert today > before > 10
 
 
-def test_a_sync_that_shows_many_missing_sections_makes_a_valid_pull(kit, pair, told):
+def test_a_sync_that_reveals_much_missing_state_sends_well_formed_pull_requests(kit, pair, told):
     seed, joiner = kit.node(1), kit.node(2)
     section_versions = tuple(SectionVersion(kind, 1, bytes(8)) for kind in range(1, 9))
     for number in range(10, 150):

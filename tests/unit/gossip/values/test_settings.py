@@ -4,7 +4,7 @@ import pytest
 from shoal.gossip import Settings, SettingsRefused
 
 
-def test_profiles_differ_in_their_timings():
+def test_the_lan_wan_and_local_profiles_have_their_expected_timings():
     lan, wan, local = Settings.lan(), Settings.wan(), Settings.local()
     assert (lan.probe_interval, lan.probe_timeout, lan.relays) == (1.0, 0.5, 3)
     assert (wan.probe_interval, wan.probe_timeout, wan.fanout) == (5.0, 3.0, 4)

@@ -108,7 +108,7 @@ def pack_of_kind(kit, kind):
     return items.pack_section(kit.id(2), kind, Section(1000, 3, items.section_digest(b"x"), b"x"))
 
 
-def test_vitals_wants_hashes_address_boot_id_and_cursor_are_parsed_from_one_message(kit):
+def test_six_different_item_types_are_parsed_from_one_message(kit):
     want = WantedSection(kit.id(3), 1000, 2, 5)
     data = b"".join(
         (

@@ -31,7 +31,7 @@ def test_an_encrypted_idle_ping_and_its_ack_take_at_most_269_bytes():
 
 
 @pytest.mark.parametrize("alien", [seal(OTHER), seal(OLD, cluster="reef")])
-def test_another_key_and_another_cluster_are_refused_alike(alien):
+def test_a_frame_with_a_wrong_key_or_a_wrong_cluster_is_refused_with_the_same_error(alien):
     with pytest.raises(FrameRefused, match="wrong key or cluster"):
         seal(OLD).unwrap(alien.wrap(b"news"))
 
@@ -81,7 +81,7 @@ def test_the_replay_window_reaches_back_1024_packets():
     assert not windows.record_if_new(b"salt", 5001)
 
 
-def test_salts_are_bounded_and_the_least_recent_is_forgotten():
+def test_the_replay_cache_is_bounded_and_keeps_the_recently_used_salt():
     windows = ReplayWindows()
     for number in range(MAX_SALTS + 10):
         windows.record_if_new(number.to_bytes(8, "big"), 1)
@@ -90,7 +90,7 @@ def test_salts_are_bounded_and_the_least_recent_is_forgotten():
     assert not windows.record_if_new(b"busy one", 1)
 
 
-def test_nonces_never_repeat_over_renewal_and_wrap(monkeypatch):
+def test_nonces_stay_unique_across_salt_renewal_and_counter_wraparound(monkeypatch):
     monkeypatch.setattr("shoal.gossip.wire.seal._COUNTER_LIMIT", 3)
     one = seal(OLD)
     nonces = [one.wrap(b"")[4:16] for _ in range(7)]
@@ -136,7 +136,7 @@ def test_an_invalid_change_of_the_key_ring_is_refused_with_the_reason(act, says)
         act()
 
 
-def test_neither_ring_nor_errors_show_a_key():
+def test_key_material_appears_neither_in_the_key_rings_repr_nor_in_parse_errors():
     assert "\\x01" not in repr(KeyRing.of([OLD]))
     with pytest.raises(KeyRefused) as refused:
         parse_key(key_text(OLD)[:-8])
@@ -183,7 +183,7 @@ def test_a_node_that_missed_a_rotation_is_answered_with_its_old_key():
     assert awake.unwrap(member.wrap(b"ack", HERE)) == b"ack"
 
 
-def test_keys_with_one_id_on_the_wire_are_both_tried():
+def test_a_frame_is_decrypted_even_if_two_keys_share_the_same_short_key_id():
     first = key_id(OLD)[:2]
     twin = next(key for key in (n.to_bytes(32, "big") for n in range(1, 10_000)) if key_id(key)[:2] == first)
     both = seal(OLD, twin)
@@ -259,7 +259,7 @@ def test_two_nodes_that_know_each_other_to_have_the_new_key_both_use_it():
         assert in_new_key(ack)
 
 
-def test_a_late_packet_in_the_old_key_is_answered_in_the_new_key_if_its_sender_has_that():
+def test_a_late_packet_with_the_old_key_is_answered_with_the_new_key_if_the_sender_has_it():
     one, two = changed_over_apart()
     late = two.wrap(b"late", HERE)
     one.holders = frozenset([THERE])

@@ -92,7 +92,7 @@ def test_a_source_that_is_refused_over_udp_and_tcp_is_logged_once(kit):
     assert node.serve(HTTP, kit.address(9), 2.0) == (None, [])
 
 
-def test_a_node_of_one_cluster_never_answers_one_of_another(kit):
+def test_a_node_never_answers_packets_from_another_cluster(kit):
     """The node of the other cluster answers none of the packets that a node may send first."""
     here = kit.node(1)
     there = kit.node(2, Settings.lan(cluster="reef"))
@@ -114,6 +114,6 @@ def test_a_message_type_of_a_later_version_is_counted_but_not_logged(kit, take, 
 
 
 @pytest.mark.parametrize("kind", PlainMessage.__subclasses__())
-def test_a_message_has_no_dict(kind):
+def test_message_classes_use_slots_and_have_no_instance_dict(kind):
     """A subclass without `__slots__` would make each received message larger, and mutable."""
     assert not hasattr(kind(0, None, 0, None), "__dict__")

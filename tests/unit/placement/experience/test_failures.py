@@ -3,7 +3,7 @@
 from shoal.placement import FailureClass, Failures, FailureScope
 
 
-def test_equally_narrow_failures_are_decided_by_severity_then_count():
+def test_the_more_severe_failure_wins_among_equally_specific_failure_records():
     failures = Failures()
     failures = failures.recorded(FailureScope(node="a"), FailureClass.TIMEOUT, 0.0)
     failures = failures.recorded(FailureScope(workload_class="x"), FailureClass.EXEC_CRASH, 0.0)

@@ -45,7 +45,7 @@ FULL = history(
 )
 
 
-def test_a_history_survives_disk_and_gossip():
+def test_a_run_history_round_trips_through_json():
     plain = history_to_plain(FULL)
     back = history_from_plain(json.loads(json.dumps(plain)))
     assert list(back.observations) == sorted(
@@ -54,7 +54,7 @@ def test_a_history_survives_disk_and_gossip():
     assert set(back.failures) == set(FULL.failures)
 
 
-def test_a_budget_keeps_the_failures_and_then_the_newest_runs():
+def test_a_size_limited_history_keeps_the_failures_and_the_newest_runs():
     many = history(
         *(run(f"node{number}", float(number)) for number in range(1, 500)),
         failures=[(FailureScope(node="a"), FailureClass.TIMEOUT, 10.0)],
@@ -80,13 +80,13 @@ def test_a_budget_keeps_the_failures_and_then_the_newest_runs():
         [1, {}, []],
     ],
 )
-def test_junk_is_refused(junk):
+def test_a_malformed_serialized_history_is_refused(junk):
     with pytest.raises(HistoryRefused):
         history_from_plain(junk)
 
 
 @pytest.mark.parametrize("number", [INT_MAX, INT_MIN, 0])
-def test_numbers_at_the_end_of_their_range_break_no_sum(number):
+def test_merging_histories_with_extreme_integers_keeps_the_sums_in_range(number):
     """The sums of five such nodes had more than 64 bits, and calls that returned them failed."""
     run = ["n1", "c", "", "", "", 100, True, number, number, number, number, 0]
     failure = ["n1", "c", "", "", "", "exec-crash", number, 200, False, 0]
@@ -97,7 +97,7 @@ def test_numbers_at_the_end_of_their_range_break_no_sum(number):
         assert 0 <= value < 1 << 44
 
 
-def test_what_all_nodes_remember_is_added_up_once():
+def test_merging_histories_combines_runs_and_does_not_count_a_failure_twice():
     mine = history(run("a", 10.0, wall_ms=100, samples=1, peak_ram_mb=5))
     theirs = history(
         run("A ", 20.0, wall_ms=400, samples=2, success=False),
@@ -110,14 +110,14 @@ def test_what_all_nodes_remember_is_added_up_once():
     assert list(again) == list(both.failures)
 
 
-def test_only_what_still_counts_is_kept():
+def test_pruning_drops_stale_runs_and_expired_failures():
     pruned = FULL.pruned(60.0 + FRESH_SECONDS)
     assert [seen.scope.node for seen in pruned.observations] == ["b"]
     assert len(pruned.failures) == 0
     assert len(FULL.pruned(100.0).failures) == 2
 
 
-def test_memory_is_bounded():
+def test_run_and_failure_records_are_capped_by_dropping_the_oldest():
     observations = Observations(run(f"n{number}", float(number + 1)) for number in range(MAX_OBSERVATIONS + 10))
     assert len(observations) == MAX_OBSERVATIONS
     assert observations.get(ObservationScope(node="n0", workload_class="go-build")) is None
@@ -129,11 +129,11 @@ def test_memory_is_bounded():
     assert failures.get(FailureScope(node="n0")) is None
 
 
-def test_back_off_doubles_to_a_week():
+def test_failure_backoff_doubles_from_one_day_up_to_a_week():
     assert [backoff_seconds(count) / DAY for count in (-1, 0, 1, 2, 3, 4, 5, 10**9)] == [1, 1, 1, 2, 4, 7, 7, 7]
 
 
-def test_recording_and_lookup_use_one_scope():
+def test_a_tasks_runs_are_recorded_and_looked_up_under_the_same_scope():
     task = Task(workload_class="go-build", required_tools=("go", "git"))
     assert observation_scope_for_requirements("n", task, "go").tool == "go"
     assert recording_scope("n", task) == observation_scope_for_requirements("n", task)
@@ -141,7 +141,7 @@ def test_recording_and_lookup_use_one_scope():
     assert (recording_scope("n", single).tool, recording_scope("n", single).backend) == ("Ollama", "ollama")
 
 
-def test_a_classifier_that_fails_leaves_it_to_the_keywords():
+def test_a_failing_workload_classifier_falls_back_to_keyword_matching():
     def broken(_):
         raise RuntimeError
 
@@ -150,7 +150,7 @@ def test_a_classifier_that_fails_leaves_it_to_the_keywords():
     assert infer_requirements("go test", lambda _: None).task.workload_class == "go-build"
 
 
-def test_what_cannot_be_true_yet_is_cut():
+def test_timestamps_too_far_in_the_future_are_clamped():
     """The time may come from a clock that is ten years ahead, or from a forger.
 
     Limits apply: no run in the future, and no failure that counts longer than the rules allow.
@@ -173,7 +173,7 @@ def test_what_cannot_be_true_yet_is_cut():
     assert cut.bounded(now).failures.get(scopes[0]) == cut.failures.get(scopes[0])
 
 
-def test_a_history_is_the_same_in_another_clock():
+def test_shifting_a_history_to_another_clock_moves_all_known_timestamps():
     record = FailureRecord(scope=FailureScope(node="a"), failure_class="timeout", expires_at=50.0)
     runs = [Observation(scope=ObservationScope(node=name), observed_at=at) for name, at in (("a", 5.0), ("b", 0.0))]
     moved = History(failures=Failures([record]), observations=Observations(runs)).shifted(-3.0)
@@ -182,7 +182,7 @@ def test_a_history_is_the_same_in_another_clock():
 
 
 @pytest.mark.parametrize("apart", [-CLOCK_TOLERANCE_SECONDS + 1, 0.0, CLOCK_TOLERANCE_SECONDS])
-def test_a_lifted_failure_wins_where_its_time_is_read_some_seconds_apart(apart):
+def test_an_overridden_failure_stays_overridden_when_merged_despite_clock_skew(apart):
     record = FailureRecord(scope=FailureScope(node="a"), failure_class="exec-crash", expires_at=1000.0)
     lifted = Failures([attrs.evolve(record.lifted(), expires_at=record.lifted().expires_at + apart)])
     for merged in (Failures([record]).merged(lifted), lifted.merged([record])):

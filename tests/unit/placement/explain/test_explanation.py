@@ -47,7 +47,7 @@ def cluster(node):
     )
 
 
-def test_near_misses_say_what_is_missing_and_the_closest_comes_first(cluster, now):
+def test_near_misses_are_listed_closest_first_with_their_unmet_condition(cluster, now):
     told = explain_find(cluster, GPU, now=now)
     assert [(miss.node.name, miss.text) for miss in told.near_misses] == [
         ("node7", "only gpu_vram_mb 16384 < 22888"),
@@ -56,7 +56,7 @@ def test_near_misses_say_what_is_missing_and_the_closest_comes_first(cluster, no
     ]
 
 
-def test_relax_hints_count_what_each_thing_would_bring(cluster, now):
+def test_hints_count_the_nodes_gained_by_dropping_each_constraint(cluster, now):
     told = explain_find(cluster, GPU, now=now)
     assert [hint.text for hint in told.relax] == [
         "without term 2 (gpu_vram_mb>=22888): 2 more nodes",
@@ -64,14 +64,14 @@ def test_relax_hints_count_what_each_thing_would_bring(cluster, now):
     ]
 
 
-def test_totals_name_the_nodes_per_term(cluster, now):
+def test_totals_list_the_nodes_that_each_constraint_excludes(cluster, now):
     totals = {total.item.text: (total.count, total.names) for total in explain_find(cluster, GPU, now=now).totals}
     assert totals["gpu_vram_mb>=22888"] == (3, ("cpu", "node7", "node8"))
     assert totals["gpu_nvidia"] == (1, ("cpu",))
     assert totals["the cordon"] == (1, ("off",))
 
 
-def test_the_verdict_tells_busy_from_infeasible_from_unknown(cluster, node, now):
+def test_an_explanation_distinguishes_fits_busy_gone_infeasible_and_unknown(cluster, node, now):
     assert explain_find(cluster, GPU, now=now).verdict is Verdict.BUSY
     without = cluster.remove("off")
     assert explain_find(without, GPU, now=now).verdict is Verdict.GONE
@@ -84,12 +84,14 @@ def test_the_verdict_tells_busy_from_infeasible_from_unknown(cluster, node, now)
     ("floor", "age", "verdict"),
     [(8001, 1, "busy"), (14976, 1, "busy"), (14977, 1, "infeasible"), (8001, 500, "unknown"), (8000, 500, "fits")],
 )
-def test_memory_is_busy_until_it_exceeds_the_machine(node, now, floor, age, verdict):
+def test_a_memory_shortage_is_reported_as_busy_unless_the_request_exceeds_the_nodes_capacity(
+    node, now, floor, age, verdict
+):
     view = View.of([node("a", {}, free=8000, age=age)])
     assert explain_placement(view, Task(min_free_ram_mb=floor), now=now).verdict == verdict
 
 
-def test_a_set_is_judged_as_a_whole(node, now):
+def test_a_multi_node_request_is_busy_or_infeasible_depending_on_the_whole_node_set(node, now):
     view = View.of([node("a", {"zone": "x"}), node("b", {"zone": "x"}), node("c", {"zone": "y"}, free=10)])
     task, spread = Task(min_free_ram_mb=500), Spread(label="zone")
     told = explain_placement(view, task, now=now, options=Options(count=3, spread=spread))
@@ -99,12 +101,12 @@ def test_a_set_is_judged_as_a_whole(node, now):
     assert "too_few" in [line.kind for line in never.lines]
 
 
-def test_typing_slips_get_a_hint(cluster, now):
+def test_a_misspelt_label_key_gets_a_did_you_mean_hint(cluster, now):
     (hint,) = explain_find(cluster, parse_requirement("gpu_nvdia"), now=now).hints
     assert "did you mean gpu_nvidia?" in hint
 
 
-def test_misspelt_nodes_get_a_hint(cluster, now):
+def test_unknown_node_names_and_labels_in_options_get_hints(cluster, now):
     options = Options(avoid=("node7", "nodee8"), spread=Spread(label="zone", placed=("ghost",)))
     told = explain_find(cluster, PlacementRequirement(), now=now, options=options)
     assert told.hints == (
@@ -114,7 +116,7 @@ def test_misspelt_nodes_get_a_hint(cluster, now):
     )
 
 
-def test_the_nearest_of_devices_have_the_most_of_them(node, now):
+def test_near_misses_for_a_gpu_count_are_ordered_by_most_matching_gpus(node, now):
     def gpus(count):
         return [DeviceGroup(kind="gpu", vram_mb=24564, count=count)] if count else []
 
@@ -127,14 +129,14 @@ def test_the_nearest_of_devices_have_the_most_of_them(node, now):
     ("cap", "names"),
     [(1, "a"), (2, "a x"), (4, "a b x y"), (5, "a b c x y"), (6, "a b c d e x"), (9, "a b c d e x y z")],
 )
-def test_a_short_list_of_near_misses_keeps_its_order_and_a_node_that_can_fit_later(node, now, cap, names):
+def test_a_truncated_near_miss_list_keeps_a_node_that_could_fit_later(node, now, cap, names):
     never = [node(name, {"ssd": False}) for name in "abcde"]
     later = [node(name, {"ssd": True}, schedulable=Schedulable.CORDONED) for name in "xyz"]
     told = explain_find(View.of(never + later), parse_requirement("ssd"), now=now, cap=cap)
     assert [miss.node.name for miss in told.near_misses] == names.split()
 
 
-def test_why_not_gives_all_reasons_or_the_rank(cluster, now):
+def test_explaining_one_node_gives_its_exclusion_reasons_or_its_rank(cluster, now):
     told = explain_find(cluster, GPU, now=now, node="cpu").why_not
     assert told.rank is None
     assert [term.key for term in told.reasons[0].terms] == ["gpu_nvidia", "gpu_vram_mb"]
@@ -143,7 +145,7 @@ def test_why_not_gives_all_reasons_or_the_rank(cluster, now):
         explain_find(cluster, GPU, now=now, node="nod7")
 
 
-def test_ages_count_stale_and_silent_nodes(node, now):
+def test_an_explanation_counts_nodes_with_stale_or_missing_load_metrics(node, now):
     view = View.of([node("a", {}, age=3), node("b", {}, age=130), node("c", {}, free=None)], isolated=True)
     told = explain_find(view, PlacementRequirement(), now=now)
     assert (told.ages.youngest, told.ages.oldest, told.ages.stale, told.ages.unknown) == (3.0, 130.0, 1, 1)
@@ -151,14 +153,14 @@ def test_ages_count_stale_and_silent_nodes(node, now):
     assert [held.tier.name for held in told.eligible] == ["FRESH", "STALE", "STALE"]
 
 
-def test_lists_are_capped_and_counts_are_not(node, now):
+def test_an_explanation_truncates_its_node_lists_but_reports_full_counts(node, now):
     view = View.of([node(f"n{at:03}", {}, free=10 if at % 2 else 9000) for at in range(100)])
     told = explain_placement(view, Task(min_free_ram_mb=500), now=now, cap=5)
     assert (len(told.eligible), told.eligible_count, len(told.excluded), told.excluded_count) == (5, 50, 5, 50)
     assert told.totals[0].count == 50
 
 
-def test_the_choice_is_explained_against_the_runner_up(node, now):
+def test_an_explanation_names_the_runner_up_and_the_deciding_criterion(node, now):
     view = View.of(
         [
             node("a", {"tool_git": True, "tool_git_version": "2.43"}, free=9000),
@@ -191,13 +193,13 @@ def test_a_failed_placement_reports_every_reason_of_every_node(node, now):
     assert explanation_lines(place(View.of(), task, now=now))[0].kind == "no_nodes"
 
 
-def test_nothing_is_explained_that_nobody_asks_for(cluster, now):
+def test_a_placement_decision_computes_its_explanation_fields_lazily(cluster, now):
     decision = place(cluster, Task(), now=now)
     assert not {"filtered", "eligible", "runner_up", "decided_by", "nodes"} & set(vars(decision))
 
 
 @pytest.mark.parametrize(("cpus", "overloaded"), [(0, {"swamped"}), (1, {"swamped"}), (2, {"swamped", "busy"})])
-def test_an_eligible_node_tells_a_supervisor_its_size_and_if_it_is_overloaded_or_embedded(node, now, cpus, overloaded):
+def test_an_explanation_reports_cpu_count_overload_and_embedding_for_each_eligible_node(node, now, cpus, overloaded):
     nodes = [
         node("server", {"cpu_usable_milli": 32_000}, load=600),
         node("busy", {}, load=300),
@@ -211,7 +213,7 @@ def test_an_eligible_node_tells_a_supervisor_its_size_and_if_it_is_overloaded_or
     assert [row["name"] for row in rows if row["is_embedded"]] == ["program"]
 
 
-def test_answers_are_plain_maps(cluster, now, node):
+def test_explanations_and_decisions_convert_to_json_serializable_maps(cluster, now, node):
     view = cluster.replace(node("dev", {}, devices=[DeviceGroup(kind="gpu", vram_mb=8192)]))
     task = Task(requirement=parse_requirement("gpu[vram_mb>=24GB]*2, (zone=a | zone=b)"), required_tools=("git",))
     told = explanation_to_map(explain_placement(view, task, now=now, node="dev"))
@@ -237,7 +239,7 @@ def test_answers_are_plain_maps(cluster, now, node):
     }
 
 
-def test_a_stale_or_suspect_choice_says_so(node, now):
+def test_an_explanation_warns_first_if_the_chosen_node_is_stale_or_suspect(node, now):
     def first(record):
         return explanation_lines(place(View.of([record]), Task(), now=now))[0].text
 
@@ -247,7 +249,7 @@ def test_a_stale_or_suspect_choice_says_so(node, now):
     assert first(node("a", {})).startswith("fit score")
 
 
-def test_a_stale_node_that_a_key_chose_is_not_called_the_newest(node, now):
+def test_a_stale_node_chosen_by_hash_key_is_not_described_as_having_the_newest_data(node, now):
     view = View.of([node("stale", {}, age=200), node("fresh", {})])
     decisions = (place(view, Task(), now=now, options=Options(key=f"actor-{number}")) for number in range(20))
     texts = {explanation_lines(decision)[0].text for decision in decisions if decision.node.name == "stale"}
@@ -255,7 +257,7 @@ def test_a_stale_node_that_a_key_chose_is_not_called_the_newest(node, now):
 
 
 @pytest.mark.parametrize("counts", [True, False])
-def test_lost_points_for_failures_are_named_only_if_the_policy_takes_them(node, now, counts):
+def test_a_failure_penalty_is_explained_only_if_the_policy_applies_it(node, now, counts):
     record, task = node("a", {}), Task(workload_class="go-build")
     failures = Failures().recorded(FailureScope(node=record.node_id, workload_class="go-build"), "timeout", now)
     policy = Policy(score=ScorePolicy(soft_failures=counts))
@@ -263,7 +265,7 @@ def test_lost_points_for_failures_are_named_only_if_the_policy_takes_them(node, 
     assert ("soft_failure_penalty" in {line.kind for line in lines}) is counts
 
 
-def test_a_dead_node_that_would_fit_is_named(cluster, now):
+def test_an_explanation_lists_a_dead_node_that_would_satisfy_the_requirement(cluster, now):
     told = explain_find(cluster.remove("off"), GPU, now=now)
     assert (told.verdict, [gone.node.name for gone in told.would_fit]) == (Verdict.GONE, ["gone"])
     assert explanation_to_map(told)["would_fit"][0]["text"] == "dead"
@@ -278,7 +280,7 @@ def test_a_dead_node_that_would_fit_is_named(cluster, now):
         ("other", "10.0.0.7:7931", Verdict.GONE),
     ],
 )
-def test_the_old_id_of_a_running_node_is_not_called_stopped(node, now, name, addr, verdict):
+def test_the_previous_id_of_a_running_node_is_not_listed_as_a_gone_node_that_would_fit(node, now, name, addr, verdict):
     old = attrs.evolve(node("old", {"role": "edge"}, state=NodeState.LEFT), name="pi", addr="10.0.0.7:7931")
     view = View.of([old, attrs.evolve(node("new", {"role": "web"}), name=name, addr=addr)])
     explanations = (
@@ -300,20 +302,20 @@ def test_the_old_id_of_a_running_node_is_not_called_stopped(node, now, name, add
         (task_from_map({"model": "mine"}), Verdict.INFEASIBLE),
     ],
 )
-def test_a_dead_node_is_judged_as_if_it_were_open_and_idle(node, now, closed, task, verdict):
+def test_a_dead_node_is_evaluated_as_if_it_were_schedulable_and_idle(node, now, closed, task, verdict):
     card = DeviceGroup(kind="gpu", vendor="nvidia", vram_mb=24564)
     dead = node("a", {}, devices=[card], state=NodeState.DEAD, gpus_taken=(0,), **closed)
     assert explain_placement(View.of([dead]), task, policy=Policy.agent, now=now).verdict is verdict
 
 
-def test_the_places_of_a_set_are_counted(node, now):
+def test_an_explanation_counts_the_nodes_per_value_of_the_spread_label(node, now):
     view = View.of([node("a", {"zone": "x"}), node("b", {"zone": "x"}), node("c", {"zone": True}), node("d", {})])
     told = explain_placement(view, Task(), now=now, options=Options(count=4, spread=Spread(label="zone")))
     assert dict(told.places) == {"zone": (("x", 2), (True, 1))}
     assert explanation_to_map(told)["places"] == {"zone": [{"value": "x", "nodes": 2}, {"value": True, "nodes": 1}]}
 
 
-def test_a_well_known_key_that_no_node_has_is_no_slip(node, now):
+def test_a_well_known_label_key_that_no_node_has_is_not_reported_as_a_typo(node, now):
     """In a cluster without GPUs, the key is correct, and a node that has it may join later."""
     view = View.of([node("a", {"gpu_name": "x", "rack": 7})])
     assert not explain_find(view, parse_requirement("gpu_vram_mb>=8000"), now=now).mistyped

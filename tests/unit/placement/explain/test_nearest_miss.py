@@ -40,24 +40,24 @@ def refuse(now):
         ("gpu_vram_mb>=90GiB", {"cpus_milli": 1000}),
     ],
 )
-def test_the_cards_that_lack_the_least_are_nearest(node, refuse, requirement, amounts):
+def test_the_node_with_the_smallest_gpu_shortfall_is_the_nearest_miss(node, refuse, requirement, amounts):
     nodes = [node("a-small", 3, 15360), node("large", 2, 81559), node("b-none")]
     nearest, explanation = refuse(nodes, requirement, **amounts)
     assert (nearest, explanation.near_misses[0].node.name) == ("large", "large")
 
 
-def test_a_passing_reason_does_not_hide_the_nearest_node(node, refuse):
+def test_a_cordoned_node_can_still_be_the_nearest_miss(node, refuse):
     nodes = [node(f"a{at}", 1, 15360) for at in range(30)]
     nodes.append(node("large", 1, 81559, schedulable=Schedulable.CORDONED))
     assert refuse(nodes, gpu_milli=1000, gpu_memory_mb=90 * GIB)[0] == "large"
 
 
-def test_a_node_that_the_caller_avoids_is_never_nearest(node, refuse):
+def test_an_avoided_node_is_never_the_nearest_miss(node, refuse):
     nodes = [node("avoided", 4, 81559), node("small", 1, 15360)]
     assert refuse(nodes, options=Options(avoid=("avoided",)), gpu_milli=2000, cpus_milli=64000)[0] == "small"
 
 
-def test_a_busy_node_is_nearer_than_a_dead_one_and_that_is_nearer_than_a_small_one(node, refuse):
+def test_nearest_miss_prefers_a_cordoned_node_then_a_dead_node_then_an_undersized_node(node, refuse):
     small, dead = node("a-small", 1, 15360), node("dead", 2, 15360, state=NodeState.DEAD)
     cordoned = node("later", 2, 15360, schedulable=Schedulable.CORDONED)
     assert refuse([small, dead, cordoned], gpu_milli=2000)[0] == "later"
@@ -65,7 +65,7 @@ def test_a_busy_node_is_nearer_than_a_dead_one_and_that_is_nearer_than_a_small_o
     assert refuse([small, dead], gpu_milli=3000)[0] == "a-small"
 
 
-def test_a_node_that_lacks_two_labels_counts_once(node, refuse):
+def test_a_node_that_lacks_two_required_labels_is_counted_once_in_the_totals(node, refuse):
     nodes = [node("a"), node("b", labels={"rack": "b"})]
     _, explanation = refuse(nodes, options=Options(same=("rack", "row")), cpus_milli=1000)
     assert [(total.count, total.names) for total in explanation.totals] == [(2, ("a", "b"))]

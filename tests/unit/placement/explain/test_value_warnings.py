@@ -35,7 +35,7 @@ def view(node):
         (parse_requirement("nvidia_driver 535..550"), "leaves out 550.54.15; write nvidia_driver<551"),
     ],
 )
-def test_a_plain_mistake_gets_the_warning_that_find_gives(view, wanted, said):
+def test_a_mistaken_value_gets_the_same_warning_in_a_requirement_fallback_or_preference(view, wanted, said):
     (warning,) = value_warnings(view, wanted, Options())
     assert said in warning
     assert warning in likely_mistake_warnings(view, wanted)
@@ -54,7 +54,7 @@ def test_a_plain_mistake_gets_the_warning_that_find_gives(view, wanted, said):
         "app>=v1.9, zoone=a, row=1",
     ],
 )
-def test_a_sound_requirement_stays_quiet_also_as_a_parsed_object(view, text):
+def test_a_correct_requirement_gets_no_warning_even_after_being_formatted_and_reparsed(view, text):
     for wanted in (parse_requirement(text), parse_requirement(str(parse_requirement(text)))):
         assert value_warnings(view, wanted, Options(spread=Spread(label="row"))) == ()
 
@@ -63,7 +63,7 @@ def test_a_sound_requirement_stays_quiet_also_as_a_parsed_object(view, text):
     "options",
     [Options(same=("rack",)), Options(spread=Spread(label="rack")), Options(anti_affinity=AntiAffinity(label="rack"))],
 )
-def test_a_rule_names_a_value_with_two_types_until_it_is_fixed(view, options):
+def test_a_topology_option_warns_while_its_label_has_one_value_in_two_types(view, options):
     (warning,) = value_warnings(view, None, options)
     assert 'rack=7 and rack="7"' in warning
     assert likely_mistake_warnings(view, None, options) == (warning,)
@@ -78,7 +78,7 @@ def test_a_rule_names_a_value_with_two_types_until_it_is_fixed(view, options):
         ("gpu.compute.major", "gpu_compute_capability"),
     ],
 )
-def test_a_version_key_of_nvidia_gets_a_hint_to_the_own_label(view, key, label):
+def test_an_nvidia_com_version_label_gets_a_hint_to_the_equivalent_builtin_label(view, key, label):
     (warning,) = likely_mistake_warnings(view, parse_selector(f"nvidia.com/{key}>5"))
     assert warning.endswith(f"did you mean {label}?")
 
@@ -90,7 +90,7 @@ def priced(node):
 
 
 @pytest.mark.parametrize("text", ["price<50c", "latency<1s", "not usd_per_hour<9/day", "usd_per_hour<9eur"])
-def test_every_call_warns_of_a_unit_that_cannot_be_converted(priced, text):
+def test_a_unit_that_cannot_be_converted_gets_a_warning(priced, text):
     wanted = parse_requirement(text)
     (warning,) = value_warnings(priced, wanted, Options())
     assert "cannot be converted" in warning
@@ -107,18 +107,18 @@ def test_every_call_warns_of_a_unit_that_cannot_be_converted(priced, text):
         (parse_requirement("nvidia_driver>550"), "matches 550.54.15; write nvidia_driver>=v551"),
     ],
 )
-def test_every_call_warns_of_a_value_that_is_judged_unexpectedly(priced, wanted, said):
+def test_a_comparison_that_unexpectedly_misses_a_nodes_value_gets_a_warning(priced, wanted, said):
     (warning,) = value_warnings(priced, wanted, Options())
     assert said in warning
     assert warning in likely_mistake_warnings(priced, wanted)
 
 
-def test_every_call_is_quiet_for_sound_values(priced):
+def test_correct_values_and_units_get_no_warning(priced):
     sound = "price<0.5/h, price<2usd, latency_ms<1s, latency<20ms, usd_per_hour<2/h, nvidia_driver>535, price>=int(2)"
     assert value_warnings(priced, parse_requirement(sound).equals("nvidia_driver", "550.54.15"), Options()) == ()
 
 
-def test_a_major_version_alone_gets_a_warning_if_it_looks_like_a_series(priced):
+def test_a_bare_major_version_gets_a_warning_where_it_seems_to_mean_all_minor_versions(priced):
     for text in ("cuda!=12", "not cuda = 12", "cuda in (11, 12)", "cuda>12", "cuda<=12, a", "cuda 11..12"):
         (warning,) = value_warnings(priced, parse_requirement(text), Options())
         assert "12 means only cuda 12.0, not 12.2" in warning
@@ -152,7 +152,7 @@ def view_with(node, key, *values):
         ("node.state=up", "zone", ["a"], "there is no state 'up'"),
     ],
 )
-def test_a_term_that_misjudges_a_node_or_cannot_be_meant_gets_a_warning(node, text, key, values, said):
+def test_a_condition_that_mismatches_a_node_or_is_implausible_gets_a_warning(node, text, key, values, said):
     view = view_with(node, key, *values)
     (warning,) = warnings_of(view, text)
     assert said in warning
@@ -171,7 +171,7 @@ def test_a_term_that_misjudges_a_node_or_cannot_be_meant_gets_a_warning(node, te
         ("tpu[]", "zone", ["a"]),
     ],
 )
-def test_a_hint_comes_only_with_a_review(node, text, key, values):
+def test_minor_hints_appear_in_likely_mistake_warnings_but_not_in_value_warnings(node, text, key, values):
     view = view_with(node, key, *values)
     assert warnings_of(view, text) == ()
     assert likely_mistake_warnings(view, parse_requirement(text))
@@ -179,7 +179,7 @@ def test_a_hint_comes_only_with_a_review(node, text, key, values):
 
 @pytest.mark.parametrize("label", ["web,db", "db,web", "db, web, cache"])
 @pytest.mark.parametrize(("text", "matches"), [("roles=web", 1), ("roles!=web", 0)])
-def test_the_advice_for_a_list_selects_by_item_without_a_warning(node, label, text, matches):
+def test_the_suggested_fix_for_a_comma_separated_label_matches_by_item_without_a_warning(node, label, text, matches):
     view = view_with(node, "roles", label)
     advice = warnings_of(view, text)[0].partition("did you mean ")[2].removesuffix("?")
     assert warnings_of(view, advice) == ()
@@ -196,13 +196,13 @@ def test_the_advice_for_a_list_selects_by_item_without_a_warning(node, label, te
         ("cuda!=12", "cuda!=12.0"),
     ],
 )
-def test_the_caches_tell_equal_requirements_apart_by_their_spelling(node, ambiguous, sound):
+def test_the_warning_cache_distinguishes_equal_requirements_that_are_spelled_differently(node, ambiguous, sound):
     view = View.of([node("a", {"app": "1.10", "cuda": 1202})])
     assert parse_requirement(ambiguous) == parse_requirement(sound)
     assert [len(warnings_of(view, text)) for text in (ambiguous, sound, ambiguous, sound)] == [1, 0, 1, 0]
 
 
-def test_a_repeated_request_is_reviewed_again_only_after_its_label_has_changed(node):
+def test_cached_warnings_are_recomputed_only_after_the_queried_label_changes(node):
     wanted = parse_requirement("changing=1")
     view = View.of([node("a", {"changing": 1})])
     with mock.patch.object(module, "review_without_hints", wraps=module.review_without_hints) as review:
@@ -213,7 +213,7 @@ def test_a_repeated_request_is_reviewed_again_only_after_its_label_has_changed(n
     assert value_warnings(view.replace(node("a", {"changing": True})), wanted, Options())
 
 
-def test_one_misjudged_node_among_many_gets_a_warning_also_from_a_limited_review(node):
+def test_one_wrongly_matched_node_among_200_gets_a_warning_despite_the_scan_limit(node):
     view = view_with(node, "score", *(f"{at}.5" for at in range(1, 200)), "0.25")
     (warning,) = warnings_of(view, "score>=0.3")
     assert warning in likely_mistake_warnings(view, parse_requirement("score>=0.3"), max_records=0)
@@ -228,7 +228,7 @@ def test_one_misjudged_node_among_many_gets_a_warning_also_from_a_limited_review
         *((sound, None) for sound in ("cores>=16", "ssd", "disks", "cuda", "cached", "node.name=b", "node.name=c*")),
     ],
 )
-def test_a_preference_for_a_size_or_an_unknown_node_gets_a_warning(node, text, said):
+def test_a_preference_for_a_bare_numeric_label_or_an_unknown_node_gets_a_warning(node, text, said):
     small = node("a", {"cores": 8, "ssd": True, "disks": 0, "cuda": 1202})
     view = View.of([small, node("b", {"cores": 64, "disks": 2, "cuda": 1300})])
     options = Options(prefer=(Preference(requirement=parse_requirement(text)),))
@@ -240,7 +240,7 @@ def test_a_preference_for_a_size_or_an_unknown_node_gets_a_warning(node, text, s
         assert said in warnings[0]
 
 
-def test_the_index_converts_units_among_many_values(node):
+def test_the_label_index_converts_units_when_a_label_has_many_distinct_values(node):
     view = View.of([node(f"n{at}", {"latency_ms": at * 10 if at else "2s"}) for at in range(200)])
     assert len(list(nodes_that_satisfy(view, parse_requirement("latency_ms>1.98s"), now=0))) == 2
 
@@ -254,7 +254,7 @@ def test_the_index_converts_units_among_many_values(node):
         ("usd_per_hour in (1, 5)", "usd_per_hour=5/day"),
     ],
 )
-def test_a_term_names_a_label_whose_unit_it_drops(node, text, label):
+def test_a_comparison_that_ignores_a_labels_unit_gets_a_warning_naming_the_label(node, text, label):
     key, value = label.split("=")
     view = View.of([node("a", {key: value}), node("b", {key: 2})])
     (warning,) = value_warnings(view, parse_requirement(text), Options())
@@ -271,6 +271,6 @@ def test_a_term_names_a_label_whose_unit_it_drops(node, text, label):
         ("latency<=20", "latency=12ms"),
     ],
 )
-def test_a_unit_that_is_converted_or_obeyed_gets_no_warning(node, text, label):
+def test_a_comparison_that_respects_a_labels_unit_gets_no_warning(node, text, label):
     key, value = label.split("=")
     assert value_warnings(View.of([node("a", {key: value})]), parse_requirement(text), Options()) == ()

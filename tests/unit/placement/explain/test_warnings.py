@@ -26,7 +26,7 @@ def view(node):
         (None, Options(fallbacks=(TYPO,), prefer=(Preference(requirement=TYPO),), spread=Spread(label="zoone"))),
     ],
 )
-def test_a_mistyped_key_is_told_once_wherever_it_stands(view, requirement, options):
+def test_a_mistyped_key_gets_one_warning_whether_in_the_requirement_or_the_options(view, requirement, options):
     assert likely_mistake_warnings(view, requirement, options) == (SAID,)
 
 
@@ -42,12 +42,12 @@ def test_correct_requirements_give_no_warning(view):
     )
 
 
-def test_nodes_that_are_not_there_are_told_first(view):
+def test_warnings_about_unknown_nodes_come_before_warnings_about_mistyped_keys(view):
     options = Options(avoid=("aa",), anti_affinity=AntiAffinity(label="zone", apart_from=("a",)))
     assert likely_mistake_warnings(view, TYPO, options) == ("no node is called 'aa' (did you mean 'a'?)", SAID)
 
 
-def test_keys_of_gone_nodes_are_known_and_those_beyond_the_bound_are_not(view, node):
+def test_label_keys_count_as_known_on_dead_nodes_but_not_beyond_the_scan_limit(view, node):
     for state in (NodeState.DEAD, NodeState.LEFT, NodeState.ALIVE):
         assert likely_mistake_warnings(view.replace(node("c", {"zoone": "a"}, state=state)), TYPO) == ()
     assert likely_mistake_warnings(
@@ -55,7 +55,7 @@ def test_keys_of_gone_nodes_are_known_and_those_beyond_the_bound_are_not(view, n
     ) == (SAID,)
 
 
-def test_a_task_may_have_meant_a_backend_and_a_query_never(view):
+def test_a_backend_name_is_suggested_only_for_a_mistyped_preference_of_a_task(view):
     options = Options(prefer=(Preference(requirement=ANY.is_true("mlxx")),))
     assert likely_mistake_warnings(view, ANY, options, of_task=True) == (
         "no known node has mlxx; did you mean the backend mlx?",
@@ -66,7 +66,7 @@ def test_a_task_may_have_meant_a_backend_and_a_query_never(view):
     )
 
 
-def test_a_prefix_of_an_id_in_a_requirement_gets_the_pattern(view):
+def test_a_node_id_prefix_in_a_requirement_gets_a_hint_to_use_a_wildcard(view):
     (warning,) = likely_mistake_warnings(view, PlacementRequirement().equals("node.id", "5a60"))
     assert warning.endswith("did you mean node.id=5a60*?")
 
@@ -80,7 +80,7 @@ def test_a_prefix_of_an_id_in_a_requirement_gets_the_pattern(view):
         ("gpu_vram_mb>=8GiB", None),
     ],
 )
-def test_a_refusal_names_the_term_that_finds_the_larger_of_two_cards(typed, better):
+def test_a_failed_vram_query_suggests_the_per_gpu_syntax_that_matches_the_larger_gpu(typed, better):
     cards = [DeviceGroup(kind="gpu", vendor="nvidia", vram_mb=size) for size in (12288, 24576)]
     view = View.of(
         [NodeRecord(node_id="box", name="box", capabilities=NodeCapabilities({"gpu_vram_mb": 12288}, cards))]

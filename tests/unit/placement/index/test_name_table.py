@@ -2,7 +2,7 @@ import attrs
 from shoal.placement import NodeRecord, NodeState, View
 
 
-def test_the_table_of_names_outlasts_other_changes_and_follows_those_of_names():
+def test_the_name_index_is_reused_on_a_state_change_and_updated_on_a_rename():
     old, new = (NodeRecord(node_id=f"{number:032x}", name="box") for number in (1, 2))
     first = View.of([old])
     assert list(first.matching("box")) == [old]

@@ -24,7 +24,7 @@ def view(node):
     return View.of([node(f"n{at}", {"zone": "ab"[at % 2]}) for at in range(6)], here="n0")
 
 
-def test_the_order_is_the_same_wherever_it_is_asked_and_whatever_the_load(view, node, now):
+def test_the_node_order_for_a_key_is_independent_of_load_and_of_the_querying_node(view, node, now):
     before = {key: order(view, key, now) for key in KEYS}
     busy = view.replace(node("n4", {"zone": "a"}, load=9000, free=200))
     other = View.of(reversed(view.records), here="n3")
@@ -32,7 +32,7 @@ def test_the_order_is_the_same_wherever_it_is_asked_and_whatever_the_load(view, 
     assert len({tuple(names) for names in before.values()}) > len(KEYS) // 2
 
 
-def test_only_the_keys_of_a_node_that_goes_move_each_to_its_next_node(view, node, now):
+def test_removing_a_node_moves_only_its_keys_each_to_the_next_node_in_order(view, node, now):
     before = {key: order(view, key, now) for key in KEYS}
     dead = view.replace(node("n3", {"zone": "b"}, state=NodeState.DEAD))
     for after in (homes(view.remove("n3"), now), homes(dead, now)):
@@ -41,7 +41,7 @@ def test_only_the_keys_of_a_node_that_goes_move_each_to_its_next_node(view, node
     assert {joined[key] for key in KEYS if joined[key] != before[key][0]} == {"new"}
 
 
-def test_keys_follow_weights(node, now):
+def test_keys_are_distributed_in_proportion_to_node_weights(node, now):
     view = View.of([node("full", {}), node("half", {}, weight=50), node("none", {}, weight=0)])
     taken = Counter(order(view, str(number), now, 1)[0] for number in range(600))
     assert 1.6 < taken["full"] / taken["half"] < 2.5
@@ -52,7 +52,7 @@ def test_keys_follow_weights(node, now):
     assert 0.8 < taken["full"] / taken["half"] < 1.25
 
 
-def test_find_and_place_agree_also_within_a_requirement(view, now):
+def test_find_and_place_give_the_same_node_order_for_a_key_under_a_requirement(view, now):
     zone = PlacementRequirement().equals("zone", "a")
     for key in KEYS:
         decision = place(view, Task(requirement=zone), now=now, options=Options(key=key, count=2))
@@ -61,13 +61,13 @@ def test_find_and_place_agree_also_within_a_requirement(view, now):
         assert [name for name in order(view, key, now) if name in {"n0", "n2", "n4"}] == order(view, key, now, 9, zone)
 
 
-def test_replicas_of_a_key_can_be_spread(view, now):
+def test_two_replicas_of_a_key_are_spread_across_zones(view, now):
     options = Options(key="actor-1", count=2, spread=Spread(label="zone"))
     chosen = place(view, Task(), now=now, options=options).chosen
     assert {facts.capabilities.get("zone") for facts in chosen} == {"a", "b"}
     assert chosen[0].name == order(view, "actor-1", now)[0]
 
 
-def test_a_key_alone_orders():
+def test_a_hash_key_combined_with_a_pick_strategy_is_refused():
     with pytest.raises(OptionRefused, match="expected no key when `pick`"):
         Options(key="a", pick=Pick.SPREAD)

@@ -5,7 +5,7 @@ from shoal.capabilities.requirement.numbers import NUMBER_TERMS
 from shoal.placement.index.label_index import LabelIndex
 
 
-def test_it_finds_the_same_nodes_also_after_changes():
+def test_the_numeric_label_index_matches_direct_evaluation_after_value_changes():
     prices = [*(f"{cents / 100}" for cents in range(-50, 250)), 0, 1, 2, "1.00", "free", True]
     facet = LabelIndex.build("price", ((slot, NodeCapabilities({"price": price})) for slot, price in enumerate(prices)))
     terms = [kind("price", number) for kind in NUMBER_TERMS.values() for number in (-1, 0.455, 1)]

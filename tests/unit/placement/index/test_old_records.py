@@ -34,7 +34,7 @@ def test_new_questions_about_changing_nodes_keep_only_the_current_records(node, 
     assert len(kept) == len(NAMES)
 
 
-def test_a_repeated_question_tests_only_the_nodes_that_differ_even_between_sibling_views(node):
+def test_a_cached_filter_reevaluates_only_the_nodes_that_differ_between_views(node):
     def tested_and_idle(view):
         tested = []
 

@@ -5,7 +5,7 @@ from shoal.placement.index.bits import mask_from_slots, mask_to_flags, slots_in_
 from shoal.placement.index.slots import in_slots
 
 
-def test_a_view_is_replaced_never_changed(node):
+def test_updating_a_view_returns_a_new_view_and_leaves_the_original_unchanged(node):
     first = View.of([node("a", {}), node("b", {})], here="a")
     second = first.replace(node("a", {"zone": "x"}))
     third = second.remove("b").replace(node("c", {}))
@@ -20,12 +20,12 @@ def test_a_view_is_replaced_never_changed(node):
     assert third.remove("nobody").records == third.records
 
 
-def test_the_later_of_two_records_of_a_node_counts(node):
+def test_a_view_keeps_the_later_of_two_records_for_one_node(node):
     view = View.of([node("a", {}), node("a", {"zone": "x"})])
     assert [record.get("zone") for record in view] == ["x"]
 
 
-def test_a_node_without_a_record_has_no_label_and_says_so(node):
+def test_getting_a_missing_label_returns_the_default_even_for_a_node_without_capabilities(node):
     record = node("a", {"rack": 7, "burst": False})
     assert (record.get("rack"), record.get("burst", True), record.get("zone"), record.get("zone", "x")) == (
         7, False, None, "x",
@@ -34,7 +34,7 @@ def test_a_node_without_a_record_has_no_label_and_says_so(node):
     assert (unknown.get("rack"), unknown.get("rack", 1)) == (None, 1)
 
 
-def test_nodes_are_named_by_id_or_by_a_name_that_is_unique(node):
+def test_a_node_is_looked_up_by_id_or_by_unambiguous_name(node):
     view = View.of([node("one", {}, node_id="1"), node("two", {}, node_id="2"), node("two", {}, node_id="3")])
     assert view.named("2").node_id == "2"
     assert view.named("one").node_id == "1"
@@ -57,20 +57,20 @@ def test_nodes_are_named_by_id_or_by_a_name_that_is_unique(node):
         (NodeState.LEFT, 1, Tier.GONE),
     ],
 )
-def test_tiers(node, now, state, age, tier):
+def test_a_nodes_freshness_tier_follows_from_its_state_and_the_age_of_its_metrics(node, now, state, age, tier):
     record = node("a", {}, state=state, age=age) if age is not None else node("a", {}, free=None, state=state)
     assert record.tier(now) is tier
     assert record.age(now) == age
     assert record.age(0.0) in (0.0, None)
 
 
-def test_reserved_is_what_the_leases_say_or_the_vitals(node):
+def test_reserved_memory_comes_from_leases_and_falls_back_to_load_metrics(node):
     record = attrs.evolve(node("a", {}), vitals=NodeVitals(reserved_mb=5))
     assert (record.reserved, attrs.evolve(record, reserved_mb=7).reserved, node("b").reserved) == (5, 7, 0)
 
 
 @pytest.mark.parametrize("slots", [[], [0], [63, 64, 65], [5, 700, 9999], list(range(0, 300, 2))])
-def test_sets_of_slots(slots):
+def test_a_list_of_slots_round_trips_through_a_bitmask(slots):
     mask = mask_from_slots(slots)
     assert mask == sum(1 << slot for slot in slots)
     assert slots_in_mask(mask) == slots
@@ -78,7 +78,7 @@ def test_sets_of_slots(slots):
     assert in_slots(range(10_000)).items_in_mask(mask) == slots
 
 
-def test_slots_grow_one_by_one_and_keep_old_versions():
+def test_adding_an_item_to_a_slot_array_leaves_earlier_versions_unchanged():
     versions = [in_slots([])]
     for slot in range(200):
         versions.append(versions[-1].with_item(slot, slot))
@@ -88,7 +88,7 @@ def test_slots_grow_one_by_one_and_keep_old_versions():
 
 
 @pytest.mark.parametrize("size", [40, 63, 64])
-def test_a_node_that_came_and_went_between_two_placements_does_not_shift_later_nodes(node, now, size):
+def test_placement_stays_correct_after_a_node_is_added_and_removed_between_two_calls(node, now, size):
     view = View.of([node(f"n{number}", {}) for number in range(size)])
     assert place(view, Task(), now=now).ok
     view = view.replace(node("went", {})).replace(node("stays", {"tool_git": True})).remove("went")

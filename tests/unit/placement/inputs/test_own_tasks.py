@@ -31,7 +31,7 @@ class Chat(Task):
 
 @on_list_and_view
 @pytest.mark.parametrize("policy", [None, Policy.banded, Policy.contract])
-def test_the_decision_has_the_very_task_that_was_given(nodes, policy):
+def test_a_decision_holds_the_same_task_object_that_was_passed(nodes, policy):
     task = Task(command=SMALL)
     decision = place(nodes, task, policy=policy, now=0.0)
     assert decision.situation.task is decision.first_task is task
@@ -44,7 +44,7 @@ def test_a_situation_keeps_the_task_and_still_warns_that_it_ignores_the_model():
     assert "llama3:70b" in select_best_node(NODES, situation).warnings[0]
 
 
-def test_a_copy_with_another_command_is_judged_by_that_command():
+def test_a_task_copied_with_another_command_is_placed_by_the_new_command():
     refused = select_best_node(NODES, Task(command=LARGE))
     assert not refused.ok
     assert select_best_node(NODES, attrs.evolve(refused.situation.task, command=SMALL)).ok
@@ -52,17 +52,17 @@ def test_a_copy_with_another_command_is_judged_by_that_command():
 
 @on_list_and_view
 @pytest.mark.parametrize("policy", [None, Policy.agent])
-def test_a_subclass_may_have_its_own_constructor(nodes, policy):
+def test_a_task_subclass_with_a_custom_constructor_is_placed_by_its_command(nodes, policy):
     options = Options(fallbacks=(parse_requirement("cpu_count>=2"),))
     assert not place(nodes, Chat(LARGE), policy=policy, now=0.0).ok
     assert place(nodes, Chat(SMALL, "cpu_count>=64"), policy=policy, now=0.0, options=options).fallback == 0
 
 
-def test_a_situation_whose_task_was_replaced_judges_the_new_task():
+def test_replacing_the_task_of_a_situation_filters_nodes_by_the_new_task():
     situation = Situation(Task(command=LARGE), now=0.0)
     situation.task = Task(demand=Demand(cpus_milli=32_000))
     assert not filter_candidates(NODES, situation).eligible
 
 
-def test_a_stored_task_may_have_null_for_its_implied_terms():
+def test_a_task_converts_implied_terms_of_none_to_an_empty_tuple():
     assert Task(implied_terms=None).implied_terms == ()

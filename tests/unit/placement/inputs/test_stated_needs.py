@@ -82,11 +82,11 @@ def verdict(node, task):
         ({"description": "train on 8 GPUs", "infer": False}, SMALL, "fits"),
     ],
 )
-def test_a_record_is_excluded_only_by_what_it_shows(task, labels, expected):
+def test_a_node_is_excluded_only_if_its_labels_contradict_the_task_description(task, labels, expected):
     assert verdict(record(labels), task) == expected
 
 
-def test_claimed_cores_count_but_claimed_gpus_and_used_memory_do_not():
+def test_needs_in_a_description_ignore_claimed_cores_but_respect_claimed_gpus_and_used_memory():
     assert verdict(record({"cpu_count": 8}, usage=Usage(claimed=(("cpus", 8000),))), "needs 8 cores") == "fits"
     assert verdict(record(CARDS, gpus_taken=(1,)), "train on 2 GPUs") == "excluded"
     used = record(CARDS | SMALL, vitals=NodeVitals(ram_available_mb=1000, gpu_vram_free_mb=9000))
@@ -95,17 +95,17 @@ def test_claimed_cores_count_but_claimed_gpus_and_used_memory_do_not():
 
 
 @pytest.mark.parametrize(("gib", "expected"), [(4, "fits"), (8, "unchecked"), (9, "excluded")])
-def test_a_clients_node_is_judged_by_its_vitals(gib, expected):
+def test_a_ram_need_in_a_description_is_checked_against_a_client_nodes_available_memory(gib, expected):
     node = Node("own", "own", labels={"ram_mb": 16384}, vitals=Vitals(ram_available_mb=8192, reserved_mb=4096))
     assert verdict(node, f"needs {gib} GiB of RAM") == expected
 
 
-def test_a_model_that_is_loaded_needs_no_more_memory():
+def test_a_small_node_fits_a_large_model_that_it_has_already_loaded():
     engines = placement.Engines(models=(placement.ResidentModel(engine="ollama", name="llama3:70b"),))
     assert verdict(record(SMALL, engines=engines), "llama3:70b") == "fits"
 
 
-def test_a_clients_full_node_may_have_the_model_loaded():
+def test_a_client_node_low_on_free_memory_is_kept_if_ollama_might_have_the_model_loaded():
     labels = {"ram_mb": 65536, "tool_ollama": True, "tool_llama_server": True}
     node = Node("own", "own", labels=labels, vitals=Vitals(ram_available_mb=15000))
     assert verdict(node, "ollama run llama3:70b") == "unchecked"
@@ -113,7 +113,7 @@ def test_a_clients_full_node_may_have_the_model_loaded():
     assert verdict(node, "llama-server -m llama-70b.gguf") == "excluded"
 
 
-def test_facts_built_by_hand_and_a_named_order_ignore_the_words_with_a_warning():
+def test_manual_node_facts_and_explicit_policies_ignore_described_needs_with_a_warning():
     assert verdict(NodeFacts("own"), "train on 8 GPUs") == "unchecked"
     for policy in (Policy.banded, Policy.contract):
         decision = placement.place([record(SMALL)], "train on 8 H100 GPUs", policy=policy)
@@ -121,14 +121,14 @@ def test_facts_built_by_hand_and_a_named_order_ignore_the_words_with_a_warning()
         assert "ignores 8 GPUs, the GPU model h100" in decision.warnings[0]
 
 
-def test_the_words_change_neither_the_order_nor_the_scores():
+def test_needs_in_a_description_change_neither_the_ranking_nor_the_fit_score():
     nodes = [record(CARDS | {"cpu_count": cpus}, f"n{cpus}") for cpus in (4, 64, 8)]
     text = "train on a GPU with 4 cores"
     read, named = (placement.place(nodes, text, policy=policy) for policy in (None, Policy.banded))
     assert (read.eligible, read.fit_score) == (named.eligible, named.fit_score)
 
 
-def test_a_refusal_quotes_the_words_and_names_the_way_out():
+def test_a_failed_placement_quotes_the_text_read_as_a_need_and_suggests_a_workaround():
     (warning,) = select_best_node([record(SMALL)], VLLM).warnings
     assert warning.startswith("'vllm serve --model=Qwen/Qwen2.5-7B' was read as a need for 1 GPU")
     assert "Task(description=...)" in warning
@@ -136,7 +136,7 @@ def test_a_refusal_quotes_the_words_and_names_the_way_out():
 
 
 @pytest.mark.parametrize("policy", [None, Policy.agent])
-def test_a_bare_range_counts_only_if_some_node_has_its_label(policy):
+def test_a_range_in_a_description_is_a_requirement_only_if_some_node_has_that_label(policy):
     records = [record({"slots": 6}, "six"), record({"slots": 2}, "two"), record(SMALL)]
     for nodes in (records, View.of(records)):
         assert len(placement.place(nodes, "slots 4..8", policy=policy, now=0.0).eligible) == 1
@@ -153,18 +153,18 @@ def test_a_bare_range_counts_only_if_some_node_has_its_label(policy):
         ("render frames 1..100", False),
     ],
 )
-def test_a_term_in_a_sentence_gets_a_warning_and_a_setting_of_a_command_none(text, is_warned):
+def test_a_key_value_pair_gets_a_warning_in_prose_but_not_in_a_command_line(text, is_warned):
     decision = select_best_node([record({"zone": "a", "tool_python": True})], text)
     assert decision.ok
     assert bool(decision.warnings) is is_warned
 
 
-def test_a_command_leaves_the_scope_of_a_tasks_runs_as_it_is():
+def test_a_tasks_command_does_not_change_the_scope_under_which_its_runs_are_recorded():
     assert placement.recording_scope("own", VLLM) == placement.recording_scope("own", Task())
 
 
 @pytest.mark.parametrize("policy", [None, Policy.agent])
-def test_a_probable_gpu_name_that_no_node_confirms_gets_a_warning(policy):
+def test_a_likely_gpu_name_that_no_node_has_is_ignored_with_a_warning(policy):
     (warning,) = placement.place([record(SMALL)], "train on a T4", policy=policy).warnings
     assert "ignores 't4'" in warning
     with_t4 = NodeRecord(node_id="t", capabilities=NodeCapabilities({}, [DeviceGroup(kind="gpu", model="tesla-t4")]))
@@ -195,7 +195,7 @@ def test_a_probable_gpu_name_that_no_node_confirms_gets_a_warning(policy):
         "run on an N100",
     ],
 )
-def test_words_that_only_look_like_a_need_lose_no_node_and_get_a_warning(text):
+def test_text_that_only_resembles_a_resource_need_warns_but_excludes_no_node(text):
     decision = select_best_node([record(SMALL | {"cpu_count": 8})], text)
     assert decision.ok
     assert any("if that is a need" in warning for warning in decision.warnings)
@@ -213,7 +213,7 @@ def test_words_that_only_look_like_a_need_lose_no_node_and_get_a_warning(text):
         "a GPU node",
     ],
 )
-def test_a_need_beside_doubtful_words_or_in_a_clear_context_counts(text):
+def test_an_unambiguous_need_in_a_description_excludes_a_node_that_is_too_small(text):
     assert verdict(record(SMALL | {"cpu_count": 8}), text) == "excluded"
 
 
@@ -241,7 +241,7 @@ def by_need(task):
         ("on an A100, with up to 4 cores", "up to 4 cores", "1 GPU, 4 CPUs"),
     ],
 )
-def test_the_order_by_need_obeys_doubtful_words_and_quotes_them(text, quoted, need):
+def test_the_agent_policy_applies_an_ambiguous_need_and_quotes_it_in_a_warning(text, quoted, need):
     task, (warning,) = by_need(text)
     assert str(task.demand or task.model.name) == need
     assert f" in {quoted!r};" in warning
@@ -259,10 +259,10 @@ def test_the_order_by_need_obeys_doubtful_words_and_quotes_them(text, quoted, ne
         task_from_map({"description": "copy invoice-400b.pdf", "model": "llama3:8b"}),
     ],
 )
-def test_the_order_by_need_does_not_quote_a_peak_of_memory_or_words_without_effect(task):
+def test_the_agent_policy_does_not_warn_about_peak_memory_or_words_without_effect(task):
     assert by_need(task)[1] == []
 
 
-def test_a_refusal_names_the_tool_that_the_words_imply():
+def test_a_failed_placement_names_the_tool_label_that_the_description_implies():
     (warning,) = select_best_node([record({"ram_mb": 65536})], "ollama run llama3:8b").warnings
     assert warning.startswith("'ollama run llama3:8b' was read as a need for the label tool_ollama;")

@@ -37,11 +37,11 @@ def demand(decision):
         ("dgx", "llama3:8b", "8k"),
     ],
 )
-def test_ollamas_context_follows_all_gpus_of_the_node(on, kind, model, context):
+def test_ollamas_default_context_depends_on_the_total_gpu_memory_of_the_node(on, kind, model, context):
     assert f" {context} context by ollama's default" in model_memory_text(on(kind, f"ollama run {model}"))
 
 
-def test_the_context_that_would_not_spill_is_named_and_does_not(on):
+def test_an_offloaded_ollama_model_gets_advice_for_a_context_that_fits_on_the_gpu(on):
     spilled = on("rtx", "ollama run qwen3:32b")
     assert "only with offload" in model_memory_text(spilled)
     assert engine_flag_advice(spilled).endswith("OLLAMA_CONTEXT_LENGTH=16384 for the server")
@@ -49,14 +49,14 @@ def test_the_context_that_would_not_spill_is_named_and_does_not(on):
     assert model_memory_text(told).endswith("16k context); fits on one GPU")
 
 
-def test_an_unknown_own_context_is_said_to_be_assumed(on):
+def test_the_context_of_an_unknown_model_is_reported_as_an_assumption(on):
     assert "32k context if that is the model's own" in model_memory_text(on("dgx", "ollama run mine:13b"))
 
 
 @pytest.mark.parametrize(
     ("settings", "assumed"), [({"default_context": 8192}, "8k context"), ({"cache_type": "q4_0"}, "q4_0 cache")]
 )
-def test_the_settings_of_a_nodes_ollama_count_only_there(ask, machine, settings, assumed):
+def test_a_nodes_ollama_settings_affect_the_estimate_only_on_that_node(ask, machine, settings, assumed):
     stored = StoredModel(name="qwen3:32b", engine="ollama", size_mb=19261)
     plain, set_up = (Engines(stored=(each,)) for each in (stored, attrs.evolve(stored, **settings)))
     nodes = [machine(name, "rtx", engines=set_up if name == "b" else plain) for name in "abc"]
@@ -65,7 +65,7 @@ def test_the_settings_of_a_nodes_ollama_count_only_there(ask, machine, settings,
     assert (decision.node.name, assumed in model_memory_text(decision)) == ("b", True)
 
 
-def test_a_loaded_model_has_the_context_with_which_it_runs(on):
+def test_a_loaded_model_is_estimated_with_the_context_that_its_server_uses(on):
     engines = Engines(
         models=(ResidentModel(name="qwen3:32b", engine="ollama", vram_mb=20 * GIB),),
         stored=(StoredModel(name="qwen3:32b", engine="ollama"),),
@@ -86,18 +86,18 @@ def test_a_loaded_model_has_the_context_with_which_it_runs(on):
         ("pi", "Llama-3.1-8B", "8k context as llama.cpp lowers it to fit); fits in main memory"),
     ],
 )
-def test_llama_server_lowers_its_context_before_it_leaves_the_gpus(on, kind, model, text):
+def test_llama_server_is_assumed_to_lower_its_context_before_offloading_to_the_cpu(on, kind, model, text):
     assert text in model_memory_text(on(kind, f"llama-server -m {model}-Q4_K_M.gguf"))
 
 
-def test_llama_server_goes_where_it_keeps_more_context(ask, machine):
+def test_llama_server_is_placed_on_the_node_that_allows_the_longer_context(ask, machine):
     half = Usage(gpus=(GpuUsage(0, 0, 400, 10 * GIB),))
     labels = {"tool_llama_server": True}
     nodes = [machine("gaming", labels=labels), machine("rtx", usage=half, labels=labels)]
     assert ask(nodes, "llama-server -m Llama-3.1-8B-Q4_K_M.gguf").node.name == "rtx"
 
 
-def test_vllm_takes_a_whole_gpu_unless_it_is_limited(on):
+def test_vllm_demands_a_whole_gpu_unless_gpu_memory_utilization_is_set(on):
     shared = Usage(gpus=(GpuUsage(0, 0, 500, 12 * GIB),))
     assert demand(on("rtx", f"vllm serve {SMALL}")).gpu_milli == 1000
     assert not on("rtx", f"vllm serve {SMALL}", usage=shared).ok
@@ -106,13 +106,13 @@ def test_vllm_takes_a_whole_gpu_unless_it_is_limited(on):
     assert not on("rtx", f"vllm serve {SMALL} --gpu-memory-utilization 0.2").ok
 
 
-def test_vllm_may_fill_its_card_by_default(on):
+def test_a_vllm_model_that_fits_by_default_is_refused_at_a_memory_utilization_of_90_percent(on):
     command = "vllm serve Qwen/Qwen3-8B --max-model-len 49152"
     assert on("rtx", command).ok
     assert not on("rtx", f"{command} --gpu-memory-utilization 0.9").ok
 
 
-def test_vllm_on_a_card_with_a_large_desktop_gets_advice(on):
+def test_vllm_on_a_gpu_shared_with_a_desktop_is_advised_to_lower_its_memory_utilization(on):
     desktop = Usage(gpus=(GpuUsage(0, 0, foreign_mb=6 * GIB, graphics_mb=6 * GIB),))
     assert engine_flag_advice(on("rtx", f"vllm serve {SMALL}", usage=desktop)).endswith(
         "pass --gpu-memory-utilization 0.72"
@@ -120,12 +120,12 @@ def test_vllm_on_a_card_with_a_large_desktop_gets_advice(on):
     assert engine_flag_advice(on("rtx", f"vllm serve {SMALL}")) == ""
 
 
-def test_a_share_for_vllm_without_its_flag_gets_advice(on):
+def test_vllm_with_a_fractional_gpu_is_advised_to_set_gpu_memory_utilization(on):
     task = attrs.evolve(task_from_map({"description": f"vllm serve {SMALL}"}), demand=Demand(gpu_milli=500))
     assert engine_flag_advice(on("rtx", task)).endswith("unless you pass --gpu-memory-utilization 0.5")
 
 
-def test_vllm_needs_room_for_the_models_own_context_on_equal_gpus(on):
+def test_vllm_is_refused_unless_the_models_full_context_fits_on_identical_gpus(on):
     words = "vllm serve meta-llama/Llama-3.1-8B-Instruct"
     assert engine_flag_advice(on("twin", words)).startswith("pass --tensor-parallel-size 2; with 32k context")
     for kind in ("rtx", "odd"):
@@ -136,24 +136,24 @@ def test_vllm_needs_room_for_the_models_own_context_on_equal_gpus(on):
     assert not on("server", words).ok
 
 
-def test_a_job_of_vllm_that_needs_more_gpus_is_told_how_many(on):
+def test_a_vllm_job_that_needs_more_gpus_gets_a_tensor_parallel_size_hint(on):
     refused = on("dgx", {"command": ["vllm", "serve", "meta-llama/Llama-3.3-70B-Instruct"]})
     lines = explain_decision(refused, View.of(node.record for node in refused.nodes)).lines
     assert any(line.text.endswith("on 4 GPUs; pass --tensor-parallel-size 4") for line in lines)
 
 
-def test_each_replica_of_vllm_needs_all_weights(on):
+def test_each_data_parallel_vllm_replica_needs_memory_for_all_weights(on):
     assert on("twin", "vllm serve Qwen/Qwen3-14B -tp 2").ok
     assert not on("twin", "vllm serve Qwen/Qwen3-14B -dp 2").ok
 
 
 @pytest.mark.parametrize("flag", ["-ep", "--enable-expert-parallel"])
-def test_replicas_of_vllm_divide_the_experts(on, flag):
+def test_expert_parallel_vllm_splits_the_expert_weights_across_gpus(on, flag):
     words = parse_engine_command(["vllm", "serve", flag, "Qwen/Qwen3-235B-A22B", "-dp", "8"]).words
     assert model_memory_text(on("dgx", {"command": words})).endswith("fits on 8 GPUs")
 
 
-def test_vllm_does_not_take_the_size_of_ollamas_copy(on):
+def test_a_vllm_estimate_ignores_the_size_of_ollamas_copy_of_the_model(on):
     engines = Engines(stored=(StoredModel(name="qwen3:14b", engine="ollama", size_mb=9000, quantisation="Q4_K_M"),))
     assert "14B at BF16" in model_memory_text(on("dgx", "vllm serve Qwen/Qwen3-14B", engines=engines))
 
@@ -163,19 +163,19 @@ def job(line):
 
 
 @pytest.mark.parametrize(("fraction", "advised"), [("0.95", 4), ("0.5", 8)])
-def test_a_limit_on_vllms_memory_gives_a_job_no_gpus_that_it_would_not_use(on, fraction, advised):
+def test_a_vllm_job_with_a_memory_limit_gets_a_parallelism_hint_instead_of_extra_gpus(on, fraction, advised):
     refused = on("dgx", job(f"vllm serve meta-llama/Llama-3.3-70B-Instruct --gpu-memory-utilization {fraction}"))
     assert not refused.ok
     assert any(hint.endswith(f"pass --tensor-parallel-size {advised}") for hint in smaller_model_hints(refused))
 
 
 @pytest.mark.parametrize("flags", ["", "-tp 1"])
-def test_a_job_of_vllm_on_one_gpu_gets_the_share_that_it_names(on, flags):
+def test_a_single_gpu_vllm_job_demands_the_share_given_by_gpu_memory_utilization(on, flags):
     decision = on("rtx", job(f"vllm serve {SMALL} {flags} --gpu-memory-utilization 0.5"))
     assert demand(decision) == Demand(gpu_milli=500, gpu_memory_mb=12 * GIB)
 
 
-def test_llama_server_does_not_lower_a_context_of_zero(on):
+def test_llama_server_with_context_0_keeps_the_models_full_context_and_offloads(on):
     text = model_memory_text(on("rtx", job("llama-server -m Llama-3.1-8B-Q8_0.gguf -c 0")))
     assert ("128k context" in text, "only with offload" in text, text.endswith("pass -c 65536")) == (True,) * 3
 
@@ -183,7 +183,7 @@ def test_llama_server_does_not_lower_a_context_of_zero(on):
 @pytest.mark.parametrize(
     ("flags", "is_told"), [("-ngl 99", True), ("-ngl all", True), ("-ngl auto", False), ("-ngl 99 --cpu-moe", False)]
 )
-def test_llama_server_offloads_nothing_if_all_layers_are_put_on_gpus(on, flags, is_told):
+def test_llama_server_that_forces_all_layers_onto_a_too_small_gpu_is_advised_to_drop_ngl(on, flags, is_told):
     assert (
         "leave out -ngl" in engine_flag_advice(on("rtx", job(f"llama-server -m Llama-3.3-70B.gguf {flags}")))
     ) == is_told
@@ -196,9 +196,9 @@ def test_llama_server_splits_a_model_over_unequal_gpus(on):
 
 
 @pytest.mark.parametrize("line", ["ollama run someone/tuned-14b", "llama-server -hf someone/tuned-14b"])
-def test_an_owner_in_the_name_means_16_bits_only_for_vllm(on, line):
+def test_a_model_named_owner_slash_name_is_assumed_4_bit_for_ollama_and_llama_server(on, line):
     assert "14B at Q4_K_M" in model_memory_text(on("dgx", line))
 
 
-def test_ollama_is_not_the_tool_of_another_engine(on):
+def test_a_decision_names_ollama_as_its_tool_for_an_ollama_job_but_not_for_a_vllm_job(on):
     assert (on("rtx", job(f"vllm serve {SMALL}")).tool, on("rtx", job("ollama run qwen3:8b")).tool) == ("", "ollama")

@@ -54,7 +54,7 @@ LATENT = {"attention.value_length": 512, "attention.key_length_mla": 192}
     ],
     ids=lambda value: value["general.architecture"] if isinstance(value, dict) else None,
 )
-def test_the_need_is_what_llama_cpp_reports(keys, context, cache, scratch):
+def test_estimated_cache_and_scratch_memory_match_what_llama_cpp_reports(keys, context, cache, scratch):
     need = estimate_model_memory(Model(weights_mb=1, shape=shape_from_gguf(keys), context=context))
     assert need.cache_mb == pytest.approx(cache, abs=1)
     # The graph of latent attention is wider than the formula knows.
@@ -97,11 +97,11 @@ GLOBAL = {"global_head_dim": 512, "num_global_key_value_heads": 2, "num_kv_share
     ],
     ids=("gemma3", "qwen3.5", "gemma4", "nemotron", "deepseek", "qwen2"),
 )
-def test_a_configuration_gives_the_shape_of_its_gguf_file(values, keys):
+def test_a_model_config_and_its_gguf_metadata_give_the_same_model_shape(values, keys):
     assert ModelConfig(values).shape == shape_from_gguf(keys)
 
 
-def test_the_lists_that_ollama_leaves_out_follow_from_the_tensors():
+def test_per_layer_lists_omitted_by_ollama_are_restored_from_tensor_shapes():
     whole = gguf("gemma4", 8, 2816, 16, [8, 8, 2, 8, 8, 2, 8, 2], 512, 9, GEMMA_4)
     cut = {key: None if isinstance(value, list) else value for key, value in whole.items()}
     tensors = {}
@@ -112,12 +112,12 @@ def test_the_lists_that_ollama_leaves_out_follow_from_the_tensors():
     assert restore_layer_lists(cut, {"blk.0.attn_k.weight": "?"}) == cut
 
 
-def test_keys_that_stay_unknown_give_no_shape():
+def test_incomplete_or_malformed_gguf_metadata_gives_no_model_shape():
     assert shape_from_gguf(QWEN_35 | {"qwen35.attention.head_count_kv": None}) is None
     assert shape_from_gguf({"general.architecture": [], "[].block_count": 2**70}) is None
 
 
-def test_the_type_of_the_cache_and_the_sequences_of_each_engine():
+def test_the_kv_cache_estimate_depends_on_cache_type_engine_and_parallel_sequences():
     shape = ModelShape(keys=512, values=512, window=768, window_keys=512, window_values=512, state=1 << 18)
     one = Model(weights_mb=1, shape=shape, context=8 * K)
 

@@ -22,12 +22,12 @@ from shoal.placement.models.need import estimate_model_memory
         ("w2v", "BF16"),
     ],
 )
-def test_a_name_says_its_quantisation(ending, quantisation):
+def test_the_quantisation_is_parsed_from_the_suffix_of_a_model_name(ending, quantisation):
     model = model_from_name(f"org/Llama-3.3-70B-Instruct-{ending}")
     assert (model.parameters, model.quantisation) == (70 * 10**9, quantisation)
 
 
-def test_four_bit_floats_leave_the_embeddings_at_16_bits_as_other_methods_do():
+def test_nvfp4_weights_are_estimated_like_awq_with_16_bit_embeddings():
     nvfp4, awq = (
         estimate_model_memory(model_from_name(f"org/Llama-3.1-8B-{ending}")).weights_mb for ending in ("NVFP4", "AWQ")
     )

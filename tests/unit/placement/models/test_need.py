@@ -21,7 +21,7 @@ LARGE, QWEN_7B = Attention(80, 64, 8), Attention(28, 28, 4)
         ("Qwen2.5-7B-Q8_0", 131072, QWEN_7B, 7.54, 21.82),
     ],
 )
-def test_published_estimates(name, context, shape, weights, total):
+def test_inference_memory_estimates_match_published_figures(name, context, shape, weights, total):
     by_file = Model(weights_mb=round(weights * 1024), attention=shape, context=context, flash_attention=False)
     assert estimate_model_memory(by_file).total_mb / 1024 == pytest.approx(total, rel=0.03)
     by_name = attrs.evolve(model_from_name(name), context=context, flash_attention=False)
@@ -30,12 +30,12 @@ def test_published_estimates(name, context, shape, weights, total):
 
 # From Hugging Face's blog on Llama 3.1, in GB.
 @pytest.mark.parametrize(("name", "figures"), [("8b", (60, 16, 6)), ("70b", (300, 160, 48))])
-def test_published_needs_of_fine_tuning(name, figures):
+def test_fine_tuning_memory_estimates_match_published_figures(name, figures):
     needs = [estimate_model_memory(attrs.evolve(model_from_name(name), tuning=tuning)).total_mb for tuning in Tuning]
     assert [round(need * 2**20 / 1e9) for need in needs] == list(figures)
 
 
-def test_without_flash_attention_the_scores_of_a_batch_are_kept():
+def test_disabling_flash_attention_adds_scratch_memory_for_attention_scores():
     long = attrs.evolve(model_from_name("70b"), context=131072)
     assert (
         estimate_model_memory(attrs.evolve(long, flash_attention=False)).scratch_mb
@@ -44,14 +44,14 @@ def test_without_flash_attention_the_scores_of_a_batch_are_kept():
     )
 
 
-def test_a_mixture_of_experts_has_the_cache_of_its_active_size():
+def test_a_mixture_of_experts_model_has_the_kv_cache_of_a_dense_model_of_one_experts_size():
     assert (
         estimate_model_memory(model_from_name("mixtral:8x7b")).cache_mb
         == estimate_model_memory(model_from_name("mistral:7b")).cache_mb
     )
 
 
-def test_spellings_of_one_model_have_one_key():
+def test_different_spellings_of_a_model_name_normalise_to_the_same_key():
     names = ("llama3.3:70b", "meta/Llama-3.3-70B", "Llama_3.3_70B.gguf", parse_model("run llama3.3 70b").name)
     assert {normalise_model_name(name) for name in names} == {"llama3.370b"}
     assert (

@@ -41,12 +41,14 @@ def beside(ask, machine):
         ({None: 18, ORDINARY: 6}, False, 18),
     ],
 )
-def test_an_offloading_model_evicts_if_it_would_get_under_three_quarters(beside, held, starts, gib):
+def test_an_offloading_model_requires_eviction_if_it_would_get_under_three_quarters_of_its_vram(
+    beside, held, starts, gib
+):
     is_free, way = beside(held, HUGE, speed=Speed.OFFLOAD)
     assert (is_free, way.demand.gpu_memory_mb) == (starts, gib * GIB)
 
 
-def test_a_context_is_lowered_to_8k_but_no_further(beside):
+def test_a_waking_model_lowers_its_context_to_at_least_8k_to_share_a_gpu(beside):
     is_free, way = beside({CHAT: 16}, OPEN)
     assert is_free
     assert 8192 <= way.model.context < 20_000
@@ -56,24 +58,24 @@ def test_a_context_is_lowered_to_8k_but_no_further(beside):
 
 
 @pytest.mark.parametrize(("kind", "waking"), [(EMBEDDER, TURNS), (CHAT, Waking()), (CHAT, None)])
-def test_embedders_and_jobs_share_even_with_a_short_context(beside, kind, waking):
+def test_embedding_models_and_jobs_share_a_gpu_even_if_the_context_drops_below_8k(beside, kind, waking):
     is_free, way = beside({kind: 17.5}, OPEN, waking)
     assert is_free
     assert way.model.context < 8192
 
 
-def test_a_model_waits_for_the_end_of_a_job_but_not_of_an_ordinary_worker(beside):
+def test_a_waking_model_waits_for_a_gpu_held_by_a_job_but_not_by_a_permanent_worker(beside):
     assert beside({None: 21}, OPEN)[1].kind == "one_gpu"
     assert beside({ORDINARY: 21}, OPEN) == (False, None)
     assert beside({ORDINARY: 21}, OPEN, speed=Speed.OFFLOAD)[0]
 
 
-def test_an_engine_without_a_slower_way_waits_even_for_an_ordinary_worker(beside):
+def test_vllm_waits_for_a_gpu_held_by_a_permanent_worker_because_it_cannot_offload(beside):
     is_free, way = beside({ORDINARY: 21}, "vllm serve Qwen/Qwen2.5-7B-Instruct-AWQ", speed=Speed.CPU)
     assert (is_free, way.kind) == (False, "one_gpu")
 
 
 @pytest.mark.parametrize(("held", "starts", "milli"), [({EMBEDDER: 1}, False, 1000), ({ORDINARY: 6}, True, 750)])
-def test_alone_it_takes_all_that_other_work_leaves_of_the_gpu(beside, held, starts, milli):
+def test_an_exclusive_model_demands_all_of_the_gpu_that_permanent_workers_do_not_hold(beside, held, starts, milli):
     is_free, way = beside(held, f"{OPEN} -c 4096", Waking(alone=True))
     assert (is_free, way.demand.gpu_milli) == (starts, milli)

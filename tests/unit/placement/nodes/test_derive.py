@@ -36,11 +36,11 @@ def resources(record, **vitals):
         ({"state": NodeState.LEFT}, "unreachable"),
     ],
 )
-def test_status(node, fields, status):
+def test_node_status_is_derived_from_its_labels_error_and_membership_state(node, fields, status):
     assert facts(node("a", **fields)).status == status
 
 
-def test_amounts_are_what_the_machine_may_use(node):
+def test_ram_and_cpu_totals_use_the_nodes_limits_when_present(node):
     held = facts(
         node("a", {"ram_mb": 64000, "ram_limit_mb": 4000, "cpu_count": 64, "cpu_usable_milli": 1500})
     ).resources
@@ -55,18 +55,18 @@ def test_amounts_are_what_the_machine_may_use(node):
 @pytest.mark.parametrize(
     ("some", "level"), [(0, "none"), (99, "none"), (100, "low"), (499, "low"), (500, "medium"), (1500, "high")]
 )
-def test_pressure_follows_from_memory_psi(node, some, level):
+def test_the_memory_pressure_level_is_derived_from_psi(node, some, level):
     held = resources(node("a", {}), psi_memory_some_avg10_centi=some)
     assert (held.pressure, held.pressure_source, held.stall_avg10) == (level, "linux-psi", some / 100)
 
 
-def test_pressure_that_the_node_states_itself_wins(node):
+def test_a_pressure_level_reported_by_a_macos_node_is_used_as_is(node):
     held = resources(node("a", {"os": "darwin"}), pressure="high")
     assert (held.pressure, held.pressure_source) == ("high", "darwin-vm-pressure")
     assert resources(node("a", {})).pressure == ""
 
 
-def test_gpus_come_from_devices_and_else_from_labels(node):
+def test_gpus_are_derived_from_devices_with_labels_as_the_fallback(node):
     group = DeviceGroup(kind="gpu", vendor="amd", vram_mb=16384, count=4)
     npu = DeviceGroup(kind="npu", vendor="intel")
     assert facts(node("a", {}, devices=[group, npu])).resources.gpus == (
@@ -77,14 +77,14 @@ def test_gpus_come_from_devices_and_else_from_labels(node):
     assert facts(node("a", {"gpu_nvidia": False})).resources.gpus == ()
 
 
-def test_unified_memory_is_a_label_or_a_device(node):
+def test_unified_memory_is_detected_from_a_label_or_a_device_flag(node):
     assert facts(node("a", {"gpu_memory_unified": True, "memory_class": 3})).unified_memory
     apple = DeviceGroup(kind="gpu", vendor="apple", unified=True)
     assert facts(node("a", {}, devices=[apple])).unified_memory
     assert not facts(node("a", {})).unified_memory
 
 
-def test_tools_are_asked_for_by_their_own_names(node):
+def test_tool_labels_are_looked_up_by_case_insensitive_command_name(node):
     held = facts(node("a", {"tool_llama_server": True, "tool_git": True, "tool_git_version": "2.43", "tool_go": False}))
     assert held.has_tool("llama-server")
     assert held.has_tool("GIT")
@@ -94,7 +94,7 @@ def test_tools_are_asked_for_by_their_own_names(node):
     assert selected_tool(held, Task(required_tools=("Git",))) == "git"
 
 
-def test_engines_give_models_ollama_and_a_running_server(node, now):
+def test_running_engines_provide_the_ollama_status_tools_and_keep_alive_rating(node, now):
     models = (ResidentModel(name="m", engine="ollama", expires_at=now + 200),)
     engines = Engines(ollama_running=True, llama_server_running=True, models=models)
     held = facts(node("a", {}, engines=engines))
@@ -105,7 +105,7 @@ def test_engines_give_models_ollama_and_a_running_server(node, now):
     assert facts(node("a", {"tool_ollama": True})).ollama.installed
 
 
-def test_operator_labels(node):
+def test_operator_labels_set_turboquant_apple_model_and_system_reserve(node):
     labels = {
         "turboquant": True,
         "turboquant_verified": True,
@@ -119,7 +119,7 @@ def test_operator_labels(node):
     assert held.allocatable_mb == 16000 - 4096
 
 
-def test_reservations_come_from_leases_and_else_from_vitals(node):
+def test_reserved_memory_comes_from_leases_with_load_metrics_as_the_fallback(node):
     silent = node("a", {}, free=8000)
     gossiped = attrs.evolve(silent, vitals=NodeVitals(ram_available_mb=8000, reserved_mb=1000))
     assert facts(silent).reserved_mb == 0
@@ -127,6 +127,6 @@ def test_reservations_come_from_leases_and_else_from_vitals(node):
     assert facts(attrs.evolve(gossiped, reserved_mb=0)).allocatable_mb == 8000
 
 
-def test_the_deciding_node_is_local(node):
+def test_only_the_node_that_makes_the_placement_is_marked_local(node):
     assert facts(node("here", {})).is_local
     assert not facts(node("a", {})).is_local

@@ -44,7 +44,7 @@ def view(node):
         ("node.name", "a1 a2 b1 b2 c1 d1", "a1 a2 b2 d1"),
     ],
 )
-def test_terms_of_the_node(view, now, text, members, found):
+def test_requirements_on_node_attributes_match_alike_in_the_index_and_the_evaluator(view, now, text, members, found):
     wanted = parse_requirement(text)
     assert sorted(record.name for record in nodes_that_satisfy(view, wanted, now=now)) == members.split()
     assert sorted(record.name for record in find_suitable_nodes(view, wanted, now=now).nodes) == found.split()
@@ -52,7 +52,7 @@ def test_terms_of_the_node(view, now, text, members, found):
     assert sorted(judged) == members.split()
 
 
-def test_a_label_cannot_replace_a_fact_of_the_node(node, now):
+def test_a_label_cannot_spoof_the_builtin_node_name_or_state(node, now):
     view = View.of([node("liar", {"node.name": "king", "node.state": "left"}), node("king", {})])
     for text, name in (("node.name=king", "king"), ("node.state=alive, node.name=liar", "liar")):
         assert [r.name for r in find_suitable_nodes(view, parse_requirement(text), now=now).nodes] == [name]
@@ -63,7 +63,7 @@ def test_a_label_cannot_replace_a_fact_of_the_node(node, now):
     )
 
 
-def test_placements_preferences_and_explanations_know_them(view, now):
+def test_node_name_conditions_work_in_placements_preferences_and_explanations(view, now):
     wanted = parse_requirement("node.name=a2")
     assert [node.name for node in place(view, Task(requirement=wanted), now=now).chosen] == ["a2"]
     rather = Options(prefer=(Preference(requirement=parse_requirement("node.name=a2"), weight=5),))
@@ -85,11 +85,11 @@ def test_placements_preferences_and_explanations_know_them(view, now):
         ("node.name=int(7)", "node.name is Str; node.name=int(7) asks for Int"),
     ],
 )
-def test_warnings_are_reported(view, text, said):
+def test_a_mistyped_node_attribute_gets_a_warning_with_a_suggestion(view, text, said):
     (slip,) = likely_mistake_warnings(view, parse_requirement(text))
     assert said in slip
 
 
-def test_facts_are_no_mistyped_keys(view):
+def test_a_builtin_node_attribute_is_not_reported_as_a_mistyped_key(view):
     assert not has_mistyped_key(view, parse_requirement("node.name=zz"))
     assert has_mistyped_key(view, parse_requirement("node.nam=zz"))

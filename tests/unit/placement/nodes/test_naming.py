@@ -53,20 +53,20 @@ def test_avoid_excludes_the_matching_nodes_with_and_without_a_view(view, now, wo
     assert ids(placement.filter_candidates(iter(facts), situation).eligible) == left
 
 
-def test_a_fallback_avoids_the_same_nodes(view, now):
+def test_the_avoid_option_also_applies_to_fallback_requirements(view, now):
     options = Options(avoid=("abcd", "cafe"), fallbacks=(ANY,))
     assert ids(placement.place(view, Task(requirement=ANY.has("none")), now=now, options=options).eligible) == {
         "cafe03"
     }
 
 
-def test_a_single_node_is_avoided_by_its_prefix(view, now):
+def test_a_node_avoided_by_id_prefix_gets_the_exclusion_reason_avoided(view, now):
     situation = Situation(Task(), now=now, options=Options(avoid=("ffff",)))
     (reason,) = placement.reasons_against(placement.facts_of(view.get("ffff04"), ""), situation)
     assert reason.kind is ReasonKind.AVOIDED
 
 
-def test_anti_affinity_and_explanations_use_the_rule(view, now):
+def test_anti_affinity_and_explain_resolve_nodes_by_name_or_id_prefix(view, now):
     options = Options(anti_affinity=AntiAffinity(label="rack", apart_from=("web", "ffff")))
     explanation = placement.explain_find(view, ANY, now=now, options=options, node="CAFE0")
     assert ids(explanation.chosen) == {"cafe03"}
@@ -80,7 +80,7 @@ def test_anti_affinity_and_explanations_use_the_rule(view, now):
         Options(spread=placement.Spread(label="rack", placed=("cache", "cafe"))),
     ],
 )
-def test_placed_nodes_count_with_and_without_a_view(view, now, options):
+def test_spread_and_anti_affinity_resolve_named_nodes_with_and_without_a_view(view, now, options):
     facts, situation = [placement.facts_of(record, "") for record in view], Situation(Task(), now=now, options=options)
     assert ids(placement.place(view, Task(), now=now, options=options).chosen) <= {"abcd01", "abcd02"}
     assert ids(placement.select_best_node(facts, situation).chosen) in ({"abcd01"}, {"abcd02"})

@@ -45,26 +45,26 @@ def offers(node, text, **options):
 
 
 @pytest.mark.parametrize("text", [*ASKING, *STRAY])
-def test_a_node_that_satisfies_a_requirement_is_offered_only_if_that_asks(text):
+def test_a_dedicated_node_is_offered_only_to_requirements_that_ask_for_its_label(text):
     assert offers(attrs.evolve(DESK, only_for=""), text) == {1}
     expected = int(text in ASKING)
     assert offers(DESK, text) == offers(DESK, text, key="k") == {expected}
     assert len(filter_candidates([DESK], Task(requirement=parse_requirement(text))).eligible) == expected
 
 
-def test_a_fallback_asks_and_a_preference_does_not():
+def test_a_fallback_unlocks_a_dedicated_node_but_a_preference_does_not():
     owner = parse_requirement("owner")
     assert offers(DESK, "cpu_count>=1", fallbacks=(owner,)) == {1}
     assert offers(DESK, "cpu_count>=1", prefer=(Preference(requirement=owner),)) == {0}
 
 
 @pytest.mark.parametrize("value", [True, False, 0, 7, "7", "true", "Ann Lee", "a*", ""])
-def test_the_advised_term_asks_for_the_node(value):
+def test_the_suggested_requirement_unlocks_a_dedicated_node_for_any_label_value(value):
     node = attrs.evolve(DESK, capabilities=NodeCapabilities({"owner": value}))
     assert is_admitted_by_only_for_setting(node, parse_requirement(only_for_term_text(node)), 0.0)
 
 
-def test_the_nodes_of_clients_and_their_copies_keep_the_setting():
+def test_client_node_objects_keep_only_for_when_copied_or_pickled():
     maps = NodeSerializer(labels=True, now=1.0, here="")
     row = maps.as_map(DESK)
     (found,) = build_find_result_with_shared_nodes({"compact": [maps.pack_compact_rows([DESK])], "matching": 1})
@@ -75,6 +75,6 @@ def test_the_nodes_of_clients_and_their_copies_keep_the_setting():
             assert filter_candidates([each], Task(requirement=parse_requirement("owner"))).eligible
 
 
-def test_a_replica_gets_the_record_and_an_older_one_a_cordon():
+def test_a_dedicated_nodes_record_round_trips_and_looks_cordoned_to_older_releases():
     plain = record_to_map(DESK, with_capabilities=True)
     assert (record_from_map(plain, None), plain["schedulable"]) == (DESK, "cordoned")

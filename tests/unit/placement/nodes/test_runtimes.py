@@ -36,11 +36,11 @@ def names(view, text):
         ("(runtime(ray, role=head) | !gpu_nvidia)", ["a", "c"]),
     ],
 )
-def test_a_requirement_finds_the_nodes_that_run_it(view, text, found):
+def test_a_runtime_requirement_finds_the_nodes_that_run_that_runtime(view, text, found):
     assert names(view, text) == found
 
 
-def test_placements_and_explanations_know_it_too(view):
+def test_a_runtime_requirement_works_in_placements_and_explanations(view):
     decision = place(view, Task(requirement=parse_requirement("runtime(ray, actor=B)")), now=0.0)
     assert decision.node.name == "a"
     told = explain_find(view, parse_requirement("runtime(dask)"), now=0.0)
@@ -48,6 +48,6 @@ def test_placements_and_explanations_know_it_too(view):
     assert told.totals[0].item.text == "runtime(dask)"
 
 
-def test_what_is_meant_is_answered_with_its_handle():
+def test_matching_runtimes_returns_only_the_runtimes_that_a_requirement_key_selects():
     assert [runtime.handle for runtime in matching_runtimes((RAY, HEAD), "runtime/ray/role/head")] == ["10.0.0.7:6380"]
     assert matching_runtimes((RAY, attrs.evolve(RAY, name="x")), "gpu_nvidia") == ()

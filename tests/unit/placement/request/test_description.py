@@ -50,7 +50,9 @@ def assert_model(task, **fields):
         ('./llama-server -m "/my models/Qwen3-8B-Q8_0.gguf" --jinja --port 9000', 8, "Q8_0", 0, None),
     ],
 )
-def test_models(words, billions, quantisation, context, tuning):
+def test_model_size_quantisation_context_and_tuning_are_parsed_from_a_description(
+    words, billions, quantisation, context, tuning
+):
     task = read(words)
     assert_model(task, parameters=round(billions * 1e9), quantisation=quantisation, context=context, tuning=tuning)
     assert (task.reading.unread, task.demand) == ((), None)
@@ -59,7 +61,7 @@ def test_models(words, billions, quantisation, context, tuning):
 @pytest.mark.parametrize(
     "words", ["sleep 30m", "check out 3fa7b", "bisect abc12b", "sort 2b rows", "python -m pytest", "copy 2T", "8GB"]
 )
-def test_other_numbers_are_no_models(words):
+def test_durations_hashes_and_other_numbers_are_not_parsed_as_model_sizes(words):
     assert read(words).model is None
 
 
@@ -83,7 +85,7 @@ def test_other_numbers_are_no_models(words):
         ("qwen3:32b in ollama, without flash attention", {"engine": Engine.OLLAMA, "flash_attention": False}),
     ],
 )  # fmt: skip
-def test_the_settings_of_a_command(words, fields):
+def test_model_settings_are_parsed_from_the_flags_of_an_engine_command(words, fields):
     task = read(words)
     assert_model(task, **fields)
     assert task.reading.unread == ()
@@ -100,18 +102,18 @@ def test_the_settings_of_a_command(words, fields):
         ("run llama3:8b without a GPU", 0, False),
     ],
 )
-def test_the_gpus_of_a_command(words, gpus, wants_gpu):
+def test_the_gpu_count_is_parsed_from_the_flags_of_an_engine_command(words, gpus, wants_gpu):
     task = read(words)
     assert (task.demand.gpu_count if task.demand else 0, task.wants_gpu, task.reading.unread) == (gpus, wants_gpu, ())
 
 
-def test_flags_of_shoal_win_over_a_command_and_files_are_converted():
+def test_explicit_options_override_engine_flags_and_the_weight_size_is_requantised():
     files = {"name": "mine", "weights_mb": 16000, "quantisation": "BF16"}
     task = read(f"vllm serve {QWEN} --max-model-len 8192 -q fp8", model=files, context_tokens=512)
     assert_model(task, name="mine", context=512, weights_mb=8500, engine=Engine.VLLM)
 
 
-def test_the_command_of_a_job_reads_like_a_question_but_requires_no_tool():
+def test_a_job_command_is_parsed_like_a_description_but_requires_no_tool_label():
     words = f"vllm serve {QWEN} -tp 2 --kv-cache-dtype fp8"
     job, question = task_from_map({"command": words.split()}).as_read(), read(words)
     assert (job.model, job.demand) == (question.model, question.demand)
@@ -135,7 +137,7 @@ def test_the_command_of_a_job_reads_like_a_question_but_requires_no_tool():
         ("8 cores. Don't ollama run llama3:70b", "8 cores", "don't ollama run llama3:70b"),
     ],
 )
-def test_a_clause_with_a_negation_yields_nothing(words, like, clause):
+def test_a_negated_clause_adds_no_requirement_and_is_reported_as_unread(words, like, clause):
     task, other = read(words), read(like)
     assert attrs.evolve(task, description=like) == other
     assert task.reading.unread == (clause,)
@@ -160,18 +162,18 @@ def test_a_clause_with_a_negation_yields_nothing(words, like, clause):
         ("transcode the h264 files in media/2024", []),
     ],
 )
-def test_what_is_not_used_is_named_and_changes_no_model(words, unread):
+def test_unparsed_words_are_reported_and_leave_the_model_settings_unchanged(words, unread):
     task = read(words)
     assert list(task.reading.unread) == unread
     assert task.model is None or (task.model.quantisation, task.model.context) == ("", 0)
 
 
-def test_what_is_compiled_is_no_command():
+def test_compiling_llama_server_is_not_parsed_as_running_llama_server():
     task = read("compile llama-server")
     assert (task.required_tools, task.wants_gpu) == ((), None)
 
 
-def test_any_mix_of_words_is_read_and_has_a_need():
+def test_random_command_words_parse_without_error_and_give_a_positive_memory_estimate():
     parts = [
         "vllm serve",
         "llama-server",
@@ -235,7 +237,7 @@ def test_any_mix_of_words_is_read_and_has_a_need():
         ("BF16", "run it", 16),
     ],
 )
-def test_another_quantisation_in_the_words_replaces_the_size_of_the_files(of_files, words, gib):
+def test_a_different_quantisation_in_the_description_overrides_the_weight_file_size(of_files, words, gib):
     weights_mb = {"BF16": 16 * K, "Q4_K_M": 5 * K}[of_files]
     files = {"name": "mine", "parameters": 8 * 10**9, "quantisation": of_files, "weights_mb": weights_mb}
     model = read(words, model=files).model
@@ -252,5 +254,5 @@ def test_another_quantisation_in_the_words_replaces_the_size_of_the_files(of_fil
         ("qwen2.5:32b-q8_0", f"{QWEN}-AWQ", "Q8_0"),
     ],
 )
-def test_the_command_says_the_quantisation_that_the_given_model_leaves_open(given, served, quantisation):
+def test_the_command_supplies_the_quantisation_if_the_given_model_has_none(given, served, quantisation):
     assert_model(read("", model=given, command=["vllm", "serve", served]), quantisation=quantisation)

@@ -45,18 +45,18 @@ def quoted(decision):
         ("resize 100+ images across GPUs", "None"),
     ],
 )
-def test_a_minimum_is_read_and_not_quoted(words, demand):
+def test_a_minimum_such_as_3_plus_gpus_becomes_a_demand_without_a_warning(words, demand):
     decision = decide(words)
     assert (str(decision.situation.task.demand), quoted(decision)) == (demand, [])
 
 
-def test_a_version_with_a_plus_is_no_count():
+def test_cuda_12_plus_is_not_parsed_as_a_gpu_count():
     decision = decide("CUDA 12+ GPUs")
     assert (decision.situation.task.demand, quoted(decision)) == (None, ["cuda 12+"])
 
 
 @pytest.mark.parametrize("words", ["RTX 30+ GPUs", "dx 12+ gpus", "zen 3+ cores", "Windows 10+ CPUs"])
-def test_a_generation_with_a_plus_is_quoted_and_excludes_no_node(words):
+def test_a_hardware_generation_with_a_plus_gets_a_warning_and_excludes_no_node(words):
     decision = decide(words)
     assert (decision.ok, decision.situation.task.demand, len(quoted(decision))) == (True, None, 1)
 
@@ -96,7 +96,7 @@ def test_a_generation_with_a_plus_is_quoted_and_excludes_no_node(words):
         ("compile on node a", "on node a"),
     ],
 )
-def test_what_is_left_over_is_quoted(words, expected):
+def test_unparsed_hardware_phrases_are_quoted_in_a_warning(words, expected):
     assert expected in quoted(decide(words))
     assert expected in quoted(select_best_node(NODES, words))
 
@@ -124,7 +124,7 @@ def test_what_is_left_over_is_quoted(words, expected):
         "compile the rack server",
     ],
 )
-def test_ordinary_words_stay_quiet(words):
+def test_descriptions_without_unparsed_hardware_get_no_warning(words):
     assert quoted(decide(words)) == []
 
 
@@ -141,38 +141,38 @@ def test_ordinary_words_stay_quiet(words):
         ("compile with at most 32 cores", "cpu_count<=32", "cpu_count>=32"),
     ],
 )
-def test_words_that_the_requirement_obeys_stay_quiet(words, obeying, other):
+def test_an_unparsed_phrase_gets_no_warning_if_the_requirement_already_covers_it(words, obeying, other):
     assert quoted(decide(words, requirement=obeying)) == []
     assert len(quoted(decide(words, requirement=other))) == 1
 
 
-def test_words_that_a_count_or_an_amount_obeys_stay_quiet():
+def test_an_unparsed_phrase_gets_no_warning_if_the_count_or_demand_already_covers_it():
     assert quoted(decide("compile on 2 nodes", Options(count=2))) == []
     assert quoted(decide("train, GPUs: 4", demand={"gpus": 4})) == []
     assert quoted(decide("train, GPUs: 4", demand={"gpus": 2})) == ["gpus: 4"]
 
 
 @pytest.mark.parametrize(("words", "is_guess"), [("cheapest node", True), ("in rack a", True), ("2 nodes", False)])
-def test_words_that_may_be_prose_leave_the_answer_a_guess(words, is_guess):
+def test_a_description_with_only_ambiguous_phrases_warns_that_the_result_is_a_guess(words, is_guess):
     """`shoal explain` takes its exit code from this warning."""
     assert any("only a guess" in warning for warning in decide(words).warnings) == is_guess
 
 
-def test_a_label_that_a_node_gains_is_noticed():
+def test_a_phrase_gets_a_warning_once_a_node_gains_the_label_or_name_that_it_mentions():
     view = View.of(NODES)
     moved = view.replace(NodeRecord(node_id="id-a", name="c", capabilities=NodeCapabilities(BOX | {"row": 7})))
     assert quoted(place(view, "compile in row seven on c", now=0.0)) == []
     assert quoted(place(moved, "compile in row seven on c", now=0.0)) == ["row 7", "on c"]
 
 
-def test_a_reading_that_an_older_release_has_pickled_has_no_words_left():
+def test_a_parse_result_pickled_by_an_older_release_loads_with_empty_left_over():
     state = {name: value for name, value in Reading().__getstate__().items() if name not in ("left_over", "rest")}
     old = Reading.__new__(Reading)
     old.__setstate__(state)
     assert pickle.loads(pickle.dumps(old)).left_over == ()
 
 
-def test_a_task_keeps_its_class_when_its_words_name_a_label():
+def test_a_task_subclass_keeps_its_attributes_when_its_description_mentions_a_label():
     class Job(Task):
         def __init__(self, words):
             super().__init__(**attrs.asdict(select_best_node([], words).situation.task, recurse=False))
@@ -183,7 +183,7 @@ def test_a_task_keeps_its_class_when_its_words_name_a_label():
 
 
 @pytest.mark.parametrize("name", [None, 7])
-def test_a_node_whose_name_is_no_text_is_still_chosen(name):
+def test_a_node_whose_name_is_not_a_string_is_still_chosen(name):
     node = attrs.evolve(NODES[0], name=name)
     assert select_best_node([node], "backup on sunday").ok
     assert place(View.of([node]), "backup on sunday", now=0.0).ok

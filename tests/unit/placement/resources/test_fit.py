@@ -54,17 +54,17 @@ def granted(stock, demand, requirement="", **labels):
         ("gpu[vram_mb>=70GiB], gpu[vram_mb<=4GiB]", TWO, (0, 1)),
     ],
 )
-def test_the_smallest_equal_gpus_that_satisfy_every_term_are_granted(requirement, demand, gpus):
+def test_the_smallest_identical_gpus_that_satisfy_the_requirement_are_granted(requirement, demand, gpus):
     assert granted(node(SMALL, LARGE, MIDDLE, LARGE, AMD), demand, requirement, zone="b", gpu_amd_count=1) == gpus
 
 
 @pytest.mark.parametrize("gpus", [(LARGE, AMD), (SLICE, SLICE)], ids=["two vendors", "two MIG slices"])
-def test_gpus_that_one_process_cannot_use_together_are_not_one_claim(gpus):
+def test_gpus_of_two_vendors_or_two_mig_slices_are_not_granted_in_one_claim(gpus):
     assert "go together" in granted(node(*gpus), TWO)
     assert len(granted(node(*gpus), ONE)) == 1
 
 
-def test_a_busy_gpu_is_whole_only_for_a_caller_who_names_it_and_shares_use_its_rest():
+def test_a_gpu_in_unclaimed_use_is_granted_only_by_number_or_as_a_share_of_its_free_memory():
     stock = node((MIDDLE, {"foreign_mb": 10 * GIB}))
     assert granted(stock, ONE) == "not enough GPUs: 1 requested, 0 of 1 free, 1 short (1 in use without a claim)"
     assert granted(stock, Demand(gpu_milli=1000, named_gpus=[0])) == granted(stock, HALF) == (0,)
@@ -72,11 +72,11 @@ def test_a_busy_gpu_is_whole_only_for_a_caller_who_names_it_and_shares_use_its_r
 
 
 @pytest.mark.parametrize(("demand", "copies"), [(HALF, 2), (Demand(gpu_milli=333), 3), (ONE, 1)])
-def test_a_desktop_on_a_gpu_costs_no_share(demand, copies):
+def test_small_desktop_memory_use_does_not_reduce_the_number_of_gpu_shares(demand, copies):
     assert allocate_copies(node((MIDDLE, {"foreign_mb": 900})), demand, None, 9)[0] == copies
 
 
-def test_amounts_of_gpu_memory_fill_a_card_exactly():
+def test_three_8_gib_demands_fit_on_a_24_gib_gpu():
     assert allocate_copies(node(MIDDLE), Demand(gpu_memory_mb=8 * GIB), None, 9)[0] == 3
 
 
@@ -88,7 +88,7 @@ def test_a_share_goes_to_the_fullest_gpu_and_never_spans_two():
     )
 
 
-def test_unified_memory_counts_once_against_both_pools():
+def test_gpu_memory_on_a_unified_memory_node_also_counts_against_main_memory():
     mac = node(APPLE)
     left = mac.with_allocation(try_allocate(mac, Demand(memory_mb=8 * GIB, gpu_memory_mb=40 * GIB)))
     assert (left.pools["memory"].available, left.gpu_free_mb(left.gpus[0])) == (79 * GIB, 56 * GIB)
@@ -97,7 +97,7 @@ def test_unified_memory_counts_once_against_both_pools():
     assert "has 17GiB" in granted(full, Demand(gpu_memory_mb=20 * GIB, memory_mb=10 * GIB))
 
 
-def test_a_shortage_names_each_amount_by_how_much_and_who_holds_it():
+def test_a_shortage_message_names_each_resource_its_shortfall_and_its_holders():
     stock = node(cpus=Pool(8000, 1000, 6500), matlab=Pool(2, 0, 2))._replace(holders=(Holder("ann", ("cpus",)),))
     assert granted(stock, Demand(cpus_milli=2000, counters={"matlab": 1, "fpga": 1})).split("; ") == [
         "has no resource fpga",
@@ -107,17 +107,17 @@ def test_a_shortage_names_each_amount_by_how_much_and_who_holds_it():
 
 
 @pytest.mark.parametrize(("cpus", "is_lasting"), [(7000, False), (7001, True)])
-def test_a_shortage_is_lasting_if_the_idle_node_has_it_too(cpus, is_lasting):
+def test_a_shortage_is_permanent_only_if_the_demand_would_not_fit_the_idle_node(cpus, is_lasting):
     assert try_allocate(node(cpus=Pool(8000, 1000, 6500)), Demand(cpus_milli=cpus)).is_lasting is is_lasting
 
 
-def test_an_older_agent_is_asked_only_for_memory_and_whole_gpus():
+def test_an_older_agent_can_be_allocated_only_memory_and_whole_gpus():
     old = node(MIDDLE)._replace(is_basic=True)
     assert granted(old, Demand(gpu_milli=1000, memory_mb=GIB)) == (0,)
     assert all("older version" in granted(old, demand) for demand in (HALF, Demand(cpus_milli=1)))
 
 
-def test_use_before_a_grant_stays_foreign_and_growth_after_it_is_the_claims():
+def test_memory_growth_after_a_grant_is_attributed_to_the_claim_but_earlier_use_is_not():
     foreign, seen = 0, []
     for used, claimed in [(10, 0), (10, 30), (40, 30), (45, 30), (8, 30), (38, 30), (38, 0)]:
         seen.append(foreign := unclaimed_use_mb(used, claimed, foreign))
@@ -128,12 +128,12 @@ def test_use_before_a_grant_stays_foreign_and_growth_after_it_is_the_claims():
     ("requirement", "count"),
     [("arch=arm64", 0), ("!gpu_nvidia", 0), ("gpu_nvidia", 1), ("gpu_nvidia, gpu_count>=4", 4), ("gpu[mig]*2", 2)],
 )
-def test_the_gpus_that_a_requirement_speaks_of(requirement, count):
+def test_the_implied_gpu_count_is_derived_from_a_requirement(requirement, count):
     assert implied_gpu_count(parse_requirement(requirement)) == count
 
 
 @pytest.mark.parametrize("amounts", [{"gpu_milli": 1500}, {"cpus_milli": -1}, {"counters": {"matlab": -1}}])
-def test_a_demand_that_cannot_be_meant_does_not_exist(amounts):
+def test_a_negative_amount_or_one_and_a_half_gpus_raises_a_value_error(amounts):
     with pytest.raises(ValueError, match=r"negative|never spans"):
         Demand(**amounts)
 
@@ -156,13 +156,13 @@ def card(total, reserved):
         (card(143_771, 614), 0, ("140G", "141G"), "142G"),
     ],
 )
-def test_the_size_that_is_shown_or_sold_fits_an_empty_card(group, used, sizes, too_much, gpus):
+def test_a_demand_for_a_gpus_displayed_or_advertised_memory_size_fits_the_idle_gpu(group, used, sizes, too_much, gpus):
     stock = node((group, {"foreign_mb": used}))
     assert [granted(stock, typed(gpu_memory=size, **gpus)) for size in sizes] == [(0,)] * len(sizes)
     assert "GPU memory: needs" in granted(stock, typed(gpu_memory=too_much, **gpus))
 
 
-def test_the_allowance_is_only_for_a_shown_size_on_an_empty_card():
+def test_gpu_memory_rounding_tolerance_applies_only_to_a_displayed_size_on_an_idle_gpu():
     group = card(24_576, 450)
     assert granted(node(group), typed(gpu_memory="24GiB")).endswith("450MiB short; for a GPU of that size, write 24G")
     for use in ({"foreign_mb": 2000, "graphics_mb": 2000}, {"claimed_milli": 10, "claimed_mb": 300}):
@@ -173,20 +173,20 @@ def test_the_allowance_is_only_for_a_shown_size_on_an_empty_card():
     ]
 
 
-def test_the_shown_size_of_unified_memory_takes_what_the_system_leaves():
+def test_a_demand_for_all_unified_memory_is_granted_what_the_idle_system_leaves_free():
     chip = DeviceGroup(kind="gpu", vendor="nvidia", unified=True, memory_mb=122 * GIB)
     idle, full = (node(chip, memory=Pool(122 * GIB, GIB, 0, used * GIB)) for used in (3, 30))
     assert try_allocate(idle, typed(gpu_memory="122G")).sums == (("memory", 118 * GIB),)
     assert "has 91GiB" in granted(full, typed(gpu_memory="122G"))
 
 
-def test_an_unknown_size_is_called_unknown():
+def test_a_memory_demand_on_a_gpu_of_unknown_size_is_refused_with_that_reason():
     arc = node(DeviceGroup(kind="gpu", vendor="intel"))
     assert (granted(arc, ONE), granted(arc, HALF)) == ((0,), (0,))
     assert "its size is unknown" in granted(arc, typed(gpu_memory="8G"))
 
 
-def test_the_memory_that_firmware_sets_aside_for_an_apu_is_no_main_memory():
+def test_an_apus_firmware_reserved_memory_does_not_count_against_main_memory():
     apu = DeviceGroup(kind="gpu", vendor="amd", unified=True, memory_mb=111 * GIB)
     stock = node((apu, {"own_mb": 96 * GIB}), memory=Pool(31 * GIB, GIB))
     first = try_allocate(stock, Demand(gpu_memory_mb=60 * GIB, memory_mb=20 * GIB))
@@ -195,7 +195,7 @@ def test_the_memory_that_firmware_sets_aside_for_an_apu_is_no_main_memory():
     assert "has 46GiB" in granted(stock.with_allocation(first), Demand(gpu_memory_mb=47 * GIB))
 
 
-def test_large_graphics_leave_a_card_free_and_lower_what_it_has():
+def test_a_gpu_with_heavy_graphics_use_stays_claimable_with_less_available_memory():
     stock = node((MIDDLE, {"foreign_mb": 10 * GIB, "graphics_mb": 10 * GIB}))
     assert (granted(stock, ONE), allocate_copies(stock, HALF, None, 9)[0]) == ((0,), 1)
     assert "has 14GiB" in granted(stock, Demand(gpu_milli=1000, gpu_memory_mb=20 * GIB))

@@ -58,23 +58,23 @@ SMALL = {"group": DeviceGroup(kind="gpu", vendor="nvidia", vram_mb=24576)}
         (stock({"is_exclusive": True}), 0.5, "0 (all of it, because it admits one process only)"),
     ],
 )
-def test_the_best_cards_are_chosen_and_the_reason_is_told(node, gpus, said):
+def test_the_best_linked_gpus_are_allocated_and_the_reason_is_reported(node, gpus, said):
     demand = Demand(gpu_milli=int(gpus * MILLI_PER_UNIT))
     assert allocation_text(demand, try_allocate(node, demand), node).partition("on GPU ")[2] == said
 
 
-def test_a_card_that_became_exclusive_takes_no_second_share():
+def test_a_gpu_in_exclusive_mode_refuses_a_second_share():
     refusal = try_allocate(stock({"is_exclusive": True, "claimed_milli": 250}), Demand(gpu_milli=250))
     assert isinstance(refusal, Shortage)
     assert "GPU 0 cannot be shared" in shortage_text(refusal)
 
 
-def test_links_that_are_all_alike_are_not_sent():
+def test_uniform_gpu_links_are_encoded_as_an_empty_string():
     assert links(8, lambda *_: 6) == ""
 
 
 @pytest.mark.parametrize(("text", "size"), [(TREE, 16), (CUBE, 8)], ids=["tree", "cube"])
-def test_no_other_set_is_linked_better(text, size):
+def test_the_chosen_gpus_have_the_highest_link_score_of_any_free_combination(text, size):
     def total(numbers):
         return sum(link_score(text, *pair) for pair in combinations(numbers, 2))
 

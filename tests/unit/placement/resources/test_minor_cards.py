@@ -41,7 +41,7 @@ def dgx(node):
         (cards(2048), DeviceGroup(kind="tpu", vram_mb=32768), False),
     ],
 )
-def test_which_card_is_minor(small, other, is_minor):
+def test_a_small_gpu_counts_as_minor_only_beside_a_much_larger_gpu(small, other, is_minor):
     assert minor_cards([small, other]) == ({small} if is_minor else set())
 
 
@@ -58,11 +58,11 @@ def test_which_card_is_minor(small, other, is_minor):
         (Demand(gpu_milli=1000, gpu_memory_mb=2048), 0, 1, (4,)),
     ],
 )
-def test_the_cards_of_one_node(dgx, demand, taken, minor, gpus):
+def test_a_node_allocates_its_larger_gpus_before_its_minor_gpu(dgx, demand, taken, minor, gpus):
     assert try_allocate_on_node(dgx("a", taken, minor), demand, None).gpus == gpus
 
 
-def test_a_requirement_still_judges_each_card(dgx):
+def test_a_vram_requirement_can_select_or_exclude_the_small_gpu_of_a_node(dgx):
     assert try_allocate_on_node(dgx("a"), Demand(gpu_milli=1000), parse_requirement("gpu[vram_mb<=4GiB]")).gpus == (4,)
     assert try_allocate_on_node(dgx("a"), Demand(gpu_milli=5000), parse_requirement("gpu_vram_mb>=8000")).pools == (
         "gpus",
@@ -72,7 +72,7 @@ def test_a_requirement_still_judges_each_card(dgx):
 @pytest.mark.parametrize(
     "options", [*({"pick": pick} for pick in Pick), {"key": "k"}, {"sample": 2, "pick": Pick.PACK}]
 )
-def test_no_pick_takes_a_minor_card_while_any_node_has_another(dgx, now, options):
+def test_no_pick_strategy_takes_a_small_gpu_while_any_node_has_a_large_gpu_free(dgx, now, options):
     full = [dgx(f"full{at}", 4) for at in range(20)]
     task = Task(demand=Demand(gpu_milli=1000))
     for seed in range(8):
@@ -87,7 +87,7 @@ def test_no_pick_takes_a_minor_card_while_any_node_has_another(dgx, now, options
     [("pack", 5, 0), ("pack", 6, 1), ("pack", 8, 3), ("spread", 3, 0), ("strict_spread", 2, 0), ("strict_spread", 3, 1),
      ("strict_pack", 4, 0), ("strict_pack", 5, 1)],
 )  # fmt: skip
-def test_a_group_takes_as_few_as_it_can(dgx, now, strategy, copies, minor):
+def test_a_claim_group_uses_as_few_small_gpus_as_its_strategy_allows(dgx, now, strategy, copies, minor):
     large, shape = {"a": 4, "b": 1, "c": 0}, GroupShape(copies, Strategy(strategy))
     view = View.of([dgx(name, 4 - free) for name, free in large.items()])
     decision = place(view, Task(demand=Demand(gpu_milli=1000)), policy=Policy.agent, now=now)

@@ -31,12 +31,12 @@ def reasons(record, task, now, **fields):
     return [reason.kind.value for reason in filtered.excluded[0][1]] if filtered.excluded else []
 
 
-def test_an_unreachable_node_is_left_out_and_told(node, now):
+def test_an_unreachable_cordoned_node_is_excluded_with_both_reasons(node, now):
     held = node("a", {}, unreachable=True, schedulable=Schedulable.CORDONED)
     assert reasons(held, Task(), now) == ["unreachable", "cordoned"]
 
 
-def test_cordoned_draining_suspect_and_constraint_follow_the_status(node, now):
+def test_exclusion_reasons_are_listed_in_a_fixed_order_with_node_status_first(node, now):
     task = Task(requirement=PlacementRequirement().is_true("gpu_nvidia"), min_free_ram_mb=9000)
     held = node("a", {}, schedulable=Schedulable.CORDONED, state=NodeState.SUSPECT)
     strict = Options(strict=True, avoid=("a",))
@@ -46,13 +46,13 @@ def test_cordoned_draining_suspect_and_constraint_follow_the_status(node, now):
     assert reasons(draining, task, now) == ["status", "draining", "constraint", "min_free_ram"]
 
 
-def test_gone_nodes_are_unreachable_and_unheard_ones_partial(node, now):
+def test_dead_nodes_and_nodes_without_labels_are_excluded_for_their_status(node, now):
     assert reasons(node("a", {}, state=NodeState.DEAD), Task(), now) == ["status"]
     assert reasons(node("a"), Task(), now) == ["status"]
     assert reasons(node("a", {}), Task(), now) == []
 
 
-def test_the_dead_are_called_dead_with_the_time(node, now):
+def test_the_exclusion_reason_says_how_long_ago_a_node_died_or_left(node, now):
     told = {}
     for state in (NodeState.DEAD, NodeState.LEFT):
         record = attrs.evolve(node("a", {}, state=state), since=now - 18)
@@ -60,7 +60,7 @@ def test_the_dead_are_called_dead_with_the_time(node, now):
     assert told == {NodeState.DEAD: ["dead for 18 s"], NodeState.LEFT: ["left the cluster 18 s ago"]}
 
 
-def test_unknown_vitals_never_exclude(node, now):
+def test_a_node_without_load_metrics_is_excluded_only_if_its_total_ram_is_too_small(node, now):
     silent = node("a", {}, free=None)
     assert reasons(silent, Task(min_free_ram_mb=14000), now) == []
     assert reasons(silent, Task(min_free_ram_mb=17000), now) == ["min_free_ram"]
@@ -69,7 +69,7 @@ def test_unknown_vitals_never_exclude(node, now):
 
 
 @pytest.mark.parametrize(("power", "expected"), [("ac", []), ("battery", ["battery_low"]), (None, ["battery_low"])])
-def test_mains_power_lifts_the_battery_guard(node, now, power, expected):
+def test_a_low_battery_excludes_a_node_from_heavy_tasks_unless_it_is_on_mains_power(node, now, power, expected):
     held = node("a", {}, free=None)
     vitals = NodeVitals(ram_available_mb=9000, battery_percent=10, power_source=power)
     record = type(held)(node_id="a", name="a", capabilities=held.capabilities, vitals=vitals)
@@ -86,7 +86,7 @@ def test_mains_power_lifts_the_battery_guard(node, now, power, expected):
         ({"battery_percent": 19}, "battery_low", "battery_guard"),
     ],
 )
-def test_each_guard_is_a_switch(node, now, vitals, kind, switch):
+def test_each_node_health_check_can_be_disabled_in_the_filter_policy(node, now, vitals, kind, switch):
     held = node("a", {})
     record = type(held)(
         node_id="a", name="a", capabilities=held.capabilities, vitals=NodeVitals(ram_available_mb=9000, **vitals)
@@ -96,7 +96,7 @@ def test_each_guard_is_a_switch(node, now, vitals, kind, switch):
     assert reasons(record, Task(), now) == []
 
 
-def test_failure_memory_is_kept_by_node_id_and_can_be_overridden(node, now):
+def test_a_recorded_crash_excludes_the_node_for_that_workload_until_expired_or_overridden(node, now):
     record = node("a", {})
     scope = FailureScope(node=record.node_id, workload_class="go-build")
     failures = Failures().recorded(scope, FailureClass.EXEC_CRASH, 5000.0)

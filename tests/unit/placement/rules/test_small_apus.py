@@ -35,7 +35,7 @@ def decided(node, now):
 
 @pytest.mark.parametrize("pick", list(Pick))
 @pytest.mark.parametrize("task", [GPU, MODEL])
-def test_every_pick_takes_a_small_apu_last_unless_it_is_preferred(decided, task, pick):
+def test_every_pick_strategy_takes_a_small_apu_last_unless_it_is_preferred(decided, task, pick):
     minis = [f"mini{at}" for at in range(40)]  # more than a sample holds
     for seed in range(5):
         for large in ("spark", "halo"):
@@ -44,7 +44,7 @@ def test_every_pick_takes_a_small_apu_last_unless_it_is_preferred(decided, task,
     assert decided(minis, task, pick=pick).ok
 
 
-def test_an_apu_without_the_label_is_not_small(decided):
+def test_an_unlabelled_apu_is_not_ranked_down_as_a_small_apu(decided):
     ranked = decided(["mini", "spark", "unlabelled"], MODEL).eligible
     assert [each.name for each in ranked] == ["unlabelled", "spark", "mini"]
 
@@ -62,7 +62,9 @@ def test_an_apu_without_the_label_is_not_small(decided):
         ("card mini1 mini2", 1000, "", "card mini"),
     ],
 )
-def test_whole_gpus_keep_one_vendor_but_give_up_no_card(decided, now, strategy, names, milli, preferred, expected):
+def test_a_group_of_whole_gpus_stays_with_one_vendor_unless_that_gives_up_a_discrete_gpu(
+    decided, now, strategy, names, milli, preferred, expected
+):
     decision = decided(names.split(), Task(demand=Demand(gpu_milli=milli)), preferred, pick=Pick.PACK)
     parts = GroupShape(2, strategy).lay_out(capacity_now(decision, 2, {}), now)
     assert [part.node.name.rstrip("12") for part in parts] == expected.split()

@@ -27,14 +27,14 @@ def zones(node, *where):
     return View.of([node(f"n{at}", {"zone": zone} if zone else {}, load=at * 50) for at, zone in enumerate(where)])
 
 
-def test_a_set_is_all_or_nothing(node, now):
+def test_no_nodes_are_returned_if_fewer_match_than_the_requested_count(node, now):
     view = zones(node, "a", "a", "b")
     assert names(find_suitable_nodes(view, ANY, now=now, options=Options(count=3))) == ["n0", "n1", "n2"]
     found = find_suitable_nodes(view, ANY, now=now, options=Options(count=4))
     assert (names(found), found.matching) == ([], 3)
 
 
-def test_spread_keeps_the_numbers_of_each_place_close(node, now):
+def test_spread_keeps_the_node_counts_per_zone_within_max_skew(node, now):
     view = zones(node, "a", "a", "a", "b", "b", "c", None)
     spread = Spread(label="zone")
     assert names(find_suitable_nodes(view, ANY, now=now, options=Options(count=3, spread=spread))) == ["n0", "n3", "n5"]
@@ -48,13 +48,13 @@ def test_spread_keeps_the_numbers_of_each_place_close(node, now):
     assert len(find_suitable_nodes(view, ANY, now=now, options=Options(count=6, spread=wide)).nodes) == 6
 
 
-def test_spread_counts_what_is_placed_already(node, now):
+def test_spread_counts_already_placed_nodes_towards_their_zone(node, now):
     view = zones(node, "a", "a", "b")
     options = Options(spread=Spread(label="zone", placed=("n1",)))
     assert names(find_suitable_nodes(view, ANY, now=now, options=options)) == ["n2"]
 
 
-def test_anti_affinity_takes_one_node_of_each_place(node, now):
+def test_anti_affinity_takes_at_most_one_node_per_zone(node, now):
     view = zones(node, "a", "a", "b", "c", None)
     apart = AntiAffinity(label="zone")
     assert names(find_suitable_nodes(view, ANY, now=now, options=Options(count=3, anti_affinity=apart))) == [
@@ -65,13 +65,13 @@ def test_anti_affinity_takes_one_node_of_each_place(node, now):
     assert not find_suitable_nodes(view, ANY, now=now, options=Options(count=4, anti_affinity=apart)).nodes
 
 
-def test_anti_affinity_stays_apart_from_named_nodes(node, now):
+def test_anti_affinity_avoids_the_zones_of_the_named_nodes(node, now):
     view = zones(node, "a", "a", "b", "c")
     options = Options(anti_affinity=AntiAffinity(label="zone", apart_from=("n1", "n3")))
     assert names(find_suitable_nodes(view, ANY, now=now, options=options)) == ["n2"]
 
 
-def test_a_caller_can_look_up_named_nodes_that_are_not_candidates(node, now):
+def test_anti_affinity_resolves_a_named_node_that_is_not_among_the_candidates(node, now):
     view = zones(node, "a", "a", "b")
     options = Options(anti_affinity=AntiAffinity(label="zone", apart_from=("n0",)))
     situation = Situation(Task(), now=now, options=options, capabilities_of=view.capabilities_of)
@@ -79,7 +79,7 @@ def test_a_caller_can_look_up_named_nodes_that_are_not_candidates(node, now):
     assert [facts.name for facts in decision.eligible] == ["n2"]
 
 
-def test_crossing_labels_are_searched_when_the_first_nodes_block(node, now):
+def test_spread_with_anti_affinity_finds_a_node_set_that_a_greedy_search_would_miss(node, now):
     # A greedy search would take n0 (zone a, rack 1), which blocks rack 1 for the only node of zone b.
     view = View.of(
         [
@@ -93,7 +93,7 @@ def test_crossing_labels_are_searched_when_the_first_nodes_block(node, now):
 
 
 @pytest.mark.parametrize("in_each_rack", [1, 6])
-def test_a_set_that_the_first_node_blocks_is_found_all_the_same(node, now, in_each_rack):
+def test_spread_backtracks_when_the_first_node_takes_the_only_rack_of_another_zone(node, now, in_each_rack):
     """The first nodes use the only rack of zone d. Without a node in d, the other zones could not get enough nodes."""
     lies = [("a", "r"), *(("a", f"a{at}") for at in range(3)), *(("b", f"b{at}") for at in range(4))]
     lies += [*(("c", f"c{at}") for at in range(3)), ("d", "r")]

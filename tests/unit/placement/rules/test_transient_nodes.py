@@ -41,7 +41,7 @@ def decide(now):
 @pytest.mark.parametrize("pick", list(Pick))
 @pytest.mark.parametrize("work", [JOB, WORKER])
 @pytest.mark.parametrize("task", [Task(), CPU, GPU, MODEL])
-def test_every_pick_takes_the_lasting_node(decide, machine, task, work, pick):
+def test_every_pick_strategy_prefers_a_permanent_node_to_transient_nodes(decide, machine, task, work, pick):
     programs = [machine(f"program{at}", cpus=64, is_transient=True) for at in range(40)]  # more than a sample holds
     for seed in range(3):
         decision = decide([*programs, machine("server", is_embedded=True)], task, pick=pick, seed=seed, **work)
@@ -49,13 +49,13 @@ def test_every_pick_takes_the_lasting_node(decide, machine, task, work, pick):
     assert decide(programs, task, pick=pick, **work).ok
 
 
-def test_the_decision_names_its_key_also_after_pickling(decide, machine, program):
+def test_a_decision_reports_transient_as_the_deciding_criterion_even_after_pickling(decide, machine, program):
     decision = decide([program, machine("server")], Task(), **JOB)
     for each in decision, pickle.loads(pickle.dumps(decision)):
         assert (each.node.name, each.runner_up.name, each.decided_by) == ("server", "program", "transient")
 
 
-def test_an_explanation_that_an_older_release_has_pickled_prefers_no_lasting_node(program):
+def test_an_explanation_pickled_by_an_older_release_loads_with_prefers_lasting_node_false(program):
     (eligible,) = explain_placement([program], Task()).eligible
     state = eligible.__getstate__()
     del state["prefers_lasting_node"]
@@ -64,11 +64,11 @@ def test_an_explanation_that_an_older_release_has_pickled_prefers_no_lasting_nod
     assert pickle.loads(pickle.dumps(old)).prefers_lasting_node is False
 
 
-def test_a_programs_own_claim_is_not_moved(decide, machine, program):
+def test_a_plain_claim_may_be_placed_on_a_transient_node_despite_a_permanent_node(decide, machine, program):
     assert decide([program, machine("server")], Task()).node.name == "program"
 
 
-def test_the_users_rules_come_first(decide, machine, program):
+def test_user_constraints_and_weights_override_the_preference_for_permanent_nodes(decide, machine, program):
     nodes = [program, machine("server")]
     named = Task(requirement=parse_requirement("node.name in (program, server)"))
     assert decide(nodes, named, **JOB).node.name == "program"
@@ -80,7 +80,7 @@ def test_the_users_rules_come_first(decide, machine, program):
         assert decide(nodes, CPU, key=key, **JOB).node == decide(nodes, CPU, key=key).node
 
 
-def test_a_slower_node_is_no_substitute(decide, machine, program):
+def test_a_transient_node_is_preferred_to_a_slower_permanent_node(decide, machine, program):
     assert decide([program, machine("swamped", load=900)], CPU, **JOB).node.name == "program"
     nodes = [program, machine("cpu", devices=())]
     assert decide(nodes, MODEL, **JOB).node.name == "program"
@@ -98,7 +98,7 @@ def test_a_slower_node_is_no_substitute(decide, machine, program):
         (2, Strategy.PACK, Spread(label="rack"), {"program", "server"}),
     ],
 )
-def test_a_group_leaves_a_transient_node_unless_its_rules_suffer(
+def test_a_claim_group_avoids_a_transient_node_unless_its_layout_would_get_worse(
     decide, machine, now, copies, strategy, spread, expected
 ):
     # Without the preference, work that needs no GPU would take the node without one.

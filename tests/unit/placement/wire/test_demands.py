@@ -18,14 +18,14 @@ def read(name, value):
         ("0,", "a share such as 0.5"),
     ],
 )
-def test_a_comma_in_gpus_is_refused_with_each_meaning(typed, advice):
+def test_a_gpu_count_with_a_comma_is_refused_with_a_hint_for_each_possible_meaning(typed, advice):
     with pytest.raises(ValueRefused) as refused:
         read("gpus", typed)
     assert advice in refused.value.hint
 
 
 @pytest.mark.parametrize("name", ["memory", "gpu_memory"])
-def test_a_bare_number_that_may_be_gib_is_refused(name):
+def test_a_small_memory_amount_without_a_unit_is_refused_as_ambiguous(name):
     for bare in (20, 80.0, 1.5, "80", " 128 ", 255):
         with pytest.raises(ValueRefused, match="GiB or"):
             read(name, bare)
@@ -36,9 +36,9 @@ def test_a_bare_number_that_may_be_gib_is_refused(name):
     ("typed", "card"),
     [("24G", 24_564), ("24g", 24_564), ("24 G", 24_564), ("24.0G", 24_564), ("79.6G", 81_559), ("140G", 143_771)],
 )
-def test_gpu_memory_as_tables_print_it_fits_that_card(typed, card):
+def test_a_rounded_gpu_memory_size_such_as_24g_parses_to_at_most_the_gpus_real_size(typed, card):
     assert card * 0.99 < read("gpu_memory", typed) <= card
 
 
-def test_other_amounts_are_exact():
+def test_gib_amounts_small_gpu_amounts_and_main_memory_are_parsed_exactly():
     assert (read("gpu_memory", "24GiB"), read("gpu_memory", "1G"), read("memory", "24G")) == (24_576, 1024, 24_576)

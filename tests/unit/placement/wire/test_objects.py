@@ -50,7 +50,7 @@ def sent(name, value):
         Policy(filter=FilterPolicy(battery_guard=False), score=ScorePolicy.documented, rank=RankPolicy(warmth=False)),
     ],
 )
-def test_a_value_arrives_unchanged(value):
+def test_tasks_options_and_policies_round_trip_through_a_request(value):
     name = type(value).__name__.lower()
     assert READERS[name](sent(name, value)[name]) == value
 
@@ -62,7 +62,7 @@ def test_a_value_arrives_unchanged(value):
         demand_from_arguments({"gpu_memory": DEMAND_ARGUMENT_CHECKS["gpu_memory"]("24G")}),
     ],
 )
-def test_the_demand_of_a_task_arrives_unchanged_beside_it(demand):
+def test_a_tasks_demand_round_trips_as_separate_request_arguments(demand):
     arguments = sent("task", Task(demand=demand))
     assert arguments.pop("task") == {"infer": False}
     assert (
@@ -85,13 +85,13 @@ def test_the_demand_of_a_task_arrives_unchanged_beside_it(demand):
         (Policy.agent, "options"),
     ],
 )
-def test_what_a_call_cannot_carry_is_refused_by_name(value, path):
+def test_a_field_that_a_request_cannot_carry_is_refused_with_its_path(value, path):
     with pytest.raises(BadArgument) as refusal:
         sent(path.partition(".")[0], value)
     assert refusal.value.details["path"] == path
 
 
-def test_an_inference_is_sent_as_its_text_with_the_callers_changes_and_without_its_guesses():
+def test_an_inferred_task_is_sent_as_its_description_plus_only_the_callers_changes():
     text = "ollama run llama3:8b"
     assert sent("task", infer_requirements(text))["task"] == {"description": text}
     classified = infer_requirements(text, lambda _: "go-build")

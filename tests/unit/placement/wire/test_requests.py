@@ -21,7 +21,7 @@ from shoal.placement.wire.requests import (
 GPU = PlacementRequirement().is_true("gpu_nvidia")
 
 
-def test_a_task_from_a_map_adds_what_the_description_asks_for():
+def test_a_task_parsed_from_a_map_gets_the_workload_class_inferred_from_its_description():
     task = task_from_map(
         {
             "description": "run a 7b model",
@@ -41,7 +41,7 @@ def test_a_task_from_a_map_adds_what_the_description_asks_for():
     )
 
 
-def test_a_class_that_is_given_wins_and_inference_can_be_left_out():
+def test_an_explicit_workload_class_or_infer_false_overrides_inference():
     assert task_from_map({"description": "go test", "workload_class": "batch-script"}).workload_class == "batch-script"
     literal = task_from_map({"description": "go test", "infer": False})
     assert literal == Task(description="go test")
@@ -70,7 +70,7 @@ def test_a_class_that_is_given_wins_and_inference_can_be_left_out():
         ({"x": 7}, "x", "one of description"),
     ],
 )
-def test_a_bad_task_names_the_field(given, field, message):
+def test_an_invalid_task_is_refused_with_the_field_name(given, field, message):
     with pytest.raises(ValueRefused, match="expected") as refused:
         task_from_map(given)
     assert refused.value.path == field
@@ -78,12 +78,12 @@ def test_a_bad_task_names_the_field(given, field, message):
 
 
 @pytest.mark.parametrize("option", [Spread, AntiAffinity])
-def test_only_a_label_is_placed_by(option):
+def test_spread_and_anti_affinity_refuse_an_empty_label(option):
     with pytest.raises(OptionRefused, match="expected a key of at most"):
         option(label="")
 
 
-def test_options_from_a_map():
+def test_every_placement_option_is_parsed_from_a_map():
     options = options_from_map(
         {
             "count": 3,
@@ -125,13 +125,13 @@ def test_options_from_a_map():
         ({"fallbacks": ["a"] * 9}, "fallbacks"),
     ],
 )
-def test_bad_options_name_the_field(given, field):
+def test_invalid_options_are_refused_with_the_field_name(given, field):
     with pytest.raises(ValueRefused) as refused:
         options_from_map(given)
     assert refused.value.path == field
 
 
-def test_a_policy_is_named_and_its_rules_can_be_switched_off():
+def test_a_policy_map_selects_presets_by_name_and_disables_individual_rules():
     assert policy_from_map({}) == Policy.agent
     policy = policy_from_map({"rank": "exact", "score": "documented", "without": ["thermal_guard", "warmth"]})
     assert policy.score == ScorePolicy.documented
@@ -143,12 +143,12 @@ def test_a_policy_is_named_and_its_rules_can_be_switched_off():
         policy_from_map({"rank": "other"})
 
 
-def test_a_superscript_is_no_amount():
+def test_a_superscript_digit_is_refused_as_a_memory_amount():
     with pytest.raises(ValueRefused):
         check_memory_mb("²", "memory")
 
 
-def test_a_contradiction_is_refused_as_text_and_as_lists():
+def test_a_contradictory_requirement_is_refused_in_both_text_and_wire_form():
     asked = PlacementRequirement().min_int("ram_mb", 8).max_int("ram_mb", 4)
     for form in (str(asked), asked.to_wire()):
         with pytest.raises(ValueRefused, match="ram_mb"):
