@@ -24,13 +24,13 @@ from ...placement.groups.shape import GroupShape
 from ..node.claims.queue_messages import ForecastStart
 
 # A waiting request moves its reservation to other nodes only if it could start at least this much earlier.
-_MARGIN_SECONDS = 1.0
+_MIN_GAIN_TO_MOVE_SECONDS = 1.0
 # Start times that nodes forecast are often guesses. When a reservation first moves to other nodes because of a guess,
 # it stays there for this many seconds before another guess can move it.
-_FIRST_STAY_SECONDS = 1.0
+_FIRST_MOVE_COOLDOWN_SECONDS = 1.0
 # If a node's forecast is only a guess, a waiting request moves its reservation to other nodes only if its wait would be
 # this many times shorter there.
-_GUESS_FACTOR = 2
+_GUESSED_WAIT_FACTOR = 2
 
 Layout = Mapping[str, int]
 """How the claims of one request are distributed: the number of claims on each node, by node id."""
@@ -41,7 +41,7 @@ class NodeForecast(NamedTuple):
 
     `starts` holds the forecast times, on this agent's clock. `reserves` is the number of claims for which the node was
     holding capacity back when it answered. If the node would have to evict idle workers to make room, `unused_s` is how
-    long they have been idle. It is infinity if the node has free capacity.
+    long those workers have been idle. `unused_s` is infinity if the node has free capacity.
     """
 
     part: CopiesOnNode
@@ -50,9 +50,11 @@ class NodeForecast(NamedTuple):
     unused_s: float = 0.0
 
     def start_for_copies(self, copies: int) -> ForecastStart | None:
+        """Returns the first forecast time at which the node has room for `copies` claims, or None if there is none."""
         return next((start for start in self.starts if start.copies >= copies), None)
 
     def capacity_at(self, time: float) -> CopiesOnNode:
+        """Returns the node together with the number of claims that it expects to have room for at `time`."""
         return self.part._replace(copies=max((start.copies for start in self.starts if start.at <= time), default=0))
 
 
@@ -60,22 +62,25 @@ class BackfillReservation:
     """Tracks the nodes that hold back freed capacity for a set of identical waiting requests.
 
     `layout` gives the number of claims reserved on each node. `trial_layout` is a possible replacement for `layout`.
-    Its nodes also hold capacity back, until `review_layout` decides whether the requests would start earlier there.
+    The nodes in `trial_layout` also hold capacity back, until `review_layout` decides whether the requests would start
+    earlier on those nodes.
     """
 
     def __init__(self, shape: GroupShape) -> None:
         self._shape = shape
         self.layout: Layout = {}
         self.trial_layout: Layout = {}
-        self._stay = 0.0
-        self._stay_until = 0.0
+        self._move_cooldown_s = 0.0
+        """Seconds for which a reservation that has moved to other nodes may not move again on a guessed start time."""
+        self._move_cooldown_until = 0.0
 
     def copies_on(self, node_id: str) -> int:
+        """Returns for how many claims the node should hold capacity back, whether as a firm choice or on trial."""
         return max(self.layout.get(node_id, 0), self.trial_layout.get(node_id, 0))
 
     def record_grant(self) -> None:
-        """Records that a request was granted, and lets the reservation move to other nodes at once for the next one."""
-        self._stay = self._stay_until = 0.0
+        """Records that a request was granted, so that the reservation may move at once for the next waiting request."""
+        self._move_cooldown_s = self._move_cooldown_until = 0.0
 
     def review_layout(self, forecasts: Mapping[str, NodeForecast], now: float) -> None:
         """Takes one step towards reserving on the nodes that offer the earliest start.
@@ -83,22 +88,28 @@ class BackfillReservation:
         A move takes two steps: the new nodes first reserve on trial, and a later call accepts or rejects them.
         `forecasts` holds each node's forecast by node id, in order of preference.
         """
-        start = _layout_start(self.layout, forecasts)
+        start = _forecast_start_on_all_nodes(self.layout, forecasts)
         if start is None or not self._is_layout_valid(forecasts):
-            self.layout, self.trial_layout = self._earliest_layout(forecasts, now), {}
+            self.layout, self.trial_layout = self._choose_nodes_with_earliest_start(forecasts, now), {}
         elif not self.trial_layout:
-            soonest = self._earliest_layout(forecasts, now)
-            self.trial_layout = soonest if self._is_worth_moving(_layout_start(soonest, forecasts), start, now) else {}
+            soonest = self._choose_nodes_with_earliest_start(forecasts, now)
+            self.trial_layout = (
+                soonest
+                if self._is_worth_moving_reservation(_forecast_start_on_all_nodes(soonest, forecasts), start, now)
+                else {}
+            )
         elif all(
             node not in forecasts or forecasts[node].reserves >= copies for node, copies in self.trial_layout.items()
         ):
-            new = _layout_start(self.trial_layout, forecasts)
-            if new is not None and self._is_worth_moving(new, start, now):
+            new = _forecast_start_on_all_nodes(self.trial_layout, forecasts)
+            if new is not None and self._is_worth_moving_reservation(new, start, now):
                 self.layout = self.trial_layout
-                self._stay = (
-                    self._stay if new.is_certain and start.is_certain else 2 * self._stay or _FIRST_STAY_SECONDS
+                self._move_cooldown_s = (
+                    self._move_cooldown_s
+                    if new.is_certain and start.is_certain
+                    else 2 * self._move_cooldown_s or _FIRST_MOVE_COOLDOWN_SECONDS
                 )
-                self._stay_until = now + self._stay
+                self._move_cooldown_until = now + self._move_cooldown_s
             self.trial_layout = {}
 
     def _is_layout_valid(self, forecasts: Mapping[str, NodeForecast]) -> bool:
@@ -110,14 +121,19 @@ class BackfillReservation:
             [forecasts[node].part._replace(copies=copies) for node, copies in self.layout.items()]
         )
 
-    def _is_worth_moving(self, new: ForecastStart | None, old: ForecastStart, now: float) -> bool:
-        if new is None:
+    def _is_worth_moving_reservation(
+        self, new_start: ForecastStart | None, current_start: ForecastStart, now: float
+    ) -> bool:
+        if new_start is None:
             return False
-        if new.is_certain and old.is_certain:
-            return max(now, new.at) + _MARGIN_SECONDS < old.at
-        return now >= self._stay_until and _GUESS_FACTOR * max(0.0, new.at - now) + _MARGIN_SECONDS < old.at - now
+        if new_start.is_certain and current_start.is_certain:
+            return max(now, new_start.at) + _MIN_GAIN_TO_MOVE_SECONDS < current_start.at
+        return (
+            now >= self._move_cooldown_until
+            and _GUESSED_WAIT_FACTOR * max(0.0, new_start.at - now) + _MIN_GAIN_TO_MOVE_SECONDS < current_start.at - now
+        )
 
-    def _earliest_layout(self, forecasts: Mapping[str, NodeForecast], now: float) -> Layout:
+    def _choose_nodes_with_earliest_start(self, forecasts: Mapping[str, NodeForecast], now: float) -> Layout:
         """Returns the nodes on which the request could start soonest, with the number of claims on each.
 
         Ties go first to the nodes that already hold capacity back for the request. Among nodes that would have to evict
@@ -136,10 +152,12 @@ class BackfillReservation:
         return {part.node.node_id: part.copies for part in parts}
 
 
-def _layout_start(layout: Layout, forecasts: Mapping[str, NodeForecast]) -> ForecastStart | None:
+def _forecast_start_on_all_nodes(layout: Layout, forecasts: Mapping[str, NodeForecast]) -> ForecastStart | None:
     """Returns when every node in `layout` will have room for its claims, or None if a node forecasts no such time."""
-    found = [forecasts[node].start_for_copies(copies) if node in forecasts else None for node, copies in layout.items()]
-    starts = [start for start in found if start is not None]
+    node_starts = [
+        forecasts[node].start_for_copies(copies) if node in forecasts else None for node, copies in layout.items()
+    ]
+    starts = [start for start in node_starts if start is not None]
     if not starts or len(starts) < len(layout):
         return None
     return max(starts)._replace(is_certain=all(start.is_certain for start in starts))

@@ -7,7 +7,8 @@ request joins a wait group, it searches for a free node, in three steps:
 
     1. Admission   Requests start in order of arrival, as long as the local view of the cluster shows capacity for all
                    of them. If a wait group exists and is not about to empty, the request joins that group instead.
-    2. Search      Up to `_AT_ONCE` searches run at once. The module `stalls` steers them away from unresponsive nodes.
+    2. Search      Up to `_MAX_CONCURRENT_SEARCHES` searches run at once. The module `stalls` steers them away from
+       unresponsive nodes.
     3. Commit      A request withholds its result until all older requests have left the burst. If an older request
                    has had to join the wait group, this request releases its claim and joins the group too.
 
@@ -35,7 +36,7 @@ from .waitlist import Waitlist
 
 # Maximum number of identical requests that search for a node at the same time. Results are returned in order of
 # arrival, so this also limits how many granted claims can sit unused while one older request is still searching.
-_AT_ONCE = 2 * MAX_CONCURRENT_REQUESTS
+_MAX_CONCURRENT_SEARCHES = 2 * MAX_CONCURRENT_REQUESTS
 # A granted claim may be held back until older requests have finished. If that takes more than this many seconds, the
 # claim is renewed before it is returned, because the caller assumes that the lease has only just begun.
 _FRESH_SECONDS = 0.2
@@ -48,34 +49,34 @@ class SearchBurst:
     gets its result or moves on to the wait queue.
     """
 
-    def __init__(self, owners: OwnerClient, waitlist: Waitlist) -> None:
-        self._owners = owners
+    def __init__(self, node_client: OwnerClient, waitlist: Waitlist) -> None:
+        self._owners = node_client
         self._waitlist = waitlist
-        self._stalls = StalledSearchWatchdog(owners)
+        self._stalls = StalledSearchWatchdog(node_client)
         self.size: int = 0
         """The number of requests that are inside `search`, including those still waiting for permission to start."""
-        self._entrance = trio.StrictFIFOLock()
-        """Makes requests pass through `_admit` one at a time, so that only one of them checks for free capacity."""
+        self._admission_lock = trio.StrictFIFOLock()
+        """Admits requests to the search one at a time, so that only one request at a time counts free capacity."""
         self._admitted: list[trio.Event] = []
         """One event for each request that is allowed to search, oldest first.
 
         A request's event is set when all older requests have returned from `search`.
         """
         self._left = trio.lowlevel.ParkingLot()
-        """Where the next request sleeps until it may search. It is woken whenever an earlier search finishes."""
-        self._credit = 0
+        """The next request sleeps here until it may search. That request is woken whenever an earlier search ends."""
+        self._admissions_left = 0
         """The number of further requests that may start to search before free capacity has to be counted again."""
 
     async def search(
-        self, request: ReserveRequest, since: float, deadline: float, search_once: SearchOnce
+        self, request: ReserveRequest, waiting_since: float, deadline: float, search_once: SearchOnce
     ) -> ReserveOutcome | None:
         """Searches for a node that grants `request`. Returns the outcome, or None if it must join the wait queue.
 
         If the result is None, the caller must add the request to the wait queue before its next trio checkpoint.
         Otherwise a younger request could overtake this one.
 
-        `since` is the time at which the request began to wait. `deadline` is the time at which the request gives up,
-        even if it is still searching.
+        `waiting_since` is the time at which the request began to wait. `deadline` is the time at which the request
+        gives up, even if it is still searching.
         """
         is_follower = self.size > 0
         outcome: ReserveOutcome | None = None
@@ -90,12 +91,12 @@ class SearchBurst:
                     kept.extend(outcome.claims if outcome else ())
                     await is_oldest.wait()
                 kept_s = trio.current_time() - found_at
-            if is_follower and outcome and outcome.claims and self._waitlist.has_older_waiter(request, since):
+            if is_follower and outcome and outcome.claims and self._waitlist.has_older_waiter(request, waiting_since):
                 await self._owners.release_claims(outcome.claims, request.caller)
                 return None
         if patience.cancelled_caught:
             what = request.task.demand or "a node"
-            waited = trio.current_time() - since
+            waited = trio.current_time() - waiting_since
             return ReserveOutcome(reason=f"waited {waited:.0f} s in vain for {what}; {self._stalls.cause_of_delay()}")
         if outcome and outcome.claims and kept_s > _FRESH_SECONDS:
             return await self._renew_claims(request, outcome)
@@ -103,9 +104,10 @@ class SearchBurst:
 
     @contextlib.contextmanager
     def _track_request(self) -> Generator[trio.Event]:
-        """Counts one request in `size` for the duration of the block.
+        """Counts one request in `self.size` for the duration of the `with` block.
 
-        Yields an event that is set once this request is the oldest one that is searching, and so may return its result.
+        Yields an event that is set once this request is the oldest request that is searching. The request may return
+        its result only then.
         """
         is_oldest = trio.Event()
         self.size += 1
@@ -115,6 +117,8 @@ class SearchBurst:
         finally:
             self.size -= 1
             self._stalls.set_request_count(self.size)
+            # If the request was admitted to the search, let the oldest remaining request return its result, and wake
+            # the request that is waiting for admission.
             if is_oldest in self._admitted:
                 self._admitted.remove(is_oldest)
                 if self._admitted:
@@ -128,44 +132,44 @@ class SearchBurst:
         """
         try:
             # Try the lock without awaiting first, which saves most requests one pass through the event loop.
-            self._entrance.acquire_nowait()
+            self._admission_lock.acquire_nowait()
         except trio.WouldBlock:
-            await self._entrance.acquire()
+            await self._admission_lock.acquire()
         try:
             while not await self._may_start_search(request):
                 await self._left.park()
             if not self._admitted:
                 if not await self._waitlist.wait_until_drained(request):
-                    self._credit = 0
+                    self._admissions_left = 0
                     return False
                 is_oldest.set()
-            self._credit -= 1
+            self._admissions_left -= 1
             self._admitted.append(is_oldest)
             return True
         finally:
-            self._entrance.release()
+            self._admission_lock.release()
 
     async def _may_start_search(self, request: ReserveRequest) -> bool:
         """Returns True if no other request is searching, or if the cluster has room for `request` as well as them."""
         ahead = len(self._admitted)
         if not ahead:
             return True
-        if ahead >= _AT_ONCE or self._waitlist.has_identical_waiter(request):
+        if ahead >= _MAX_CONCURRENT_SEARCHES or self._waitlist.has_identical_waiter(request):
             return False
-        if self._credit <= 0:
+        if self._admissions_left <= 0:
             # Counting free capacity runs the placement algorithm, which is slow. So look for enough capacity to admit
-            # the next several requests too, and remember the surplus in `_credit`.
+            # the next several requests too, and remember the surplus in `_admissions_left`.
             capacity = await ClaimSearch(self._owners, request).count_fitting_requests(
                 2 * ahead + MAX_CONCURRENT_REQUESTS
             )
-            self._credit = capacity - ahead
+            self._admissions_left = capacity - ahead
         # Other searches may have finished during the `await` above. If none is left, this request may always search.
-        return self._credit > 0 or not self._admitted
+        return self._admissions_left > 0 or not self._admitted
 
     async def _renew_claims(self, request: ReserveRequest, outcome: ReserveOutcome) -> ReserveOutcome | None:
         """Renews the claims in `outcome`, and returns the outcome with the renewed claims.
 
-        Returns None if one of the claims has ended, or if its node does not answer.
+        If one of the claims has ended or its node does not answer, releases all the claims and returns None.
         """
         async with self._owners.release_on_failure(request.caller) as kept:
             kept.extend(outcome.claims)

@@ -20,11 +20,11 @@ from ..errors import Busy
 MAX_CONCURRENT_CALLS = 8
 # Maximum number of one user's new requests that run at the same time.
 MAX_CONCURRENT_REQUESTS = 16
-# A request that has run for this many seconds no longer counts towards `MAX_CONCURRENT_REQUESTS`. A request that takes
-# so long is waiting for an unresponsive node or a slow GPU driver, and puts no load on this agent.
+# A request that has run for this many seconds no longer counts towards the limit on a user's concurrent requests. A
+# request that takes so long is waiting for an unresponsive node or a slow GPU driver, and puts no load on this agent.
 _SLOW_SECONDS = 1.0
-# Maximum seconds that a new request waits in a `UserRequestQueue`. This wait plus the time to run the request must stay
-# below the client's timeout of 30 s.
+# Maximum seconds that a new request for resources waits behind the same user's other requests before it starts. This
+# wait plus the time to run the request must stay below the client's timeout of 30 s.
 _START_SECONDS = 15.0
 
 
@@ -39,33 +39,37 @@ class NodeCallQueue:
         If an entry's event is already set, its call has started or given up, and the entry is skipped.
         """
         self._numbers = itertools.count()
+        """Numbers the calls, so that calls with the same deadline start in their order of arrival."""
 
     @contextlib.contextmanager
     def enqueue(self, deadline: float) -> Generator[trio.Event]:
-        """Queues a call, and yields an event that is set when the call may start. Leaving the block frees its slot."""
-        turn = trio.Event()
+        """Queues a call to the node, and yields an event that is set when the call may start.
+
+        Leaving the `with` block makes room for the next queued call.
+        """
+        may_start = trio.Event()
         try:
-            self._push(deadline, turn)
-            yield turn
+            self._push(deadline, may_start)
+            yield may_start
         finally:
-            if turn.is_set():
+            if may_start.is_set():
                 self._running -= 1
-            turn.set()
-            self._start_next()
+            may_start.set()
+            self._start_calls_up_to_limit()
 
-    def move_to_front(self, turn: trio.Event) -> None:
-        """Moves a waiting call to the front."""
-        self._push(-math.inf, turn)
+    def move_to_front(self, may_start: trio.Event) -> None:
+        """Gives a queued call the highest priority. The call is identified by the event that `enqueue` yielded."""
+        self._push(-math.inf, may_start)
 
-    def _push(self, deadline: float, turn: trio.Event) -> None:
-        heapq.heappush(self._waiting, (deadline, next(self._numbers), turn))
-        self._start_next()
+    def _push(self, deadline: float, may_start: trio.Event) -> None:
+        heapq.heappush(self._waiting, (deadline, next(self._numbers), may_start))
+        self._start_calls_up_to_limit()
 
-    def _start_next(self) -> None:
+    def _start_calls_up_to_limit(self) -> None:
         while self._waiting and self._running < MAX_CONCURRENT_CALLS:
-            if not (turn := heapq.heappop(self._waiting)[2]).is_set():
+            if not (may_start := heapq.heappop(self._waiting)[2]).is_set():
                 self._running += 1
-                turn.set()
+                may_start.set()
 
 
 class UserRequestQueue:
@@ -78,23 +82,24 @@ class UserRequestQueue:
 
     def __init__(self, paused_until: Callable[[], float]) -> None:
         self._paused_until = paused_until
-        self._front = trio.StrictFIFOLock()
+        self._front_of_queue = trio.StrictFIFOLock()
         self._running: dict[object, float] = {}
         """The start time of each running request that counts towards the limit, oldest first."""
         self._ended = trio.lowlevel.ParkingLot()
 
     @contextlib.asynccontextmanager
     async def acquire_slot(self, *, waits: bool = False) -> AsyncGenerator[float]:
-        """Waits until a request may start, and yields the seconds that it has spent in the queue.
+        """Waits until a request for resources may start, and yields the seconds that the request has waited.
 
-        Raises Busy after `_START_SECONDS`, unless `waits` is true.
+        During the `with` block, the request counts towards the limit on the user's concurrent requests. Raises Busy if
+        the request cannot start within `_START_SECONDS`, unless the request is willing to wait for capacity (`waits`).
         """
         began, request = trio.current_time(), object()
         # Requests take this lock before they set a timer, so only the first request in the queue has one. Thousands of
         # timers that fire at once would stall the agent.
-        async with self._front:
+        async with self._front_of_queue:
             if len(self._running) >= MAX_CONCURRENT_REQUESTS or self._paused_until() > trio.current_time():
-                await self._wait_for_start(math.inf if waits else began + _START_SECONDS)
+                await self._wait_for_slot_or_raise_busy(math.inf if waits else began + _START_SECONDS)
         self._running[request] = trio.current_time()
         try:
             yield trio.current_time() - began
@@ -102,7 +107,8 @@ class UserRequestQueue:
             self._running.pop(request, None)
             self._ended.unpark()
 
-    async def _wait_for_start(self, deadline: float) -> None:
+    async def _wait_for_slot_or_raise_busy(self, deadline: float) -> None:
+        """Waits until another request may start. Raises Busy if `deadline` passes first."""
         with trio.move_on_at(deadline):
             await self._wait_for_free_slot()
             return
@@ -110,11 +116,13 @@ class UserRequestQueue:
         raise Busy(message, hint="make fewer requests at a time, or let them wait", retry_ms=1000)
 
     async def _wait_for_free_slot(self) -> None:
+        """Waits until new requests are no longer paused, and the number of running requests is below the limit."""
         while (until := self._paused_until()) > trio.current_time():  # noqa: ASYNC110 - the time may move
             await trio.sleep_until(until)
         if len(self._running) >= MAX_CONCURRENT_REQUESTS:
-            oldest, since = next(iter(self._running.items()))
-            with trio.move_on_at(since + _SLOW_SECONDS):
+            # Wait for a request to end. If the oldest request runs for too long, stop counting it towards the limit.
+            oldest, oldest_started_at = next(iter(self._running.items()))
+            with trio.move_on_at(oldest_started_at + _SLOW_SECONDS):
                 await self._ended.park()
             if len(self._running) >= MAX_CONCURRENT_REQUESTS:
                 del self._running[oldest]

@@ -38,7 +38,7 @@ STOP_WAIT_SECONDS = 5.0
 _POLL_SECONDS = 0.1
 # A request stops waiting for cancelled workers this many seconds before the caller's deadline, so that the caller gets
 # a refusal and not a timeout.
-_ANSWER_SECONDS = 0.25
+_DEADLINE_MARGIN_SECONDS = 0.25
 
 _Result = TypeVar("_Result")
 
@@ -66,15 +66,15 @@ class NeededCapacity(NamedTuple):
     requirement: PlacementRequirement | None
     shape: GroupShape = ONE_COPY
 
-    def blocking_workers(self, stops: Sequence[StoppingWorker]) -> list[StoppingWorker]:
-        """Returns the workers in `stops` that hold resources which the request needs.
+    def blocking_workers(self, stopping_workers: Sequence[StoppingWorker]) -> list[StoppingWorker]:
+        """Returns the cancelled workers whose resources the request needs.
 
-        Returns [] if the request would not fit even after all of those workers have stopped.
+        Returns [] if the request would not fit even after all the cancelled workers have stopped.
         """
         capacity, blockers = list[CopiesOnNode](), list[StoppingWorker]()
         for part in self.parts:
-            here = [stop for stop in stops if stop.claim["node_id"] == part.node.node_id]
-            stock = _stock_after_release(resource_stock_of(part.node), (stop.claim for stop in here))
+            here = [stop for stop in stopping_workers if stop.claim["node_id"] == part.node.node_id]
+            stock = _node_resources_after_release(resource_stock_of(part.node), (stop.claim for stop in here))
             binding = part.gpu_constraints(self.requirement)
             copies, _ = allocate_copies(stock, part.demand, binding, self.shape.copies)
             if copies:
@@ -89,80 +89,86 @@ class CancelledWorkers:
     A worker is tracked for `STOP_WAIT_SECONDS`, and only if the user who owns it has cancelled it through this agent.
     """
 
-    def __init__(self, owners: OwnerClient) -> None:
-        self._owners = owners
+    def __init__(self, node_client: OwnerClient) -> None:
+        self._owners = node_client
         self._stops: dict[tuple[str, int], StoppingWorker] = {}
         """The cancelled workers that are still stopping, by node id and the number that the node gave their claim."""
-        self._polled: set[str] = set()
+        self._polled_node_ids: set[str] = set()
+        """The ids of the nodes that were just asked whether their cancelled workers have stopped."""
 
     def record_cancellation(self, caller: Caller, claim: Answer) -> None:
+        """Records that `caller` has cancelled the worker that holds `claim`, and forgets expired records."""
         now = trio.current_time()
-        self._stops = {key: stop for key, stop in self._stops.items() if stop.until > now}
+        self._stops = {key: worker for key, worker in self._stops.items() if worker.until > now}
         self._stops.setdefault(
             (claim["node_id"], claim["fence"]), StoppingWorker(claim, caller.uid, now + STOP_WAIT_SECONDS)
         )
 
     def stopping_for(self, caller: Caller) -> list[StoppingWorker]:
-        own = (stop for stop in self._stops.values() if stop.uid == caller.uid)
-        return [stop for stop in own if not stop.has_ended and stop.until > trio.current_time()]
+        """Returns the workers that the calling user has recently cancelled, and that may still hold their claims."""
+        users_workers = (worker for worker in self._stops.values() if worker.uid == caller.uid)
+        return [worker for worker in users_workers if not worker.has_ended and worker.until > trio.current_time()]
 
     async def retry_as_workers_stop(
         self,
         caller: Caller,
         attempt: Callable[[], Awaitable[_Result]],
         needed_capacity: Callable[[_Result], Awaitable[NeededCapacity | None]],
-        seconds: float,
+        timeout_s: float,
     ) -> tuple[_Result, list[StoppingWorker]]:
         """Calls `attempt` to request resources, and retries while the caller's cancelled workers are in the way.
 
-        A retry happens each time that one of those workers stops, for up to `seconds`. Returns the result of the last
+        A retry happens each time that one of those workers stops, for up to `timeout_s`. Returns the result of the last
         attempt, and the workers that still block the request. `needed_capacity` takes the result of an attempt, and
         returns the capacity that the request needs, or None if the request was granted.
         """
-        deadline = min(trio.current_time() + seconds, trio.current_effective_deadline() - _ANSWER_SECONDS)
+        deadline = min(trio.current_time() + timeout_s, trio.current_effective_deadline() - _DEADLINE_MARGIN_SECONDS)
         stops, blockers = self.stopping_for(caller), list[StoppingWorker]()
         result = await attempt()
         with trio.move_on_at(deadline):
             while stops and (capacity := await needed_capacity(result)) is not None:
                 blockers = capacity.blocking_workers(stops)
-                if not await self._wait_until_one_stops(blockers, caller):
+                if not await self._wait_until_any_worker_stops(blockers, caller):
                     break
                 stops, blockers = [stop for stop in stops if not stop.has_ended], []
                 result = await attempt()
         return result, blockers
 
-    async def _wait_until_one_stops(self, stops: Sequence[StoppingWorker], caller: Caller) -> bool:
-        with trio.move_on_at(max((stop.until for stop in stops), default=-math.inf)):
-            while not any(stop.has_ended for stop in stops):
-                for node_id in {stop.claim["node_id"] for stop in stops} - self._polled:
-                    self._polled.add(node_id)
-                    self._owners.start_task(partial(self._poll_node, node_id, caller))
+    async def _wait_until_any_worker_stops(self, workers: Sequence[StoppingWorker], caller: Caller) -> bool:
+        """Waits until one of these workers has stopped. Returns False if the time to wait for all of them runs out."""
+        with trio.move_on_at(max((worker.until for worker in workers), default=-math.inf)):
+            while not any(worker.has_ended for worker in workers):
+                for node_id in {worker.claim["node_id"] for worker in workers} - self._polled_node_ids:
+                    self._polled_node_ids.add(node_id)
+                    self._owners.start_task(partial(self._poll_node_for_stopped_workers, node_id, caller))
                 await trio.sleep(_POLL_SECONDS / 2)
             return True
         return False
 
     @trio.lowlevel.enable_ki_protection
-    async def _poll_node(self, node_id: str, caller: Caller) -> None:
-        stops = [stop for stop in self._stops.values() if stop.claim["node_id"] == node_id]
-        prefix = commonprefix([stop.claim["claim_id"] for stop in stops])  # noqa: RUF071 - ids, not paths
+    async def _poll_node_for_stopped_workers(self, node_id: str, caller: Caller) -> None:
+        """Asks a node for its claims, and marks each cancelled worker whose claim is no longer listed as ended."""
+        workers = [worker for worker in self._stops.values() if worker.claim["node_id"] == node_id]
+        prefix = commonprefix([worker.claim["claim_id"] for worker in workers])  # noqa: RUF071 - ids, not paths
         with contextlib.suppress(ShoalError):
             answer = await self._owners.call_node(node_id, "claims", {"claim_id": prefix} if prefix else {}, caller)
             fences = {row["fence"] for row in answer["claims"]}
-            for stop in stops:
-                stop.has_ended = stop.claim["fence"] not in fences
+            for worker in workers:
+                worker.has_ended = worker.claim["fence"] not in fences
+        # Sleep before allowing the next poll of this node, to limit the rate of polls.
         await trio.sleep(_POLL_SECONDS)
-        self._polled.remove(node_id)
+        self._polled_node_ids.remove(node_id)
 
 
-def _stock_after_release(stock: Stock, claims: Iterable[Answer]) -> Stock:
+def _node_resources_after_release(stock: Stock, claims: Iterable[Answer]) -> Stock:
     """Returns a node's resources as they will be once these claims have ended.
 
-    `stock` comes from the local view of the cluster, which may already show some of the claims as ended.
+    The node's current resources (`stock`) are known from gossip, which may already show some of the claims as ended.
     """
     for claim in claims:
-        sums = {**claim["resources"], CPUS: round(claim["cpus"] * MILLI_PER_UNIT), MEMORY: claim["memory_mb"]}
+        amounts = {**claim["resources"], CPUS: round(claim["cpus"] * MILLI_PER_UNIT), MEMORY: claim["memory_mb"]}
         gpus = tuple(claim["gpus"])
-        returned = tuple((pool, -amount) for pool, amount in sums.items())
+        returned = tuple((pool, -amount) for pool, amount in amounts.items())
         stock = stock.with_allocation(
             Allocation(returned, gpus, -round(claim["gpu_share"] * MILLI_PER_UNIT), -claim["gpu_memory_mb"])
         )

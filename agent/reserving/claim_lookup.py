@@ -19,63 +19,74 @@ from .owner_client import OwnerClient, run_concurrently
 # are known to have claims or waiting requests are asked.
 _ALL_UP_TO = 64
 # Minimum length of an abbreviated claim id.
-_SHORTEST = 4
-_COPY = re.compile(r"(.*)\.[0-9]+")
+_MIN_ID_PREFIX_LENGTH = 4
+# Matches the id of a claim that was requested as part of a group: the group's id, a dot, and the claim's index.
+_GROUP_MEMBER_ID = re.compile(r"(.*)\.[0-9]+")
 
 
 class NodeAnswers(NamedTuple):
-    """The `answers` of the nodes to one call, and the nodes that gave none."""
+    """The result of making one call on several nodes. `unanswered` has an entry for each node whose call failed."""
 
     answers: list[Answer]
     unanswered: list[Answer]
 
 
 async def call_nodes(
-    owners: OwnerClient, nodes: list[NodeRecord], call: str, caller: Caller, **arguments: Any
+    node_client: OwnerClient, nodes: list[NodeRecord], call_name: str, caller: Caller, **arguments: Any
 ) -> NodeAnswers:
     """Makes the same call on all these nodes concurrently. Nodes that run shoal 0.1 are called without `arguments`."""
 
     async def ask(node: NodeRecord) -> Answer:
-        return await owners.call_node(node.node_id, call, {} if node.is_basic else arguments, caller)
+        return await node_client.call_node(node.node_id, call_name, {} if node.is_basic else arguments, caller)
 
-    found = NodeAnswers([], [])
+    replies = NodeAnswers([], [])
     for node, answer in zip(nodes, await run_concurrently(nodes, ask), strict=True):
         if isinstance(answer, ShoalError):
-            found.unanswered.append({"name": node.name, "node_id": node.node_id, "reason": answer.message})
+            replies.unanswered.append({"name": node.name, "node_id": node.node_id, "reason": answer.message})
         else:
-            found.answers.append(answer)
-    return found
+            replies.answers.append(answer)
+    return replies
 
 
-def nodes_with_claims(owners: OwnerClient) -> list[NodeRecord]:
-    """Returns the nodes that may have claims or waiters, sorted by name.
+def nodes_with_claims(node_client: OwnerClient) -> list[NodeRecord]:
+    """Returns the nodes that may have claims or waiting requests, sorted by name.
 
-    A node that has left the cluster cleanly is included only if it had claims or waiters then.
+    A node that has left the cluster cleanly is included only if it had claims or waiting requests when it left.
     """
-    view = owners.agent.view
+    view = node_client.agent.view
     asks_all = len(view) <= _ALL_UP_TO
-    nodes = (node for node in view if _shows_claims(node) or (asks_all and node.state is not NodeState.LEFT))
+    nodes = (
+        node
+        for node in view
+        if _gossip_shows_claims_or_waiters(node) or (asks_all and node.state is not NodeState.LEFT)
+    )
     return sorted((node for node in nodes if not node.has_ended), key=lambda node: node.name)
 
 
-async def fetch_wait_queues(owners: OwnerClient, caller: Caller) -> NodeAnswers:
+async def fetch_wait_queues(node_client: OwnerClient, caller: Caller) -> NodeAnswers:
     """Fetches the wait queue of each node that is known to have waiting requests."""
-    nodes = [node for node in nodes_with_claims(owners) if node.usage and node.usage.waiters and not node.state.is_gone]
-    return await call_nodes(owners, nodes, "claims", caller, waiters=True)
+    nodes = [
+        node for node in nodes_with_claims(node_client) if node.usage and node.usage.waiters and not node.state.is_gone
+    ]
+    return await call_nodes(node_client, nodes, "claims", caller, waiters=True)
 
 
-async def nodes_to_search(owners: OwnerClient, caller: Caller) -> list[NodeRecord]:
+async def nodes_to_search(node_client: OwnerClient, caller: Caller) -> list[NodeRecord]:
     """Returns this node, the nodes that may hold claims, and the nodes whose callers may be waiting for claims."""
-    view, ids = owners.agent.view, [owners.agent.node_id, *(node.node_id for node in nodes_with_claims(owners))]
+    view, ids = (
+        node_client.agent.view,
+        [node_client.agent.node_id, *(node.node_id for node in nodes_with_claims(node_client))],
+    )
     if len(view) > _ALL_UP_TO:
         # Gossip does not show which agent a waiting request came from. So fetch the nodes' wait queues: the `holder`
         # field of each entry is the id of that agent.
-        tickets = await fetch_wait_queues(owners, caller)
+        tickets = await fetch_wait_queues(node_client, caller)
         ids += (row.get("holder", "") for answer in tickets.answers for row in answer.get("waiters", ()))
     return list(filter(None, map(view.get, dict.fromkeys(ids))))
 
 
-def _shows_claims(node: NodeRecord) -> bool:
+def _gossip_shows_claims_or_waiters(node: NodeRecord) -> bool:
+    """Returns True if the node's gossiped state shows any claims or waiting requests."""
     usage = node.usage
     return bool(node.reserved or node.gpus_taken if usage is None else usage.claims or usage.waiters)
 
@@ -86,22 +97,22 @@ class IdMatchMode(enum.IntEnum):
     EXACT = 0
     """Only an exact match counts."""
     OF_PROGRAM = 1
-    """For an id that a program passes. As with `TYPED`, it may be a prefix of an id that shoal has generated.
+    """Matches an id that a program passes. The id may be a prefix of an id that shoal has generated.
 
     If a claim with this id has ended, the program probably means that claim. Another user's claim with the same id then
-    matches only if it is on this node.
+    matches only if that user's claim is on this node.
     """
     TYPED = 2
-    """For an id that a person types. It may also be a prefix of an id that shoal has generated."""
+    """Matches an id that a person types. The id may be a prefix of an id that shoal has generated."""
     PREFIX = 3
     """The given id may be a prefix of any claim id, including one that a user has chosen."""
 
 
 class MatchingClaims(NamedTuple):
-    """The claims, or else the waiting requests, that match an id.
+    """The claims and the waiting requests that match an id.
 
-    `has_ended`: a node remembers a claim with this id that has ended. `silent`: the names of the nodes that did not
-    answer, and may have claims.
+    `has_ended` is True if a node remembers that a claim with this id has ended. `silent` holds the names of the nodes
+    that may have claims, but did not answer.
     """
 
     claims: list[Answer]
@@ -111,9 +122,9 @@ class MatchingClaims(NamedTuple):
 
 
 async def find_claims(
-    owners: OwnerClient, nodes: list[NodeRecord], wanted: str, caller: Caller, match_mode: IdMatchMode
+    node_client: OwnerClient, nodes: list[NodeRecord], wanted_id: str, caller: Caller, match_mode: IdMatchMode
 ) -> MatchingClaims:
-    """Finds the claims and waiting requests that the id `wanted` refers to.
+    """Finds the claims and waiting requests that the id `wanted_id` refers to.
 
     The id may be that of one claim, or that of a group of claims that were requested together. If neither matches, it
     is tried as a prefix. If several users chose the same id, the caller's own claim wins, or else the one on this node.
@@ -122,18 +133,18 @@ async def find_claims(
         Refused: the id matches claims of several groups or nodes.
         TryAgain: nothing was found, and a node that may have claims did not answer.
     """
-    found = await call_nodes(owners, nodes, "claims", caller, claim_id=wanted)
+    found = await call_nodes(node_client, nodes, "claims", caller, claim_id=wanted_id)
     claims = [row for answer in found.answers for row in answer["claims"]]
     rows = claims + [row for answer in found.answers for row in answer.get("waiters", ())]
     has_ended = any(answer.get("has_ended") is True for answer in found.answers)
-    here = owners.agent.node_id
+    here = node_client.agent.node_id
 
     def distance(row: Answer) -> tuple[bool, ...]:
         is_own = (row["holder"], row["uid"]) == (here, caller.uid)
-        is_users = is_own or is_same_user(owners.agent, caller, row.get("user", ""))
-        return not is_own, not is_users, row["claim_id"] != wanted, not is_users and row["node_id"] != here
+        is_users = is_own or is_same_user(node_client.agent, caller, row.get("user", ""))
+        return not is_own, not is_users, row["claim_id"] != wanted_id, not is_users and row["node_id"] != here
 
-    matches = [row for row in rows if wanted in (row["claim_id"], _group_id(row))]
+    matches = [row for row in rows if wanted_id in (row["claim_id"], _claim_id_without_index(row))]
     if has_ended and match_mode is IdMatchMode.OF_PROGRAM:
         # A claim with this id has ended, and the calling program probably means that one. Do not mistake another user's
         # claim with the same id on another node for it.
@@ -141,40 +152,41 @@ async def find_claims(
     if matches:
         nearest = min(map(distance, matches))
         first = next(row for row in matches if distance(row) == nearest)
-        is_exact = first["claim_id"] == wanted
+        is_exact = first["claim_id"] == wanted_id
         matches = [
             row
             for row in matches
-            if distance(row) == nearest or (not is_exact and _request_identity(row) == _request_identity(first))
+            if distance(row) == nearest
+            or (not is_exact and _originating_request_key(row) == _originating_request_key(first))
         ]
     elif not has_ended:
         # Try the id as a prefix. This is skipped if the id belongs to a claim that has ended, because the caller then
         # means that claim, and not another claim with a longer id.
-        matches = [row for row in rows if _matches_prefix(row, wanted, match_mode)]
+        matches = [row for row in rows if _claim_id_matches_prefix(row, wanted_id, match_mode)]
     granted = [row for row in matches if row in claims]
-    if len(set(map(_request_identity, matches))) > 1 or len({row["claim_id"] for row in granted}) < len(granted):
+    if len(set(map(_originating_request_key, matches))) > 1 or len({row["claim_id"] for row in granted}) < len(granted):
         listed = ", ".join(f"{row['claim_id']} on {row['name']}" for row in matches[:4])
-        raise Refused(f"{wanted!r} means {len(matches)} claims: {listed}", hint="give the whole id, and the node")
+        raise Refused(f"{wanted_id!r} means {len(matches)} claims: {listed}", hint="give the whole id, and the node")
     # Find the nodes that did not answer but might have the claim. That includes a node that is dead or has left while
     # it had claims, because it may only be restarting and still have the claims on disk.
-    possible = {node.node_id for node in nodes if node.state.is_living or _shows_claims(node)}
+    possible = {node.node_id for node in nodes if node.state.is_living or _gossip_shows_claims_or_waiters(node)}
     silent = [row["name"] for row in found.unanswered if row["node_id"] in possible]
     if silent and not matches and not has_ended:
-        raise TryAgain(f"no node that answered has a claim {wanted!r}; {', '.join(silent)} did not answer")
+        raise TryAgain(f"no node that answered has a claim {wanted_id!r}; {', '.join(silent)} did not answer")
     return MatchingClaims(granted, [row for row in matches if row not in granted], has_ended, silent)
 
 
-async def fetch_group_claims(owners: OwnerClient, claim: Answer, caller: Caller) -> list[Answer]:
+async def fetch_group_claims(node_client: OwnerClient, claim: Answer, caller: Caller) -> list[Answer]:
     """Returns all claims that were requested together with `claim` as a group, including `claim` itself."""
     if not claim.get("group"):
         return [claim]
-    nodes = [node for node in nodes_with_claims(owners) if node.state is NodeState.ALIVE]
-    found = await call_nodes(owners, nodes, "claims", caller, claim_id=claim["group"])
+    nodes = [node for node in nodes_with_claims(node_client) if node.state is NodeState.ALIVE]
+    replies = await call_nodes(node_client, nodes, "claims", caller, claim_id=claim["group"])
     return [
         row
-        for answer in found.answers
+        for answer in replies.answers
         for row in answer["claims"]
-        if _request_identity(row) == _request_identity(claim)
+        if _originating_request_key(row) == _originating_request_key(claim)
     ]
 
 
@@ -183,25 +195,32 @@ def is_stopping(claim: Answer) -> bool:
     return bool(claim.get("cancelled") or claim.get("stopping"))
 
 
-def is_same_user(agent: RequestingAgent, caller: Caller, name: str) -> bool:
-    """Returns True if the caller counts as the user `name`. Users on different nodes are matched by their names.
+def is_same_user(agent: RequestingAgent, caller: Caller, user_name: str) -> bool:
+    """Returns True if the caller counts as the user `user_name`. Users on different nodes are matched by their names.
 
-    Always False if the cluster has no secret key, because anybody could then pretend to have any name.
+    Always returns False if the cluster has no secret key, because anybody could then pretend to have any name.
     """
-    return agent.keys is not None and bool(name) and caller.name == name
+    return agent.keys is not None and bool(user_name) and caller.name == user_name
 
 
-def _matches_prefix(row: Mapping[str, Any], wanted: str, match_mode: IdMatchMode) -> bool:
-    is_short = (
-        match_mode is not IdMatchMode.EXACT and len(wanted) >= _SHORTEST and is_generated_claim_id(_group_id(row))
+def _claim_id_matches_prefix(claim: Mapping[str, Any], prefix: str, match_mode: IdMatchMode) -> bool:
+    may_be_abbreviated = (
+        match_mode is not IdMatchMode.EXACT
+        and len(prefix) >= _MIN_ID_PREFIX_LENGTH
+        and is_generated_claim_id(_claim_id_without_index(claim))
     )
-    return (is_short or match_mode is IdMatchMode.PREFIX) and row["claim_id"].startswith(wanted)
+    return (may_be_abbreviated or match_mode is IdMatchMode.PREFIX) and claim["claim_id"].startswith(prefix)
 
 
-def _request_identity(row: Mapping[str, Any]) -> tuple[str, str, int]:
-    return _group_id(row), row["holder"], row["uid"]
+def _originating_request_key(claim: Mapping[str, Any]) -> tuple[str, str, int]:
+    """Returns a key that is equal for all claims that one request has created.
+
+    The key consists of the request's claim id, the id of the requesting agent, and the user's uid.
+    """
+    return _claim_id_without_index(claim), claim["holder"], claim["uid"]
 
 
-def _group_id(row: Mapping[str, Any]) -> str:
-    copy = _COPY.fullmatch(row["claim_id"])
-    return row["claim_id"] if copy is None else copy[1]
+def _claim_id_without_index(claim: Mapping[str, Any]) -> str:
+    """Returns the claim's id without the suffix, such as `.2`, that numbers the claims that were requested together."""
+    match = _GROUP_MEMBER_ID.fullmatch(claim["claim_id"])
+    return claim["claim_id"] if match is None else match[1]

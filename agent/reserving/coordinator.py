@@ -54,8 +54,9 @@ _AGE_SECONDS = 180.0
 # A request that arrives after identical requests may have to wait for their searches. It gets at least this many
 # seconds to finish its own search, even if its caller asked for a shorter wait.
 _LEAST_WAIT_SECONDS = 1.0
-# Timeout in seconds for telling a client that its request was cancelled. A client that reads needs far less.
-_REPORT_SECONDS = 1.0
+# Timeout in seconds for telling a client that its request was cancelled. Only a client that has stopped reading from
+# its connection takes this long.
+_CANCEL_REPORT_TIMEOUT_SECONDS = 1.0
 
 
 class WaitOptions(NamedTuple):
@@ -72,7 +73,7 @@ class WaitOptions(NamedTuple):
     driver_seconds: float = 0.0
     """The extra seconds, beyond `REQUEST_TIMEOUT_SECONDS`, that the request may spend waiting for a slow GPU driver."""
     report_cancel: Callable[[], Awaitable[None]] | None = None
-    """Tells the request's client that the request was cancelled. See `ClaimCoordinator.cancel_and_report`."""
+    """A callback that tells the client that its request was cancelled, without waiting for the request's cleanup."""
 
 
 NO_WAIT = WaitOptions()
@@ -87,7 +88,7 @@ class _GrantRecord(NamedTuple):
     amounts: Hashable
     claim_ids: list[str]
     parts: list[tuple[str, tuple[Any, ...]]]
-    """One pair for each `CopiesOnNode` (one node's share of the grant): the node's id, and its other fields."""
+    """One pair for each node that granted claims: the node's id, and the remaining fields of its `CopiesOnNode`."""
 
 
 class ClaimCoordinator:
@@ -107,8 +108,7 @@ class ClaimCoordinator:
         self._bursts: WeakValueDictionary[Hashable, SearchBurst] = WeakValueDictionary()
         """The requests that are searching for a node before they resort to the wait queue.
 
-        Each `SearchBurst` holds the requests that are identical, which means that they have the same
-        `ReserveRequest.wait_group_key`.
+        Each value holds one set of identical requests.
         """
         self._ages: dict[int, deque[tuple[float, float]]] = {}
         """For each uid, the (start, end) times of that user's waits for capacity that have ended recently.
@@ -120,9 +120,10 @@ class ClaimCoordinator:
         self._running: WeakValueDictionary[tuple[int, str], trio.Lock] = WeakValueDictionary()
         """One lock for each uid and claim id, so that a repeated request waits until the original has finished."""
         self._cancel_reports: dict[tuple[int, str], Callable[[], Awaitable[None]] | None] = {}
-        """By uid and claim id, the `WaitOptions.report_cancel` of the request that holds the lock in `_running`."""
+        """For each running request, the callback that reports a cancellation to its client, by uid and claim id."""
 
     def renewals_for_node(self, node_id: str) -> NodeRenewals:
+        """Returns the object that sends all of this agent's lease renewals to a node, and creates it if needed."""
         if (renewals := self._renewals.get(node_id)) is None:
             renewals = self._renewals[node_id] = NodeRenewals(self.owners, node_id)
         return renewals
@@ -133,21 +134,22 @@ class ClaimCoordinator:
         yield from self._pending_searches.waiting_requests()
 
     def cancel(self, waiting: WaitingRequest) -> None:
-        """Cancels one of the requests that `cancellable_requests` has yielded."""
+        """Cancels a request that is in the wait queue, or that is still searching for free capacity."""
         if waiting.wait_group_id:
             self.waitlist.cancel(waiting)
         else:
             self._pending_searches.cancel(waiting)
 
-    async def cancel_and_report(self, waiting: WaitingRequest) -> None:
-        """Cancels a request, and returns when its client has been told.
+    async def cancel_and_report(self, request: WaitingRequest) -> None:
+        """Cancels a waiting request, and returns when the request's client has been told about the cancellation.
 
-        The request's own task answers only after it has withdrawn from the nodes, which takes seconds if a node is
-        silent. If this agent crashed meanwhile, the client would restore the request, and it could still be granted.
+        The trio task that runs the request answers the client only after it has left the nodes' wait queues, which
+        takes seconds if a node does not answer. If this agent crashed meanwhile, the client would send the request
+        again, and the cancelled request could still be granted.
         """
-        self.cancel(waiting)
-        if (report := self._cancel_reports.get((waiting.caller.uid, waiting.claim_id))) is not None:
-            with trio.move_on_after(_REPORT_SECONDS):
+        self.cancel(request)
+        if (report := self._cancel_reports.get((request.caller.uid, request.claim_id))) is not None:
+            with trio.move_on_after(_CANCEL_REPORT_TIMEOUT_SECONDS):
                 await report()
 
     async def reserve(self, request: ReserveRequest, wait: WaitOptions = NO_WAIT) -> ReserveOutcome:
@@ -212,7 +214,7 @@ class ClaimCoordinator:
         await self.wait_for_discovery()
         return await ClaimSearch(self.owners, request).check_group_fits() if request.copies > 1 else ReserveOutcome()
 
-    async def _wait_start_time(self, request: ReserveRequest, began: float, wait: WaitOptions) -> float:
+    async def _wait_start_time(self, request: ReserveRequest, arrived_at: float, wait: WaitOptions) -> float:
         """Returns the time at which the request began to wait, which decides its position in the wait queue.
 
         The caller reports in `wait.waited_s` how long it has already waited, but could exaggerate to jump the queue.
@@ -220,9 +222,9 @@ class ClaimCoordinator:
         agent that has just restarted has lost those records, and trusts the caller instead.
         """
         if not wait.waited_s:
-            return began
-        told, uptime = began - wait.waited_s, self._agent.vitals_time()
-        believed = max(told, min(began, self._oldest_wait_start(request.caller.uid)))
+            return arrived_at
+        told, uptime = arrived_at - wait.waited_s, self._agent.vitals_time()
+        believed = max(told, min(arrived_at, self._oldest_wait_start(request.caller.uid)))
         is_of_this_run = wait.waited_s < uptime and believed < told + _POLL_SECONDS
         if is_of_this_run or uptime > 4 * STARTING_SECONDS:
             return believed
@@ -231,36 +233,36 @@ class ClaimCoordinator:
         return told
 
     async def _search_or_wait(
-        self, request: ReserveRequest, wait: WaitOptions, began: float, waiter: Waiter
+        self, request: ReserveRequest, wait: WaitOptions, started_at: float, waiter: Waiter
     ) -> ReserveOutcome:
         """Searches for free capacity. If there is none and the request may wait, waits in the wait queue."""
         if not wait.seconds or (request.caller.uid, request.claim_id) in self._grants:
-            outcome = await self._search_when_admitted(request, wait, began, request)
+            outcome = await self._search_within_concurrency_limit(request, wait, started_at, request)
         else:
-            search = partial(self._search_before_wait, request, wait, began, waiter)
+            search = partial(self._search_before_wait, request, wait, started_at, waiter)
             outcome = await self._pending_searches.run_cancellable(request, waiter, search)
         if outcome is not None:
             return outcome
-        waiter = attrs.evolve(waiter, deadline=began + wait.seconds)
+        waiter = attrs.evolve(waiter, deadline=started_at + wait.seconds)
         return await self.waitlist.wait_for_claims(request, waiter, wait.progress)
 
     async def _search_before_wait(
-        self, request: ReserveRequest, wait: WaitOptions, began: float, waiter: Waiter
+        self, request: ReserveRequest, wait: WaitOptions, started_at: float, waiter: Waiter
     ) -> ReserveOutcome | None:
         """Searches for free capacity for a request that may wait. Returns None if it must join the wait queue.
 
         A request skips the search while identical requests are in the wait queue, so that it cannot overtake them.
         """
         if request.copies == 1 and request.task.as_read().model is None:
-            return await self._search_in_burst(request, wait, began, waiter)
+            return await self._search_alongside_identical_requests(request, wait, started_at, waiter)
         if self.waitlist.has_identical_waiter(request):
             return None
         # A request for a group of claims, or for running a model, searches once before it joins the wait queue. The
         # search detects a group that can never fit, and decides whether the model will run on GPUs or on CPUs.
-        return await self._search_when_admitted(request, wait, began, request)
+        return await self._search_within_concurrency_limit(request, wait, started_at, request)
 
-    async def _search_in_burst(
-        self, request: ReserveRequest, wait: WaitOptions, began: float, waiter: Waiter
+    async def _search_alongside_identical_requests(
+        self, request: ReserveRequest, wait: WaitOptions, started_at: float, waiter: Waiter
     ) -> ReserveOutcome | None:
         """Searches in parallel with identical requests. Returns None if the request must join the wait queue."""
         if (burst := self._bursts.get(request.wait_group_key)) is None:
@@ -279,27 +281,27 @@ class ClaimCoordinator:
             least = _LEAST_WAIT_SECONDS + max_driver_wait_seconds(
                 self._agent.view, request.task.demand, wait.driver_seconds
             )
-            deadline = began + max(wait.seconds, least)
+            deadline = started_at + max(wait.seconds, least)
 
         async def search_once(searched: ReserveRequest) -> ReserveOutcome | None:
-            return await self._search_when_admitted(request, wait, trio.current_time(), searched)
+            return await self._search_within_concurrency_limit(request, wait, trio.current_time(), searched)
 
         return await burst.search(request, waiter.since, deadline, search_once)
 
-    async def _search_when_admitted(
-        self, request: ReserveRequest, wait: WaitOptions, began: float, searched: ReserveRequest
+    async def _search_within_concurrency_limit(
+        self, request: ReserveRequest, wait: WaitOptions, started_at: float, request_to_search: ReserveRequest
     ) -> ReserveOutcome | None:
         """Searches for free capacity, once the user's limit on concurrent requests (`UserRequestQueue`) allows it.
 
-        Returns None if the request must join the wait queue. The search uses `searched`, which is the same as `request`
-        except that it may exclude some nodes.
+        Returns None if the request must join the wait queue. The search uses `request_to_search`, which is the same as
+        `request` except that it may exclude some nodes.
         """
         requests = self.owners.user_request_queue(request.caller, request.named_node[1] if request.named_node else "")
         async with requests.acquire_slot(waits=bool(wait.seconds)) as queued:
             drivers = SlowDriverWait(
-                began + queued + REQUEST_TIMEOUT_SECONDS - CLEANUP_TIMEOUT_SECONDS, wait.driver_seconds
+                started_at + queued + REQUEST_TIMEOUT_SECONDS - CLEANUP_TIMEOUT_SECONDS, wait.driver_seconds
             )
-            outcome = await self._search(searched, drivers, waits=bool(wait.seconds))
+            outcome = await self._search(request_to_search, drivers, waits=bool(wait.seconds))
         is_repeat = (request.caller.uid, request.claim_id) in self._grants
         if outcome.claims or is_repeat or not wait.seconds:
             return outcome
@@ -307,30 +309,39 @@ class ClaimCoordinator:
             return None
         return outcome
 
-    async def _search(self, request: ReserveRequest, drivers: SlowDriverWait, *, waits: bool) -> ReserveOutcome:
-        search, key = ClaimSearch(self.owners, request, drivers), (request.caller.uid, request.claim_id)
-        outcome = await self._search_until_deadline(search, key, drivers)
+    async def _search(self, request: ReserveRequest, driver_wait: SlowDriverWait, *, waits: bool) -> ReserveOutcome:
+        """Searches for nodes that grant the request, without queueing.
+
+        If this agent has just started and finds no node to ask, a request that will not wait for capacity searches a
+        second time, after the agent has had time to discover the other nodes.
+        """
+        search, key = ClaimSearch(self.owners, request, driver_wait), (request.caller.uid, request.claim_id)
+        outcome = await self._search_until_deadline(search, key, driver_wait)
         if not (outcome.claims or outcome.refusals or waits) and self.is_discovering_nodes:
             await self.wait_for_discovery()
-            outcome = await self._search_until_deadline(search, key, drivers)
+            outcome = await self._search_until_deadline(search, key, driver_wait)
         return outcome
 
     def _oldest_wait_start(self, uid: int) -> float:
         """Returns the start time of the user's oldest wait that is still going on or has ended recently."""
-        ages = self._recent_waits(uid)
-        return min(ages[0][0] if ages else math.inf, self.waitlist.oldest_wait_start(uid))
+        waits = self._recent_waits(uid)
+        return min(waits[0][0] if waits else math.inf, self.waitlist.oldest_wait_start(uid))
 
     def _recent_waits(self, uid: int) -> deque[tuple[float, float]]:
-        ages = self._ages.setdefault(uid, deque())
-        while ages and ages[0][1] < trio.current_time() - _AGE_SECONDS:
-            ages.popleft()
-        return ages
+        """Returns the (start, end) times of the user's recently ended waits for capacity, after dropping older ones."""
+        waits = self._ages.setdefault(uid, deque())
+        while waits and waits[0][1] < trio.current_time() - _AGE_SECONDS:
+            waits.popleft()
+        return waits
 
-    def _record_finished_wait(self, uid: int, since: float) -> None:
-        ages = self._recent_waits(uid)
-        while ages and ages[-1][0] >= since:
-            ages.pop()
-        ages.append((since, trio.current_time()))
+    def _record_finished_wait(self, uid: int, waiting_since: float) -> None:
+        """Records that the user's wait for capacity, which began at `waiting_since`, has ended now."""
+        waits = self._recent_waits(uid)
+        # Drop the recorded waits that began no earlier than this wait, because only the earliest start is ever looked
+        # up.
+        while waits and waits[-1][0] >= waiting_since:
+            waits.pop()
+        waits.append((waiting_since, trio.current_time()))
 
     async def _release_undelivered_claims(self, request: ReserveRequest) -> None:
         """Releases claims that this agent got for the request before it restarted, but never delivered to the caller.
@@ -338,20 +349,21 @@ class ClaimCoordinator:
         Those claims would otherwise occupy the capacity for which the request is waiting.
         """
         await self.wait_for_discovery()
-        found = await call_nodes(
+        replies = await call_nodes(
             self.owners, nodes_with_claims(self.owners), "claims", request.caller, claim_id=request.claim_id
         )
-        own = {(claim_id, self._agent.node_id, request.caller.uid) for claim_id in request.claim_ids}
-        rows = (row for answer in found.answers for row in answer["claims"] if not is_stopping(row))
+        own_claim_keys = {(claim_id, self._agent.node_id, request.caller.uid) for claim_id in request.claim_ids}
+        rows = (row for answer in replies.answers for row in answer["claims"] if not is_stopping(row))
         await self.owners.release_claims(
-            [row for row in rows if (row["claim_id"], row["holder"], row["uid"]) in own], request.caller
+            [row for row in rows if (row["claim_id"], row["holder"], row["uid"]) in own_claim_keys], request.caller
         )
 
     async def _search_until_deadline(
-        self, search: ClaimSearch, key: tuple[int, str], drivers: SlowDriverWait
+        self, search: ClaimSearch, uid_and_claim_id: tuple[int, str], driver_wait: SlowDriverWait
     ) -> ReserveOutcome:
-        with drivers.deadline_scope():
-            return await self._answer_repeated_request(search, key) or await search.run()
+        """Returns the existing claims if the request is a repeat, or else searches for nodes until the deadline."""
+        with driver_wait.deadline_scope():
+            return await self._answer_repeated_request(search, uid_and_claim_id) or await search.run()
         return search.refusal_outcome(gave_up=True)
 
     def granting_node_ids(self, uid: int, claim_id: str) -> list[str]:
@@ -359,7 +371,9 @@ class ClaimCoordinator:
         granted = self._grants.get((uid, claim_id))
         return [node_id for node_id, _ in granted.parts] if granted else []
 
-    async def _answer_repeated_request(self, search: ClaimSearch, key: tuple[int, str]) -> ReserveOutcome | None:
+    async def _answer_repeated_request(
+        self, search: ClaimSearch, uid_and_claim_id: tuple[int, str]
+    ) -> ReserveOutcome | None:
         """Answers a repeated request by asking the nodes that granted its claim id before.
 
         A normal search might reject those nodes as full, because the request's own claims occupy them. Returns None if
@@ -369,9 +383,9 @@ class ClaimCoordinator:
         create a new claim there, even if the request now excludes that node. If one of the nodes does not answer, the
         request is refused without trying other nodes.
         """
-        if key not in self._grants:
+        if uid_and_claim_id not in self._grants:
             return None
-        earlier, request, view = self._grants[key], search.request, self._agent.view
+        earlier, request, view = self._grants[uid_and_claim_id], search.request, self._agent.view
         parts = tuple(
             CopiesOnNode(node, *rest) for node_id, rest in earlier.parts if (node := view.get(node_id)) is not None
         )
@@ -386,9 +400,13 @@ class ClaimCoordinator:
                 silent = (part.node.name,) if isinstance(error, TryAgain) else ()
                 return ReserveOutcome(refusals=(NodeRefusal(part.node, error.message),), silent=silent, gave_up=True)
             rows = [row for row in rows if not is_stopping(row)]
-            held |= {row["claim_id"] for row in rows if (row["holder"], row["uid"]) == (self._agent.node_id, key[0])}
+            held |= {
+                row["claim_id"]
+                for row in rows
+                if (row["holder"], row["uid"]) == (self._agent.node_id, uid_and_claim_id[0])
+            }
         if not held.issuperset(earlier.claim_ids):
-            del self._grants[key]
+            del self._grants[uid_and_claim_id]
             return None
         if request.amounts != earlier.amounts:
             return ReserveOutcome(refusals=(NodeRefusal(parts[0].node, OTHER_CLAIM),))
@@ -413,9 +431,9 @@ class ClaimCoordinator:
         if self._agent.vitals_time() > STARTING_SECONDS:
             return False
         status = self._agent.status()
-        is_alone = not status.get("joined") and bool(status.get("seeds"))
+        has_unreached_seeds = not status.get("joined") and bool(status.get("seeds"))
         return (
-            is_alone
+            has_unreached_seeds
             or bool(status.get("missed"))
             or any(node.capabilities is None and node.state.is_living for node in self._agent.view)
         )
@@ -432,11 +450,11 @@ class ClaimCoordinator:
 
 
 def refusal_verdict(decision: Decision) -> Verdict:
-    """Classifies why a request got no claims.
+    """Classifies why a request got no claims, for example because the nodes are busy or because it can never fit.
 
-    `decision` is based on this agent's view of the cluster, and may say that the request fits on some node. That node
-    must then have refused the request, so the verdict in that case is BUSY.
+    `decision` is based on gossip, and may say that the request fits on some node. That node must then have refused the
+    request, so the result in that case is BUSY.
     """
     filtered = decision.filtered
-    found = overall_verdict(decision.chosen, filtered.eligible, filtered.excluded, decision.situation)
-    return Verdict.BUSY if found is Verdict.FITS else found
+    verdict = overall_verdict(decision.chosen, filtered.eligible, filtered.excluded, decision.situation)
+    return Verdict.BUSY if verdict is Verdict.FITS else verdict

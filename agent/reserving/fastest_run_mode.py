@@ -24,7 +24,9 @@ from .request import ReserveRequest
 from .search import NODES_PER_REFRESH_ROUND, ClaimSearch
 
 
-async def restrict_to_fastest_run_mode(owners: OwnerClient, request: ReserveRequest, *, waits: bool) -> ReserveRequest:
+async def restrict_to_fastest_run_mode(
+    node_client: OwnerClient, request: ReserveRequest, *, waits: bool
+) -> ReserveRequest:
     """Returns the request, restricted to the fastest way of running its model that fits: GPU, offloaded or CPU.
 
     If `waits` is true, the request only has to fit once the nodes are idle. Otherwise it must fit now, and nodes that
@@ -61,17 +63,17 @@ async def restrict_to_fastest_run_mode(owners: OwnerClient, request: ReserveRequ
         if waits or not (nodes := await search.place_task(nodes_to_refresh)):
             return False
         asked.update(node.node_id for node in nodes)
-        await owners.refresh_nodes(nodes, request.since_round)
+        await node_client.refresh_nodes(nodes, request.since_round)
         return await search.place_task(fits)
 
     # `fallbacks` lists alternative requirements for the node, in the caller's order of preference. That order matters
     # more than speed. So choose the requirement first, and then the fastest `Speed` among the nodes that meet it.
     fallback = None
     if request.options.fallbacks:
-        fallback = await ClaimSearch(owners, request).place_task(lambda decision, _: chosen_fallback(decision))
+        fallback = await ClaimSearch(node_client, request).place_task(lambda decision, _: chosen_fallback(decision))
     for speed in (Speed.GPU, Speed.OFFLOAD):
         faster = attrs.evolve(request, task=attrs.evolve(request.task, least_speed=speed))
-        search = ClaimSearch(owners, faster.with_single_requirement(fallback))
+        search = ClaimSearch(node_client, faster.with_single_requirement(fallback))
         if await search.place_task(fits) or await fits_after_refresh(search):
             return faster if waits or request.copies > 1 else request
     return request

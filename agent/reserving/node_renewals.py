@@ -32,13 +32,13 @@ _FIRST_RELEASE = "0.8.0"
 MAX_RENEWALS_PER_CALL = 80
 # A lease renewal may be sent early by this fraction of its interval, so that it can share a call with other renewals.
 # Leases that were renewed in the same call then also become due at the same time.
-_EARLY_PART = 0.25
+_EARLY_RENEWAL_FRACTION = 0.25
 # The first renewal of a claim waits up to this many seconds if another renewal call to the node is in progress. New
 # claims accumulate during that wait, and are then renewed together in one call.
 _FIRST_SECONDS = 0.5
-# A call that gets no answer keeps its slot in the node's `NodeCallQueue` for at least this many seconds. This limits
-# the rate of retries to a node that is down.
-_FAILED_SECONDS = 0.1
+# A renewal call that gets no answer counts towards the limit on concurrent calls to its node for at least this many
+# seconds. This limits the rate of retries to a node that is down.
+_MIN_FAILED_CALL_SECONDS = 0.1
 # A node counts as overloaded if it answers, but a renewal had to queue for this many seconds before it was sent.
 _NODE_BEHIND_SECONDS = 0.5
 # This agent counts as overloaded if the renewal timer fires this many seconds late.
@@ -47,7 +47,7 @@ _AGENT_BEHIND_SECONDS = 0.5
 _PAUSE_SECONDS = 0.5
 # The identity under which this agent calls `renew_many`. The admin level gives users no extra rights, because the node
 # checks each renewal in the call against the access level of the user that the renewal is for.
-_AGENT = Caller(-1, frozenset(), Level.ADMIN)
+_AGENT_CALLER = Caller(-1, frozenset(), Level.ADMIN)
 
 
 @attrs.define(eq=False)
@@ -63,7 +63,9 @@ class ScheduledLease:
     sent_at: float = -math.inf
     """The time at which the agent sent the renewal request that last updated `expires_at`, the lease's expiry time."""
     is_signalled: bool = False
+    """True if the node has signalled that the claim has changed, so that the lease must be renewed at once."""
     earliest_at: float = math.inf
+    """The time from which the next renewal may be sent early, to share a call with other renewals."""
     due_at: float = math.inf
 
     @property
@@ -77,7 +79,7 @@ class ScheduledLease:
 
     @property
     def deadline(self) -> float:
-        """The priority of the next renewal among the calls that are queued for the node. The earliest goes first."""
+        """The deadline by which this lease's next renewal is ordered among the calls to the node, earliest first."""
         if self.is_signalled:
             return -math.inf
         return self.due_at if self.awaits_first_renewal else self.expires_at
@@ -86,15 +88,16 @@ class ScheduledLease:
 class NodeRenewals:
     """Sends the scheduled lease renewals to one node, in a task that runs while any renewal is scheduled."""
 
-    def __init__(self, owners: OwnerClient, node_id: str) -> None:
-        self._owners = owners
+    def __init__(self, node_client: OwnerClient, node_id: str) -> None:
+        self._owners = node_client
         self._node_id = node_id
-        self._queue = owners.node_call_queue(node_id)
+        self._queue = node_client.node_call_queue(node_id)
         self._planned: set[ScheduledLease] = set()
         self._is_running = False
         self._sleep = trio.CancelScope()
-        """The cancel scope in which `_run` sleeps. Its deadline is the time at which the next renewal is due."""
+        """The cancel scope in which the renewal task sleeps. Its deadline is the time at which a renewal is due."""
         self._turn: trio.Event | None = None
+        """While a renewal call is queued behind other calls to the node, the event that lets that call start."""
         self._calls = 0
 
     def schedule_renewal(self, lease: ScheduledLease, delay_s: float) -> None:
@@ -111,7 +114,7 @@ class NodeRenewals:
         elif lease.awaits_first_renewal:
             lease.earliest_at, lease.due_at = now, now + (_FIRST_SECONDS if self._calls else 0)
         else:
-            lease.earliest_at, lease.due_at = now + delay_s * (1 - _EARLY_PART), now + delay_s
+            lease.earliest_at, lease.due_at = now + delay_s * (1 - _EARLY_RENEWAL_FRACTION), now + delay_s
         self._planned.add(lease)
         self._wake_no_later_than(lease.due_at)
         if not self._is_running:
@@ -121,8 +124,8 @@ class NodeRenewals:
     def cancel_renewal(self, lease: ScheduledLease) -> None:
         self._planned.discard(lease)
 
-    def _wake_no_later_than(self, at: float) -> None:
-        self._sleep.deadline = min(self._sleep.deadline, at)
+    def _wake_no_later_than(self, time: float) -> None:
+        self._sleep.deadline = min(self._sleep.deadline, time)
 
     @trio.lowlevel.enable_ki_protection
     async def _run(self) -> None:
@@ -142,7 +145,7 @@ class NodeRenewals:
                 await self._turn.wait()
                 self._turn = None
                 if due := self._due_leases():
-                    self._start_call(due, turn.pop_all())
+                    self._start_renewal_call(due, turn.pop_all())
         self._is_running = False
 
     def _due_leases(self) -> list[ScheduledLease]:
@@ -150,39 +153,42 @@ class NodeRenewals:
         now = trio.current_time()
         return sorted((lease for lease in self._planned if lease.due_at <= now), key=lambda lease: lease.deadline)
 
-    def _start_call(self, due: Sequence[ScheduledLease], turn: contextlib.ExitStack) -> None:
+    def _start_renewal_call(self, due_leases: Sequence[ScheduledLease], call_slot: contextlib.ExitStack) -> None:
         """Starts a call for the most urgent renewal, together with all renewals that can be sent in the same call."""
         node, now = self._owners.agent.record_of(self._node_id), trio.current_time()
-        leases, is_shared = [due[0]], _can_batch(due[0], node)
+        leases, is_shared = [due_leases[0]], _can_renew_in_batch(due_leases[0], node)
         if is_shared:
             early = (lease for lease in self._planned if lease.earliest_at <= now < lease.due_at)
             leases = list(
-                islice((lease for lease in chain(due, early) if _can_batch(lease, node)), MAX_RENEWALS_PER_CALL)
+                islice(
+                    (lease for lease in chain(due_leases, early) if _can_renew_in_batch(lease, node)),
+                    MAX_RENEWALS_PER_CALL,
+                )
             )
         for lease in leases:
             self._planned.remove(lease)
             lease.is_signalled = False
         self._calls += 1
-        waited = now - min(lease.due_at for lease in due)
-        self._owners.start_task(partial(self._send_renewals, leases, turn, waited, is_shared=is_shared))
+        waited = now - min(lease.due_at for lease in due_leases)
+        self._owners.start_task(partial(self._send_renewals, leases, call_slot, waited, is_shared=is_shared))
 
     @trio.lowlevel.enable_ki_protection
     async def _send_renewals(
-        self, leases: Sequence[ScheduledLease], turn: contextlib.ExitStack, waited: float, *, is_shared: bool
+        self, leases: Sequence[ScheduledLease], call_slot: contextlib.ExitStack, queued_s: float, *, is_shared: bool
     ) -> None:
         sent, outcomes = trio.current_time(), list[Answer | ShoalError]()
-        with turn:
+        with call_slot:
             try:
                 # The node may answer only some renewals, if the answers do not fit into one message. Ask again for the
                 # rest.
                 while rest := leases[len(outcomes) :]:
                     outcomes += await (self._renew_batch(rest) if is_shared else self._renew_single(rest[0]))
-                if waited > _NODE_BEHIND_SECONDS:
+                if queued_s > _NODE_BEHIND_SECONDS:
                     self._owners.node_overloaded_until[self._node_id] = trio.current_time() + _PAUSE_SECONDS
             except Exception as error:  # noqa: BLE001 - a failed call must not end the agent
                 outcomes += [_as_shoal_error(error)] * (len(leases) - len(outcomes))
                 if isinstance(error, TryAgain):
-                    await trio.sleep_until(sent + _FAILED_SECONDS)
+                    await trio.sleep_until(sent + _MIN_FAILED_CALL_SECONDS)
         self._calls -= 1
         for lease, outcome in zip(leases, outcomes, strict=True):
             if lease.on_result is not None:
@@ -201,15 +207,20 @@ class NodeRenewals:
         If the outcomes do not all fit into one message, only those of the first leases are returned, but at least one.
         """
         renewals = [
-            {"args": it.arguments, "uid": it.caller.uid, "level": int(it.caller.level), "pid": it.caller.pid}
-            for it in leases
+            {
+                "args": lease.arguments,
+                "uid": lease.caller.uid,
+                "level": int(lease.caller.level),
+                "pid": lease.caller.pid,
+            }
+            for lease in leases
         ]
-        answer = await self._owners.call_node(self._node_id, "renew_many", {"renewals": renewals}, _AGENT)
+        answer = await self._owners.call_node(self._node_id, "renew_many", {"renewals": renewals}, _AGENT_CALLER)
         common, rows = answer["common"], answer["rows"][: len(renewals)]
         return [Refused(row["refused"]) if "refused" in row else common | row for row in rows]
 
 
-def _can_batch(lease: ScheduledLease, node: NodeRecord | None) -> bool:
+def _can_renew_in_batch(lease: ScheduledLease, node: NodeRecord | None) -> bool:
     if node is None or not node.version or is_older(node.version, _FIRST_RELEASE):
         return False
     # `gpu_owners` are other nodes that manage this node's GPUs. This node may have forwarded a new claim to one of

@@ -1,6 +1,8 @@
-"""`OwnerClient`: makes calls to the agents of the nodes that own the requested resources.
+"""`NodeClient`: calls the agents of the nodes that have the requested resources.
 
-The local agent is called in the same way as the agents of other nodes.
+The local agent is called in the same way as the agents of other nodes. This module also holds the state that all
+requests share: the limits on concurrent calls (`call_queue`), the pending releases (`releases`), and the shared queries
+for the nodes' current claims (`refresher`).
 """
 
 from __future__ import annotations
@@ -53,17 +55,17 @@ _CATCH_UP_SECONDS = 1.0
 # Timeout in seconds for releasing a claim or leaving a node's wait queue. This cleanup is shielded from cancellation,
 # so it can delay a cancelled caller by this long.
 CLEANUP_TIMEOUT_SECONDS = 1.0
-# A release that has failed is retried in the background for `_INSIST_SECONDS`, every `_RETRY_SECONDS`. After that, the
-# claim is left to expire.
-_INSIST_SECONDS = 20.0
+# A release that has failed is retried in the background for `_RETRY_TIMEOUT_SECONDS`, every `_RETRY_SECONDS`. After
+# that, the claim is left to expire.
+_RETRY_TIMEOUT_SECONDS = 20.0
 _RETRY_SECONDS = 0.2
 # Maximum number of claims that one call asks a node for, so that the answer fits into one message between agents.
 MAX_CLAIMS_PER_CALL = 16
 # Maximum number of calls to nodes that one request makes at the same time. Each call uses up a connection.
-_AT_ONCE = 32
+_MAX_CONCURRENT_NODE_CALLS = 32
 # The identity under which this agent asks nodes for their current claims. The answers are shared by the requests of all
 # users, so the calls are not made in the name of any one user.
-_AGENT = Caller(-1, frozenset(), Level.WRITE)
+_AGENT_CALLER = Caller(-1, frozenset(), Level.WRITE)
 
 RunCall = Callable[[str, Mapping[str, Any], Caller], Awaitable[Answer]]
 """Runs an API call on this agent, which forwards the call if its argument `node` names another node."""
@@ -80,13 +82,13 @@ class NodeSuspected(TryAgain):
     withdrawn in the background. If no other node grants the request, the suspected node is asked again, because it may
     only have paused.
 
-    Three kinds of request never abandon a call, and wait the full `NODE_TIMEOUT_SECONDS`: requests for a group of
-    claims, requests for work that has a `key`, and requests that have reached the front of a wait queue.
+    Three kinds of request never abandon a call, and wait for the full timeout: requests for a group of claims, requests
+    that the option `key` ties to one node, and requests that have reached the front of a wait queue.
     """
 
 
 class OwnerClient:
-    """Makes this agent's calls to the agents that own resources: to claim, to release, and to join wait queues."""
+    """Makes this agent's calls to the agents of the nodes: to claim resources, release them, and queue for them."""
 
     def __init__(self, agent: RequestingAgent, run_call: RunCall, start_task: StartTask) -> None:
         self.start_task: StartTask = start_task
@@ -105,7 +107,7 @@ class OwnerClient:
         self._watched: dict[trio.CancelScope, tuple[str, float]] = {}
         """For each running `cancel_if_suspected` block: the id of its node, and when to check that node next."""
         self._is_watching = False
-        """True while the task that checks `_watched` runs."""
+        """True while the background task runs that cancels calls to nodes which gossip no longer reports as alive."""
 
     def user_request_queue(self, caller: Caller, node_id: str) -> UserRequestQueue:
         """Returns the queue that limits how many of this user's new requests for resources run at once.
@@ -118,10 +120,11 @@ class OwnerClient:
         return queue
 
     def _paused_until(self, node_id: str) -> float:
+        """Returns the time until which new requests for the node must wait, because it or this agent is overloaded."""
         return max(self.overloaded_until, self.node_overloaded_until.get(node_id, -math.inf))
 
     def node_call_queue(self, node_id: str) -> NodeCallQueue:
-        """Returns the queue of the renewals and releases for a node."""
+        """Returns the queue that limits how many renewal and release calls to a node run at once."""
         return self._queues.setdefault(node_id, NodeCallQueue())
 
     async def call_node(self, node_id: str, call: str, arguments: Mapping[str, Any], caller: Caller) -> Answer:
@@ -135,12 +138,12 @@ class OwnerClient:
 
     @contextlib.contextmanager
     def cancel_if_suspected(self, node_id: str) -> Generator[None]:
-        """Cancels the block and raises Suspected as soon as gossip no longer reports the node as alive."""
+        """Cancels the `with` block and raises `NodeSuspected` if gossip no longer reports the node as alive."""
         scope = trio.CancelScope()
         self._watched[scope] = node_id, trio.current_time() + _SUSPICION_POLL_SECONDS
         if not self._is_watching:
             self._is_watching = True
-            self.start_task(self._watch_suspicions)
+            self.start_task(self._cancel_calls_to_suspected_nodes)
         try:
             with scope:
                 yield
@@ -150,7 +153,7 @@ class OwnerClient:
             raise NodeSuspected("no answer, and the node is suspected of having failed")
 
     @trio.lowlevel.enable_ki_protection
-    async def _watch_suspicions(self) -> None:
+    async def _cancel_calls_to_suspected_nodes(self) -> None:
         """Polls the states of the nodes in `_watched`, and cancels the calls to nodes that are no longer alive.
 
         Polling is cheaper than subscribing to changes. With a subscriber, the agent would have to decode every gossiped
@@ -170,12 +173,14 @@ class OwnerClient:
         self,
         request: ReserveRequest,
         part: CopiesOnNode,
-        ids: Sequence[str],
+        claim_ids: Sequence[str],
         *,
         hold: bool = False,
         skips_suspect: bool = False,
     ) -> list[Answer] | str:
-        """Asks a node for one claim for each id in `ids`. Returns the claims, or a text that says why it got none.
+        """Asks a node for one claim for each id in `claim_ids`.
+
+        Returns the claims, or a text that says why it got none.
 
         Raises TryAgain if the node does not answer. If `skips_suspect` is true, the call is abandoned as soon as gossip
         suspects that the node has failed.
@@ -190,7 +195,7 @@ class OwnerClient:
             and not await self._wait_for_node_to_catch_up(part.node.node_id)
         ):
             return "the node is overloaded, and the renewals of its claims are behind"
-        arguments = {**self.demand_arguments(request, part), **request.terms, "claim_id": ids[0]}
+        arguments = {**self.demand_arguments(request, part), **request.terms, "claim_id": claim_ids[0]}
         arguments |= {"generation": part.node.generation, **({"hold": True} if hold else {})}
         if request.copies > 1:
             arguments["group"] = request.claim_id
@@ -198,8 +203,8 @@ class OwnerClient:
             arguments |= {"ticket": request.ticket} if request.ticket else {}
             if summary := request.summaries.get(part.node.node_id):
                 arguments["place"] = summary.to_plain()
-            arguments |= {"more_ids": list(ids[1:])} if len(ids) > 1 else {}
-        node_id, amounts = part.node.node_id, amounts_by_pool(with_default_memory(request, part.demand), len(ids))
+            arguments |= {"more_ids": list(claim_ids[1:])} if len(claim_ids) > 1 else {}
+        node_id, amounts = part.node.node_id, amounts_by_pool(with_default_memory(request, part.demand), len(claim_ids))
         caller = attrs.evolve(request.caller, is_placed=True, skips_suspect=skips_suspect)
         self.in_flight[node_id] += amounts
         if caller.watch is not None:
@@ -219,7 +224,7 @@ class OwnerClient:
         if answer.get("granted") is not True:
             return str(answer["reason"])
         claims = [answer, *answer.pop("copies", ())]
-        return claims if len(claims) == len(ids) else "its answer has the wrong number of claims"
+        return claims if len(claims) == len(claim_ids) else "its answer has the wrong number of claims"
 
     async def _wait_for_node_to_catch_up(self, node_id: str) -> bool:
         """Waits briefly if a node is behind with its lease renewals. Returns False if the node has not caught up."""
@@ -274,10 +279,10 @@ class OwnerClient:
         if request.named_gpus:
             arguments["gpus"] = list(request.named_gpus)
             part = part._replace(spares_minor=False)
-        wanted = part.requirement_to_send(request.task.requirement)
+        requirement = part.requirement_to_send(request.task.requirement)
         return {
             **arguments,
-            "requirement": "" if wanted is None else model_terms_as_keys(str(wanted), wanted.node_keys),
+            "requirement": "" if requirement is None else model_terms_as_keys(str(requirement), requirement.node_keys),
         }
 
     async def release_claims(self, claims: Iterable[Answer], caller: Caller) -> None:
@@ -305,10 +310,12 @@ class OwnerClient:
         is requesting it. Without the retry, the second caller would get a claim that is about to end.
         """
         while True:
-            begun = self.releases.begun_count
+            releases_before = self.releases.begun_count
             result = await request_claims()
             claims = claims_of(result)
-            if self.releases.begun_since(begun).isdisjoint(GrantKey.from_claim(claim, caller) for claim in claims):
+            if self.releases.begun_since(releases_before).isdisjoint(
+                GrantKey.from_claim(claim, caller) for claim in claims
+            ):
                 return result
             await self.release_claims(claims, caller)
 
@@ -326,18 +333,21 @@ class OwnerClient:
                 await self.release_claims(claims, caller)
             raise
 
-    async def refresh_nodes(self, nodes: Iterable[NodeRecord], since: int | None = None) -> RefreshResult:
+    async def refresh_nodes(self, nodes: Iterable[NodeRecord], since_round: int | None = None) -> RefreshResult:
         """Asks these nodes for their current claims, to update the local view of the cluster.
 
-        `ViewRefresher` asks nodes in numbered batches, called rounds. A node that was already asked in round `since` or
-        later is not asked again. By default, only rounds that begin after this call count.
+        Nodes are asked in numbered batches, called rounds. A node that was already asked in round `since_round` or
+        later is not asked again. By default, only rounds that begin after this call count. Nodes that run shoal 0.1 are
+        skipped.
         """
-        able = [node for node in nodes if not node.is_basic]
-        return await self.refresher.refresh(able, self.refresher.rounds_begun if since is None else since)
+        refreshable_nodes = [node for node in nodes if not node.is_basic]
+        return await self.refresher.refresh(
+            refreshable_nodes, self.refresher.rounds_begun if since_round is None else since_round
+        )
 
     async def probe_node(self, node_id: str) -> None:
         """Makes a node measure its current usage, without claiming anything. Raises the same errors as `call_node`."""
-        await self.call_node(node_id, "ticket", {}, _AGENT)
+        await self.call_node(node_id, "ticket", {}, _AGENT_CALLER)
 
     async def _probe_nodes(self, nodes: Sequence[NodeRecord]) -> RefreshResult:
         """Probes these nodes in parallel. Each answer updates that node's claims in the local view."""
@@ -365,11 +375,11 @@ class OwnerClient:
 
 @trio.lowlevel.enable_ki_protection
 async def retry_until_answered(call: Callable[[], Awaitable[object]]) -> None:
-    """Retries a call, such as a release, until its node answers or `_INSIST_SECONDS` have passed.
+    """Retries a call, such as a release, until its node answers or `_RETRY_TIMEOUT_SECONDS` have passed.
 
     A lost release would leave the claimed capacity unused until the lease expires.
     """
-    with trio.move_on_after(_INSIST_SECONDS), contextlib.suppress(ShoalError):
+    with trio.move_on_after(_RETRY_TIMEOUT_SECONDS), contextlib.suppress(ShoalError):
         while True:
             with contextlib.suppress(TryAgain):
                 await call()
@@ -382,14 +392,15 @@ def is_alive(node: NodeRecord | None) -> bool:
 
 
 def _ticket_arguments_for_0_2(summary: WaitGroupSummary) -> dict[str, Any]:
+    """Returns the call arguments that create or renew a wait queue entry on a node that runs shoal 0.2."""
     age = {"waited_ms": int(1e3 * summary.waited), "since_us": int(1e6 * summary.stamp)}
     return {"copies": summary.reserves or 1, "keeps": bool(summary.reserves), **age}
 
 
 def _ticket_status_from_0_2(answer: Answer, copies: int) -> TicketStatus:
-    """Converts a release 0.2 node's answer about a ticket (an entry in its wait queue) to a `TicketStatus`.
+    """Converts the answer that a node with shoal 0.2 gives about an entry in its wait queue to a `TicketStatus`.
 
-    Such a node says whether capacity will become free, but not when.
+    A node with shoal 0.2 says whether capacity will become free, but not when.
     """
     ahead, has_turn = answer.get("ahead"), answer.get("turn") is True
     ahead = ahead if type(ahead) is int else 0
@@ -403,6 +414,7 @@ def _ticket_status_from_0_2(answer: Answer, copies: int) -> TicketStatus:
 
 
 def with_default_memory(request: ReserveRequest, demand: Demand) -> Demand:
+    """Returns `demand`, with the request's default amount of memory filled in if `demand` specifies no memory."""
     return (
         demand
         if demand.memory_mb or not request.default_memory_mb
@@ -424,17 +436,17 @@ async def run_concurrently(
             return [error]
 
     results: dict[int, _Result | ShoalError] = {}
-    slots = trio.Semaphore(_AT_ONCE)
+    slots = trio.Semaphore(_MAX_CONCURRENT_NODE_CALLS)
 
     @trio.lowlevel.enable_ki_protection
-    async def run(at: int, item: _Item) -> None:
+    async def run(index: int, item: _Item) -> None:
         async with slots:
             try:
-                results[at] = await call(item)
+                results[index] = await call(item)
             except ShoalError as error:
-                results[at] = error
+                results[index] = error
 
     async with trio.open_nursery() as nursery:
-        for at, item in enumerate(items):
-            nursery.start_soon(run, at, item)
-    return [results[at] for at in sorted(results)]
+        for index, item in enumerate(items):
+            nursery.start_soon(run, index, item)
+    return [results[index] for index in sorted(results)]

@@ -27,8 +27,8 @@ class _PendingSearch(NamedTuple):
 class PendingSearches:
     """The requests at this agent that are still searching for a node. They can be listed and cancelled."""
 
-    def __init__(self, owners: OwnerClient) -> None:
-        self._owners = owners
+    def __init__(self, node_client: OwnerClient) -> None:
+        self._owners = node_client
         self._entries: dict[tuple[int, str], _PendingSearch] = {}
         """The running searches by uid and claim id. Requests with the same uid and claim id never run concurrently."""
 

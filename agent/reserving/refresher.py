@@ -23,7 +23,7 @@ from ...placement.nodes.node_record import NodeRecord
 MAX_NODES_PER_SECOND = 200
 # Maximum seconds that the rate limit may delay asking nodes for their claims. If the delay would be longer, the nodes
 # are not asked.
-_QUEUE_SECONDS = 2.0
+_MAX_RATE_LIMIT_DELAY_SECONDS = 2.0
 # How many batches of calls to nodes (rounds) are remembered, so that other requests can reuse their answers. Forgetting
 # a round is harmless: its nodes are just asked again.
 _MAX_ROUNDS = 64
@@ -64,7 +64,8 @@ class ViewRefresher:
     def __init__(self, probe_nodes: Callable[[Sequence[NodeRecord]], Awaitable[RefreshResult]]) -> None:
         self._ask = probe_nodes
         self._rounds: deque[_RefreshRound] = deque(maxlen=_MAX_ROUNDS)
-        self._next_at = 0.0
+        self._next_round_at = 0.0
+        """The earliest time at which the rate limit allows the next batch of nodes to be asked."""
         self.rounds_begun: int = 0
         """The number of rounds (batches of calls to nodes) that have begun.
 
@@ -83,10 +84,10 @@ class ViewRefresher:
             if (each.number is None or each.number >= since_round) and not left.keys().isdisjoint(each.nodes):
                 rounds.append(each)
                 left = {node_id: node for node_id, node in left.items() if node_id not in each.nodes}
-        if left and self._next_at <= now + _QUEUE_SECONDS:
-            rounds.append(_RefreshRound(left, at=max(now, self._next_at)))
+        if left and self._next_round_at <= now + _MAX_RATE_LIMIT_DELAY_SECONDS:
+            rounds.append(_RefreshRound(left, at=max(now, self._next_round_at)))
             self._rounds.append(rounds[-1])
-            self._next_at = rounds[-1].at + len(left) / MAX_NODES_PER_SECOND
+            self._next_round_at = rounds[-1].at + len(left) / MAX_NODES_PER_SECOND
         results = [await self._run_or_join_round(each) for each in rounds]
         return RefreshResult(
             frozenset(node_id for result in results for node_id in result.answered),
@@ -94,14 +95,15 @@ class ViewRefresher:
             any(result.was_stale for result in results),
         )
 
-    async def _run_or_join_round(self, shared: _RefreshRound) -> RefreshResult:
+    async def _run_or_join_round(self, shared_round: _RefreshRound) -> RefreshResult:
         """Returns the result of a round, a batch of calls to nodes that several requests may share.
 
-        The first request to get here makes the calls. If that request is cancelled, the next request makes them.
+        The first request that needs the result makes the calls. If that request is cancelled, the next request makes
+        the calls.
         """
-        async with shared.running:
-            if shared.result is None:
-                await trio.sleep_until(shared.at)
-                shared.number, self.rounds_begun = self.rounds_begun, self.rounds_begun + 1
-                shared.result = await self._ask(list(shared.nodes.values()))
-            return shared.result
+        async with shared_round.running:
+            if shared_round.result is None:
+                await trio.sleep_until(shared_round.at)
+                shared_round.number, self.rounds_begun = self.rounds_begun, self.rounds_begun + 1
+                shared_round.result = await self._ask(list(shared_round.nodes.values()))
+            return shared_round.result

@@ -71,9 +71,9 @@ class ReserveRequest:
     summaries: Mapping[str, WaitGroupSummary] = attrs.field(factory=dict[str, WaitGroupSummary])
     """By node id, an update for the request's entry in that node's wait queue. It is sent along with the claim."""
     since_round: int | None = None
-    """The value of the counter `ViewRefresher.rounds_begun` when the request arrived.
+    """The number of batches of queries for the nodes' current claims that had begun when the request arrived.
 
-    It tells which queries of nodes for their claims began after the arrival. The request may reuse those answers.
+    The request may reuse the answers of all batches that began after its arrival.
     """
 
     @property
@@ -84,7 +84,7 @@ class ReserveRequest:
     def wait_group_key(self) -> Hashable:
         """A key that is equal for requests that can share an entry in the nodes' wait queues.
 
-        Such requests come from the same user, and every node treats them alike.
+        Requests with the same key come from the same user, and every node treats them alike.
         """
         options = attrs.evolve(self.options, seed=0, time_s=None)
         what = self.task, options, self.policy, self.default_memory_mb, self.named_gpus
@@ -94,6 +94,7 @@ class ReserveRequest:
 
     @property
     def wait_group_id(self) -> str:
+        """An id for the request's entry in the nodes' wait queues. The id stays the same when this agent restarts."""
         return hashlib.sha256(ascii(self.wait_group_key).encode()).hexdigest()[:16]
 
     @property
@@ -113,11 +114,11 @@ class ReserveRequest:
         return attrs.evolve(self, task=task, options=attrs.evolve(self.options, fallbacks=()))
 
     def is_named_node_outdated(self, view: View) -> bool:
-        """Returns True if the node name that the caller gave no longer refers to the node that it did at first.
+        """Returns True if the node name that the caller gave now refers to a different node than at first.
 
         That happens when the node is reinstalled, or when another node takes over its GPUs. The result is also True if
-        the node has since been dedicated to certain work with the `only_for` setting. Such a node accepts only requests
-        that mention the setting's value, so this request must be rebuilt.
+        the node has since been dedicated to certain work with the `only_for` setting. A dedicated node accepts only
+        requests that mention the setting's value, so this request must be rebuilt.
         """
         if self.named_node is None or len(meant := view.meant(self.named_node[0])) != 1:
             return False
@@ -137,16 +138,16 @@ class ReserveRequest:
 
 
 class NodeRefusal(NamedTuple):
-    """A node that was asked, and why it granted nothing."""
+    """A node that was asked for claims, and the reason why it granted none."""
 
     node: NodeRecord
     reason: str
 
 
 class ReserveOutcome(NamedTuple):
-    """The result of a request.
+    """The result of a request for resources.
 
-    `claims` holds the granted claims, and is empty after a refusal. `parts` gives the nodes that granted them.
+    `claims` holds the granted claims, and is empty after a refusal. `parts` gives the nodes that granted the claims.
     `decision` is the most recent result of choosing a node, from which the answer to the caller is built.
     """
 

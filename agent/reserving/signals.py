@@ -7,7 +7,7 @@ from collections.abc import Callable, Generator
 
 
 class ClaimSignals:
-    """The listeners for signals, by claim id.
+    """Passes signals on to their listeners. A signal is a node's notification that a claim has changed.
 
     A signal only prompts a listener to ask the node about the claim, so a forged or stray signal does no harm.
     """

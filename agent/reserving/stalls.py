@@ -1,9 +1,9 @@
 """Keeps one unresponsive node from delaying many identical requests that search at the same time.
 
-A search normally waits 3 s for a node's answer. But such requests (a `SearchBurst`) finish in order, so one delay would
-hold up all of them. Therefore a claim that is unanswered after 0.4 s is abandoned, and its search starts again without
-that node. Later searches avoid the node too, until it answers a probe. As an exception, a search keeps waiting if the
-slow node is the only node that looks free.
+A search normally waits 3 s for a node's answer. But identical requests must finish in their order of arrival (see
+`burst`), so one delayed request would hold up all the others. Therefore a claim that is unanswered after 0.4 s is
+abandoned, and its search starts again without that node. Later searches avoid the node too, until it answers a probe.
+As an exception, a search keeps waiting if the slow node is the only node that looks free.
 
 A slow node may be healthy but far away. So whenever an avoided node answers its probe, the 0.4 s limit is doubled, up
 to a maximum.
@@ -31,12 +31,12 @@ from .search import ClaimSearch
 # the clock, so that a pause of this agent does not make another node look slow.
 _POLL_SECONDS = 0.1
 # A search gives up on a node after a certain number of periodic checks have found its claim request unanswered. That
-# number starts at `_FIRST_PATIENCE`, and grows up to `_MAX_PATIENCE` if slow nodes turn out to be alive.
+# number starts at `_FIRST_PATIENCE`, and grows up to `_MAX_POLL_LIMIT` if slow nodes turn out to be alive.
 _FIRST_PATIENCE = 4
-_MAX_PATIENCE = 16
+_MAX_POLL_LIMIT = 16
 # After a request has given up on this many slow nodes, it stops trying nodes one by one and joins the wait queue, which
 # asks all nodes at once.
-_MAX_LEFT = 3
+_MAX_ABANDONED_NODES = 3
 
 SearchOnce = Callable[[ReserveRequest], Awaitable[ReserveOutcome | None]]
 """A function that searches for nodes for a request. It returns the outcome, or None if the request must queue."""
@@ -58,21 +58,23 @@ class _WatchedSearch:
 class StalledSearchWatchdog:
     """Watches identical requests that search at the same time, and restarts searches stuck on an unresponsive node."""
 
-    def __init__(self, owners: OwnerClient) -> None:
-        self._owners = owners
+    def __init__(self, node_client: OwnerClient) -> None:
+        self._owners = node_client
         self._requests = 0
         """The number of identical requests that are currently searching for a node, or waiting to search.
 
-        If there is only one, a slow node delays no other request, so that request may still try the nodes in
-        `_avoided`.
+        If there is only one request, a slow node delays no other request. The single request may then still try the
+        nodes that have been slow for earlier requests.
         """
         self._searches: list[_WatchedSearch] = []
         self._is_polling = False
         self._patience = _FIRST_PATIENCE
+        """The number of periodic checks after which an unanswered request for a claim counts as stalled."""
         self._avoided: set[str] = set()
         """The ids of the nodes to avoid: each left a claim unanswered, and has not answered a probe since."""
 
     def set_request_count(self, count: int) -> None:
+        """Records how many identical requests are in progress. Starts to watch for stalls if there are several."""
         self._requests = count
         if count > 1 and not self._is_polling:
             self._is_polling = True
@@ -87,7 +89,7 @@ class StalledSearchWatchdog:
         `deadline`.
         """
         left: set[str] = set()
-        while len(left) < _MAX_LEFT:
+        while len(left) < _MAX_ABANDONED_NODES:
             avoided = left
             if self._requests > 1:
                 avoided = left | self._avoided
@@ -106,7 +108,7 @@ class StalledSearchWatchdog:
         return None
 
     def cause_of_delay(self) -> str:
-        """Says why a request has timed out: certain nodes did not answer, or identical requests were ahead."""
+        """Says why a request has timed out: certain nodes did not answer, or identical requests were ahead of it."""
         stalled = self._avoided | {search.watch.node_id for search in self._searches if search.watch.is_stalled}
         names = sorted(node.name for node in map(self._owners.agent.view.get, stalled) if node is not None)
         if names:
@@ -134,16 +136,16 @@ class StalledSearchWatchdog:
                         self._abandon_node(search)
         self._is_polling = False
 
-    async def _should_abandon_nodes(self, stalled: list[_WatchedSearch]) -> bool:
+    async def _should_abandon_nodes(self, stalled_searches: list[_WatchedSearch]) -> bool:
         """Returns True if the stalled searches should stop waiting for their slow nodes.
 
         They should if another node looks free. They also should if no node at all looks free, because the requests are
         then better off in the wait queue, which asks all full nodes at once.
         """
-        request = stalled[0].request
-        unusable = self._avoided | stalled[0].left | {search.watch.node_id for search in stalled}
+        request = stalled_searches[0].request
+        unusable = self._avoided | stalled_searches[0].left | {search.watch.node_id for search in stalled_searches}
 
-        def judge(decision: Decision, _: View) -> bool:
+        def should_abandon(decision: Decision, _: View) -> bool:
             if not decision.ok:
                 return True
             if request.options.key:  # work with a key sticks to its node, even while that node is slow to answer
@@ -151,20 +153,26 @@ class StalledSearchWatchdog:
             return any(is_alive(node.record) and node.node_id not in unusable for node in decision.ranking.candidates)
 
         try:
-            return request.named_node is None and await ClaimSearch(self._owners, request).place_task(judge)
+            return request.named_node is None and await ClaimSearch(self._owners, request).place_task(should_abandon)
         except ShoalError:  # this was only a trial; the request's own search will report the error to the caller
             return False
 
     def _abandon_node(self, search: _WatchedSearch) -> None:
+        """Cancels a search that is stuck on a slow node, and makes later searches avoid that node for a while."""
         node_id = search.watch.node_id
         search.left.add(node_id)
         search.watch.scope.cancel()
         if node_id not in self._avoided:
             self._avoided.add(node_id)
-            self._owners.start_task(partial(self._avoid_until_responsive, node_id, self._patience))
+            self._owners.start_task(partial(self._avoid_node_until_responsive, node_id, self._patience))
 
     @trio.lowlevel.enable_ki_protection
-    async def _avoid_until_responsive(self, node_id: str, patience: int) -> None:
+    async def _avoid_node_until_responsive(self, node_id: str, poll_limit: int) -> None:
+        """Probes a slow node until it answers or the retries run out, and then lets searches use the node again.
+
+        Also doubles the time for which searches wait for a node, up to a maximum, because the node may just be far
+        away.
+        """
         await retry_until_answered(partial(self._owners.probe_node, node_id))
         self._avoided.remove(node_id)
-        self._patience = min(max(self._patience, 2 * patience), _MAX_PATIENCE)
+        self._patience = min(max(self._patience, 2 * poll_limit), _MAX_POLL_LIMIT)

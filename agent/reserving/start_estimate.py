@@ -14,8 +14,8 @@ from .node_ticket import NodeTicket
 class StartEstimate(NamedTuple):
     """An estimate of when a waiting request will start.
 
-    `ahead`: the number of requests before it. `free_in`: the seconds until the time limits of running jobs will have
-    freed enough capacity, or infinity if they have no limits.
+    `ahead` is the number of requests ahead of this request in the queue. `free_in` is the seconds until the time limits
+    of running jobs will have freed enough capacity, or infinity if the jobs have no time limits.
     """
 
     ahead: int

@@ -34,16 +34,17 @@ class Waiter:
 class WaiterList:
     """Identical requests that wait together, sharing one entry in each node's wait queue.
 
-    A caller with many tasks, such as a job queue, sends its next request only after the previous one was granted. In
-    between, a placeholder request (`_expected`) keeps that caller's place in the nodes' wait queues.
+    A caller with many tasks, such as a job queue, sends its next request only after the previous request was granted.
+    In between, a placeholder request keeps that caller's place in the nodes' wait queues.
     """
 
     def __init__(self) -> None:
         self._waiters: list[Waiter] = []
         self._limits: Counter[float] = Counter()
         self._tasks = 0
-        self._shortest: float | None = None
-        self._expected: Waiter | None = None
+        self._cached_shortest_limit: float | None = None
+        """The cached shortest time limit of the waiting requests, or None if it must be computed again."""
+        self._placeholder: Waiter | None = None
         self.placeholder_expires_at: float = math.inf
 
     def __len__(self) -> int:
@@ -55,24 +56,32 @@ class WaiterList:
     @property
     def first(self) -> Waiter | None:
         """The oldest waiting request, or else the placeholder for a request that is expected soon, or else None."""
-        return self._waiters[0] if self._waiters else self._expected
+        return self._waiters[0] if self._waiters else self._placeholder
 
     @property
     def tasks(self) -> int:
-        return self._tasks + (0 if self._expected is None else self._expected.tasks)
+        """The total number of tasks that the callers of the waiting requests still have to start."""
+        return self._tasks + (0 if self._placeholder is None else self._placeholder.tasks)
 
     @property
     def shortest_time_limit(self) -> float:
-        if self._shortest is None:
-            self._shortest = min(self._limits, default=math.inf)
-        return self._shortest if self._expected is None else min(self._shortest, self._expected.limit)
+        if self._cached_shortest_limit is None:
+            self._cached_shortest_limit = min(self._limits, default=math.inf)
+        return (
+            self._cached_shortest_limit
+            if self._placeholder is None
+            else min(self._cached_shortest_limit, self._placeholder.limit)
+        )
 
     def add(self, waiter: Waiter) -> None:
-        insort(self._waiters, waiter, key=lambda each: each.since)
+        insort(self._waiters, waiter, key=lambda queued: queued.since)
         self._limits[waiter.limit] += 1
         self._tasks += waiter.tasks
-        self._shortest = None if self._shortest is None else min(self._shortest, waiter.limit)
-        if waiter.tasks > 1 or (self._expected is not None and self._expected.tasks == 1):
+        self._cached_shortest_limit = (
+            None if self._cached_shortest_limit is None else min(self._cached_shortest_limit, waiter.limit)
+        )
+        # Drop the placeholder if the new request looks like the request for which the placeholder was keeping a place.
+        if waiter.tasks > 1 or (self._placeholder is not None and self._placeholder.tasks == 1):
             self.expire_placeholder(math.inf)
 
     def remove(self, waiter: Waiter) -> None:
@@ -81,24 +90,27 @@ class WaiterList:
         self._limits[waiter.limit] -= 1
         if not self._limits[waiter.limit]:
             del self._limits[waiter.limit]
-            self._shortest = None if waiter.limit == self._shortest else self._shortest
+            self._cached_shortest_limit = (
+                None if waiter.limit == self._cached_shortest_limit else self._cached_shortest_limit
+            )
 
-    def keep_place_for_next_task(self, served: Waiter, now: float) -> None:
-        if served.tasks > 1:
-            self._expected = attrs.evolve(served, since=now, tasks=served.tasks - 1)
+    def keep_place_for_next_task(self, granted_waiter: Waiter, now: float) -> None:
+        """If the caller of a granted request has more tasks, adds a placeholder that briefly keeps its queue position."""
+        if granted_waiter.tasks > 1:
+            self._placeholder = attrs.evolve(granted_waiter, since=now, tasks=granted_waiter.tasks - 1)
             self.placeholder_expires_at = now + _GAP_SECONDS
 
     def expire_placeholder(self, now: float) -> None:
         if now >= self.placeholder_expires_at:
-            self._expected, self.placeholder_expires_at = None, math.inf
+            self._placeholder, self.placeholder_expires_at = None, math.inf
 
     def oldest_eligible(self, max_duration_s: float, busy: Container[Waiter], skip: int = 0) -> Waiter | None:
         """Returns the oldest waiter that is not in `busy` and whose time limit is at most `max_duration_s` seconds.
 
-        `skip`: the number of such waiters to pass over, wrapping around if there are fewer.
+        The first `skip` matching waiters are passed over, wrapping around to the oldest if there are too few.
         """
         if max_duration_s < self.shortest_time_limit:
             return None
         fitting = (waiter for waiter in self._waiters if waiter.limit <= max_duration_s and waiter not in busy)
-        found = list(islice(fitting, skip + 1))
-        return found[skip % len(found)] if found else None
+        eligible = list(islice(fitting, skip + 1))
+        return eligible[skip % len(eligible)] if eligible else None

@@ -17,6 +17,7 @@ from .waitlist import WaitingRequest
 
 
 def as_claim_request(waiter: WaitingRequest, holder_id: str) -> ClaimRequest:
+    """Converts a waiting request to the type that nodes use for claims. `holder_id` is the requesting agent's id."""
     return ClaimRequest(
         claim_id=waiter.claim_id,
         holder=holder_id,
@@ -33,8 +34,7 @@ def as_claim_request(waiter: WaitingRequest, holder_id: str) -> ClaimRequest:
 def group_waiters_by_job(waiters: Iterable[WaitingRequest]) -> list[tuple[WaitingRequest, int]]:
     """Groups identical waiting requests by job, and returns each group's oldest request and total number of tasks.
 
-    Grouping the requests first avoids building a listing row for each one, only for `merge_identical_rows` to merge
-    those rows.
+    Grouping the requests first saves building many listing rows that would only be merged afterwards.
     """
     found: dict[object, tuple[WaitingRequest, int]] = {}
     for waiter in waiters:
@@ -48,7 +48,7 @@ def merge_identical_rows(rows: Iterable[Answer]) -> list[Answer]:
 
     Each merged row is that of the oldest request, with `count` set to the sum over the merged rows.
     """
-    return _merge_rows(rows, _merge_key, lambda first, row: {"count": first["count"] + row["count"]})
+    return _merge_rows(rows, _row_merge_key, lambda first, row: {"count": first["count"] + row["count"]})
 
 
 def join_rows_with_tickets(
@@ -67,14 +67,18 @@ def join_rows_with_tickets(
     rows = [row | {"nodes": nodes.get(_wait_group_key(row), [])} for row in waiters]
     rows += (row for row in groups if row["holder_name"] not in reporting_agents)
     # Agents before release 0.4 send no start estimate, so fill in empty fields.
-    return _oldest_first(estimate_fields(None) | row for row in rows)
+    return _sort_by_longest_wait(estimate_fields(None) | row for row in rows)
 
 
 def _merge_rows(
     rows: Iterable[Answer], key: Callable[[Answer], object], merge_fields: Callable[[Answer, Answer], Answer]
 ) -> list[Answer]:
+    """Merges the listing rows that have the same `key` into the row that has waited longest.
+
+    The merged row lists the nodes of all its rows. `merge_fields` returns any other fields to update in the merged row.
+    """
     merged: dict[object, Answer] = {}
-    for row in _oldest_first(rows):
+    for row in _sort_by_longest_wait(rows):
         if (first := merged.get(key(row))) is None:
             merged[key(row)] = dict(row)
         else:
@@ -82,7 +86,7 @@ def _merge_rows(
     return list(merged.values())
 
 
-def _oldest_first(rows: Iterable[Answer]) -> list[Answer]:
+def _sort_by_longest_wait(rows: Iterable[Answer]) -> list[Answer]:
     return sorted(rows, key=lambda row: -row["waited_s"])
 
 
@@ -94,7 +98,7 @@ def _wait_group_key(row: Answer) -> object:
     return row["user"], row["holder_name"], row.get("place", row["claim_id"])
 
 
-def _merge_key(row: Answer) -> object:
+def _row_merge_key(row: Answer) -> object:
     """Returns a key that is equal for listing rows that should be merged.
 
     Requests of different jobs get different keys, except that all tasks of one job array get the same key.
