@@ -83,34 +83,45 @@ class BackfillReservation:
         self._move_cooldown_s = self._move_cooldown_until = 0.0
 
     def review_layout(self, forecasts: Mapping[str, NodeForecast], now: float) -> None:
-        """Takes one step towards reserving on the nodes that offer the earliest start.
+        """Takes one step towards holding capacity back on the nodes where the waiting requests can start soonest.
 
-        A move takes two steps: the new nodes first reserve on trial, and a later call accepts or rejects them.
-        `forecasts` holds each node's forecast by node id, in order of preference.
+        Moving the reservation takes two calls. The first call has the new nodes hold capacity back on trial, and a
+        later call accepts or rejects those nodes. `forecasts` holds each node's forecast by node id, in order of
+        preference. A layout maps node ids to the number of claims reserved there.
         """
-        start = _forecast_start_on_all_nodes(self.layout, forecasts)
-        if start is None or not self._is_layout_valid(forecasts):
-            self.layout, self.trial_layout = self._choose_nodes_with_earliest_start(forecasts, now), {}
-        elif not self.trial_layout:
-            soonest = self._choose_nodes_with_earliest_start(forecasts, now)
-            self.trial_layout = (
-                soonest
-                if self._is_worth_moving_reservation(_forecast_start_on_all_nodes(soonest, forecasts), start, now)
-                else {}
-            )
-        elif all(
-            node not in forecasts or forecasts[node].reserves >= copies for node, copies in self.trial_layout.items()
-        ):
-            new = _forecast_start_on_all_nodes(self.trial_layout, forecasts)
-            if new is not None and self._is_worth_moving_reservation(new, start, now):
-                self.layout = self.trial_layout
-                self._move_cooldown_s = (
-                    self._move_cooldown_s
-                    if new.is_certain and start.is_certain
-                    else 2 * self._move_cooldown_s or _FIRST_MOVE_COOLDOWN_SECONDS
-                )
-                self._move_cooldown_until = now + self._move_cooldown_s
+        current_start = _forecast_start_on_all_nodes(self.layout, forecasts)
+        if current_start is None or not self._is_layout_valid(forecasts):
+            # There is no usable reservation, so choose the best nodes without a trial.
+            self.layout = self._choose_nodes_with_earliest_start(forecasts, now)
             self.trial_layout = {}
+        elif not self.trial_layout:
+            # Begin a trial if other nodes promise a much earlier start.
+            best_layout = self._choose_nodes_with_earliest_start(forecasts, now)
+            best_start = _forecast_start_on_all_nodes(best_layout, forecasts)
+            self.trial_layout = best_layout if self._is_worth_moving_reservation(best_start, current_start, now) else {}
+        elif self._have_trial_nodes_reserved(forecasts):
+            # End the trial. Move the reservation if the trial nodes still promise a much earlier start.
+            trial_start = _forecast_start_on_all_nodes(self.trial_layout, forecasts)
+            if trial_start is not None and self._is_worth_moving_reservation(trial_start, current_start, now):
+                self.layout = self.trial_layout
+                self._start_move_cooldown(now, is_guess=not (trial_start.is_certain and current_start.is_certain))
+            self.trial_layout = {}
+
+    def _have_trial_nodes_reserved(self, forecasts: Mapping[str, NodeForecast]) -> bool:
+        """Returns True if each node that was asked to hold capacity back on trial now does so, or has no forecast."""
+        return all(
+            node_id not in forecasts or forecasts[node_id].reserves >= copies
+            for node_id, copies in self.trial_layout.items()
+        )
+
+    def _start_move_cooldown(self, now: float, *, is_guess: bool) -> None:
+        """Keeps guessed start times from moving the reservation to other nodes for a while.
+
+        If the latest move was itself based on a guess, that period doubles.
+        """
+        if is_guess:
+            self._move_cooldown_s = 2 * self._move_cooldown_s or _FIRST_MOVE_COOLDOWN_SECONDS
+        self._move_cooldown_until = now + self._move_cooldown_s
 
     def _is_layout_valid(self, forecasts: Mapping[str, NodeForecast]) -> bool:
         """Returns False if the reserved nodes no longer satisfy the request's rules for distributing its claims.
@@ -128,28 +139,31 @@ class BackfillReservation:
             return False
         if new_start.is_certain and current_start.is_certain:
             return max(now, new_start.at) + _MIN_GAIN_TO_MOVE_SECONDS < current_start.at
-        return (
-            now >= self._move_cooldown_until
-            and _GUESSED_WAIT_FACTOR * max(0.0, new_start.at - now) + _MIN_GAIN_TO_MOVE_SECONDS < current_start.at - now
-        )
+        # At least one of the start times is a guess, so require a larger gain, and limit how often the reservation
+        # moves.
+        new_wait_s = max(0.0, new_start.at - now)
+        is_much_sooner = _GUESSED_WAIT_FACTOR * new_wait_s + _MIN_GAIN_TO_MOVE_SECONDS < current_start.at - now
+        return now >= self._move_cooldown_until and is_much_sooner
 
     def _choose_nodes_with_earliest_start(self, forecasts: Mapping[str, NodeForecast], now: float) -> Layout:
-        """Returns the nodes on which the request could start soonest, with the number of claims on each.
+        """Returns the nodes on which the request could start soonest, with the number of claims on each node.
 
-        Ties go first to the nodes that already hold capacity back for the request. Among nodes that would have to evict
-        workers, they go to the node whose workers have been idle longest.
+        In a tie, the nodes that already hold capacity back for the request win. Next, among nodes that would have to
+        evict workers, the node whose workers have been idle longest wins.
         """
-        order = sorted(forecasts, key=lambda node_id: (node_id not in self.layout, -forecasts[node_id].unused_s))
-        nodes = [forecasts[node_id] for node_id in order]
-        times = sorted({max(now, start.at) for node in nodes for start in node.starts})
+        node_ids = sorted(forecasts, key=lambda node_id: (node_id not in self.layout, -forecasts[node_id].unused_s))
+        ranked_forecasts = [forecasts[node_id] for node_id in node_ids]
+        start_times = sorted({max(now, start.at) for forecast in ranked_forecasts for start in forecast.starts})
 
-        def fits(time: float) -> bool:
-            return self._shape.fits_in([node.capacity_at(time) for node in nodes])
+        def request_fits_at(time: float) -> bool:
+            return self._shape.fits_in([forecast.capacity_at(time) for forecast in ranked_forecasts])
 
-        if (first := bisect_left(times, True, key=fits)) == len(times):
+        # The forecast capacity only grows with time, so a binary search finds the first time at which the request fits.
+        index = bisect_left(start_times, True, key=request_fits_at)
+        if index == len(start_times):
             return {}
-        parts = self._shape.lay_out([node.capacity_at(times[first]) for node in nodes], now)
-        return {part.node.node_id: part.copies for part in parts}
+        capacity = [forecast.capacity_at(start_times[index]) for forecast in ranked_forecasts]
+        return {part.node.node_id: part.copies for part in self._shape.lay_out(capacity, now)}
 
 
 def _forecast_start_on_all_nodes(layout: Layout, forecasts: Mapping[str, NodeForecast]) -> ForecastStart | None:

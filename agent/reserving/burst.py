@@ -70,35 +70,48 @@ class SearchBurst:
     async def search(
         self, request: ReserveRequest, waiting_since: float, deadline: float, search_once: SearchOnce
     ) -> ReserveOutcome | None:
-        """Searches for a node that grants `request`. Returns the outcome, or None if it must join the wait queue.
+        """Searches for a node that grants `request`, without overtaking older identical requests.
 
-        If the result is None, the caller must add the request to the wait queue before its next trio checkpoint.
-        Otherwise a younger request could overtake this one.
+        Returns the outcome, or None if the request must join the wait queue. After None, the caller must add the
+        request to the wait queue before its next trio checkpoint. Otherwise a younger request could overtake this
+        request.
 
-        `waiting_since` is the time at which the request began to wait. `deadline` is the time at which the request
-        gives up, even if it is still searching.
+        At `deadline` the request gives up, even if it is still searching.
         """
-        is_follower = self.size > 0
+        arrived_behind_others = self.size > 0
         outcome: ReserveOutcome | None = None
-        kept_s = 0.0
-        with trio.move_on_at(deadline) as patience, self._track_request() as is_oldest:
+        held_back_s = 0.0
+        with trio.move_on_at(deadline) as timeout, self._track_request() as is_oldest:
             if not await self._admit(request, is_oldest):
                 return None
             outcome = await self._stalls.search_with_restarts(request, deadline, search_once)
+
+            # Hold the result back until all older requests have finished their searches.
             if not is_oldest.is_set():
                 found_at = trio.current_time()
-                async with self._owners.release_on_failure(request.caller) as kept:
-                    kept.extend(outcome.claims if outcome else ())
+                async with self._owners.release_on_failure(request.caller) as claims_to_release:
+                    claims_to_release.extend(outcome.claims if outcome else ())
                     await is_oldest.wait()
-                kept_s = trio.current_time() - found_at
-            if is_follower and outcome and outcome.claims and self._waitlist.has_older_waiter(request, waiting_since):
+                held_back_s = trio.current_time() - found_at
+
+            # If an older request had to join the wait queue, give the claims up and queue behind that request.
+            if (
+                arrived_behind_others
+                and outcome
+                and outcome.claims
+                and self._waitlist.has_older_waiter(request, waiting_since)
+            ):
                 await self._owners.release_claims(outcome.claims, request.caller)
                 return None
-        if patience.cancelled_caught:
-            what = request.task.demand or "a node"
-            waited = trio.current_time() - waiting_since
-            return ReserveOutcome(reason=f"waited {waited:.0f} s in vain for {what}; {self._stalls.cause_of_delay()}")
-        if outcome and outcome.claims and kept_s > _FRESH_SECONDS:
+
+        if timeout.cancelled_caught:
+            demand = request.task.demand or "a node"
+            waited_s = trio.current_time() - waiting_since
+            return ReserveOutcome(
+                reason=f"waited {waited_s:.0f} s in vain for {demand}; {self._stalls.cause_of_delay()}"
+            )
+        if outcome and outcome.claims and held_back_s > _FRESH_SECONDS:
+            # Renew the claims, because the caller assumes that their leases have only just begun.
             return await self._renew_claims(request, outcome)
         return outcome
 
@@ -128,7 +141,8 @@ class SearchBurst:
     async def _admit(self, request: ReserveRequest, is_oldest: trio.Event) -> bool:
         """Waits until `request` may search for a node, and returns True.
 
-        Returns False if identical requests remain in the wait queue, in which case this request must queue behind them.
+        Returns False if identical requests remain in the wait queue, because this request must then queue behind them.
+        Sets the event `is_oldest` if no other request is searching.
         """
         try:
             # Try the lock without awaiting first, which saves most requests one pass through the event loop.
@@ -136,10 +150,13 @@ class SearchBurst:
         except trio.WouldBlock:
             await self._admission_lock.acquire()
         try:
+            # Check again each time that an earlier search ends.
             while not await self._may_start_search(request):
                 await self._left.park()
             if not self._admitted:
+                # No other request is searching, but identical requests in the wait queue must be served first.
                 if not await self._waitlist.wait_until_drained(request):
+                    # Make the next request count the free capacity again.
                     self._admissions_left = 0
                     return False
                 is_oldest.set()
@@ -150,20 +167,20 @@ class SearchBurst:
             self._admission_lock.release()
 
     async def _may_start_search(self, request: ReserveRequest) -> bool:
-        """Returns True if no other request is searching, or if the cluster has room for `request` as well as them."""
-        ahead = len(self._admitted)
-        if not ahead:
+        """Returns True if no other request is searching, or if the cluster has room for one more searching request."""
+        searching_count = len(self._admitted)
+        if not searching_count:
             return True
-        if ahead >= _MAX_CONCURRENT_SEARCHES or self._waitlist.has_identical_waiter(request):
+        if searching_count >= _MAX_CONCURRENT_SEARCHES or self._waitlist.has_identical_waiter(request):
             return False
         if self._admissions_left <= 0:
             # Counting free capacity runs the placement algorithm, which is slow. So look for enough capacity to admit
-            # the next several requests too, and remember the surplus in `_admissions_left`.
-            capacity = await ClaimSearch(self._owners, request).count_fitting_requests(
-                2 * ahead + MAX_CONCURRENT_REQUESTS
-            )
-            self._admissions_left = capacity - ahead
-        # Other searches may have finished during the `await` above. If none is left, this request may always search.
+            # the next several requests too, and remember the surplus.
+            max_count = 2 * searching_count + MAX_CONCURRENT_REQUESTS
+            fitting_count = await ClaimSearch(self._owners, request).count_fitting_requests(max_count)
+            self._admissions_left = fitting_count - searching_count
+        # Other searches may have finished while the capacity was counted. If none is left, this request may always
+        # search.
         return self._admissions_left > 0 or not self._admitted
 
     async def _renew_claims(self, request: ReserveRequest, outcome: ReserveOutcome) -> ReserveOutcome | None:

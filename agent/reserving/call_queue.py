@@ -67,7 +67,8 @@ class NodeCallQueue:
 
     def _start_calls_up_to_limit(self) -> None:
         while self._waiting and self._running < MAX_CONCURRENT_CALLS:
-            if not (may_start := heapq.heappop(self._waiting)[2]).is_set():
+            _, _, may_start = heapq.heappop(self._waiting)
+            if not may_start.is_set():
                 self._running += 1
                 may_start.set()
 
@@ -92,19 +93,21 @@ class UserRequestQueue:
         """Waits until a request for resources may start, and yields the seconds that the request has waited.
 
         During the `with` block, the request counts towards the limit on the user's concurrent requests. Raises Busy if
-        the request cannot start within `_START_SECONDS`, unless the request is willing to wait for capacity (`waits`).
+        the request cannot start in time, unless the request is willing to wait for capacity (`waits`).
         """
-        began, request = trio.current_time(), object()
-        # Requests take this lock before they set a timer, so only the first request in the queue has one. Thousands of
+        queued_at = trio.current_time()
+        request_token = object()
+        # Take the lock before setting a timer, so that only the first request in the queue has a timer. Thousands of
         # timers that fire at once would stall the agent.
         async with self._front_of_queue:
             if len(self._running) >= MAX_CONCURRENT_REQUESTS or self._paused_until() > trio.current_time():
-                await self._wait_for_slot_or_raise_busy(math.inf if waits else began + _START_SECONDS)
-        self._running[request] = trio.current_time()
+                await self._wait_for_slot_or_raise_busy(math.inf if waits else queued_at + _START_SECONDS)
+        self._running[request_token] = trio.current_time()
         try:
-            yield trio.current_time() - began
+            yield trio.current_time() - queued_at
         finally:
-            self._running.pop(request, None)
+            self._running.pop(request_token, None)
+            # Wake the request at the front of the queue.
             self._ended.unpark()
 
     async def _wait_for_slot_or_raise_busy(self, deadline: float) -> None:

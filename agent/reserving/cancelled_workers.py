@@ -67,19 +67,22 @@ class NeededCapacity(NamedTuple):
     shape: GroupShape = ONE_COPY
 
     def blocking_workers(self, stopping_workers: Sequence[StoppingWorker]) -> list[StoppingWorker]:
-        """Returns the cancelled workers whose resources the request needs.
+        """Returns the cancelled workers on the nodes where the request would fit once those workers have stopped.
 
         Returns [] if the request would not fit even after all the cancelled workers have stopped.
         """
-        capacity, blockers = list[CopiesOnNode](), list[StoppingWorker]()
+        capacity: list[CopiesOnNode] = []
+        blockers: list[StoppingWorker] = []
         for part in self.parts:
-            here = [stop for stop in stopping_workers if stop.claim["node_id"] == part.node.node_id]
-            stock = _node_resources_after_release(resource_stock_of(part.node), (stop.claim for stop in here))
-            binding = part.gpu_constraints(self.requirement)
-            copies, _ = allocate_copies(stock, part.demand, binding, self.shape.copies)
-            if copies:
-                capacity.append(part._replace(copies=copies))
-                blockers += here
+            # Count how many of the request's claims would fit on this node without its cancelled workers.
+            workers_on_node = [worker for worker in stopping_workers if worker.claim["node_id"] == part.node.node_id]
+            ending_claims = (worker.claim for worker in workers_on_node)
+            resources = _node_resources_after_release(resource_stock_of(part.node), ending_claims)
+            gpu_constraints = part.gpu_constraints(self.requirement)
+            fitting_copies, _ = allocate_copies(resources, part.demand, gpu_constraints, self.shape.copies)
+            if fitting_copies:
+                capacity.append(part._replace(copies=fitting_copies))
+                blockers += workers_on_node
         return blockers if self.shape.fits_in(capacity) else []
 
 
@@ -116,21 +119,26 @@ class CancelledWorkers:
         needed_capacity: Callable[[_Result], Awaitable[NeededCapacity | None]],
         timeout_s: float,
     ) -> tuple[_Result, list[StoppingWorker]]:
-        """Calls `attempt` to request resources, and retries while the caller's cancelled workers are in the way.
+        """Calls `attempt` to request resources, and retries while the caller's cancelled workers still hold them.
 
         A retry happens each time that one of those workers stops, for up to `timeout_s`. Returns the result of the last
         attempt, and the workers that still block the request. `needed_capacity` takes the result of an attempt, and
         returns the capacity that the request needs, or None if the request was granted.
         """
         deadline = min(trio.current_time() + timeout_s, trio.current_effective_deadline() - _DEADLINE_MARGIN_SECONDS)
-        stops, blockers = self.stopping_for(caller), list[StoppingWorker]()
+        stopping_workers = self.stopping_for(caller)
+        blockers: list[StoppingWorker] = []
         result = await attempt()
         with trio.move_on_at(deadline):
-            while stops and (capacity := await needed_capacity(result)) is not None:
-                blockers = capacity.blocking_workers(stops)
+            while stopping_workers:
+                capacity = await needed_capacity(result)
+                if capacity is None:
+                    break
+                blockers = capacity.blocking_workers(stopping_workers)
                 if not await self._wait_until_any_worker_stops(blockers, caller):
                     break
-                stops, blockers = [stop for stop in stops if not stop.has_ended], []
+                stopping_workers = [worker for worker in stopping_workers if not worker.has_ended]
+                blockers = []
                 result = await attempt()
         return result, blockers
 

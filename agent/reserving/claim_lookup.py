@@ -34,13 +34,14 @@ class NodeAnswers(NamedTuple):
 async def call_nodes(
     node_client: OwnerClient, nodes: list[NodeRecord], call_name: str, caller: Caller, **arguments: Any
 ) -> NodeAnswers:
-    """Makes the same call on all these nodes concurrently. Nodes that run shoal 0.1 are called without `arguments`."""
+    """Makes the same API call on all these nodes concurrently, and returns the answers and the failures."""
 
-    async def ask(node: NodeRecord) -> Answer:
+    async def call_one_node(node: NodeRecord) -> Answer:
+        # A node that runs shoal 0.1 (`is_basic`) is called without arguments.
         return await node_client.call_node(node.node_id, call_name, {} if node.is_basic else arguments, caller)
 
     replies = NodeAnswers([], [])
-    for node, answer in zip(nodes, await run_concurrently(nodes, ask), strict=True):
+    for node, answer in zip(nodes, await run_concurrently(nodes, call_one_node), strict=True):
         if isinstance(answer, ShoalError):
             replies.unanswered.append({"name": node.name, "node_id": node.node_id, "reason": answer.message})
         else:
@@ -86,9 +87,10 @@ async def nodes_to_search(node_client: OwnerClient, caller: Caller) -> list[Node
 
 
 def _gossip_shows_claims_or_waiters(node: NodeRecord) -> bool:
-    """Returns True if the node's gossiped state shows any claims or waiting requests."""
     usage = node.usage
-    return bool(node.reserved or node.gpus_taken if usage is None else usage.claims or usage.waiters)
+    if usage is None:
+        return bool(node.reserved or node.gpus_taken)
+    return bool(usage.claims or usage.waiters)
 
 
 class IdMatchMode(enum.IntEnum):
@@ -124,56 +126,92 @@ class MatchingClaims(NamedTuple):
 async def find_claims(
     node_client: OwnerClient, nodes: list[NodeRecord], wanted_id: str, caller: Caller, match_mode: IdMatchMode
 ) -> MatchingClaims:
-    """Finds the claims and waiting requests that the id `wanted_id` refers to.
+    """Asks `nodes` for the claims and waiting requests that `wanted_id` refers to.
 
-    The id may be that of one claim, or that of a group of claims that were requested together. If neither matches, it
-    is tried as a prefix. If several users chose the same id, the caller's own claim wins, or else the one on this node.
+    `wanted_id` may be the id of one claim, or the id of a group of claims that were requested together. If neither
+    matches, `wanted_id` is tried as a prefix. If several users chose the same id, the caller's own claim is preferred,
+    and otherwise a claim on this node.
 
     Raises:
         Refused: the id matches claims of several groups or nodes.
         TryAgain: nothing was found, and a node that may have claims did not answer.
     """
-    found = await call_nodes(node_client, nodes, "claims", caller, claim_id=wanted_id)
-    claims = [row for answer in found.answers for row in answer["claims"]]
-    rows = claims + [row for answer in found.answers for row in answer.get("waiters", ())]
-    has_ended = any(answer.get("has_ended") is True for answer in found.answers)
-    here = node_client.agent.node_id
+    replies = await call_nodes(node_client, nodes, "claims", caller, claim_id=wanted_id)
+    claims = [claim for answer in replies.answers for claim in answer["claims"]]
+    waiters = [waiter for answer in replies.answers for waiter in answer.get("waiters", ())]
+    has_ended = any(answer.get("has_ended") is True for answer in replies.answers)
 
-    def distance(row: Answer) -> tuple[bool, ...]:
-        is_own = (row["holder"], row["uid"]) == (here, caller.uid)
-        is_users = is_own or is_same_user(node_client.agent, caller, row.get("user", ""))
-        return not is_own, not is_users, row["claim_id"] != wanted_id, not is_users and row["node_id"] != here
+    # If a claim with this id has ended, a program probably means the ended claim, and not another user's claim
+    # elsewhere.
+    skips_others = has_ended and match_mode is IdMatchMode.OF_PROGRAM
+    entries = claims + waiters
+    matches = _select_best_id_matches(node_client.agent, caller, entries, wanted_id, skips_others=skips_others)
+    if not matches and not has_ended:
+        # Try the id as a prefix. Skip this if a claim with exactly this id has ended, because the caller then means the
+        # ended claim, and not a claim with a longer id.
+        matches = [entry for entry in entries if _claim_id_matches_prefix(entry, wanted_id, match_mode)]
 
-    matches = [row for row in rows if wanted_id in (row["claim_id"], _claim_id_without_index(row))]
-    if has_ended and match_mode is IdMatchMode.OF_PROGRAM:
-        # A claim with this id has ended, and the calling program probably means that one. Do not mistake another user's
-        # claim with the same id on another node for it.
-        matches = [row for row in matches if not distance(row)[1] or row["node_id"] == here]
-    if matches:
-        nearest = min(map(distance, matches))
-        first = next(row for row in matches if distance(row) == nearest)
-        is_exact = first["claim_id"] == wanted_id
-        matches = [
-            row
-            for row in matches
-            if distance(row) == nearest
-            or (not is_exact and _originating_request_key(row) == _originating_request_key(first))
-        ]
-    elif not has_ended:
-        # Try the id as a prefix. This is skipped if the id belongs to a claim that has ended, because the caller then
-        # means that claim, and not another claim with a longer id.
-        matches = [row for row in rows if _claim_id_matches_prefix(row, wanted_id, match_mode)]
-    granted = [row for row in matches if row in claims]
-    if len(set(map(_originating_request_key, matches))) > 1 or len({row["claim_id"] for row in granted}) < len(granted):
-        listed = ", ".join(f"{row['claim_id']} on {row['name']}" for row in matches[:4])
+    granted = [match for match in matches if match in claims]
+    spans_several_requests = len(set(map(_originating_request_key, matches))) > 1
+    if spans_several_requests or len({claim["claim_id"] for claim in granted}) < len(granted):
+        listed = ", ".join(f"{match['claim_id']} on {match['name']}" for match in matches[:4])
         raise Refused(f"{wanted_id!r} means {len(matches)} claims: {listed}", hint="give the whole id, and the node")
-    # Find the nodes that did not answer but might have the claim. That includes a node that is dead or has left while
-    # it had claims, because it may only be restarting and still have the claims on disk.
-    possible = {node.node_id for node in nodes if node.state.is_living or _gossip_shows_claims_or_waiters(node)}
-    silent = [row["name"] for row in found.unanswered if row["node_id"] in possible]
-    if silent and not matches and not has_ended:
-        raise TryAgain(f"no node that answered has a claim {wanted_id!r}; {', '.join(silent)} did not answer")
-    return MatchingClaims(granted, [row for row in matches if row not in granted], has_ended, silent)
+
+    # Find the nodes that did not answer but might have the claim. That includes a node that died or left while it had
+    # claims, because the node may only be restarting and still have the claims on disk.
+    possible_ids = {node.node_id for node in nodes if node.state.is_living or _gossip_shows_claims_or_waiters(node)}
+    silent_names = [failure["name"] for failure in replies.unanswered if failure["node_id"] in possible_ids]
+    if silent_names and not matches and not has_ended:
+        raise TryAgain(f"no node that answered has a claim {wanted_id!r}; {', '.join(silent_names)} did not answer")
+    return MatchingClaims(granted, [match for match in matches if match not in granted], has_ended, silent_names)
+
+
+class _IdMatchRank(NamedTuple):
+    """A sort key for the claims that match an id. The caller most likely means the claim with the smallest key."""
+
+    is_from_other_agent_or_uid: bool
+    is_of_other_user: bool
+    matches_only_group_id: bool
+    is_of_other_user_on_other_node: bool
+
+
+def _select_best_id_matches(
+    agent: RequestingAgent, caller: Caller, entries: list[Answer], wanted_id: str, *, skips_others: bool
+) -> list[Answer]:
+    """Returns the claims and waiting requests among `entries` that the caller most likely means by `wanted_id`.
+
+    Only the whole id of a claim or of a group of claims matches. If `skips_others` is true, other users' entries match
+    only if they are on this node.
+    """
+    local_node_id = agent.node_id
+
+    def rank(entry: Answer) -> _IdMatchRank:
+        # The field `holder` is the id of the agent through which the claim was requested.
+        is_own = (entry["holder"], entry["uid"]) == (local_node_id, caller.uid)
+        is_of_same_user = is_own or is_same_user(agent, caller, entry.get("user", ""))
+        return _IdMatchRank(
+            is_from_other_agent_or_uid=not is_own,
+            is_of_other_user=not is_of_same_user,
+            matches_only_group_id=entry["claim_id"] != wanted_id,
+            is_of_other_user_on_other_node=not is_of_same_user and entry["node_id"] != local_node_id,
+        )
+
+    matches = [entry for entry in entries if wanted_id in (entry["claim_id"], _claim_id_without_index(entry))]
+    if skips_others:
+        matches = [entry for entry in matches if not rank(entry).is_of_other_user_on_other_node]
+    if not matches:
+        return []
+
+    # Keep the best-ranked matches. If the id is that of a group of claims, keep the whole group.
+    best_rank = min(map(rank, matches))
+    best = next(entry for entry in matches if rank(entry) == best_rank)
+    is_group_id = best["claim_id"] != wanted_id
+    return [
+        entry
+        for entry in matches
+        if rank(entry) == best_rank
+        or (is_group_id and _originating_request_key(entry) == _originating_request_key(best))
+    ]
 
 
 async def fetch_group_claims(node_client: OwnerClient, claim: Answer, caller: Caller) -> list[Answer]:

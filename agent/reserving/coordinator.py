@@ -159,50 +159,58 @@ class ClaimCoordinator:
         """
         if wait.seconds or not self.cancelled_workers.stopping_for(request.caller):
             return await self._reserve_once(request, wait)
-        # `retry_as_workers_stop` below may attempt the request several times. `request.since_round` allows a search to
-        # reuse the nodes' recent reports of their claims. Clear it, so that each attempt gets fresh reports.
+
+        # The user has just cancelled workers, which may still hold the resources that this request needs. So retry the
+        # request each time that one of those workers stops. Clear `since_round`, so that no retry reuses the nodes'
+        # earlier reports of their claims.
         request = attrs.evolve(request, since_round=None)
 
         async def needed_capacity(outcome: ReserveOutcome) -> NeededCapacity | None:
             if outcome.claims:
                 return None
-            parts = await ClaimSearch(self.owners, request).capacity_if_idle()
-            return NeededCapacity(parts, request.task.requirement, request.shape)
+            idle_capacity = await ClaimSearch(self.owners, request).capacity_if_idle()
+            return NeededCapacity(idle_capacity, request.task.requirement, request.shape)
 
-        outcome, blockers = await self.cancelled_workers.retry_as_workers_stop(
+        outcome, blocking_workers = await self.cancelled_workers.retry_as_workers_stop(
             request.caller,
             lambda: self._reserve_once(request, wait),
             needed_capacity,
             REQUEST_TIMEOUT_SECONDS - CLEANUP_TIMEOUT_SECONDS,
         )
-        # `blockers` are cancelled workers that still hold resources which this request needs. The search may have
-        # skipped their node because it looked full. If so, add a refusal for that node to tell the caller the cause.
-        node = self._agent.view.get(blockers[0].claim["node_id"]) if blockers else None
-        if node is not None and all(each.node.node_id != node.node_id for each in outcome.refusals):
+        # If a cancelled worker still blocks the request, the search may have skipped the worker's node because it
+        # looked full. Add a refusal for that node, to tell the caller the cause.
+        node = self._agent.view.get(blocking_workers[0].claim["node_id"]) if blocking_workers else None
+        if node is not None and all(refusal.node.node_id != node.node_id for refusal in outcome.refusals):
             return outcome._replace(refusals=(NodeRefusal(node, STOPPING_HINT), *outcome.refusals))
         return outcome
 
     async def _reserve_once(self, request: ReserveRequest, wait: WaitOptions) -> ReserveOutcome:
-        key, began = (request.caller.uid, request.claim_id), trio.current_time()
+        """Makes one attempt to get the request's claims, waiting for capacity if allowed, and records the result."""
+        key = (request.caller.uid, request.claim_id)
+        arrived_at = trio.current_time()
+        # Make a repeated request wait until the original request with the same claim id has finished.
         async with self._running.setdefault(key, trio.Lock()):
-            waiter = Waiter(
-                request.claim_id, await self._wait_start_time(request, began, wait), request.max_duration_s, wait.tasks
-            )
+            waiting_since = await self._wait_start_time(request, arrived_at, wait)
+            waiter = Waiter(request.claim_id, waiting_since, request.max_duration_s, wait.tasks)
             self._cancel_reports[key] = wait.report_cancel
             try:
-                outcome = await self._search_or_wait(
-                    request, wait, trio.current_time() if wait.waited_s else began, waiter
-                )
+                # If the caller has waited before, determining when that wait began may have taken a while. Start the
+                # timeouts only now in that case.
+                started_at = trio.current_time() if wait.waited_s else arrived_at
+                outcome = await self._search_or_wait(request, wait, started_at, waiter)
             finally:
                 del self._cancel_reports[key]
                 if wait.seconds:
                     self._record_finished_wait(request.caller.uid, waiter.since)
             if outcome.claims:
-                parts = [(part.node.node_id, part[1:]) for part in outcome.parts]
-                self._grants[key] = _GrantRecord(request.amounts, request.claim_ids, parts)
+                # Remember the grant, so that a repeat of the request gets the same claims. Forget the oldest grant if
+                # there are too many.
+                parts_by_node_id = [(part.node.node_id, part[1:]) for part in outcome.parts]
+                self._grants[key] = _GrantRecord(request.amounts, request.claim_ids, parts_by_node_id)
                 if len(self._grants) > _MAX_GRANTS:
                     del self._grants[next(iter(self._grants))]
             else:
+                # Remember the id, so that a later lookup reports it as ended rather than unknown.
                 self._agent.claims.ended_ids.append(request.claim_id)
             return outcome
 
@@ -217,20 +225,27 @@ class ClaimCoordinator:
     async def _wait_start_time(self, request: ReserveRequest, arrived_at: float, wait: WaitOptions) -> float:
         """Returns the time at which the request began to wait, which decides its position in the wait queue.
 
-        The caller reports in `wait.waited_s` how long it has already waited, but could exaggerate to jump the queue.
-        So the result is never earlier than the start of the oldest wait that this agent has seen from the same user. An
-        agent that has just restarted has lost those records, and trusts the caller instead.
+        The caller reports in `wait.waited_s` how long it has already waited, but could exaggerate to jump the queue. So
+        the result is normally no earlier than the start of the oldest wait that this agent has seen from the same user.
+        An agent that has just restarted has lost those records, and trusts the caller instead.
         """
         if not wait.waited_s:
             return arrived_at
-        told, uptime = arrived_at - wait.waited_s, self._agent.vitals_time()
-        believed = max(told, min(arrived_at, self._oldest_wait_start(request.caller.uid)))
-        is_of_this_run = wait.waited_s < uptime and believed < told + _POLL_SECONDS
-        if is_of_this_run or uptime > 4 * STARTING_SECONDS:
-            return believed
+        reported_start = arrived_at - wait.waited_s
+        agent_uptime_s = self._agent.vitals_time()
+        earliest_known_start = min(arrived_at, self._oldest_wait_start(request.caller.uid))
+        verified_start = max(reported_start, earliest_known_start)
+        began_after_agent_start = wait.waited_s < agent_uptime_s
+        matches_records = verified_start < reported_start + _POLL_SECONDS
+        has_just_started = agent_uptime_s <= 4 * STARTING_SECONDS
+        if (began_after_agent_start and matches_records) or not has_just_started:
+            return verified_start
+
+        # The wait probably began before this agent restarted. A node may have granted the request just before the
+        # restart, without the caller learning of it. Release any such claims.
         if (request.caller.uid, request.claim_id) not in self._grants:
             await self._release_undelivered_claims(request)
-        return told
+        return reported_start
 
     async def _search_or_wait(
         self, request: ReserveRequest, wait: WaitOptions, started_at: float, waiter: Waiter
@@ -264,8 +279,13 @@ class ClaimCoordinator:
     async def _search_alongside_identical_requests(
         self, request: ReserveRequest, wait: WaitOptions, started_at: float, waiter: Waiter
     ) -> ReserveOutcome | None:
-        """Searches in parallel with identical requests. Returns None if the request must join the wait queue."""
-        if (burst := self._bursts.get(request.wait_group_key)) is None:
+        """Searches for a free node in parallel with identical requests, while keeping their order of arrival.
+
+        Returns None if the request must join the wait queue.
+        """
+        # A burst is the set of identical requests that are searching at the same time.
+        burst = self._bursts.get(request.wait_group_key)
+        if burst is None:
             burst = self._bursts[request.wait_group_key] = SearchBurst(self.owners, self.waitlist)
         # A request with no identical request ahead of it always completes its search, however short its allowed wait.
         deadline = math.inf
@@ -278,33 +298,35 @@ class ClaimCoordinator:
             #   first, and the node would count that release as a failure of the worker.
             if wait.waited_s or wait.tasks > 1 or "worker" in request.terms:
                 return None
-            least = _LEAST_WAIT_SECONDS + max_driver_wait_seconds(
-                self._agent.view, request.task.demand, wait.driver_seconds
-            )
-            deadline = started_at + max(wait.seconds, least)
+            # Leave enough time for one search, even if the caller asked for a shorter wait.
+            gpu_driver_wait_s = max_driver_wait_seconds(self._agent.view, request.task.demand, wait.driver_seconds)
+            deadline = started_at + max(wait.seconds, _LEAST_WAIT_SECONDS + gpu_driver_wait_s)
 
-        async def search_once(searched: ReserveRequest) -> ReserveOutcome | None:
-            return await self._search_within_concurrency_limit(request, wait, trio.current_time(), searched)
+        async def search_once(request_to_search: ReserveRequest) -> ReserveOutcome | None:
+            return await self._search_within_concurrency_limit(request, wait, trio.current_time(), request_to_search)
 
         return await burst.search(request, waiter.since, deadline, search_once)
 
     async def _search_within_concurrency_limit(
         self, request: ReserveRequest, wait: WaitOptions, started_at: float, request_to_search: ReserveRequest
     ) -> ReserveOutcome | None:
-        """Searches for free capacity, once the user's limit on concurrent requests (`UserRequestQueue`) allows it.
+        """Searches for free capacity, as soon as the limit on the user's concurrent requests allows.
 
-        Returns None if the request must join the wait queue. The search uses `request_to_search`, which is the same as
-        `request` except that it may exclude some nodes.
+        Returns None if the request must join the wait queue. `request_to_search` is the same as `request`, except that
+        it may exclude some nodes.
         """
-        requests = self.owners.user_request_queue(request.caller, request.named_node[1] if request.named_node else "")
-        async with requests.acquire_slot(waits=bool(wait.seconds)) as queued:
-            drivers = SlowDriverWait(
-                started_at + queued + REQUEST_TIMEOUT_SECONDS - CLEANUP_TIMEOUT_SECONDS, wait.driver_seconds
-            )
-            outcome = await self._search(request_to_search, drivers, waits=bool(wait.seconds))
-        is_repeat = (request.caller.uid, request.claim_id) in self._grants
-        if outcome.claims or is_repeat or not wait.seconds:
+        named_node_id = request.named_node[1] if request.named_node else ""
+        user_queue = self.owners.user_request_queue(request.caller, named_node_id)
+        may_wait = bool(wait.seconds)
+        async with user_queue.acquire_slot(waits=may_wait) as queued_s:
+            # Do not count the time spent behind the user's other requests, and leave time to clean up after a timeout.
+            deadline = started_at + queued_s + REQUEST_TIMEOUT_SECONDS - CLEANUP_TIMEOUT_SECONDS
+            driver_wait = SlowDriverWait(deadline, wait.driver_seconds)
+            outcome = await self._search(request_to_search, driver_wait, waits=may_wait)
+        was_granted_before = (request.caller.uid, request.claim_id) in self._grants
+        if outcome.claims or was_granted_before or not may_wait:
             return outcome
+        # The request was refused, but may wait. Queue it, unless no node can ever fit it.
         if self.is_discovering_nodes or (not outcome.is_infeasible and await self._could_ever_fit(request)):
             return None
         return outcome
@@ -377,38 +399,47 @@ class ClaimCoordinator:
         """Answers a repeated request by asking the nodes that granted its claim id before.
 
         A normal search might reject those nodes as full, because the request's own claims occupy them. Returns None if
-        the id was not granted before, or if one of the earlier claims or nodes is gone.
-
-        This method first checks that the earlier claims still exist. Asking a node for a claim that has ended would
-        create a new claim there, even if the request now excludes that node. If one of the nodes does not answer, the
-        request is refused without trying other nodes.
+        the id was not granted before, or if one of the earlier claims or nodes is gone. If one of the nodes does not
+        answer, the request is refused without trying other nodes.
         """
         if uid_and_claim_id not in self._grants:
             return None
-        earlier, request, view = self._grants[uid_and_claim_id], search.request, self._agent.view
+        earlier_grant = self._grants[uid_and_claim_id]
+        uid, _ = uid_and_claim_id
+        request = search.request
+        view = self._agent.view
+        # Rebuild the earlier distribution of the claims over nodes, leaving out the nodes that are no longer known.
         parts = tuple(
-            CopiesOnNode(node, *rest) for node_id, rest in earlier.parts if (node := view.get(node_id)) is not None
+            CopiesOnNode(node, *other_fields)
+            for node_id, other_fields in earlier_grant.parts
+            if (node := view.get(node_id)) is not None
         )
-        held: set[str] = set()
+
+        # Check that the earlier claims still exist. Asking a node for a claim that has ended would create a new claim
+        # there, even if the request now excludes that node.
+        existing_ids: set[str] = set()
         for part in parts:
-            if part.node.state.is_gone:
+            node = part.node
+            if node.state.is_gone:
                 continue
             try:
-                await self.owners.releases.flush_pending(part.node.node_id, *earlier.claim_ids)
-                rows = (await self.owners.call_node(part.node.node_id, "claims", {}, request.caller))["claims"]
+                await self.owners.releases.flush_pending(node.node_id, *earlier_grant.claim_ids)
+                answer = await self.owners.call_node(node.node_id, "claims", {}, request.caller)
             except ShoalError as error:
-                silent = (part.node.name,) if isinstance(error, TryAgain) else ()
-                return ReserveOutcome(refusals=(NodeRefusal(part.node, error.message),), silent=silent, gave_up=True)
-            rows = [row for row in rows if not is_stopping(row)]
-            held |= {
-                row["claim_id"]
-                for row in rows
-                if (row["holder"], row["uid"]) == (self._agent.node_id, uid_and_claim_id[0])
+                silent_names = (node.name,) if isinstance(error, TryAgain) else ()
+                return ReserveOutcome(refusals=(NodeRefusal(node, error.message),), silent=silent_names, gave_up=True)
+            # The field `holder` is the id of the agent through which a claim was requested.
+            existing_ids |= {
+                claim["claim_id"]
+                for claim in answer["claims"]
+                if not is_stopping(claim) and (claim["holder"], claim["uid"]) == (self._agent.node_id, uid)
             }
-        if not held.issuperset(earlier.claim_ids):
+        if not existing_ids.issuperset(earlier_grant.claim_ids):
             del self._grants[uid_and_claim_id]
             return None
-        if request.amounts != earlier.amounts:
+
+        if request.amounts != earlier_grant.amounts:
+            # Refuse to reuse the id of an existing claim for different resources.
             return ReserveOutcome(refusals=(NodeRefusal(parts[0].node, OTHER_CLAIM),))
         claims = await search.acquire_claims(parts, is_repeat=True)
         return ReserveOutcome(claims, parts) if claims else search.refusal_outcome()
@@ -416,14 +447,13 @@ class ClaimCoordinator:
     async def _could_ever_fit(self, request: ReserveRequest) -> bool:
         """Returns False if waiting is pointless, because no known node can ever fit the request."""
         search = ClaimSearch(self.owners, request)
-        if (
-            self.is_discovering_nodes
-            or await search.place_task(lambda decision, _: refusal_verdict(decision)) is not Verdict.INFEASIBLE
-        ):
+        if self.is_discovering_nodes:
             return True
-        return request.is_named_node_outdated(self._agent.view) or is_gpu_handover_pending(
-            self._agent.view, request.task, self._agent.now()
-        )
+        if await search.place_task(lambda decision, _: refusal_verdict(decision)) is not Verdict.INFEASIBLE:
+            return True
+        if request.is_named_node_outdated(self._agent.view):
+            return True
+        return is_gpu_handover_pending(self._agent.view, request.task, self._agent.now())
 
     @property
     def is_discovering_nodes(self) -> bool:

@@ -32,15 +32,21 @@ _WORKER_GPUS_CACHE_KEY = "the GPUs of workers"
 async def allow_integrated_if_too_few_gpus(node_client: OwnerClient, request: ReserveRequest) -> ReserveRequest:
     """Lets a request for several claims use integrated graphics, if there are too few discrete GPUs for all of them."""
     shape = request.shape
-    avoids = [request.task.avoids_graphics, *request.fallbacks_avoid_graphics.values()]
-    if shape.copies == 1 or not any(avoids):
+    # Both lists below have one item for the task's own requirement, followed by one for each fallback requirement.
+    avoids_graphics = [request.task.avoids_graphics, *request.fallbacks_avoid_graphics.values()]
+    if shape.copies == 1 or not any(avoids_graphics):
         return request
-    fits = await ClaimSearch(node_client, request).place_each_requirement(
-        lambda decisions, view: [shape.fits_in(capacity_if_idle(each, view, shape.copies)) for each in decisions]
+    fits_when_idle = await ClaimSearch(node_client, request).place_each_requirement(
+        lambda decisions, view: [
+            shape.fits_in(capacity_if_idle(decision, view, shape.copies)) for decision in decisions
+        ]
     )
-    own, *others = (avoided and is_enough for avoided, is_enough in zip(avoids, fits, strict=True))
-    task = attrs.evolve(request.task, avoids_graphics=own)
-    return attrs.evolve(request, task=task, fallbacks_avoid_graphics=dict(enumerate(others)))
+    # Keep avoiding integrated graphics only for the requirements whose claims all fit without them.
+    task_avoids, *fallbacks_avoid = (
+        avoids and fits for avoids, fits in zip(avoids_graphics, fits_when_idle, strict=True)
+    )
+    task = attrs.evolve(request.task, avoids_graphics=task_avoids)
+    return attrs.evolve(request, task=task, fallbacks_avoid_graphics=dict(enumerate(fallbacks_avoid)))
 
 
 async def restrict_to_discrete_gpus(
@@ -84,40 +90,51 @@ async def is_gpu_choice_outdated(node_client: OwnerClient, request: ReserveReque
 
 
 async def _should_exclude_integrated_gpus(node_client: OwnerClient, request: ReserveRequest) -> bool:
+    """Returns True if a waiting request should not take integrated graphics, because discrete GPUs could serve it.
+
+    GPUs that long-running workers hold do not count, because those GPUs may never become free.
+    """
     if request.named_node or not (request.excludes_integrated_gpus or _may_get_integrated_gpu(node_client, request)):
         return False
-    # A request may list fallbacks, which are alternative requirements in order of preference. It waits for only one of
-    # its requirements, so check only that one. Otherwise, discrete GPUs that match a less preferred requirement could
-    # make the request skip a more preferred one.
+    # A request may list fallbacks, which are alternative requirements in order of preference. The request waits for
+    # only one of its requirements, so check only that requirement. Otherwise, discrete GPUs that match a less preferred
+    # requirement could make the request skip a more preferred one.
     if request.options.fallbacks:
-        awaited = await ClaimSearch(node_client, request).place_each_requirement(
+        awaited_decision = await ClaimSearch(node_client, request).place_each_requirement(
             partial(choose_decision_to_wait_for, shape=request.shape)
         )
-        request = request.with_single_requirement(chosen_fallback(awaited))
+        request = request.with_single_requirement(chosen_fallback(awaited_decision))
+
+    # Find how many of the request's claims each node with discrete GPUs could take if the node were idle.
     copies = request.copies
-    idle = await ClaimSearch(node_client, _without_integrated_gpus(request)).place_task(
+    capacity = await ClaimSearch(node_client, _without_integrated_gpus(request)).place_task(
         lambda decision, view: idle_capacity(decision, view, copies)
     )
-    # Long-running workers keep their GPUs, but gossip does not say which GPUs those are. First assume the worst: on a
-    # node with workers, they hold every GPU. Ask the nodes for details only if the request then does not fit.
-    serving = [part.node for part in idle if worker_claim_ids(part.node)]
-    held = {node.node_id: [gpu.number for gpu in resource_stock_of(node).gpus] for node in serving}
-    if fits_beside_workers(idle, held, request.shape):
+
+    # Gossip does not say which GPUs the workers hold. First assume the worst: on a node with workers, the workers hold
+    # every GPU.
+    nodes_with_workers = [part.node for part in capacity if worker_claim_ids(part.node)]
+    worker_gpus = {node.node_id: [gpu.number for gpu in resource_stock_of(node).gpus] for node in nodes_with_workers}
+    if fits_beside_workers(capacity, worker_gpus, request.shape):
         return True
-    asked = serving[:NODES_PER_REFRESH_ROUND]
-    told = await run_concurrently(asked, lambda node: _gpus_held_by_workers(node_client, node, request.caller))
-    held |= {node.node_id: gpus for node, gpus in zip(asked, told, strict=True) if not isinstance(gpus, ShoalError)}
-    return fits_beside_workers(idle, held, request.shape)
+
+    # The request does not fit in that worst case, so ask the nodes which GPUs their workers really hold.
+    nodes_to_ask = nodes_with_workers[:NODES_PER_REFRESH_ROUND]
+    answers = await run_concurrently(
+        nodes_to_ask, lambda node: _gpus_held_by_workers(node_client, node, request.caller)
+    )
+    for node, gpu_numbers in zip(nodes_to_ask, answers, strict=True):
+        if not isinstance(gpu_numbers, ShoalError):
+            worker_gpus[node.node_id] = gpu_numbers
+    return fits_beside_workers(capacity, worker_gpus, request.shape)
 
 
 async def _gpus_held_by_workers(node_client: OwnerClient, node: NodeRecord, caller: Caller) -> list[int]:
-    """Asks a node which of its GPUs are held by workers. The answer is cached until the node's gossip changes."""
+    """Asks a node which of its GPUs are held by workers. The answer is cached until the node's known state changes."""
     if _WORKER_GPUS_CACHE_KEY not in node.derived:
-        rows, of_workers = (
-            (await node_client.call_node(node.node_id, "claims", {}, caller))["claims"],
-            worker_claim_ids(node),
-        )
+        claims = (await node_client.call_node(node.node_id, "claims", {}, caller))["claims"]
+        worker_ids = worker_claim_ids(node)
         node.derived[_WORKER_GPUS_CACHE_KEY] = [
-            number for row in rows if row["claim_id"] in of_workers for number in row["gpus"]
+            number for claim in claims if claim["claim_id"] in worker_ids for number in claim["gpus"]
         ]
     return node.derived[_WORKER_GPUS_CACHE_KEY]

@@ -27,55 +27,58 @@ from .search import NODES_PER_REFRESH_ROUND, ClaimSearch
 async def restrict_to_fastest_run_mode(
     node_client: OwnerClient, request: ReserveRequest, *, waits: bool
 ) -> ReserveRequest:
-    """Returns the request, restricted to the fastest way of running its model that fits: GPU, offloaded or CPU.
+    """Returns the request, restricted to the fastest run mode in which its model fits: GPU, offloaded or CPU.
 
     If `waits` is true, the request only has to fit once the nodes are idle. Otherwise it must fit now, and nodes that
-    look too full are asked for their current claims before a speed is ruled out.
+    look too full are asked for their current claims before a run mode is ruled out.
 
-    The speed is fixed here because later placement attempts leave out the nodes that have refused, and so might settle
-    for a slower one. A request for a single claim that does not wait is returned unrestricted, so that it can still run
-    at a slower speed if a node refuses it.
+    The run mode is fixed here because later placement attempts leave out the nodes that have refused, and so might
+    settle for a slower mode. A request for a single claim that does not wait is returned unrestricted, so that it can
+    still run in a slower mode if a node refuses it.
     """
-    read = request.task.as_read()
-    has_model = read.model is not None or (read.reading is not None and read.reading.possible_model is not None)
+    task = request.task.as_read()
+    has_model = task.model is not None or (task.reading is not None and task.reading.possible_model is not None)
     if not has_model:
         return request
 
-    def fits(decision: Decision, view: View) -> bool:
+    def request_fits(decision: Decision, view: View) -> bool:
         if request.copies == 1:
             return decision.ok or (waits and any(temporarily_full_nodes(decision, view)))
-        capacity = (
-            capacity_if_idle(decision, view, request.copies) if waits else capacity_now(decision, request.copies, {})
-        )
-        return request.shape.fits_in(capacity)
+        if waits:
+            return request.shape.fits_in(capacity_if_idle(decision, view, request.copies))
+        return request.shape.fits_in(capacity_now(decision, request.copies, {}))
 
-    asked: set[str] = set()
+    refreshed_ids: set[str] = set()
 
     def nodes_to_refresh(decision: Decision, view: View) -> list[NodeRecord]:
-        parts = (
+        candidates = (
             temporarily_full_nodes(decision, view)
             if request.copies == 1
             else capacity_if_idle(decision, view, request.copies)
         )
-        return [part.node for part in islice(parts, NODES_PER_REFRESH_ROUND) if part.node.node_id not in asked]
+        nodes = (candidate.node for candidate in islice(candidates, NODES_PER_REFRESH_ROUND))
+        return [node for node in nodes if node.node_id not in refreshed_ids]
 
     async def fits_after_refresh(search: ClaimSearch) -> bool:
-        if waits or not (nodes := await search.place_task(nodes_to_refresh)):
+        if waits:
             return False
-        asked.update(node.node_id for node in nodes)
+        nodes = await search.place_task(nodes_to_refresh)
+        if not nodes:
+            return False
+        refreshed_ids.update(node.node_id for node in nodes)
         await node_client.refresh_nodes(nodes, request.since_round)
-        return await search.place_task(fits)
+        return await search.place_task(request_fits)
 
     # `fallbacks` lists alternative requirements for the node, in the caller's order of preference. That order matters
-    # more than speed. So choose the requirement first, and then the fastest `Speed` among the nodes that meet it.
+    # more than speed. So choose the requirement first, and then the fastest run mode among the nodes that meet it.
     fallback = None
     if request.options.fallbacks:
         fallback = await ClaimSearch(node_client, request).place_task(lambda decision, _: chosen_fallback(decision))
     for speed in (Speed.GPU, Speed.OFFLOAD):
-        faster = attrs.evolve(request, task=attrs.evolve(request.task, least_speed=speed))
-        search = ClaimSearch(node_client, faster.with_single_requirement(fallback))
-        if await search.place_task(fits) or await fits_after_refresh(search):
-            return faster if waits or request.copies > 1 else request
+        restricted_request = attrs.evolve(request, task=attrs.evolve(request.task, least_speed=speed))
+        search = ClaimSearch(node_client, restricted_request.with_single_requirement(fallback))
+        if await search.place_task(request_fits) or await fits_after_refresh(search):
+            return restricted_request if waits or request.copies > 1 else request
     return request
 
 

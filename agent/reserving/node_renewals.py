@@ -104,17 +104,21 @@ class NodeRenewals:
         """Schedules the next renewal of `lease` for `delay_s` seconds from now.
 
         The renewal may be sent a little earlier, to share a call with other renewals. `delay_s` is ignored for a
-        lease's first renewal, and when the node has signalled that it wants a renewal now.
+        lease's first renewal, and when the node has signalled that the claim has changed.
         """
         now = trio.current_time()
         if lease.is_signalled:
+            # Renew at once. If a renewal call is queued behind other calls to the node, let it go first.
             lease.earliest_at = lease.due_at = now
             if self._turn is not None:
                 self._queue.move_to_front(self._turn)
         elif lease.awaits_first_renewal:
-            lease.earliest_at, lease.due_at = now, now + (_FIRST_SECONDS if self._calls else 0)
+            # If another renewal call is in progress, wait briefly, so that several new claims can share the next call.
+            lease.earliest_at = now
+            lease.due_at = now + (_FIRST_SECONDS if self._calls else 0)
         else:
-            lease.earliest_at, lease.due_at = now + delay_s * (1 - _EARLY_RENEWAL_FRACTION), now + delay_s
+            lease.earliest_at = now + delay_s * (1 - _EARLY_RENEWAL_FRACTION)
+            lease.due_at = now + delay_s
         self._planned.add(lease)
         self._wake_no_later_than(lease.due_at)
         if not self._is_running:
@@ -129,23 +133,30 @@ class NodeRenewals:
 
     @trio.lowlevel.enable_ki_protection
     async def _run(self) -> None:
+        """Starts renewal calls to the node as leases become due, until no renewal is scheduled any more."""
         while self._planned:
-            # 1. Sleep until a renewal is due.
-            began = trio.current_time()
+            # 1. Sleep until a renewal is due. Scheduling an earlier renewal shortens this sleep.
+            sleep_began_at = trio.current_time()
             with trio.CancelScope(deadline=min(lease.due_at for lease in self._planned)) as self._sleep:
                 await trio.sleep_forever()
-            if (now := trio.current_time()) > max(began, self._sleep.deadline) + _AGENT_BEHIND_SECONDS:
+
+            # 2. Waking up much too late means that this agent is overloaded. Pause new requests for resources then.
+            now = trio.current_time()
+            if now > max(sleep_began_at, self._sleep.deadline) + _AGENT_BEHIND_SECONDS:
                 self._owners.overloaded_until = now + _PAUSE_SECONDS
-            if not (due := self._due_leases()):
+            due_leases = self._due_leases()
+            if not due_leases:
                 continue
-            # 2. Wait for a free slot in the node's call queue. Choose which renewals to send only after that wait,
-            # because more of them may have become due.
-            with contextlib.ExitStack() as turn:
-                self._turn = turn.enter_context(self._queue.enqueue(due[0].deadline))
+
+            # 3. Wait until the limit on concurrent calls to the node allows another call. Choose which renewals to send
+            # only after that wait, because more renewals may have become due.
+            with contextlib.ExitStack() as call_slot:
+                self._turn = call_slot.enter_context(self._queue.enqueue(due_leases[0].deadline))
                 await self._turn.wait()
                 self._turn = None
-                if due := self._due_leases():
-                    self._start_renewal_call(due, turn.pop_all())
+                if due_leases := self._due_leases():
+                    # Pass the slot on to the task that makes the call. That task frees the slot.
+                    self._start_renewal_call(due_leases, call_slot.pop_all())
         self._is_running = False
 
     def _due_leases(self) -> list[ScheduledLease]:
@@ -155,44 +166,52 @@ class NodeRenewals:
 
     def _start_renewal_call(self, due_leases: Sequence[ScheduledLease], call_slot: contextlib.ExitStack) -> None:
         """Starts a call for the most urgent renewal, together with all renewals that can be sent in the same call."""
-        node, now = self._owners.agent.record_of(self._node_id), trio.current_time()
-        leases, is_shared = [due_leases[0]], _can_renew_in_batch(due_leases[0], node)
-        if is_shared:
-            early = (lease for lease in self._planned if lease.earliest_at <= now < lease.due_at)
-            leases = list(
-                islice(
-                    (lease for lease in chain(due_leases, early) if _can_renew_in_batch(lease, node)),
-                    MAX_RENEWALS_PER_CALL,
-                )
-            )
+        node = self._owners.agent.record_of(self._node_id)
+        now = trio.current_time()
+        leases = [due_leases[0]]
+        is_batch = _can_renew_in_batch(due_leases[0], node)
+        if is_batch:
+            # Fill the call with the other due leases, and then with leases that will be due soon.
+            almost_due = (lease for lease in self._planned if lease.earliest_at <= now < lease.due_at)
+            batchable = (lease for lease in chain(due_leases, almost_due) if _can_renew_in_batch(lease, node))
+            leases = list(islice(batchable, MAX_RENEWALS_PER_CALL))
         for lease in leases:
             self._planned.remove(lease)
             lease.is_signalled = False
         self._calls += 1
-        waited = now - min(lease.due_at for lease in due_leases)
-        self._owners.start_task(partial(self._send_renewals, leases, call_slot, waited, is_shared=is_shared))
+        queued_s = now - min(lease.due_at for lease in due_leases)
+        self._owners.start_task(partial(self._send_renewals, leases, call_slot, queued_s, is_batch=is_batch))
 
     @trio.lowlevel.enable_ki_protection
     async def _send_renewals(
-        self, leases: Sequence[ScheduledLease], call_slot: contextlib.ExitStack, queued_s: float, *, is_shared: bool
+        self, leases: Sequence[ScheduledLease], call_slot: contextlib.ExitStack, queued_s: float, *, is_batch: bool
     ) -> None:
-        sent, outcomes = trio.current_time(), list[Answer | ShoalError]()
+        """Renews `leases` at the node, and passes each answer or error to the lease's `on_result` callback.
+
+        `call_slot` counts this call towards the limit on concurrent calls to the node, until it is closed. `queued_s`
+        is how long the most overdue renewal has waited to be sent.
+        """
+        sent_at = trio.current_time()
+        outcomes: list[Answer | ShoalError] = []
         with call_slot:
             try:
-                # The node may answer only some renewals, if the answers do not fit into one message. Ask again for the
-                # rest.
-                while rest := leases[len(outcomes) :]:
-                    outcomes += await (self._renew_batch(rest) if is_shared else self._renew_single(rest[0]))
+                # The node answers only the first renewals if all the answers do not fit into one message. Send the
+                # unanswered renewals again.
+                while unanswered := leases[len(outcomes) :]:
+                    outcomes += await (self._renew_batch(unanswered) if is_batch else self._renew_single(unanswered[0]))
                 if queued_s > _NODE_BEHIND_SECONDS:
+                    # The node answers, but cannot keep up. Pause new requests for its resources.
                     self._owners.node_overloaded_until[self._node_id] = trio.current_time() + _PAUSE_SECONDS
             except Exception as error:  # noqa: BLE001 - a failed call must not end the agent
                 outcomes += [_as_shoal_error(error)] * (len(leases) - len(outcomes))
                 if isinstance(error, TryAgain):
-                    await trio.sleep_until(sent + _MIN_FAILED_CALL_SECONDS)
+                    # Keep the slot a little longer, to limit the rate of retries to a node that is down.
+                    await trio.sleep_until(sent_at + _MIN_FAILED_CALL_SECONDS)
         self._calls -= 1
         for lease, outcome in zip(leases, outcomes, strict=True):
             if lease.on_result is not None:
-                lease.on_result(lease, outcome, sent)
+                lease.on_result(lease, outcome, sent_at)
+        # The first renewals of new claims were delayed while this call was in progress. Make them due now.
         for lease in self._planned:
             if lease.awaits_first_renewal:
                 lease.due_at = min(lease.due_at, trio.current_time())

@@ -154,19 +154,19 @@ class OwnerClient:
 
     @trio.lowlevel.enable_ki_protection
     async def _cancel_calls_to_suspected_nodes(self) -> None:
-        """Polls the states of the nodes in `_watched`, and cancels the calls to nodes that are no longer alive.
+        """Cancels pending calls to nodes that gossip no longer reports as alive, by polling the nodes' states.
 
         Polling is cheaper than subscribing to changes. With a subscriber, the agent would have to decode every gossiped
         update of every node as soon as it arrives.
         """
         while self._watched:
-            await trio.sleep_until(min(due for _, due in self._watched.values()))
+            await trio.sleep_until(min(check_at for _, check_at in self._watched.values()))
             now = trio.current_time()
-            for scope, (node_id, due) in self._watched.items():
-                if due <= now:
-                    self._watched[scope] = node_id, now + _SUSPICION_POLL_SECONDS
+            for call_scope, (node_id, check_at) in self._watched.items():
+                if check_at <= now:
+                    self._watched[call_scope] = node_id, now + _SUSPICION_POLL_SECONDS
                     if not is_alive(self.agent.record_of(node_id)):
-                        scope.cancel()
+                        call_scope.cancel()
         self._is_watching = False
 
     async def request_claims(
@@ -178,33 +178,37 @@ class OwnerClient:
         hold: bool = False,
         skips_suspect: bool = False,
     ) -> list[Answer] | str:
-        """Asks a node for one claim for each id in `claim_ids`.
+        """Asks `part.node` for one claim for each id. Returns the claims, or a text that says why none was granted.
 
-        Returns the claims, or a text that says why it got none.
-
-        Raises TryAgain if the node does not answer. If `skips_suspect` is true, the call is abandoned as soon as gossip
-        suspects that the node has failed.
+        Raises TryAgain if the node does not answer. If `hold` is true, the claims are tentative until they are renewed.
+        If `skips_suspect` is true, the call is abandoned as soon as gossip suspects that the node has failed.
         """
+        node_id = part.node.node_id
         # Pause if the node is overloaded, so that it can catch up with its lease renewals. Two kinds of request skip
-        # this pause. A request for one specific node has already paused in that node's `UserRequestQueue`. A request
-        # with a `ticket` (an entry in the node's wait queue) could lose the capacity that the node has just offered to
-        # it.
-        if (
-            request.named_node is None
-            and not request.ticket
-            and not await self._wait_for_node_to_catch_up(part.node.node_id)
-        ):
+        # this pause. A request for one specific node has already paused before it started. A request with a `ticket`
+        # (an entry in the node's wait queue) could lose the capacity that the node has just offered.
+        may_pause = request.named_node is None and not request.ticket
+        if may_pause and not await self._wait_for_node_to_catch_up(node_id):
             return "the node is overloaded, and the renewals of its claims are behind"
+
         arguments = {**self.demand_arguments(request, part), **request.terms, "claim_id": claim_ids[0]}
-        arguments |= {"generation": part.node.generation, **({"hold": True} if hold else {})}
+        arguments["generation"] = part.node.generation
+        if hold:
+            arguments["hold"] = True
         if request.copies > 1:
             arguments["group"] = request.claim_id
+        # A node that runs shoal 0.1 (`is_basic`) has no wait queue, and grants only one claim per call.
         if not part.node.is_basic:
-            arguments |= {"ticket": request.ticket} if request.ticket else {}
-            if summary := request.summaries.get(part.node.node_id):
-                arguments["place"] = summary.to_plain()
-            arguments |= {"more_ids": list(claim_ids[1:])} if len(claim_ids) > 1 else {}
-        node_id, amounts = part.node.node_id, amounts_by_pool(with_default_memory(request, part.demand), len(claim_ids))
+            if request.ticket:
+                arguments["ticket"] = request.ticket
+            if queue_entry_update := request.summaries.get(node_id):
+                arguments["place"] = queue_entry_update.to_plain()
+            if len(claim_ids) > 1:
+                arguments["more_ids"] = list(claim_ids[1:])
+
+        # While the call runs, count its resources as in flight, so that concurrent searches take them into account.
+        # Also tell the watchdog for stalled searches, if there is one, which node is being waited for.
+        amounts = amounts_by_pool(with_default_memory(request, part.demand), len(claim_ids))
         caller = attrs.evolve(request.caller, is_placed=True, skips_suspect=skips_suspect)
         self.in_flight[node_id] += amounts
         if caller.watch is not None:
@@ -213,7 +217,8 @@ class OwnerClient:
             answer = await self.call_node(node_id, "claim", arguments, caller)
         except TryAgain:
             raise
-        except ShoalError as error:  # one node's error must not prevent asking the next
+        except ShoalError as error:
+            # Treat the error as a refusal, so that one node's error does not keep the search from asking other nodes.
             return error.message
         finally:
             if caller.watch is not None:
@@ -221,8 +226,10 @@ class OwnerClient:
             self.in_flight[node_id] -= amounts
             if not self.in_flight[node_id]:
                 del self.in_flight[node_id]
+
         if answer.get("granted") is not True:
             return str(answer["reason"])
+        # The answer describes the first claim, and lists any further claims under "copies".
         claims = [answer, *answer.pop("copies", ())]
         return claims if len(claims) == len(claim_ids) else "its answer has the wrong number of claims"
 
@@ -239,16 +246,16 @@ class OwnerClient:
     async def update_ticket(
         self, request: ReserveRequest, part: CopiesOnNode, summary: WaitGroupSummary | None
     ) -> TicketStatus:
-        """Creates or renews a ticket: the entry for a group of identical requests in a node's wait queue.
+        """Creates or renews a ticket: the entry for a set of identical requests in the wait queue of `part.node`.
 
-        If `summary` is None, withdraws the ticket instead. Returns the ticket's `TicketStatus`, which includes its
-        position in the queue. Raises the same errors as `call_node`.
+        `summary` describes the waiting requests. If it is None, the ticket is withdrawn instead. Returns the ticket's
+        status, which includes its position in the queue. Raises the node's error, or TryAgain if the node does not
+        answer.
         """
-        node, terms = (
-            part.node,
-            drop_options_newer_than(part.node.version, select_claim_options_for_call("ticket", request.terms)),
-        )
-        arguments = {**self.demand_arguments(request, part), **terms, "ticket": request.ticket}
+        node = part.node
+        # Send only the claim options that apply to a ticket, and that the node's release of shoal understands.
+        claim_options = drop_options_newer_than(node.version, select_claim_options_for_call("ticket", request.terms))
+        arguments = {**self.demand_arguments(request, part), **claim_options, "ticket": request.ticket}
         if summary is not None and node.is_before_0_3:
             arguments |= _ticket_arguments_for_0_2(summary)
         elif summary is not None:
@@ -257,18 +264,16 @@ class OwnerClient:
         if summary is None:
             return TicketStatus()
         try:
-            return (
-                _ticket_status_from_0_2(answer, summary.reserves or 1)
-                if node.is_before_0_3
-                else ticket_status_from_plain(answer.get("standing"), "standing")
-            )
+            if node.is_before_0_3:
+                return _ticket_status_from_0_2(answer, summary.reserves or 1)
+            return ticket_status_from_plain(answer.get("standing"), "standing")
         except ValueRefused as error:
             raise BadFrame(f"the answer of {node.name} to a ticket is invalid: {error}") from None
 
     def demand_arguments(self, request: ReserveRequest, part: CopiesOnNode) -> dict[str, Any]:
         """Returns the call arguments that say which resources the request needs, and what it requires of the node.
 
-        If the request needs only memory and whole GPUs, even a node of release 0.1 understands these arguments.
+        If the request needs only memory and whole GPUs, even a node that runs shoal 0.1 understands these arguments.
         """
         arguments = demand_to_map(with_default_memory(request, part.demand))
         if "memory" in arguments:
@@ -277,13 +282,12 @@ class OwnerClient:
         if "gpu_memory" in arguments:
             arguments["gpu_memory"] = part.demand.gpu_memory_shown or f"{arguments['gpu_memory']}MiB"
         if request.named_gpus:
+            # The caller has chosen specific GPUs, so do not exclude GPUs that are much smaller than the node's others.
             arguments["gpus"] = list(request.named_gpus)
             part = part._replace(spares_minor=False)
         requirement = part.requirement_to_send(request.task.requirement)
-        return {
-            **arguments,
-            "requirement": "" if requirement is None else model_terms_as_keys(str(requirement), requirement.node_keys),
-        }
+        requirement_text = "" if requirement is None else model_terms_as_keys(str(requirement), requirement.node_keys)
+        return {**arguments, "requirement": requirement_text}
 
     async def release_claims(self, claims: Iterable[Answer], caller: Caller) -> None:
         """Releases claims, even if the calling task is cancelled. Releases that fail are retried in the background."""
@@ -304,18 +308,17 @@ class OwnerClient:
         claims_of: Callable[[_Result], Sequence[Answer]],
         caller: Caller,
     ) -> _Result:
-        """Calls `request_claims`, and again if this agent began to release one of the granted claims meanwhile.
+        """Calls `request_claims`, and retries if this agent began to release one of the granted claims meanwhile.
 
         That can happen when two callers use the same claim id, and the first caller releases its claim while the second
         is requesting it. Without the retry, the second caller would get a claim that is about to end.
         """
         while True:
-            releases_before = self.releases.begun_count
+            release_count_before = self.releases.begun_count
             result = await request_claims()
             claims = claims_of(result)
-            if self.releases.begun_since(releases_before).isdisjoint(
-                GrantKey.from_claim(claim, caller) for claim in claims
-            ):
+            released_meanwhile = self.releases.begun_since(release_count_before)
+            if released_meanwhile.isdisjoint(GrantKey.from_claim(claim, caller) for claim in claims):
                 return result
             await self.release_claims(claims, caller)
 
@@ -350,11 +353,17 @@ class OwnerClient:
         await self.call_node(node_id, "ticket", {}, _AGENT_CALLER)
 
     async def _probe_nodes(self, nodes: Sequence[NodeRecord]) -> RefreshResult:
-        """Probes these nodes in parallel. Each answer updates that node's claims in the local view."""
-        before, answered, silent = self.agent.view, set[str](), set[str]()
+        """Probes these nodes in parallel, and returns which of them answered in time.
 
-        async def measure(node: NodeRecord) -> None:
-            silent.add(node.node_id)
+        As a side effect, each answer updates that node's claims in this agent's view of the cluster.
+        """
+        view_before = self.agent.view
+        answered_ids: set[str] = set()
+        silent_ids: set[str] = set()
+
+        async def probe(node: NodeRecord) -> None:
+            # Count the node as silent in advance, in case the timeout below cancels the call.
+            silent_ids.add(node.node_id)
             try:
                 await self.probe_node(node.node_id)
             except TryAgain:
@@ -363,14 +372,14 @@ class OwnerClient:
                 # An error still shows that the node is responsive, so it counts as an answer. The caller will see the
                 # error if it later requests a claim from this node.
                 pass
-            silent.remove(node.node_id)
-            answered.add(node.node_id)
+            silent_ids.remove(node.node_id)
+            answered_ids.add(node.node_id)
 
         with trio.move_on_after(CLEANUP_TIMEOUT_SECONDS):
-            await run_concurrently(nodes, measure)
-        pairs = ((before.get(node_id), self.agent.view.get(node_id)) for node_id in answered)
-        was_stale = any(old and new and old.usage != new.usage for old, new in pairs)
-        return RefreshResult(frozenset(answered), frozenset(silent), was_stale)
+            await run_concurrently(nodes, probe)
+        old_and_new_records = ((view_before.get(node_id), self.agent.view.get(node_id)) for node_id in answered_ids)
+        was_stale = any(old and new and old.usage != new.usage for old, new in old_and_new_records)
+        return RefreshResult(frozenset(answered_ids), frozenset(silent_ids), was_stale)
 
 
 @trio.lowlevel.enable_ki_protection

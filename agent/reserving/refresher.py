@@ -79,20 +79,29 @@ class ViewRefresher:
         round has the number `since_round` or higher. The result covers whole rounds, so it may include nodes that are
         not in `nodes`. A node is skipped if the rate limit would delay the call to it for too long.
         """
-        left, rounds, now = {node.node_id: node for node in nodes}, list[_RefreshRound](), trio.current_time()
-        for each in self._rounds:
-            if (each.number is None or each.number >= since_round) and not left.keys().isdisjoint(each.nodes):
-                rounds.append(each)
-                left = {node_id: node for node_id, node in left.items() if node_id not in each.nodes}
-        if left and self._next_round_at <= now + _MAX_RATE_LIMIT_DELAY_SECONDS:
-            rounds.append(_RefreshRound(left, at=max(now, self._next_round_at)))
-            self._rounds.append(rounds[-1])
-            self._next_round_at = rounds[-1].at + len(left) / MAX_NODES_PER_SECOND
-        results = [await self._run_or_join_round(each) for each in rounds]
+        uncovered = {node.node_id: node for node in nodes}
+        rounds: list[_RefreshRound] = []
+        now = trio.current_time()
+
+        # Join the existing rounds that cover some of the nodes. A round without a number has not begun yet.
+        for existing in self._rounds:
+            is_recent_enough = existing.number is None or existing.number >= since_round
+            if is_recent_enough and not uncovered.keys().isdisjoint(existing.nodes):
+                rounds.append(existing)
+                uncovered = {node_id: node for node_id, node in uncovered.items() if node_id not in existing.nodes}
+
+        # Schedule a new round for the remaining nodes, at the earliest time that the rate limit allows.
+        if uncovered and self._next_round_at <= now + _MAX_RATE_LIMIT_DELAY_SECONDS:
+            new_round = _RefreshRound(uncovered, at=max(now, self._next_round_at))
+            rounds.append(new_round)
+            self._rounds.append(new_round)
+            self._next_round_at = new_round.at + len(uncovered) / MAX_NODES_PER_SECOND
+
+        results = [await self._run_or_join_round(shared_round) for shared_round in rounds]
         return RefreshResult(
-            frozenset(node_id for result in results for node_id in result.answered),
-            frozenset(node_id for result in results for node_id in result.silent),
-            any(result.was_stale for result in results),
+            answered=frozenset(node_id for result in results for node_id in result.answered),
+            silent=frozenset(node_id for result in results for node_id in result.silent),
+            was_stale=any(result.was_stale for result in results),
         )
 
     async def _run_or_join_round(self, shared_round: _RefreshRound) -> RefreshResult:

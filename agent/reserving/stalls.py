@@ -83,26 +83,30 @@ class StalledSearchWatchdog:
     async def search_with_restarts(
         self, request: ReserveRequest, deadline: float, search_once: SearchOnce
     ) -> ReserveOutcome | None:
-        """Calls `search_once` to search for the request, and again whenever a node is too slow to answer a claim.
+        """Calls `search_once` to find a node for the request, and starts over whenever a node is too slow to answer.
 
         Returns None if the request must join the wait queue. The caller is expected to cancel this method at
         `deadline`.
         """
-        left: set[str] = set()
-        while len(left) < _MAX_ABANDONED_NODES:
-            avoided = left
+        # When the watchdog task gives up on a slow node, it adds the node to this set and cancels `watch.scope`. The
+        # loop then searches again without that node.
+        abandoned_ids: set[str] = set()
+        while len(abandoned_ids) < _MAX_ABANDONED_NODES:
+            ids_to_avoid = abandoned_ids
             if self._requests > 1:
-                avoided = left | self._avoided
+                # A delay would hold up other requests, so also avoid the nodes that were slow for earlier searches.
+                ids_to_avoid = abandoned_ids | self._avoided
             watch = ClaimWatch(trio.CancelScope(deadline=deadline))
-            watched = attrs.evolve(
+            watched_request = attrs.evolve(
                 request,
                 caller=attrs.evolve(request.caller, watch=watch),
-                options=with_nodes_avoided(request.options, avoided),
+                options=with_nodes_avoided(request.options, ids_to_avoid),
             )
-            self._searches.append(search := _WatchedSearch(request, left, watch))
+            search = _WatchedSearch(request, abandoned_ids, watch)
+            self._searches.append(search)
             try:
                 with watch.scope:
-                    return await search_once(watched)
+                    return await search_once(watched_request)
             finally:
                 self._searches.remove(search)
         return None
@@ -117,21 +121,23 @@ class StalledSearchWatchdog:
 
     @trio.lowlevel.enable_ki_protection
     async def _watch_for_stalls(self) -> None:
-        """Checks regularly for claims that a node is slow to answer, and abandons them.
+        """Checks regularly for searches whose node is slow to answer a request for a claim, and restarts them.
 
-        This task starts when two identical requests are in progress at once, and ends when none is left.
+        This task starts when two identical requests are in progress at once, and ends when no request is left.
         """
         while self._requests:
             await trio.sleep(_POLL_SECONDS)
-            claiming = [search for search in self._searches if search.watch.node_id]
-            for search in claiming:
+            # `watch.node_id` is set while a search waits for that node's answer. The search counts as stalled after too
+            # many polls, or at once if the node is already known to be slow.
+            awaiting_answer = [search for search in self._searches if search.watch.node_id]
+            for search in awaiting_answer:
                 watch = search.watch
                 watch.unanswered_checks += 1
                 watch.is_stalled = watch.unanswered_checks >= self._patience or watch.node_id in self._avoided
-            stalled = [search for search in claiming if search.watch.is_stalled]
-            if stalled and await self._should_abandon_nodes(stalled):
-                for search in stalled:
-                    # Check again, because the node may have answered while `_should_abandon_nodes` was running.
+            stalled_searches = [search for search in awaiting_answer if search.watch.is_stalled]
+            if stalled_searches and await self._should_abandon_nodes(stalled_searches):
+                for search in stalled_searches:
+                    # Check again, because the node may have answered during the `await` above.
                     if search.watch.is_stalled:
                         self._abandon_node(search)
         self._is_polling = False
@@ -139,22 +145,27 @@ class StalledSearchWatchdog:
     async def _should_abandon_nodes(self, stalled_searches: list[_WatchedSearch]) -> bool:
         """Returns True if the stalled searches should stop waiting for their slow nodes.
 
-        They should if another node looks free. They also should if no node at all looks free, because the requests are
-        then better off in the wait queue, which asks all full nodes at once.
+        The searches should stop if another node looks free. They should also stop if no node at all looks free, because
+        the requests are then better off in the wait queue, which asks all full nodes at once.
         """
+        # The requests are identical, so the first request stands for all of them.
         request = stalled_searches[0].request
-        unusable = self._avoided | stalled_searches[0].left | {search.watch.node_id for search in stalled_searches}
+        stalled_node_ids = {search.watch.node_id for search in stalled_searches}
+        slow_node_ids = self._avoided | stalled_searches[0].left | stalled_node_ids
 
         def should_abandon(decision: Decision, _: View) -> bool:
             if not decision.ok:
                 return True
-            if request.options.key:  # work with a key sticks to its node, even while that node is slow to answer
+            if request.options.key:
+                # The option `key` ties a request to one node, even while that node is slow to answer.
                 return False
-            return any(is_alive(node.record) and node.node_id not in unusable for node in decision.ranking.candidates)
+            free_nodes = decision.ranking.candidates
+            return any(is_alive(node.record) and node.node_id not in slow_node_ids for node in free_nodes)
 
         try:
             return request.named_node is None and await ClaimSearch(self._owners, request).place_task(should_abandon)
-        except ShoalError:  # this was only a trial; the request's own search will report the error to the caller
+        except ShoalError:
+            # Ignore the error here, because the request's own search will report it to the caller.
             return False
 
     def _abandon_node(self, search: _WatchedSearch) -> None:

@@ -34,38 +34,48 @@ class StartEstimate(NamedTuple):
 
     @classmethod
     def from_tickets(cls, tickets: Sequence[NodeTicket], layout: Layout, now: float) -> StartEstimate | None:
-        """Returns the estimated start of the oldest request in a group of identical waiting requests.
+        """Returns the estimated start of the oldest request in a set of identical waiting requests.
 
-        `tickets` are the group's entries in the nodes' wait queues. `layout` maps each node id to the number of claims
-        that the group has reserved on that node. Returns None if the nodes' answers allow no estimate.
+        `tickets` are the requests' entries in the nodes' wait queues. `layout` maps each node id to the number of
+        claims for which that node holds capacity back. Returns None if the nodes' answers allow no estimate.
         """
-        heard = {
-            ticket.node_id: cls(ticket.status.ahead, max(0.0, ticket.latest_start - now))
+        estimates_by_node = {
+            ticket.node_id: cls(ahead=ticket.status.ahead, free_in=max(0.0, ticket.latest_start - now))
             for ticket in tickets
             # Ignore a node that offers capacity but then refuses the claim, for example because its disk is full. The
             # reason for that refusal is more useful to the user than an estimate.
             if ticket.status.starts and not (ticket.is_before_0_3 or ticket.refusal_count)
         }
-        evicting = next((ticket.status for ticket in tickets if ticket.status.may_evict), None)
-        if not (layout and heard):
+        evicting_status = next((ticket.status for ticket in tickets if ticket.status.may_evict), None)
+        if not (layout and estimates_by_node):
             # No start time can be estimated. A node may still be about to evict a worker to make room for this request,
             # because the nodes' forecasts do not cover evictions. If so, report the eviction without a time.
-            return None if evicting is None else cls(evicting.ahead, math.inf, eviction=evicting.reason)
+            if evicting_status is None:
+                return None
+            return cls(evicting_status.ahead, math.inf, eviction=evicting_status.reason)
+
         if sum(layout.values()) > 1:
-            # The request is for a group of claims, so it can start only when every node reserved for it has room.
-            reserved = [heard[node_id] for node_id in layout if node_id in heard]
-            is_known = len(reserved) == len(layout)
-            return cls(max(it.ahead for it in reserved), max(it.free_in for it in reserved)) if is_known else None
-        if swaps := [ticket for ticket in tickets if ticket.status.is_swap and ticket.node_id in heard]:
-            first = min(swaps, key=lambda ticket: (ticket.status.ahead, ticket.node_id not in layout)).status
-            return cls(first.ahead, math.inf, is_swap=True, eviction=first.reason if first.may_evict else "")
+            # The request is for several claims, so it can start only when every node in `layout` has room.
+            estimates = [estimates_by_node[node_id] for node_id in layout if node_id in estimates_by_node]
+            if len(estimates) != len(layout):
+                return None
+            return cls(max(estimate.ahead for estimate in estimates), max(estimate.free_in for estimate in estimates))
+
+        # `is_swap` means that only on-demand workers block the request on a node. Among such nodes, report the node
+        # with the shortest queue.
+        swap_tickets = [ticket for ticket in tickets if ticket.status.is_swap and ticket.node_id in estimates_by_node]
+        if swap_tickets:
+            status = min(swap_tickets, key=lambda ticket: (ticket.status.ahead, ticket.node_id not in layout)).status
+            return cls(status.ahead, math.inf, is_swap=True, eviction=status.reason if status.may_evict else "")
+
         # Use the best estimate among all nodes, because the request takes the first node that has free capacity. That
-        # may not be the node on which the request has reserved capacity (the node in `layout`).
+        # node need not be the node that holds capacity back for the request.
         reserved_first = sorted(tickets, key=lambda ticket: ticket.node_id not in layout)
-        jobs = (
+        blocking_jobs = (
             f"{ticket.status.behind} on {ticket.part.node.name}" for ticket in reserved_first if ticket.status.behind
         )
-        return min(heard.values())._replace(eviction=evicting.reason if evicting else "", behind=next(jobs, ""))
+        eviction = evicting_status.reason if evicting_status else ""
+        return min(estimates_by_node.values())._replace(eviction=eviction, behind=next(blocking_jobs, ""))
 
     @property
     def starts_within_s(self) -> float | None:
@@ -85,10 +95,11 @@ class StartEstimate(NamedTuple):
             return f"{position}; {self.eviction or 'waits for on-demand workers to stop'}"
         if self.free_in == math.inf:
             return f"{position}; {self.eviction or 'the running jobs have no limit'}"
-        step = 1 if self.free_in < 60 else 60
-        return (
-            position if self.ahead else f"next, within {format_duration(step * max(1, math.ceil(self.free_in / step)))}"
-        )
+        if self.ahead:
+            return position
+        # Round up to whole seconds, or to whole minutes for a wait of a minute or more.
+        unit_s = 1 if self.free_in < 60 else 60
+        return f"next, within {format_duration(unit_s * max(1, math.ceil(self.free_in / unit_s)))}"
 
 
 def estimate_fields(estimate: StartEstimate | None) -> dict[str, Any]:

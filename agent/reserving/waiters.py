@@ -95,7 +95,7 @@ class WaiterList:
             )
 
     def keep_place_for_next_task(self, granted_waiter: Waiter, now: float) -> None:
-        """If the caller of a granted request has more tasks, adds a placeholder that briefly keeps its queue position."""
+        """Briefly keeps the queue position of a granted request's caller, if that caller has more tasks to request."""
         if granted_waiter.tasks > 1:
             self._placeholder = attrs.evolve(granted_waiter, since=now, tasks=granted_waiter.tasks - 1)
             self.placeholder_expires_at = now + _GAP_SECONDS

@@ -60,13 +60,15 @@ def join_rows_with_tickets(
     that have supplied `waiters`. Requests from any other agent are listed too, with rows built from their wait queue
     entries.
     """
-    groups = _merge_rows(
-        ({"job": None, "count": 1, **row} for row in tickets), _wait_group_key, lambda _first, _row: {}
-    )
-    nodes = {_wait_group_key(row): row["nodes"] for row in groups}
-    rows = [row | {"nodes": nodes.get(_wait_group_key(row), [])} for row in waiters]
-    rows += (row for row in groups if row["holder_name"] not in reporting_agents)
-    # Agents before release 0.4 send no start estimate, so fill in empty fields.
+    # Merge the entries that the same requests have at different nodes into one row, which lists all those nodes.
+    ticket_rows = ({"job": None, "count": 1, **ticket} for ticket in tickets)
+    merged_tickets = _merge_rows(ticket_rows, _wait_group_key, merge_fields=lambda _first, _row: {})
+    nodes_by_key = {_wait_group_key(ticket): ticket["nodes"] for ticket in merged_tickets}
+
+    rows = [waiter | {"nodes": nodes_by_key.get(_wait_group_key(waiter), [])} for waiter in waiters]
+    # `holder_name` is the name of the agent that made the request.
+    rows += (ticket for ticket in merged_tickets if ticket["holder_name"] not in reporting_agents)
+    # Agents older than shoal 0.4 send no start estimate, so fill in empty fields.
     return _sort_by_longest_wait(estimate_fields(None) | row for row in rows)
 
 
