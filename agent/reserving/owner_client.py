@@ -257,7 +257,7 @@ class OwnerClient:
         claim_options = drop_options_newer_than(node.version, select_claim_options_for_call("ticket", request.terms))
         arguments = {**self.demand_arguments(request, part), **claim_options, "ticket": request.ticket}
         if summary is not None and node.is_before_0_3:
-            arguments |= _ticket_arguments_for_0_2(summary)
+            arguments |= _queue_entry_arguments_for_release_0_2(summary)
         elif summary is not None:
             arguments["place"] = summary.to_plain()
         answer = await self.call_node(node.node_id, "ticket", arguments, request.caller)
@@ -265,7 +265,7 @@ class OwnerClient:
             return TicketStatus()
         try:
             if node.is_before_0_3:
-                return _ticket_status_from_0_2(answer, summary.reserves or 1)
+                return _parse_queue_status_of_release_0_2(answer, summary.reserves or 1)
             return ticket_status_from_plain(answer.get("standing"), "standing")
         except ValueRefused as error:
             raise BadFrame(f"the answer of {node.name} to a ticket is invalid: {error}") from None
@@ -400,13 +400,13 @@ def is_alive(node: NodeRecord | None) -> bool:
     return node is not None and node.state is NodeState.ALIVE
 
 
-def _ticket_arguments_for_0_2(summary: WaitGroupSummary) -> dict[str, Any]:
+def _queue_entry_arguments_for_release_0_2(summary: WaitGroupSummary) -> dict[str, Any]:
     """Returns the call arguments that create or renew a wait queue entry on a node that runs shoal 0.2."""
     age = {"waited_ms": int(1e3 * summary.waited), "since_us": int(1e6 * summary.stamp)}
     return {"copies": summary.reserves or 1, "keeps": bool(summary.reserves), **age}
 
 
-def _ticket_status_from_0_2(answer: Answer, copies: int) -> TicketStatus:
+def _parse_queue_status_of_release_0_2(answer: Answer, copies: int) -> TicketStatus:
     """Converts the answer that a node with shoal 0.2 gives about an entry in its wait queue to a `TicketStatus`.
 
     A node with shoal 0.2 says whether capacity will become free, but not when.

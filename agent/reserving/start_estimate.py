@@ -87,9 +87,9 @@ class StartEstimate(NamedTuple):
         return None if self.ahead or self.free_in == math.inf else round(self.free_in, 1)
 
     def __str__(self) -> str:
-        return f"{self._start_text()}; {self.hint}" if self.hint else self._start_text()
+        return f"{self._describe_expected_start()}; {self.hint}" if self.hint else self._describe_expected_start()
 
-    def _start_text(self) -> str:
+    def _describe_expected_start(self) -> str:
         position = f"{self.ahead} ahead" if self.ahead else "next"
         if self.is_swap:
             return f"{position}; {self.eviction or 'waits for on-demand workers to stop'}"
