@@ -1,6 +1,7 @@
-"""Lets another agent withdraw a claim request that it forwarded to this node.
+"""Lets another agent withdraw a claim request that it has forwarded to this node.
 
-A withdrawal never ends a claim that a different request, with the same claim id, is also using.
+An *attempt* is the random id of one forwarded request. Several requests may ask for the same claim id, and withdrawing
+one of them never ends a claim that another request is using. `ClaimManager` keeps one `ForwardedAttempts`.
 """
 
 from __future__ import annotations
@@ -10,52 +11,52 @@ from collections import deque
 from ....placement.resources.usage import MAX_CLAIMS
 from .claim import Claim, ClaimDenied
 
-# The maximum number of attempts (ids of forwarded claim requests) to remember, to bound memory use. An id is needed for
-# only 5 s, because a request that is delayed for longer is refused anyway. If an id is forgotten too early, its request
-# cannot be withdrawn, but the claim still ends when its lease expires.
+# The maximum number of forwarded claim requests to remember, which bounds memory use. A request must be remembered for
+# only 5 s, because a message that is delayed for longer is refused anyway. A request that is forgotten too early cannot
+# be withdrawn, but its claim still ends when the lease expires.
 _MAX_ATTEMPTS = MAX_CLAIMS
 
 
 class ForwardedAttempts:
     """Tracks the claim requests that other agents forward to this node, so that each request can be withdrawn.
 
-    An agent withdraws a forwarded request if its caller gets no answer. Simply releasing the claim would be wrong for
-    two reasons. First, the release travels on another connection, so it could arrive before the request. Second,
+    An agent withdraws a forwarded request if the request gets no response. Simply releasing the claim would be wrong
+    for two reasons. First, the release travels on another connection, so it could arrive before the request. Second,
     several requests may use the same claim id, so the release could end a claim that another caller is already using.
 
-    Each forwarded request therefore carries a random id, called its attempt, and a withdrawal applies to that attempt
-    only. Requests from local callers and from older agents have the attempt "", which is never withdrawn.
+    Each forwarded request therefore carries a random id, called `attempt`, and a withdrawal applies only to the request
+    with that id. Requests from local callers and from older agents have an empty id, and are never withdrawn.
 
-    Attempts are not stored on disk, because a restarted agent refuses all calls that were addressed to its earlier run.
+    The ids are not stored on disk, because a restarted agent refuses all calls that were sent to its previous process.
     """
 
     def __init__(self) -> None:
         self._withdrawn: deque[str] = deque(maxlen=_MAX_ATTEMPTS)
-        self._sole_attempts: dict[int, str] = {}
-        """Maps a claim's serial number (`fence`) to the id of the request that created the claim.
+        self._sole_attempt_by_fence: dict[int, str] = {}
+        """Maps a claim's fencing token to the id of the request that created the claim.
 
-        The entry is removed when a different request asks for the same claim or renews it.
+        The entry is removed when a different request asks for the same claim or renews the claim.
         """
 
     def check_not_withdrawn(self, attempt: str) -> None:
-        """Raises Denied if the request with the id `attempt` was withdrawn before it arrived here."""
+        """Raises ClaimDenied if the request with the id `attempt` was withdrawn before it arrived at this node."""
         if attempt in self._withdrawn:
             raise ClaimDenied("the caller has cancelled this claim")
 
     def record_grant(self, claim: Claim, attempt: str) -> None:
-        """Records the id (`attempt`) of the request that created a claim. Withdrawing that request ends the claim."""
-        self._sole_attempts[claim.fence] = attempt
-        if len(self._sole_attempts) > _MAX_ATTEMPTS:
-            del self._sole_attempts[next(iter(self._sole_attempts))]
+        """Records that the request with the id `attempt` created `claim`, so that a withdrawal can end the claim."""
+        self._sole_attempt_by_fence[claim.fence] = attempt
+        if len(self._sole_attempt_by_fence) > _MAX_ATTEMPTS:
+            del self._sole_attempt_by_fence[next(iter(self._sole_attempt_by_fence))]
 
     def record_use(self, claim: Claim, attempt: str = "") -> None:
-        """Records that a claim was requested again or renewed.
+        """Records that the request with the id `attempt` has asked for an existing claim or renewed it.
 
-        If this was done by any request other than the one that created the claim, another caller may rely on the claim.
-        From then on, withdrawing a request no longer ends the claim.
+        If a different request created the claim, two callers may now rely on the claim. From then on, withdrawing a
+        request no longer ends the claim.
         """
-        if self._sole_attempts.get(claim.fence) != attempt:
-            self._sole_attempts.pop(claim.fence, None)
+        if self._sole_attempt_by_fence.get(claim.fence) != attempt:
+            self._sole_attempt_by_fence.pop(claim.fence, None)
 
     def withdraw(self, claim: Claim | None, attempt: str) -> bool:
         """Records that the request with the id `attempt` is withdrawn.
@@ -63,4 +64,4 @@ class ForwardedAttempts:
         Returns True if `claim` must now end, because that request created it and no other request has used it.
         """
         self._withdrawn.append(attempt)
-        return claim is not None and self._sole_attempts.get(claim.fence) == attempt
+        return claim is not None and self._sole_attempt_by_fence.get(claim.fence) == attempt

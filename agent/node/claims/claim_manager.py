@@ -1,7 +1,10 @@
 """Grants, renews and ends the claims on this node, and serves the node's wait queue.
 
-The decisions are made in `ledger`, `accounting` and `wait_queue`, which do no I/O. This module supplies them with
-measurements and the current time, and saves the claims to disk through `store`.
+The modules `ledger` (the table of active claims), `accounting` and `wait_queue` make the decisions, and do no I/O. This
+module supplies them with measurements and the current time, and saves the claims to disk through `store`.
+
+A claim's *holder* is the node that requested the claim, and its *fence* is its fencing token. A *ticket* is an entry in
+the wait queue. A *worker* is a long-running server that runs under a claim.
 
 `daemon/parts` starts the background task `ClaimManager.run`. The API handlers in `api/calls` call the other methods.
 """
@@ -48,16 +51,16 @@ log: Log = Log("shoal.claims")
 
 # The longest pause between two checks for expired claims, so that a jump of the clock cannot delay an expiry for long.
 _CHECK_SECONDS = 5.0
-# How many ids of ended claims are stored on disk. They let the agent recognise a release that a client repeats after
-# the agent has restarted.
-_ENDED_STORED = 32
-# If the process that renews a job's claim dies, the claim is kept while any of the job's processes is still alive. This
-# is the number of seconds between two checks for such processes.
-_SURVIVOR_SECONDS = 0.5
+# The number of recently ended claims whose ids are stored on disk. With these ids, a restarted agent can recognise that
+# a client is retrying the release of a claim that has already ended.
+_MAX_STORED_ENDED_IDS = 32
+# Seconds between two checks of whether a job still has live processes, once the job's claim is no longer being renewed.
+# The claim is kept for as long as any process of the job is alive.
+_SURVIVING_JOB_CHECK_SECONDS = 0.5
 
 
 class MeasurementSource(Protocol):
-    """The source of this node's hardware measurements for `ClaimManager`. `NodeRecordManager` implements it."""
+    """The interface through which the claim manager reads this node's hardware measurements."""
 
     @property
     def record(self) -> NodeCapabilities: ...
@@ -69,7 +72,10 @@ class MeasurementSource(Protocol):
 
 
 class LeaseRenewal(NamedTuple):
-    """The arguments of `ClaimManager.renew`."""
+    """A request to extend a claim's lease to `ttl` seconds from now.
+
+    If `ttl` is None, the claim's stored TTL is used, capped at `max_ttl`.
+    """
 
     claim_id: str
     ttl: float | None
@@ -78,10 +84,10 @@ class LeaseRenewal(NamedTuple):
 
 @attrs.define
 class _PendingWrite:
-    """Tracks a claim while it is being written to disk.
+    """Tracks a claim while it is being written to disk, so that the claim can be rolled back if the write fails.
 
-    `answered` is the last version of the claim that was confirmed to a caller, or None for a new claim. `calls` is the
-    number of `ClaimManager._store_or_roll_back` calls that are in progress for the claim.
+    `last_confirmed` is the last version of the claim that was confirmed to a caller, or None for a new claim.
+    `writer_count` is the number of tasks that are currently writing the claim.
     """
 
     answered: Claim | None
@@ -89,13 +95,14 @@ class _PendingWrite:
 
 
 class ClaimManager:
-    """Manages the active claims of this node.
+    """Grants, renews and ends the claims (leases on resources) of this node.
 
-    The callback `on_usage_changed` is called whenever `usage` changes. The callback `on_claim_lost` is called with a
-    claim's id when its user loses the claim without having released it, for example because it has expired.
+    The callback `on_usage_changed` is called whenever the node's gossiped resource usage changes. The callback
+    `on_claim_lost` is called with a claim's id when a user loses a claim without having released it, for example
+    because the lease has expired.
 
-    The channel `notices` yields the notifications to send to other nodes, as pairs of a node id and a subject id. The
-    subject is either an entry in the wait queue that can now be granted, or a claim that was lost or changed.
+    The channel `notices` yields the notifications to send to other nodes. Each notification is a pair of the
+    recipient's node id and the id of what has changed: a wait queue entry, or a claim that was lost or modified.
     """
 
     def __init__(
@@ -117,44 +124,45 @@ class ClaimManager:
         )
         self.wait_queue: WaitQueue = WaitQueue(self.ledger, self.accounting, by_name=by_name)
         self._permanent_workers = PermanentWorkersFile(state, clock)
-        # After a reboot, keep resources free for the workers (long-running servers) that ran before it. Claims do not
-        # survive a reboot, so if any were loaded from disk, only the agent has restarted and nothing needs to be kept.
+        # After a reboot, keep resources free for the workers that were running before the reboot. Skip this if any
+        # claims were loaded from disk: claims do not survive a reboot, so only the agent has restarted.
         if not len(self.ledger):
             self.wait_queue.services.keep_after_reboot(self._permanent_workers.before_reboot, clock.unix())
         self.usage: Usage = NO_USAGE
         """This node's resource usage as it is gossiped to other nodes."""
         self.ended_ids: deque[str] = deque(stored.ended_ids, maxlen=MAX_CLAIMS)
-        """The ids of the latest claims that have ended or were refused."""
+        """The ids of the claims that have most recently ended or been denied."""
         self.paused_until: float = stored.paused_until
+        """No claim is granted before this time, because stored claims were lost and their jobs may still be running."""
         self.shutdown: MachineShutdown = MachineShutdown()
-        self._made_at = clock.unix()
+        self._started_at = clock.unix()
         self.idleness: GpuIdleTracker = GpuIdleTracker()
         self.gpu_time: GpuTimeCounter = GpuTimeCounter()
         self.machine_share: MachineShare = MachineShare()
         self.refresh_machine_share: Callable[[], Awaitable[None]] | None = None
-        """If other agents run on this machine, a callback that fetches their grants into `machine_share`."""
+        """A callback that fetches what the other agents on this machine have granted, if there are other agents."""
         self.on_usage_changed: Callable[[Usage], None] = lambda _usage: None
         self.on_claim_lost: Callable[[str], None] = lambda _claim_id: None
         self.on_claim_ending: Callable[[str], None] = lambda _claim_id: None
         """Called with a claim's id when its work is asked to stop, and when the claim ends."""
         self.on_replacements_needed: Callable[[Mapping[str, str]], None] = lambda _troubles: None
-        """Called with the workers (long-running servers) that should be replaced, as a map from claim id to reason."""
+        """Called with the workers that should be replaced, as a map from a worker's claim id to the reason."""
         self._notify, notices = trio.open_memory_channel[tuple[str, str]](MAX_CLAIMS)
         self.notices: trio.MemoryReceiveChannel[tuple[str, str]] = notices
         self.outcome_counts: Counter[str] = Counter[str]()
         """The number of claims granted, denied, released, expired and lost since the agent started."""
         self._reported: deque[int] = deque(maxlen=MAX_CLAIMS)
-        self._endings: deque[tuple[str, str]] = deque(maxlen=MAX_CLAIMS)
+        self._end_reasons: deque[tuple[str, str]] = deque(maxlen=MAX_CLAIMS)
         self._stops: deque[tuple[str, str]] = deque(maxlen=MAX_CLAIMS)
         self._attempts = ForwardedAttempts()
         self._waiting: dict[int, _PendingWrite] = {}
-        self._next_trouble = math.inf
+        self._next_replacement_at = math.inf
         self._pause = trio.CancelScope()
-        """The cancel scope in which `run` sleeps between checks. Setting an earlier deadline wakes `run` sooner."""
+        """The cancel scope in which the background task sleeps. Setting an earlier deadline wakes the task sooner."""
 
     @property
     def claimed_mb(self) -> int:
-        """The main memory of all active claims together, in MiB."""
+        """The total main memory of all active claims, in MiB."""
         return self.ledger.claimed_mb
 
     async def grant_claims(
@@ -201,20 +209,23 @@ class ClaimManager:
     def _grant_new_claims(self, requests: Sequence[ClaimRequest], refusal_reason: Callable[[], str]) -> list[Claim]:
         if not requests:
             return []
-        if why := refusal_reason():
-            raise ClaimDenied(why)
+        if reason := refusal_reason():
+            raise ClaimDenied(reason)
         try:
             claims = self.wait_queue.grant(requests, self.now())
         except ClaimDenied:
             # Even a denied request updates its entry in the wait queue, which can change which request is served next.
-            self._serve_queue(self.now())
+            self._update_queue_and_notify_waiters(self.now())
             raise
         for claim in claims:
             self._attempts.record_grant(claim, requests[0].attempt)
         return claims
 
     async def renew(self, claim_id: str, ttl: float | None, max_ttl: float = LONGEST_TTL_SECONDS) -> Claim | None:
-        """Extends a claim's lease, as `ClaimLedger.renew` does. Returns None if the claim has already ended."""
+        """Extends a claim's lease and saves the change. Returns the renewed claim, or None if the claim has ended.
+
+        If `ttl` is None, the claim's stored TTL is used, capped at `max_ttl`.
+        """
         return (await self.renew_all([LeaseRenewal(claim_id, ttl, max_ttl)]))[0]
 
     async def renew_all(self, renewals: Sequence[LeaseRenewal]) -> list[Claim | None]:
@@ -234,7 +245,10 @@ class ClaimManager:
         return outcomes
 
     def adopt(self, claim_id: str, secret: str, uid: int) -> None:
-        """Lets the local user `uid` take over renewing a claim, if `secret` is correct and nobody has done so yet."""
+        """Lets the local user `uid` take over renewing a claim.
+
+        Does nothing if the claim has ended, if `secret` is wrong, or if the claim has already been taken over.
+        """
         claim = self.ledger.get(claim_id)
         if claim is not None and claim.adopted_by is None and hmac.compare_digest(claim.handover, hash_secret(secret)):
             self.ledger.adopt(claim, uid)
@@ -250,89 +264,95 @@ class ClaimManager:
     def extend_if_job_running(self, claim: Claim) -> bool:
         """Briefly extends a job's claim if any process of the job is still alive. Returns True if it was extended.
 
-        A job's claim is renewed by a separate process, the job's keeper. If the keeper is killed, the renewals stop,
-        but processes that the job started in other sessions may still be using the claimed GPUs.
+        A separate process, the job's keeper, normally renews the claim. If the keeper is killed, the renewals stop, but
+        processes that the job started in other Unix sessions may still be using the claimed GPUs.
         """
         if claim.adopted_by is None or not any(claim_marks.find_pids_of_claim(claim.claim_id, claim.adopted_by)):
             return False
-        self.ledger.set_lease_expiry(claim, self.now() + _SURVIVOR_SECONDS)
-        self._schedule_check()
+        self.ledger.set_lease_expiry(claim, self.now() + _SURVIVING_JOB_CHECK_SECONDS)
+        self._schedule_background_check()
         return True
 
     def has_orphaned_jobs(self, socket: str) -> bool:
         """Returns True if jobs from before the agent's restart are still running, but their claims were lost.
 
-        The node grants no claims while this is True, because those jobs may still be using its resources. Each job has
-        a process that renews its claim and kills the job when the claim is lost. If that process is suspended or dead,
-        the job could block the node forever, so this method returns False once the agent has run for
+        The node grants no claims while such jobs exist, because they may still be using its resources. Normally, the
+        process that renews a job's claim notices the loss and kills the job. If that process is suspended or dead, the
+        job could block the node forever. So this method always returns False once the agent has run for
         `GRANT_PAUSE_SECONDS`.
         """
-        is_fresh = (
+        has_just_started_without_claims = (
             not len(self.ledger)
             and not self.outcome_counts["granted"]
-            and self.now() < self._made_at + GRANT_PAUSE_SECONDS
+            and self.now() < self._started_at + GRANT_PAUSE_SECONDS
         )
-        return is_fresh and bool(socket) and any(claim_marks.find_job_pids_of_agent(socket))
+        return has_just_started_without_claims and bool(socket) and any(claim_marks.find_job_pids_of_agent(socket))
 
-    async def cancel(self, claim: Claim, why: str = "was cancelled") -> None:
+    async def cancel(self, claim: Claim, reason: str = "was cancelled") -> None:
         """Cancels a claim and notifies the node that requested it.
 
         The claim's work gets `claim.stop_seconds` to stop. If that is 0, the claim is released at once.
         """
         if claim.stop_seconds:
-            self.begin_stop(claim, why)
+            self.begin_stop(claim, reason)
             self.refresh()
             await self._store.write_or_log()
         else:
-            # Mark the claim as cancelled before releasing it. Otherwise, if a server runs under the claim, the wait
-            # queue would conclude that the server has failed.
+            # Mark the claim as cancelled before releasing it. Otherwise, a worker that runs under the claim would be
+            # recorded as having failed.
             self.ledger.cancel(claim, self.now())
-            await self.release(claim.claim_id, why)
+            await self.release(claim.claim_id, reason)
             self.notify_holder(claim.holder, claim.claim_id)
 
-    def begin_stop(self, claim: Claim, why: str) -> None:
-        """Cancels a claim, but gives its work time to stop before the claim ends. Call `refresh` afterwards."""
-        log.info("claim.cancelled", **_log_fields(claim), reason=why)
-        self._stops.append((claim.claim_id, why))
-        self._announce_stop(self.ledger.cancel(claim, self.now(), why))
+    def begin_stop(self, claim: Claim, reason: str) -> None:
+        """Cancels a claim, but gives its work time to stop before the claim ends.
 
-    def _announce_stop(self, claim: Claim) -> None:
+        The caller must call `refresh` afterwards.
+        """
+        log.info("claim.cancelled", **_claim_log_fields(claim), reason=reason)
+        self._stops.append((claim.claim_id, reason))
+        self._announce_claim_stopping(self.ledger.cancel(claim, self.now(), reason))
+
+    def _announce_claim_stopping(self, claim: Claim) -> None:
         self.on_claim_ending(claim.claim_id)
         self.notify_holder(claim.holder, claim.claim_id)
-        # If `is_graceful` is set, the client that holds the claim treats it as lost as soon as it is asked to stop.
-        # Report the loss now, so that other clients that watch the claim learn of it at the same time.
+        # A client that listens for stop requests treats its claim as lost as soon as it is asked to stop. Report the
+        # loss now, so that other clients that watch the claim learn of the loss at the same time.
         if claim.is_graceful:
             self.report_lost(claim.claim_id, claim.fence)
         self._store.write_if_quick()
-        self._schedule_check()
+        self._schedule_background_check()
 
-    async def extend_time_limit(self, extended: Claim) -> None:
-        """Extends a claim's time limit. `extended` is a copy of the claim with the new limit."""
-        self.ledger.put(extended)
-        log.info("claim.extended", **_log_fields(extended), time_s=extended.time_s)
-        self.notify_holder(extended.holder, extended.claim_id)
+    async def extend_time_limit(self, extended_claim: Claim) -> None:
+        """Extends a claim's time limit. `extended_claim` is a copy of the claim with the new limit."""
+        self.ledger.put(extended_claim)
+        log.info("claim.extended", **_claim_log_fields(extended_claim), time_s=extended_claim.time_s)
+        self.notify_holder(extended_claim.holder, extended_claim.claim_id)
         self.refresh()
         await self._store.write_or_log()
 
     def stop_reason(self, claim_id: str) -> str:
-        """Returns why a claim was cancelled through `begin_stop`, or "" if it was not. It need not have ended yet."""
-        return next((why for stopped, why in reversed(self._stops) if stopped == claim_id), "")
+        """Returns why a claim was cancelled with a grace period, or "" if no such cancellation is remembered.
+
+        The claim may still be active, or may have ended already.
+        """
+        return next((reason for stopped_id, reason in reversed(self._stops) if stopped_id == claim_id), "")
 
     def end_reason(self, claim_id: str) -> str:
         """Returns why a claim has ended, as a phrase such as "was cancelled"; "" if no reason was recorded."""
-        return next((why for ended, why in reversed(self._endings) if ended == claim_id), "")
+        return next((reason for ended_id, reason in reversed(self._end_reasons) if ended_id == claim_id), "")
 
-    async def release(self, claim_id: str, why: str = "") -> Claim | None:
+    async def release(self, claim_id: str, reason: str = "") -> Claim | None:
         """Ends a claim and returns it, or returns None if there is no such claim.
 
         If the change cannot be written to disk, no error is raised and the write is retried later.
         """
         claim = self.ledger.release(claim_id)
         if claim is not None:
-            self._record_end(claim, "released", why)
-            log.info("claim.released", **self._log_fields_of_end(claim))
+            self._record_claim_end(claim, "released", reason)
+            log.info("claim.released", **self._log_fields_for_ended_claim(claim))
             self._store.mark_dirty()
-            self._schedule_check()
+            self._schedule_background_check()
             try:
                 # Measure the GPUs again. The last measurement still includes the memory of the released claim, which
                 # would now be counted as memory in use without a claim.
@@ -344,34 +364,36 @@ class ClaimManager:
         return claim
 
     async def withdraw_attempt(self, claim_id: str, attempt: str) -> Claim | None:
-        """Withdraws the claim request that another agent forwarded under the id `attempt` (see `ForwardedAttempts`).
+        """Withdraws the claim request that another agent has forwarded to this node under the id `attempt`.
 
-        This works even if the request has not arrived yet. Returns the claim if the withdrawal ended it, else None.
+        The withdrawal works even if the request has not arrived yet. Returns the claim if the withdrawal ended it, and
+        None otherwise.
         """
         return await self.release(claim_id) if self._attempts.withdraw(self.ledger.get(claim_id), attempt) else None
 
     async def measure_and_refresh(self) -> None:
+        """Measures the GPUs, fetches the grants of other agents on this machine, and updates the resource usage."""
         await self._machine.measure_gpus()
         if self.refresh_machine_share is not None:
             await self.refresh_machine_share()
         self.refresh()
 
     def put_ticket(self, request: ClaimRequest, summary: WaitGroupSummary) -> TicketStatus:
-        """Adds or renews the request's ticket (its entry in the wait queue), and returns the ticket's status.
+        """Adds the request to the wait queue, or renews its entry there, and returns the entry's status.
 
-        Raises Denied if the caller has already withdrawn this request.
+        Raises ClaimDenied if the caller has already withdrawn this request.
         """
         self._attempts.check_not_withdrawn(request.attempt)
         if self.wait_queue.put_ticket(request, summary, self.now()):
-            self._schedule_check()
+            self._schedule_background_check()
             self.refresh(ticket_key(request))
         return self.wait_queue.ticket_status(request, summary, self.now())
 
     def remove_ticket(self, request: ClaimRequest, *, is_final: bool) -> None:
-        """Removes the request's ticket (its entry in the wait queue).
+        """Removes the request's entry from the wait queue.
 
-        If `is_final` is set, the request is also marked as withdrawn, so that a delayed `put_ticket` call cannot add
-        the ticket again.
+        If `is_final` is set, the request is also marked as withdrawn, so that a delayed message cannot add the entry
+        again.
         """
         if is_final and request.attempt:
             self._attempts.withdraw(None, request.attempt)
@@ -387,7 +409,7 @@ class ClaimManager:
         """
         while True:
             self._pause = trio.CancelScope()
-            self._schedule_check()
+            self._schedule_background_check()
             with self._pause:
                 await trio.sleep_forever()
             if any(ticket.request.demand.gpu_count for ticket in self.wait_queue):
@@ -402,7 +424,7 @@ class ClaimManager:
             await self._store.rewrite_if_due()
             await self._permanent_workers.save_if_changed(self.wait_queue.services.permanent_gpu_workers())
 
-    def _schedule_check(self) -> None:
+    def _schedule_background_check(self) -> None:
         """Schedules the next check of `run`, unless an earlier check is already scheduled."""
         is_planning = self.wait_queue or self.wait_queue.services.needs_periodic_update
         if (
@@ -412,7 +434,7 @@ class ClaimManager:
             or self._store.needs_rewrite
             or self.accounting.next_update_at < math.inf
         ):
-            until_due = min(self.ledger.next_action_at, self._next_trouble) - self.now()
+            until_due = min(self.ledger.next_action_at, self._next_replacement_at) - self.now()
             if self.wait_queue.workers_to_stop(self.now()):
                 until_due = 0.0
             pause = min(REPLAN_SECONDS if is_planning else _CHECK_SECONDS, max(0.0, until_due))
@@ -423,7 +445,11 @@ class ClaimManager:
         self._store.close()
 
     def refresh(self, asking: TicketKey | None = None) -> None:
-        """Ends expired claims, and updates the resource accounting, the wait queue and `usage`."""
+        """Ends expired claims, and recomputes the resource usage and which waiting requests can be granted.
+
+        `requesting_ticket_key` identifies the wait queue entry whose request is being handled right now. That entry's
+        agent is sent no notification, because the agent is about to get a response.
+        """
         now, machine = self.now(), self._machine
         self._end_expired_or_lost_claims(now)
         self.idleness.observe(machine.gpus, now)
@@ -438,30 +464,32 @@ class ClaimManager:
         ledger, revision = self.ledger, self.ledger.revision
         while (claim := ledger.first_due_claim(now)) is not None:
             if claim.ends_at > now:
-                self._announce_stop(ledger.stop_at_limit(claim))
+                self._announce_claim_stopping(ledger.stop_at_limit(claim))
             elif claim.expires_at > now or not self.extend_if_job_running(claim):
                 ledger.release(claim.claim_id)
-                log.info("claim.expired", **self._log_fields_of_end(claim))
+                log.info("claim.expired", **self._log_fields_for_ended_claim(claim))
                 self._handle_loss(claim, "expired")
         for gpu in [gpu for gpu in ledger.claims_by_gpu if isinstance(gpu, str) and self._machine.gpu_is_gone(gpu)]:
             for claim in list(ledger.claims_by_gpu.get(gpu, {}).values()):
                 ledger.release(claim.claim_id)
-                log.warning("claim.gpu_lost", **self._log_fields_of_end(claim))
+                log.warning("claim.gpu_lost", **self._log_fields_for_ended_claim(claim))
                 self._handle_loss(claim, "lost")
         return ledger.revision != revision
 
-    def _update_usage(self, measurement: NodeMeasurement, now: float, asking: TicketKey | None = None) -> None:
+    def _update_usage(
+        self, measurement: NodeMeasurement, now: float, requesting_ticket_key: TicketKey | None = None
+    ) -> None:
         is_new = self.accounting.update(self.ledger, measurement, now)
         self.gpu_time.update(self.ledger, now)
-        self._serve_queue(now, asking)
+        self._update_queue_and_notify_waiters(now, requesting_ticket_key)
         self._report_workers_to_replace(measurement.devices, now)
         # Resource usage and the state of workers can change merely because time passes, for example when a worker has
         # been idle for too long. No event announces such a change, so schedule a check if one is expected.
         if (
-            min(self.accounting.next_update_at, self._next_trouble) < math.inf
+            min(self.accounting.next_update_at, self._next_replacement_at) < math.inf
             or self.wait_queue.services.needs_periodic_update
         ):
-            self._schedule_check()
+            self._schedule_background_check()
         of_queue = {
             "waiters": self.wait_queue.waiter_count,
             "held": self.wait_queue.held_amounts,
@@ -473,46 +501,55 @@ class ClaimManager:
             self.on_usage_changed(self.usage)
 
     def _report_workers_to_replace(self, devices: Sequence[GpuDevice], now: float) -> None:
-        troubles: dict[str, str] = {}
-        self._next_trouble = math.inf
+        """Reports the workers that should be replaced now, and records when the next replacement will be due."""
+        reason_by_claim_id: dict[str, str] = {}
+        self._next_replacement_at = math.inf
         for claim in self.wait_queue.services.workers.values():
-            if trouble := replacement_reason(claim, devices, now):
-                troubles[claim.claim_id] = trouble
+            if reason := replacement_reason(claim, devices, now):
+                reason_by_claim_id[claim.claim_id] = reason
             else:
-                self._next_trouble = min(self._next_trouble, replacement_start_time(claim))
-        self.on_replacements_needed(troubles)
+                self._next_replacement_at = min(self._next_replacement_at, replacement_start_time(claim))
+        self.on_replacements_needed(reason_by_claim_id)
 
-    def _serve_queue(self, now: float, asking: TicketKey | None = None) -> None:
-        for holder, _, ticket in self.wait_queue.update(now, asking):
+    def _update_queue_and_notify_waiters(self, now: float, requesting_ticket_key: TicketKey | None = None) -> None:
+        """Updates the wait queue, and notifies the waiting nodes that must react, for example by claiming resources."""
+        for holder, _, ticket in self.wait_queue.update(now, requesting_ticket_key):
             self.notify_holder(holder, ticket)
 
     def _handle_loss(self, claim: Claim, outcome: str) -> None:
-        self._record_end(claim, outcome, claim.end_reason(self.now()))
+        self._record_claim_end(claim, outcome, claim.end_reason(self.now()))
         self._store.write_if_quick()
-        self._schedule_check()
+        self._schedule_background_check()
         self.report_lost(claim.claim_id, claim.fence)
         self.notify_holder(claim.holder, claim.claim_id)
 
-    def _log_fields_of_end(self, claim: Claim) -> dict[str, Any]:
+    def _log_fields_for_ended_claim(self, claim: Claim) -> dict[str, Any]:
         held_s = None if claim.granted_at is None else round(max(0.0, self.now() - claim.granted_at), 1)
-        return {**_log_fields(claim), "user": claim.user or str(claim.uid), "job": claim.job or None, "held_s": held_s}
+        return {
+            **_claim_log_fields(claim),
+            "user": claim.user or str(claim.uid),
+            "job": claim.job or None,
+            "held_s": held_s,
+        }
 
-    def _record_end(self, claim: Claim, outcome: str, why: str) -> None:
+    def _record_claim_end(self, claim: Claim, outcome: str, reason: str) -> None:
         self.outcome_counts[outcome] += 1
-        self._endings.append((claim.claim_id, why))
+        self._end_reasons.append((claim.claim_id, reason))
         self.on_claim_ending(claim.claim_id)
         self.ended_ids.append(claim.claim_id)
 
     def notify_holder(self, holder: str, claim_id: str) -> None:
-        # If the channel is full, drop the notification. The node `holder` still learns of the change when it next
-        # renews its claim or its entry in the wait queue.
+        """Queues a message that tells the node `holder` that one of its claims or wait queue entries has changed."""
+        # Drop the notification if the channel is full. The recipient still learns of the change when it next renews its
+        # claim or its wait queue entry.
         with contextlib.suppress(trio.WouldBlock):
             self._notify.send_nowait((holder, claim_id))
 
     def report_lost(self, claim_id: str, fence: int) -> None:
-        """Calls the `on_claim_lost` callback, at most once for each claim. `fence` is the claim's unique serial number.
+        """Calls the `on_claim_lost` callback, unless the loss of this claim has already been reported.
 
         The same loss can be noticed twice: by the check for expired claims, and by the task that renews the claim.
+        `fence`, the claim's unique fencing token, is used to detect the duplicate.
         """
         if fence not in self._reported:
             self._reported.append(fence)
@@ -528,7 +565,10 @@ class ClaimManager:
 
     def _state_to_store(self) -> StoredClaims:
         return StoredClaims(
-            self.ledger, self.accounting.unclaimed_use_mb, list(self.ended_ids)[-_ENDED_STORED:], self.paused_until
+            self.ledger,
+            self.accounting.unclaimed_use_mb,
+            list(self.ended_ids)[-_MAX_STORED_ENDED_IDS:],
+            self.paused_until,
         )
 
     async def _store_or_roll_back(self, claims: Sequence[Claim], before: Sequence[Claim | None]) -> None:
@@ -542,7 +582,7 @@ class ClaimManager:
         for _, waiting in pending:
             waiting.calls += 1
         try:
-            self._schedule_check()
+            self._schedule_background_check()
             # If the disk write fails, raise an error only for new claims, and just log it for renewals. Otherwise one
             # job that fills the disk would make all renewals fail, and the claims of all other jobs would expire.
             is_stored = all(waiting.answered is not None for _, waiting in pending)
@@ -552,25 +592,25 @@ class ClaimManager:
             for claim, waiting in pending:
                 if waiting.answered is None:
                     self.outcome_counts["granted"] += 1
-                    log.info("claim.granted", **_log_fields(claim))
+                    log.info("claim.granted", **_claim_log_fields(claim))
                 waiting.answered = claim
         finally:
             for claim, waiting in pending:
-                self._finish_write(claim, waiting)
+                self._finish_pending_write(claim, waiting)
 
-    def _finish_write(self, claim: Claim, waiting: _PendingWrite) -> None:
-        waiting.calls -= 1
-        if not waiting.calls:
+    def _finish_pending_write(self, claim: Claim, pending_write: _PendingWrite) -> None:
+        pending_write.calls -= 1
+        if not pending_write.calls:
             del self._waiting[claim.fence]
-            if self.ledger.roll_back(claim, waiting.answered):
+            if self.ledger.roll_back(claim, pending_write.answered):
                 # The claim was just rolled back in memory. Save that, because another task's write may have put the
                 # unconfirmed version of the claim on disk.
                 self._store.write_if_quick()
-                self._schedule_check()
+                self._schedule_background_check()
                 self.refresh()
 
 
-def _log_fields(claim: Claim) -> dict[str, Any]:
+def _claim_log_fields(claim: Claim) -> dict[str, Any]:
     return {
         "claim": claim.claim_id,
         "holder": short_id(claim.holder),

@@ -19,28 +19,33 @@ from ....placement.resources.usage import MAX_NAME_BYTES, MAX_USERS
 from .queue_messages import UserShare
 from .table import ClaimTable
 
-# How many leading digits of a node id go into a user's key, to distinguish equal uids on different nodes.
-_ID_DIGITS = 8
+# The number of leading digits of a node id that are appended to a uid, to tell apart equal uids on different nodes.
+_NODE_ID_DIGITS = 8
 
 HeldAmounts = Mapping[tuple[str, str], int]
 """The amounts that users have claimed, keyed by user and resource name (such as CPUs or GPUs)."""
 
 
-def user_key(holder: str, uid: int, name: str, *, by_name: bool) -> str:
-    """Returns the key that identifies a user for fair sharing: the user name, or else the uid and the node.
+def user_key(node_id: str, uid: int, name: str, *, by_name: bool) -> str:
+    """Returns the string that identifies a user for fair-share scheduling.
 
-    `by_name` is True if the cluster has a secret key. Only then can user names from other nodes be trusted.
+    The string is the user's name if `by_name` is set and the name is known. Otherwise it combines the uid with the id
+    of the requesting node, `node_id`. `by_name` is set only if the cluster has a secret key, because user names from
+    other nodes cannot be trusted without a key.
     """
     return (
-        name.encode()[:MAX_NAME_BYTES].decode(errors="ignore") if by_name and name else f"{uid}@{holder[:_ID_DIGITS]}"
+        name.encode()[:MAX_NAME_BYTES].decode(errors="ignore")
+        if by_name and name
+        else f"{uid}@{node_id[:_NODE_ID_DIGITS]}"
     )
 
 
 def amounts_held_by_users(claims: ClaimTable, *, by_name: bool) -> HeldAmounts:
-    """Adds up the claimed amounts by user and resource. Tentative claims (not yet confirmed by a renewal) are left out.
+    """Adds up the claimed amounts by user and resource, leaving out claims that are still tentative.
 
-    The wait queue serves the user with the smallest total first. A request for several nodes claims them tentatively,
-    one by one. If its claim on the first node counted, the request could lose its place in the queue of the next node.
+    The totals determine the order of the wait queue, where the user who holds the least comes first. A multi-node
+    request claims its nodes tentatively, one by one. If the claim on the first node counted, the request could lose its
+    place in the wait queue of the next node.
     """
     held: Counter[tuple[str, str]] = Counter()
     for (account, pool), amount in claims.amounts_by_account.items():
@@ -50,7 +55,7 @@ def amounts_held_by_users(claims: ClaimTable, *, by_name: bool) -> HeldAmounts:
 
 
 def held_amounts_for_gossip(held: HeldAmounts) -> tuple[tuple[str, PoolAmounts], ...]:
-    """Converts `held` to the form that is gossiped (`Usage.held`).
+    """Groups the claimed amounts by user, in the format in which they are gossiped.
 
     Only the `MAX_USERS` users who hold the most GPUs are included. Ties are broken by the number of CPUs held.
     """
@@ -74,9 +79,10 @@ class ClusterShare(NamedTuple):
     total: int
 
     def excluding_node(self, node_id: str) -> UserShare:
-        """Returns how much the user holds on all nodes except `node_id`, for sending to that node.
+        """Returns how much the user holds on all nodes except `node_id`.
 
-        The receiving node adds what the user holds there, because its own figure is more recent than the gossiped one.
+        The result is sent to the node `node_id`. That node adds the user's local claims itself, because it knows them
+        more accurately than gossip does.
         """
         return UserShare(self.pool, self.held - self.by_node.get(node_id, 0), self.total)
 
@@ -108,13 +114,15 @@ def _amounts_held_on_node(node: NodeRecord, user: str) -> dict[str, int]:
 
 
 def _cluster_capacity(view: View, pool: str) -> int:
-    """Returns the whole cluster's capacity for the resource `pool`.
+    """Returns the whole cluster's capacity for the resource named `pool`.
 
-    This is called often, so it uses `view.index`, which caches its results and rereads only nodes that have changed.
+    This function is called often, so it uses a cache that rereads only the nodes that have changed.
     """
-    living = view.index.present
-    by_size = view.index.group_cached(living, ("size of", pool), lambda node: _node_capacity(node, pool))
-    return sum(size * (nodes & living).bit_count() for size, nodes in by_size.items())
+    present_nodes = view.index.present
+    nodes_by_capacity = view.index.group_cached(
+        present_nodes, ("size of", pool), lambda node: _node_capacity(node, pool)
+    )
+    return sum(size * (nodes & present_nodes).bit_count() for size, nodes in nodes_by_capacity.items())
 
 
 def _node_capacity(node: NodeRecord, pool: str) -> int:

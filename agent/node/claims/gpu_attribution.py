@@ -26,23 +26,28 @@ from .unclaimed_compute import UnclaimedComputeDetector
 
 _Value = TypeVar("_Value")
 
-# For how many claims to remember the holding process and the peak memory. The number is larger than the limit on a
-# node's active claims, so that this data remains available for a while after a claim ends.
-_REMEMBERED = 2048
+# The maximum number of claims for which the owning process and the peak GPU memory are remembered. The number exceeds
+# the limit on a node's active claims, so that the data remains available for a while after a claim ends.
+_MAX_REMEMBERED_CLAIMS = 2048
 # A process that uses less GPU memory than this (in MiB) is assumed to have no compute context, and so to run no work.
 # For example, NVIDIA's MPS server uses about 30 MiB.
-_CONTEXT_MB = 64
-# The load in percent from which a GPU counts as busy. Drawing a desktop causes less load than this.
-_WORKING = 30
-# On a card with a display, up to this many MiB that belong to no listed process are attributed to the desktop.
-_DESKTOP_MB = 3072
-# Replaces `_DESKTOP_MB` on an idle APU (a processor with an integrated GPU). The value is larger because the memory use
-# that an APU reports includes the desktop's buffers in main memory (4.2 GiB on one measured laptop).
-_IDLE_APU_DESKTOP_MB = 5120
+_MIN_COMPUTE_CONTEXT_MB = 64
+# A GPU counts as busy if its utilisation is at least this percentage. Drawing a desktop causes less load.
+_BUSY_UTILISATION_PERCENT = 30
+# On a GPU with a display, memory that belongs to no listed process is attributed to the desktop, up to this many MiB.
+_MAX_DESKTOP_MB = 3072
+# The maximum MiB attributed to the desktop on an idle integrated GPU (APU). The limit is higher than for other GPUs,
+# because the memory use that an APU reports includes the desktop's buffers in main memory (4.2 GiB on one laptop).
+_MAX_IDLE_APU_DESKTOP_MB = 5120
 
 
 class UnclaimedGpuUse(NamedTuple):
-    """The use of a GPU that no claim accounts for. These values are reported in the GPU's `GpuPool`."""
+    """The use of a GPU that no claim accounts for.
+
+    `memory_mb` is the unclaimed memory, and `graphics_mb` is the part of that memory that is used for graphics.
+    `is_working` is True if the GPU has no claims, but has memory in use and is busy right now. `is_computing` is True
+    if a process without a claim is computing on the GPU, or has paused only briefly.
+    """
 
     memory_mb: int
     is_working: bool = False
@@ -51,43 +56,43 @@ class UnclaimedGpuUse(NamedTuple):
 
 
 class GpuMemoryAttribution:
-    """Remembers which process holds each claim, and which claims each GPU process may belong to.
+    """Works out which claim each process on a GPU belongs to, and how much GPU memory no claim accounts for.
 
-    A claim is identified by its fence number, the serial number that it got when it was granted.
+    This class identifies each claim by its fencing token (`fence`), a number that is unique on the node.
     """
 
     def __init__(self) -> None:
         self._holders: dict[int, int] = {}
-        self._peaks: dict[int, int] = {}
+        self._peak_mb_by_fence: dict[int, int] = {}
         self._candidates: dict[str, Mapping[int, frozenset[int]]] = {}
-        self._strayed: dict[int, dict[int, int]] = {}
+        self._stray_mb_by_fence: dict[int, dict[int, int]] = {}
         self._work: defaultdict[str, UnclaimedComputeDetector] = defaultdict(UnclaimedComputeDetector)
         self.strays: dict[str, Mapping[int, str]] = {}
-        """The processes that use a GPU outside their claim: for each GPU identity, a map from pid to claim id."""
+        """The processes that use a GPU that their claim does not include, as {GPU id: {pid: claim id}}."""
 
     def record_holder_pid(self, claim: Claim, pid: int) -> None:
         """Records the local process that last requested or renewed the claim. The pid 0 (unknown) is ignored."""
         if pid:
-            _put_bounded(self._holders, claim.fence, pid)
+            _put_and_evict_oldest(self._holders, claim.fence, pid)
 
     def peak_mb(self, claim: Claim) -> int | None:
-        """Returns the most memory that the claim's processes were seen to have on one GPU; None if none was seen."""
-        return self._peaks.get(claim.fence)
+        """Returns the peak MiB that the claim's processes have used on any one GPU; None if no use was measured."""
+        return self._peak_mb_by_fence.get(claim.fence)
 
     def stray_mb_by_gpu(self, claim: Claim) -> Mapping[int, int]:
-        """Returns the most MiB that the claim's processes were seen to have on each GPU that it was not given."""
-        return self._strayed.get(claim.fence, {})
+        """Returns the peak MiB that the claim's processes have used on GPUs outside the claim, by GPU index."""
+        return self._stray_mb_by_fence.get(claim.fence, {})
 
     @property
     def next_update_at(self) -> float:
-        """The next time at which the result of `attribute_gpu_use` may change even without a new GPU measurement."""
-        return min((work.next_update_at for work in self._work.values()), default=math.inf)
+        """The next time at which a GPU may start or stop counting as busy, even without a new measurement."""
+        return min((detector.next_update_at for detector in self._work.values()), default=math.inf)
 
     def forget_missing_gpus(self, devices: Sequence[GpuDevice]) -> None:
-        """Forgets the GPUs that are not in `devices`.
+        """Stops tracking the load of the GPUs that are not in `devices`.
 
-        A GPU that has disappeared is never measured again. If it were remembered, the time at which it needs its next
-        check (`next_update_at`) would stay in the past forever.
+        A GPU that has disappeared is never measured again. If the GPU were still tracked, its next check would stay
+        overdue forever.
         """
         for identity in self._work.keys() - {device.identity for device in devices}:
             del self._work[identity]
@@ -121,7 +126,7 @@ class GpuMemoryAttribution:
             elif is_sure and process.memory_mb:
                 taken[min(owners)] += process.memory_mb
         for fence, size in taken.items():
-            _put_bounded(self._peaks, fence, max(size, self._peaks.get(fence, 0)))
+            _put_and_evict_oldest(self._peak_mb_by_fence, fence, max(size, self._peak_mb_by_fence.get(fence, 0)))
         if used_mb is None:
             return UnclaimedGpuUse(
                 before_mb, is_computing=work.observe(condition, foreign_processes, 0, now, is_claimed=bool(claims))
@@ -135,7 +140,7 @@ class GpuMemoryAttribution:
             used_mb - sum(sizes.values()), known + excess + unclaimed_use_mb(unlisted, unlisted, before_mb)
         )
         foreign_mb = min(used_mb, foreign_mb)
-        most_mb = _IDLE_APU_DESKTOP_MB if device.group.unified and not _is_gpu_busy(device) else _DESKTOP_MB
+        most_mb = _MAX_IDLE_APU_DESKTOP_MB if device.group.unified and not _is_gpu_busy(device) else _MAX_DESKTOP_MB
         # If an unclaimed process of unknown size is computing, the unlisted memory may belong to that process, so none
         # of it is attributed to the desktop.
         has_unsized_foreign = any(each.computes and each.memory_mb is None for each in foreign_processes)
@@ -167,17 +172,19 @@ class GpuMemoryAttribution:
         strays: dict[int, str] = {}
         taken: Counter[int] = Counter()
         for process in device.condition.processes:
-            if not process.computes or process.uid in lenient or self._fences_of_nearest_holder(process, claims):
+            if not process.computes or process.uid in lenient or self._find_claim_fences_by_ancestry(process, claims):
                 continue
-            if fences := self._fences_of_nearest_holder(process, others):
+            if fences := self._find_claim_fences_by_ancestry(process, others):
                 claim = next(claim for claim in others if claim.fence in fences)
                 strays[process.pid] = claim.claim_id
                 taken[claim.fence] += process.memory_mb or 0
         for fence, size in taken.items():
-            strayed = self._strayed.get(fence, {})
-            _put_bounded(self._strayed, fence, strayed | {device.index: max(size, strayed.get(device.index, 0))})
+            strayed = self._stray_mb_by_fence.get(fence, {})
+            _put_and_evict_oldest(
+                self._stray_mb_by_fence, fence, strayed | {device.index: max(size, strayed.get(device.index, 0))}
+            )
             if size:
-                _put_bounded(self._peaks, fence, max(size, self._peaks.get(fence, 0)))
+                _put_and_evict_oldest(self._peak_mb_by_fence, fence, max(size, self._peak_mb_by_fence.get(fence, 0)))
         return strays
 
     def _match_processes_to_claims(
@@ -186,7 +193,7 @@ class GpuMemoryAttribution:
         """Returns each GPU process, the claims that it may belong to, and whether it certainly belongs to one claim."""
         processes, earlier = device.condition.processes, self._candidates.get(device.identity, {})
         users = {claim.fence: _effective_uid(claim) for claim in claims}
-        descended = {process.pid: self._fences_of_nearest_holder(process, claims) for process in processes}
+        descended = {process.pid: self._find_claim_fences_by_ancestry(process, claims) for process in processes}
         supplied = frozenset[int]().union(*descended.values())
         found: list[tuple[GpuUser, frozenset[int], bool]] = []
         candidates: dict[int, frozenset[int]] = {}
@@ -211,10 +218,10 @@ class GpuMemoryAttribution:
         self._candidates[device.identity] = candidates
         return found
 
-    def _fences_of_nearest_holder(self, process: GpuUser, claims: Iterable[Claim]) -> frozenset[int]:
-        """Returns the serial numbers (`fence`) of the `claims` that this process has requested or renewed.
+    def _find_claim_fences_by_ancestry(self, process: GpuUser, claims: Iterable[Claim]) -> frozenset[int]:
+        """Returns the fencing tokens of the `claims` that `process` was the last to request or renew.
 
-        If there are none, returns those of the process's nearest ancestor that has any.
+        If there are no such claims, the process's parent is tried, then its grandparent, and so on.
         """
         for pid in process.line:
             if fences := [claim.fence for claim in claims if self._holders.get(claim.fence) == pid]:
@@ -227,7 +234,10 @@ def _effective_uid(claim: Claim) -> int:
 
 
 def _allowed_memory_mb(claim: Claim, device: GpuDevice) -> int:
-    """Returns the MiB of a GPU that a claim may use: the stated amount, or else its fraction of the GPU's memory."""
+    """Returns how many MiB a claim may use on a GPU.
+
+    A claim on part of a GPU may state the amount. Otherwise the amount is the claimed fraction of the GPU's memory.
+    """
     if claim.gpu_milli == MILLI_PER_UNIT or not claim.gpu_memory_mb:
         return (device.group.memory_mb or 0) * claim.gpu_milli // MILLI_PER_UNIT
     return claim.gpu_memory_mb
@@ -236,12 +246,16 @@ def _allowed_memory_mb(claim: Claim, device: GpuDevice) -> int:
 def _is_gpu_busy(device: GpuDevice) -> bool:
     condition = device.condition
     if condition.is_exclusive and condition.processes:
-        return any(each.computes and (each.memory_mb or _CONTEXT_MB) >= _CONTEXT_MB for each in condition.processes)
-    return (condition.utilisation or 0) >= _WORKING
+        return any(
+            process.computes and (process.memory_mb or _MIN_COMPUTE_CONTEXT_MB) >= _MIN_COMPUTE_CONTEXT_MB
+            for process in condition.processes
+        )
+    return (condition.utilisation or 0) >= _BUSY_UTILISATION_PERCENT
 
 
-def _put_bounded(table: dict[int, _Value], fence: int, value: _Value) -> None:
+def _put_and_evict_oldest(table: dict[int, _Value], fence: int, value: _Value) -> None:
+    """Stores `value` as the newest entry of `table`, and drops the oldest entry if the table is over its size limit."""
     table.pop(fence, None)
     table[fence] = value
-    if len(table) > _REMEMBERED:
+    if len(table) > _MAX_REMEMBERED_CLAIMS:
         del table[next(iter(table))]

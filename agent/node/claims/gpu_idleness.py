@@ -7,8 +7,8 @@ from collections.abc import Iterable
 from ..gpus import GpuDevice
 from .claim import Claim
 
-# Below this percentage a GPU counts as idle. Drawing a desktop takes a few percent.
-_WORKING_PERCENT = 5
+# A GPU counts as idle while its utilisation is below this percentage. Drawing a desktop takes a few percent.
+_IDLE_BELOW_PERCENT = 5
 
 
 class GpuIdleTracker:
@@ -21,11 +21,15 @@ class GpuIdleTracker:
         self._since = {
             device.identity: self._since.get(device.identity, now)
             for device in devices
-            if device.condition.utilisation is not None and device.condition.utilisation < _WORKING_PERCENT
+            if device.condition.utilisation is not None and device.condition.utilisation < _IDLE_BELOW_PERCENT
         }
 
     def claimed_idle_seconds(self, device: GpuDevice, claims: Iterable[Claim], now: float) -> float | None:
         """Returns the seconds for which a GPU has been claimed but idle; None if it is busy, free or unmeasured."""
-        grants = [claim.granted_at or 0.0 for claim in claims if claim.holds_gpu(device)]
-        since = self._since.get(device.identity)
-        return None if since is None or not grants else round(max(0.0, now - max(since, min(grants))), 1)
+        grant_times = [claim.granted_at or 0.0 for claim in claims if claim.holds_gpu(device)]
+        idle_since = self._since.get(device.identity)
+        return (
+            None
+            if idle_since is None or not grant_times
+            else round(max(0.0, now - max(idle_since, min(grant_times))), 1)
+        )

@@ -1,15 +1,15 @@
-"""`GpuTimeCounter`: counts the GPU seconds that each user has claimed on this node since its agent started."""
+"""Counts the GPU seconds that each user has claimed on this node since the agent started, for the metrics."""
 
 from __future__ import annotations
 
 from ....placement.resources.demand import GPUS, MILLI_PER_UNIT
 from .table import ClaimTable
 
-# The maximum number of users whose GPU time is reported separately in the metrics; all further users are summed under
-# `_OTHERS`. Without a limit, memory use would be unbounded in a cluster with no secret key, where other nodes can make
-# up any number of user names.
+# The maximum number of users whose GPU time is reported separately in the metrics. All further users are summed under
+# one name. The limit bounds memory use in a cluster without a secret key, where other nodes can make up any number of
+# user names.
 _MAX_USERS = 256
-_OTHERS = "(others)"
+_OTHER_USERS = "(others)"
 
 
 class GpuTimeCounter:
@@ -28,15 +28,15 @@ class GpuTimeCounter:
         for user, gpus in self._held:
             self.seconds_by_user[user] += gpus * max(0.0, now - self._at)
         self._at = now
-        taken = claims.amounts_by_account.items()
+        claimed_amounts = claims.amounts_by_account.items()
         self._held = [
             (self._register_user(account.name), milli / MILLI_PER_UNIT)
-            for (account, pool), milli in taken
+            for (account, pool), milli in claimed_amounts
             if pool == GPUS
         ]
 
     def _register_user(self, user: str) -> str:
         if user not in self.seconds_by_user and len(self.seconds_by_user) >= _MAX_USERS:
-            user = _OTHERS
+            user = _OTHER_USERS
         self.seconds_by_user.setdefault(user, 0.0)
         return user

@@ -1,9 +1,10 @@
 """Saves which supervised workers are running on this node's GPUs, so that they get their GPUs back after a reboot.
 
-A supervised worker is a long-running server that another process, its supervisor, restarts when it ends. After a
-reboot, queued jobs ask for GPUs sooner than a supervisor can, so a job would otherwise take the worker's GPU. The list
-has its own file, because the file of claims may not survive: a shutdown releases the claims, and a power failure may
-damage that file.
+A supervised worker is a long-running server that another process, its supervisor, restarts when it exits. After a
+reboot, queued jobs ask for GPUs sooner than a supervisor can, so a job would otherwise take the worker's GPU.
+
+The workers are saved in a separate file, because the file of all claims may not survive: a shutdown releases the
+claims, and a power failure may damage that file.
 """
 
 from __future__ import annotations
@@ -17,23 +18,23 @@ from ..state.directory import StateDirectory, load_checked
 from ..state.threads import write_in_thread
 from .claim import Claim
 
-_FILE = "lasting"
-# Seconds for which a worker stays listed in `_FILE` after the worker, or the process that restarts it, has stopped. The
-# file says which workers get their GPUs back after a reboot. During a shutdown, workers stop before the agent does, so
-# without this delay the agent would empty the file just before the reboot.
+_FILE_NAME = "lasting"
+# Seconds for which a stopped worker stays in the saved list of workers that get their GPUs back after a reboot. During
+# a shutdown, workers and their supervisors stop before the agent does. Without this delay, the agent would empty the
+# list just before the reboot.
 SHUTDOWN_SECONDS = 300.0
 
 
 class PermanentWorkersFile:
-    """Reads and writes the file that lists the claims of this node's automatically restarted workers (servers).
+    """Reads and writes the file that lists the workers that should get their GPUs back after a reboot.
 
-    `before_reboot` holds the claims from that file if the machine has rebooted since the file was written. Otherwise it
-    is empty.
+    `before_reboot` holds the claims of the listed workers if the machine has rebooted since the file was written, and
+    is empty otherwise.
     """
 
     def __init__(self, state: StateDirectory | None, clock: Clock) -> None:
         self._state, self._clock = state, clock
-        claims, has_rebooted = load_checked(state, _FILE, self._decode) or ([], False)
+        claims, has_rebooted = load_checked(state, _FILE_NAME, self._decode) or ([], False)
         self.before_reboot: Sequence[Claim] = claims if has_rebooted else ()
         self._seen = {claim.fence: (claim, clock.unix()) for claim in claims}
 
@@ -41,19 +42,24 @@ class PermanentWorkersFile:
         return len(self._seen)
 
     def _decode(self, value: Any) -> tuple[list[Claim], bool]:
+        """Returns the claims stored in the file, and whether the machine has rebooted since the file was written."""
         return [Claim.from_plain(row) for row in value["claims"][:MAX_CLAIMS]], self._clock.has_rebooted(value)
 
-    async def save_if_changed(self, serving: Sequence[Claim]) -> None:
+    async def save_if_changed(self, worker_claims: Sequence[Claim]) -> None:
         """Records the workers that are serving now, and writes the file if the set of workers has changed."""
         before, now = self._seen, self._clock.unix()
-        self._seen = {claim.fence: (claim, now) for claim in serving}
+        self._seen = {claim.fence: (claim, now) for claim in worker_claims}
         # Keep recently stopped workers in the file, because they may have stopped for a reboot and will then need their
         # GPUs back. But drop them if a new worker has appeared: the machine is then not shutting down, and the new
         # worker may have taken over their GPUs.
         if self._seen.keys() <= before.keys():
-            recent = {fence: (claim, at) for fence, (claim, at) in before.items() if now < at + SHUTDOWN_SECONDS}
+            recent = {
+                fence: (claim, seen_at)
+                for fence, (claim, seen_at) in before.items()
+                if now < seen_at + SHUTDOWN_SECONDS
+            }
             self._seen = recent | self._seen
         if self._state is None or self._seen.keys() == before.keys():
             return
         value = {**self._clock.boot_ids, "claims": [claim.to_plain() for claim, _ in self._seen.values()]}
-        await write_in_thread(self._state.save_or_queue, _FILE, value)
+        await write_in_thread(self._state.save_or_queue, _FILE_NAME, value)

@@ -1,4 +1,7 @@
-"""The wait queue's two messages: the `WaitGroupSummary` that a requester sends, and the node's reply, `TicketStatus`.
+"""Defines the two messages between a waiting agent and the node in whose wait queue it waits.
+
+The waiting agent sends a `WaitGroupSummary` to add or renew its *ticket*, which is its entry in the queue. The node
+responds with a `TicketStatus`.
 
 All times except `WaitGroupSummary.stamp` are durations, so the clocks of two nodes need not agree. Each message is
 encoded as a list of its fields, so that later releases can append fields.
@@ -15,21 +18,25 @@ from ....placement.request.options import MAX_COUNT
 from ....placement.resources.demand import GPUS
 from ....placement.resources.usage import MAX_NAME_BYTES
 
-# Seconds for which a ticket (a wait queue entry) stays in the queue without being renewed, unless it asks for a longer
-# lease. Release 0.2 always uses this duration.
+# The default number of seconds after which a wait queue entry expires unless it is renewed. Entries from agents that
+# run shoal 0.2 always use this default.
 TICKET_TTL_SECONDS = 8.0
-# The longest time for which a wait queue entry may ask to stay without being renewed. If the waiting agent dies,
-# resources stay reserved for it at most this long.
+# The longest TTL, in seconds, that a wait queue entry may ask for. If the waiting agent dies, resources stay reserved
+# for its entry at most this long.
 MAX_TICKET_TTL_SECONDS = 64.0
-# The maximum number of grants that are offered at once to one ticket (a wait queue entry). The limit saves CPU time,
-# because every offer is recomputed with `fit` whenever the queue changes.
+# The maximum number of claims that a node offers to one wait queue entry at a time. The limit saves CPU time, because
+# every offer is recomputed whenever the queue changes.
 MAX_TURNS = 64
-_TEXT_BYTES = 4096
-_LARGE = 1 << 62
+_MAX_TEXT_BYTES = 4096
+_MAX_INTEGER = 1 << 62
 
 
 class UserShare(NamedTuple):
-    """How much of one kind of resource (`pool`) a user holds on the other nodes, and the cluster's `total` of it."""
+    """How much of one resource a user holds, for fair-share scheduling.
+
+    `pool` is the name of the resource. `elsewhere` is the amount that the user holds on all nodes except the node that
+    receives this message. `total` is the cluster's capacity for the resource.
+    """
 
     pool: str = GPUS
     elsewhere: int = 0
@@ -37,16 +44,17 @@ class UserShare(NamedTuple):
 
 
 class WaitGroupSummary(NamedTuple):
-    """Describes a wait queue entry, which stands for all callers on one node that wait for the same resources.
+    """Describes a wait queue entry, which represents all callers on one node that wait for the same resources.
 
-    `claim_id` belongs to the oldest caller, which began to wait at the time `stamp`, `waited` seconds ago.
-
-    `tasks`: how many grants the callers could use.
-    `size`: how many equal claims one caller needs, on all nodes together.
-    `reserves`: for how many of those claims the receiving node should reserve resources.
-    `limit`: the shortest time limit of any caller.
-    `others_start`: for a multi-node request, the seconds until time limits will have freed enough on its other nodes.
-    `lease`: the seconds for which the entry stays in the queue without a renewal.
+    - `claim_id` is the claim id of the caller that has waited longest.
+    - `stamp` is the time at which that caller began to wait, and `waited` is how many seconds ago that was.
+    - `waiters` is the number of callers, and `tasks` is the number of grants that they could use.
+    - `size` is the number of identical claims that one caller needs, summed over all nodes.
+    - `reserves` is the number of those claims for which the receiving node should reserve resources.
+    - `limit` is the shortest time limit of any caller.
+    - `others_start` is the seconds until a multi-node request will fit on its other nodes, judging by the time limits
+      of the claims there.
+    - `lease` is the seconds after which the entry expires unless it is renewed.
     """
 
     claim_id: str = ""
@@ -66,9 +74,10 @@ class WaitGroupSummary(NamedTuple):
 
 
 class ForecastStart(NamedTuple):
-    """The time at which a node will have room for a number (`copies`) of equal claims.
+    """The time at which a node will have enough free capacity for `copies` identical claims.
 
-    `is_certain` is True if the time follows from the time limits of running claims, and False if it is an estimate.
+    `is_certain` is True if the time follows from the time limits of running claims, and False if the time is an
+    estimate.
     """
 
     at: float
@@ -77,28 +86,33 @@ class ForecastStart(NamedTuple):
 
 
 class BlockerKind(enum.IntEnum):
-    """Says which kind of waiter keeps a multi-node request from getting free resources on this node.
+    """The kind of wait queue entry that keeps a multi-node request from getting free resources on this node.
 
-    Only waiters that may themselves be waiting for another node are reported, because only those can deadlock with the
-    request.
+    A blocking entry is reported only if it may itself be waiting for another node, because only such an entry can
+    deadlock with the request.
     """
 
     NONE = 0
     GROUP = 1
     OLD_TICKET = 2
-    """A request from release 0.2. It may span several nodes without saying so, and it never lets others go first."""
+    """A request from shoal 0.2. It may span several nodes without saying so, and never yields to other requests."""
 
 
 class TicketStatus(NamedTuple):
-    """A node's reply to a ticket (a wait queue entry): what it can grant now, and when it expects to grant more.
+    """A node's response to a waiting request: what the node can grant now, and when it expects to grant more.
 
-    `grantable`: how many copies of the request the node would grant now, to work that takes at most `within` seconds.
-    `starts`: when copies are expected to fit, in seconds from now; empty if no ending claim would help.
-    `latest`: the seconds until the request fits if all claims run to their time limits and no other waiter goes first.
-    `is_swap`: True if the request is blocked only by on-demand workers, which are servers that may stop while unused.
-    `unused_s`: the seconds since those on-demand workers were last used.
-    `may_evict`: True if stopping on-demand workers would let the request fit, now or after they have been idle longer.
-    `behind`: set if the waiting request is itself for an on-demand worker. The text names the jobs that block it.
+    - `grantable` is the number of requested claims that the node would grant now, if the work takes at most `within`
+      seconds.
+    - `starts` lists in how many seconds the claims are expected to fit. It is empty if waiting for running claims to
+      end would not help.
+    - `ahead` is the number of entries ahead in the wait queue, and `reason` explains why the request must wait.
+    - `latest` is the seconds until the request fits, if all claims run to their time limits and no other request goes
+      first.
+    - `is_swap` is True if the request is blocked only by on-demand workers (servers that may be stopped while unused).
+    - `unused_s` is the seconds since those on-demand workers were last used.
+    - `may_evict` is True if stopping on-demand workers would let the request fit, now or after they have been idle
+      longer.
+    - `behind` names the jobs that block the request. It is set only if the request is itself for an on-demand worker.
     """
 
     grantable: int = 0
@@ -118,7 +132,10 @@ class TicketStatus(NamedTuple):
 
 
 def _encode_field(value: Any) -> Any:
-    """Converts a value for sending. A float is in seconds and becomes whole microseconds, or None if it is infinite."""
+    """Converts a message field to its wire format.
+
+    Every float is a time in seconds. It is sent as whole microseconds, or as None if it is infinite.
+    """
     if isinstance(value, float):
         return None if value == math.inf else round(1e6 * value)
     if isinstance(value, tuple):
@@ -126,58 +143,68 @@ def _encode_field(value: Any) -> Any:
     return int(value) if isinstance(value, BlockerKind) else value
 
 
-def _converting_check(kind: Any, check: Check) -> Check:
-    return Check(lambda value, path: kind(check(value, path)), check.schema)
+def _build_converting_validator(convert: Any, check: Check) -> Check:
+    """Returns a validator that runs `check` on a value, and then converts the result by calling `convert`."""
+    return Check(lambda value, path: convert(check(value, path)), check.schema)
 
 
-def _named_tuple_check(kind: Any, required: int | None = None, **fields: Check) -> Check:
-    """Returns a check that decodes a list into the named tuple `kind`. `fields` must be in the order of the tuple."""
+def _build_named_tuple_validator(tuple_class: Any, required: int | None = None, **fields: Check) -> Check:
+    """Returns a validator that decodes a list into a named tuple of the class `tuple_class`.
+
+    `fields` holds the validator of each field, in the order of the tuple's fields.
+    """
 
     def make(values: dict[str, Any]) -> Any:
-        return kind(*values.values())
+        return tuple_class(*values.values())
 
-    return _converting_check(make, row_of(fields, required))
+    return _build_converting_validator(make, row_of(fields, required))
 
 
 def _microseconds_to_seconds(microseconds: int | None) -> float:
     return math.inf if microseconds is None else microseconds / 1e6
 
 
-_COUNT = integer(0, _LARGE)
+_COUNT = integer(0, _MAX_INTEGER)
 _COPIES = integer(0, MAX_COUNT)
-_SECONDS = _converting_check(_microseconds_to_seconds, _COUNT)
-_LIMIT = _converting_check(_microseconds_to_seconds, or_null(_COUNT))
+_SECONDS = _build_converting_validator(_microseconds_to_seconds, _COUNT)
+_SECONDS_OR_INFINITY = _build_converting_validator(_microseconds_to_seconds, or_null(_COUNT))
 
-summary_from_plain: Check = _named_tuple_check(
+summary_from_plain: Check = _build_named_tuple_validator(
     WaitGroupSummary,
     claim_id=text(128, empty=True).where(str.isprintable, "printable text"),
     waited=_SECONDS,
-    stamp=_converting_check(_microseconds_to_seconds, integer(-_LARGE, _LARGE)),
+    stamp=_build_converting_validator(_microseconds_to_seconds, integer(-_MAX_INTEGER, _MAX_INTEGER)),
     waiters=integer(0, 1 << 24),
     tasks=_COUNT,
     size=integer(1, MAX_COUNT),
     reserves=_COPIES,
-    limit=_LIMIT,
+    limit=_SECONDS_OR_INFINITY,
     others_start=_SECONDS,
-    share=_named_tuple_check(UserShare, pool=text(MAX_NAME_BYTES), elsewhere=_COUNT, total=integer(1, _LARGE)),
-    lease=_converting_check(_microseconds_to_seconds, integer(0, int(1e6 * MAX_TICKET_TTL_SECONDS))),
+    share=_build_named_tuple_validator(
+        UserShare, pool=text(MAX_NAME_BYTES), elsewhere=_COUNT, total=integer(1, _MAX_INTEGER)
+    ),
+    lease=_build_converting_validator(_microseconds_to_seconds, integer(0, int(1e6 * MAX_TICKET_TTL_SECONDS))),
 )
-ticket_status_from_plain: Check = _named_tuple_check(
+ticket_status_from_plain: Check = _build_named_tuple_validator(
     TicketStatus,
-    # Only the first six fields are required, because release 0.3 sends no more.
+    # Only the first six fields are required, because shoal 0.3 sends only those six.
     6,
-    room=_COPIES,  # error messages use this name for the field `TicketStatus.grantable`
-    within=_LIMIT,
-    starts=_converting_check(
+    # This entry validates the field `grantable`, which error messages call "room".
+    room=_COPIES,
+    within=_SECONDS_OR_INFINITY,
+    starts=_build_converting_validator(
         tuple,
-        list_of(_named_tuple_check(ForecastStart, at=_SECONDS, copies=_COPIES, is_certain=flag), max_items=MAX_COUNT),
+        list_of(
+            _build_named_tuple_validator(ForecastStart, at=_SECONDS, copies=_COPIES, is_certain=flag),
+            max_items=MAX_COUNT,
+        ),
     ),
     ahead=_COUNT,
-    reason=text(_TEXT_BYTES, empty=True),
-    blocker=_converting_check(BlockerKind, integer(0, max(BlockerKind))),
-    latest=_LIMIT,
+    reason=text(_MAX_TEXT_BYTES, empty=True),
+    blocker=_build_converting_validator(BlockerKind, integer(0, max(BlockerKind))),
+    latest=_SECONDS_OR_INFINITY,
     is_swap=flag,
-    unused_s=_LIMIT,
+    unused_s=_SECONDS_OR_INFINITY,
     may_evict=flag,
-    behind=text(_TEXT_BYTES, empty=True),
+    behind=text(_MAX_TEXT_BYTES, empty=True),
 )

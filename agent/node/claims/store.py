@@ -1,16 +1,16 @@
-"""Stores the ledger (this node's table of claims) on disk.
+"""Stores the ledger (this node's table of claims) on disk, as a snapshot file and a log of later changes.
 
-A new claim is first added to the ledger in memory, so that the next request sees it. It is then written to disk, and
-only then does the requester get its answer. So a resource is never granted twice, even after `kill -9`: the only claims
-that can be lost are those that no requester has been told about.
+A new claim is first added to the ledger in memory, so that the next request sees the claim. The claim is then written
+to disk, and only then does the requester get a response. So a resource is never granted twice, even after `kill -9`:
+the only claims that can be lost are those that no requester has been told about.
 
-Each change is appended to a change log (`state/change_log`). This happens directly in the event loop, which is twenty
-times quicker than using a thread. While the disk is slow, a thread appends instead. The whole ledger is written by a
-thread some seconds later, or at once if an append fails. Changes that arrive while a thread is writing are stored
-together in the next write (group commit).
+Each change is appended to the change log (`state/change_log`). The event loop does that directly, which is twenty times
+quicker than using a thread. While the disk is slow, a thread appends instead. A thread writes a new snapshot some
+seconds later, or at once if an append fails. Changes that arrive while a thread is writing are stored together in the
+next write (group commit).
 
-A reboot ends all claims, so these files are not synced to disk. But fence numbers (the serial numbers of claims) must
-keep growing even after a loss of power. So a separate, synced file reserves a block of fence numbers in advance.
+A reboot ends all claims, so these two files are not synced to disk. But the claims' fencing tokens (`fence`) must keep
+growing even after a loss of power. So a separate, synced file reserves a block of tokens in advance.
 """
 
 from __future__ import annotations
@@ -39,28 +39,29 @@ from .ledger import ClaimLedger
 log: Log = Log("shoal.claims")
 
 _CLAIMS = "claims"
-_FENCE = "fence"
-# How many fence numbers (the serial numbers of claims) are reserved by each synced write of the fence file.
-_FENCES_AHEAD = 1000
-# An append that takes longer than this means that the disk is stalling. For the next `_AFTER_STALL_SECONDS`, writes
-# then run in a thread, so that they do not block the event loop and gossip.
+_FENCE_FILE = "fence"
+# The number of fencing tokens that are reserved on disk at a time, so that a grant rarely needs an fsync.
+_FENCES_PER_RESERVATION = 1000
+# If appending to the change log takes longer than this, the disk counts as stalling. Writes then run in a thread for a
+# while, so that they do not block the event loop and gossip.
 _STALL_SECONDS = 0.1
-_AFTER_STALL_SECONDS = 600.0
-# The pause between two rewrites of the claims file, in seconds per claim. More claims take longer to write, so a pause
-# that grows with their number keeps the share of time spent on writing constant.
+_USE_THREAD_AFTER_STALL_SECONDS = 600.0
+# The pause between two snapshots of all claims, in seconds per claim. More claims take longer to write, so a pause that
+# grows with their number keeps the fraction of time spent on writing constant.
 _WHOLE_SECONDS = 0.05
-# Seconds for which no claim is granted after the stored claims were lost. This equals the default lease of a claim.
+# Seconds for which no claim is granted after the stored claims were lost. The value equals the default lease duration.
 # Within that time, the programs that held the lost claims try to renew them, notice the loss, and stop their work.
 GRANT_PAUSE_SECONDS = 60.0
 
 
 class StoredClaims(NamedTuple):
-    """The contents of the claims file.
+    """The state that is saved in the claims file.
 
-    `unclaimed_use_mb`: the MiB in use without a claim (see `ResourceAccounting`). `ended_ids`: the ids of the latest
-    claims that ended.
-
-    `paused_until`: nothing is granted until this time, because stored claims were lost and their jobs may still run.
+    - `ledger` is the table of active claims.
+    - `unclaimed_use_mb` holds the MiB of main memory and of each GPU's memory that are in use without a claim.
+    - `ended_ids` holds the ids of the claims that ended most recently.
+    - `paused_until` is the time until which nothing is granted, because stored claims were lost and their jobs may
+      still be running.
     """
 
     ledger: ClaimLedger
@@ -70,41 +71,44 @@ class StoredClaims(NamedTuple):
 
 
 class ClaimStore:
-    """Reads and writes the claims file. The callback `contents` returns the current state to write."""
+    """Saves this node's claims as a snapshot file plus a log of later changes, and loads them after a restart.
+
+    The callback `contents` returns the current state to save.
+    """
 
     def __init__(self, state: StateDirectory | None, clock: Clock, contents: Callable[[], StoredClaims]) -> None:
         self._state = state
         self._clock = clock
-        self._contents = contents
-        self._writing: trio.Event | None = None
+        self._get_contents = contents
+        self._write_finished: trio.Event | None = None
         """An event that is set when the running write finishes; None if no thread is writing.
 
         An event wakes all waiting tasks at once, whereas a lock would wake only one in each pass of the event loop.
         """
-        self._revision = self._on_disk = 0
+        self._revision = self._stored_revision = 0
         self._unstored: dict[int, Claim] = {}
         self._ids: set[str] | None = None
         """The ids of the claims on disk. None if unknown, in which case the next write stores all claims anew."""
         self._ended: Sequence[str] = ()
-        self._has_changes = False
-        self._stalled_at = self._whole_at = -math.inf
-        self._last_fence = 0
+        self._has_log_entries = False
+        self._stalled_at = self._last_snapshot_at = -math.inf
+        self._highest_reserved_fence = 0
         """The highest claim serial number that is reserved on disk. More must be reserved before it is exceeded."""
         self._logged_error = ""
         """The last error that `write_or_log` has logged. It is kept so that a repeated error is logged only once."""
 
     @property
     def needs_rewrite(self) -> bool:
-        """True if the claims file lacks some changes, even if those changes are already in the change log."""
-        return self._state is not None and (self._has_changes or self._on_disk < self._revision)
+        """True if the snapshot file of all claims is outdated, even if the change log has the missing changes."""
+        return self._state is not None and (self._has_log_entries or self._stored_revision < self._revision)
 
     async def rewrite_if_due(self) -> None:
-        """Rewrites the file that holds all claims, if the file is outdated.
+        """Writes a new snapshot of all claims, if the snapshot on disk is outdated.
 
-        The write is put off if the change log already has all changes and the file was written recently.
+        The write is postponed if the change log already has all changes and the last snapshot is recent.
         """
-        is_recent = time.monotonic() < self._whole_at + _WHOLE_SECONDS * len(self._ids or ())
-        if self.needs_rewrite and (self._on_disk < self._revision or not is_recent):
+        is_recent = time.monotonic() < self._last_snapshot_at + _WHOLE_SECONDS * len(self._ids or ())
+        if self.needs_rewrite and (self._stored_revision < self._revision or not is_recent):
             await self.write_or_log(whole=True)
 
     def mark_dirty(self) -> None:
@@ -112,13 +116,16 @@ class ClaimStore:
         self._revision += 1
 
     def write_if_quick(self) -> None:
-        """Stores a change at once if it can be appended without a thread. Otherwise `rewrite_if_due` does it later."""
+        """Appends the latest changes to the change log at once, if that is possible without a thread.
+
+        Otherwise the changes are stored later, by the periodic call of `rewrite_if_due`.
+        """
         self.mark_dirty()
-        if self._state is not None and self._writing is None:
+        if self._state is not None and self._write_finished is None:
             self._try_append_changes(self._state)
 
     async def write_or_log(self, *, whole: bool = False) -> None:
-        """Like `write`, but logs a failure instead of raising it. `rewrite_if_due` retries the write later."""
+        """Stores the current claims, and logs a failure instead of raising it. A failed write is retried later."""
         try:
             await self.write(whole=whole)
             self._logged_error = ""
@@ -137,54 +144,56 @@ class ClaimStore:
             return
         self.mark_dirty()
         wanted = self._revision
-        while self._writing is not None and self._on_disk < wanted:
-            await self._writing.wait()
-        if self._on_disk >= wanted or (not whole and self._try_append_changes(self._state)):
+        while self._write_finished is not None and self._stored_revision < wanted:
+            await self._write_finished.wait()
+        if self._stored_revision >= wanted or (not whole and self._try_append_changes(self._state)):
             return
-        self._writing = written = trio.Event()
+        self._write_finished = written = trio.Event()
         try:
             revision, ids = self._revision, self._ids
-            change = None if whole else self._take_log_entry()
+            change = None if whole else self._take_changes_as_log_entry()
             if change is None or not await write_in_thread(self._state.append_change, _CLAIMS, change):
-                revision, contents, change = self._revision, self._contents(), None
+                revision, contents, change = self._revision, self._get_contents(), None
                 ids, self._ids, self._ended = {claim.claim_id for claim in contents.ledger}, None, contents.ended_ids
                 self._unstored.clear()
                 await write_in_thread(self._save_snapshot, self._state, self._encode_snapshot(contents))
-                self._whole_at = time.monotonic()
-            self._on_disk, self._ids, self._has_changes = revision, ids, change is not None
+                self._last_snapshot_at = time.monotonic()
+            self._stored_revision, self._ids, self._has_log_entries = revision, ids, change is not None
         finally:
-            self._writing = None
+            self._write_finished = None
             written.set()
 
     def close(self) -> None:
-        """Brings the claims file up to date, in case the agent is next started with an older release.
+        """Writes a final snapshot of all claims, in case the agent is next started with an older release of shoal.
 
-        Older releases read only the claims file, and would miss changes that are only in the change log.
+        Older releases read only the snapshot, and would miss changes that are only in the change log.
         """
         if self._state is not None and self.needs_rewrite:
             with contextlib.suppress(StateUnusable):
-                self._save_snapshot(self._state, self._encode_snapshot(self._contents()))
+                self._save_snapshot(self._state, self._encode_snapshot(self._get_contents()))
 
     def _try_append_changes(self, state: StateDirectory) -> bool:
         """Stores the changes since the last write, without a thread. Returns False if that is not possible."""
         ids, began, preemptions = self._ids, time.monotonic(), _preemption_count()
-        change = None if began - self._stalled_at < _AFTER_STALL_SECONDS else self._take_log_entry()
+        change = (
+            None if began - self._stalled_at < _USE_THREAD_AFTER_STALL_SECONDS else self._take_changes_as_log_entry()
+        )
         if change is None or not state.append_change(_CLAIMS, change):
             return False
         # If the process was preempted during a slow append, the cause may be a busy CPU, so do not blame the disk.
         if time.monotonic() - began > _STALL_SECONDS and _preemption_count() == preemptions:
             self._stalled_at = began
-        self._on_disk, self._ids, self._has_changes = self._revision, ids, True
+        self._stored_revision, self._ids, self._has_log_entries = self._revision, ids, True
         return True
 
-    def _take_log_entry(self) -> dict[str, Any] | None:
+    def _take_changes_as_log_entry(self) -> dict[str, Any] | None:
         """Returns the unstored changes as one entry for the change log; None if all claims must be written anew.
 
         When it returns an entry, it sets `_ids` (the ids of the claims on disk) to None. The caller sets `_ids` again
         once the entry is stored. So if the append fails, `_ids` stays None, and the next write stores all claims.
         """
-        (ledger, foreign, ended, _), ids = self._contents(), self._ids
-        if ids is None or ledger.fence > self._last_fence:
+        (ledger, foreign, ended, _), ids = self._get_contents(), self._ids
+        if ids is None or ledger.fence > self._highest_reserved_fence:
             return None
         active = {claim.claim_id: claim.to_plain() for claim in self._unstored.values() if ledger.is_active(claim)}
         gone = {claim.claim_id for claim in self._unstored.values() if not ledger.is_active(claim)} & ids
@@ -209,9 +218,9 @@ class ClaimStore:
 
     def _save_snapshot(self, state: StateDirectory, value: dict[str, Any]) -> None:
         state.close_change_log(_CLAIMS)
-        if value["fence"] > self._last_fence:
-            state.save(_FENCE, value["fence"] + _FENCES_AHEAD)
-            self._last_fence = value["fence"] + _FENCES_AHEAD
+        if value["fence"] > self._highest_reserved_fence:
+            state.save(_FENCE_FILE, value["fence"] + _FENCES_PER_RESERVATION)
+            self._highest_reserved_fence = value["fence"] + _FENCES_PER_RESERVATION
         # If the system has a boot id, the claims file is not synced: a loss of power leads to a reboot, which discards
         # the claims anyway. Without a boot id, the agent cannot detect a reboot and keeps the claims, so each write is
         # synced.
@@ -230,8 +239,8 @@ class ClaimStore:
         return stored
 
     def _load(self) -> StoredClaims:
-        self._last_fence = load_checked(self._state, _FENCE, int) or 0
-        nothing = StoredClaims(ClaimLedger((), self._last_fence), {}, ())
+        self._highest_reserved_fence = load_checked(self._state, _FENCE_FILE, int) or 0
+        nothing = StoredClaims(ClaimLedger((), self._highest_reserved_fence), {}, ())
         if (state := self._state) is None:
             return nothing
         # If the claims file is damaged, pause granting, because the jobs of the lost claims may still run. This is
@@ -256,7 +265,9 @@ class ClaimStore:
         fence, ended = int(value["fence"]), [str(claim_id) for claim_id in value.get("ended", ())]
         if self._clock.has_rebooted(value):
             return StoredClaims(
-                ClaimLedger((), max(fence, self._last_fence)), {}, [*ended, *(claim.claim_id for claim in claims)]
+                ClaimLedger((), max(fence, self._highest_reserved_fence)),
+                {},
+                [*ended, *(claim.claim_id for claim in claims)],
             )
         foreign = {name: int(mb) for name, mb in value.get("foreign", {}).items()}
         paused_until = float(value["paused_until"]) + shift if value.get("paused_until") else 0.0
@@ -276,12 +287,12 @@ class ClaimStore:
                 del rows[claim_id]
             rows |= {row["claim_id"]: row for row in change["claims"]}
             value = value | change
-        self._has_changes = bool(changes.values)
+        self._has_log_entries = bool(changes.values)
         value = value | {"claims": list(rows.values())}
-        return value | {"fence": max(value["fence"], self._last_fence)} if changes.fault else value
+        return value | {"fence": max(value["fence"], self._highest_reserved_fence)} if changes.fault else value
 
     def _adjust_claim_times(self, claim: Claim, shift: float) -> Claim:
-        """Shifts the times of a claim by `shift` seconds, and makes it expire at most `claim.ttl` seconds from now."""
+        """Adds `shift` seconds to a claim's timestamps, and caps the remaining lease at the claim's TTL."""
         claim = claim.with_times_shifted(shift)
         return attrs.evolve(claim, expires_at=min(claim.expires_at, self._clock.unix() + claim.ttl))
 

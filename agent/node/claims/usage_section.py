@@ -1,7 +1,8 @@
-"""Encodes this node's `Usage` as a section (one part of its gossiped state), and limits how often it is sent.
+"""Encodes this node's resource usage for gossip, and limits how often the usage is sent.
 
-Agents of release 0.1 read only the section's first field, which lists the numbers of the claimed GPUs. Received
-sections are decoded through `cluster/section_fields`.
+The usage is a *section*, which is one separately versioned part of the data that a node gossips. Agents that run shoal
+0.1 read only the section's first field, which lists the indexes of the claimed GPUs. The module
+`cluster/section_fields` calls the decoder when a section arrives.
 """
 
 from __future__ import annotations
@@ -16,18 +17,19 @@ from ....capabilities.values.checks import Check, integer, list_of, row_of
 from ....placement.resources.usage import MAX_AMOUNT, Usage, usage_from_plain
 from ..sections import PayloadError, decode_msgpack, encode_msgpack
 
-# Limit of GPU numbers in a section, so that a forged section stays cheap to decode. No machine has this many devices.
+# The maximum number of GPUs that a gossiped usage message may list, so that a forged message stays cheap to decode. No
+# machine has this many GPUs.
 _MAX_GPUS = 1024
 _SECTION = row_of({"taken": list_of(integer(0, _MAX_GPUS - 1), max_items=_MAX_GPUS), "usage": usage_from_plain}, 1)
 _UNCHECKED = Check(lambda value, _path: value)
 
-# The pause between two updates from this node is `_PAUSE_SECONDS`, plus `_SECONDS_A_SENDER` for each other sending node
-# beyond the first `_FREE_SENDERS`. Every node relays every update several times, so a node's traffic grows with the
-# update rate of the whole cluster. These values keep it below 5 kB/s among 100 busy nodes
-# (`tests/bench/claim_gossip.py`).
-_PAUSE_SECONDS = 0.2
-_SECONDS_A_SENDER = 1.35
-_FREE_SENDERS = 2
+# The next three constants set the pause between two usage updates that this node gossips. The pause grows with the
+# number of other nodes that are sending updates. Every node relays every update several times, so a node's traffic
+# depends on the update rate of the whole cluster. These values keep the traffic below 5 kB/s with 100 busy nodes
+# (measured by `tests/bench/claim_gossip.py`).
+_MIN_PAUSE_SECONDS = 0.2
+_PAUSE_SECONDS_PER_SENDER = 1.35
+_SENDERS_WITHOUT_EXTRA_PAUSE = 2
 
 
 def encode_usage(usage: Usage) -> bytes:
@@ -35,13 +37,16 @@ def encode_usage(usage: Usage) -> bytes:
 
 
 def decode_usage(data: bytes) -> dict[str, Any]:
-    """Decodes a gossiped usage section into fields for a `NodeRecord`. Raises PayloadError if it is malformed."""
+    """Decodes a node's gossiped resource usage into fields of its `NodeRecord`. Raises PayloadError if malformed."""
     fields = decode_msgpack(_SECTION, data, "claims")
     return {"gpus_taken": tuple(sorted(set(fields["taken"]))), "usage": fields.get("usage")}
 
 
 def decode_usage_serial(data: bytes) -> int:
-    """Returns the serial number of an encoded usage, or 0 if it has none. Ten times faster than `decode_usage`."""
+    """Returns only the serial number of an encoded usage update, or 0 if the update has no valid serial number.
+
+    This function is ten times faster than decoding the whole update.
+    """
     try:
         serial: object = decode_msgpack(_UNCHECKED, data, "claims")[1][0]
     except (PayloadError, LookupError, TypeError):
@@ -51,7 +56,7 @@ def decode_usage_serial(data: bytes) -> int:
 
 def publish_interval_seconds(senders: int) -> float:
     """Returns the seconds between two usage updates from one node, while `senders` other nodes also send updates."""
-    return _PAUSE_SECONDS + _SECONDS_A_SENDER * max(0, senders - _FREE_SENDERS)
+    return _MIN_PAUSE_SECONDS + _PAUSE_SECONDS_PER_SENDER * max(0, senders - _SENDERS_WITHOUT_EXTRA_PAUSE)
 
 
 class UsagePublisher:
@@ -65,27 +70,30 @@ class UsagePublisher:
         self._publish = publish
         self._senders = senders
         self._unsent: Usage | None = None
-        self._offered = trio.Event()
+        self._submitted = trio.Event()
 
     def submit(self, usage: Usage) -> None:
+        """Queues `usage` to be gossiped, replacing any earlier value that has not been sent yet."""
         self._unsent = usage
-        self._offered.set()
+        self._submitted.set()
 
     def flush(self) -> None:
+        """Gossips the queued usage at once, if there is any, regardless of the rate limit."""
         if self._unsent is not None:
             self._publish(encode_usage(self._unsent))
             self._unsent = None
 
     @trio.lowlevel.enable_ki_protection
     async def run(self) -> None:
+        """Gossips submitted usage updates with a pause between them, until cancelled."""
         sent_at = -math.inf
         while True:
-            await self._offered.wait()
+            await self._submitted.wait()
             while (left := sent_at + publish_interval_seconds(self._senders()) - trio.current_time()) > 0:  # noqa: ASYNC110
                 # Sleep in short steps and recompute the pause after each. The pause depends on how many other nodes are
                 # gossiping their usage, and that number can drop in the meantime.
-                await trio.sleep(min(left, _SECONDS_A_SENDER))
-            self._offered = trio.Event()
+                await trio.sleep(min(left, _PAUSE_SECONDS_PER_SENDER))
+            self._submitted = trio.Event()
             if self._unsent is not None:
                 sent_at = trio.current_time()
             self.flush()

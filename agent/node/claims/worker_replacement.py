@@ -1,6 +1,7 @@
 """Decides which workers of this node should be replaced while they are still serving.
 
-This module does no I/O. `runtimes` publishes the result as a label of the worker.
+A worker should be replaced if its GPU is faulty or its time limit is near. This module does no I/O. The module
+`runtimes` gossips the result as a label of the worker.
 """
 
 from __future__ import annotations
@@ -22,9 +23,10 @@ _MARGIN_SECONDS = 60.0
 def replacement_start_time(claim: Claim) -> float:
     """Returns the time at which to start replacing a worker, so that the replacement is ready before the time limit.
 
-    Returns infinity if the worker has no time limit, or was never ready. The result is never in the first half of the
-    worker's allowed run time (`time_s`). Otherwise, with a short limit, each replacement would itself be replaced at
-    once.
+    Returns infinity if the worker has no time limit, or has never been ready.
+
+    The worker always gets at least half of its allowed run time first. Otherwise, with a short time limit, each
+    replacement would itself be replaced at once.
     """
     if claim.time_s is None or claim.granted_at is None or claim.ready_at is None:
         return math.inf
@@ -33,7 +35,7 @@ def replacement_start_time(claim: Claim) -> float:
 
 
 def replacement_reason(claim: Claim, devices: Sequence[GpuDevice], now: float) -> str:
-    """Returns why a claim's worker should be replaced, as the value of the label `TROUBLE`; "" if it is fine."""
+    """Returns why the worker under `claim` should be replaced (faulty GPU or near time limit), or "" if not."""
     if any(device.condition.fault and claim.holds_gpu(device) for device in devices):
         return FAULTY_GPU
     return NEAR_LIMIT if now >= replacement_start_time(claim) else ""
