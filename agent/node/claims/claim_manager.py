@@ -114,6 +114,10 @@ class ClaimManager:
         *,
         by_name: bool = False,
     ) -> None:
+        """Loads the claims that the agent's previous run has stored in `state`, and sets up the wait queue.
+
+        If `by_name` is set, fair-share scheduling identifies users by name instead of by uid and node.
+        """
         self._clock = clock
         self._machine = machine
         self._store = ClaimStore(state, clock, self._state_to_store)
@@ -128,6 +132,7 @@ class ClaimManager:
         # claims were loaded from disk: claims do not survive a reboot, so only the agent has restarted.
         if not len(self.ledger):
             self.wait_queue.services.keep_after_reboot(self._permanent_workers.before_reboot, clock.unix())
+
         self.usage: Usage = NO_USAGE
         """This node's resource usage as it is gossiped to other nodes."""
         self.ended_ids: deque[str] = deque(stored.ended_ids, maxlen=MAX_CLAIMS)
@@ -139,24 +144,31 @@ class ClaimManager:
         self.idleness: GpuIdleTracker = GpuIdleTracker()
         self.gpu_time: GpuTimeCounter = GpuTimeCounter()
         self.machine_share: MachineShare = MachineShare()
+        """The resources that other agents on this machine have granted or reserved."""
+
         self.refresh_machine_share: Callable[[], Awaitable[None]] | None = None
         """A callback that fetches what the other agents on this machine have granted, if there are other agents."""
         self.on_usage_changed: Callable[[Usage], None] = lambda _usage: None
         self.on_claim_lost: Callable[[str], None] = lambda _claim_id: None
         self.on_claim_ending: Callable[[str], None] = lambda _claim_id: None
         """Called with a claim's id when its work is asked to stop, and when the claim ends."""
-        self.on_replacements_needed: Callable[[Mapping[str, str]], None] = lambda _troubles: None
+        self.on_replacements_needed: Callable[[Mapping[str, str]], None] = lambda _reasons: None
         """Called with the workers that should be replaced, as a map from a worker's claim id to the reason."""
         self._notify, notices = trio.open_memory_channel[tuple[str, str]](MAX_CLAIMS)
         self.notices: trio.MemoryReceiveChannel[tuple[str, str]] = notices
+
         self.outcome_counts: Counter[str] = Counter[str]()
         """The number of claims granted, denied, released, expired and lost since the agent started."""
         self._reported: deque[int] = deque(maxlen=MAX_CLAIMS)
         self._end_reasons: deque[tuple[str, str]] = deque(maxlen=MAX_CLAIMS)
+        """A (claim id, reason) pair for each claim that has recently ended."""
         self._stops: deque[tuple[str, str]] = deque(maxlen=MAX_CLAIMS)
+        """A (claim id, reason) pair for each claim that was recently cancelled with a grace period."""
         self._attempts = ForwardedAttempts()
         self._waiting: dict[int, _PendingWrite] = {}
+        """The claims that are being written to disk, keyed by fencing token."""
         self._next_replacement_at = math.inf
+        """The next time at which a worker comes so close to its time limit that it should be replaced."""
         self._pause = trio.CancelScope()
         """The cancel scope in which the background task sleeps. Setting an earlier deadline wakes the task sooner."""
 
@@ -168,45 +180,55 @@ class ClaimManager:
     async def grant_claims(
         self, requests: Sequence[ClaimRequest], refusal_reason: Callable[[], str] = str
     ) -> list[Claim]:
-        """Grants all of one caller's `requests`, or none of them. A repeated request gets its existing claim.
+        """Grants all of one caller's `requests`, or none of them, and saves the claims to disk.
 
-        `refusal_reason` is a callback that returns why the node does not accept this work, or "" if the node accepts
-        it.
+        The call is idempotent: a retried request gets its existing claim. `refusal_reason` is a callback that returns
+        why the node does not accept this work, or "" if the node accepts the work.
 
         Raises:
-            Denied: the claims cannot be granted.
+            ClaimDenied: the claims cannot be granted.
             StateUnusable: the claims cannot be stored, so they are not granted.
         """
-        first = requests[0]
-        if first.demand.gpu_count:
+        # Update the measurements first, including what other agents on this machine have granted.
+        first_request = requests[0]
+        if first_request.demand.gpu_count:
             await self._machine.measure_gpus()
         if self.refresh_machine_share is not None:
             await self.refresh_machine_share()
         self.refresh()
+
+        # Grant the requests that have no claim yet. `existing_claims` holds None for each of those requests.
         try:
-            self._attempts.check_not_withdrawn(first.attempt)
-            known = [self.ledger.find_existing_claim(request) for request in requests]
-            granted = self._grant_new_claims(
-                [request for request, old in zip(requests, known, strict=True) if not old], refusal_reason
-            )
-        except ClaimDenied as denied:
+            self._attempts.check_not_withdrawn(first_request.attempt)
+            existing_claims = [self.ledger.find_existing_claim(request) for request in requests]
+            new_requests = [request for request, claim in zip(requests, existing_claims, strict=True) if not claim]
+            new_claims = self._grant_new_claims(new_requests, refusal_reason)
+        except ClaimDenied as denial:
             self.outcome_counts["denied"] += 1
-            self.ended_ids.append(first.claim_id)
+            self.ended_ids.append(first_request.claim_id)
             log.info(
-                "claim.denied", claim=first.claim_id, holder=short_id(first.holder), uid=first.uid, reason=str(denied)
+                "claim.denied",
+                claim=first_request.claim_id,
+                holder=short_id(first_request.holder),
+                uid=first_request.uid,
+                reason=str(denial),
             )
             raise
-        claims = [old or granted.pop(0) for old in known]
+
+        # Merge the existing and the new claims in the order of the requests, and save them before responding.
+        claims = [existing or new_claims.pop(0) for existing in existing_claims]
         for claim in claims:
-            self._attempts.record_use(claim, first.attempt)
+            self._attempts.record_use(claim, first_request.attempt)
         self._update_usage(self.accounting.measurement, self.now())
-        await self._store_or_roll_back(claims, known)
-        # A repeated request returns its existing claim. If that claim ended during the write, start over.
-        if any(old is not None and not self.ledger.is_active(old) for old in known):
+        await self._store_or_roll_back(claims, existing_claims)
+
+        # Start over if one of the existing claims has ended during the write to disk.
+        if any(existing is not None and not self.ledger.is_active(existing) for existing in existing_claims):
             return await self.grant_claims(requests, refusal_reason)
         return claims
 
     def _grant_new_claims(self, requests: Sequence[ClaimRequest], refusal_reason: Callable[[], str]) -> list[Claim]:
+        """Creates a claim in memory for each request. Raises ClaimDenied unless all requests can be granted."""
         if not requests:
             return []
         if reason := refusal_reason():
@@ -214,7 +236,7 @@ class ClaimManager:
         try:
             claims = self.wait_queue.grant(requests, self.now())
         except ClaimDenied:
-            # Even a denied request updates its entry in the wait queue, which can change which request is served next.
+            # Recompute who is served next, because even a denied request updates its entry in the wait queue.
             self._update_queue_and_notify_waiters(self.now())
             raise
         for claim in claims:
@@ -229,20 +251,27 @@ class ClaimManager:
         return (await self.renew_all([LeaseRenewal(claim_id, ttl, max_ttl)]))[0]
 
     async def renew_all(self, renewals: Sequence[LeaseRenewal]) -> list[Claim | None]:
-        """Renews several claims, as `renew` does, but writes to disk only once."""
-        if self._end_expired_or_lost_claims(now := self.now()):
+        """Extends the leases of several claims, with a single write to disk.
+
+        Returns one item for each renewal: the renewed claim, or None if the claim has already ended.
+        """
+        # End the expired claims first, so that a late renewal cannot revive a claim.
+        now = self.now()
+        if self._end_expired_or_lost_claims(now):
             self.refresh()
-        before = [held for renewal in renewals if (held := self.ledger.get(renewal.claim_id)) is not None]
-        outcomes = [self.ledger.renew(claim_id, ttl, now, longest) for claim_id, ttl, longest in renewals]
-        if renewed := [claim for claim in outcomes if claim is not None]:
-            for claim in renewed:
-                self._attempts.record_use(claim)
-            # A renewal changes neither the resource usage nor the wait queue, so `refresh` can be skipped. The
-            # exception is the first renewal of a tentative claim (`is_held`), which makes the claim count for its user.
-            if any(held.is_held for held in before):
+
+        old_claims = [claim for renewal in renewals if (claim := self.ledger.get(renewal.claim_id)) is not None]
+        results = [self.ledger.renew(claim_id, ttl, now, max_ttl) for claim_id, ttl, max_ttl in renewals]
+        renewed_claims = [claim for claim in results if claim is not None]
+        if renewed_claims:
+            for renewed in renewed_claims:
+                self._attempts.record_use(renewed)
+            # Recompute the usage only if a tentative claim (`is_held`) was renewed, because the claim now counts
+            # towards its user's fair share. Other renewals change neither the usage nor the wait queue.
+            if any(old.is_held for old in old_claims):
                 self.refresh()
-            await self._store_or_roll_back(renewed, before)
-        return outcomes
+            await self._store_or_roll_back(renewed_claims, old_claims)
+        return results
 
     def adopt(self, claim_id: str, secret: str, uid: int) -> None:
         """Lets the local user `uid` take over renewing a claim.
@@ -404,42 +433,55 @@ class ClaimManager:
     async def run(self) -> None:
         """Runs the periodic checks, until cancelled.
 
-        Each check ends expired claims, stops the on-demand workers that are idle or must make room for other work, and
-        writes unsaved changes to disk. If a request in the wait queue needs GPUs, the check measures the GPUs first.
+        Each check ends expired claims, stops the on-demand workers that are idle or whose resources other work needs,
+        and writes unsaved changes to disk.
         """
         while True:
+            # Sleep until the scope's deadline, which other methods make earlier when a check is needed sooner.
             self._pause = trio.CancelScope()
             self._schedule_background_check()
             with self._pause:
                 await trio.sleep_forever()
+
+            # If requests are waiting, update the measurements that decide whether they fit: the state of the GPUs, and
+            # what other agents on this machine have granted.
             if any(ticket.request.demand.gpu_count for ticket in self.wait_queue):
                 await self._machine.measure_gpus()
             if self.wait_queue and self.machine_share.granted and self.refresh_machine_share is not None:
                 await self.refresh_machine_share()
             self.refresh()
-            for claim, why in self.wait_queue.workers_to_stop(self.now()):
-                # The claim may have changed or ended while we awaited the previous `cancel`, so look it up again.
-                if (current := self.ledger.get(claim.claim_id)) is not None:
-                    await self.cancel(current, why)
+
+            for claim, reason in self.wait_queue.workers_to_stop(self.now()):
+                # Look the claim up again, because it may have changed or ended while the previous worker was being
+                # cancelled.
+                current_claim = self.ledger.get(claim.claim_id)
+                if current_claim is not None:
+                    await self.cancel(current_claim, reason)
+
             await self._store.rewrite_if_due()
             await self._permanent_workers.save_if_changed(self.wait_queue.services.permanent_gpu_workers())
 
     def _schedule_background_check(self) -> None:
-        """Schedules the next check of `run`, unless an earlier check is already scheduled."""
-        is_planning = self.wait_queue or self.wait_queue.services.needs_periodic_update
-        if (
+        """Sets the time at which the background task next wakes up, unless it is already due to wake sooner."""
+        queue_needs_polling = self.wait_queue or self.wait_queue.services.needs_periodic_update
+        has_something_to_check = (
             len(self.ledger)
             or self._permanent_workers
-            or is_planning
+            or queue_needs_polling
             or self._store.needs_rewrite
             or self.accounting.next_update_at < math.inf
-        ):
-            until_due = min(self.ledger.next_action_at, self._next_replacement_at) - self.now()
-            if self.wait_queue.workers_to_stop(self.now()):
-                until_due = 0.0
-            pause = min(REPLAN_SECONDS if is_planning else _CHECK_SECONDS, max(0.0, until_due))
-            if (due := trio.current_time() + pause) < self._pause.deadline:
-                self._pause.deadline = due
+        )
+        if not has_something_to_check:
+            return
+
+        # Wake up when the next claim or worker needs attention, but no later than the polling interval.
+        seconds_until_due = min(self.ledger.next_action_at, self._next_replacement_at) - self.now()
+        if self.wait_queue.workers_to_stop(self.now()):
+            seconds_until_due = 0.0
+        polling_interval = REPLAN_SECONDS if queue_needs_polling else _CHECK_SECONDS
+        deadline = trio.current_time() + min(polling_interval, max(0.0, seconds_until_due))
+        if deadline < self._pause.deadline:  # noqa: PLR1730 - setting a deadline costs time, even if it is unchanged
+            self._pause.deadline = deadline
 
     def close(self) -> None:
         self._store.close()
@@ -450,54 +492,68 @@ class ClaimManager:
         `requesting_ticket_key` identifies the wait queue entry whose request is being handled right now. That entry's
         agent is sent no notification, because the agent is about to get a response.
         """
-        now, machine = self.now(), self._machine
+        now = self.now()
+        machine = self._machine
         self._end_expired_or_lost_claims(now)
         self.idleness.observe(machine.gpus, now)
-        self._update_usage(
-            NodeMeasurement(machine.record, machine.available_memory_mb(), machine.gpus, self.machine_share),
-            now,
-            asking,
-        )
+        measurement = NodeMeasurement(machine.record, machine.available_memory_mb(), machine.gpus, self.machine_share)
+        self._update_usage(measurement, now, asking)
 
     def _end_expired_or_lost_claims(self, now: float) -> bool:
         """Ends the claims that have expired or whose GPU has disappeared. Returns True if any claim has changed."""
-        ledger, revision = self.ledger, self.ledger.revision
+        ledger = self.ledger
+        revision_before = ledger.revision
+
         while (claim := ledger.first_due_claim(now)) is not None:
             if claim.ends_at > now:
+                # Ask the claim's work to stop: the time limit is reached, but the grace period is still to come.
                 self._announce_claim_stopping(ledger.stop_at_limit(claim))
-            elif claim.expires_at > now or not self.extend_if_job_running(claim):
-                ledger.release(claim.claim_id)
-                log.info("claim.expired", **self._log_fields_for_ended_claim(claim))
-                self._handle_loss(claim, "expired")
-        for gpu in [gpu for gpu in ledger.claims_by_gpu if isinstance(gpu, str) and self._machine.gpu_is_gone(gpu)]:
+                continue
+            # If the lease has run out but a job is still running under the claim, extend the lease instead of ending
+            # the claim.
+            has_lease_expired = claim.expires_at <= now
+            if has_lease_expired and self.extend_if_job_running(claim):
+                continue
+            ledger.release(claim.claim_id)
+            log.info("claim.expired", **self._log_fields_for_ended_claim(claim))
+            self._handle_loss(claim, "expired")
+
+        # Check only the GPUs that are keyed by their id, which is a string. Claims made by shoal 0.1 have only a GPU
+        # index.
+        lost_gpus = [gpu for gpu in ledger.claims_by_gpu if isinstance(gpu, str) and self._machine.gpu_is_gone(gpu)]
+        for gpu in lost_gpus:
             for claim in list(ledger.claims_by_gpu.get(gpu, {}).values()):
                 ledger.release(claim.claim_id)
                 log.warning("claim.gpu_lost", **self._log_fields_for_ended_claim(claim))
                 self._handle_loss(claim, "lost")
-        return ledger.revision != revision
+        return ledger.revision != revision_before
 
     def _update_usage(
         self, measurement: NodeMeasurement, now: float, requesting_ticket_key: TicketKey | None = None
     ) -> None:
-        is_new = self.accounting.update(self.ledger, measurement, now)
+        """Updates the resource accounting and the wait queue, and publishes the usage if it has changed enough."""
+        was_recomputed = self.accounting.update(self.ledger, measurement, now)
         self.gpu_time.update(self.ledger, now)
         self._update_queue_and_notify_waiters(now, requesting_ticket_key)
         self._report_workers_to_replace(measurement.devices, now)
-        # Resource usage and the state of workers can change merely because time passes, for example when a worker has
-        # been idle for too long. No event announces such a change, so schedule a check if one is expected.
-        if (
-            min(self.accounting.next_update_at, self._next_replacement_at) < math.inf
-            or self.wait_queue.services.needs_periodic_update
-        ):
+
+        # Schedule a check if something will change merely because time passes, such as a worker reaching its idle
+        # timeout. No event announces such a change.
+        has_deadline = min(self.accounting.next_update_at, self._next_replacement_at) < math.inf
+        if has_deadline or self.wait_queue.services.needs_periodic_update:
             self._schedule_background_check()
-        of_queue = {
+
+        # Collect the fields of the gossiped usage that come from the wait queue: the number of waiting callers, the
+        # amounts held by each user, the GPUs reserved for waiting requests, and the resources of workers.
+        queue_fields = {
             "waiters": self.wait_queue.waiter_count,
             "held": self.wait_queue.held_amounts,
             "kept": tuple(sorted(self.wait_queue.reserved_gpus())),
             "workers": usage_of_workers(self.wait_queue.services.workers.values(), self.accounting),
         }
-        if self.usage._replace(**of_queue) != self.usage or (is_new and self.accounting.needs_publishing(self.usage)):
-            self.usage = self.accounting.usage._replace(serial=self.usage.serial + 1, **of_queue)
+        have_queue_fields_changed = self.usage._replace(**queue_fields) != self.usage
+        if have_queue_fields_changed or (was_recomputed and self.accounting.needs_publishing(self.usage)):
+            self.usage = self.accounting.usage._replace(serial=self.usage.serial + 1, **queue_fields)
             self.on_usage_changed(self.usage)
 
     def _report_workers_to_replace(self, devices: Sequence[GpuDevice], now: float) -> None:
@@ -571,43 +627,56 @@ class ClaimManager:
             self.paused_until,
         )
 
-    async def _store_or_roll_back(self, claims: Sequence[Claim], before: Sequence[Claim | None]) -> None:
-        """Writes claims to disk. If that fails or is cancelled, rolls each claim back to its last confirmed version.
+    async def _store_or_roll_back(self, claims: Sequence[Claim], old_claims: Sequence[Claim | None]) -> None:
+        """Writes claims to disk. If that raises or is cancelled, restores each claim's last confirmed version.
 
-        Several calls may be writing the same claim at once (the grant, a repeated request and renewals), and they can
-        fail in any order. Only the last call to finish rolls back, because until then another call may still succeed.
+        `old_claims` holds the previous version of each claim, or None for a new claim.
+
+        Several tasks may be writing the same claim at once (the grant, a retried request and renewals), and they can
+        fail in any order. Only the last task to finish rolls back, because until then another task may still succeed.
         """
-        pairs = zip(claims, before, strict=True)
-        pending = [(claim, self._waiting.setdefault(claim.fence, _PendingWrite(old))) for claim, old in pairs]
-        for _, waiting in pending:
-            waiting.calls += 1
+        # Register this task as a writer of each claim.
+        writes = [
+            (claim, self._waiting.setdefault(claim.fence, _PendingWrite(old_claim)))
+            for claim, old_claim in zip(claims, old_claims, strict=True)
+        ]
+        for _, pending_write in writes:
+            pending_write.calls += 1
+
         try:
             self._schedule_background_check()
-            # If the disk write fails, raise an error only for new claims, and just log it for renewals. Otherwise one
-            # job that fills the disk would make all renewals fail, and the claims of all other jobs would expire.
-            is_stored = all(waiting.answered is not None for _, waiting in pending)
-            await (self._store.write_or_log() if is_stored else self._store.write())
-            # The write may have run in a thread, which ignores cancellation, so check for a cancellation now.
+            # If the disk write fails, raise an error only for new claims, and just log the error for renewals.
+            # Otherwise one job that fills the disk would make all renewals fail, and the claims of all other jobs would
+            # expire.
+            has_new_claim = any(pending_write.answered is None for _, pending_write in writes)
+            if has_new_claim:
+                await self._store.write()
+            else:
+                await self._store.write_or_log()
+            # Check for a cancellation now, because the write may have run in a thread, which ignores cancellation.
             await trio.lowlevel.checkpoint_if_cancelled()
-            for claim, waiting in pending:
-                if waiting.answered is None:
+
+            # Mark these versions of the claims as confirmed, so that they are not rolled back.
+            for claim, pending_write in writes:
+                if pending_write.answered is None:
                     self.outcome_counts["granted"] += 1
                     log.info("claim.granted", **_claim_log_fields(claim))
-                waiting.answered = claim
+                pending_write.answered = claim
         finally:
-            for claim, waiting in pending:
-                self._finish_pending_write(claim, waiting)
+            for claim, pending_write in writes:
+                self._finish_pending_write(claim, pending_write)
 
     def _finish_pending_write(self, claim: Claim, pending_write: _PendingWrite) -> None:
+        """Records that one task has finished writing `claim`. The last such task rolls back unconfirmed changes."""
         pending_write.calls -= 1
-        if not pending_write.calls:
-            del self._waiting[claim.fence]
-            if self.ledger.roll_back(claim, pending_write.answered):
-                # The claim was just rolled back in memory. Save that, because another task's write may have put the
-                # unconfirmed version of the claim on disk.
-                self._store.write_if_quick()
-                self._schedule_background_check()
-                self.refresh()
+        if pending_write.calls:
+            return
+        del self._waiting[claim.fence]
+        if self.ledger.roll_back(claim, pending_write.answered):
+            # Save the rollback, because another task's write may have put the unconfirmed version of the claim on disk.
+            self._store.write_if_quick()
+            self._schedule_background_check()
+            self.refresh()
 
 
 def _claim_log_fields(claim: Claim) -> dict[str, Any]:

@@ -88,24 +88,30 @@ class ClusterShare(NamedTuple):
 
 
 def dominant_share(view: View, user: str, demand: Demand) -> ClusterShare:
-    """Returns how much of one resource the user holds in the cluster: the resource that `demand` needs most.
+    """Returns how much of the dominant resource of `demand` the user holds in the whole cluster.
 
-    That is the resource for which the demand asks the largest fraction of the cluster's capacity. If the demand
-    includes GPUs, CPUs and memory are not considered. Otherwise a user who honestly declares a job's CPUs and memory
-    could rank lower in the wait queue, and get fewer GPUs, than a user who does not.
+    The dominant resource is the one of which the demand needs the largest fraction of the cluster's capacity.
     """
-    asked = {pool: amount for pool, amount in demand.sums if not demand.gpu_count or pool not in (CPUS, MEMORY)}
-    asked |= {GPUS: demand.gpu_milli or 1} if demand.gpu_count or not asked else {}
-    totals = {pool: max(1, _cluster_capacity(view, pool)) for pool in asked}
-    pool = max(asked, key=lambda pool: asked[pool] / totals[pool])
-    if (share := view.derived.get((ClusterShare, user, pool))) is None:
-        holders = view.index.filter_cached(
+    # Ignore CPUs and memory if GPUs are requested. Otherwise a user who honestly declares a job's CPUs and memory could
+    # rank lower in the wait queue, and get fewer GPUs, than a user who does not.
+    requested = {name: amount for name, amount in demand.sums if not demand.gpu_count or name not in (CPUS, MEMORY)}
+    # Rank a demand for nothing at all by the user's share of GPUs.
+    if demand.gpu_count or not requested:
+        requested[GPUS] = demand.gpu_milli or 1
+    capacities = {name: max(1, _cluster_capacity(view, name)) for name in requested}
+    resource = max(requested, key=lambda name: requested[name] / capacities[name])
+
+    # Sum what the user holds on each node, unless the sum is already cached for this view of the cluster.
+    cache_key = ClusterShare, user, resource
+    share = view.derived.get(cache_key)
+    if share is None:
+        node_mask = view.index.filter_cached(
             view.index.present, ("held by", user), lambda node: bool(_amounts_held_on_node(node, user))
         )
-        nodes = (node.record for node in view.index.indexed_nodes.items_in_mask(holders))
-        by_node = {node.node_id: _amounts_held_on_node(node, user).get(pool, 0) for node in nodes}
-        share = ClusterShare(pool, by_node, sum(by_node.values()), totals[pool])
-        view.remember((ClusterShare, user, pool), share)
+        nodes = (node.record for node in view.index.indexed_nodes.items_in_mask(node_mask))
+        held_by_node = {node.node_id: _amounts_held_on_node(node, user).get(resource, 0) for node in nodes}
+        share = ClusterShare(resource, held_by_node, sum(held_by_node.values()), capacities[resource])
+        view.remember(cache_key, share)
     return share
 
 
@@ -127,4 +133,6 @@ def _cluster_capacity(view: View, pool: str) -> int:
 
 def _node_capacity(node: NodeRecord, pool: str) -> int:
     stock = resource_stock_of(node)
-    return MILLI_PER_UNIT * len(stock.gpus) if pool == GPUS else stock.pools[pool].total if pool in stock.pools else 0
+    if pool == GPUS:
+        return MILLI_PER_UNIT * len(stock.gpus)
+    return stock.pools[pool].total if pool in stock.pools else 0

@@ -65,7 +65,9 @@ class GpuMemoryAttribution:
         self._holders: dict[int, int] = {}
         self._peak_mb_by_fence: dict[int, int] = {}
         self._candidates: dict[str, Mapping[int, frozenset[int]]] = {}
+        """The claims to which each process on a GPU may belong, as {GPU id: {pid: fencing tokens of the claims}}."""
         self._stray_mb_by_fence: dict[int, dict[int, int]] = {}
+        """The peak memory that each claim used on GPUs it does not include, as {fencing token: {GPU index: MiB}}."""
         self._work: defaultdict[str, UnclaimedComputeDetector] = defaultdict(UnclaimedComputeDetector)
         self.strays: dict[str, Mapping[int, str]] = {}
         """The processes that use a GPU that their claim does not include, as {GPU id: {pid: claim id}}."""
@@ -100,123 +102,149 @@ class GpuMemoryAttribution:
     def attribute_gpu_use(
         self, device: GpuDevice, claims: Sequence[Claim], before_mb: int, others: Iterable[Claim] = (), now: float = 0.0
     ) -> UnclaimedGpuUse:
-        """Takes in the latest measurement of a GPU, and returns the use of the GPU that no claim accounts for.
+        """Processes the latest measurement of a GPU, and returns the use of the GPU that no claim accounts for.
 
-        `claims` are the claims on this GPU. `others` are the claims of the whole node, and may include `claims`.
-        `before_mb` is the `memory_mb` of the previous result for this GPU.
+        `claims` are the claims on this GPU, and `others` are the claims on the whole node. `before_mb` is the previous
+        estimate of the GPU memory that is in use without a claim.
         """
-        condition, used_mb = device.condition, device.used_mb
-        processes = condition.processes
-        if not processes and not used_mb:
-            self._candidates[device.identity], self.strays[device.identity] = {}, {}
+        condition = device.condition
+        used_mb = device.used_mb
+
+        # If the driver reports neither processes nor used memory, there is nothing to attribute.
+        if not condition.processes and not used_mb:
+            self._candidates[device.identity] = {}
+            self.strays[device.identity] = {}
             if claims:
                 self._work[device.identity].observe(condition, (), 0, now, is_claimed=True)
             else:
                 self._work.pop(device.identity, None)
-            return UnclaimedGpuUse(before_mb if used_mb is None and not device.is_lost else 0)
-        work = self._work[device.identity]
+            is_only_unmeasured = used_mb is None and not device.is_lost
+            return UnclaimedGpuUse(before_mb if is_only_unmeasured else 0)
+
+        # Sort the processes into those that belong to a claim on this GPU and those that do not.
+        detector = self._work[device.identity]
         strays = self.strays[device.identity] = self._record_stray_processes(device, claims, others)
-        sizes = {claim.fence: _allowed_memory_mb(claim, device) for claim in claims}
+        # A first measurement that already has a previous estimate means that the agent has restarted.
         is_restart = device.identity not in self._candidates and before_mb > 0
-        taken: Counter[int] = Counter()
-        foreign_processes: list[GpuUser] = []
-        for process, owners, is_sure in self._match_processes_to_claims(device, claims, strays, is_restart=is_restart):
-            if not owners:
-                foreign_processes.append(process)
-            elif is_sure and process.memory_mb:
-                taken[min(owners)] += process.memory_mb
-        for fence, size in taken.items():
-            _put_and_evict_oldest(self._peak_mb_by_fence, fence, max(size, self._peak_mb_by_fence.get(fence, 0)))
+        used_mb_by_claim: Counter[int] = Counter()
+        unclaimed_processes: list[GpuUser] = []
+        for process, fences, is_certain in self._match_processes_to_claims(
+            device, claims, strays, is_restart=is_restart
+        ):
+            if not fences:
+                unclaimed_processes.append(process)
+            elif is_certain and process.memory_mb:
+                used_mb_by_claim[min(fences)] += process.memory_mb
+        for fence, claim_mb in used_mb_by_claim.items():
+            self._record_peak_memory(fence, claim_mb)
+
+        # Keep the previous estimate if the driver does not report the GPU's used memory.
         if used_mb is None:
-            return UnclaimedGpuUse(
-                before_mb, is_computing=work.observe(condition, foreign_processes, 0, now, is_claimed=bool(claims))
-            )
-        # Some used memory may belong to none of the processes that the driver lists. `unclaimed_use_mb` estimates how
-        # much of that memory is unclaimed, just as it does when a driver lists no processes at all.
-        unlisted = max(0, used_mb - sum(process.memory_mb or 0 for process in processes))
-        known = sum(process.memory_mb or 0 for process in foreign_processes)
-        excess = sum(max(0, size - sizes[fence]) for fence, size in taken.items())
-        foreign_mb = max(
-            used_mb - sum(sizes.values()), known + excess + unclaimed_use_mb(unlisted, unlisted, before_mb)
-        )
-        foreign_mb = min(used_mb, foreign_mb)
-        most_mb = _MAX_IDLE_APU_DESKTOP_MB if device.group.unified and not _is_gpu_busy(device) else _MAX_DESKTOP_MB
-        # If an unclaimed process of unknown size is computing, the unlisted memory may belong to that process, so none
-        # of it is attributed to the desktop.
-        has_unsized_foreign = any(each.computes and each.memory_mb is None for each in foreign_processes)
-        desktop_mb = min(unlisted, most_mb) if condition.has_display and not has_unsized_foreign else 0
-        # The sizes of the processes can add up to more than the GPU has in use. In that case, memory is attributed to
-        # computing processes first, and only the rest to graphics.
-        computing_mb = excess + sum(process.memory_mb or 0 for process in foreign_processes if not process.draws)
-        graphics_mb = desktop_mb + sum(process.memory_mb or 0 for process in foreign_processes if process.draws)
+            is_computing = detector.observe(condition, unclaimed_processes, 0, now, is_claimed=bool(claims))
+            return UnclaimedGpuUse(before_mb, is_computing=is_computing)
+
+        memory = _estimate_unclaimed_memory(device, claims, used_mb_by_claim, unclaimed_processes, before_mb)
+        non_desktop_mb = memory.total_mb - memory.desktop_mb
         return UnclaimedGpuUse(
-            foreign_mb,
-            is_working=foreign_mb > 0 and not claims and _is_gpu_busy(device),
-            graphics_mb=max(0, min(graphics_mb, foreign_mb - computing_mb)),
-            is_computing=work.observe(
-                condition, foreign_processes, foreign_mb - desktop_mb, now, is_claimed=bool(claims)
-            ),
+            memory.total_mb,
+            is_working=memory.total_mb > 0 and not claims and _is_gpu_busy(device),
+            graphics_mb=memory.graphics_mb,
+            is_computing=detector.observe(condition, unclaimed_processes, non_desktop_mb, now, is_claimed=bool(claims)),
         )
+
+    def _record_peak_memory(self, fence: int, used_mb: int) -> None:
+        peak_mb = max(used_mb, self._peak_mb_by_fence.get(fence, 0))
+        _put_and_evict_oldest(self._peak_mb_by_fence, fence, peak_mb)
 
     def _record_stray_processes(
-        self, device: GpuDevice, claims: Sequence[Claim], others: Iterable[Claim]
+        self, device: GpuDevice, gpu_claims: Sequence[Claim], node_claims: Iterable[Claim]
     ) -> Mapping[int, str]:
-        """Finds processes that use this GPU although their claim does not include it, and records their memory.
+        """Finds the processes that use this GPU although their claim does not include it, and records their memory.
 
-        Returns the claim id of each such process, by pid.
+        `gpu_claims` are the claims on this GPU, and `node_claims` are the claims on the whole node. Returns a map from
+        the pid of each such process to its claim's id.
         """
-        # `adopted_by` is None for a claim that does not run a job. Such a claim may cover any process of its user, even
-        # one that does not descend from the process that requested the claim (a Ray actor, for example). So if a user
-        # has such a claim on this GPU, none of that user's processes is reported as using the wrong GPU.
-        lenient = {_effective_uid(claim) for claim in claims if claim.adopted_by is None}
-        strays: dict[int, str] = {}
-        taken: Counter[int] = Counter()
+        # Exempt the users who have a claim on this GPU that does not run a job (its `adopted_by` is None). Such a claim
+        # may cover any process of its user, even a process that does not descend from the requesting process, such as a
+        # Ray actor.
+        exempt_uids = {_effective_uid(claim) for claim in gpu_claims if claim.adopted_by is None}
+
+        claim_id_by_pid: dict[int, str] = {}
+        stray_mb_by_claim: Counter[int] = Counter()
         for process in device.condition.processes:
-            if not process.computes or process.uid in lenient or self._find_claim_fences_by_ancestry(process, claims):
+            if not process.computes or process.uid in exempt_uids:
                 continue
-            if fences := self._find_claim_fences_by_ancestry(process, others):
-                claim = next(claim for claim in others if claim.fence in fences)
-                strays[process.pid] = claim.claim_id
-                taken[claim.fence] += process.memory_mb or 0
-        for fence, size in taken.items():
-            strayed = self._stray_mb_by_fence.get(fence, {})
-            _put_and_evict_oldest(
-                self._stray_mb_by_fence, fence, strayed | {device.index: max(size, strayed.get(device.index, 0))}
-            )
-            if size:
-                _put_and_evict_oldest(self._peak_mb_by_fence, fence, max(size, self._peak_mb_by_fence.get(fence, 0)))
-        return strays
+            # Skip a process that belongs to a claim on this GPU.
+            if self._find_claim_fences_by_ancestry(process, gpu_claims):
+                continue
+            if fences := self._find_claim_fences_by_ancestry(process, node_claims):
+                claim = next(claim for claim in node_claims if claim.fence in fences)
+                claim_id_by_pid[process.pid] = claim.claim_id
+                stray_mb_by_claim[claim.fence] += process.memory_mb or 0
+
+        # Update each claim's peak memory on this GPU, and its peak over all GPUs.
+        for fence, stray_mb in stray_mb_by_claim.items():
+            peaks_by_gpu = self._stray_mb_by_fence.get(fence, {})
+            peak_mb = max(stray_mb, peaks_by_gpu.get(device.index, 0))
+            _put_and_evict_oldest(self._stray_mb_by_fence, fence, peaks_by_gpu | {device.index: peak_mb})
+            if stray_mb:
+                self._record_peak_memory(fence, stray_mb)
+        return claim_id_by_pid
 
     def _match_processes_to_claims(
-        self, device: GpuDevice, claims: Sequence[Claim], strays: Container[int], *, is_restart: bool
+        self, device: GpuDevice, claims: Sequence[Claim], stray_pids: Container[int], *, is_restart: bool
     ) -> list[tuple[GpuUser, frozenset[int], bool]]:
-        """Returns each GPU process, the claims that it may belong to, and whether it certainly belongs to one claim."""
-        processes, earlier = device.condition.processes, self._candidates.get(device.identity, {})
-        users = {claim.fence: _effective_uid(claim) for claim in claims}
-        descended = {process.pid: self._find_claim_fences_by_ancestry(process, claims) for process in processes}
-        supplied = frozenset[int]().union(*descended.values())
-        found: list[tuple[GpuUser, frozenset[int], bool]] = []
-        candidates: dict[int, frozenset[int]] = {}
+        """Works out to which of the `claims` on a GPU each of the GPU's processes may belong.
+
+        Returns a tuple for each process: the process, the fencing tokens of its possible claims, and whether the
+        process certainly belongs to exactly one claim.
+
+        `stray_pids` are the processes that are known to belong to a claim that does not include this GPU. `is_restart`
+        is True if the agent has just restarted, and the GPU had unclaimed use before the restart.
+        """
+        processes = device.condition.processes
+        previous_candidates = self._candidates.get(device.identity, {})
+        uid_by_fence = {claim.fence: _effective_uid(claim) for claim in claims}
+        # A process belongs to a claim by ancestry if the process, or one of its ancestors, requested or renewed the
+        # claim.
+        by_ancestry = {process.pid: self._find_claim_fences_by_ancestry(process, claims) for process in processes}
+        fences_with_own_process = frozenset[int]().union(*by_ancestry.values())
+
+        matches: list[tuple[GpuUser, frozenset[int], bool]] = []
+        candidates_by_pid: dict[int, frozenset[int]] = {}
         for process in processes:
-            own = descended[process.pid]
-            # A process that has just appeared may belong to any claim on the GPU. After a restart of the agent,
-            # however, every process looks new. So if the GPU had unclaimed use before the restart (`is_restart`), a
-            # process is matched only with the claims of its own user.
-            new = frozenset(fence for fence, uid in users.items() if not is_restart or uid == process.uid)
-            possible = earlier.get(process.pid, new if process.computes else frozenset[int]())
-            candidates[process.pid] = own or (frozenset() if process.pid in strays else possible)
-            # A claim is in `supplied` if the process that requested it, or a descendant of that process, uses the GPU.
-            # Such a claim is assumed to do all its work in those processes. So another user's process, such as a
-            # daemon, is not attributed to it.
-            owners = own or frozenset(
+            if fences := by_ancestry[process.pid]:
+                candidates_by_pid[process.pid] = fences
+                matches.append((process, fences, len(fences) == 1))
+                continue
+
+            # Otherwise the process may belong to any claim that was on the GPU when the process appeared.
+            if process.pid in stray_pids:
+                candidates = frozenset[int]()
+            elif process.pid in previous_candidates:
+                candidates = previous_candidates[process.pid]
+            elif process.computes:
+                # After a restart of the agent every process looks new, so match a process only with its own user's
+                # claims.
+                candidates = frozenset(
+                    fence for fence, uid in uid_by_fence.items() if not is_restart or uid == process.uid
+                )
+            else:
+                candidates = frozenset[int]()
+            candidates_by_pid[process.pid] = candidates
+
+            # Do not attribute another user's process, such as a daemon, to a claim that has its own process on the GPU.
+            # Such a claim is assumed to do all its work in its own processes.
+            fences = frozenset(
                 fence
-                for fence in candidates[process.pid] & users.keys()
-                if fence not in supplied or users[fence] == process.uid
+                for fence in candidates & uid_by_fence.keys()
+                if fence not in fences_with_own_process or uid_by_fence[fence] == process.uid
             )
-            is_sure = len(owners) == 1 and (bool(own) or process.uid in (users[min(owners)], 0, None))
-            found.append((process, owners, is_sure))
-        self._candidates[device.identity] = candidates
-        return found
+            # A single match is certain if the process runs as the claim's user, as root, or as an unknown user.
+            is_certain = len(fences) == 1 and process.uid in (uid_by_fence[min(fences)], 0, None)
+            matches.append((process, fences, is_certain))
+        self._candidates[device.identity] = candidates_by_pid
+        return matches
 
     def _find_claim_fences_by_ancestry(self, process: GpuUser, claims: Iterable[Claim]) -> frozenset[int]:
         """Returns the fencing tokens of the `claims` that `process` was the last to request or renew.
@@ -229,7 +257,59 @@ class GpuMemoryAttribution:
         return frozenset()
 
 
+class _UnclaimedMemory(NamedTuple):
+    """The MiB of a GPU's memory that are in use without a claim.
+
+    `graphics_mb` is the part of `total_mb` that is used for graphics. `desktop_mb` is the memory that belongs to no
+    process that the driver lists, and is assumed to hold the desktop.
+    """
+
+    total_mb: int
+    graphics_mb: int
+    desktop_mb: int
+
+
+def _estimate_unclaimed_memory(
+    device: GpuDevice,
+    claims: Sequence[Claim],
+    used_mb_by_claim: Mapping[int, int],
+    unclaimed_processes: Sequence[GpuUser],
+    previous_unclaimed_mb: int,
+) -> _UnclaimedMemory:
+    """Estimates how much of a GPU's used memory no claim accounts for, and how much of that is for graphics.
+
+    `used_mb_by_claim` maps a claim's fencing token to the memory of the processes that certainly belong to the claim.
+    """
+    used_mb = device.used_mb or 0
+    allowed_mb_by_claim = {claim.fence: _allowed_memory_mb(claim, device) for claim in claims}
+
+    # Add up three kinds of unclaimed memory: that of processes without a claim, what claims use beyond their allowance,
+    # and an estimated part of the memory that belongs to no process that the driver lists.
+    unclaimed_processes_mb = sum(process.memory_mb or 0 for process in unclaimed_processes)
+    excess_mb = sum(max(0, mb - allowed_mb_by_claim[fence]) for fence, mb in used_mb_by_claim.items())
+    unlisted_mb = max(0, used_mb - sum(process.memory_mb or 0 for process in device.condition.processes))
+    total_mb = unclaimed_processes_mb + excess_mb + unclaimed_use_mb(unlisted_mb, unlisted_mb, previous_unclaimed_mb)
+    # The total is at least what exceeds all claims together, and at most the GPU's used memory.
+    beyond_all_claims_mb = used_mb - sum(allowed_mb_by_claim.values())
+    total_mb = min(used_mb, max(beyond_all_claims_mb, total_mb))
+
+    # On a GPU with a display, attribute the memory of no listed process to the desktop, up to a limit. Do not do so
+    # while an unclaimed process of unknown size is computing, because the memory may belong to that process.
+    is_idle_apu = device.group.unified and not _is_gpu_busy(device)
+    max_desktop_mb = _MAX_IDLE_APU_DESKTOP_MB if is_idle_apu else _MAX_DESKTOP_MB
+    has_unsized_process = any(process.computes and process.memory_mb is None for process in unclaimed_processes)
+    desktop_mb = min(unlisted_mb, max_desktop_mb) if device.condition.has_display and not has_unsized_process else 0
+
+    # Attribute memory to computing processes first, and only the remainder to graphics, because the sizes of the
+    # processes can add up to more than the GPU has in use.
+    computing_mb = excess_mb + sum(process.memory_mb or 0 for process in unclaimed_processes if not process.draws)
+    graphics_mb = desktop_mb + sum(process.memory_mb or 0 for process in unclaimed_processes if process.draws)
+    graphics_mb = max(0, min(graphics_mb, total_mb - computing_mb))
+    return _UnclaimedMemory(total_mb, graphics_mb, desktop_mb)
+
+
 def _effective_uid(claim: Claim) -> int:
+    """Returns the uid of the user who has taken over renewing the claim, or else of the user who requested it."""
     return claim.uid if claim.adopted_by is None else claim.adopted_by
 
 

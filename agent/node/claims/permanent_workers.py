@@ -47,19 +47,23 @@ class PermanentWorkersFile:
 
     async def save_if_changed(self, worker_claims: Sequence[Claim]) -> None:
         """Records the workers that are serving now, and writes the file if the set of workers has changed."""
-        before, now = self._seen, self._clock.unix()
+        previous = self._seen
+        now = self._clock.unix()
         self._seen = {claim.fence: (claim, now) for claim in worker_claims}
+
         # Keep recently stopped workers in the file, because they may have stopped for a reboot and will then need their
         # GPUs back. But drop them if a new worker has appeared: the machine is then not shutting down, and the new
         # worker may have taken over their GPUs.
-        if self._seen.keys() <= before.keys():
-            recent = {
+        has_new_worker = not self._seen.keys() <= previous.keys()
+        if not has_new_worker:
+            recently_seen = {
                 fence: (claim, seen_at)
-                for fence, (claim, seen_at) in before.items()
+                for fence, (claim, seen_at) in previous.items()
                 if now < seen_at + SHUTDOWN_SECONDS
             }
-            self._seen = recent | self._seen
-        if self._state is None or self._seen.keys() == before.keys():
+            self._seen = recently_seen | self._seen
+
+        if self._state is None or self._seen.keys() == previous.keys():
             return
-        value = {**self._clock.boot_ids, "claims": [claim.to_plain() for claim, _ in self._seen.values()]}
-        await write_in_thread(self._state.save_or_queue, _FILE_NAME, value)
+        contents = {**self._clock.boot_ids, "claims": [claim.to_plain() for claim, _ in self._seen.values()]}
+        await write_in_thread(self._state.save_or_queue, _FILE_NAME, contents)

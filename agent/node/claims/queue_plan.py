@@ -177,92 +177,122 @@ class QueuePlan:
     would grant it now.
     """
 
-    def __init__(  # noqa: PLR0913, PLR0917 - the queue, and the state of its node
+    def __init__(  # noqa: PLR0913, PLR0917 - a plan needs the queue and the whole state of its node
         self,
         tickets: Sequence[QueueTicket],
         sort_key: TicketSortKey,
         accounting: ResourceAccounting,
-        running: ClaimEndPredictor,
+        end_predictor: ClaimEndPredictor,
         services: ServiceTracker,
         now: float,
     ) -> None:
         """Computes the plan. `tickets` are the entries of the wait queue, and must be sorted oldest first."""
         self.now: float = now
         self.grantable: Counter[QueueTicket] = Counter()
-        self._free_stock, self._node, self._running = accounting.unrestricted_stock, accounting.measurement, running
-        self._positions: dict[QueueTicket, QueuePosition] = {}
-        self._accounting, self._services = accounting, services
-        self._kept = {vacancy: allocation_of(vacancy.claim, self._node.devices) for vacancy in services.kept_vacancies}
+        self._accounting = accounting
+        self._services = services
+        self._running = end_predictor
+        self._node = accounting.measurement
+        self._free_stock = accounting.unrestricted_stock
+        """All resources that are free on this node, before anything is offered, reserved or kept for a worker."""
+        self._kept = {ended: allocation_of(ended.claim, self._node.devices) for ended in services.kept_vacancies}
+        """Maps each worker that has just ended to the resources that are kept free for its replacement."""
         self._stock_without_kept = reduce(Stock.with_allocation, self._kept.values(), self._free_stock)
+        self._positions: dict[QueueTicket, QueuePosition] = {}
         self._last = QueuePosition(self._stock_without_kept)
+        """The position behind all wait queue entries that have been planned so far."""
         self._offered_amounts: Counter[tuple[str, str]] = Counter()
-        """The amounts that this plan has offered to waiting requests so far, by user and kind of resource."""
+        """The amounts that this plan has offered to waiting requests so far, by user and resource name."""
         self.eviction: tuple[QueueTicket, Sequence[Claim]] | None = None
-        """The first queue entry for which on-demand workers may be stopped now, and the claims of those workers.
+        """The first wait queue entry for which on-demand workers may be evicted now, and the claims of those workers.
 
-        A plan stops workers for at most one entry. Other entries must wait for the next plan, which takes the freed
+        A plan evicts workers for at most one entry. Other entries must wait for the next plan, which takes the freed
         resources into account.
         """
         self._visit_in_fair_order(tickets, sort_key)
 
     def _visit_in_fair_order(self, tickets: Sequence[QueueTicket], sort_key: TicketSortKey) -> None:
-        def rank(ticket: QueueTicket) -> tuple[float, ...]:
+        """Offers or reserves resources for the wait queue entries in `tickets`, the lowest `sort_key` first.
+
+        An offer raises its user's share, and with it the sort key of all that user's entries. So the order can change
+        after every offer.
+        """
+
+        def current_key(ticket: QueueTicket) -> tuple[float, ...]:
             return sort_key(ticket, self._offered_amounts[ticket.user, ticket.summary.share.pool])
 
-        waiting = sorted((rank(ticket), at) for at, ticket in enumerate(tickets))
-        old = deque(ticket for ticket in tickets if ticket.is_before_0_3)
-        while waiting:
-            before, at = heapq.heappop(waiting)
-            ticket = tickets[at]
-            # Queue entries from agents of release 0.2 (`is_before_0_3`) are served oldest first: whenever one of them
-            # is next, the oldest of them is visited instead. That release relies on all nodes serving multi-node
-            # requests in the same order.
-            if rank(ticket) != before or self._offer_or_reserve(old.popleft() if ticket.is_before_0_3 else ticket):
-                heapq.heappush(waiting, (rank(ticket), at))
+        heap = sorted((current_key(ticket), index) for index, ticket in enumerate(tickets))
+        legacy_tickets = deque(ticket for ticket in tickets if ticket.is_before_0_3)
+        while heap:
+            key_in_heap, index = heapq.heappop(heap)
+            ticket = tickets[index]
+            # Put the entry back if its key has changed since the entry was added to the heap.
+            if current_key(ticket) != key_in_heap:
+                heapq.heappush(heap, (current_key(ticket), index))
+                continue
+
+            # Whenever an entry from shoal 0.2 is next, serve the oldest such entry instead. That release relies on all
+            # nodes serving multi-node requests in the same order.
+            ticket_to_serve = legacy_tickets.popleft() if ticket.is_before_0_3 else ticket
+            can_use_another_offer = self._offer_or_reserve(ticket_to_serve)
+            if can_use_another_offer:
+                heapq.heappush(heap, (current_key(ticket), index))
 
     def _offer_or_reserve(self, ticket: QueueTicket) -> bool:
-        """Offers resources to a queue entry if its request fits now. Otherwise reserves some, if the entry asks for it.
+        """Offers resources to a wait queue entry if its request fits now, or else reserves resources for it.
 
-        Returns True if the entry should be visited again, because it could use another offer.
+        Resources are reserved only if the entry asks for a reservation. Returns True if the entry should be visited
+        again, because it could use another offer.
         """
-        last, summary = self._last, ticket.summary
+        position = self._last
+        summary = ticket.summary
         if ticket not in self._positions:
-            self._positions[ticket], self._last = last, last._replace(ahead=last.ahead + 1)
-        fitting = self._allocate_claims_that_fit(ticket, last) if summary.tasks else _FittingAllocations()
+            self._positions[ticket] = position
+            self._last = position._replace(ahead=position.ahead + 1)
+
+        # `summary.tasks` is the number of grants that the entry's callers could use, and `ticket.size` is the number of
+        # identical claims that each caller needs.
+        fitting = self._allocate_claims_that_fit(ticket, position) if summary.tasks else _FittingAllocations()
         if ticket.is_group:
+            # Make no offer, and only report how many claims fit. The requesting agent decides when all its nodes are
+            # ready.
             self.grantable[ticket] = len(fitting.copies)
         elif len(fitting.copies) == ticket.size:
             self._offer_resources(ticket, fitting.copies)
-            # This request replaces an ended worker, and the resources kept for it are enough for only one claim. So do
-            # not make it another offer.
+            # Make only one offer to the replacement of an ended worker, because the resources that were kept for the
+            # replacement are enough for only one claim.
             if self._find_ended_worker_replaced_by(ticket.request):
                 return False
-            # A queue entry that borrows resources reserved for another entry (`until` is finite) gets only one offer.
-            # The entry may stand for several callers, but only the shortest of their time limits is known. The other
-            # callers might still be running when the reservation starts.
-            return (
-                not ticket.is_before_0_3
-                and fitting.until == math.inf
-                and self.grantable[ticket] < min(summary.tasks, MAX_TURNS)
-            )
-        if summary.reserves and len(last.reservations) < _MAX_RESERVATIONS:
-            self._add_reservation(ticket, last)
+            # Make only one offer to an entry that borrows reserved resources. Only the shortest time limit of its
+            # callers is known, so the other callers might still be running when the reservation starts.
+            is_borrowing = fitting.until != math.inf
+            wants_more = self.grantable[ticket] < min(summary.tasks, MAX_TURNS)
+            return wants_more and not is_borrowing and not ticket.is_before_0_3
+
+        if summary.reserves and len(position.reservations) < _MAX_RESERVATIONS:
+            self._add_reservation(ticket, position)
         return False
 
     def _allocate_claims_that_fit(self, ticket: QueueTicket, position: QueuePosition) -> _FittingAllocations:
-        """Returns the resources for as many of a queue entry's claims as fit at this position in the queue.
+        """Returns the resources for as many of a wait queue entry's claims as fit now, given its queue position.
 
-        Work that will end before an earlier entry's reservation starts may borrow the reserved resources. They are
-        borrowed only if more claims fit that way.
+        Work that will end before an earlier entry's reservation starts may borrow the reserved resources (backfill).
+        Resources are borrowed only if more claims fit that way.
         """
-        (demand, binding), best = self._demand_and_gpu_constraints(ticket.request), _FittingAllocations()
-        soonest_end = self.now + ticket.summary.limit
-        ends = sorted({held.start for held in position.reservations if held.start >= soonest_end}, reverse=True)
-        for end in (math.inf, *ends):
-            stock = self.stock_for(ticket.request, position, end)
-            starts = islice(forecast_grants(stock, (), demand, binding, self.now), ticket.size)
-            if len(copies := [start.amounts for start in starts]) > len(best.copies):
-                best = _FittingAllocations(copies, end)
+        demand, binding = self._demand_and_gpu_constraints(ticket.request)
+        work_ends_at = self.now + ticket.summary.limit
+        borrowable_starts = {
+            reservation.start for reservation in position.reservations if reservation.start >= work_ends_at
+        }
+
+        # Try without a deadline first, which borrows nothing. Each earlier deadline makes more reservations borrowable.
+        best = _FittingAllocations()
+        for deadline in (math.inf, *sorted(borrowable_starts, reverse=True)):
+            free_resources = self.stock_for(ticket.request, position, deadline)
+            grants = islice(forecast_grants(free_resources, (), demand, binding, self.now), ticket.size)
+            allocations = [grant.amounts for grant in grants]
+            if len(allocations) > len(best.copies):
+                best = _FittingAllocations(allocations, deadline)
         return best
 
     def stock_for(self, request: ClaimRequest, position: QueuePosition, end: float = math.inf) -> Stock:
@@ -270,110 +300,140 @@ class QueuePlan:
 
         If the request replaces a worker that has just ended, the resources kept for the replacement are included.
         """
-        stock, vacancy = position.stock_until(end), self._find_ended_worker_replaced_by(request)
-        return stock if vacancy is None else add_kept_resources(stock, self._kept[vacancy], self._free_stock)
+        stock = position.stock_until(end)
+        ended_worker = self._find_ended_worker_replaced_by(request)
+        if ended_worker is None:
+            return stock
+        return add_kept_resources(stock, self._kept[ended_worker], self._free_stock)
 
     def _find_ended_worker_replaced_by(self, request: ClaimRequest) -> WorkerVacancy | None:
         """Returns the ended worker that `request` replaces, if resources are being kept for that replacement."""
         return next((vacancy for vacancy in self._kept if vacancy.is_replaced_by(request)), None)
 
-    def _offer_resources(self, ticket: QueueTicket, copies: Sequence[Allocation]) -> None:
-        last, limit = self._last, ticket.summary.limit
-        ends = (
-            TimedAllocation(self.now + min(limit, _ASSUMED_RUN_SECONDS), is_certain=False, amounts=its)
-            for its in copies
+    def _offer_resources(self, ticket: QueueTicket, allocations: Sequence[Allocation]) -> None:
+        """Offers `allocations` to a wait queue entry, so that the entries behind it cannot get those resources."""
+        position = self._last
+        ends_at = self.now + min(ticket.summary.limit, _ASSUMED_RUN_SECONDS)
+        offers = (
+            (ticket, TimedAllocation(ends_at, is_certain=False, amounts=allocation)) for allocation in allocations
         )
-        turns = (*last.turns, *((ticket, end) for end in ends))
-        self._last = last._replace(stock=reduce(Stock.with_allocation, copies, last.stock), turns=turns)
-        self.grantable[ticket] += len(copies)
-        for taken in copies:
-            for pool, amount in (*taken.sums, (GPUS, taken.gpu_milli * len(taken.gpus))):
-                self._offered_amounts[ticket.user, pool] += amount
+        self._last = position._replace(
+            stock=reduce(Stock.with_allocation, allocations, position.stock), turns=(*position.turns, *offers)
+        )
+        self.grantable[ticket] += len(allocations)
+
+        # Count the offered resources towards the user's fair share.
+        for allocation in allocations:
+            gpu_milli = allocation.gpu_milli * len(allocation.gpus)
+            for resource, amount in (*allocation.sums, (GPUS, gpu_milli)):
+                self._offered_amounts[ticket.user, resource] += amount
 
     def _add_reservation(self, ticket: QueueTicket, position: QueuePosition) -> None:
-        swap = self._choose_eviction_set(ticket, position, self._eviction_candidates(ticket, position))
-        if swap is None:
-            starts = self._forecast_claim_starts(ticket, position, ticket.summary.reserves, self._expected_claim_ends)
-        # The request will fit once some on-demand workers have stopped. Reserve exactly the resources that those
-        # workers will free, even if another GPU would be free sooner.
+        """Reserves for a wait queue entry the resources that it would get at its earliest possible start.
+
+        If on-demand workers are in the way and may be evicted now, they are recorded in `self.eviction`.
+        """
+        claim_count = ticket.summary.reserves
+        eviction_set = self._choose_eviction_set(ticket, position, self._eviction_candidates(ticket, position))
+        if eviction_set is None:
+            starts = self._forecast_claim_starts(ticket, position, claim_count, self._expected_claim_ends)
         else:
-            ends, stock = sorted(each.expected_end for each in swap.candidates), position.stock_until(math.inf)
-            starts = list(
-                islice(
-                    forecast_grants(stock, ends, *self._demand_and_gpu_constraints(ticket.request), self.now),
-                    ticket.summary.reserves,
-                )
-            )
+            # The request will fit once some on-demand workers have stopped. Reserve exactly the resources that those
+            # workers will free, even if another GPU would be free sooner.
+            worker_ends = sorted(worker.expected_end for worker in eviction_set.candidates)
+            free_resources = position.stock_until(math.inf)
+            demand, binding = self._demand_and_gpu_constraints(ticket.request)
+            starts = list(islice(forecast_grants(free_resources, worker_ends, demand, binding, self.now), claim_count))
+
+            # Evict only if the work could then start: a caller wants a grant, and the request's other nodes, if any,
+            # are ready.
             can_start = ticket.tasks and ticket.others_start <= self.now
-            if can_start and swap.is_evictable_now and swap.victims and self.eviction is None:
-                self.eviction = ticket, swap.victims
-        if len(starts) == ticket.summary.reserves:
-            start, copies = max(starts[-1].at, ticket.others_start), tuple(start.amounts for start in starts)
-            self._last = self._last._replace(
-                reservations=(*position.reservations, _Reservation(ticket, start, starts[-1].is_certain, copies))
-            )
+            if can_start and eviction_set.is_evictable_now and eviction_set.victims and self.eviction is None:
+                self.eviction = ticket, eviction_set.victims
+
+        # Reserve nothing unless all the claims are expected to fit eventually.
+        if len(starts) == claim_count:
+            last_start = starts[-1]
+            starts_at = max(last_start.at, ticket.others_start)
+            allocations = tuple(start.amounts for start in starts)
+            reservation = _Reservation(ticket, starts_at, last_start.is_certain, allocations)
+            self._last = self._last._replace(reservations=(*position.reservations, reservation))
 
     def _eviction_candidates(
         self, ticket: QueueTicket, position: QueuePosition, *, as_worker: bool = False
     ) -> list[EvictionCandidate]:
-        """Returns the on-demand workers that will stop, or could be stopped, to make room for this queue entry.
+        """Returns the on-demand workers that will stop, or could be evicted, to free resources for a waiting request.
 
-        If the entry is itself for a worker, the result also includes on-demand workers that have not started yet but
-        have a reservation earlier in the queue.
+        A request for a worker may evict more workers than a request for a job. With `as_worker`, any request is treated
+        as a request for a worker.
         """
         for_worker = as_worker or bool(ticket.request.worker)
-        obstacles = self._services.on_demand.eviction_candidates(self._accounting, self.now, for_worker=for_worker)
-        for held in position.reservations if for_worker else ():
-            if held.ticket.request.idle_limit_s:
-                obstacles += [
-                    EvictionCandidate.for_queued_worker(held.ticket.request, held.start, taken) for taken in held.copies
+        candidates = self._services.on_demand.eviction_candidates(self._accounting, self.now, for_worker=for_worker)
+        if not for_worker:
+            return candidates
+
+        # Add the on-demand workers that have not started yet, but have a reservation ahead in the queue.
+        for reservation in position.reservations:
+            request = reservation.ticket.request
+            is_on_demand_worker = bool(request.idle_limit_s)
+            if is_on_demand_worker:
+                candidates += [
+                    EvictionCandidate.for_queued_worker(request, reservation.start, allocation)
+                    for allocation in reservation.copies
                 ]
-        return obstacles
+        return candidates
 
     def _choose_eviction_set(
         self, ticket: QueueTicket, position: QueuePosition, candidates: Sequence[EvictionCandidate]
     ) -> EvictionSet | None:
+        """Returns which `candidates` to evict so that a waiting request fits; None if evicting them cannot help."""
         if not candidates:
             return None
-        copies = ticket.summary.reserves or 1
+        claim_count = ticket.summary.reserves or 1
         return EvictionSet.choose(
-            position.stock_until(math.inf), candidates, lambda stock: self.fits(stock, ticket.request, copies)
+            position.stock_until(math.inf), candidates, lambda stock: self.fits(stock, ticket.request, claim_count)
         )
 
     def _forecast_claim_starts(
         self,
         ticket: QueueTicket,
         position: QueuePosition,
-        max_copies: int,
-        claim_ends: Callable[[], Iterable[TimedAllocation]],
+        max_claims: int,
+        get_claim_ends: Callable[[], Iterable[TimedAllocation]],
     ) -> list[TimedAllocation]:
-        """Returns when each of the claims that a queue entry asks for could start, for up to `max_copies` claims.
+        """Returns when each of the claims that a wait queue entry asks for could start, for up to `max_claims` claims.
 
-        `claim_ends` gives the times at which the running claims are assumed to end.
-
-        The work of an earlier entry that has a reservation is assumed to take no time. Because of this optimistic
-        estimate, all large requests queue on the node that will be empty first. Otherwise each of them would keep a
-        different node idle with its reservation.
+        `get_claim_ends` returns when the running claims are assumed to end, earliest first.
         """
-        (demand, binding), stock = self._demand_and_gpu_constraints(ticket.request), position.stock_until(math.inf)
-        ends = [end for _, end in position.turns]
-        ends += [each.expected_end for each in self._eviction_candidates(ticket, position)]
-        for held in position.reservations:
-            # A worker runs for a long time, so the resources reserved for a worker do not count as free again.
-            if not held.ticket.has_worker_priority:
-                ends += [TimedAllocation(held.start, held.is_certain, taken) for taken in held.copies]
-        ends.sort()
+        demand, binding = self._demand_and_gpu_constraints(ticket.request)
+        free_now = position.stock_until(math.inf)
 
-        def starts_from(stock: Stock) -> list[TimedAllocation]:
-            return list(
-                islice(forecast_grants(stock, heapq.merge(claim_ends(), ends), demand, binding, self.now), max_copies)
-            )
+        # Collect what else will free resources: the work that entries ahead are being offered, and evicted workers.
+        other_ends = [end for _, end in position.turns]
+        other_ends += [worker.expected_end for worker in self._eviction_candidates(ticket, position)]
+        # Assume that the work of an entry ahead with a reservation takes no time. This optimism makes all large
+        # requests queue on the node that will be empty first, instead of each keeping a different node idle. Workers
+        # are the exception, because they run for a long time.
+        for reservation in position.reservations:
+            if not reservation.ticket.has_worker_priority:
+                other_ends += [
+                    TimedAllocation(reservation.start, reservation.is_certain, allocation)
+                    for allocation in reservation.copies
+                ]
+        other_ends.sort()
 
-        starts = starts_from(stock)
-        if len(starts) >= (ticket.summary.reserves or 1):
+        def forecast_from(free_resources: Stock) -> list[TimedAllocation]:
+            all_ends = heapq.merge(get_claim_ends(), other_ends)
+            return list(islice(forecast_grants(free_resources, all_ends, demand, binding, self.now), max_claims))
+
+        starts = forecast_from(free_now)
+        needed_claims = ticket.summary.reserves or 1
+        if len(starts) >= needed_claims:
             ticket.ignores_unclaimed_until = self.now + _IGNORE_UNCLAIMED_USE_SECONDS
         elif ticket.ignores_unclaimed_until > self.now:
-            return starts_from(ignoring_unclaimed_use(stock))
+            # The request was expected to fit until recently. Forecast again without the memory that is used without a
+            # claim, because such use is often brief.
+            return forecast_from(ignoring_unclaimed_use(free_now))
         return starts
 
     @cached_property
@@ -390,25 +450,28 @@ class QueuePlan:
         return not (claim.idle_limit_s or self._services.is_permanent(claim))
 
     def _expected_claim_ends(self) -> Iterator[TimedAllocation]:
-        """Yields when each claim is expected to end, earliest first. It is lazy, because most plans need only a few."""
-        devices, vacated = (
-            self._node.devices,
-            filter(self._is_expected_to_end, (vacancy.claim for vacancy in self._kept)),
-        )
-        kept = sorted(expected_end(claim, devices, self.now) for claim in vacated)
-        return heapq.merge(self._running.expected_ends(self._is_expected_to_end, devices, self.now), kept)
+        """Yields when each claim is expected to end, earliest first.
+
+        The ends are computed lazily, because most forecasts need only the first few.
+        """
+        devices = self._node.devices
+        kept_claims = filter(self._is_expected_to_end, (ended_worker.claim for ended_worker in self._kept))
+        kept_ends = sorted(expected_end(claim, devices, self.now) for claim in kept_claims)
+        return heapq.merge(self._running.expected_ends(self._is_expected_to_end, devices, self.now), kept_ends)
 
     @cached_property
     def _pessimistic_claim_ends(self) -> list[TimedAllocation]:
-        """Pessimistic estimates of when the running claims end. Waiting agents use them to choose a node.
+        """Pessimistic estimates of when the running claims end, which waiting agents use to choose a node.
 
-        Each claim is assumed to last at least as long as its user's previous claim. These estimates are not used to
-        decide whether short work may borrow reserved resources: if an estimate were too late, the short work would
+        A claim without a time limit is assumed to last at least as long as its user's previous claim.
+
+        Backfill does not use these estimates. If an estimate were too late, work that borrows reserved resources would
         still be running when the reservation could have started.
         """
-        running, passing = self._running, filter(self._is_expected_to_end, self._active_and_kept_claims)
+        ending_claims = filter(self._is_expected_to_end, self._active_and_kept_claims)
         return sorted(
-            expected_end(claim, self._node.devices, self.now, running.previous_duration(claim)) for claim in passing
+            expected_end(claim, self._node.devices, self.now, self._running.previous_duration(claim))
+            for claim in ending_claims
         )
 
     def _demand_and_gpu_constraints(self, request: ClaimRequest) -> tuple[Demand, Binding | None]:
@@ -421,33 +484,40 @@ class QueuePlan:
     def ticket_status(self, ticket: QueueTicket, now: float) -> TicketStatus:
         """Returns the status of a wait queue entry, to be sent to the agent that is waiting.
 
-        This also works for an entry that was not admitted because the queue was full.
+        This method also works for an entry that was not admitted because the queue was full.
         """
         position = self.position(ticket)
         fitting = self._allocate_claims_that_fit(ticket, position)
-        each, starts, copies = (
-            self._forecast_claim_starts(ticket, position, ticket.size, lambda: self._pessimistic_claim_ends),
-            list[ForecastStart](),
-            0,
-        )
-        for (at, is_certain), same in groupby(each, lambda start: start[:2]):
-            copies += len(list(same))
-            starts.append(ForecastStart(max(0.0, at - now), copies, is_certain))
-        swap = self._choose_eviction_set(ticket, position, self._eviction_candidates(ticket, position))
-        eviction = "" if len(fitting.copies) == ticket.size else self._explain_wait_for_eviction(ticket, swap)
+        fitting_count = len(fitting.copies)
+
+        # For each expected start time, report how many of the requested claims will fit by then.
+        claim_starts = self._forecast_claim_starts(ticket, position, ticket.size, lambda: self._pessimistic_claim_ends)
+        starts: list[ForecastStart] = []
+        claims_so_far = 0
+        for (start_at, is_certain), simultaneous in groupby(claim_starts, lambda start: (start.at, start.is_certain)):
+            claims_so_far += len(list(simultaneous))
+            starts.append(ForecastStart(max(0.0, start_at - now), claims_so_far, is_certain))
+
+        # Unless all claims fit now, explain the wait. On-demand workers that could be evicted are the preferred
+        # explanation.
+        eviction_set = self._choose_eviction_set(ticket, position, self._eviction_candidates(ticket, position))
+        eviction_reason = reason = ""
+        if fitting_count != ticket.size:
+            eviction_reason = self._explain_wait_for_eviction(ticket, eviction_set)
+            reason = eviction_reason or self._explain_why_waiting(ticket, fitting_count)
+
+        is_in_queue = ticket in self._positions
         return TicketStatus(
-            grantable=self.grantable[ticket] if ticket in self._positions else len(fitting.copies),
+            grantable=self.grantable[ticket] if is_in_queue else fitting_count,
             within=max(0.0, fitting.until - now),
             starts=tuple(starts),
             ahead=position.ahead,
-            reason=""
-            if len(fitting.copies) == ticket.size
-            else eviction or self._explain_why_waiting(ticket, len(fitting.copies)),
+            reason=reason,
             blocker=self.blocker_kind(ticket),
             latest=max(0.0, self._start_time_by_time_limits(ticket) - now),
-            is_swap=swap is not None,
-            unused_s=0.0 if swap is None else swap.unused_s(now),
-            may_evict=bool(eviction),
+            is_swap=eviction_set is not None,
+            unused_s=0.0 if eviction_set is None else eviction_set.unused_s(now),
+            may_evict=bool(eviction_reason),
             behind=self._describe_blocking_jobs(ticket, position),
         )
 
@@ -456,92 +526,134 @@ class QueuePlan:
 
         Returns infinity if the claims that have a time limit do not free enough resources.
         """
-        copies, limited = ticket.summary.reserves or 1, (end for end in self._expected_claim_ends() if end.is_certain)
-        starts = list(
-            islice(
-                forecast_grants(
-                    self._stock_without_kept, limited, *self._demand_and_gpu_constraints(ticket.request), self.now
-                ),
-                copies,
-            )
-        )
-        return starts[-1].at if len(starts) == copies else math.inf
+        claim_count = ticket.summary.reserves or 1
+        certain_ends = (end for end in self._expected_claim_ends() if end.is_certain)
+        demand, binding = self._demand_and_gpu_constraints(ticket.request)
+        grants = forecast_grants(self._stock_without_kept, certain_ends, demand, binding, self.now)
+        starts = list(islice(grants, claim_count))
+        return starts[-1].at if len(starts) == claim_count else math.inf
 
     def tickets_delayed_in(self, other: QueuePlan) -> Iterator[QueueTicket]:
         """Yields the wait queue entries whose reservation would start later, or be lost, in the `other` plan."""
-        later = {held.ticket: held.start for held in other.position(None).reservations}
-        return (held.ticket for held in self._last.reservations if later.get(held.ticket, math.inf) > held.start)
+        other_starts = {reservation.ticket: reservation.start for reservation in other.position(None).reservations}
+        return (
+            reservation.ticket
+            for reservation in self._last.reservations
+            if other_starts.get(reservation.ticket, math.inf) > reservation.start
+        )
 
     def _explain_wait_for_eviction(self, ticket: QueueTicket, eviction_set: EvictionSet | None) -> str:
+        """Returns a message that names the on-demand workers that a request is waiting for, or "" if there are none."""
         if eviction_set is not None and eviction_set.candidates:
             return eviction_set.wait_reason
+        # Also consider the workers that a job may evict only after they have been idle for longer.
         position = self.position(ticket)
-        later = self._choose_eviction_set(ticket, position, self._eviction_candidates(ticket, position, as_worker=True))
-        return idle_wait_reason(later) if later is not None and later.candidates else ""
+        all_candidates = self._eviction_candidates(ticket, position, as_worker=True)
+        later_set = self._choose_eviction_set(ticket, position, all_candidates)
+        return idle_wait_reason(later_set) if later_set is not None and later_set.candidates else ""
 
     def _describe_blocking_jobs(self, ticket: QueueTicket, position: QueuePosition) -> str:
         """Returns a text that names the jobs that must end before a waiting on-demand worker can start.
 
-        It assumes that all workers that can be evicted have been stopped. Returns "" if the queue entry `ticket` is not
-        for an on-demand worker.
+        Returns "" if the wait queue entry `ticket` is not for an on-demand worker, or if waiting for jobs would not
+        help.
         """
-        if not ticket.request.idle_limit_s:
+        is_on_demand_worker = bool(ticket.request.idle_limit_s)
+        if not is_on_demand_worker:
             return ""
+
+        # Describe each job as a candidate for eviction, in order to reuse the search for the resources that are free
+        # soonest. No job is actually evicted.
         jobs: list[EvictionCandidate] = []
         for claim in filter(self._is_expected_to_end, self._running.claims.values()):
             name = f"job {claim.job}" if claim.job else f"the claim {claim.claim_id}"
-            end, text = expected_end(claim, self._node.devices, self.now), f"{name} of {claim.user or claim.uid}"
-            jobs.append(EvictionCandidate(end.at, self.now, end.amounts, text, is_evictable=False))
-        evictable = (each.amounts for each in self._eviction_candidates(ticket, position))
-        stock = reduce(release_allocation, evictable, position.stock_until(math.inf))
-        if (needed := EvictionSet.choose(stock, jobs, lambda left: self.fits(left, ticket.request, 1))) is None:
-            return ""
-        return join_truncated([each.text for each in needed.candidates[:_MAX_BLOCKERS_NAMED]], len(needed.candidates))
+            description = f"{name} of {claim.user or claim.uid}"
+            end = expected_end(claim, self._node.devices, self.now)
+            jobs.append(EvictionCandidate(end.at, self.now, end.amounts, description, is_evictable=False))
 
-    def _explain_why_waiting(self, ticket: QueueTicket, grantable: int) -> str:
+        # Assume that all evictable workers have stopped, and find the jobs that would still be in the way.
+        freed_by_workers = (worker.amounts for worker in self._eviction_candidates(ticket, position))
+        free_resources = reduce(release_allocation, freed_by_workers, position.stock_until(math.inf))
+        blocking = EvictionSet.choose(free_resources, jobs, lambda stock: self.fits(stock, ticket.request, 1))
+        if blocking is None:
+            return ""
+        descriptions = [job.text for job in blocking.candidates[:_MAX_BLOCKERS_NAMED]]
+        return join_truncated(descriptions, len(blocking.candidates))
+
+    def _explain_why_waiting(self, ticket: QueueTicket, fitting_count: int) -> str:
+        """Returns a message that says why only `fitting_count` of a waiting request's claims can be granted now."""
         demand, binding = self._demand_and_gpu_constraints(ticket.request)
-        needed = ticket.size if ticket.is_before_0_3 else max(grantable + 1, ticket.summary.reserves)
-        fitting, left = allocate_copies(self._free_stock, demand, binding, needed)
-        if fitting < needed and isinstance(shortage := try_allocate(left, demand, binding), Shortage):
-            return self._describe_blocking_workers(ticket.request, needed) or shortage_text(shortage)
-        return self.reserved_for_others_reason(ticket.request, ticket, needed)
+        needed_count = ticket.size if ticket.is_before_0_3 else max(fitting_count + 1, ticket.summary.reserves)
+        # Ignore the other waiting requests, to tell a real shortage from resources that are merely reserved.
+        allocated_count, remaining = allocate_copies(self._free_stock, demand, binding, needed_count)
+        if allocated_count < needed_count:
+            outcome = try_allocate(remaining, demand, binding)
+            if isinstance(outcome, Shortage):
+                return self._describe_blocking_workers(ticket.request, needed_count) or shortage_text(outcome)
+        return self.reserved_for_others_reason(ticket.request, ticket, needed_count)
 
-    def _describe_blocking_workers(self, request: ClaimRequest, copies: int) -> str:
-        """Returns a message that names the workers that block the request forever, or "" if there are none.
+    def _describe_blocking_workers(self, request: ClaimRequest, claim_count: int) -> str:
+        """Returns a message that names the permanent workers that block a request, or "" if there are none.
 
-        These are supervised workers without a time limit, which are not expected to release their resources.
+        A permanent worker has a supervisor and no time limit, so it is not expected to release its resources. The
+        request needs `claim_count` identical claims.
         """
-        lasting = list(filter(self._services.is_permanent, self._active_and_kept_claims))
-        if not lasting or not self.fits(idle := self._free_stock.when_idle(), request, copies):
+        permanent_workers = list(filter(self._services.is_permanent, self._active_and_kept_claims))
+        if not permanent_workers:
             return ""
-        at_best = reduce(Stock.with_allocation, (allocation_of(claim, self._node.devices) for claim in lasting), idle)
-        _, left = allocate_copies(at_best, *self._demand_and_gpu_constraints(request), copies - 1)
-        if not isinstance(shortage := try_allocate(left, *self._demand_and_gpu_constraints(request)), Shortage):
+
+        # Do not blame the workers if the request would not even fit on an idle node.
+        idle_node = self._free_stock.when_idle()
+        if not self.fits(idle_node, request, claim_count):
             return ""
+
+        # Find out which resource the last of the claims would lack if only the permanent workers were running.
+        worker_allocations = (allocation_of(claim, self._node.devices) for claim in permanent_workers)
+        free_beside_workers = reduce(Stock.with_allocation, worker_allocations, idle_node)
+        demand, binding = self._demand_and_gpu_constraints(request)
+        _, remaining = allocate_copies(free_beside_workers, demand, binding, claim_count - 1)
+        outcome = try_allocate(remaining, demand, binding)
+        if not isinstance(outcome, Shortage):
+            return ""
+
+        # Name the workers that hold any of the missing resources.
+        missing_resources = set(outcome.pools)
         names = [
-            _describe_worker(claim) for claim in lasting if not set(shortage.pools).isdisjoint(claimed_pools(claim))
+            _describe_worker(claim)
+            for claim in permanent_workers
+            if missing_resources.intersection(claimed_pools(claim))
         ]
         if len(names) > _MAX_BLOCKERS_NAMED:
             names[_MAX_BLOCKERS_NAMED:] = [f"{len(names) - _MAX_BLOCKERS_NAMED} more"]
         return f"blocked by supervised workers without a time limit: {', '.join(names)}" if names else ""
 
     def reserved_for_others_reason(self, request: ClaimRequest, ticket: QueueTicket | None, copies: int) -> str:
-        """Returns the message for a request that fits the free resources, but must leave them to others."""
-        others = [
-            vacancy.claim for vacancy in self._kept if vacancy is not self._find_ended_worker_replaced_by(request)
-        ]
-        if others and not self.fits(self.stock_for(request, QueuePosition(self._stock_without_kept)), request, copies):
-            return f"what is free is kept some seconds for the replacement of the worker {_describe_worker(others[0])}"
-        first = next(self._tickets_holding_capacity_ahead(ticket), None)
-        words = _KEPT_FOR_OLDER_WAITER if ticket is None or ticket.is_before_0_3 else _RESERVED_FOR_WAITER_AHEAD
-        if first is None:
-            return words
-        times = f"{first.size} x " if first.size > 1 else ""
-        return f"{words}: {first.request.user or first.request.uid} waits for {times}{first.request.demand}"
+        """Returns the message for a request that would fit, but must leave the free resources to other requests.
+
+        `ticket` is the request's wait queue entry, if it has one. `copies` is the number of claims that it needs.
+        """
+        # Check first whether the resources that are kept for other workers' replacements are enough to block the
+        # request.
+        replaced_worker = self._find_ended_worker_replaced_by(request)
+        other_workers = [ended.claim for ended in self._kept if ended is not replaced_worker]
+        front_of_queue = QueuePosition(self._stock_without_kept)
+        if other_workers and not self.fits(self.stock_for(request, front_of_queue), request, copies):
+            worker = _describe_worker(other_workers[0])
+            return f"what is free is kept some seconds for the replacement of the worker {worker}"
+
+        # Otherwise name the first entry ahead in the queue that has a reservation or an offer.
+        blocker = next(self._tickets_holding_capacity_ahead(ticket), None)
+        message = _KEPT_FOR_OLDER_WAITER if ticket is None or ticket.is_before_0_3 else _RESERVED_FOR_WAITER_AHEAD
+        if blocker is None:
+            return message
+        multiplier = f"{blocker.size} x " if blocker.size > 1 else ""
+        user = blocker.request.user or blocker.request.uid
+        return f"{message}: {user} waits for {multiplier}{blocker.request.demand}"
 
     def _tickets_holding_capacity_ahead(self, ticket: QueueTicket | None) -> Iterator[QueueTicket]:
+        """Yields the wait queue entries ahead of `ticket` for which resources are reserved or on offer."""
         position = self.position(ticket)
-        yield from (held.ticket for held in position.reservations)
+        yield from (reservation.ticket for reservation in position.reservations)
         yield from (other for other, _ in position.turns)
 
     def has_turn_or_reservation(self, ticket: QueueTicket) -> bool:
@@ -549,39 +661,45 @@ class QueuePlan:
         return ticket in self._tickets_holding_capacity_ahead(None)
 
     def blocker_kind(self, ticket: QueueTicket) -> BlockerKind:
-        others = (
-            [other for other in self._tickets_holding_capacity_ahead(ticket) if other.is_group or other.is_before_0_3]
-            if ticket.is_group
-            else []
-        )
-        if not others:
+        """Returns which kind of wait queue entry keeps a gang-scheduled request from getting free resources here."""
+        if not ticket.is_group:
             return BlockerKind.NONE
-        if (
-            allocate_copies(self._free_stock, *self._demand_and_gpu_constraints(ticket.request), ticket.size)[0]
-            <= self.grantable[ticket]
-        ):
+        # Consider only the entries that may themselves be waiting for another node, because only they can cause a
+        # deadlock.
+        blockers = [
+            other for other in self._tickets_holding_capacity_ahead(ticket) if other.is_group or other.is_before_0_3
+        ]
+        if not blockers:
             return BlockerKind.NONE
-        return BlockerKind.OLD_TICKET if any(other.is_before_0_3 for other in others) else BlockerKind.GROUP
+
+        # Report no blocker if the request would get no more claims even with an empty queue.
+        demand, binding = self._demand_and_gpu_constraints(ticket.request)
+        count_with_empty_queue, _ = allocate_copies(self._free_stock, demand, binding, ticket.size)
+        if count_with_empty_queue <= self.grantable[ticket]:
+            return BlockerKind.NONE
+        return BlockerKind.OLD_TICKET if any(other.is_before_0_3 for other in blockers) else BlockerKind.GROUP
 
     def fits(self, stock: Stock, request: ClaimRequest, copies: int) -> bool:
         """Returns True if the free resources in `stock` are enough to grant `request` a total of `copies` times."""
         return allocate_copies(stock, *self._demand_and_gpu_constraints(request), copies)[0] == copies
 
     def reserved_gpus(self) -> dict[int, QueueTicket]:
-        """Returns the GPUs that have free capacity but are reserved. Listings show these GPUs as `kept`.
+        """Returns the GPUs that have free capacity but are held back for a waiting request or a worker's replacement.
 
-        The result maps each GPU's number to the first ticket (wait queue entry) for which the GPU is reserved.
+        The result maps each GPU's index to the wait queue entry for which the GPU is held back.
         """
-        free = {gpu.number for gpu in self._free_stock.gpus if gpu.claimed_milli < MILLI_PER_UNIT}
-        kept = {
-            number: held.ticket
-            for held in reversed(self._last.reservations)
-            for taken in held.copies
-            for number in free.intersection(taken.gpus)
-        }
-        for vacancy, amounts in self._kept.items():
-            kept |= dict.fromkeys(amounts.gpus, _placeholder_ticket_for_replacement(vacancy))
-        return kept
+        not_fully_claimed = {gpu.number for gpu in self._free_stock.gpus if gpu.claimed_milli < MILLI_PER_UNIT}
+        ticket_by_gpu: dict[int, QueueTicket] = {}
+        # Go through the reservations backwards, so that the first reservation of a GPU overwrites later ones.
+        for reservation in reversed(self._last.reservations):
+            for allocation in reservation.copies:
+                for gpu_index in not_fully_claimed.intersection(allocation.gpus):
+                    ticket_by_gpu[gpu_index] = reservation.ticket
+
+        # The replacement of an ended worker takes precedence over all reservations.
+        for ended_worker, allocation in self._kept.items():
+            ticket_by_gpu |= dict.fromkeys(allocation.gpus, _placeholder_ticket_for_replacement(ended_worker))
+        return ticket_by_gpu
 
 
 def _describe_worker(claim: Claim) -> str:

@@ -83,19 +83,25 @@ class ClaimStore:
         self._write_finished: trio.Event | None = None
         """An event that is set when the running write finishes; None if no thread is writing.
 
-        An event wakes all waiting tasks at once, whereas a lock would wake only one in each pass of the event loop.
+        An event wakes all waiting tasks at once, whereas a lock would wake only one task in each pass of the event
+        loop.
         """
-        self._revision = self._stored_revision = 0
+        self._revision = 0
+        """A counter that increases with each change that must be stored."""
+        self._stored_revision = 0
         self._unstored: dict[int, Claim] = {}
+        """The claims that were added, changed or ended since the last write, keyed by fencing token."""
         self._ids: set[str] | None = None
-        """The ids of the claims on disk. None if unknown, in which case the next write stores all claims anew."""
+        """The ids of the claims on disk. None if they are unknown, in which case the next write is a full snapshot."""
         self._ended: Sequence[str] = ()
         self._has_log_entries = False
-        self._stalled_at = self._last_snapshot_at = -math.inf
+        """True if the change log holds changes that the snapshot file lacks."""
+        self._stalled_at = -math.inf
+        self._last_snapshot_at = -math.inf
         self._highest_reserved_fence = 0
-        """The highest claim serial number that is reserved on disk. More must be reserved before it is exceeded."""
+        """The highest fencing token that is reserved on disk. Storing a higher token first reserves a new block."""
         self._logged_error = ""
-        """The last error that `write_or_log` has logged. It is kept so that a repeated error is logged only once."""
+        """The last write error that was logged. It is kept so that a repeated error is logged only once."""
 
     @property
     def needs_rewrite(self) -> bool:
@@ -137,31 +143,50 @@ class ClaimStore:
     async def write(self, *, whole: bool = False) -> None:
         """Stores the current claims, and returns when that is done. Raises StateUnusable if the write fails.
 
-        With `whole`, the file of all claims is rewritten. Otherwise, if possible, only the changes are appended to the
-        change log.
+        If `whole` is set, a snapshot of all claims is written. Otherwise only the changes are appended to the change
+        log, if that is possible.
         """
         if self._state is None:
             return
         self.mark_dirty()
-        wanted = self._revision
-        while self._write_finished is not None and self._stored_revision < wanted:
+        wanted_revision = self._revision
+
+        # Wait while another task is writing. A later write by another task may also store our changes (group commit).
+        while self._write_finished is not None and self._stored_revision < wanted_revision:
             await self._write_finished.wait()
-        if self._stored_revision >= wanted or (not whole and self._try_append_changes(self._state)):
+        if self._stored_revision >= wanted_revision:
             return
-        self._write_finished = written = trio.Event()
+
+        # Try the fast path first, which appends to the change log without a thread.
+        if not whole and self._try_append_changes(self._state):
+            return
+
+        # Otherwise append in a thread, or write a snapshot if appending is not wanted, not possible or fails.
+        self._write_finished = finished = trio.Event()
         try:
-            revision, ids = self._revision, self._ids
-            change = None if whole else self._take_changes_as_log_entry()
-            if change is None or not await write_in_thread(self._state.append_change, _CLAIMS, change):
-                revision, contents, change = self._revision, self._get_contents(), None
-                ids, self._ids, self._ended = {claim.claim_id for claim in contents.ledger}, None, contents.ended_ids
+            revision = self._revision
+            claim_ids = self._ids
+            log_entry = None if whole else self._take_changes_as_log_entry()
+            was_appended = log_entry is not None and await write_in_thread(
+                self._state.append_change, _CLAIMS, log_entry
+            )
+            if not was_appended:
+                revision = self._revision
+                contents = self._get_contents()
+                claim_ids = {claim.claim_id for claim in contents.ledger}
+                # Treat the ids on disk as unknown until the snapshot is written, so that a failure leads to another
+                # snapshot.
+                self._ids = None
+                self._ended = contents.ended_ids
                 self._unstored.clear()
                 await write_in_thread(self._save_snapshot, self._state, self._encode_snapshot(contents))
                 self._last_snapshot_at = time.monotonic()
-            self._stored_revision, self._ids, self._has_log_entries = revision, ids, change is not None
+            self._stored_revision = revision
+            self._ids = claim_ids
+            self._has_log_entries = was_appended
         finally:
             self._write_finished = None
-            written.set()
+            finished.set()
 
     def close(self) -> None:
         """Writes a final snapshot of all claims, in case the agent is next started with an older release of shoal.
@@ -173,37 +198,56 @@ class ClaimStore:
                 self._save_snapshot(self._state, self._encode_snapshot(self._get_contents()))
 
     def _try_append_changes(self, state: StateDirectory) -> bool:
-        """Stores the changes since the last write, without a thread. Returns False if that is not possible."""
-        ids, began, preemptions = self._ids, time.monotonic(), _preemption_count()
-        change = (
-            None if began - self._stalled_at < _USE_THREAD_AFTER_STALL_SECONDS else self._take_changes_as_log_entry()
-        )
-        if change is None or not state.append_change(_CLAIMS, change):
+        """Appends the unstored changes to the change log, without a thread. Returns False if that is not possible."""
+        claim_ids = self._ids
+        started_at = time.monotonic()
+        preemptions_before = _preemption_count()
+        # Do not risk blocking the event loop if the disk has stalled recently.
+        if started_at - self._stalled_at < _USE_THREAD_AFTER_STALL_SECONDS:
             return False
-        # If the process was preempted during a slow append, the cause may be a busy CPU, so do not blame the disk.
-        if time.monotonic() - began > _STALL_SECONDS and _preemption_count() == preemptions:
-            self._stalled_at = began
-        self._stored_revision, self._ids, self._has_log_entries = self._revision, ids, True
+        log_entry = self._take_changes_as_log_entry()
+        if log_entry is None or not state.append_change(_CLAIMS, log_entry):
+            return False
+
+        # Count a slow append as a disk stall only if this process was not preempted, because otherwise the cause may be
+        # a busy CPU.
+        if time.monotonic() - started_at > _STALL_SECONDS and _preemption_count() == preemptions_before:
+            self._stalled_at = started_at
+        self._stored_revision = self._revision
+        self._ids = claim_ids
+        self._has_log_entries = True
         return True
 
     def _take_changes_as_log_entry(self) -> dict[str, Any] | None:
-        """Returns the unstored changes as one entry for the change log; None if all claims must be written anew.
+        """Returns the unstored changes as one entry for the change log; None if a full snapshot is needed instead.
 
-        When it returns an entry, it sets `_ids` (the ids of the claims on disk) to None. The caller sets `_ids` again
-        once the entry is stored. So if the append fails, `_ids` stays None, and the next write stores all claims.
+        If an entry is returned, the set `_stored_claim_ids` is updated in place, and the attribute is then set to None.
+        The caller must put the set back once the entry is stored. So a failed append leads to a full snapshot.
         """
-        (ledger, foreign, ended, _), ids = self._get_contents(), self._ids
-        if ids is None or ledger.fence > self._highest_reserved_fence:
+        ledger, unclaimed_use_mb, ended_ids, _ = self._get_contents()
+        stored_ids = self._ids
+        # A snapshot is needed if the state on disk is unknown, or if more fencing tokens must be reserved.
+        if stored_ids is None or ledger.fence > self._highest_reserved_fence:
             return None
-        active = {claim.claim_id: claim.to_plain() for claim in self._unstored.values() if ledger.is_active(claim)}
-        gone = {claim.claim_id for claim in self._unstored.values() if not ledger.is_active(claim)} & ids
-        ids -= gone
-        ids.update(active)
-        change = {"fence": ledger.fence, "claims": list(active.values()), "gone": sorted(gone), "foreign": foreign}
-        change |= {} if ended == self._ended else {"ended": ended}
+
+        changed_claims = self._unstored.values()
+        active_rows = {claim.claim_id: claim.to_plain() for claim in changed_claims if ledger.is_active(claim)}
+        removed_ids = {claim.claim_id for claim in changed_claims if not ledger.is_active(claim)} & stored_ids
+        stored_ids -= removed_ids
+        stored_ids.update(active_rows)
+        log_entry: dict[str, Any] = {
+            "fence": ledger.fence,
+            "claims": list(active_rows.values()),
+            "gone": sorted(removed_ids),
+            "foreign": unclaimed_use_mb,
+        }
+        if ended_ids != self._ended:
+            log_entry["ended"] = ended_ids
+
         self._unstored.clear()
-        self._ids, self._ended = None, ended
-        return change
+        self._ids = None
+        self._ended = ended_ids
+        return log_entry
 
     def _encode_snapshot(self, contents: StoredClaims) -> dict[str, Any]:
         return {
@@ -216,19 +260,24 @@ class ClaimStore:
             "paused_until": contents.paused_until,
         }
 
-    def _save_snapshot(self, state: StateDirectory, value: dict[str, Any]) -> None:
+    def _save_snapshot(self, state: StateDirectory, snapshot: dict[str, Any]) -> None:
+        """Writes a snapshot of all claims to disk, after reserving more fencing tokens if necessary."""
         state.close_change_log(_CLAIMS)
-        if value["fence"] > self._highest_reserved_fence:
-            state.save(_FENCE_FILE, value["fence"] + _FENCES_PER_RESERVATION)
-            self._highest_reserved_fence = value["fence"] + _FENCES_PER_RESERVATION
-        # If the system has a boot id, the claims file is not synced: a loss of power leads to a reboot, which discards
-        # the claims anyway. Without a boot id, the agent cannot detect a reboot and keeps the claims, so each write is
-        # synced.
+        if snapshot["fence"] > self._highest_reserved_fence:
+            reserved_fence = snapshot["fence"] + _FENCES_PER_RESERVATION
+            state.save(_FENCE_FILE, reserved_fence)
+            self._highest_reserved_fence = reserved_fence
+
+        # If the system has no boot id, sync every write and use no change log. The agent then cannot detect a reboot,
+        # so it will load these claims even after a loss of power.
         if not self._clock.boot:
-            state.save(_CLAIMS, value)
+            state.save(_CLAIMS, snapshot)
             return
+
+        # Do not sync the snapshot, because a loss of power leads to a reboot, which discards the claims anyway. A
+        # random token ties the new change log to this snapshot.
         token = os.urandom(8).hex()
-        state.save(_CLAIMS, value | {"changes": token}, False)
+        state.save(_CLAIMS, snapshot | {"changes": token}, False)
         state.open_change_log(_CLAIMS, token)
 
     def load(self) -> StoredClaims:
@@ -239,57 +288,73 @@ class ClaimStore:
         return stored
 
     def _load(self) -> StoredClaims:
+        """Reads the stored claims. If claims from the current boot were lost, the result pauses new grants."""
         self._highest_reserved_fence = load_checked(self._state, _FENCE_FILE, int) or 0
-        nothing = StoredClaims(ClaimLedger((), self._highest_reserved_fence), {}, ())
-        if (state := self._state) is None:
-            return nothing
-        # If the claims file is damaged, pause granting, because the jobs of the lost claims may still run. This is
-        # needed only if the file was written during this boot: the reboot has ended the jobs of an older file.
-        is_of_this_boot, warnings = state.written_at(_CLAIMS) >= self._clock.zero, len(state.warnings)
+        no_claims = StoredClaims(ClaimLedger((), self._highest_reserved_fence), {}, ())
+        state = self._state
+        if state is None:
+            return no_claims
+
+        # `clock.zero` is the Unix time at which the machine booted.
+        was_written_during_this_boot = state.written_at(_CLAIMS) >= self._clock.zero
+        earlier_warning_count = len(state.warnings)
         state.warn_if_log_is_orphaned(_CLAIMS)
-        stored = load_checked(state, _CLAIMS, self._decode) or nothing
-        if not is_of_this_boot or not any(event in DATA_LOSS_EVENTS for event, _ in state.warnings[warnings:]):
+        stored = load_checked(state, _CLAIMS, self._decode) or no_claims
+        has_lost_data = any(event in DATA_LOSS_EVENTS for event, _ in state.warnings[earlier_warning_count:])
+        if not (has_lost_data and was_written_during_this_boot):
             return stored
+
+        # Pause granting, because the jobs of the lost claims may still be running.
         log.warning("claim.paused", seconds=GRANT_PAUSE_SECONDS)
-        # Have the file rewritten; otherwise each start of the agent would find the same damage and pause again.
+        # Have the file rewritten. Otherwise each start of the agent would find the same damage and pause again.
         self.mark_dirty()
         return stored._replace(paused_until=self._clock.unix() + GRANT_PAUSE_SECONDS)
 
-    def _decode(self, value: Any) -> StoredClaims:
-        if self._state is not None and "changes" in value and value["boot"] == self._clock.boot:
-            value = self._replay_change_log(value, self._state.load_changes(_CLAIMS, str(value["changes"])))
-        # Shift the stored times if the wall clock was set since the last run. On a machine without a clock battery, the
-        # difference can be years.
-        shift = self._clock.zero - float(value["zero"]) if self._clock.boot and "zero" in value else 0.0
-        claims = [self._adjust_claim_times(Claim.from_plain(row), shift) for row in value["claims"][:MAX_CLAIMS]]
-        fence, ended = int(value["fence"]), [str(claim_id) for claim_id in value.get("ended", ())]
-        if self._clock.has_rebooted(value):
-            return StoredClaims(
-                ClaimLedger((), max(fence, self._highest_reserved_fence)),
-                {},
-                [*ended, *(claim.claim_id for claim in claims)],
-            )
-        foreign = {name: int(mb) for name, mb in value.get("foreign", {}).items()}
-        paused_until = float(value["paused_until"]) + shift if value.get("paused_until") else 0.0
-        return StoredClaims(
-            ClaimLedger(claims, fence), foreign, ended, min(paused_until, self._clock.unix() + GRANT_PAUSE_SECONDS)
-        )
+    def _decode(self, snapshot: Any) -> StoredClaims:
+        """Builds the stored state from the contents of the snapshot file and from the change log."""
+        # Apply the change log, unless it is from an earlier boot. The key "changes" holds the token of the snapshot's
+        # log.
+        if self._state is not None and "changes" in snapshot and snapshot["boot"] == self._clock.boot:
+            changes = self._state.load_changes(_CLAIMS, str(snapshot["changes"]))
+            snapshot = self._replay_change_log(snapshot, changes)
 
-    def _replay_change_log(self, value: dict[str, Any], changes: LoggedChanges) -> dict[str, Any]:
-        """Applies the change log to the contents of the claims file, and returns the result.
+        # Shift the stored times if the wall clock was set since the last run, which shows as a changed boot time
+        # ("zero"). On a machine without a clock battery, the difference can be years.
+        can_compare_boot_times = self._clock.boot and "zero" in snapshot
+        shift = self._clock.zero - float(snapshot["zero"]) if can_compare_boot_times else 0.0
+        claims = [self._adjust_claim_times(Claim.from_plain(row), shift) for row in snapshot["claims"][:MAX_CLAIMS]]
+        fence = int(snapshot["fence"])
+        ended_ids = [str(claim_id) for claim_id in snapshot.get("ended", ())]
 
-        If log entries were lost, it is unknown which fence numbers (serial numbers of claims) were used. The counter
-        then jumps to the highest number that was reserved in advance, so that no number is used twice.
-        """
-        rows = {row["claim_id"]: row for row in value["claims"]}
+        # A reboot ends all claims. Skip all reserved fencing tokens, because the latest grants may not have reached the
+        # disk.
+        if self._clock.has_rebooted(snapshot):
+            empty_ledger = ClaimLedger((), max(fence, self._highest_reserved_fence))
+            return StoredClaims(empty_ledger, {}, [*ended_ids, *(claim.claim_id for claim in claims)])
+
+        unclaimed_use_mb = {name: int(mb) for name, mb in snapshot.get("foreign", {}).items()}
+        paused_until = float(snapshot["paused_until"]) + shift if snapshot.get("paused_until") else 0.0
+        ledger = ClaimLedger(claims, fence)
+        paused_until = min(paused_until, self._clock.unix() + GRANT_PAUSE_SECONDS)
+        return StoredClaims(ledger, unclaimed_use_mb, ended_ids, paused_until)
+
+    def _replay_change_log(self, snapshot: dict[str, Any], changes: LoggedChanges) -> dict[str, Any]:
+        """Returns a copy of the stored `snapshot` of all claims with the logged `changes` applied."""
+        rows_by_claim_id = {row["claim_id"]: row for row in snapshot["claims"]}
         for change in changes.values:
             for claim_id in change["gone"]:
-                del rows[claim_id]
-            rows |= {row["claim_id"]: row for row in change["claims"]}
-            value = value | change
+                del rows_by_claim_id[claim_id]
+            rows_by_claim_id |= {row["claim_id"]: row for row in change["claims"]}
+            # The other fields of a change, such as the latest fencing token, simply replace the snapshot's values.
+            snapshot = snapshot | change
         self._has_log_entries = bool(changes.values)
-        value = value | {"claims": list(rows.values())}
-        return value | {"fence": max(value["fence"], self._highest_reserved_fence)} if changes.fault else value
+        snapshot = snapshot | {"claims": list(rows_by_claim_id.values())}
+
+        # If log entries were lost, it is unknown which fencing tokens were issued. Jump to the highest token that was
+        # reserved in advance, so that no token is issued twice.
+        if changes.fault:
+            snapshot["fence"] = max(snapshot["fence"], self._highest_reserved_fence)
+        return snapshot
 
     def _adjust_claim_times(self, claim: Claim, shift: float) -> Claim:
         """Adds `shift` seconds to a claim's timestamps, and caps the remaining lease at the claim's TTL."""

@@ -57,34 +57,65 @@ class UnclaimedComputeDetector:
         *,
         is_claimed: bool,
     ) -> bool:
-        """Records a measurement, and returns True if a process without a claim is computing on the GPU.
+        """Records a measurement of the GPU, and returns True if a process without a claim is computing on it.
 
         `unclaimed_processes` are the GPU's processes that belong to no claim. `unknown_mb` is the GPU memory that is in
-        use without a claim. If the driver lists no processes, a large `unknown_mb` implies that such a process exists.
+        use without a claim, apart from the desktop's memory.
         """
-        suspects = {
-            each.pid
-            for each in unclaimed_processes
-            if each.computes and (not each.draws or _uses_job_sized_memory(each))
-        }
-        if unknown_mb >= (_MIN_JOB_MB if condition.has_display else _MIN_HEADLESS_JOB_MB) and not condition.processes:
-            suspects.add(_UNKNOWN_PID)
-        has_desktop = condition.has_display or any(
-            each.draws and each.pid not in suspects for each in condition.processes
-        )
-        least = _MIN_LOAD_PERCENT_WITH_DESKTOP if has_desktop or _UNKNOWN_PID in suspects else _MIN_LOAD_PERCENT
-        is_loaded = bool(suspects) and (condition.utilisation or 0) >= least
+        job_pids = _find_possible_job_pids(condition, unclaimed_processes, unknown_mb)
+        has_job_load = bool(job_pids) and (condition.utilisation or 0) >= _min_load_percent(condition, job_pids)
 
-        self._released_at = math.inf if is_claimed else min(self._released_at, now)
-        settled_at = self._released_at + SETTLE_SECONDS
         # While the GPU is claimed, and shortly afterwards, its load may come from the claim's own work. During that
-        # time, add no process to the set of computing processes (`_workers`), but keep those already in the set.
-        self._workers = frozenset(suspects) if is_loaded and now >= settled_at else self._workers & suspects
-        self._load_stopped_at = math.inf if is_loaded or not self._workers else min(self._load_stopped_at, now)
+        # time, mark no further process as computing, and only forget the processes that are gone.
+        self._released_at = math.inf if is_claimed else min(self._released_at, now)
+        load_is_reliable_at = self._released_at + SETTLE_SECONDS
+        if has_job_load and now >= load_is_reliable_at:
+            self._workers = frozenset(job_pids)
+        else:
+            self._workers &= job_pids
+
+        # A job may pause briefly, so stop counting the processes as computing only after a long time without load.
+        is_pausing = bool(self._workers) and not has_job_load
+        self._load_stopped_at = min(self._load_stopped_at, now) if is_pausing else math.inf
         if now >= self._load_stopped_at + PAUSE_SECONDS:
-            self._workers, self._load_stopped_at = frozenset(), math.inf
-        self.next_update_at = settled_at if is_loaded and now < settled_at else self._load_stopped_at + PAUSE_SECONDS
+            self._workers = frozenset()
+            self._load_stopped_at = math.inf
+
+        # Note when one of the two timeouts above will next change the result.
+        if has_job_load and now < load_is_reliable_at:
+            self.next_update_at = load_is_reliable_at
+        else:
+            self.next_update_at = self._load_stopped_at + PAUSE_SECONDS
         return bool(self._workers)
+
+
+def _find_possible_job_pids(
+    condition: Condition, unclaimed_processes: Sequence[GpuUser], unclaimed_mb: int
+) -> set[int]:
+    """Returns the pids of the `unclaimed_processes` on a GPU that look like compute jobs.
+
+    If the driver lists no processes but much memory is in use without a claim, a placeholder pid is returned.
+    """
+    pids = {
+        process.pid
+        for process in unclaimed_processes
+        if process.computes and (not process.draws or _uses_job_sized_memory(process))
+    }
+    min_job_mb = _MIN_JOB_MB if condition.has_display else _MIN_HEADLESS_JOB_MB
+    if unclaimed_mb >= min_job_mb and not condition.processes:
+        pids.add(_UNKNOWN_PID)
+    return pids
+
+
+def _min_load_percent(condition: Condition, job_pids: set[int]) -> int:
+    """Returns the GPU utilisation from which the load is attributed to the compute jobs in `job_pids`.
+
+    The threshold is higher if the GPU draws a desktop, or if the driver lists no processes.
+    """
+    has_desktop = condition.has_display or any(
+        process.draws and process.pid not in job_pids for process in condition.processes
+    )
+    return _MIN_LOAD_PERCENT_WITH_DESKTOP if has_desktop or _UNKNOWN_PID in job_pids else _MIN_LOAD_PERCENT
 
 
 def _uses_job_sized_memory(process: GpuUser) -> bool:
