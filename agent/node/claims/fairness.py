@@ -119,20 +119,20 @@ def _amounts_held_on_node(node: NodeRecord, user: str) -> dict[str, int]:
     return {} if node.usage is None else dict(dict(node.usage.held).get(user, ()))
 
 
-def _cluster_capacity(view: View, pool: str) -> int:
-    """Returns the whole cluster's capacity for the resource named `pool`.
+def _cluster_capacity(view: View, resource_name: str) -> int:
+    """Returns the whole cluster's capacity for the resource named `resource_name`.
 
     This function is called often, so it uses a cache that rereads only the nodes that have changed.
     """
     present_nodes = view.index.present
     nodes_by_capacity = view.index.group_cached(
-        present_nodes, ("size of", pool), lambda node: _node_capacity(node, pool)
+        present_nodes, ("size of", resource_name), lambda node: _node_capacity(node, resource_name)
     )
     return sum(size * (nodes & present_nodes).bit_count() for size, nodes in nodes_by_capacity.items())
 
 
-def _node_capacity(node: NodeRecord, pool: str) -> int:
+def _node_capacity(node: NodeRecord, resource_name: str) -> int:
     stock = resource_stock_of(node)
-    if pool == GPUS:
+    if resource_name == GPUS:
         return MILLI_PER_UNIT * len(stock.gpus)
-    return stock.pools[pool].total if pool in stock.pools else 0
+    return stock.pools[resource_name].total if resource_name in stock.pools else 0

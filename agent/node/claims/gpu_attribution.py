@@ -100,12 +100,17 @@ class GpuMemoryAttribution:
             del self._work[identity]
 
     def attribute_gpu_use(
-        self, device: GpuDevice, claims: Sequence[Claim], before_mb: int, others: Iterable[Claim] = (), now: float = 0.0
+        self,
+        device: GpuDevice,
+        claims: Sequence[Claim],
+        previous_unclaimed_mb: int,
+        node_claims: Iterable[Claim] = (),
+        now: float = 0.0,
     ) -> UnclaimedGpuUse:
         """Processes the latest measurement of a GPU, and returns the use of the GPU that no claim accounts for.
 
-        `claims` are the claims on this GPU, and `others` are the claims on the whole node. `before_mb` is the previous
-        estimate of the GPU memory that is in use without a claim.
+        `claims` are the claims on this GPU, and `node_claims` are the claims on the whole node. `previous_unclaimed_mb`
+        is the previous estimate of the GPU memory that is in use without a claim.
         """
         condition = device.condition
         used_mb = device.used_mb
@@ -119,13 +124,13 @@ class GpuMemoryAttribution:
             else:
                 self._work.pop(device.identity, None)
             is_only_unmeasured = used_mb is None and not device.is_lost
-            return UnclaimedGpuUse(before_mb if is_only_unmeasured else 0)
+            return UnclaimedGpuUse(previous_unclaimed_mb if is_only_unmeasured else 0)
 
         # Sort the processes into those that belong to a claim on this GPU and those that do not.
         detector = self._work[device.identity]
-        strays = self.strays[device.identity] = self._record_stray_processes(device, claims, others)
+        strays = self.strays[device.identity] = self._record_processes_on_wrong_gpu(device, claims, node_claims)
         # A first measurement that already has a previous estimate means that the agent has restarted.
-        is_restart = device.identity not in self._candidates and before_mb > 0
+        is_restart = device.identity not in self._candidates and previous_unclaimed_mb > 0
         used_mb_by_claim: Counter[int] = Counter()
         unclaimed_processes: list[GpuUser] = []
         for process, fences, is_certain in self._match_processes_to_claims(
@@ -141,9 +146,11 @@ class GpuMemoryAttribution:
         # Keep the previous estimate if the driver does not report the GPU's used memory.
         if used_mb is None:
             is_computing = detector.observe(condition, unclaimed_processes, 0, now, is_claimed=bool(claims))
-            return UnclaimedGpuUse(before_mb, is_computing=is_computing)
+            return UnclaimedGpuUse(previous_unclaimed_mb, is_computing=is_computing)
 
-        memory = _estimate_unclaimed_memory(device, claims, used_mb_by_claim, unclaimed_processes, before_mb)
+        memory = _estimate_unclaimed_memory(
+            device, claims, used_mb_by_claim, unclaimed_processes, previous_unclaimed_mb
+        )
         non_desktop_mb = memory.total_mb - memory.desktop_mb
         return UnclaimedGpuUse(
             memory.total_mb,
@@ -156,7 +163,7 @@ class GpuMemoryAttribution:
         peak_mb = max(used_mb, self._peak_mb_by_fence.get(fence, 0))
         _put_and_evict_oldest(self._peak_mb_by_fence, fence, peak_mb)
 
-    def _record_stray_processes(
+    def _record_processes_on_wrong_gpu(
         self, device: GpuDevice, gpu_claims: Sequence[Claim], node_claims: Iterable[Claim]
     ) -> Mapping[int, str]:
         """Finds the processes that use this GPU although their claim does not include it, and records their memory.
@@ -333,9 +340,9 @@ def _is_gpu_busy(device: GpuDevice) -> bool:
     return (condition.utilisation or 0) >= _BUSY_UTILISATION_PERCENT
 
 
-def _put_and_evict_oldest(table: dict[int, _Value], fence: int, value: _Value) -> None:
+def _put_and_evict_oldest(table: dict[int, _Value], key: int, value: _Value) -> None:
     """Stores `value` as the newest entry of `table`, and drops the oldest entry if the table is over its size limit."""
-    table.pop(fence, None)
-    table[fence] = value
+    table.pop(key, None)
+    table[key] = value
     if len(table) > _MAX_REMEMBERED_CLAIMS:
         del table[next(iter(table))]

@@ -30,12 +30,12 @@ class GpuTimeCounter:
         self._at = now
         claimed_amounts = claims.amounts_by_account.items()
         self._held = [
-            (self._register_user(account.name), milli / MILLI_PER_UNIT)
+            (self._get_or_add_user_key(account.name), milli / MILLI_PER_UNIT)
             for (account, pool), milli in claimed_amounts
             if pool == GPUS
         ]
 
-    def _register_user(self, user: str) -> str:
+    def _get_or_add_user_key(self, user: str) -> str:
         if user not in self.seconds_by_user and len(self.seconds_by_user) >= _MAX_USERS:
             user = _OTHER_USERS
         self.seconds_by_user.setdefault(user, 0.0)

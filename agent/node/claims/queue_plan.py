@@ -234,11 +234,11 @@ class QueuePlan:
             # Whenever an entry from shoal 0.2 is next, serve the oldest such entry instead. That release relies on all
             # nodes serving multi-node requests in the same order.
             ticket_to_serve = legacy_tickets.popleft() if ticket.is_before_0_3 else ticket
-            can_use_another_offer = self._offer_or_reserve(ticket_to_serve)
+            can_use_another_offer = self._offer_or_reserve_resources(ticket_to_serve)
             if can_use_another_offer:
                 heapq.heappush(heap, (current_key(ticket), index))
 
-    def _offer_or_reserve(self, ticket: QueueTicket) -> bool:
+    def _offer_or_reserve_resources(self, ticket: QueueTicket) -> bool:
         """Offers resources to a wait queue entry if its request fits now, or else reserves resources for it.
 
         Resources are reserved only if the entry asks for a reservation. Returns True if the entry should be visited
@@ -437,7 +437,7 @@ class QueuePlan:
         return starts
 
     @cached_property
-    def _active_and_kept_claims(self) -> list[Claim]:
+    def _claims_including_ended_workers(self) -> list[Claim]:
         """The active claims, plus the claims of ended workers whose resources are kept for a replacement.
 
         The ended workers are included so that the crash of a worker does not change what is reserved for a waiting
@@ -468,7 +468,7 @@ class QueuePlan:
         Backfill does not use these estimates. If an estimate were too late, work that borrows reserved resources would
         still be running when the reservation could have started.
         """
-        ending_claims = filter(self._is_expected_to_end, self._active_and_kept_claims)
+        ending_claims = filter(self._is_expected_to_end, self._claims_including_ended_workers)
         return sorted(
             expected_end(claim, self._node.devices, self.now, self._running.previous_duration(claim))
             for claim in ending_claims
@@ -533,9 +533,9 @@ class QueuePlan:
         starts = list(islice(grants, claim_count))
         return starts[-1].at if len(starts) == claim_count else math.inf
 
-    def tickets_delayed_in(self, other: QueuePlan) -> Iterator[QueueTicket]:
-        """Yields the wait queue entries whose reservation would start later, or be lost, in the `other` plan."""
-        other_starts = {reservation.ticket: reservation.start for reservation in other.position(None).reservations}
+    def tickets_delayed_in(self, other_plan: QueuePlan) -> Iterator[QueueTicket]:
+        """Yields the wait queue entries whose reservation would start later, or be lost, in the `other_plan` plan."""
+        other_starts = {reservation.ticket: reservation.start for reservation in other_plan.position(None).reservations}
         return (
             reservation.ticket
             for reservation in self._last.reservations
@@ -598,7 +598,7 @@ class QueuePlan:
         A permanent worker has a supervisor and no time limit, so it is not expected to release its resources. The
         request needs `claim_count` identical claims.
         """
-        permanent_workers = list(filter(self._services.is_permanent, self._active_and_kept_claims))
+        permanent_workers = list(filter(self._services.is_permanent, self._claims_including_ended_workers))
         if not permanent_workers:
             return ""
 
@@ -627,17 +627,17 @@ class QueuePlan:
             names[_MAX_BLOCKERS_NAMED:] = [f"{len(names) - _MAX_BLOCKERS_NAMED} more"]
         return f"blocked by supervised workers without a time limit: {', '.join(names)}" if names else ""
 
-    def reserved_for_others_reason(self, request: ClaimRequest, ticket: QueueTicket | None, copies: int) -> str:
+    def reserved_for_others_reason(self, request: ClaimRequest, ticket: QueueTicket | None, claim_count: int) -> str:
         """Returns the message for a request that would fit, but must leave the free resources to other requests.
 
-        `ticket` is the request's wait queue entry, if it has one. `copies` is the number of claims that it needs.
+        `ticket` is the request's wait queue entry, if it has one. `claim_count` is the number of claims that it needs.
         """
         # Check first whether the resources that are kept for other workers' replacements are enough to block the
         # request.
         replaced_worker = self._find_ended_worker_replaced_by(request)
         other_workers = [ended.claim for ended in self._kept if ended is not replaced_worker]
         front_of_queue = QueuePosition(self._stock_without_kept)
-        if other_workers and not self.fits(self.stock_for(request, front_of_queue), request, copies):
+        if other_workers and not self.fits(self.stock_for(request, front_of_queue), request, claim_count):
             worker = _describe_worker(other_workers[0])
             return f"what is free is kept some seconds for the replacement of the worker {worker}"
 
@@ -680,7 +680,7 @@ class QueuePlan:
         return BlockerKind.OLD_TICKET if any(other.is_before_0_3 for other in blockers) else BlockerKind.GROUP
 
     def fits(self, stock: Stock, request: ClaimRequest, copies: int) -> bool:
-        """Returns True if the free resources in `stock` are enough to grant `request` a total of `copies` times."""
+        """Returns True if the given free resources are enough for `claim_count` identical claims for `request`."""
         return allocate_copies(stock, *self._demand_and_gpu_constraints(request), copies)[0] == copies
 
     def reserved_gpus(self) -> dict[int, QueueTicket]:
@@ -706,12 +706,12 @@ def _describe_worker(claim: Claim) -> str:
     return f"{claim.worker} of {claim.user or claim.uid} ({claim.demand})"
 
 
-def _placeholder_ticket_for_replacement(vacancy: WorkerVacancy) -> QueueTicket:
+def _placeholder_ticket_for_replacement(ended_worker: WorkerVacancy) -> QueueTicket:
     """Returns a placeholder wait queue entry for an ended worker's replacement, which has not requested a claim yet.
 
     Status listings use the entry to show for whom the ended worker's GPUs are reserved.
     """
-    claim = vacancy.claim
+    claim = ended_worker.claim
     request = ClaimRequest(
         claim_id=claim.claim_id,
         holder=claim.holder,
@@ -721,4 +721,4 @@ def _placeholder_ticket_for_replacement(vacancy: WorkerVacancy) -> QueueTicket:
         ttl=0,
         note=claim.worker,
     )
-    return QueueTicket(request=request, summary=WaitGroupSummary(), user=claim.user, since=vacancy.since)
+    return QueueTicket(request=request, summary=WaitGroupSummary(), user=claim.user, since=ended_worker.since)

@@ -52,17 +52,17 @@ class UnclaimedComputeDetector:
         self,
         condition: Condition,
         unclaimed_processes: Sequence[GpuUser],
-        unknown_mb: int,
+        unclaimed_mb: int,
         now: float,
         *,
         is_claimed: bool,
     ) -> bool:
         """Records a measurement of the GPU, and returns True if a process without a claim is computing on it.
 
-        `unclaimed_processes` are the GPU's processes that belong to no claim. `unknown_mb` is the GPU memory that is in
-        use without a claim, apart from the desktop's memory.
+        `unclaimed_processes` are the GPU's processes that belong to no claim. `unclaimed_mb` is the GPU memory that is
+        in use without a claim, apart from the desktop's memory.
         """
-        job_pids = _find_possible_job_pids(condition, unclaimed_processes, unknown_mb)
+        job_pids = _find_possible_job_pids(condition, unclaimed_processes, unclaimed_mb)
         has_job_load = bool(job_pids) and (condition.utilisation or 0) >= _min_load_percent(condition, job_pids)
 
         # While the GPU is claimed, and shortly afterwards, its load may come from the claim's own work. During that

@@ -54,9 +54,9 @@ def decode_usage_serial(data: bytes) -> int:
     return serial if type(serial) is int and serial <= MAX_AMOUNT else 0
 
 
-def publish_interval_seconds(senders: int) -> float:
-    """Returns the seconds between two usage updates from one node, while `senders` other nodes also send updates."""
-    return _MIN_PAUSE_SECONDS + _PAUSE_SECONDS_PER_SENDER * max(0, senders - _SENDERS_WITHOUT_EXTRA_PAUSE)
+def publish_interval_seconds(other_sender_count: int) -> float:
+    """Returns the pause between two usage updates from one node, given how many other nodes are sending updates."""
+    return _MIN_PAUSE_SECONDS + _PAUSE_SECONDS_PER_SENDER * max(0, other_sender_count - _SENDERS_WITHOUT_EXTRA_PAUSE)
 
 
 class UsagePublisher:
