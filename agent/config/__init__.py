@@ -1,1 +1,4 @@
-"""Reads and checks the settings from flags, environment and files."""
+"""Reads the agent's settings from flags, environment variables and files, and validates them.
+
+Start with `settings`, which declares every setting, and `config`, which merges the sources into a `Config`.
+"""

@@ -1,7 +1,8 @@
-"""Rules that select an address of this machine, so that all machines can have the same configuration.
+"""Parses `gossip.bind` and `gossip.advertise`, the settings for this machine's own address.
 
-`gossip.bind` and `gossip.advertise` accept an address, an interface (`eth0`), or a network (`10.0.0.0/8`: the machine's
-address in this network). `net.address_choice` finds the address at the start, and again when addresses change.
+Each setting is either a fixed address or a rule (`OwnAddress`). A rule names an interface (`eth0`) or a network
+(`10.0.0.0/8`), and means whichever address this machine has there. With a rule, all machines can share one
+configuration. `net.address_choice` resolves a rule to an address, at startup and again when addresses change.
 """
 
 from __future__ import annotations
@@ -28,17 +29,19 @@ from .addresses import (
 IpNetwork = ipaddress.IPv4Network | ipaddress.IPv6Network
 
 # Linux limits interface names to 15 characters. A letter is required, so a misspelt IPv4 address does not match.
-_INTERFACE = re.compile(r"(?=.*[A-Za-z])[A-Za-z0-9_][A-Za-z0-9_.@-]{0,14}")
+_INTERFACE_NAME_PATTERN = re.compile(r"(?=.*[A-Za-z])[A-Za-z0-9_][A-Za-z0-9_.@-]{0,14}")
 _PORT = re.compile(r"[0-9]{1,5}")
-_LOOPBACKS = ("lo", "lo0")
-_EXPECTED = "expected an IP address, an interface such as eth0, or a network such as 10.0.0.0/8, with or without a port"
+_LOOPBACK_INTERFACES = ("lo", "lo0")
+_EXPECTED_FORMS_MESSAGE = (
+    "expected an IP address, an interface such as eth0, or a network such as 10.0.0.0/8, with or without a port"
+)
 
 
 @attrs.frozen
 class OwnAddress:
-    """A rule that selects an address of this machine, either by `interface` or by `network`.
+    """Specifies an IP address of this machine indirectly, by naming its `interface` or the `network` that contains it.
 
-    If `port` is None, the caller chooses the port.
+    `port` is None if the user gave no port.
     """
 
     interface: str = ""
@@ -47,18 +50,21 @@ class OwnAddress:
 
     @property
     def is_loopback(self) -> bool:
-        """True if no other machine can reach the address."""
-        return self.interface in _LOOPBACKS if self.network is None else self.network.is_loopback
+        """True if the configured interface or network is loopback, which other machines cannot reach."""
+        return self.interface in _LOOPBACK_INTERFACES if self.network is None else self.network.is_loopback
 
     def __str__(self) -> str:
-        where = self.interface or str(self.network)
+        interface_or_network = self.interface or str(self.network)
         if self.port is None:
-            return where
-        return address_text((where, self.port))
+            return interface_or_network
+        return address_text((interface_or_network, self.port))
 
 
 class PinnedAddress(tuple[str, int]):  # noqa: SLOT001 - a tuple cannot have slots
-    """An address that `shoal init` has chosen. While this machine lacks it, the rule `fallback` selects another."""
+    """A fixed (host, port) to bind, which `shoal init` chose, with an interface or network as its `fallback`.
+
+    While the machine does not have the fixed address, the agent uses its address on the fallback instead.
+    """
 
     fallback: OwnAddress
 
@@ -67,7 +73,12 @@ AddressSetting = Address | OwnAddress
 
 
 def pin_with_fallback(setting: AddressSetting, fallback: str) -> AddressSetting:
-    """Gives a fixed address the interface or network `fallback`. Loopback gets none, because it needs no key."""
+    """Attaches `fallback`, an interface or network, to a fixed bind address, for use when the machine loses the
+    address.
+
+    Returns `setting` unchanged if it is already an interface or a network. A loopback address is unchanged too: it may
+    be used without an encryption key, so it must not fall back to a network address.
+    """
     if isinstance(setting, OwnAddress) or not is_non_loopback(setting):
         return setting
     if (rule := _parse_interface_or_network(fallback, lowest_port=1)) is None:
@@ -78,7 +89,10 @@ def pin_with_fallback(setting: AddressSetting, fallback: str) -> AddressSetting:
 
 
 def parse_bind_setting(value: object) -> AddressSetting:
-    """Parses `gossip.bind`. `:7931`: all addresses; `localhost`: 127.0.0.1; port 0: any free port."""
+    """Parses the setting `gossip.bind`, which is an IP address, an interface or a network, with an optional port.
+
+    `:7931` means all addresses, `localhost` means 127.0.0.1, and port 0 means any free port.
+    """
     if isinstance(value, str):
         value = _resolve_localhost(value)
         if value.startswith(":") and _PORT.fullmatch(value[1:]):
@@ -89,9 +103,10 @@ def parse_bind_setting(value: object) -> AddressSetting:
 
 
 def parse_advertise_setting(value: object) -> AddressSetting | None:
-    """Parses `gossip.advertise`; returns None for an empty text.
+    """Parses the setting `gossip.advertise`: an IP address, an interface or a network. Returns None for "".
 
-    A missing port becomes 0 (None in an `OwnAddress`), which stands for the port of `gossip.bind`.
+    If the user gave no port, the port is 0 for an IP address, and None for an interface or network. Both mean that the
+    port of `gossip.bind` is advertised.
     """
     if value == "":
         return None
@@ -105,12 +120,12 @@ def parse_advertise_setting(value: object) -> AddressSetting | None:
 
 
 def host_text(setting: AddressSetting) -> str:
-    """Returns the host of a fixed address, or the interface or network of a rule."""
+    """Returns the IP address, interface name or network of an address setting as text, without the port."""
     return setting.interface or str(setting.network) if isinstance(setting, OwnAddress) else setting[0]
 
 
 def ip_version(setting: AddressSetting | None) -> int:
-    """Returns the IP version, 4 or 6. Returns 0 if both are possible: for None, an interface, or the IPv6 wildcard."""
+    """Returns the IP version of an address setting: 4, 6, or 0 if either is possible (None, an interface, or `::`)."""
     if isinstance(setting, OwnAddress):
         return 0 if setting.network is None else setting.network.version
     return 0 if setting is None or setting[0] == "::" else ipaddress.ip_address(setting[0]).version
@@ -129,12 +144,12 @@ def _parse_interface_or_network(text: str, lowest_port: int) -> OwnAddress | Non
     Raises:
         InvalidAddress: the port or the network is invalid.
     """
-    where, digits = split_host_port(text)
-    port = parse_port(digits, lowest_port) if digits else None
-    if "/" in where:
-        return OwnAddress(network=_parse_network(where), port=port)
-    if _INTERFACE.fullmatch(where) and not _is_ip_address(where):
-        return OwnAddress(interface=where, port=port)
+    host_part, port_text = split_host_port(text)
+    port = parse_port(port_text, lowest_port) if port_text else None
+    if "/" in host_part:
+        return OwnAddress(network=_parse_network(host_part), port=port)
+    if _INTERFACE_NAME_PATTERN.fullmatch(host_part) and not _is_ip_address(host_part):
+        return OwnAddress(interface=host_part, port=port)
     return None
 
 
@@ -144,22 +159,28 @@ def _parse_network(text: str) -> IpNetwork:
     except ValueError:
         pass
     try:
-        meant = ipaddress.ip_network(text, strict=False)
+        containing_network = ipaddress.ip_network(text, strict=False)
     except ValueError:
         raise InvalidAddress(f"expected a network such as 10.0.0.0/8, got {text!r}") from None
     raise InvalidAddress(
-        f"expected a network, got {text!r}; did you mean {meant}, or the address {text.split('/', maxsplit=1)[0]}?"
+        f"expected a network, got {text!r}; did you mean {containing_network}, or the address {text.split('/', maxsplit=1)[0]}?"
     )
 
 
 def _resolve_localhost(text: str) -> str:
-    """Replaces `localhost` by its address, because it would be read as the name of an interface."""
+    """Replaces the host `localhost` with 127.0.0.1, so that it is not parsed as the name of an interface.
+
+    Also raises InvalidAddress for an IPv6 address that has a port but no brackets.
+    """
     _require_ipv6_brackets(text)
     return text.replace("localhost", "127.0.0.1", 1) if text.partition(":")[0] == "localhost" else text
 
 
 def _require_ipv6_brackets(text: str) -> None:
-    """Raises InvalidAddress for an IPv6 address with a port but no brackets: the port could pass as part of it."""
+    """Raises InvalidAddress if `text` appears to be an IPv6 address with a port but no brackets.
+
+    Without this check, the port in `fd00::1:7931` would silently be parsed as the last group of the address.
+    """
     host, _, port = text.rpartition(":")
     if host.count(":") < 2 or text.startswith("[") or not _PORT.fullmatch(port):
         return
@@ -176,13 +197,13 @@ def _is_ip_address(text: str) -> bool:
 
 
 def _parse_fixed_address(parse: Callable[[object], Address | None], value: object) -> Address:
-    """Parses an address with `check`. The error also mentions interfaces and networks."""
+    """Parses an IP address with `parse`. If `value` is not an IP address, the error lists all accepted forms."""
     try:
         address = parse(value)
     except InvalidAddress as error:
         if str(error).startswith("expected an IP address"):
-            raise InvalidAddress(f"{_EXPECTED}, got {value!r}") from None
+            raise InvalidAddress(f"{_EXPECTED_FORMS_MESSAGE}, got {value!r}") from None
         raise
     if address is None:
-        raise InvalidAddress(f"{_EXPECTED}, got {value!r}")
+        raise InvalidAddress(f"{_EXPECTED_FORMS_MESSAGE}, got {value!r}")
     return address

@@ -1,6 +1,7 @@
-"""Parses seeds: addresses and names, SRV records, and files with a list of seeds.
+"""Parses the entries of `gossip.seeds`. A seed is an address through which a node joins the cluster.
 
-The settings use it; `net/seeds` resolves the results.
+An entry is an IP address or a host name, an SRV record (`srv:NAME`), or a file that lists seeds (`file:PATH`).
+`net/seeds` resolves the parsed entries to addresses.
 """
 
 from __future__ import annotations
@@ -15,10 +16,11 @@ from ...gossip.values.member import Address
 from ..protocol.secret_texts import MASK
 from .addresses import InvalidAddress, TokenGivenAsAddress, parse_seed_address
 
-_SRV, _FILE = "srv:", "file:"
-# RFC 2782: _service._protocol.name. A label has at most 63 characters, and here only those of host names and `_`.
-_LABEL = r"[A-Za-z0-9_]([A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?"
-_SERVICE = re.compile(rf"_{_LABEL}\._(udp|tcp)(\.{_LABEL})+\.?", re.IGNORECASE)
+_SRV_PREFIX, _FILE_PREFIX = "srv:", "file:"
+# An SRV name is `_service._protocol.name` (RFC 2782). This pattern matches one DNS label of it: up to 63 letters,
+# digits, hyphens and underscores.
+_DNS_LABEL_PATTERN = r"[A-Za-z0-9_]([A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?"
+_SRV_NAME_PATTERN = re.compile(rf"_{_DNS_LABEL_PATTERN}\._(udp|tcp)(\.{_DNS_LABEL_PATTERN})+\.?", re.IGNORECASE)
 _NAME_CHARACTERS = 253
 
 
@@ -29,7 +31,7 @@ class SrvSeed:
     name: str
 
     def __str__(self) -> str:
-        return _SRV + self.name
+        return _SRV_PREFIX + self.name
 
 
 @attrs.frozen
@@ -39,14 +41,14 @@ class FileSeed:
     path: str
 
     def __str__(self) -> str:
-        return _FILE + self.path
+        return _FILE_PREFIX + self.path
 
 
 @attrs.frozen
 class TokenSeed:
-    """Stands for a join token that was given as a seed, without holding the secret.
+    """Placeholder for a secret join token that a user put into `gossip.seeds` by mistake. It does not store the token.
 
-    The agent starts, as with any seed that does not resolve, and says how to join with a token.
+    The agent still starts, as with any seed that does not resolve, and warns with instructions for joining by token.
     """
 
     def __str__(self) -> str:
@@ -63,11 +65,11 @@ def parse_seed(value: Any) -> Seed:
         InvalidAddress: the entry is invalid; the message says what was expected.
     """
     if isinstance(value, str):
-        if value.startswith(_SRV):
-            return SrvSeed(_check_srv_name(value.removeprefix(_SRV)))
-        if value.startswith(_FILE):
-            return FileSeed(_check_seed_file_path(value.removeprefix(_FILE)))
-        if _SERVICE.fullmatch(value):
+        if value.startswith(_SRV_PREFIX):
+            return SrvSeed(_check_srv_name(value.removeprefix(_SRV_PREFIX)))
+        if value.startswith(_FILE_PREFIX):
+            return FileSeed(_check_seed_file_path(value.removeprefix(_FILE_PREFIX)))
+        if _SRV_NAME_PATTERN.fullmatch(value):
             raise InvalidAddress(f"expected srv: before the name of an SRV record: srv:{value}")
         if value.startswith("/"):
             raise InvalidAddress(f"expected file: before the path of a file of seeds: file:{value}")
@@ -82,12 +84,14 @@ def format_seed(seed: Seed) -> str:
 
 
 def _check_srv_name(name: str) -> str:
-    if len(name) <= _NAME_CHARACTERS and _SERVICE.fullmatch(name):
+    if len(name) <= _NAME_CHARACTERS and _SRV_NAME_PATTERN.fullmatch(name):
         return name
-    raise InvalidAddress(f"expected the name of an SRV record such as srv:_shoal._udp.example.com, got {_SRV + name!r}")
+    raise InvalidAddress(
+        f"expected the name of an SRV record such as srv:_shoal._udp.example.com, got {_SRV_PREFIX + name!r}"
+    )
 
 
 def _check_seed_file_path(path: str) -> str:
     if path.startswith("/") and "\0" not in path:
         return path
-    raise InvalidAddress(f"expected an absolute path such as file:/etc/shoal/seeds, got {_FILE + path!r}")
+    raise InvalidAddress(f"expected an absolute path such as file:/etc/shoal/seeds, got {_FILE_PREFIX + path!r}")

@@ -1,8 +1,7 @@
-"""Reads configuration files and environment variables into individual settings, each with its source location.
+"""Reads configuration files and environment variables into unvalidated settings, each with its source location.
 
-`tomllib` reports no line numbers. For error messages, a simple scan looks for the line of a key; the scan may miss it.
-
-`config` merges and checks the results.
+`config` merges and validates these settings. `tomllib` reports no line numbers, so `KeyLineNumbers` scans the text for
+the line of each key, for use in error messages. The scan is simple, and may miss a key.
 """
 
 from __future__ import annotations
@@ -29,33 +28,43 @@ from .settings import FREE_FORM_SECTIONS
 
 DEFAULT_DIRECTORY = "/etc/shoal"
 MAIN_FILE = "shoal.toml"
-# Beginnings of the files that macOS and Emacs put beside a file, with the same ending.
-_SIDE_FILES = ("._", ".#")
-# Names in `conf.d` that are probably meant to be read; Notepad adds `.txt`. Backups and `.disabled` are not among them.
-_MISNAMED = re.compile(r"[^.].*(?<!\.toml)(?i:\.(?:toml(?:\.txt)?|conf|cfg|ini|ya?ml|json))")
-# Limit of a file in bytes. It is far above real files, and keeps a wrong file such as a disk image from the parser.
+# macOS and Emacs create companion files with these name prefixes. They also end in `.toml`, but must not be read.
+_COMPANION_FILE_PREFIXES = ("._", ".#")
+# Matches file names in `conf.d` that look like configuration but have the wrong extension, such as the `.toml.txt` that
+# Notepad saves. Backups and `.disabled` files do not match.
+_MISNAMED_FILE_PATTERN = re.compile(r"[^.].*(?<!\.toml)(?i:\.(?:toml(?:\.txt)?|conf|cfg|ini|ya?ml|json))")
+# Maximum size of a configuration file. It keeps a file named by mistake, such as a disk image, from being parsed.
 MAX_FILE_BYTES = 1 << 20
 # Variables that Kubernetes sets in every pod for a service named shoal or shoal-api. They are ignored.
-_SERVICE_LINK = re.compile(r"SHOAL_(.*_)?(SERVICE_HOST|SERVICE_PORT(_.*)?|PORT(_[0-9]+_(TCP|UDP)(_.*)?)?)")
-# The path of the configuration. The command line reads this variable itself.
+_KUBERNETES_VARIABLE_PATTERN = re.compile(
+    r"SHOAL_(.*_)?(SERVICE_HOST|SERVICE_PORT(_.*)?|PORT(_[0-9]+_(TCP|UDP)(_.*)?)?)"
+)
+# The environment variable that holds the path of the configuration file or directory.
 CONFIG_VARIABLE = "SHOAL_CONFIG"
-# Variables that are no settings: commands read them, or `shoal exec` sets them for a job, which may start an agent.
-_OTHER_VARIABLE = re.compile(
+# Matches the `SHOAL_*` environment variables that are not agent settings. CLI commands read some of them. `shoal exec`
+# sets the rest for a job, and an agent that the job starts inherits them.
+_NON_SETTING_VARIABLE_PATTERN = re.compile(
     r"SHOAL_(CONFIG|TOKEN|SSH|NODE|CLAIM|RANK|WORLD_SIZE|HOSTS|ADDRESSES|JOB|TASK|ATTEMPT|GPU_UUIDS|THREADS"
     r"|MODEL_URL|MODEL_NAME|IN_SCOPE|IN_PLACE|SUBMITIT_QUEUE|PORT|TMPDIR|TASK_NUMBER|SLURM|SCRIPT_PID|STEP"
     r"|QUEUE_[A-Z]+)"
 )
-# The beginning of the line with the fallback of a pinned address. It is a comment, because release 0.9 refuses unknown
-# keys. It repeats the address, so that it does not apply to one that the user types later.
+# Start of the comment in `shoal.toml` that names the network or interface to use if the machine loses the address in
+# `gossip.bind`. This is a comment and not a key, because shoal 0.9 rejects unknown keys. The comment repeats the
+# address, so that it stops applying if the user edits `gossip.bind`.
 FALLBACK_LINE = "# fallback for {} is "
-_SECTION = re.compile(r"\s*+\[([^\[\]]++)\]\s*+(#.*)?")
-_KEY = re.compile(r"""\s*((?:[A-Za-z0-9_-]+|"[^"]*"|'[^']*')(?:\s*\.\s*(?:[A-Za-z0-9_-]+|"[^"]*"|'[^']*'))*)\s*=""")
-_PART = re.compile(r"""[A-Za-z0-9_-]+|"[^"]*"|'[^']*'""")
+_TABLE_HEADER_PATTERN = re.compile(r"\s*+\[([^\[\]]++)\]\s*+(#.*)?")
+_KEY_ASSIGNMENT_PATTERN = re.compile(
+    r"""\s*((?:[A-Za-z0-9_-]+|"[^"]*"|'[^']*')(?:\s*\.\s*(?:[A-Za-z0-9_-]+|"[^"]*"|'[^']*'))*)\s*="""
+)
+_KEY_PART_PATTERN = re.compile(r"""[A-Za-z0-9_-]+|"[^"]*"|'[^']*'""")
 
 
 @attrs.frozen
 class RawSetting:
-    """One value before it is checked. `key` is None for a section that is not a table."""
+    """One configuration value before validation, with the place where it was set.
+
+    `key` is None if the top-level name `section` is unknown, or holds a plain value instead of a table.
+    """
 
     section: str
     key: str | None
@@ -65,9 +74,9 @@ class RawSetting:
     location: str
     """The exact location: a file and line such as `/etc/shoal/shoal.toml:3`, a variable, or a flag."""
     is_text: bool = False
-    """True for values from environment and flags, which are always text."""
+    """True if the value came from an environment variable or a flag, and so is a string that needs conversion."""
     fallback: str = ""
-    """For `gossip.bind`: the network or interface in the file's `FALLBACK_LINE` for this value."""
+    """The network or interface to use if the machine loses the address in `gossip.bind`. Empty for other settings."""
 
 
 def find_config_files(path: str | None) -> list[Path]:
@@ -83,23 +92,26 @@ def find_config_files(path: str | None) -> list[Path]:
         if chosen.is_file():
             return [chosen]
         main = chosen / MAIN_FILE
-        parts = (file for file in (chosen / "conf.d").glob("*.toml") if not file.name.startswith(_SIDE_FILES))
+        parts = (
+            file for file in (chosen / "conf.d").glob("*.toml") if not file.name.startswith(_COMPANION_FILE_PREFIXES)
+        )
         return [*([main] if main.exists() else []), *sorted(parts)]
     except OSError as error:
         raise _unreadable_file_error(chosen, error) from error
 
 
 def misnamed_file_warnings(path: str | None) -> Iterator[str]:
-    """Yields a warning for each file in `conf.d` that looks like configuration, but is not read for its name."""
+    """Yields a warning for each file in `conf.d` that looks like configuration but lacks the `.toml` extension."""
     for file in sorted(Path(path or DEFAULT_DIRECTORY, "conf.d").glob("*")):
-        if file.suffix != ".toml" and _MISNAMED.fullmatch(file.name):
+        if file.suffix != ".toml" and _MISNAMED_FILE_PATTERN.fullmatch(file.name):
             yield f"{file} is not read, because its name does not end in .toml"
 
 
 def world_writable_warnings(files: Iterable[Path]) -> Iterator[str]:
-    """Yields a warning for each file that every user may change, as after `shoal config example > FILE` with umask 0.
+    """Yields a warning for each world-writable file. Group-writable files get no warning.
 
-    The configuration decides who may use the agent and which programs run. Group-writable files get no warning.
+    Whoever can edit the configuration decides who may use the agent and which programs it runs. Such a file results,
+    for example, from `shoal config example > FILE` with umask 0.
     """
     for file in files:
         mode = stat.S_IMODE(file.stat().st_mode)
@@ -108,9 +120,9 @@ def world_writable_warnings(files: Iterable[Path]) -> Iterator[str]:
 
 
 def _unreadable_file_error(path: Path, error: OSError) -> ShoalError:
-    """Returns the error for an unreadable file.
+    """Returns the exception to raise for a configuration file that cannot be read.
 
-    A transient failure gives TryAgain, whose exit code makes systemd restart the agent.
+    For a transient failure this is TryAgain, whose exit code makes systemd restart the agent.
     """
     text = f"{path}: cannot be read: {error.strerror}"
     return TryAgain(text) if BadConfiguration(text).because_of(error).is_temporary else BadConfiguration(text)
@@ -133,18 +145,19 @@ def read_file_settings(path: Path, sections: Container[str]) -> Iterator[RawSett
         raise BadConfiguration(f"{_format_location(path, error.line)}: the file is not valid TOML: {error}") from error
     lines = KeyLineNumbers(content)
     for section, table in tables.items():
-        if section not in sections or not _is_table(table):
+        if section not in sections or not _is_toml_table(table):
             yield RawSetting(section, None, table, "file", _format_location(path, lines.line_number((section,))))
             continue
         for keys, value in _flatten_table(table, depth=KEY_PARTS if section in FREE_FORM_SECTIONS else 1):
             where = _format_location(path, lines.line_number((section, *keys)))
-            fallback = _find_fallback_comment(content, value) if (section, *keys) == ("gossip", "bind") else ""
+            fallback = _parse_bind_fallback_comment(content, value) if (section, *keys) == ("gossip", "bind") else ""
             yield RawSetting(section, ".".join(keys), value, "file", where, fallback=fallback)
 
 
-def _find_fallback_comment(content: str, bind: object) -> str:
-    found = re.search(rf"^[ \t]*{re.escape(FALLBACK_LINE.format(bind))}(\S+)", content, re.MULTILINE)
-    return found[1] if found else ""
+def _parse_bind_fallback_comment(content: str, bind_address: object) -> str:
+    """Returns the network or interface named by the comment `# fallback for <bind> is ...`, or "" if there is none."""
+    match = re.search(rf"^[ \t]*{re.escape(FALLBACK_LINE.format(bind_address))}(\S+)", content, re.MULTILINE)
+    return match[1] if match else ""
 
 
 def _read_config_text(path: Path) -> str:
@@ -164,8 +177,8 @@ def read_environment_settings(
     for variable in sorted(environ):
         if (
             not variable.startswith("SHOAL_")
-            or _OTHER_VARIABLE.fullmatch(variable)
-            or _SERVICE_LINK.fullmatch(variable)
+            or _NON_SETTING_VARIABLE_PATTERN.fullmatch(variable)
+            or _KUBERNETES_VARIABLE_PATTERN.fullmatch(variable)
         ):
             continue
         section, _, key = variable.removeprefix("SHOAL_").lower().partition("_")
@@ -179,15 +192,15 @@ def read_environment_settings(
 
 
 class KeyLineNumbers:
-    """The lines of the keys in a TOML file, found in one pass."""
+    """An index from each key in a TOML file to its line number, for error messages."""
 
     def __init__(self, content: str) -> None:
         self._first: dict[tuple[str, ...], int] = {}
         section: tuple[str, ...] = ()
         for number, line in enumerate(content.split("\n"), 1):
-            if header := _SECTION.fullmatch(line):
+            if header := _TABLE_HEADER_PATTERN.fullmatch(line):
                 path = section = _split_dotted_key(header[1])
-            elif assignment := _KEY.match(line):
+            elif assignment := _KEY_ASSIGNMENT_PATTERN.match(line):
                 path = (*section, *_split_dotted_key(assignment[1]))
             else:
                 continue
@@ -196,9 +209,10 @@ class KeyLineNumbers:
                 path = path[:-1]
 
     def line_number(self, keys: tuple[str, ...]) -> int:
-        """Returns the line of a key, from 1, or 0. For an inline table, the line of the table.
+        """Returns the 1-based line number of the dotted key whose parts are `keys`, or 0 if it is not found.
 
-        A table without a header line gets the line of its first entry.
+        A key that has no line of its own, as in an inline table, gets the line of the enclosing table. A table without
+        a header line gets the line of its first entry.
         """
         while keys and keys not in self._first:
             keys = keys[:-1]
@@ -206,7 +220,7 @@ class KeyLineNumbers:
 
 
 def _split_dotted_key(dotted: str) -> tuple[str, ...]:
-    return tuple(part[1:-1] if part[0] in "\"'" else part for part in _PART.findall(dotted)[:KEY_PARTS])
+    return tuple(part[1:-1] if part[0] in "\"'" else part for part in _KEY_PART_PATTERN.findall(dotted)[:KEY_PARTS])
 
 
 def _format_location(path: Path, line: int) -> str:
@@ -214,16 +228,19 @@ def _format_location(path: Path, line: int) -> str:
 
 
 def _flatten_table(table: dict[str, Any], depth: int) -> Iterator[tuple[tuple[str, ...], object]]:
-    """Yields the values of a section, down to `depth` keys: `rack.row = 7` is the label `rack.row`."""
+    """Yields (key path, value) for each entry of a nested TOML table, descending at most `depth` levels.
+
+    For example, `rack.row = 7` gives `(("rack", "row"), 7)` if `depth` is at least 2.
+    """
     for key, value in table.items():
-        if depth > 1 and _is_table(value):
+        if depth > 1 and _is_toml_table(value):
             for keys, leaf in _flatten_table(value, depth - 1):
                 yield (key, *keys), leaf
         else:
             yield (key,), value
 
 
-def _is_table(value: object) -> bool:
+def _is_toml_table(value: object) -> bool:
     return isinstance(value, dict)
 
 

@@ -1,9 +1,10 @@
-"""Checks of single values, from TOML or from the text of a flag or variable.
+"""Validators for the values of individual settings, in addition to those in `capabilities.values.checks`.
 
-These checks extend `capabilities.values.checks`. The caller adds the setting's name and source to an error. It does
-not add the value, which may be a secret pasted into the wrong line. Checks of a single address are in `addresses`.
+`settings` assigns a validator to each setting, and `config` runs it. The `*_from_text` functions first convert the
+string from a flag or environment variable to the type that TOML would give. Addresses are validated in `addresses`.
 
-`settings` names the check of each setting, and `config` runs it.
+A validator raises ValueRefused, to which `config` adds the setting's name and location. `config` does not add the
+value, because it may be a secret that was pasted into the wrong line.
 """
 
 from __future__ import annotations
@@ -27,24 +28,24 @@ from .seed_sources import parse_seed
 
 # Only root may listen on a lower port.
 _FIRST_USER_PORT = 1024
-# Names that useradd(8) allows, and the dots and final dollar of Samba and LDAP.
-_USER = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}\$?")
-# Limit of digits in a number: enough for 64 bits. Without a limit, `int` raises ValueError for very long text.
-_DIGITS = 20
-# An IPv6 address in brackets is no list: it has a colon, and no quote before it.
-_LISTED = re.compile(r"\[((?:[0-9,\s]*+[\"'].*|[0-9,\s]*))\]", re.DOTALL)
-# Limit of items in a list: enough to name every member of the largest default cluster as a seed.
+# Matches the user names that useradd(8) allows, and also the dots and the trailing `$` that Samba and LDAP use.
+_USER_NAME_PATTERN = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}\$?")
+# Maximum number of digits in an integer, enough for 64 bits. `int()` would raise ValueError for a very long string.
+_MAX_INTEGER_DIGITS = 20
+# Matches a list in TOML syntax, such as `[0, 1]` or `["a", "b"]`. An IPv6 address such as `[::1]` does not match.
+_TOML_LIST_PATTERN = re.compile(r"\[((?:[0-9,\s]*+[\"'].*|[0-9,\s]*))\]", re.DOTALL)
+# Maximum length of a list setting. It is enough to list every node as a seed, at the default limit on cluster size.
 MAX_LIST_ITEMS = 20_000
-# Limit of a counter in `[resources]`, far above any number of licences or ports.
+# Maximum amount of a custom resource in `[resources]`. It is far above any real number of licences or ports.
 COUNTER_MAX = 1_000_000_000
-# Names of the pools that every node has; no counter may take one.
-_BUILT_IN_POOLS = ("cpus", "memory", "memory_mb", "gpus", "gpu_memory", "gpu_memory_mb")
-# Limit of a duration, 68 years. Other nodes refuse a section with a much larger number.
-_LONGEST_SECONDS = 1 << 31
-# Slurm's words for a MaxTime of none, and ours.
-_NO_LIMIT = ("0", "unlimited", "infinite")
-# A uuid as NVML or KFD reports it, or a PCI address.
-_GPU_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9:./_-]{0,127}")
+# The names of the resources that every node has built in. A custom resource in `[resources]` may not use them.
+_BUILT_IN_RESOURCES = ("cpus", "memory", "memory_mb", "gpus", "gpu_memory", "gpu_memory_mb")
+# Maximum duration (68 years). Other nodes would reject gossiped data that contains a much larger number.
+_MAX_DURATION_SECONDS = 1 << 31
+# These values mean "no time limit". "unlimited" and "infinite" are accepted because Slurm's MaxTime uses them.
+_NO_TIME_LIMIT_WORDS = ("0", "unlimited", "infinite")
+# Matches a GPU's UUID as the NVIDIA (NVML) or AMD (KFD) driver reports it, or a PCI address.
+_GPU_ID_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9:./_-]{0,127}")
 
 
 def check_string(value: object) -> str:
@@ -54,16 +55,16 @@ def check_string(value: object) -> str:
 
 
 def check_path(value: object) -> str:
-    """Checks a path. A leading `~` is the home of the user who runs the agent."""
-    given = check_string(value)
+    """Checks that `value` is a path, and expands a leading `~` to the home directory of the user who runs the agent."""
+    path = check_string(value)
     try:
-        return str(Path(given).expanduser()) if given.startswith("~") else given
+        return str(Path(path).expanduser()) if path.startswith("~") else path
     except RuntimeError:
-        raise ValueRefused("", "a path", given, f"the home directory in {given!r} is not known") from None
+        raise ValueRefused("", "a path", path, f"the home directory in {path!r} is not known") from None
 
 
 def _list_validator(check_item: Callable[[Any], object], expected: str) -> Check:
-    """Returns a check that applies `item` to each element of a list. `wanted` describes the elements in errors."""
+    """Returns a validator that applies `check_item` to each list element. Error messages say "a list of `expected`"."""
 
     def check(value: Any, where: str) -> tuple[object, ...]:
         items = check_instance(value, where, f"a list of {expected}", list, tuple)
@@ -81,16 +82,16 @@ def _check_absolute_path(value: object) -> str:
 
 
 def _check_user(value: object) -> str:
-    """Checks the name or number of a user. Whether the user exists is checked later."""
-    if not isinstance(value, str) or not _USER.fullmatch(value):
+    """Checks the syntax of a user name or a numeric user id. Whether the user exists is checked later."""
+    if not isinstance(value, str) or not _USER_NAME_PATTERN.fullmatch(value):
         raise ValueRefused("", f"names or numbers of users, got {value!r}", value)
     return value
 
 
 def _check_gpu_id(value: object) -> int | str:
-    """Checks the number of a GPU, also as text, or its uuid. Whether the GPU exists is checked later."""
+    """Checks that `value` is a GPU index (as an integer or a string) or UUID. Whether the GPU exists is checked later."""
     value = integer_from_text(value) if isinstance(value, str) else value
-    if (type(value) is int and value >= 0) or (isinstance(value, str) and _GPU_ID.fullmatch(value)):
+    if (type(value) is int and value >= 0) or (isinstance(value, str) and _GPU_ID_PATTERN.fullmatch(value)):
         return value
     raise ValueRefused("", f"numbers or uuids of GPUs, got {short_repr(value)}", value)
 
@@ -101,15 +102,19 @@ check_users: Check = _list_validator(_check_user, 'users, such as ["ollama", "10
 check_seeds: Check = _list_validator(parse_seed, 'addresses, such as ["10.0.0.7:7931"]')
 
 
-def subset_validator(*words: str) -> Callable[[Any], tuple[str, ...]]:
-    """Returns a check for a list of these words. It drops repetitions."""
+def subset_validator(*allowed_words: str) -> Callable[[Any], tuple[str, ...]]:
+    """Returns a validator that accepts a list whose items are all among `allowed_words`, and removes duplicates from
+    it.
+    """
 
     def check_word(value: object) -> object:
-        if check_instance(value, "", "a list of words", str) not in words:
-            raise ValueRefused("", f"one of {', '.join(words)}, got {value!r}", value, did_you_mean(value, words))
+        if check_instance(value, "", "a list of words", str) not in allowed_words:
+            raise ValueRefused(
+                "", f"one of {', '.join(allowed_words)}, got {value!r}", value, did_you_mean(value, allowed_words)
+            )
         return value
 
-    check = _list_validator(check_word, f'words, such as ["{words[0]}"]')
+    check = _list_validator(check_word, f'words, such as ["{allowed_words[0]}"]')
     return lambda value: tuple(dict.fromkeys(check(value)))
 
 
@@ -128,7 +133,11 @@ def check_name_or_empty(value: object) -> str:
 
 
 def check_custom_label_key(value: object) -> str:
-    """Checks the key of an operator's label, or "". Any work may have terms on a well-known key, so that is refused."""
+    """Checks that `value` is the key of a user-defined label, or is empty.
+
+    Keys that shoal sets itself are rejected. `node.only_for` reserves a node for work that requires the label, and any
+    work might require a built-in label.
+    """
     wanted = 'the key of one label of your own, such as "backup"'
     if not isinstance(value, str):
         raise ValueRefused("", wanted, value)
@@ -143,13 +152,13 @@ def check_custom_label_key(value: object) -> str:
 
 
 def integer_from_text(text: str) -> object:
-    """Converts the text of a flag or variable to a number. Other text is returned for the check to refuse."""
+    """Converts a string of digits to an integer. Returns any other string unchanged, for the validator to reject."""
     digits = text.strip()
-    return int(digits) if digits.isascii() and digits.isdigit() and len(digits) <= _DIGITS else text
+    return int(digits) if digits.isascii() and digits.isdigit() and len(digits) <= _MAX_INTEGER_DIGITS else text
 
 
 def parse_memory_mb(value: object) -> int:
-    """Checks an amount of memory, and returns MiB. A small number needs its unit: nobody means 8 MiB by 8."""
+    """Parses a memory size into MiB. Rejects a small number without a unit, because "8" probably does not mean 8 MiB."""
     amount = parse_size_mb(value)
     if 0 < amount < BARE_MB and str(value).strip()[-1].isdigit():
         raise ValueRefused("", f"an amount with its unit, such as {amount}GiB or {amount}MiB", value)
@@ -157,19 +166,23 @@ def parse_memory_mb(value: object) -> int:
 
 
 def parse_duration_seconds(value: object) -> int:
-    """Checks a duration, and returns whole seconds. It needs its unit: Slurm's users mean minutes by 30."""
-    typed = str(value).strip()  # TOML reads a bare 02:00:00 as a time of day
-    if typed.lower() in _NO_LIMIT:
+    """Parses a duration into whole seconds, where 0 means no limit.
+
+    Any other number must have a unit, because Slurm users would expect "30" to mean minutes.
+    """
+    # Convert to a string first, because TOML parses an unquoted 02:00:00 as a time of day.
+    text = str(value).strip()
+    if text.lower() in _NO_TIME_LIMIT_WORDS:
         return 0
-    if lacks_unit(typed):
+    if lacks_unit(text):
         raise ValueRefused("", 'a time with its unit, such as "2h" or "30m"', value)
-    if (found := parse_duration(typed)) > _LONGEST_SECONDS:
-        raise ValueRefused("", f"a time of at most {_LONGEST_SECONDS} s", value)
-    return math.ceil(found)
+    if (seconds := parse_duration(text)) > _MAX_DURATION_SECONDS:
+        raise ValueRefused("", f"a time of at most {_MAX_DURATION_SECONDS} s", value)
+    return math.ceil(seconds)
 
 
 def parse_port_range(value: object) -> tuple[int, int]:
-    """Checks a range as firewalls write it, with a dash or a colon. Returns its first and last port."""
+    """Parses a port range such as "20000-20099" or "20000:20099", and returns its first and last port."""
     found = re.fullmatch(r"([0-9]{1,5}) *[-:\N{EN DASH}] *([0-9]{1,5})", str(value).strip())
     if found is None or not _FIRST_USER_PORT <= int(found[1]) < int(found[2]) < 1 << 16:
         raise ValueRefused("", f'a range of ports within {_FIRST_USER_PORT}-65535, such as "20000-20099"', value)
@@ -177,15 +190,15 @@ def parse_port_range(value: object) -> tuple[int, int]:
 
 
 def check_resource_counter(key: str, value: object) -> int:
-    """Checks the name and the size of a counter in `[resources]`."""
-    if check_key(key, "").lower() in _BUILT_IN_POOLS:
+    """Validates the name and the amount of a custom resource in `[resources]`, such as `matlab = 4`."""
+    if check_key(key, "").lower() in _BUILT_IN_RESOURCES:
         hint = f"shoal detects {key} itself; [reserve] keeps a part of it back"
         raise ValueRefused("", "a name of your own, such as matlab", key, hint)
     return integer(0, COUNTER_MAX)(value)
 
 
 def check_label(key: str, value: object) -> CapValue:
-    """Checks that an operator's label is valid in a capability record, and returns the label's typed value."""
+    """Validates the key and the value of a label from the configuration, and returns the value in the label's type."""
     check_label_key(key, "")
     return coerce_label_value(key, value, "")
 
@@ -199,16 +212,17 @@ def choice_from_text(text: str) -> object:
 
 
 def list_from_text(text: str) -> object:
-    """Splits text at its commas. It may also be a list as a file has it, and as `config show` prints it."""
-    if listed := _LISTED.fullmatch(text.strip()):
-        text = listed[1]
+    """Splits a string into a list at commas and newlines. Also accepts TOML list syntax, such as `["a", "b"]`."""
+    if match := _TOML_LIST_PATTERN.fullmatch(text.strip()):
+        text = match[1]
     return [without_quotes(part.strip()) for part in re.split(r"[,\n]", text) if part.strip()]
 
 
 def to_json_value(value: Any, path: str = "") -> object:
-    """Converts the value of the setting `path` to JSON types. Addresses and address rules become text."""
+    """Converts a setting's value to JSON types. Addresses become strings. `path` is the setting's `section.key`."""
     if type(value).__name__ not in ("tuple", "PinnedAddress"):
         return value if value is None or isinstance(value, (str, int, float)) else str(value)
-    if len(value) == 2 and type(value[1]) is int and path != "reserve.gpus":  # two GPUs look like host and port
+    # Format a (host, port) pair as an address. Exclude `reserve.gpus`, where a list of two GPUs has the same shape.
+    if len(value) == 2 and type(value[1]) is int and path != "reserve.gpus":
         return address_text(value)
     return [to_json_value(item) for item in value]

@@ -1,6 +1,7 @@
-"""Keeps the clone of a machine from taking the original's place, which would end the original's jobs.
+"""Detects at startup that this machine is a clone of a running node, and then gives it a new node id.
 
-`daemon/agent` calls it before gossip starts. `gossip/membership/clone_check` has the messages.
+A clone that kept the id would replace the original in the cluster, which would stop the original's jobs. `daemon/agent`
+runs the check before gossip starts. `gossip/membership/clone_check` builds and parses the messages.
 """
 
 import random
@@ -15,10 +16,12 @@ from .driver import GossipDriver
 from .seeds import resolve_seeds
 from .tcp import send_tcp_request
 
-# Limit in seconds of the check, by which a start is delayed if nobody answers. TCP repeats a lost handshake after 1 s.
-_CHECK_SECONDS = 2.0
-# Limit of the earlier peers to ask, and of the seeds. One answer is enough, and each can have a whole member table.
-_ASKED = 3
+# Timeout for the whole clone check, which delays startup this long if no node answers. It leaves time for TCP to
+# retransmit a lost SYN, which happens after 1 s.
+_CLONE_CHECK_TIMEOUT_SECONDS = 2.0
+# The clone check asks at most this many previously known peers, and this many seeds. One reply is enough, and each
+# reply can contain a whole membership table.
+_MAX_NODES_TO_ASK = 3
 
 
 @trio.lowlevel.enable_ki_protection
@@ -27,7 +30,9 @@ async def take_new_id_if_clone(driver: GossipDriver, peers: Sequence[Address], s
     check, here = driver.node.clone_check(), driver.node.address
 
     async def send_request(to: Address, request: bytes) -> Outcome:
-        return await send_tcp_request(to, request, _CHECK_SECONDS, driver.ipv6_scope_id, source=driver.bound_address[0])
+        return await send_tcp_request(
+            to, request, _CLONE_CHECK_TIMEOUT_SECONDS, driver.ipv6_scope_id, source=driver.bound_address[0]
+        )
 
     @trio.lowlevel.enable_ki_protection
     async def check_with_member(member: Address) -> None:
@@ -42,10 +47,10 @@ async def take_new_id_if_clone(driver: GossipDriver, peers: Sequence[Address], s
 
     def check_with_sample(addresses: Iterable[Address]) -> None:
         others = [address for address in addresses if address != here]
-        for member in random.SystemRandom().sample(others, min(_ASKED, len(others))):
+        for member in random.SystemRandom().sample(others, min(_MAX_NODES_TO_ASK, len(others))):
             nursery.start_soon(check_with_member, member)
 
-    with trio.move_on_after(_CHECK_SECONDS):
+    with trio.move_on_after(_CLONE_CHECK_TIMEOUT_SECONDS):
         async with trio.open_nursery() as nursery:
             check_with_sample(peers)
             check_with_sample((await resolve_seeds(seeds))[0])

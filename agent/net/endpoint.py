@@ -1,8 +1,8 @@
-"""The endpoint of gossip: the bound sockets, and the advertised address. Only `daemon/parts` uses it.
+"""Binds the gossip sockets, chooses the address to advertise, and follows changes of the machine's address.
 
-A machine may have no address yet when the agent starts: DHCP is late, or a cable is unplugged. Then the agent serves
-its local users without gossip, and `AddressWatcher.wait_until_bound` binds as soon as there is an address. Later, `run`
-follows each change.
+A machine may have no address yet when the agent starts, because DHCP is slow or a cable is unplugged. The agent then
+serves its local users without gossip, and `AddressWatcher.wait_until_bound` binds as soon as there is an address. After
+that, `AddressWatcher.run` follows each change of address. Only `daemon/parts` uses this module.
 """
 
 import contextlib
@@ -26,20 +26,24 @@ from .udp import UdpSocket, bind_udp_and_tcp, ipv6_scope_id_of
 
 log: Log = Log("shoal.agent")
 
-# Seconds between two checks for a changed address, such as a new DHCP lease. Other nodes need about as long to suspect
-# this node.
+# Interval between checks for a changed address, as after a new DHCP lease. Other nodes take about this long to suspect
+# an unreachable node.
 CHECK_SECONDS = 5.0
-# Seconds between two tries to bind while there is no address. Everything else is ready by then, so gossip starts at
-# most this long after the address appears.
+# Interval between attempts to bind while the machine has no address. The rest of the agent is already running, so
+# gossip starts at most this long after an address appears.
 RETRY_SECONDS = 2.0
 
-# The address of a node that has none yet. It is never sent, because gossip has not started.
+# Placeholder for this node's address until the machine has one. It is never sent, because gossip has not started.
 NO_ADDRESS: Address = ("0.0.0.0", 0)  # noqa: S104 - nothing is bound to it
 
 
 @attrs.frozen
 class GossipEndpoint:
-    """The bound and the advertised address of gossip, each with its reason ("" if it is configured)."""
+    """The bound gossip sockets, and the address that this node advertises.
+
+    `choice` is the bound host, and `address` is the advertised address. `why` explains to the user how the advertised
+    address was chosen. It is empty if the address is simply the configured or the bound address.
+    """
 
     udp: UdpSocket
     tcp: socket.socket
@@ -75,7 +79,7 @@ def open_endpoint(gossip: GossipConfig, known_peers: Iterable[Address] = ()) -> 
 class AddressWatcher:
     """Watches this machine's address. After a change, rebinds the sockets if needed and advertises the new address.
 
-    `no_address_reason`: why there is no address yet; "" once gossip is bound.
+    `no_address_reason` is the error that keeps the gossip sockets from being bound. It is empty once they are bound.
     """
 
     def __init__(
@@ -88,26 +92,28 @@ class AddressWatcher:
         """`endpoint`: the result of `open_endpoint` at the start, with the same `known_peers`."""
         self._gossip = gossip
         self._driver = driver
-        self._remembered = tuple(known_peers)
-        self._known = self._remembered
+        self._stored_peers = tuple(known_peers)
+        self._known = self._stored_peers
         self._logged_error = ""
         self.no_address_reason: str = ""
         if isinstance(endpoint, ShoalError):
             self.no_address_reason = endpoint.message
-            self._choice, self._address, self._why = ChosenHost(""), NO_ADDRESS, ""
+            self._choice, self._address, self._advertise_reason = ChosenHost(""), NO_ADDRESS, ""
         else:
-            self._choice, self._address, self._why = endpoint.choice, endpoint.address, endpoint.why
+            self._choice, self._address, self._advertise_reason = endpoint.choice, endpoint.address, endpoint.why
 
     @property
     def choice_reason(self) -> str:
-        """The reason for the current address, for `shoal status`."""
-        return self._why or self._choice.why
+        """A phrase that explains how this node's current address was chosen, which `shoal status` shows."""
+        return self._advertise_reason or self._choice.why
 
     def apply_settings_if_unbound(self, gossip: GossipConfig) -> GossipConfig:
-        """Applies new `bind` and `advertise` settings while gossip has no address. Returns the settings in use.
+        """Adopts reloaded `bind` and `advertise` settings if the sockets are not bound yet.
 
-        Applies nothing if another gossip setting changed too. For example, the new address may need a key, and keys are
-        read only at the start.
+        Returns the settings in use.
+
+        Adopts nothing if any other gossip setting has changed as well. For example, the new address may need an
+        encryption key, and keys are read only at startup.
         """
         corrected = attrs.evolve(self._gossip, bind=gossip.bind, advertise=gossip.advertise)
         if self.no_address_reason and corrected == gossip:
@@ -115,13 +121,13 @@ class AddressWatcher:
         return self._gossip
 
     async def start_join(self, seeds: Sequence[Address]) -> list[set[str]]:
-        """Starts a join from the current address. Returns the addresses of each seed that resolves, as text.
+        """Starts joining the cluster through `seeds`. Returns a set of address strings for each seed that resolves.
 
         Raises:
             TryAgain: this node has no address yet.
         """
-        if why := self.no_address_reason:
-            raise TryAgain(f"this node cannot join yet: {why}", hint="set gossip.bind, or connect the network")
+        if reason := self.no_address_reason:
+            raise TryAgain(f"this node cannot join yet: {reason}", hint="set gossip.bind, or connect the network")
         resolved, _ = await resolve_each_seed(seeds)
         self._driver.join(seeds)
         return [set(map(address_text, resolved[seed])) for seed in seeds if seed in resolved]
@@ -143,12 +149,12 @@ class AddressWatcher:
             except NoRoute as error:
                 self.no_address_reason = error.message
                 # Seeds given by name can also select a route, once resolved.
-                self._known = (*(await resolve_seeds(self._gossip.seeds))[0], *self._remembered)
+                self._known = (*(await resolve_seeds(self._gossip.seeds))[0], *self._stored_peers)
             except ShoalError as error:
                 self.no_address_reason = error.message
             else:
                 self._driver.replace_sockets(endpoint.udp, endpoint.tcp)
-                self._choice, self._why, self.no_address_reason = endpoint.choice, endpoint.why, ""
+                self._choice, self._advertise_reason, self.no_address_reason = endpoint.choice, endpoint.why, ""
                 self._address = endpoint.address
                 self._driver.announce_new_address(endpoint.address)
                 log.info("agent.bound", address=address_text(endpoint.address), why=self.choice_reason)
@@ -156,7 +162,11 @@ class AddressWatcher:
 
     @trio.lowlevel.enable_ki_protection
     async def run(self) -> None:
-        """Checks for a changed address every `CHECK_SECONDS`. Keeps the old address while no usable one is found."""
+        """Periodically checks whether the machine's address has changed, and switches gossip to the new address.
+
+        Keeps the old address while no usable address is found. Returns at once if the address is fixed and not
+        link-local.
+        """
         while address_can_change(self._gossip.advertise, self._gossip.bind) or "%" in self._choice.host:
             await trio.sleep(CHECK_SECONDS)
             try:
@@ -168,17 +178,17 @@ class AddressWatcher:
 
     def _follow_address_change(self) -> None:
         self._rebind_if_changed(choose_local_host(self._gossip.bind))
-        address, self._why = choose_advertised_address(
+        address, self._advertise_reason = choose_advertised_address(
             self._gossip.advertise, self._driver.bound_address, self._gossip.seeds, self._known
         )
         if address != self._address:
             self._announce_new_address(address)
 
     def _rebind_if_changed(self, choice: ChosenHost) -> None:
-        """Binds the address that the rule selects now, for example after a new DHCP lease, on the same port.
+        """Rebinds the sockets on the same port if `choice` differs from the bound host, as after a new DHCP lease.
 
-        Also binds a link-local address again after its interface was re-created. The interface then has another index,
-        and the old sockets reach no node.
+        Also rebinds an unchanged link-local address if its interface was re-created. The interface then has a new
+        index, so the old sockets cannot reach any node.
         """
         if choice.host != self._choice.host or self._has_interface_index_changed(choice.host):
             self._driver.replace_sockets(*bind_udp_and_tcp(choice.host, self._driver.bound_address[1]))
@@ -187,7 +197,8 @@ class AddressWatcher:
 
     def _has_interface_index_changed(self, host: str) -> bool:
         """Returns True if `host` is link-local and its interface index has changed since the sockets were bound."""
-        with contextlib.suppress(OSError):  # there is no such interface now
+        # The lookup raises OSError if the interface does not exist at the moment. Treat that as no change.
+        with contextlib.suppress(OSError):
             return "%" in host and ipv6_scope_id_of(host) != self._driver.ipv6_scope_id
         return False
 
@@ -197,7 +208,7 @@ class AddressWatcher:
         self._driver.announce_new_address(address)
 
     def _log_error_once(self, error: ShoalError) -> None:
-        """Logs once that no address matches the rule. A missing route is not logged, because it often ends soon."""
+        """Logs an address error unless it repeats the previous one. NoRoute is not logged, because it is often brief."""
         if not isinstance(error, NoRoute) and error.message != self._logged_error:
             hint = error.hint or "the agent continues by itself once this problem is fixed"
             log.warning("agent.no_address", error=error.message, hint=hint)

@@ -1,17 +1,19 @@
-"""Invitations that expire: an agent hands the cluster key to a machine that knows an invitation's secret.
+"""Expiring invitations, with which a new machine fetches the cluster's encryption key from a running agent.
 
-The exchange runs on the gossip port. `InvitationServer` is the agent's side, and `fetch_cluster_key` that of `shoal
-init`:
+The new machine gets a join token that holds a voucher: the invitation's secret, and the fingerprint of the agent's TLS
+certificate. `InvitationServer` is the agent's side of the exchange, and `fetch_cluster_key` is the side of
+`shoal init`. The exchange runs on the gossip port:
 
-1. The new machine sends `JOIN_MAGIC`. Without an open invitation, the agent answers `REFUSED`, and reads no TLS.
+1. The new machine sends `JOIN_MAGIC`. If no invitation is open, the agent answers `REFUSED`, and parses no TLS.
 2. The agent answers `_ACCEPTED`, and a TLS 1.3 handshake follows.
-3. The new machine compares the agent's certificate with the token's fingerprint, and only then sends the secret.
+3. The new machine compares the agent's certificate with the fingerprint, and only then sends the secret.
 4. The agent answers `_ACCEPTED` and the key, or `REFUSED`.
 
-TLS 1.3 has forward secrecy, so an expired token is worthless even together with a recording of the join. Invitations
-exist only in the memory of one agent. So one clock decides, and uses are counted exactly, which gossip could not do.
+TLS 1.3 has forward secrecy, so an expired token is worthless even together with a recording of the exchange.
+Invitations exist only in the memory of one agent. A single clock therefore decides when they expire, and their uses are
+counted exactly, which gossip could not do.
 
-An agent must import this module only at its first invitation, because the TLS libraries take several MiB.
+An agent must not import this module before its first invitation, because the TLS libraries take several MiB.
 """
 
 from __future__ import annotations
@@ -42,17 +44,19 @@ log: Log = Log("shoal.agent")
 
 # Limit of open invitations, so that a script in a loop cannot fill the agent's memory.
 MAX_OPEN_INVITATIONS = 1024
-# Limit of handshakes that start in a second, because any host can ask for one. `TcpServer` limits their duration
-# and how many are open at once, as it does for all connections.
+# TLS handshakes are rate-limited, because any host can request one without authentication. `TcpServer` separately
+# limits the duration and the number of all connections.
 MAX_HANDSHAKES_PER_SECOND = 50
-# Limits of the connections that wait for a handshake. They must not fill `TcpServer`, which would then close the
-# oldest just as its turn comes. The limit for one host keeps a busy host from locking others out.
+# Maximum number of connections that wait for the handshake rate limiter, in total and per host. Without the total limit
+# they could fill `TcpServer`, which would evict the oldest connection just as its turn came. The limit per host keeps
+# one busy host from locking out other hosts.
 MAX_WAITING, MAX_WAITING_PER_HOST = 16, 4
-# Limit of bytes that either side reads from a connection. A handshake with post-quantum key shares needs about 2 KiB.
+# Each side reads at most this many bytes from a connection. A TLS handshake with post-quantum key shares needs about 2
+# KiB.
 HANDSHAKE_BYTES = 16 * 1024
 _RETRY_SECONDS = 0.5
 _ACCEPTED = b"+"
-_INVITE_AGAIN = "get a new token with shoal invite --expires 1h on a node of the cluster"
+_NEW_TOKEN_HINT = "get a new token with shoal invite --expires 1h on a node of the cluster"
 
 
 @attrs.define
@@ -63,19 +67,22 @@ class _OpenInvitation:
 
 
 class InvitationServer:
-    """The open invitations of one agent. `clock` returns monotonic seconds, which must include time in suspend."""
+    """Stores this agent's open invitations, and sends the cluster key to machines that present a valid invitation.
+
+    `clock` must return monotonic seconds that keep counting while the machine is suspended.
+    """
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
-        self._context, self._fingerprint = _make_self_signed_context()
+        self._context, self._fingerprint = _make_self_signed_tls_context()
         self._open: dict[bytes, _OpenInvitation] = {}
-        """The invitations by the SHA-256 of their secret, so that the duration of a lookup reveals no secret."""
-        self._handshake_turn = trio.Lock()
+        """Open invitations, keyed by the SHA-256 of their secret so that the timing of a lookup leaks no secret."""
+        self._handshake_lock = trio.Lock()
         self._waiting_hosts: list[str] = []
 
     def create_invitation(self, key: bytes, lifetime_s: float, uses: int | None) -> InvitationVoucher:
-        """Opens an invitation that hands out `key`. With `uses` None, any number of machines may fetch the key."""
-        self._drop_expired_and_used_up()
+        """Creates an invitation that lets up to `uses` machines fetch `key`. If `uses` is None, there is no limit."""
+        self._drop_expired_or_used_up_invitations()
         if len(self._open) >= MAX_OPEN_INVITATIONS:
             raise Refused(
                 f"{MAX_OPEN_INVITATIONS} invitations are open already", hint="restart this agent to revoke them all"
@@ -94,35 +101,44 @@ class InvitationServer:
             return  # `fetch_cluster_key` retries a closed connection
         waiting.append(host)
         try:
-            async with self._handshake_turn:
+            async with self._handshake_lock:
                 await trio.sleep(1 / MAX_HANDSHAKES_PER_SECOND)
         finally:
             waiting.remove(host)
-        self._drop_expired_and_used_up()
+        self._drop_expired_or_used_up_invitations()
         if not self._open:
             await stream.send_all(REFUSED)
             return
         await stream.send_all(_ACCEPTED)
         tls = trio.SSLStream(_ByteLimitedStream(stream), self._context, server_side=True)
-        key = self._redeem_secret(await _receive_exactly(tls, SECRET_BYTES))
+        key = self._exchange_secret_for_key(await _receive_exactly(tls, SECRET_BYTES))
         if key is None:
             await tls.send_all(REFUSED)
             return
         log.info("keys.invitation_used", address=address_text(source))
         await tls.send_all(_ACCEPTED + key)
 
-    def _redeem_secret(self, secret: bytes) -> bytes | None:
-        """Counts one use, and returns the key. It never awaits, so two machines cannot both take the last use."""
-        self._drop_expired_and_used_up()
+    def _exchange_secret_for_key(self, secret: bytes) -> bytes | None:
+        """Uses the invitation with this secret once, and returns the cluster key.
+
+        Returns None if no such invitation is open.
+
+        This method never awaits, so two machines cannot both take an invitation's last use.
+        """
+        self._drop_expired_or_used_up_invitations()
         invitation = self._open.get(_sha256(secret))
         if invitation is None:
             return None
         invitation.uses_left -= 1
         return invitation.key
 
-    def _drop_expired_and_used_up(self) -> None:
+    def _drop_expired_or_used_up_invitations(self) -> None:
         now = self._clock()
-        self._open = {digest: each for digest, each in self._open.items() if now < each.expires_at and each.uses_left}
+        self._open = {
+            digest: invitation
+            for digest, invitation in self._open.items()
+            if now < invitation.expires_at and invitation.uses_left
+        }
 
 
 async def fetch_cluster_key(address: Address, voucher: InvitationVoucher, timeout_s: float) -> bytes:
@@ -137,7 +153,7 @@ async def fetch_cluster_key(address: Address, voucher: InvitationVoucher, timeou
         while True:
             try:
                 async with await trio.open_tcp_stream(*address) as stream:
-                    return await _redeem_voucher(stream, address, voucher)
+                    return await _exchange_voucher_for_key(stream, address, voucher)
             except (OSError, trio.BrokenResourceError) as error:
                 cause = str(error) or str(error.__cause__)
             await trio.sleep(_RETRY_SECONDS)
@@ -147,9 +163,9 @@ async def fetch_cluster_key(address: Address, voucher: InvitationVoucher, timeou
     )
 
 
-async def _redeem_voucher(stream: trio.abc.Stream, address: Address, voucher: InvitationVoucher) -> bytes:
+async def _exchange_voucher_for_key(stream: trio.abc.Stream, address: Address, voucher: InvitationVoucher) -> bytes:
     await stream.send_all(JOIN_MAGIC)
-    await _expect_accepted(stream)
+    await _read_acceptance_or_raise(stream)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     # The fingerprint replaces the check of issuer, name and dates. The handshake still proves that the server has the
@@ -163,18 +179,18 @@ async def _redeem_voucher(stream: trio.abc.Stream, address: Address, voucher: In
         raise Refused(
             f"the certificate of {address_text(address)} does not match the token: the inviting agent has restarted,"
             " or another machine answers at its address",
-            hint=_INVITE_AGAIN,
+            hint=_NEW_TOKEN_HINT,
         )
     await tls.send_all(voucher.secret)
-    await _expect_accepted(tls)
+    await _read_acceptance_or_raise(tls)
     return await _receive_exactly(tls, KEY_BYTES)
 
 
-async def _expect_accepted(stream: trio.abc.Stream) -> None:
+async def _read_acceptance_or_raise(stream: trio.abc.Stream) -> None:
     if await _receive_exactly(stream, len(_ACCEPTED)) != _ACCEPTED:
         raise Refused(
             "the token has expired or is used up, or the inviting agent has restarted or changed its key",
-            hint=_INVITE_AGAIN,
+            hint=_NEW_TOKEN_HINT,
         )
 
 
@@ -190,7 +206,7 @@ async def _receive_exactly(stream: trio.abc.Stream, count: int) -> bytes:
 
 @attrs.define
 class _ByteLimitedStream(trio.abc.Stream):
-    """A stream that breaks after it has received `HANDSHAKE_BYTES`. OpenSSL alone accepts far larger handshakes."""
+    """Wraps a stream, and fails reads beyond `HANDSHAKE_BYTES` in total. OpenSSL alone accepts far larger handshakes."""
 
     _stream: trio.abc.Stream
     _bytes_left: int = HANDSHAKE_BYTES
@@ -216,7 +232,7 @@ def _sha256(data: bytes) -> bytes:
     return hashlib.sha256(data).digest()
 
 
-def _make_self_signed_context() -> tuple[ssl.SSLContext, bytes]:
+def _make_self_signed_tls_context() -> tuple[ssl.SSLContext, bytes]:
     """Returns a context with a new self-signed certificate, and the certificate's fingerprint."""
     private_key = ec.generate_private_key(ec.SECP256R1())
     # X.509 requires a name and dates, but clients check only the fingerprint.

@@ -1,14 +1,15 @@
-"""Finds the kind of link to another node: a tunnel, a Thunderbolt cable, or any other.
+"""Classifies the network link to another node as a VPN tunnel, a Thunderbolt cable, or an ordinary link.
 
-Placement uses it (`network_class` and `fast_link` of a node), because work that moves much data should avoid a VPN. A
-UDP socket that is connected to the other node has the local address of the route, also with policy routing (udp(7));
-nothing is sent. The interface with this address has a hardware type. The alternatives: routing tables (several, and
-different on each system), and round trips, which do not distinguish a tunnel from a distant node.
+Placement uses the result (a node's `network_class` and `fast_link`), because work that moves much data should avoid a
+VPN. `daemon/parts` passes the classifier to the roster of nodes.
 
-Direct links in the same network are not distinguished from routed ones. Most clusters are in one network, so this would
-give all nodes the same score.
+The kernel is asked for the source address of the route to the node, which sends nothing and respects policy routing.
+The type of the interface with that address then gives the kind of link. Reading routing tables would be harder, because
+there are several and they differ between systems. Measuring round trips would not distinguish a tunnel from a distant
+node.
 
-`daemon/parts` gives it to the roster.
+Direct links within one network are not distinguished from routed links. Most clusters are in one network, so all nodes
+would get the same score.
 """
 
 import contextlib
@@ -20,18 +21,24 @@ import trio
 
 from .interfaces import interface_hardware_type, local_addresses, source_address_for
 
-# Seconds between two checks. Interfaces change rarely (a VPN starts, a cable is connected).
+# Interval between checks of the interfaces and routes. They change rarely, as when a VPN starts or a cable is
+# connected.
 CHECK_SECONDS = 60.0
-# Types in if_arp.h: PPP, TUNNEL, TUNNEL6, SIT, IPGRE, IP6GRE, NONE (tun, WireGuard).
-_TUNNELS = frozenset({512, 768, 769, 776, 778, 823, 65534})
-_THUNDERBOLT = "thunderbolt-net"
+# The hardware types of tunnel interfaces in if_arp.h: PPP, TUNNEL, TUNNEL6, SIT, IPGRE, IP6GRE and NONE (which tun and
+# WireGuard use).
+_TUNNEL_HARDWARE_TYPES = frozenset({512, 768, 769, 776, 778, 823, 65534})
+_THUNDERBOLT_DRIVER = "thunderbolt-net"
 _INTERFACES = Path("/sys/class/net")
-# Limit of cached links, equal to the default of `gossip.max_members`. Without it, old addresses would pile up.
-_REMEMBERED = 20_000
+# The cache of link types is cleared at this size, so that old addresses do not pile up. The size equals the default of
+# `gossip.max_members`.
+_MAX_CACHED_LINKS = 20_000
 
 
 class LinkKind(NamedTuple):
-    """The link to a node. `network_class`: `vpn` through a tunnel, else empty. `fast`: by a Thunderbolt cable."""
+    """The kind of network link to another node.
+
+    `network_class` is "vpn" for a tunnel, and otherwise empty. `fast` is true for a Thunderbolt cable.
+    """
 
     network_class: str = ""
     fast: bool = False
@@ -43,21 +50,21 @@ THUNDERBOLT_LINK = LinkKind(fast=True)
 
 
 class LinkClassifier:
-    """The links to other nodes, by their address."""
+    """Determines whether the route to another node uses a VPN or a Thunderbolt cable, and caches the result."""
 
     def __init__(self) -> None:
         self._special: Mapping[str, LinkKind] = {}
         self._known: dict[str, LinkKind] = {}
 
     def link_to(self, host: str) -> LinkKind:
-        """Returns the link to this address. On a machine without tunnels and cables, all links are plain."""
+        """Returns the kind of network link through which this machine reaches `host`: VPN, Thunderbolt or ordinary."""
         if not self._special:
             return ORDINARY_LINK
         link = self._known.get(host)
         if link is None:
-            if len(self._known) >= _REMEMBERED:
+            if len(self._known) >= _MAX_CACHED_LINKS:
                 self._known.clear()
-            link = self._known[host] = _classify_link(host, self._special)
+            link = self._known[host] = _classify_link_to_host(host, self._special)
         return link
 
     @trio.lowlevel.enable_ki_protection
@@ -73,36 +80,41 @@ class LinkClassifier:
         Reads in a thread, because thousands of route lookups would block the event loop.
         """
         hosts = tuple(self._known)
-        special, known = await trio.to_thread.run_sync(_classify_links, hosts, abandon_on_cancel=True)
-        if special != self._special or any(self._known.get(host) != link for host, link in known.items()):
-            self._special, self._known = special, known
+        local_links, links_by_host = await trio.to_thread.run_sync(
+            _classify_local_and_remote_links, hosts, abandon_on_cancel=True
+        )
+        if local_links != self._special or any(self._known.get(host) != link for host, link in links_by_host.items()):
+            self._special, self._known = local_links, links_by_host
             on_change()
 
 
-def _classify_links(hosts: Iterable[str]) -> tuple[Mapping[str, LinkKind], dict[str, LinkKind]]:
-    """Returns the `vpn_and_thunderbolt_addresses`, and the link to each host; no links if all of them are plain."""
-    special = vpn_and_thunderbolt_addresses()
-    return special, {host: _classify_link(host, special) for host in hosts} if special else {}
+def _classify_local_and_remote_links(hosts: Iterable[str]) -> tuple[Mapping[str, LinkKind], dict[str, LinkKind]]:
+    """Returns two maps to link kinds: one for this machine's VPN and Thunderbolt addresses, and one for `hosts`.
+
+    If the machine has no such address, all links are ordinary, and both maps are empty.
+    """
+    local_links = vpn_and_thunderbolt_addresses()
+    return local_links, {host: _classify_link_to_host(host, local_links) for host in hosts} if local_links else {}
 
 
-def _classify_link(host: str, links_by_local_address: Mapping[str, LinkKind]) -> LinkKind:
+def _classify_link_to_host(host: str, links_by_local_address: Mapping[str, LinkKind]) -> LinkKind:
     return links_by_local_address.get(source_address_for(host) or "", ORDINARY_LINK)
 
 
 def vpn_and_thunderbolt_addresses() -> Mapping[str, LinkKind]:
-    """Returns the local addresses on tunnels and Thunderbolt cables; on Linux only."""
+    """Maps each local IP address on a VPN or Thunderbolt interface to its kind of link. Works only on Linux."""
     return {
-        str(own.host): link
-        for own in local_addresses()
-        if (link := _classify_interface(own.interface)) is not ORDINARY_LINK
+        str(address.host): link
+        for address in local_addresses()
+        if (link := _classify_interface(address.interface)) is not ORDINARY_LINK
     }
 
 
 def _classify_interface(name: str) -> LinkKind:
-    # ZeroTier and OpenVPN can make a tunnel that looks like Ethernet.
-    if interface_hardware_type(name) in _TUNNELS or (_INTERFACES / name / "tun_flags").exists():
+    # Also check for `tun_flags`, because the tunnels of ZeroTier and OpenVPN can have the hardware type of Ethernet.
+    if interface_hardware_type(name) in _TUNNEL_HARDWARE_TYPES or (_INTERFACES / name / "tun_flags").exists():
         return VPN_LINK
     with contextlib.suppress(OSError):
-        if (_INTERFACES / name / "device" / "driver").readlink().name == _THUNDERBOLT:
+        if (_INTERFACES / name / "device" / "driver").readlink().name == _THUNDERBOLT_DRIVER:
             return THUNDERBOLT_LINK
     return ORDINARY_LINK

@@ -1,6 +1,6 @@
-"""Tests for `shoal doctor` which peers answer now: to small and full-size pings by UDP, and by TCP.
+"""Connectivity tests for `shoal doctor`: which peers answer small UDP pings, full-size UDP pings, and TCP connects.
 
-`daemon/doctor_collector` calls it.
+`daemon/doctor_collector` runs these tests.
 """
 
 import random
@@ -14,20 +14,23 @@ from ...gossip.values.member import Address, Member
 from .driver import GossipDriver
 from .tcp import accepts_connection
 
-# Limit of peers to ask, so that the doctor does not flood a large cluster. Above it, a random sample is asked.
+# In a larger cluster, `shoal doctor` probes a random sample of this many peers, so that it does not flood the network.
 MAX_PEERS_PROBED = 64
-# Pings to each peer. At 20 % packet loss, about one peer in twenty fails all three.
-TRIES = 3
+# Maximum number of pings of each size to one peer. At 20 % packet loss, about one peer in twenty misses all three.
+PING_ATTEMPTS = 3
 _POLL_SECONDS = 0.05
-# Limit in seconds for a connection. TCP repeats a lost handshake after 1 s and after 3 s.
-_TCP_SECONDS = 3.5
-# Seconds in which a section that is on its way arrives, by gossip or by a pull.
-_SECTION_SECONDS = 5.0
+# Timeout for a TCP connect. It allows for the retransmissions of a lost SYN after 1 s and after 3 s.
+_CONNECT_TIMEOUT_SECONDS = 3.5
+# Time to wait for a peer's latest data (such as its labels) to arrive, by gossip or by a direct fetch.
+_MISSING_DATA_WAIT_SECONDS = 5.0
 
 
 @attrs.define
 class PeerProbeResult:
-    """The checks that one peer passed: a small ping, a full-size ping, a TCP connect (None: not tried)."""
+    """Records whether one peer answered a small UDP ping, a full-size UDP ping, and a TCP connect.
+
+    `tcp` is None if no connection was attempted.
+    """
 
     udp: bool = False
     udp_full: bool = False
@@ -44,12 +47,12 @@ async def probe_peers(driver: GossipDriver, peers: Mapping[bytes, Member]) -> di
     @trio.lowlevel.enable_ki_protection
     async def connect(node_id: bytes) -> None:
         if (address := peers[node_id].address) is not None:
-            answers[node_id].tcp = await _accepts_tcp(driver, address)
+            answers[node_id].tcp = await _can_connect_by_tcp(driver, address)
 
     async with trio.open_nursery() as nursery:
         for node_id in chosen:
             nursery.start_soon(connect, node_id)
-        for _ in range(TRIES):
+        for _ in range(PING_ATTEMPTS):
             await _ping_unanswered_peers(driver, answers, wait)
     return answers
 
@@ -72,13 +75,13 @@ async def _ping_unanswered_peers(
 
 
 async def addresses_accepting_tcp(driver: GossipDriver, addresses: Iterable[Address]) -> list[str]:
-    """Returns the addresses that accept a connection, except this node's. Tries at most `MAX_PEERS_PROBED`."""
+    """Returns those `addresses` that accept a TCP connection. Skips this node, and tries at most `MAX_PEERS_PROBED`."""
     others = [address for address in dict.fromkeys(addresses) if address != driver.node.address][:MAX_PEERS_PROBED]
     accepting: set[Address] = set()
 
     @trio.lowlevel.enable_ki_protection
     async def connect(address: Address) -> None:
-        if await _accepts_tcp(driver, address):
+        if await _can_connect_by_tcp(driver, address):
             accepting.add(address)
 
     async with trio.open_nursery() as nursery:
@@ -87,14 +90,17 @@ async def addresses_accepting_tcp(driver: GossipDriver, addresses: Iterable[Addr
     return [address_text(address) for address in others if address in accepting]
 
 
-async def _accepts_tcp(driver: GossipDriver, address: Address) -> bool:
-    return await accepts_connection(address, _TCP_SECONDS, driver.ipv6_scope_id, driver.bound_address[0])
+async def _can_connect_by_tcp(driver: GossipDriver, address: Address) -> bool:
+    return await accepts_connection(address, _CONNECT_TIMEOUT_SECONDS, driver.ipv6_scope_id, driver.bound_address[0])
 
 
 async def wait_for_missing_sections(driver: GossipDriver, peers: Collection[bytes]) -> set[tuple[bytes, int]]:
-    """Returns node id and kind of the sections that this node lacks now, and still after `_SECTION_SECONDS`."""
+    """Waits a few seconds for gossiped data of `peers` that this node knows to exist but has not received.
+
+    Returns what is still missing after the wait, as pairs of node id and kind of data (a `SectionKind` number).
+    """
     missing = driver.node.awaited(peers)
-    with trio.move_on_after(_SECTION_SECONDS):
+    with trio.move_on_after(_MISSING_DATA_WAIT_SECONDS):
         while missing:
             await trio.sleep(_POLL_SECONDS)
             missing &= driver.node.awaited({node_id for node_id, _ in missing})

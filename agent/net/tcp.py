@@ -1,6 +1,10 @@
-"""Gossip over TCP: a request frame and a reply frame, with a deadline. Another request may follow on the connection.
+"""The TCP transport of gossip, with a client (`send_tcp_request`) and a server (`TcpServer`). `driver` uses both.
 
-`driver` uses it as client and as server.
+A frame is a 4-byte length followed by a payload. The client sends one request frame and reads one reply frame, within a
+deadline. It may then send another request on the same connection.
+
+The server has `MAX_CONNECTIONS` slots, one for each open connection. To free a slot or memory, it evicts (closes) an
+idle connection. Any connection counts as idle unless its request is complete and is being answered.
 """
 
 import contextlib
@@ -24,27 +28,30 @@ from .connection_pool import ConnectionPool
 from .error_queue import read_icmp_errors, set_icmp_error_reporting
 from .udp import TrafficCounter, address_from_sockaddr, limit_tcp_segment_size
 
-_IP_BIND_ADDRESS_NO_PORT = 24  # see ip(7); Python names it from 3.12 on
+# Python's `socket` module defines this option (see ip(7)) only from version 3.12 on.
+_IP_BIND_ADDRESS_NO_PORT = 24
 _LENGTH = struct.Struct("<I")
-# Limit of a frame in bytes, received and sent. Longer syncs use several frames (`gossip.sync.stream_sync`).
+# Maximum size of one TCP message, received or sent. A larger membership table is split over several messages (see
+# `gossip.sync.stream_sync`).
 MAX_FRAME_BYTES = MAX_STREAM_BYTES
-# Limit in seconds for a request and its reply, so that a slow client does not block a slot.
+# Deadline for receiving a request and sending its reply, so that a slow client cannot hold a connection indefinitely.
 REQUEST_TIMEOUT_SECONDS = 10.0
-# Limit of open connections, so that peers cannot use up the file descriptors. Above it, an idle connection is closed.
-# If many nodes join, the core answers `busy` first.
+# Maximum number of inbound connections, so that peers cannot use up the file descriptors. Beyond it, an idle connection
+# is closed. If many nodes join at once, the gossip core starts replying `busy` before this limit is reached.
 MAX_CONNECTIONS = 64
-# Maximum number of connections accepted in one turn of the event loop. A call holds its slot for a few turns, so the
-# slots could not serve many more.
-ACCEPTED_PER_TURN = 16
-# Limit in bytes of requests and replies on all connections: enough for 16 simultaneous joins with frames of the largest
-# size. It limits the memory that many hostile peers together can use.
+# Maximum number of connections to accept in one iteration of the event loop. Each request stays open for a few
+# iterations, so accepting many more would only run into `MAX_CONNECTIONS`.
+MAX_ACCEPTS_PER_TURN = 16
+# Maximum total size of the requests and replies that all inbound connections may buffer. It bounds the memory that
+# hostile peers can use, and is enough for 16 simultaneous joins with messages of the largest size.
 MAX_BUFFERED_BYTES = 16 * MAX_FRAME_BYTES
-# Limit of bytes in one read. Each connection may have a few reads in memory that `MAX_BUFFERED_BYTES` does not count:
-# the one in progress, and those that an evicted connection has not given back yet.
+# Maximum size of one read from a socket. It bounds the memory that `MAX_BUFFERED_BYTES` does not count: each
+# connection's read in progress, and the reads that an evicted connection has not yet freed.
 READ_BYTES = 1 << 14
 # Seconds before `accept` is retried after it failed for lack of file descriptors or memory.
 EXHAUSTED_SECONDS = 0.1
-# The first bytes from a machine that asks for the key (see `invitations`). Read as a length, they exceed any frame.
+# A new machine sends these bytes first to request the cluster key (see `invitations`). They cannot be confused with a
+# length prefix, because as a number they exceed the maximum message size.
 JOIN_MAGIC = b"JOIN"
 REFUSED = b"-"
 InvitationHandler = Callable[[trio.SocketStream, Address], Awaitable[None]]
@@ -55,23 +62,26 @@ async def _refuse_key_request(stream: trio.SocketStream, _source: Address) -> No
 
 
 def _ignore_byte_count(_count: int) -> None:
-    """Ignores the count of received bytes. Replies to this node's requests are few, so they need no total limit."""
+    """Does nothing. Replies to this node's own requests are few, so their bytes count against no memory limit."""
 
 
 class _ServerFull(Exception):
-    """No slot or memory is left for this connection."""
+    """Raised when a connection would exceed the server's connection or memory limit, and no other can be evicted."""
 
 
 class FrameReadError(Exception):
-    """The other side did not send a complete frame within the limits. The connection cannot be used any more."""
+    """Raised when the peer's length-prefixed message is incomplete or too large. The connection is then unusable."""
 
 
 class _ConnectionResetByTarget(Exception):
-    """The target itself refused the connection, by a TCP reset."""
+    """Raised when a connection attempt is refused by a TCP reset from the target, as opposed to an ICMP error."""
 
 
 class InvalidFrameHeader(FrameReadError):
-    """The received bytes are not a frame. `head`: their beginning, for example of an HTTP request."""
+    """Raised when the length prefix of a message exceeds the limit, as when the peer speaks HTTP instead of gossip.
+
+    `head` holds the four bytes that were read as the length.
+    """
 
     def __init__(self, head: bytes, message: str) -> None:
         super().__init__(message)
@@ -114,7 +124,7 @@ async def send_tcp_request(  # noqa: PLR0913 - the request, its limits and its s
 
 
 async def accepts_connection(to: Address, timeout_s: float, scope_id: int, source: str) -> bool:
-    """Returns True if `to` accepts a connection that is made as `send_tcp_request` makes it. Sends nothing on it."""
+    """Returns True if a TCP connection from the local address `source` to `to` succeeds in time. Sends no data."""
     with trio.move_on_after(timeout_s), contextlib.suppress(OSError, _ConnectionResetByTarget):
         await trio.aclose_forcefully(await _connect(to, scope_id, source))
         return True
@@ -124,6 +134,7 @@ async def accepts_connection(to: Address, timeout_s: float, scope_id: int, sourc
 async def _send_and_read_reply(
     stream: trio.SocketStream, payload: bytes, max_reply_bytes: int, pool: ConnectionPool | None, route: Hashable
 ) -> bytes:
+    """Sends one request and returns its reply. Then puts the connection into `pool` if it succeeded, or closes it."""
     reply = None
     try:
         with closed_in_children(stream.socket.fileno()):
@@ -148,7 +159,7 @@ class _ConnectionStage(enum.Enum):
 
 @attrs.define(eq=False)
 class _InboundConnection:
-    """One open connection, and the bytes that it holds."""
+    """The server's state for one accepted connection, including the bytes that count against its memory limit."""
 
     host: str
     scope: trio.CancelScope = attrs.field(factory=trio.CancelScope)
@@ -157,11 +168,15 @@ class _InboundConnection:
 
 
 class TcpServer:
-    """Accepts connections, and answers each with the result of `handle_request(payload, source)`; None closes it.
+    """Accepts TCP connections, and answers each request with the result of `handle_request(payload, source)`.
 
-    When slots or bytes run out, idle connections are closed, first those of the host with the most connections. So a
-    host that only holds connections open cannot lock other hosts out. `count_failure` is called with a constant text
-    for each connection that ended without an answer. `received` and `sent`: traffic of requests and replies.
+    If the handler returns None, the connection is closed without a reply.
+
+    At the connection limit or the memory limit, the server closes idle connections, starting with the host that uses
+    the most. A host that merely holds connections open therefore cannot lock out other hosts.
+
+    `count_failure` is called with a fixed reason string for each connection that fails. `received` and `sent` count the
+    traffic of requests and replies.
     """
 
     def __init__(
@@ -175,7 +190,7 @@ class TcpServer:
         self._handle_request = handle_request
         self._count_failure = count_failure
         self.invitation_handler: InvitationHandler = _refuse_key_request
-        """Answers a connection that begins with `JOIN_MAGIC`. The connection keeps its deadline, and may be evicted."""
+        """Handles a connection that requests the cluster key. The usual request deadline and eviction still apply."""
         self._connections: dict[_InboundConnection, None] = {}
         """The open connections, oldest first."""
         self.received: TrafficCounter = TrafficCounter()
@@ -183,21 +198,26 @@ class TcpServer:
 
     @property
     def buffered_bytes(self) -> int:
-        """Bytes of requests and replies on all connections."""
+        """The total size of the requests and replies that all open connections currently hold in memory."""
         return sum(connection.buffered_bytes for connection in self._connections)
 
     @trio.lowlevel.enable_ki_protection
     async def run(self) -> None:
+        """Accepts and serves connections, until the listener is closed and the open connections have finished."""
         async with trio.SocketListener(self._sock) as listener, trio.open_nursery() as nursery:
             while (stream := await self._accept(listener)) is not None:
                 if len(self._connections) >= MAX_CONNECTIONS:
-                    # Let connections that have just ended free their slots, so that none is evicted needlessly.
+                    # Yield once, so that connections that have just finished are removed, and no connection is evicted
+                    # needlessly.
                     await trio.lowlevel.cancel_shielded_checkpoint()
                 self._admit_connection(stream, nursery)
-                self._accept_backlog(nursery)
+                self._accept_waiting_connections(nursery)
 
     async def _accept(self, listener: trio.SocketListener) -> trio.SocketStream | None:
-        """Returns the next connection; None once the listening socket is closed. Open connections then continue."""
+        """Waits for the next connection, and returns it. Returns None once the listening socket is closed.
+
+        If the process is out of file descriptors or memory, retries after a short pause.
+        """
         while True:
             try:
                 return await listener.accept()
@@ -209,7 +229,7 @@ class TcpServer:
             self._count_failure("streams: no descriptors left")
             await trio.sleep(EXHAUSTED_SECONDS)
 
-    def _accept_backlog(self, nursery: trio.Nursery) -> None:
+    def _accept_waiting_connections(self, nursery: trio.Nursery) -> None:
         """Accepts further waiting connections, without yielding to the event loop.
 
         `_accept` yields for each connection, and the turns of a starved agent are long. Peers whose calls time out
@@ -219,7 +239,7 @@ class TcpServer:
         This takes only free slots and those of answered connections. Otherwise a burst of connections would evict
         requests that this node has had no time to read.
         """
-        for _ in range(ACCEPTED_PER_TURN - 1):
+        for _ in range(MAX_ACCEPTS_PER_TURN - 1):
             replaced = None
             if len(self._connections) >= MAX_CONNECTIONS:
                 replaced = self._oldest_answered_connection()
@@ -293,7 +313,7 @@ class TcpServer:
         connection.stage = _ConnectionStage.RECEIVING
         try:
             request = await _receive_frame(
-                stream, lambda count: self._charge_buffered_bytes(connection, count), first_bytes=first_bytes
+                stream, lambda count: self._add_buffered_bytes_within_limit(connection, count), first_bytes=first_bytes
             )
         except InvalidFrameHeader as refusal:
             if refusal.head == JOIN_MAGIC:
@@ -306,15 +326,18 @@ class TcpServer:
         self.received.count_packet(len(request))
         reply = await self._handle_request(request, source)
         if reply is not None:
-            self._charge_buffered_bytes(connection, len(reply))
+            self._add_buffered_bytes_within_limit(connection, len(reply))
             await _send_frame(stream, reply)
             self.sent.count_packet(len(reply))
         connection.stage = _ConnectionStage.ANSWERED
         connection.buffered_bytes = 0
         return reply is not None
 
-    def _charge_buffered_bytes(self, connection: _InboundConnection, count: int) -> None:
-        """Charges a connection `count` more bytes. Above `MAX_BUFFERED_BYTES`, evicts others or raises _ServerFull."""
+    def _add_buffered_bytes_within_limit(self, connection: _InboundConnection, count: int) -> None:
+        """Adds `count` to the bytes that a connection has buffered, and enforces the server's total memory limit.
+
+        Above the limit, evicts other connections. Raises _ServerFull if no other connection can be evicted.
+        """
         connection.buffered_bytes += count
         while self.buffered_bytes > MAX_BUFFERED_BYTES:
             self._evict_idle_connection(connection, lambda connection: connection.buffered_bytes)
@@ -345,7 +368,9 @@ class TcpServer:
         self._evict_connection(other)
 
     def _evict_connection(self, connection: _InboundConnection) -> None:
-        """Frees the slot of a connection, and cancels its task, which closes it."""
+        """Removes a connection from the server's count, and cancels the connection's task, which then closes the
+        socket.
+        """
         del self._connections[connection]
         connection.scope.cancel()
 
@@ -367,7 +392,7 @@ async def _connect(to: Address, scope_id: int, source: str) -> trio.SocketStream
             _bind_source_address(raw, (source, 0, *scope))
         await sock.connect((*to, *scope))
     except ConnectionRefusedError as error:
-        is_icmp = reports and _got_icmp_error(raw)
+        is_icmp = reports and _has_icmp_error(raw)
         sock.close()
         if is_icmp:
             raise
@@ -391,8 +416,8 @@ def _bind_source_address(sock: socket.socket, sockaddr: tuple[str | int, ...]) -
         sock.bind(sockaddr)
 
 
-def _got_icmp_error(sock: socket.socket) -> bool:
-    """Returns True if an ICMP message ended the connection attempt."""
+def _has_icmp_error(sock: socket.socket) -> bool:
+    """Returns True if the socket's error queue holds an ICMP error, or cannot be read."""
     try:
         return any(True for _ in read_icmp_errors(sock))
     except OSError:
@@ -416,8 +441,8 @@ async def _send_frame(stream: trio.SocketStream, payload: bytes) -> None:
 async def _wait_and_read(stream: trio.SocketStream) -> bytes:
     """Waits until the socket is readable, and then reads from it.
 
-    This node has just sent a frame, so the reply cannot be there yet. `receive_some` would waste a system call by
-    trying to read before it waits.
+    Use this right after sending, when the peer's next message cannot have arrived yet. `receive_some` would waste a
+    system call by trying to read before it waits.
     """
     await trio.lowlevel.wait_readable(stream.socket)
     try:
@@ -463,5 +488,5 @@ async def _receive_chunk(stream: trio.SocketStream, max_bytes: int, on_read: Cal
 
 
 def is_resource_exhaustion(error: OSError) -> bool:
-    """Returns True if `accept` failed for lack of resources."""
+    """Returns True if the error means that file descriptors, socket buffers or memory have run out."""
     return error.errno in (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)

@@ -1,7 +1,8 @@
-"""The timers of the gossip core, and the sleep until the earliest timer. `GossipDriver` fires them.
+"""Stores the timers that the gossip core sets, and sleeps until the earliest is due. `GossipDriver` fires them.
 
-A timer is never cancelled: the core ignores a token that no longer matters. One heap and one sleeping task for all of
-them cost less than a task for each timer, because most pings are answered before their deadline.
+A timer is identified by a token, which is passed back to the core when the timer fires. Timers are never cancelled: the
+core ignores a token that no longer matters. One heap with one sleeping task costs less than a task for each timer,
+because most pings are answered before their deadline.
 """
 
 import heapq
@@ -16,26 +17,26 @@ from ..node.clock import monotonic_with_suspend
 
 
 class TimerHeap:
-    """A heap of timers in trio's clock. One task may `sleep_until_due`."""
+    """A priority queue of timers on trio's clock. Only one task at a time may call `sleep_until_due`."""
 
     def __init__(self) -> None:
         self._heap: list[tuple[float, int, Token]] = []
         self._count = 0
-        self._sleeping: trio.CancelScope | None = None
+        self._sleep_scope: trio.CancelScope | None = None
         self.lateness: Histogram = Histogram()
-        """Delay of timers in seconds, which shows how long the event loop delays packets."""
+        """How many seconds late the timers fired. This also indicates how long the event loop delays packets."""
 
     @property
     def next_deadline(self) -> float:
-        """The time of the earliest timer; infinite without one."""
+        """The time at which the earliest timer is due, or infinity if there are no timers."""
         return self._heap[0][0] if self._heap else float("inf")
 
     def schedule(self, token: Token, after: float) -> None:
-        when = trio.current_time() + after
+        deadline = trio.current_time() + after
         self._count += 1
-        heapq.heappush(self._heap, (when, self._count, token))
-        if self._sleeping is not None and when < self._sleeping.deadline:
-            self._sleeping.deadline = when
+        heapq.heappush(self._heap, (deadline, self._count, token))
+        if self._sleep_scope is not None and deadline < self._sleep_scope.deadline:
+            self._sleep_scope.deadline = deadline
 
     def pop_due(self, now: float) -> list[Token]:
         """Removes the timers due at `now`, and returns their tokens, earliest first."""
@@ -48,20 +49,20 @@ class TimerHeap:
 
     async def sleep_until_due(self) -> None:
         """Sleeps until the earliest timer is due. `schedule` and `drop_obsolete` adjust a sleep in progress."""
-        with trio.CancelScope(deadline=self.next_deadline) as self._sleeping:
+        with trio.CancelScope(deadline=self.next_deadline) as self._sleep_scope:
             await trio.sleep_forever()
 
     def drop_obsolete(self, is_obsolete: Callable[[Token], bool]) -> None:
         """Removes obsolete timers from the front of the heap, so that the sleeping task does not wake up for them."""
         while self._heap and is_obsolete(self._heap[0][2]):
             heapq.heappop(self._heap)
-        if self._heap and self._sleeping is not None and self._sleeping.deadline != self._heap[0][0]:
-            self._sleeping.deadline = self._heap[0][0]
+        if self._heap and self._sleep_scope is not None and self._sleep_scope.deadline != self._heap[0][0]:
+            self._sleep_scope.deadline = self._heap[0][0]
 
     def coalesced_deadline(self, delay: float) -> float:
-        """Returns the time of an existing timer within 25 % of `delay` from now, or exactly `delay` from now.
+        """Returns a wake-up time about `delay` seconds from now, which coincides with an existing timer if possible.
 
-        Waking up together with another timer saves CPU time.
+        A timer is used if it is within 25 % of `delay`. Waking up once for both saves CPU time.
         """
         now = trio.current_time()
         low, high = now + 0.75 * delay, now + 1.25 * delay
@@ -69,5 +70,8 @@ class TimerHeap:
 
 
 def suspended_seconds_since_boot() -> float:
-    """Returns the seconds of suspend since the boot: CLOCK_BOOTTIME minus CLOCK_MONOTONIC; 0 without such a clock."""
+    """Returns how long the machine has been suspended since boot, or 0 if the system has no clock for that.
+
+    On Linux this is CLOCK_BOOTTIME minus CLOCK_MONOTONIC.
+    """
     return max(0.0, monotonic_with_suspend() - time.monotonic())

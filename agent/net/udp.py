@@ -1,9 +1,7 @@
-"""The UDP socket of gossip, bound to the same port as the TCP listener.
+"""The UDP socket of gossip, and the functions that bind it together with the TCP listener on the same port.
 
-It waits until the socket is readable, then reads up to `MAX_DATAGRAMS_PER_TURN` datagrams without blocking. In bursts
-this takes 10-13 microseconds per packet, instead of 48-97 with `await recvfrom`.
-
-`endpoint` binds it, and `driver` reads and sends.
+`endpoint` binds the sockets. `driver` waits until the UDP socket is readable, and then reads a batch of datagrams
+without blocking. In bursts this takes 10-13 microseconds per packet, compared with 48-97 for `await recvfrom`.
 """
 
 import contextlib
@@ -21,30 +19,35 @@ from ..errors import AddressInUse, AddressUnusable
 from ..forks import close_socket_in_children
 from .error_queue import UndeliveredPacket, read_icmp_errors, set_icmp_error_reporting
 
-# Limit of datagrams in one turn, so that timers and queries are not blocked in a flood.
+# At most this many datagrams are read before yielding to the event loop, so that a flood does not block timers and
+# queries.
 MAX_DATAGRAMS_PER_TURN = 64
-# Size of one read in bytes, more than any valid datagram has (1200). Longer datagrams are truncated and then refused.
+# Buffer size for reading one datagram. A valid datagram has at most 1200 bytes. A datagram that exceeds the buffer is
+# truncated, and then rejected as invalid.
 RECEIVE_BYTES = 2048
 # Size of the kernel's receive buffer in bytes. It holds packets while the loop is busy; further packets are lost.
 RECEIVE_BUFFER = 1 << 20
-# Size of the send buffer. Direct updates to machines without power stay in it until ARP gives up, and must leave room
-# for probes.
+# Size of the kernel's send buffer in bytes. Datagrams to powered-off machines stay in the buffer until ARP gives up, so
+# it must be large enough to hold those and still take failure-detection pings.
 SEND_BUFFER = 1 << 20
-# Limit of datagrams to discard at once, more than the buffer can hold. Without it, a flood would block the loop.
-MAX_DISCARDED = 1 << 14
-# Connections that can wait to be accepted. It must be enough when many nodes join at once. While the agent hangs,
-# it must also hold 90 dials of each `stop_first` supervisor, which takes a full backlog for a machine that is down.
+# Maximum number of stale datagrams to discard at once, so that a flood cannot keep the discarding loop running. It is
+# more than the receive buffer can hold.
+MAX_DISCARDED_DATAGRAMS = 1 << 14
+# Length of the TCP listen backlog, which must be enough for many nodes joining at once. If the agent hangs, each
+# supervisor that runs with `--stop-first` also connects up to 90 times to check that the machine is up. A full backlog
+# would make the machine look down.
 BACKLOG = 1024
 # Number of attempts to find a port that is free for both UDP and TCP, if port 0 is requested.
-PAIR_TRIES = 16
-# Limit in bytes of a TCP segment's data, so that no packet is larger than the largest datagram: the header of TCP has
-# 12 bytes more than that of UDP. Some tunnels drop larger packets without the ICMP message that TCP needs to adapt.
+FREE_PORT_ATTEMPTS = 16
+# The TCP maximum segment size. It keeps TCP packets no larger than the largest gossip datagram, given that a TCP header
+# is 12 bytes longer than a UDP header. Some tunnels drop larger packets without sending the ICMP message that path MTU
+# discovery needs.
 SEGMENT_BYTES = DATAGRAM_BYTES - 12
 
 
 @attrs.define
 class TrafficCounter:
-    """Packets (or stream messages) and bytes in one direction since the start."""
+    """Counts the packets (or TCP messages) and bytes that have been transferred in one direction since startup."""
 
     packets: int = 0
     bytes: int = 0
@@ -55,13 +58,13 @@ class TrafficCounter:
 
 
 class UdpSocket:
-    """A bound, non-blocking UDP socket with canonical addresses, which counts its traffic."""
+    """Wraps a bound, non-blocking UDP socket. Counts its traffic, and reports IPv4-mapped addresses as plain IPv4."""
 
     def __init__(self, sock: socket.socket) -> None:
         self.sock = sock
         self.received: TrafficCounter = TrafficCounter()
         self.sent: TrafficCounter = TrafficCounter()
-        self._dual = sock.family == socket.AF_INET6
+        self._is_ipv6_socket = sock.family == socket.AF_INET6
         self._reports = set_icmp_error_reporting(sock)
 
     @property
@@ -81,9 +84,9 @@ class UdpSocket:
             yield data, address_from_sockaddr(source)
 
     def read_delivery_errors(self) -> list[UndeliveredPacket]:
-        """Returns the delivery errors since the last call; none if the system does not report them.
+        """Returns the ICMP errors received for sent datagrams, or an empty list if the system does not report them.
 
-        An unread error keeps the socket readable. So if the errors cannot be read, reporting is switched off.
+        If the errors cannot be read, reporting is switched off, because an unread error would keep the socket readable.
         """
         if not self._reports:
             return []
@@ -96,7 +99,7 @@ class UdpSocket:
     def discard_waiting_datagrams(self) -> int:
         """Drops the waiting datagrams, and returns their number."""
         count = 0
-        for _ in range(MAX_DISCARDED // MAX_DATAGRAMS_PER_TURN):
+        for _ in range(MAX_DISCARDED_DATAGRAMS // MAX_DATAGRAMS_PER_TURN):
             dropped = sum(1 for _ in self.read_waiting_datagrams())
             count += dropped
             if dropped < MAX_DATAGRAMS_PER_TURN:
@@ -106,9 +109,10 @@ class UdpSocket:
     def send(self, data: bytes, to: Address) -> bool:
         """Sends a datagram without blocking. Returns False if the local kernel refused it."""
         host, port = to
-        if self._dual and ":" not in host:
+        if self._is_ipv6_socket and ":" not in host:
             host = f"::ffff:{host}"
-        # With the error queue on, the first error may belong to an earlier datagram.
+        # Try twice if ICMP error reporting is on, because `sendto` may fail with the pending error of an earlier
+        # datagram.
         for _ in range(2 if self._reports else 1):
             try:
                 self.sock.sendto(data, (host, port))
@@ -121,7 +125,7 @@ class UdpSocket:
     @property
     def ipv6_scope_id(self) -> int:
         """Returns the interface index of a link-local address that this socket is bound to; otherwise 0."""
-        return self.sock.getsockname()[3] if self._dual else 0
+        return self.sock.getsockname()[3] if self._is_ipv6_socket else 0
 
     async def wait_readable(self) -> None:
         await trio.lowlevel.wait_readable(self.sock)
@@ -133,7 +137,7 @@ class UdpSocket:
 
 
 def address_from_sockaddr(sockaddr: tuple[str, int] | tuple[str, int, int, int]) -> Address:
-    """Returns `(host, port)` with the canonical host: IPv4-mapped IPv6 addresses become IPv4."""
+    """Converts a socket address to `(host, port)`, with an IPv4-mapped IPv6 address converted to plain IPv4."""
     host, port = sockaddr[0], sockaddr[1]
     return (canonical_host(host) if ":" in host else host), port
 
@@ -145,13 +149,13 @@ def bind_udp_and_tcp(host: str, port: int) -> tuple[UdpSocket, socket.socket]:
         AddressInUse: another process uses the port.
         AddressUnusable: this machine does not have the address, or may not bind it.
     """
-    for attempt in range(PAIR_TRIES):
+    for attempt in range(FREE_PORT_ATTEMPTS):
         udp = _open_bound_socket(host, port, socket.SOCK_DGRAM)
         try:
             return UdpSocket(udp), _open_bound_socket(host, udp.getsockname()[1], socket.SOCK_STREAM)
         except AddressInUse:
             udp.close()
-            if port != 0 or attempt == PAIR_TRIES - 1:
+            if port != 0 or attempt == FREE_PORT_ATTEMPTS - 1:
                 raise
         except AddressUnusable:
             udp.close()
@@ -160,7 +164,7 @@ def bind_udp_and_tcp(host: str, port: int) -> tuple[UdpSocket, socket.socket]:
 
 
 def unbound_udp_and_tcp() -> tuple[UdpSocket, socket.socket]:
-    """Returns a UDP and a TCP socket without an address, for a machine that has none yet."""
+    """Returns an unbound UDP socket and an unbound TCP socket, as placeholders until the machine has an IP address."""
     udp, tcp = (
         close_socket_in_children(socket.socket(socket.AF_INET, kind))
         for kind in (socket.SOCK_DGRAM, socket.SOCK_STREAM)
@@ -169,19 +173,20 @@ def unbound_udp_and_tcp() -> tuple[UdpSocket, socket.socket]:
 
 
 def limit_tcp_segment_size(sock: socket.socket) -> None:
-    """Limits the segments of a TCP socket that is not connected yet, or of the connections that it will accept.
+    """Sets the maximum segment size (TCP_MAXSEG) of a TCP socket. Must be called before it connects or accepts.
 
-    The limit is announced in the handshake (tcp(7), TCP_MAXSEG), so the other side keeps it too, in every release.
+    The size is announced in the handshake, so the peer observes it too, whichever release of shoal the peer runs.
     """
-    with contextlib.suppress(OSError):  # a system may refuse the option before the handshake
+    # Ignore a failure, because some systems refuse this option on a socket that is not connected yet.
+    with contextlib.suppress(OSError):
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, SEGMENT_BYTES)
 
 
 def ipv6_scope_id_of(host: str) -> int:
-    """Returns the interface index after the % of a link-local address; 0 without one.
+    """Returns the interface index for the zone of an address such as `fe80::1%eth0`, or 0 if it has no zone.
 
     Raises:
-        OSError: this machine has no such interface now.
+        OSError: this machine currently has no interface with that name.
     """
     zone = host.partition("%")[2]
     if not zone or zone.isdecimal():

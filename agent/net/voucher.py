@@ -1,4 +1,7 @@
-"""The voucher, which an expiring token holds in place of the cluster key. `invitations` exchanges it for the key."""
+"""Defines the voucher, the credential that an expiring join token holds in place of the cluster's encryption key.
+
+A new machine exchanges the voucher for the key (see `invitations`).
+"""
 
 from __future__ import annotations
 
@@ -7,8 +10,8 @@ import struct
 import attrs
 
 SECRET_BYTES = 16
-_LAYOUT = struct.Struct(f"4s32s{SECRET_BYTES}s")
-VOUCHER_BYTES: int = _LAYOUT.size
+_VOUCHER_LAYOUT = struct.Struct(f"4s32s{SECRET_BYTES}s")
+VOUCHER_BYTES: int = _VOUCHER_LAYOUT.size
 
 
 @attrs.frozen(kw_only=True)
@@ -16,16 +19,16 @@ class InvitationVoucher:
     """The values with which a new machine and the inviting agent authenticate each other."""
 
     key_id: str
-    """The id of the cluster key, by which a machine sees that it has joined already."""
+    """The id of the cluster key. A machine that already has a key with this id knows that it has joined before."""
     fingerprint: bytes
     """The SHA-256 of the inviting agent's certificate."""
     secret: bytes = attrs.field(repr=False)
 
     def __bytes__(self) -> bytes:
-        return _LAYOUT.pack(bytes.fromhex(self.key_id), self.fingerprint, self.secret)
+        return _VOUCHER_LAYOUT.pack(bytes.fromhex(self.key_id), self.fingerprint, self.secret)
 
     @classmethod
     def from_bytes(cls, data: bytes) -> InvitationVoucher:
-        """Reads a voucher from exactly `VOUCHER_BYTES` bytes."""
-        key_id, fingerprint, secret = _LAYOUT.unpack(data)
+        """Decodes a voucher from its binary form, which must be exactly `VOUCHER_BYTES` long."""
+        key_id, fingerprint, secret = _VOUCHER_LAYOUT.unpack(data)
         return cls(key_id=key_id.hex(), fingerprint=fingerprint, secret=secret)
