@@ -73,11 +73,10 @@ AddressSetting = Address | OwnAddress
 
 
 def pin_with_fallback(setting: AddressSetting, fallback: str) -> AddressSetting:
-    """Attaches `fallback`, an interface or network, to a fixed bind address, for use when the machine loses the
-    address.
+    """Attaches `fallback`, an interface or network, to a fixed bind address, for use if the address is lost.
 
-    Returns `setting` unchanged if it is already an interface or a network. A loopback address is unchanged too: it may
-    be used without an encryption key, so it must not fall back to a network address.
+    Returns `setting` unchanged if it is already an interface or a network. A loopback address is also returned
+    unchanged: it may be used without an encryption key, so it must not fall back to a network address.
     """
     if isinstance(setting, OwnAddress) or not is_non_loopback(setting):
         return setting
@@ -154,17 +153,17 @@ def _parse_interface_or_network(text: str, lowest_port: int) -> OwnAddress | Non
 
 
 def _parse_network(text: str) -> IpNetwork:
+    """Parses a network in CIDR notation. If it has host bits set, the error suggests the network and the address."""
     try:
         return ipaddress.ip_network(text)
     except ValueError:
         pass
     try:
-        containing_network = ipaddress.ip_network(text, strict=False)
+        network = ipaddress.ip_network(text, strict=False)
     except ValueError:
         raise InvalidAddress(f"expected a network such as 10.0.0.0/8, got {text!r}") from None
-    raise InvalidAddress(
-        f"expected a network, got {text!r}; did you mean {containing_network}, or the address {text.split('/', maxsplit=1)[0]}?"
-    )
+    host = text.split("/", maxsplit=1)[0]
+    raise InvalidAddress(f"expected a network, got {text!r}; did you mean {network}, or the address {host}?")
 
 
 def _resolve_localhost(text: str) -> str:

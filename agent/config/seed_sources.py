@@ -59,10 +59,12 @@ Seed = Address | SrvSeed | FileSeed | TokenSeed
 
 
 def parse_seed(value: Any) -> Seed:
-    """Parses one entry of `gossip.seeds`.
+    """Parses one entry of `gossip.seeds`: `srv:NAME`, `file:PATH`, or a host with an optional port.
+
+    A secret join token that was given by mistake is returned as a `TokenSeed`, a placeholder that omits the secret.
 
     Raises:
-        InvalidAddress: the entry is invalid; the message says what was expected.
+        InvalidAddress: the entry is invalid. The message says what was expected.
     """
     if isinstance(value, str):
         if value.startswith(_SRV_PREFIX):

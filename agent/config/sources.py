@@ -80,24 +80,27 @@ class RawSetting:
 
 
 def find_config_files(path: str | None) -> list[Path]:
-    """Returns `shoal.toml` and `conf.d/*.toml` (by name) of a directory, or the one file that `path` names.
+    """Returns the configuration files to read, in order of rising precedence.
+
+    If `path` is a file, only that file is read. For a directory, these are `shoal.toml` and then `conf.d/*.toml`,
+    sorted by name. If `path` is None, the default directory is used, and it need not exist.
 
     Raises:
         BadConfiguration: `path` does not exist, or this user may not read the directory.
     """
-    chosen = Path(path or DEFAULT_DIRECTORY)
+    config_path = Path(path or DEFAULT_DIRECTORY)
     try:
-        if path is not None and not chosen.exists():
+        if path is not None and not config_path.exists():
             raise BadConfiguration(f"{path}: there is no such configuration file or directory")
-        if chosen.is_file():
-            return [chosen]
-        main = chosen / MAIN_FILE
-        parts = (
-            file for file in (chosen / "conf.d").glob("*.toml") if not file.name.startswith(_COMPANION_FILE_PREFIXES)
-        )
-        return [*([main] if main.exists() else []), *sorted(parts)]
+        if config_path.is_file():
+            return [config_path]
+        main_file = config_path / MAIN_FILE
+        toml_files = (config_path / "conf.d").glob("*.toml")
+        drop_in_files = (file for file in toml_files if not file.name.startswith(_COMPANION_FILE_PREFIXES))
+        main_files = [main_file] if main_file.exists() else []
+        return [*main_files, *sorted(drop_in_files)]
     except OSError as error:
-        raise _unreadable_file_error(chosen, error) from error
+        raise _unreadable_file_error(config_path, error) from error
 
 
 def misnamed_file_warnings(path: str | None) -> Iterator[str]:
@@ -129,7 +132,9 @@ def _unreadable_file_error(path: Path, error: OSError) -> ShoalError:
 
 
 def read_file_settings(path: Path, sections: Container[str]) -> Iterator[RawSetting]:
-    """Yields the settings of one file in order. An unknown or non-table section yields one item with key None.
+    """Yields the unvalidated settings of one TOML file in order, each with its file name and line.
+
+    A top-level entry that is not a table, or is not among the known `sections`, yields one item whose key is None.
 
     Raises:
         BadConfiguration: the file cannot be read, or is not TOML.
@@ -143,15 +148,21 @@ def read_file_settings(path: Path, sections: Container[str]) -> Iterator[RawSett
         raise BadConfiguration(f"{path}: {error}") from error
     except TomlSyntaxError as error:
         raise BadConfiguration(f"{_format_location(path, error.line)}: the file is not valid TOML: {error}") from error
-    lines = KeyLineNumbers(content)
+
+    key_lines = KeyLineNumbers(content)
     for section, table in tables.items():
         if section not in sections or not _is_toml_table(table):
-            yield RawSetting(section, None, table, "file", _format_location(path, lines.line_number((section,))))
+            location = _format_location(path, key_lines.line_number((section,)))
+            yield RawSetting(section, None, table, "file", location)
             continue
-        for keys, value in _flatten_table(table, depth=KEY_PARTS if section in FREE_FORM_SECTIONS else 1):
-            where = _format_location(path, lines.line_number((section, *keys)))
-            fallback = _parse_bind_fallback_comment(content, value) if (section, *keys) == ("gossip", "bind") else ""
-            yield RawSetting(section, ".".join(keys), value, "file", where, fallback=fallback)
+        # Only `[labels]` and `[resources]` allow dotted keys, which TOML parses as nested tables.
+        max_key_parts = KEY_PARTS if section in FREE_FORM_SECTIONS else 1
+        for keys, value in _flatten_table(table, depth=max_key_parts):
+            location = _format_location(path, key_lines.line_number((section, *keys)))
+            # A special comment can name a network or interface to use if the machine loses the bind address.
+            is_bind_setting = (section, *keys) == ("gossip", "bind")
+            fallback = _parse_bind_fallback_comment(content, value) if is_bind_setting else ""
+            yield RawSetting(section, ".".join(keys), value, "file", location, fallback=fallback)
 
 
 def _parse_bind_fallback_comment(content: str, bind_address: object) -> str:
@@ -171,8 +182,8 @@ def _read_config_text(path: Path) -> str:
 def read_environment_settings(
     environ: Mapping[str, str], sections: Container[str]
 ) -> tuple[list[RawSetting], list[str]]:
-    """Returns the values of `SHOAL_SECTION_KEY` variables, and the names of unknown variables with this prefix."""
-    given: list[RawSetting] = []
+    """Returns the settings in `SHOAL_<SECTION>_<KEY>` variables, and the names of unrecognised `SHOAL_*` variables."""
+    settings: list[RawSetting] = []
     unknown_names: list[str] = []
     for variable in sorted(environ):
         if (
@@ -183,12 +194,13 @@ def read_environment_settings(
             continue
         section, _, key = variable.removeprefix("SHOAL_").lower().partition("_")
         if section in sections and key:
-            # Files of variables, such as Docker's --env-file, can leave quotes and line ends in the value.
+            # Strip the quotes and line endings that files such as Docker's --env-file can leave in a value.
+            # A label keeps its quotes, because they mark the value as a string.
             text = environ[variable] if section == "labels" else without_quotes(environ[variable].strip())
-            given.append(RawSetting(section, key, text, "environment", variable, is_text=True))
+            settings.append(RawSetting(section, key, text, "environment", variable, is_text=True))
         else:
             unknown_names.append(variable)
-    return given, unknown_names
+    return settings, unknown_names
 
 
 class KeyLineNumbers:

@@ -89,7 +89,7 @@ def _check_user(value: object) -> str:
 
 
 def _check_gpu_id(value: object) -> int | str:
-    """Checks that `value` is a GPU index (as an integer or a string) or UUID. Whether the GPU exists is checked later."""
+    """Checks that `value` is a GPU's index (an integer or a string) or UUID, but not that the GPU exists."""
     value = integer_from_text(value) if isinstance(value, str) else value
     if (type(value) is int and value >= 0) or (isinstance(value, str) and _GPU_ID_PATTERN.fullmatch(value)):
         return value
@@ -103,9 +103,7 @@ check_seeds: Check = _list_validator(parse_seed, 'addresses, such as ["10.0.0.7:
 
 
 def subset_validator(*allowed_words: str) -> Callable[[Any], tuple[str, ...]]:
-    """Returns a validator that accepts a list whose items are all among `allowed_words`, and removes duplicates from
-    it.
-    """
+    """Returns a validator that accepts a list of items from `allowed_words`, and removes duplicates from the list."""
 
     def check_word(value: object) -> object:
         if check_instance(value, "", "a list of words", str) not in allowed_words:
@@ -158,7 +156,7 @@ def integer_from_text(text: str) -> object:
 
 
 def parse_memory_mb(value: object) -> int:
-    """Parses a memory size into MiB. Rejects a small number without a unit, because "8" probably does not mean 8 MiB."""
+    """Parses a memory size into MiB. Rejects a small number without a unit, because "8" rarely means 8 MiB."""
     amount = parse_size_mb(value)
     if 0 < amount < BARE_MB and str(value).strip()[-1].isdigit():
         raise ValueRefused("", f"an amount with its unit, such as {amount}GiB or {amount}MiB", value)

@@ -34,41 +34,54 @@ class ChosenHost:
 
 
 def choose_local_host(setting: AddressSetting, addresses: Iterable[LocalAddress] | None = None) -> ChosenHost:
-    """Returns the address of this machine that a rule selects.
+    """Resolves a setting (a fixed address, an interface or a network) to one IP address of this machine.
 
-    If several match, link-local addresses come last: a machine gives itself one in 169.254/16 while DHCP is silent.
-    Then primary wins over secondary, and IPv4 over IPv6. The kernel's order breaks a tie.
+    If several addresses match, link-local addresses come last, because a machine assigns itself one in 169.254/16 when
+    DHCP does not answer. Next, primary addresses win over secondary ones, and then IPv4 over IPv6. The kernel's order
+    breaks a tie.
 
     Raises:
-        AddressUnusable: no address matches now. One may appear with DHCP, a VPN or a device.
+        AddressUnusable: no address matches at the moment. One may appear later, through DHCP, a VPN or a new device.
     """
     if not isinstance(setting, OwnAddress | PinnedAddress):
+        # The setting is a fixed (host, port) pair without a fallback.
         return ChosenHost(setting[0])
-    known = list(local_addresses() if addresses is None else addresses)
+    candidates = list(local_addresses() if addresses is None else addresses)
     if isinstance(setting, PinnedAddress):
-        return _choose_pinned_host_or_fallback(setting, known)
-    matching = sorted(
-        (address for address in known if _matches_interface_or_network(setting, address)), key=_address_preference_key
-    )
+        return _choose_pinned_host_or_fallback(setting, candidates)
+
+    matching = [address for address in candidates if _matches_interface_or_network(setting, address)]
     if not matching:
-        raise AddressUnusable(str(setting), _explain_why_no_address_matches(setting, known), errno.EADDRNOTAVAIL)
-    best = matching[0]
-    of = f" of {best.interface}" if setting.network is not None else ""
-    equals = sum(address.host.is_link_local == best.host.is_link_local for address in matching)
-    more = f", the first of {equals}" if equals > 1 else ""
-    what = f"network {setting.network}" if setting.network is not None else f"interface {setting.interface}"
-    return ChosenHost(_format_host(best), f"the address{of} for {what}{more}")
+        raise AddressUnusable(str(setting), _explain_why_no_address_matches(setting, candidates), errno.EADDRNOTAVAIL)
+    best = min(matching, key=_address_preference_key)
+    return ChosenHost(_format_host(best), _explain_address_choice(setting, best, matching))
+
+
+def _explain_address_choice(rule: OwnAddress, chosen: LocalAddress, matching: list[LocalAddress]) -> str:
+    """Returns a phrase such as "the address of eth0 for network 10.0.0.0/8, the first of 2"."""
+    if rule.network is not None:
+        reason = f"the address of {chosen.interface} for network {rule.network}"
+    else:
+        reason = f"the address for interface {rule.interface}"
+    comparable_count = sum(address.host.is_link_local == chosen.host.is_link_local for address in matching)
+    return f"{reason}, the first of {comparable_count}" if comparable_count > 1 else reason
 
 
 def _choose_pinned_host_or_fallback(pinned: PinnedAddress, addresses: list[LocalAddress]) -> ChosenHost:
-    if pinned[0] not in map(_format_host, addresses):
-        # A VPN that is down may keep a link-local or IPv6 address, at which the other nodes do not reach this one.
-        alike = (each for each in addresses if each.host.version == ip_version(pinned))
-        usable = [each for each in alike if not (each.host.is_link_local or each.host.is_loopback)]
+    """Returns the configured host, or if the machine has lost it, an address on the fallback interface or network.
+
+    If the fallback has no usable address either, returns the configured host.
+    """
+    pinned_host = pinned[0]
+    if pinned_host not in map(_format_host, addresses):
+        # Consider only routable addresses of the same IP version. A VPN interface that is down may keep a link-local
+        # or IPv6 address, at which other nodes cannot reach this node.
+        same_version = (address for address in addresses if address.host.version == ip_version(pinned))
+        usable = [address for address in same_version if not (address.host.is_link_local or address.host.is_loopback)]
         with contextlib.suppress(AddressUnusable):
-            other = choose_local_host(pinned.fallback, usable)
-            return ChosenHost(other.host, f"{other.why}, while {pinned[0]} is gone")
-    return ChosenHost(pinned[0])
+            fallback = choose_local_host(pinned.fallback, usable)
+            return ChosenHost(fallback.host, f"{fallback.why}, while {pinned_host} is gone")
+    return ChosenHost(pinned_host)
 
 
 def address_with_port(choice: ChosenHost, setting: AddressSetting, default_port: int) -> Address:
@@ -84,7 +97,7 @@ def _matches_interface_or_network(rule: OwnAddress, address: LocalAddress) -> bo
 
 
 def _address_preference_key(address: LocalAddress) -> tuple[bool, bool, bool]:
-    """Returns a sort key that prefers routable to link-local addresses, then primary to secondary, then IPv4 to IPv6."""
+    """Returns a sort key that puts link-local addresses last, then prefers primary addresses, and then IPv4."""
     return address.host.is_link_local, address.is_secondary, address.host.version == 6
 
 

@@ -26,8 +26,12 @@ _MAX_NODES_TO_ASK = 3
 
 @trio.lowlevel.enable_ki_protection
 async def take_new_id_if_clone(driver: GossipDriver, peers: Sequence[Address], seeds: Iterable[Seed]) -> None:
-    """Takes a new node id if the cluster knows this one at another address, and an agent with it answers there."""
-    check, here = driver.node.clone_check(), driver.node.address
+    """Gives this node a new id if another running agent already has its id, as after cloning a machine.
+
+    Asks a few peers and seeds which address they have for this node's id, and then pings that address.
+    """
+    check = driver.node.clone_check()
+    own_address = driver.node.address
 
     async def send_request(to: Address, request: bytes) -> Outcome:
         return await send_tcp_request(
@@ -35,22 +39,25 @@ async def take_new_id_if_clone(driver: GossipDriver, peers: Sequence[Address], s
         )
 
     @trio.lowlevel.enable_ki_protection
-    async def check_with_member(member: Address) -> None:
-        address = check.address_in(await send_request(member, check.lookup(member)))
-        if address == here:
+    async def ask_member_about_own_id(member: Address) -> None:
+        lookup_reply = await send_request(member, check.lookup(member))
+        listed_address = check.address_in(lookup_reply)
+        if listed_address == own_address:
+            # The cluster knows this id at this node's own address, so this node is not a clone.
             nursery.cancel_scope.cancel()
-        elif address is not None and check.is_original(
-            await send_request(address, check.ping(address, trio.current_time()))
-        ):
-            driver.execute(driver.node.take_new_id(trio.current_time()))
-            nursery.cancel_scope.cancel()
+        elif listed_address is not None:
+            ping_reply = await send_request(listed_address, check.ping(listed_address, trio.current_time()))
+            if check.is_original(ping_reply):
+                driver.execute(driver.node.take_new_id(trio.current_time()))
+                nursery.cancel_scope.cancel()
 
-    def check_with_sample(addresses: Iterable[Address]) -> None:
-        others = [address for address in addresses if address != here]
+    def start_asking_random_members(addresses: Iterable[Address]) -> None:
+        others = [address for address in addresses if address != own_address]
         for member in random.SystemRandom().sample(others, min(_MAX_NODES_TO_ASK, len(others))):
-            nursery.start_soon(check_with_member, member)
+            nursery.start_soon(ask_member_about_own_id, member)
 
     with trio.move_on_after(_CLONE_CHECK_TIMEOUT_SECONDS):
         async with trio.open_nursery() as nursery:
-            check_with_sample(peers)
-            check_with_sample((await resolve_seeds(seeds))[0])
+            start_asking_random_members(peers)
+            seed_addresses, _failures = await resolve_seeds(seeds)
+            start_asking_random_members(seed_addresses)

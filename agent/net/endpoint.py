@@ -57,19 +57,20 @@ class GossipEndpoint:
 
 
 def open_endpoint(gossip: GossipConfig, known_peers: Iterable[Address] = ()) -> GossipEndpoint:
-    """Binds the gossip sockets, and finds the address to advertise. `choose_advertised_address` uses `known_peers`.
+    """Binds the gossip sockets, and chooses the address to advertise to other nodes.
+
+    If the sockets are bound to all addresses, the routes to `known_peers` are the last resort for that choice.
 
     Raises:
         AddressInUse: another process uses the port.
         AddressUnusable: this machine does not have the address now, or may not bind it.
         BadConfiguration: the advertised address is a broadcast address.
     """
-    choice = choose_local_host(gossip.bind)
-    udp, tcp = bind_udp_and_tcp(*address_with_port(choice, gossip.bind, GOSSIP_PORT))
+    bind_host = choose_local_host(gossip.bind)
+    udp, tcp = bind_udp_and_tcp(*address_with_port(bind_host, gossip.bind, GOSSIP_PORT))
     try:
-        return GossipEndpoint(
-            udp, tcp, choice, *choose_advertised_address(gossip.advertise, udp.address, gossip.seeds, known_peers)
-        )
+        advertised, reason = choose_advertised_address(gossip.advertise, udp.address, gossip.seeds, known_peers)
+        return GossipEndpoint(udp, tcp, bind_host, advertised, reason)
     except BaseException:
         udp.close()
         tcp.close()
@@ -89,18 +90,23 @@ class AddressWatcher:
         endpoint: GossipEndpoint | ShoalError,
         known_peers: Iterable[Address] = (),
     ) -> None:
-        """`endpoint`: the result of `open_endpoint` at the start, with the same `known_peers`."""
+        """`endpoint` is what `open_endpoint` returned or raised at startup, when called with the same `known_peers`."""
         self._gossip = gossip
         self._driver = driver
         self._stored_peers = tuple(known_peers)
         self._known = self._stored_peers
+        """Addresses of peers and resolved seeds. The routes to them can determine which local address to advertise."""
         self._logged_error = ""
         self.no_address_reason: str = ""
         if isinstance(endpoint, ShoalError):
             self.no_address_reason = endpoint.message
-            self._choice, self._address, self._advertise_reason = ChosenHost(""), NO_ADDRESS, ""
+            self._choice = ChosenHost("")
+            self._address = NO_ADDRESS
+            self._advertise_reason = ""
         else:
-            self._choice, self._address, self._advertise_reason = endpoint.choice, endpoint.address, endpoint.why
+            self._choice = endpoint.choice
+            self._address = endpoint.address
+            self._advertise_reason = endpoint.why
 
     @property
     def choice_reason(self) -> str:
@@ -134,7 +140,7 @@ class AddressWatcher:
 
     @trio.lowlevel.enable_ki_protection
     async def wait_until_bound(self) -> None:
-        """Retries until the gossip sockets are bound. Logs each new reason for a failure."""
+        """Retries binding the gossip sockets until that succeeds. Logs a warning whenever the error changes."""
         while self.no_address_reason:
             if self.no_address_reason != self._logged_error:
                 self._logged_error = self.no_address_reason
@@ -148,17 +154,24 @@ class AddressWatcher:
                 endpoint = open_endpoint(self._gossip, self._known)
             except NoRoute as error:
                 self.no_address_reason = error.message
-                # Seeds given by name can also select a route, once resolved.
-                self._known = (*(await resolve_seeds(self._gossip.seeds))[0], *self._stored_peers)
+                # Resolve the seeds' host names, so that the next attempt can advertise the address on the route to
+                # them.
+                seed_addresses, _failures = await resolve_seeds(self._gossip.seeds)
+                self._known = (*seed_addresses, *self._stored_peers)
             except ShoalError as error:
                 self.no_address_reason = error.message
             else:
-                self._driver.replace_sockets(endpoint.udp, endpoint.tcp)
-                self._choice, self._advertise_reason, self.no_address_reason = endpoint.choice, endpoint.why, ""
-                self._address = endpoint.address
-                self._driver.announce_new_address(endpoint.address)
-                log.info("agent.bound", address=address_text(endpoint.address), why=self.choice_reason)
+                self._switch_to_bound_endpoint(endpoint)
         self._logged_error = ""
+
+    def _switch_to_bound_endpoint(self, endpoint: GossipEndpoint) -> None:
+        self._driver.replace_sockets(endpoint.udp, endpoint.tcp)
+        self._choice = endpoint.choice
+        self._advertise_reason = endpoint.why
+        self.no_address_reason = ""
+        self._address = endpoint.address
+        self._driver.announce_new_address(endpoint.address)
+        log.info("agent.bound", address=address_text(endpoint.address), why=self.choice_reason)
 
     @trio.lowlevel.enable_ki_protection
     async def run(self) -> None:
@@ -208,7 +221,7 @@ class AddressWatcher:
         self._driver.announce_new_address(address)
 
     def _log_error_once(self, error: ShoalError) -> None:
-        """Logs an address error unless it repeats the previous one. NoRoute is not logged, because it is often brief."""
+        """Logs an address error unless it was just logged. Skips NoRoute, because a missing route is often brief."""
         if not isinstance(error, NoRoute) and error.message != self._logged_error:
             hint = error.hint or "the agent continues by itself once this problem is fixed"
             log.warning("agent.no_address", error=error.message, hint=hint)

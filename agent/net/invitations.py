@@ -56,7 +56,7 @@ MAX_WAITING, MAX_WAITING_PER_HOST = 16, 4
 HANDSHAKE_BYTES = 16 * 1024
 _RETRY_SECONDS = 0.5
 _ACCEPTED = b"+"
-_NEW_TOKEN_HINT = "get a new token with shoal invite --expires 1h on a node of the cluster"
+_NEW_INVITATION_HINT = "get a new token with shoal invite --expires 1h on a node of the cluster"
 
 
 @attrs.define
@@ -95,20 +95,31 @@ class InvitationServer:
         self._open.clear()
 
     async def handle_connection(self, stream: trio.abc.Stream, source: Address) -> None:
-        """Answers a client that has sent `JOIN_MAGIC`. Raises BrokenResourceError if it breaks the protocol."""
-        host, waiting = source[0], self._waiting_hosts
-        if len(waiting) >= MAX_WAITING or waiting.count(host) >= MAX_WAITING_PER_HOST:
-            return  # `fetch_cluster_key` retries a closed connection
-        waiting.append(host)
+        """Serves a client that requests the cluster key: sends the key over TLS if it presents an invitation's secret.
+
+        Raises:
+            BrokenResourceError: the client violates the protocol.
+        """
+        host = source[0]
+        waiting_hosts = self._waiting_hosts
+        if len(waiting_hosts) >= MAX_WAITING or waiting_hosts.count(host) >= MAX_WAITING_PER_HOST:
+            # Too many clients are waiting for the rate limiter. Drop the connection, and the client will retry.
+            return
+
+        # Rate-limit the TLS handshakes by letting one client at a time sleep under the lock.
+        waiting_hosts.append(host)
         try:
             async with self._handshake_lock:
                 await trio.sleep(1 / MAX_HANDSHAKES_PER_SECOND)
         finally:
-            waiting.remove(host)
+            waiting_hosts.remove(host)
+
+        # Refuse before starting TLS if no invitation is open.
         self._drop_expired_or_used_up_invitations()
         if not self._open:
             await stream.send_all(REFUSED)
             return
+
         await stream.send_all(_ACCEPTED)
         tls = trio.SSLStream(_ByteLimitedStream(stream), self._context, server_side=True)
         key = self._exchange_secret_for_key(await _receive_exactly(tls, SECRET_BYTES))
@@ -148,28 +159,30 @@ async def fetch_cluster_key(address: Address, voucher: InvitationVoucher, timeou
         Refused: the invitation is no longer open, or another server answers.
         TryAgain: the agent did not respond in time.
     """
-    cause = "timed out"
+    last_failure = "timed out"
     with trio.move_on_after(timeout_s):
         while True:
             try:
                 async with await trio.open_tcp_stream(*address) as stream:
                     return await _exchange_voucher_for_key(stream, address, voucher)
             except (OSError, trio.BrokenResourceError) as error:
-                cause = str(error) or str(error.__cause__)
+                last_failure = str(error) or str(error.__cause__)
             await trio.sleep(_RETRY_SECONDS)
     raise TryAgain(
-        f"the inviting agent at {address_text(address)} did not send the key within {timeout_s:g} s: {cause}",
+        f"the inviting agent at {address_text(address)} did not send the key within {timeout_s:g} s: {last_failure}",
         hint="check that the agent runs, and that its firewall admits this machine over TCP; then repeat this command",
     )
 
 
 async def _exchange_voucher_for_key(stream: trio.abc.Stream, address: Address, voucher: InvitationVoucher) -> bytes:
+    """Verifies the inviting agent's certificate, sends the invitation's secret, and returns the cluster key."""
     await stream.send_all(JOIN_MAGIC)
     await _read_acceptance_or_raise(stream)
+
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
-    # The fingerprint replaces the check of issuer, name and dates. The handshake still proves that the server has the
-    # certificate's private key.
+    # Skip the checks of issuer, name and dates, because the certificate is pinned by its fingerprint below. The
+    # handshake still proves that the server has the certificate's private key.
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
     tls = trio.SSLStream(_ByteLimitedStream(stream), context)
@@ -179,8 +192,9 @@ async def _exchange_voucher_for_key(stream: trio.abc.Stream, address: Address, v
         raise Refused(
             f"the certificate of {address_text(address)} does not match the token: the inviting agent has restarted,"
             " or another machine answers at its address",
-            hint=_NEW_TOKEN_HINT,
+            hint=_NEW_INVITATION_HINT,
         )
+
     await tls.send_all(voucher.secret)
     await _read_acceptance_or_raise(tls)
     return await _receive_exactly(tls, KEY_BYTES)
@@ -190,7 +204,7 @@ async def _read_acceptance_or_raise(stream: trio.abc.Stream) -> None:
     if await _receive_exactly(stream, len(_ACCEPTED)) != _ACCEPTED:
         raise Refused(
             "the token has expired or is used up, or the inviting agent has restarted or changed its key",
-            hint=_NEW_TOKEN_HINT,
+            hint=_NEW_INVITATION_HINT,
         )
 
 
@@ -206,7 +220,7 @@ async def _receive_exactly(stream: trio.abc.Stream, count: int) -> bytes:
 
 @attrs.define
 class _ByteLimitedStream(trio.abc.Stream):
-    """Wraps a stream, and fails reads beyond `HANDSHAKE_BYTES` in total. OpenSSL alone accepts far larger handshakes."""
+    """Wraps a stream, and fails reads beyond a total of `HANDSHAKE_BYTES`. OpenSSL accepts far larger handshakes."""
 
     _stream: trio.abc.Stream
     _bytes_left: int = HANDSHAKE_BYTES
@@ -233,19 +247,23 @@ def _sha256(data: bytes) -> bytes:
 
 
 def _make_self_signed_tls_context() -> tuple[ssl.SSLContext, bytes]:
-    """Returns a context with a new self-signed certificate, and the certificate's fingerprint."""
+    """Returns a TLS server context with a new self-signed certificate, and the certificate's SHA-256 fingerprint."""
     private_key = ec.generate_private_key(ec.SECP256R1())
-    # X.509 requires a name and dates, but clients check only the fingerprint.
-    name, now = x509.Name.from_rfc4514_string("CN=shoal"), dt.datetime.now(dt.UTC)
+    # Use a dummy name and dates. X.509 requires them, but clients check only the fingerprint.
+    name = x509.Name.from_rfc4514_string("CN=shoal")
+    now = dt.datetime.now(dt.UTC)
     builder = x509.CertificateBuilder().subject_name(name).issuer_name(name).not_valid_before(now).not_valid_after(now)
     builder = builder.serial_number(x509.random_serial_number()).public_key(private_key.public_key())
     certificate = builder.sign(private_key, hashes.SHA256())
 
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
-    context.num_tickets = 0  # no session is ever resumed
-    # `ssl` loads a private key only from a file. The password stays in memory, so what reaches the disk is useless.
-    pem, password = serialization.Encoding.PEM, secrets.token_hex().encode()
+    # Send no session tickets, because clients never resume a session.
+    context.num_tickets = 0
+    # `ssl` can load a private key only from a file. Encrypt the key with a password that stays in memory, so that the
+    # temporary file is useless to anyone else.
+    pem = serialization.Encoding.PEM
+    password = secrets.token_hex().encode()
     encryption = serialization.BestAvailableEncryption(password)
     try:
         with tempfile.NamedTemporaryFile() as file:

@@ -39,39 +39,50 @@ class PeerProbeResult:
 
 @trio.lowlevel.enable_ki_protection
 async def probe_peers(driver: GossipDriver, peers: Mapping[bytes, Member]) -> dict[bytes, PeerProbeResult]:
-    """Pings up to `MAX_PEERS_PROBED` peers by UDP, and connects to them by TCP. Returns the answers by node id."""
-    chosen = random.SystemRandom().sample(sorted(peers), min(MAX_PEERS_PROBED, len(peers)))
-    answers = {node_id: PeerProbeResult() for node_id in chosen}
-    wait = 2 * driver.node.settings.probe_timeout
+    """Tests up to `MAX_PEERS_PROBED` random peers with UDP pings and a TCP connect. Returns the results by node id."""
+    sampled_ids = random.SystemRandom().sample(sorted(peers), min(MAX_PEERS_PROBED, len(peers)))
+    results = {node_id: PeerProbeResult() for node_id in sampled_ids}
+    ping_timeout_s = 2 * driver.node.settings.probe_timeout
 
     @trio.lowlevel.enable_ki_protection
-    async def connect(node_id: bytes) -> None:
+    async def probe_tcp_port(node_id: bytes) -> None:
         if (address := peers[node_id].address) is not None:
-            answers[node_id].tcp = await _can_connect_by_tcp(driver, address)
+            results[node_id].tcp = await _can_connect_by_tcp(driver, address)
 
     async with trio.open_nursery() as nursery:
-        for node_id in chosen:
-            nursery.start_soon(connect, node_id)
+        for node_id in sampled_ids:
+            nursery.start_soon(probe_tcp_port, node_id)
         for _ in range(PING_ATTEMPTS):
-            await _ping_unanswered_peers(driver, answers, wait)
-    return answers
+            await _ping_unanswered_peers(driver, results, ping_timeout_s)
+    return results
 
 
 async def _ping_unanswered_peers(
     driver: GossipDriver, results: Mapping[bytes, PeerProbeResult], timeout_s: float
 ) -> None:
-    """Pings the peers that have not answered, and waits for the answers."""
-    waiting: dict[int, tuple[PeerProbeResult, bool]] = {}
-    for node_id, answer in results.items():
-        for full, has_answered in ((False, answer.udp), (True, answer.udp_full)):
-            if not has_answered and (number := driver.send_test_ping(node_id, full_size=full)) is not None:
-                waiting[number] = (answer, full)
-    until = trio.current_time() + timeout_s
-    while waiting and trio.current_time() < until:
+    """Sends each peer a small and a full-size ping, and records the replies in `results`.
+
+    Skips a size of ping that the peer has already answered.
+    """
+    pending_pings: dict[int, tuple[PeerProbeResult, bool]] = {}
+    for node_id, result in results.items():
+        for is_full_size, has_answered in ((False, result.udp), (True, result.udp_full)):
+            if has_answered:
+                continue
+            ping_number = driver.send_test_ping(node_id, full_size=is_full_size)
+            if ping_number is not None:
+                pending_pings[ping_number] = (result, is_full_size)
+
+    deadline = trio.current_time() + timeout_s
+    while pending_pings and trio.current_time() < deadline:
         await trio.sleep(_POLL_SECONDS)
-        for number in [number for number in waiting if driver.node.echoed(number)]:
-            answer, full = waiting.pop(number)
-            answer.udp_full, answer.udp = answer.udp_full or full, True
+        answered_pings = [number for number in pending_pings if driver.node.echoed(number)]
+        for ping_number in answered_pings:
+            result, is_full_size = pending_pings.pop(ping_number)
+            # A reply to a ping of either size shows that UDP works.
+            result.udp = True
+            if is_full_size:
+                result.udp_full = True
 
 
 async def addresses_accepting_tcp(driver: GossipDriver, addresses: Iterable[Address]) -> list[str]:

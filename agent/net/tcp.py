@@ -98,22 +98,26 @@ async def send_tcp_request(  # noqa: PLR0913 - the request, its limits and its s
     max_reply_bytes: int = MAX_FRAME_BYTES,
     pool: ConnectionPool | None = None,
 ) -> Outcome:
-    """Sends `payload` as one frame, and reads one frame. `ConnectionRefused` also shows that the machine runs.
+    """Sends `payload` as one length-prefixed message, and returns the reply's bytes or a value for the failure.
 
-    `scope_id`: index of the interface for link-local addresses. `source`: the host to connect from, if it has the
-    family of `to`. The kernel might choose another address of this machine, where the receiver does not know this node.
-    `max_reply_bytes`: a reply with more bytes gives `ConnectionRefused`. With `pool`, the request may arrive twice.
+    Returns `ConnectionRefused` if the connection is refused or breaks, or if the reply exceeds `max_reply_bytes`. That
+    result also shows that the peer's machine is up. Returns `TimedOut` after `timeout_s`, or for any other OS error.
+
+    `scope_id` is the interface index for link-local addresses. `source` is the local IP address to connect from, if it
+    has the same family as `to`. Without it, the kernel might choose an address by which the peer does not know this
+    node.
+
+    With `pool`, a request that fails on a reused connection is sent again, so the peer may receive it twice.
     """
     route = to, scope_id, source
     try:
         with trio.move_on_after(timeout_s):
             if pool is not None and (stream := pool.take_idle(route)) is not None:
-                # The other side may have closed it meanwhile, which says nothing about a new connection.
+                # The peer may have closed the idle connection. In that case, go on to open a new connection.
                 with contextlib.suppress(trio.BrokenResourceError, FrameReadError):
                     return await _send_and_read_reply(stream, payload, max_reply_bytes, pool, route)
-            return await _send_and_read_reply(
-                await _connect(to, scope_id, source), payload, max_reply_bytes, pool, route
-            )
+            stream = await _connect(to, scope_id, source)
+            return await _send_and_read_reply(stream, payload, max_reply_bytes, pool, route)
     except _ConnectionResetByTarget:
         return ConnectionRefused(closed=True)
     except (ConnectionRefusedError, trio.BrokenResourceError, FrameReadError):
@@ -230,27 +234,29 @@ class TcpServer:
             await trio.sleep(EXHAUSTED_SECONDS)
 
     def _accept_waiting_connections(self, nursery: trio.Nursery) -> None:
-        """Accepts further waiting connections, without yielding to the event loop.
+        """Accepts a batch of connections from the listen backlog, without yielding to the event loop.
 
-        `_accept` yields for each connection, and the turns of a starved agent are long. Peers whose calls time out
-        would then reconnect faster than the agent accepts. The backlog would never drain, and every call would be too
-        old when it is read.
+        On an overloaded agent, each iteration of the event loop is slow. With one accept per iteration, peers whose
+        calls time out would reconnect faster than the agent accepts. The backlog would never drain, and every request
+        would be stale by the time it is read.
 
-        This takes only free slots and those of answered connections. Otherwise a burst of connections would evict
-        requests that this node has had no time to read.
+        At the connection limit, this evicts only connections whose request has been answered. Otherwise a burst of new
+        connections would evict requests that this node has not had time to read.
         """
+        # The caller has already accepted one connection in this iteration of the event loop.
         for _ in range(MAX_ACCEPTS_PER_TURN - 1):
-            replaced = None
+            connection_to_evict = None
             if len(self._connections) >= MAX_CONNECTIONS:
-                replaced = self._oldest_answered_connection()
-                if replaced is None:
+                connection_to_evict = self._oldest_answered_connection()
+                if connection_to_evict is None:
                     return
             try:
                 sock, _address = self._raw_sock.accept()
-            except OSError:  # usually the backlog is empty; `_accept` handles an error that lasts
+            except OSError:
+                # This usually means that the backlog is empty. The main accept loop handles any persistent error.
                 return
-            if replaced is not None:
-                self._evict_connection(replaced)
+            if connection_to_evict is not None:
+                self._evict_connection(connection_to_evict)
             self._admit_connection(trio.SocketStream(trio.socket.from_stdlib_socket(sock)), nursery)
 
     def _oldest_answered_connection(self) -> _InboundConnection | None:
@@ -259,11 +265,15 @@ class TcpServer:
         )
 
     def _admit_connection(self, stream: trio.SocketStream, nursery: trio.Nursery) -> None:
-        """Gives a new connection one of the `MAX_CONNECTIONS` slots and starts its task, or closes the connection."""
+        """Starts a task that serves a newly accepted connection.
+
+        At the connection limit, first evicts an idle connection. If none can be evicted, closes the new connection.
+        """
         try:
             source = address_from_sockaddr(stream.socket.getpeername())
             connection = _InboundConnection(source[0])
             if len(self._connections) >= MAX_CONNECTIONS:
+                # Weigh all connections equally, so that the host with the most connections loses one.
                 self._evict_idle_connection(connection, lambda _: 1)
         except _ServerFull:
             self._count_failure("streams: too many")
@@ -282,20 +292,22 @@ class TcpServer:
     async def _serve_connection(
         self, stream: trio.SocketStream, source: Address, connection: _InboundConnection
     ) -> None:
-        """Answers the requests of an admitted connection, and then frees its slot."""
+        """Answers the requests on one connection, each within a deadline. Then closes the connection."""
         try:
             with closed_in_children(stream.socket.fileno()), connection.scope as scope:
                 scope.deadline = trio.current_time() + REQUEST_TIMEOUT_SECONDS
-                first = b""
-                # The client closes, so that TIME_WAIT falls on it and no reset cuts off the reply.
-                while await self._answer_request(stream, source, connection, first) and (
-                    first := await _wait_and_read(stream)
-                ):
+                first_bytes = b""
+                while await self._answer_request(stream, source, connection, first_bytes):
+                    # Wait for the next request, or for the client to close. If the client closes first, TIME_WAIT
+                    # falls on the client, and no reset can cut off the reply.
+                    first_bytes = await _wait_and_read(stream)
+                    if not first_bytes:
+                        break
                     scope.deadline = trio.current_time() + REQUEST_TIMEOUT_SECONDS
             if scope.cancelled_caught:
-                self._count_failure(
-                    "streams: too slow" if trio.current_time() >= scope.deadline else "streams: made way"
-                )
+                # A cancellation before the deadline means that the connection was evicted to make way for another.
+                has_timed_out = trio.current_time() >= scope.deadline
+                self._count_failure("streams: too slow" if has_timed_out else "streams: made way")
         except _ServerFull:
             self._count_failure("streams: too many")
         except FrameReadError:
@@ -309,19 +321,24 @@ class TcpServer:
     async def _answer_request(
         self, stream: trio.SocketStream, source: Address, connection: _InboundConnection, first_bytes: bytes
     ) -> bool:
-        """Answers the request that begins with the bytes `first_bytes`. Returns False if there is no reply."""
+        """Reads one request, and sends its reply. Returns True if the connection may be used for another request.
+
+        `first_bytes` is the beginning of the request, if the caller has already read that from the stream.
+        """
         connection.stage = _ConnectionStage.RECEIVING
         try:
             request = await _receive_frame(
                 stream, lambda count: self._add_buffered_bytes_within_limit(connection, count), first_bytes=first_bytes
             )
-        except InvalidFrameHeader as refusal:
-            if refusal.head == JOIN_MAGIC:
+        except InvalidFrameHeader as error:
+            # A new machine that requests the cluster key sends `JOIN_MAGIC` in place of a length prefix.
+            if error.head == JOIN_MAGIC:
                 await self.invitation_handler(stream, source)
                 return False
-            # Passed on like a datagram that is not a frame, so that it is logged with its source.
-            await self._handle_request(refusal.head, source)
+            # Pass the invalid bytes to the handler, so that it logs them with their source, as for an invalid datagram.
+            await self._handle_request(error.head, source)
             raise
+
         connection.stage = _ConnectionStage.ANSWERING
         self.received.count_packet(len(request))
         reply = await self._handle_request(request, source)
@@ -329,6 +346,7 @@ class TcpServer:
             self._add_buffered_bytes_within_limit(connection, len(reply))
             await _send_frame(stream, reply)
             self.sent.count_packet(len(reply))
+
         connection.stage = _ConnectionStage.ANSWERED
         connection.buffered_bytes = 0
         return reply is not None
@@ -343,72 +361,77 @@ class TcpServer:
             self._evict_idle_connection(connection, lambda connection: connection.buffered_bytes)
 
     def _evict_idle_connection(self, newcomer: _InboundConnection, weigh: Callable[[_InboundConnection], int]) -> None:
-        """Closes an idle connection to make space for `newcomer`.
+        """Closes one idle connection to make space for `newcomer`. Any connection not being answered counts as idle.
 
-        Chooses the host that holds the most, then its largest connection, then the oldest.
+        `weigh` returns how much of the scarce resource a connection uses. The victim comes from the host that uses the
+        most in total. It is that host's heaviest connection, and the oldest in case of a tie.
 
         Raises:
-            _ServerFull: no other connection is idle, or each idle connection ranks below the newcomer.
+            _ServerFull: no other connection is idle, or `newcomer` itself would be the first choice for eviction.
         """
-        shares: Counter[str] = Counter()
+        usage_by_host: Counter[str] = Counter()
         for connection in self._connections:
-            shares[connection.host] += weigh(connection)
+            usage_by_host[connection.host] += weigh(connection)
 
         def eviction_rank(connection: _InboundConnection) -> tuple[int, int]:
-            return shares[connection.host], weigh(connection)
+            return usage_by_host[connection.host], weigh(connection)
 
-        others = [
+        idle_connections = [
             connection
             for connection in self._connections
             if connection.stage is not _ConnectionStage.ANSWERING and connection is not newcomer
         ]
-        other = max(others, key=eviction_rank, default=newcomer)
-        if other is newcomer or eviction_rank(other) < eviction_rank(newcomer):
+        victim = max(idle_connections, key=eviction_rank, default=newcomer)
+        if victim is newcomer or eviction_rank(victim) < eviction_rank(newcomer):
             raise _ServerFull
-        self._evict_connection(other)
+        self._evict_connection(victim)
 
     def _evict_connection(self, connection: _InboundConnection) -> None:
-        """Removes a connection from the server's count, and cancels the connection's task, which then closes the
-        socket.
-        """
+        """Stops tracking a connection, and cancels the connection's task, which then closes the socket."""
         del self._connections[connection]
         connection.scope.cancel()
 
 
 async def _connect(to: Address, scope_id: int, source: str) -> trio.SocketStream:
-    """Connects. Raises _ConnectionResetByTarget after a TCP reset, and OSError for other failures.
+    """Opens a TCP connection to `to`, from the local IP address `source` if that has the same address family.
 
-    While connecting, the kernel reports ICMP messages separately, because a reset and a forged "port unreachable" have
-    the same errno. Afterwards this is switched off, because an ICMP message would close a working connection.
+    Raises:
+        _ConnectionResetByTarget: the target refused the connection with a TCP reset.
+        OSError: the connection failed for any other reason, including an ICMP error.
     """
     family = socket.AF_INET6 if ":" in to[0] else socket.AF_INET
-    scope = (0, scope_id) if family == socket.AF_INET6 else ()
-    raw = socket.socket(family, socket.SOCK_STREAM)
-    limit_tcp_segment_size(raw)
-    reports = set_icmp_error_reporting(raw)
-    sock = trio.socket.from_stdlib_socket(raw)
+    flowinfo_and_scope = (0, scope_id) if family == socket.AF_INET6 else ()
+    raw_sock = socket.socket(family, socket.SOCK_STREAM)
+    limit_tcp_segment_size(raw_sock)
+    # Enable the ICMP error queue while connecting. A TCP reset and a forged ICMP "port unreachable" give the same
+    # errno, and only the queue tells them apart.
+    reports_icmp_errors = set_icmp_error_reporting(raw_sock)
+    sock = trio.socket.from_stdlib_socket(raw_sock)
     try:
-        if source and (":" in source) == (":" in to[0]):
-            _bind_source_address(raw, (source, 0, *scope))
-        await sock.connect((*to, *scope))
+        source_has_same_family = (":" in source) == (":" in to[0])
+        if source and source_has_same_family:
+            _bind_source_address(raw_sock, (source, 0, *flowinfo_and_scope))
+        await sock.connect((*to, *flowinfo_and_scope))
     except ConnectionRefusedError as error:
-        is_icmp = reports and _has_icmp_error(raw)
+        was_refused_by_icmp = reports_icmp_errors and _has_icmp_error(raw_sock)
         sock.close()
-        if is_icmp:
+        if was_refused_by_icmp:
             raise
         raise _ConnectionResetByTarget from error
     except BaseException:
         sock.close()
         raise
-    if reports:
-        set_icmp_error_reporting(raw, enabled=False)
+    # Disable the error queue again, because with it any ICMP message would break a working connection.
+    if reports_icmp_errors:
+        set_icmp_error_reporting(raw_sock, enabled=False)
     return trio.SocketStream(sock)
 
 
 def _bind_source_address(sock: socket.socket, sockaddr: tuple[str | int, ...]) -> None:
-    """Binds an outgoing socket to a source host; ignores failure.
+    """Binds an outgoing socket to a source IP address, and ignores any failure.
 
-    On Linux the port is chosen only at `connect`, so connections to different peers can share a port.
+    On Linux, the choice of the source port is deferred until `connect`, so that connections to different peers can
+    share a port.
     """
     with contextlib.suppress(OSError):
         if sys.platform == "linux":
@@ -459,25 +482,33 @@ async def _receive_frame(
     limit: int = MAX_FRAME_BYTES,
     first_bytes: bytes = b"",
 ) -> bytes:
-    """Reads a frame, of which `first_bytes` was read already. Drops bytes that follow it in the same read."""
+    """Reads one length-prefixed message, and returns its payload. Discards any bytes that were read beyond its end.
+
+    `first_bytes` is the part that the caller has already read. `on_read` is called with the size of each read.
+    """
     on_read(len(first_bytes))
     while len(first_bytes) < _LENGTH.size:
         first_bytes += await _receive_chunk(stream, READ_BYTES, on_read)
     (length,) = _LENGTH.unpack_from(first_bytes)
     if length > limit:
         raise InvalidFrameHeader(first_bytes[: _LENGTH.size], f"the frame has {length} bytes; the limit is {limit}")
-    # A growing buffer would be copied again and again, and the allocator keeps the old copies.
-    pieces = [first_bytes[_LENGTH.size :][:length]]
-    left = length - len(pieces[0])
+
+    # Collect the chunks in a list. A growing buffer would be copied repeatedly, and the allocator keeps the old copies.
+    chunks = [first_bytes[_LENGTH.size :][:length]]
+    bytes_left = length - len(chunks[0])
     try:
-        while left:
-            piece = await _receive_chunk(stream, min(READ_BYTES, left), on_read)
-            left -= len(piece)
-            # Small ones are joined, so that a frame that comes byte by byte does not take an object for each.
-            pieces.append(pieces.pop() + piece if len(pieces[-1]) < READ_BYTES // 2 else piece)
-        return b"".join(pieces)
+        while bytes_left:
+            chunk = await _receive_chunk(stream, min(READ_BYTES, bytes_left), on_read)
+            bytes_left -= len(chunk)
+            # Merge small chunks, so that a message that arrives byte by byte does not need an object for each byte.
+            if len(chunks[-1]) < READ_BYTES // 2:
+                chunks[-1] += chunk
+            else:
+                chunks.append(chunk)
+        return b"".join(chunks)
     finally:
-        pieces.clear()  # a traceback may keep this list until the next garbage collection
+        # Free the chunks now, because a traceback could keep the list alive until the next garbage collection.
+        chunks.clear()
 
 
 async def _receive_chunk(stream: trio.SocketStream, max_bytes: int, on_read: Callable[[int], None]) -> bytes:

@@ -143,7 +143,9 @@ def address_from_sockaddr(sockaddr: tuple[str, int] | tuple[str, int, int, int])
 
 
 def bind_udp_and_tcp(host: str, port: int) -> tuple[UdpSocket, socket.socket]:
-    """Returns a UDP socket and a listening TCP socket on the same port; port 0: one that is free for both.
+    """Returns a UDP socket and a listening TCP socket that are bound to the same port.
+
+    If `port` is 0, the kernel picks a free UDP port, and this retries until the same port is also free for TCP.
 
     Raises:
         AddressInUse: another process uses the port.
@@ -203,6 +205,10 @@ def _to_sockaddr(host: str, port: int) -> tuple[str, int] | tuple[str, int, int,
 
 
 def _open_bound_socket(host: str, port: int, kind: socket.SocketKind) -> socket.socket:
+    """Returns a non-blocking socket that is bound to the address. A TCP socket is also put into listening mode.
+
+    An IPv6 socket is dual-stack, so that binding `::` also receives IPv4.
+    """
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     sock = close_socket_in_children(socket.socket(family, kind))
     try:
@@ -220,8 +226,8 @@ def _open_bound_socket(host: str, port: int, kind: socket.SocketKind) -> socket.
             sock.listen(BACKLOG)
     except OSError as error:
         sock.close()
-        where = address_text((host, port))
+        address = address_text((host, port))
         if error.errno == errno.EADDRINUSE:
-            raise AddressInUse(where) from error
-        raise AddressUnusable(where, error.strerror or str(error), error.errno) from error
+            raise AddressInUse(address) from error
+        raise AddressUnusable(address, error.strerror or str(error), error.errno) from error
     return sock
