@@ -1,1 +1,1 @@
-"""The other nodes: the roster that builds the view, subscriptions to changes, known peers, the checks of the doctor."""
+"""What an agent knows about other nodes: the cluster view, change events, known peers and `shoal doctor`."""

@@ -1,8 +1,8 @@
-"""Logs each change of another node as one line with a constant event name. `roster` calls it.
+"""Logs each change of another node as one line with a constant event name. The module `roster` reports the changes.
 
-When a thousand nodes change at once (a cut cable, an attack), the log must not fill the disk. So at most
-`MAX_LINES_PER_WINDOW` lines of each event are written in `WINDOW_SECONDS`, followed by one line with the number of
-omitted lines.
+The log must not fill the disk when a thousand nodes change at once, as after a cut cable or in an attack. So at most
+`MAX_LINES_PER_WINDOW` lines with the same event name are written in `WINDOW_SECONDS`. One further line then gives the
+number of suppressed lines.
 """
 
 from __future__ import annotations
@@ -22,36 +22,41 @@ from .subscriptions import changed_labels
 
 log: Log = Log("shoal.cluster")
 
-# Limit of lines for each event name in one window, so that a mass failure does not fill the disk.
+# Maximum number of log lines with the same event name in one rate-limit window, so that a mass failure does not fill
+# the disk.
 MAX_LINES_PER_WINDOW = 20
 WINDOW_SECONDS = 10.0
-# Limit of label keys in one line, so that the line stays readable.
-_SHOWN_LABELS = 20
-# Limit of accusers in one line, so that the line stays readable.
-_SHOWN_ACCUSERS = 4
+# Maximum number of label keys in one log line, so that the line stays readable.
+_MAX_LABELS_SHOWN = 20
+# Maximum number of nodes that one log line names as suspecting a member, so that the line stays readable.
+_MAX_ACCUSERS_SHOWN = 4
 
 
 class RateLimitedLog:
-    """Rate limit for log lines: `MAX_LINES_PER_WINDOW` for each event name. `clock`: returns monotonic seconds."""
+    """A logger that writes at most `MAX_LINES_PER_WINDOW` lines for each event name in each time window."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
-        # event -> start of its window, lines written, lines omitted
+        # Maps each event name to the start time of its rate-limit window, and the numbers of lines written and
+        # suppressed in that window.
         self._windows: dict[str, tuple[float, int, int]] = {}
-        self._has_omitted = trio.Event()
+        self._line_was_suppressed = trio.Event()
 
     def admit_line(self, event: str) -> bool:
-        """Returns True if one more line of this event may be written, and counts it."""
+        """Returns True if the rate limit allows another log line for this event.
+
+        The line is counted either way, as written or as suppressed.
+        """
         now = self._clock()
-        began, written, omitted = self._windows.get(event, (now, 0, 0))
-        if now - began >= WINDOW_SECONDS:
+        window_start, written, omitted = self._windows.get(event, (now, 0, 0))
+        if now - window_start >= WINDOW_SECONDS:
             self._log_suppressed_count(event, omitted)
-            began, written, omitted = now, 0, 0
-        allowed = written < MAX_LINES_PER_WINDOW
-        self._windows[event] = (began, written + allowed, omitted + (not allowed))
-        if not allowed:
-            self._has_omitted.set()
-        return allowed
+            window_start, written, omitted = now, 0, 0
+        is_allowed = written < MAX_LINES_PER_WINDOW
+        self._windows[event] = (window_start, written + is_allowed, omitted + (not is_allowed))
+        if not is_allowed:
+            self._line_was_suppressed.set()
+        return is_allowed
 
     def info(self, event: str, **fields: object) -> None:
         if self.admit_line(event):
@@ -62,29 +67,32 @@ class RateLimitedLog:
             log.warning(event, **fields)
 
     def log_suppressed_counts(self) -> None:
-        """Logs the number of omitted lines for each window that has ended."""
+        """Logs how many lines were suppressed in each rate-limit window that has ended."""
         now = self._clock()
-        for event, (began, _, omitted) in list(self._windows.items()):
-            if now - began >= WINDOW_SECONDS:
+        for event, (window_start, _, omitted) in list(self._windows.items()):
+            if now - window_start >= WINDOW_SECONDS:
                 del self._windows[event]
                 self._log_suppressed_count(event, omitted)
 
     @trio.lowlevel.enable_ki_protection
     async def run(self) -> None:
-        """Logs the number of omitted lines soon after each window, even without a new event."""
+        """Logs the number of suppressed lines soon after each rate-limit window ends, even if no new event occurs."""
         while True:
-            await self._has_omitted.wait()
-            self._has_omitted = trio.Event()
+            await self._line_was_suppressed.wait()
+            self._line_was_suppressed = trio.Event()
             await trio.sleep(WINDOW_SECONDS)
             self.log_suppressed_counts()
 
-    def _log_suppressed_count(self, event: str, omitted: int) -> None:
-        if omitted:
-            log.warning("log.suppressed", of=event, lines=omitted, seconds=int(WINDOW_SECONDS))
+    def _log_suppressed_count(self, event: str, suppressed_lines: int) -> None:
+        if suppressed_lines:
+            log.warning("log.suppressed", of=event, lines=suppressed_lines, seconds=int(WINDOW_SECONDS))
 
 
 class ClusterLog:
-    """Logs the changes of other nodes, and this node's refutations. `audit` logs this node's other changes."""
+    """Logs the changes of other nodes, and each time that this node refutes a suspicion.
+
+    The other changes of this node are logged by the module `audit`.
+    """
 
     def __init__(self) -> None:
         self._log = RateLimitedLog()
@@ -94,19 +102,27 @@ class ClusterLog:
         await self._log.run()
 
     def log_membership_change(
-        self, kind: ChangeKind, before: NodeRecord | None, record: NodeRecord, accusers: Iterable[str]
+        self, kind: ChangeKind, previous_record: NodeRecord | None, record: NodeRecord, accusers: Iterable[str]
     ) -> None:
-        """Logs a change of a node's state or address. `accusers`: names of the nodes whose probes failed."""
-        # An unreachable node refutes a suspicion every second; `node.unreachable` is logged instead.
+        """Logs a change of a node's membership state or address.
+
+        `accusers` are the names of the nodes that suspect this node because their probes failed.
+        """
+        # Skip the suspicions and refutations of an unreachable node, because they recur every second. The event
+        # `node.unreachable` is logged instead.
         if record.unreachable and kind in (ChangeKind.SUSPECTED, ChangeKind.REFUTED):
             return
-        moved = {} if before is None or before.addr == record.addr else {"before": before.addr}
+        old_address_field = (
+            {} if previous_record is None or previous_record.addr == record.addr else {"before": previous_record.addr}
+        )
         match kind:
             case ChangeKind.JOINED:
                 self._log.info("node.joined", **_node_log_fields(record), state=str(record.state))
             case ChangeKind.SUSPECTED:
-                by = ", ".join(islice(accusers, _SHOWN_ACCUSERS))
-                self._log.info("node.suspected", **_node_log_fields(record), **({"by": by} if by else {}))
+                accuser_names = ", ".join(islice(accusers, _MAX_ACCUSERS_SHOWN))
+                self._log.info(
+                    "node.suspected", **_node_log_fields(record), **({"by": accuser_names} if accuser_names else {})
+                )
             case ChangeKind.REFUTED:
                 self._log.info("node.refuted", **_node_log_fields(record), incarnation=record.incarnation)
             case ChangeKind.FAILED:
@@ -114,9 +130,12 @@ class ClusterLog:
             case ChangeKind.LEFT:
                 self._log.info("node.left", **_node_log_fields(record))
             case ChangeKind.REPLACED:
-                self._log.info("node.replaced", **_node_log_fields(record), **moved, generation=record.generation)
-            case ChangeKind.ADDRESS if moved:  # after a restart, `node.replaced` has logged the address
-                self._log.info("node.moved", **_node_log_fields(record), **moved)
+                self._log.info(
+                    "node.replaced", **_node_log_fields(record), **old_address_field, generation=record.generation
+                )
+            # If the address changed with a restart, the event `node.replaced` has already logged the new address.
+            case ChangeKind.ADDRESS if old_address_field:
+                self._log.info("node.moved", **_node_log_fields(record), **old_address_field)
             case ChangeKind.UDP_BROKEN | ChangeKind.UDP_WORKS:
                 self._log_udp_state(record)
             case _:
@@ -132,8 +151,10 @@ class ClusterLog:
             "node.name_conflict", **_node_log_fields(record), other=other.node_id, other_address=other.addr
         )
 
-    def log_forgotten_node(self, node_id: str, before: NodeRecord | None) -> None:
-        self._log.info("node.forgotten", **(_node_log_fields(before) if before is not None else {"node": node_id}))
+    def log_forgotten_node(self, node_id: str, last_record: NodeRecord | None) -> None:
+        self._log.info(
+            "node.forgotten", **(_node_log_fields(last_record) if last_record is not None else {"node": node_id})
+        )
 
     def _log_udp_state(self, record: NodeRecord) -> None:
         if record.udp_broken:
@@ -143,31 +164,32 @@ class ClusterLog:
             self._log.info("node.udp_works", **_node_log_fields(record))
 
     def log_record_changes(
-        self, before: NodeRecord | None, record: NodeRecord, sources: Mapping[str, LabelSource]
+        self, previous: NodeRecord | None, record: NodeRecord, label_sources: Mapping[str, LabelSource]
     ) -> None:
-        """Logs a change of schedule, labels or reachability; other sections are not logged.
+        """Logs changes of a node's scheduling state (cordon, drain, weight), reachability and labels.
 
-        `sources`: the author of each operator label, also of a removed one.
+        `label_sources` says who set each operator-defined label, including labels that have just been removed.
         """
-        keys = changed_labels(before, record)
-        # Schedule and reachability are unknown after a restart, until the new run publishes them. That is no change.
-        if before is None or before.generation != record.generation:
-            before = NodeRecord(node_id="")
-        if _schedule_comparison_key(before) != _schedule_comparison_key(record):
+        changed_keys = changed_labels(previous, record)
+        # Compare a new or restarted node with an empty record. Its scheduling state and reachability are unknown until
+        # it publishes them again, and that must not be logged as a change.
+        if previous is None or previous.generation != record.generation:
+            previous = NodeRecord(node_id="")
+        if _scheduling_fields_to_compare(previous) != _scheduling_fields_to_compare(record):
             reason = {"reason": record.schedule_note.reason} if record.schedule_note.reason else {}
             schedule = {"schedule": str(record.schedulable), "weight": record.weight}
             self._log.info("node.schedule", **_node_log_fields(record), **schedule, **reason)
-        if record.unreachable and not before.unreachable:
+        if record.unreachable and not previous.unreachable:
             self._log.warning(
                 "node.unreachable",
                 **_node_log_fields(record),
                 hint="the node reports that other nodes cannot reach its address",
             )
-        elif before.unreachable and not record.unreachable:
+        elif previous.unreachable and not record.unreachable:
             self._log.info("node.reachable", **_node_log_fields(record))
-        if keys:
-            authors = {_describe_label_author(sources.get(key)) for key in keys}
-            labels = join_truncated(keys[:_SHOWN_LABELS], len(keys))
+        if changed_keys:
+            authors = {_describe_label_author(label_sources.get(key)) for key in changed_keys}
+            labels = join_truncated(changed_keys[:_MAX_LABELS_SHOWN], len(changed_keys))
             self._log.info("node.labels", **_node_log_fields(record), labels=labels, set_by=", ".join(sorted(authors)))
 
 
@@ -175,12 +197,12 @@ def _node_log_fields(record: NodeRecord) -> dict[str, str]:
     return {"node": record.node_id, "name": record.name or short_id(record.node_id), "address": record.addr}
 
 
-def _schedule_comparison_key(record: NodeRecord) -> tuple[object, ...]:
+def _scheduling_fields_to_compare(record: NodeRecord) -> tuple[object, ...]:
     return record.schedulable, record.weight, record.schedule_note.reason
 
 
 def _describe_label_author(source: LabelSource | None) -> str:
-    """Returns who set a label: detection, configuration, or the user id on that machine."""
+    """Returns who set a label: hardware detection, the configuration, or a user id on the label's node."""
     if source is None:
         return "detection"
     if source.uid == UNKNOWN_USER:

@@ -1,7 +1,9 @@
-"""The declaration of one check of `shoal doctor`, for `doctor` and `doctor_machine`.
+"""The decorator and the types with which `doctor` and `doctor_machine` declare the checks of `shoal doctor`.
 
-A check that had nothing to examine must say so in its `OK` text. A remark is an `OK` finding with a next step: it is
-printed under "what to do", and changes neither `well` nor the exit code.
+A check that finds nothing reports its *OK text*. If the check had nothing to examine, that text must say so.
+
+A check can also yield a *remark*: a finding with the level `OK` and some advice. The advice is printed under "what to
+do", but changes neither the exit code nor the response field `well`.
 """
 
 from __future__ import annotations
@@ -12,22 +14,22 @@ from ...capabilities.support.phrases import join_truncated
 from .doctor_facts import DoctorFacts
 
 OK, WARNING, PROBLEM = "ok", "warning", "problem"
-# Limit of nodes named in one finding, so that the line stays readable.
+# Maximum number of node names in one message of `shoal doctor`, so that the message stays readable.
 MAX_NAMES_SHOWN = 8
 
-# The level, the problem and the next step of each finding.
+# A check yields one tuple for each finding: the severity level, a description, and advice for the operator.
 Problems = Iterator[tuple[str, str, str]]
 OkText = Callable[[DoctorFacts], str]
 _ProblemFinder = Callable[[DoctorFacts], Problems]
 
 
 def check(name: str, ok_text: OkText | None) -> Callable[[_ProblemFinder], tuple[str, OkText | None, _ProblemFinder]]:
-    """Returns a decorator that turns a generator of (level, what, todo) into an entry of the list of checks.
+    """Returns a decorator that turns a generator of findings into a named check of `shoal doctor`.
 
-    `ok_text`: returns the text of the `OK` finding, which is used if the generator yields nothing. If `ok_text`
-    is None, a check that yields nothing is left out of the report.
+    If the generator yields nothing, `ok_text` is called to produce the success message. If `ok_text` is None, the
+    report omits the check in that case.
     """
-    return lambda find: (name, ok_text, find)
+    return lambda find_problems: (name, ok_text, find_problems)
 
 
 def format_names(names: Sequence[str]) -> str:

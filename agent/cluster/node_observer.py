@@ -1,8 +1,7 @@
-"""Routes the gossip core's notifications to the roster, the keys, the state directory and the log.
+"""Routes the gossip core's notifications to the roster, the key manager, the state directory and the log.
 
-With a list of listeners in the driver instead, each listener would have to ignore most kinds of notification.
-
-`daemon/parts` gives it to the driver as its observer.
+`daemon/parts` gives a `NodeObserver` to the gossip I/O driver. The driver has this single observer, and no list of
+listeners, because each listener would have to ignore most kinds of notification.
 """
 
 from __future__ import annotations
@@ -25,14 +24,15 @@ if TYPE_CHECKING:
 
 log: Log = Log("shoal.agent")
 
-# Limit of id conflicts kept for the doctor, so that repeated conflicts do not fill the memory.
+# Maximum number of node id conflicts kept for `shoal doctor`, so that repeated conflicts do not fill the memory.
 _MAX_CONFLICTS = 8
 
 
 class NodeObserver:
-    """The `driver.GossipObserver` of an agent.
+    """Receives the gossip core's notifications, and passes each to the parts of the agent that need it.
 
-    `identity`: this node's identity, which changes after an id conflict. `conflicts`: the latest conflicts, as text.
+    `identity` is this node's current identity, which changes after a node id conflict. `conflicts` holds descriptions
+    of the latest id conflicts. This class implements `driver.GossipObserver`.
     """
 
     def __init__(
@@ -41,7 +41,7 @@ class NodeObserver:
         self.identity: Identity = identity
         self.conflicts: tuple[str, ...] = ()
         self.listeners: list[Callable[[Changed, Member | None], None]] = []
-        """Called after each change other than of vitals."""
+        """Functions that are called after each change of a member, except for new load and memory measurements."""
         self._roster = roster
         self._keys = keys
         self._state = state
@@ -63,14 +63,14 @@ class NodeObserver:
         log.warning("agent.isolated" if isolated else "agent.connected")
         self._roster.on_isolation_change(isolated=isolated)
 
-    def on_reachability_change(self, effect: Reachability, address: Address) -> None:
-        """Logs that this node became reachable or unreachable. The gossip core informs the other nodes."""
-        if not effect.unreachable:
+    def on_reachability_change(self, reachability: Reachability, address: Address) -> None:
+        """Logs that this node became reachable or unreachable. The gossip core itself informs the other nodes."""
+        if not reachability.unreachable:
             log.info("agent.reachable", address=address_text(address))
             return
-        seen = "" if effect.seen is None else address_text(effect.seen)
+        observed_address = "" if reachability.seen is None else address_text(reachability.seen)
         hint = "set gossip.advertise to an address that other nodes can reach, or open its port, UDP and TCP"
-        log.warning("agent.unreachable", address=address_text(address), seen_from=seen, hint=hint)
+        log.warning("agent.unreachable", address=address_text(address), seen_from=observed_address, hint=hint)
 
     def on_id_conflict(self, conflict: Conflict) -> None:
         old, new = conflict.old_node_id.hex(), (conflict.new_node_id or b"").hex()
@@ -84,15 +84,18 @@ class NodeObserver:
         try:
             save_identity(self._state, identity)
         except StateUnusable as error:
-            # The agent keeps running with an unsaved identity. The next start still gets a larger generation from the
-            # wall clock.
+            # Keep running although the identity was not saved. The next start still gets a larger generation number,
+            # because it derives that number from the wall clock.
             log.warning("state.not_stored", error=error.message)
         self.identity = identity
         self._roster.on_new_identity(identity.node_id)
 
 
 def unreachable_reason(node: Node) -> str:
-    """Describes why other nodes cannot reach this node, for status, doctor and service manager; "" if they can."""
+    """Returns a message that explains why other nodes cannot reach this node, or "" if they can.
+
+    The message appears in the agent's status, in `shoal doctor` and in the service manager.
+    """
     if not node.unreachable:
         return ""
     problem = f"other nodes cannot reach {address_text(node.address)}"

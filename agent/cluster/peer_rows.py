@@ -1,6 +1,7 @@
-"""The row that an agent keeps for each other machine, and how it changes while the machine is absent.
+"""One row of the table of known peers (see `known_peers`), and how the row changes while its machine is absent.
 
-Time ends the waiting for a machine (warnings, key rotations), but never its row.
+A machine is absent if gossip no longer lists it as a member. For a time it is still expected back: it may cause
+warnings and delay key rotations. When that time is over, the row itself stays in the table.
 """
 
 import enum
@@ -9,62 +10,71 @@ import attrs
 
 from ...gossip.values.member import State, Tombstone
 
-# Seconds for which a machine is waited for, unless it has left. Gossip keeps a tombstone equally long.
+# Seconds for which an absent machine is expected back, unless it left the cluster on purpose. Gossip keeps a member's
+# tombstone for the same time.
 ABSENCE_WAIT_SECONDS = 7 * 86400
 
 
 class PeerState(enum.StrEnum):
-    """The last thing that this agent has seen of a machine."""
+    """The last state in which this agent saw a known peer."""
 
     ALIVE = "alive"
     LEFT = "left"
     DEAD = "dead"
     LONG_DEAD = "long-dead"
-    """Dead for over a day."""
+    """The machine has been dead for over a day."""
     UNSEEN = "unseen"
-    """Gone while this agent was stopped or asleep."""
+    """The machine disappeared while this agent was stopped or suspended."""
 
 
 @attrs.frozen(kw_only=True)
 class PeerRow:
-    """One machine. Gossip's tombstone has neither its name nor the ids of its keys, and is not stored."""
+    """What this agent stores on disk about one machine that is or was a cluster member.
+
+    Gossip's tombstone for the machine would not be enough: it lacks the name and the key ids, and is lost at a restart.
+    """
 
     name: str = ""
     address: str = ""
     keys: tuple[str, ...] = ()
     state: PeerState = PeerState.UNSEEN
     since: int = 0
-    """Unix time at which the absence began."""
+    """The Unix time at which the machine died, left or disappeared."""
     wait_s: int = ABSENCE_WAIT_SECONDS
-    """Seconds from `since` for which the machine is waited for; 0 once the waiting has ended."""
+    """Seconds, counted from the start of its absence, for which the machine is expected back; 0 once they are over."""
     is_member: bool = False
-    """True while the view shows the machine, also as dead or left."""
+    """True while gossip lists the machine as a member, even as one that has died or left."""
     met_at: str = ""
-    """The address that this agent had when they last met, and where that machine will look for it."""
+    """This agent's own address when it last saw the peer alive. The peer will look for this agent at that address."""
 
     @property
     def is_missed(self) -> bool:
-        """True if the machine has gone without leaving, and is still waited for."""
+        """True if the machine disappeared without leaving the cluster, and is still expected back."""
         return bool(self.address and self.wait_s) and self.state not in {PeerState.ALIVE, PeerState.LEFT}
 
 
 def age_absent_row(row: PeerRow, tombstone: Tombstone | None, now: int, reap_after: float) -> PeerRow:
-    """Returns the current row of a machine that is no member. `reap_after`: gossip's setting, a day by default."""
+    """Returns the stored data of a peer that is no longer a member, with its state advanced to the time `now`.
+
+    `reap_after` is the number of seconds for which gossip lists a dead or departed member; the default is a day.
+    """
     if not row.wait_s:
         return row
     state, since, wait_s = row.state, row.since, row.wait_s
     if state is PeerState.ALIVE:
         state, since = PeerState.UNSEEN, now
-    # 1. Gossip says that the machine ended over a day ago.
+    # Case 1: gossip's tombstone shows that the machine died or left over a day ago.
     if tombstone is not None and tombstone.is_reaped:
         if tombstone.state is State.LEFT:
             wait_s = 0
         elif state is not PeerState.LONG_DEAD:
             state, since, wait_s = PeerState.LONG_DEAD, now - int(tombstone.age), ABSENCE_WAIT_SECONDS
-    # 2. After a long pause of this agent, gossip has dropped a living member. The others may have forgotten it.
+    # Case 2: gossip dropped a live member because this agent was paused for a long time. Stop expecting the member
+    # back, because other nodes may have forgotten it meanwhile.
     elif row.state is PeerState.ALIVE:
         wait_s = 0
-    # 3. Gossip has dropped a dead member in the same way, so only the row knows its age.
+    # Case 3: gossip dropped a dead member because this agent was paused for a long time. Only the stored time then
+    # shows how long the member has been dead.
     elif state is PeerState.DEAD and now - since >= reap_after:
         state = PeerState.LONG_DEAD
     if now - since >= wait_s:

@@ -1,6 +1,7 @@
-"""Pings the absent machines that may not find this one. Whichever member of the cluster answers is joined.
+"""Pings absent known peers that might not find this node by themselves. This node joins any member that answers.
 
-Only an agent with a key searches. Without one, a stranger that later gets such an address would join the cluster.
+Only an agent with a cluster key searches. Without a key, a stranger that later got a peer's old address would join the
+cluster. `known_peers` keeps the table of peers and their last addresses.
 """
 
 from __future__ import annotations
@@ -24,82 +25,96 @@ from .peers_file import parse_addresses
 if TYPE_CHECKING:
     from ..node.keys.key_manager import KeyManager
 
-# Seconds between two rounds. The pause doubles from the first value, after the start and after each move.
-_FIRST_SECONDS, _LONGEST_SECONDS = 2.0, 60.0
-# Average number of members that search in one round, so that a large cluster does not flood an address.
-_SEARCHERS = 2
-# Limit of the addresses of one name that are pinged, for IPv4 and for IPv6. The resolver may list either family first.
-_MAX_ADDRESSES = 4
+# The first and the longest pause between two rounds of pings to absent peers. The pause doubles after each round, and
+# is reset when this agent's address changes.
+_FIRST_PAUSE_SECONDS, _MAX_PAUSE_SECONDS = 2.0, 60.0
+# Average number of members that ping absent peers in one round, so that a large cluster does not flood an address.
+_SEARCHING_MEMBERS_PER_ROUND = 2
+# Maximum number of addresses that are pinged for one host name. The limit applies to IPv4 and IPv6 separately, because
+# the resolver may list either family first.
+_MAX_ADDRESSES_PER_FAMILY = 4
 
-_Resolve = Callable[[Iterable[Seed]], Awaitable[tuple[Mapping[Seed, tuple[Address, ...]], object]]]
+_HostnameResolver = Callable[[Iterable[Seed]], Awaitable[tuple[Mapping[Seed, tuple[Address, ...]], object]]]
 
 
 class AbsentPeerSearch:
-    """Searches in rounds, for as long as the agent runs. `resolve` looks up names."""
+    """Periodically pings former cluster members that are absent, for as long as the agent runs."""
 
     def __init__(
-        self, peers: PeerStore, keys: KeyManager, node: Node, ping_address: Callable[[Address], None], resolve: _Resolve
+        self,
+        peers: PeerStore,
+        keys: KeyManager,
+        node: Node,
+        ping_address: Callable[[Address], None],
+        resolve_hostnames: _HostnameResolver,
     ) -> None:
         self._peers = peers
         self._keys = keys
         self._node = node
         self._ping_address = ping_address
-        self._resolve = resolve
-        self._moved = trio.Event()
+        self._resolve = resolve_hostnames
+        self._own_address_changed = trio.Event()
 
     def on_member_change(self, change: Changed, _member: Member | None) -> None:
         if change.what is ChangeKind.ADDRESS and change.node_id == self._node.identity.node_id:
-            self._moved.set()
+            self._own_address_changed.set()
 
     @trio.lowlevel.enable_ki_protection
     async def run(self) -> None:
         while True:
-            self._moved = trio.Event()
-            if self._node.address[1]:  # without a port, this agent has no address yet
+            self._own_address_changed = trio.Event()
+            # Skip the search while the port is 0, which means that this agent has no address yet.
+            if self._node.address[1]:
                 await self._search_until_address_changes(address_text(self._node.address))
-            await self._moved.wait()
+            await self._own_address_changed.wait()
 
     async def _search_until_address_changes(self, own_address: str) -> None:
-        pause, lone_rounds = _FIRST_SECONDS, 0
-        while not self._moved.is_set():
-            living = {row.address for row in self._peers.rows.values() if row.state is PeerState.ALIVE}
-            sought = self._peers_to_search(own_address)
-            if random.SystemRandom().random() * len(living) < _SEARCHERS:
-                for row, address in sought:
-                    if row.address != own_address and row.address not in living:
-                        self._ping_with_each_key(row, address)
-            # Names are needed only if both machines have moved. They are looked up in round 1, 2, 4, 8 and so on.
-            lone_rounds = 0 if living else lone_rounds + 1
-            if lone_rounds.bit_count() == 1:
+        """Pings absent peers in rounds, with exponential backoff, until this agent's own address changes."""
+        pause, rounds_alone = _FIRST_PAUSE_SECONDS, 0
+        while not self._own_address_changed.is_set():
+            alive_addresses = {row.address for row in self._peers.rows.values() if row.state is PeerState.ALIVE}
+            absent_peers = self._select_peers_to_ping(own_address)
+            if random.SystemRandom().random() * len(alive_addresses) < _SEARCHING_MEMBERS_PER_ROUND:
+                for row, address in absent_peers:
+                    if row.address != own_address and row.address not in alive_addresses:
+                        self._ping_with_each_cluster_key(row, address)
+            # While no peer is alive, also try the peers' host names, in rounds 1, 2, 4, 8 and so on. A host name is
+            # needed only if both this machine and the peer have changed their addresses.
+            rounds_alone = 0 if alive_addresses else rounds_alone + 1
+            if rounds_alone.bit_count() == 1:
                 await self._ping_by_hostname(
-                    [(row, address) for row, address in sought if row.met_at not in {"", own_address}]
+                    [(row, address) for row, address in absent_peers if row.met_at not in {"", own_address}]
                 )
             with trio.move_on_after(pause):
-                await self._moved.wait()
-            pause = min(2 * pause, _LONGEST_SECONDS)
+                await self._own_address_changed.wait()
+            pause = min(2 * pause, _MAX_PAUSE_SECONDS)
 
-    def _peers_to_search(self, own_address: str) -> list[tuple[PeerRow, Address]]:
-        """Returns the latest absent machines that may not find this one, with their last addresses."""
+    def _select_peers_to_ping(self, own_address: str) -> list[tuple[PeerRow, Address]]:
+        """Returns the most recently lost peers that might not find this node unaided, with their last addresses."""
         rows: list[PeerRow] = []
         for row in self._peers.rows.values():
-            # A machine that has left searches when it starts, or else wants to be left alone.
-            finds_us = row.state is PeerState.ALIVE or (row.state is PeerState.LEFT and row.met_at == own_address)
-            if row.address and not finds_us:
+            # Skip a peer that left on purpose and knows this agent's address. That peer searches by itself when it
+            # starts, or else wants to be left alone.
+            can_find_this_node = row.state is PeerState.ALIVE or (
+                row.state is PeerState.LEFT and row.met_at == own_address
+            )
+            if row.address and not can_find_this_node:
                 rows.append(row)
         rows.sort(key=lambda row: -row.since)
         return [(row, address) for row in rows[:MAX_SEARCHED_PEERS] for address in parse_addresses([row.address])]
 
     async def _ping_by_hostname(self, peers: list[tuple[PeerRow, Address]]) -> None:
+        """Resolves each peer's node name as a host name, and pings the resulting addresses at the peer's last port."""
         rows = {(row.name, port): row for row, (host, port) in peers if row.name and is_non_loopback_ip(host)}
         resolved, _ = await self._resolve(rows)
         for name, row in rows.items():
             addresses = resolved.get(name, ())
             ipv4 = [address for address in addresses if ":" not in address[0]]
             ipv6 = [address for address in addresses if ":" in address[0]]
-            for address in ipv4[:_MAX_ADDRESSES] + ipv6[:_MAX_ADDRESSES]:
-                self._ping_with_each_key(row, address)
+            for address in ipv4[:_MAX_ADDRESSES_PER_FAMILY] + ipv6[:_MAX_ADDRESSES_PER_FAMILY]:
+                self._ping_with_each_cluster_key(row, address)
 
-    def _ping_with_each_key(self, row: PeerRow, address: Address) -> None:
+    def _ping_with_each_cluster_key(self, row: PeerRow, address: Address) -> None:
         for key in self._keys.key_ids_for_absent_node(row.keys):
             with self._keys.seal.using(key):
                 self._ping_address(address)

@@ -1,4 +1,4 @@
-"""Reads and writes `peers.json` in the state directory. `peers_file` has the format of its content."""
+"""Reads and writes `peers.json` in the state directory. The module `peers_file` defines the file's format."""
 
 from ...capabilities.values.checks import check_instance
 from ..errors import StateUnusable
@@ -12,22 +12,26 @@ PEERS_FILE = "peers"
 
 
 def load_peers_file(state: StateDirectory | None) -> list[object]:
-    """Returns the content of the file; an empty list if the file is missing or damaged."""
+    """Returns the content of `peers.json`, or an empty list if the file is missing or damaged."""
     return load_checked(state, PEERS_FILE, lambda value: check_instance(value, PEERS_FILE, "a list", list)) or []
 
 
 class PeersFileWriter:
-    """Brings the file up to `wanted`. A failed write is logged, and the next write tries again."""
+    """Writes `peers.json` when its desired content has changed. A failed write is logged, and retried next time."""
 
     def __init__(self, state: StateDirectory) -> None:
         self._state = state
         self.stored: list[object] = load_peers_file(state)
-        """The content that the file has."""
+        """The content of `peers.json` as last read from or written to disk."""
         self.wanted: list[object] = self.stored
-        """The content that the file should have. Replace the list and never change it, because a thread reads it."""
+        """The content that `peers.json` should have. Never modify the list in place, because another thread reads it.
+        """
 
     def plan_write(self) -> PlannedChange[None]:
-        """Plans the write for a `ChangeQueue`. It needs no thread if the file is up to date."""
+        """Returns a change that writes the desired content to `peers.json` when a `ChangeQueue` executes it.
+
+        If the file is up to date, the change writes nothing and so needs no thread.
+        """
         content = self.wanted
         if content == self.stored:
             return PlannedChange(apply=lambda: None)

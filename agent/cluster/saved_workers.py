@@ -1,7 +1,8 @@
-"""`SavedWorkers`: the workers of other nodes, carried from a stop of this agent to its next start.
+"""Saves the list of other nodes' workers when this agent stops, and restores the list at the next start.
 
-When all agents restart together, the first one has nobody to ask, while the workers serve on. So the call `workers`
-lists them as suspect until their nodes are heard, as it does when only their own agent restarts.
+When all agents restart together, the workers keep serving, but the first agent to start has no peer to learn about them
+from. So the API call `workers` lists the saved workers as suspect until their nodes gossip again. Workers are listed in
+the same way when only their own node's agent restarts.
 """
 
 from __future__ import annotations
@@ -23,38 +24,42 @@ from ..node.runtime_section import RuntimesPayload
 from ..node.state.directory import StateDirectory, load_checked
 
 _FILE = "workers"
-# Limit of the stored nodes, so that a stop stays quick. In a larger cluster, some agent is there to be asked.
+# Maximum number of nodes whose workers are saved, so that the agent stops quickly. In a larger cluster, some other
+# agent will be running and can supply the list.
 _MAX_NODES = 64
-# Seconds after a stop for which its list is used.
-_FRESH_SECONDS = 60.0
+# The saved list of workers is used only if the agent starts again within this many seconds.
+_MAX_FILE_AGE_SECONDS = 60.0
 
 
 class SavedWorkers:
-    """`member` returns what gossip knows of a node."""
+    """Keeps the workers of other nodes listed across a restart of this agent, until gossip reports them again."""
 
-    def __init__(self, state: StateDirectory | None, clock: Clock, member: Callable[[bytes], Member | None]) -> None:
-        self._state, self._clock, self._member = state, clock, member
+    def __init__(
+        self, state: StateDirectory | None, clock: Clock, get_member: Callable[[bytes], Member | None]
+    ) -> None:
+        self._state, self._clock, self._member = state, clock, get_member
         self._nodes: dict[bytes, NodeRecord] = load_checked(state, _FILE, self._parse_saved_nodes) or {}
 
     def list_workers(self, view: View, name: str | None, now: float) -> WorkerListing:
-        """Returns the workers of the view, and those of the nodes that it does not know well enough yet."""
-        unheard = [record for key, record in self._nodes.items() if not self._has_gossiped_runtimes(key)]
-        if not build_worker_listing(unheard, None, now).workers:
+        """Returns the workers in the cluster view, plus the saved workers of nodes not yet heard from."""
+        saved_nodes = [record for node_id, record in self._nodes.items() if not self._has_gossiped_runtimes(node_id)]
+        if not build_worker_listing(saved_nodes, None, now).workers:
             self._nodes = {}
             return list_workers(view, name, now)
-        return build_worker_listing((*view, *unheard), name, now)
+        return build_worker_listing((*view, *saved_nodes), name, now)
 
     def _has_gossiped_runtimes(self, node_id: bytes) -> bool:
         member = self._member(node_id)
         return member is not None and SectionKind.RUNTIMES in member.sections
 
     def save(self, view: View, now: float) -> None:
+        """Writes the workers of other nodes to the state directory. A failed write is ignored."""
         if self._state is None:
             return
-        listed = {worker.node_id for worker in list_workers(view, None, now).workers} - {view.here}
+        node_ids = {worker.node_id for worker in list_workers(view, None, now).workers} - {view.here}
         rows = [
             [node.node_id, node.name, RuntimesPayload(node.runtimes, node.starting).encode().hex()]
-            for node in filter(None, map(view.get, sorted(listed)[:_MAX_NODES]))
+            for node in filter(None, map(view.get, sorted(node_ids)[:_MAX_NODES]))
         ]
         if rows or self._state.has_file_or_log(_FILE):
             with contextlib.suppress(StateUnusable):
@@ -64,16 +69,22 @@ class SavedWorkers:
     def _wall_time(self) -> float:
         return self._clock.unix() + self._clock.wall_step
 
-    def _parse_saved_nodes(self, value: Any) -> dict[bytes, NodeRecord]:
-        if value["boot"] != self._clock.boot or abs(self._wall_time() - value["at"]) > _FRESH_SECONDS:
+    def _parse_saved_nodes(self, file_content: Any) -> dict[bytes, NodeRecord]:
+        """Returns the nodes in the saved file by node id, or {} if the file is too old or predates a reboot."""
+        if (
+            file_content["boot"] != self._clock.boot
+            or abs(self._wall_time() - file_content["at"]) > _MAX_FILE_AGE_SECONDS
+        ):
             return {}
         return {
             bytes.fromhex(node_id): NodeRecord(
                 node_id=node_id,
                 name=name,
-                state=NodeState.LEFT,  # so its workers are suspect, and hidden after the time for a restart
+                # Mark the node as having left. Its workers are then listed as suspect, and hidden once the time allowed
+                # for a restart has passed.
+                state=NodeState.LEFT,
                 since=trio.current_time(),
-                **attrs.asdict(RuntimesPayload.decode(bytes.fromhex(section)), recurse=False),
+                **attrs.asdict(RuntimesPayload.decode(bytes.fromhex(runtimes_hex)), recurse=False),
             )
-            for node_id, name, section, *_later in value["nodes"]
+            for node_id, name, runtimes_hex, *_future_fields in file_content["nodes"]
         }

@@ -1,9 +1,12 @@
-"""Subscriptions to changes of the cluster. Each subscriber reads at its own speed, with a limited queue.
+"""Subscriptions to changes of the cluster. Each subscriber reads from its own bounded queue, at its own speed.
 
-The roster publishes; the local API and embedding programs subscribe. The changes that wait for a slow subscriber are
-merged: of two changes of the same node and kind, only the later one is kept. If more than `MAX_QUEUED_EVENTS` changes
-wait, they are dropped; the subscriber is notified once, and reads the whole view again. So slow subscribers delay
-nobody, and use limited memory.
+The roster publishes the change events. The local API and programs that embed an agent subscribe to them.
+
+Events that are queued for a slow subscriber are merged: of two events of the same node and kind, only the later is
+kept. If more than `MAX_QUEUED_EVENTS` events are queued, all are dropped. The subscriber is then notified once, and
+reads the whole cluster view again. So a slow subscriber delays nobody, and uses limited memory.
+
+*Vitals* are a node's periodic measurements, such as load and free memory. The *revision* counts all other events.
 """
 
 from __future__ import annotations
@@ -19,43 +22,50 @@ import trio
 
 from ...placement.nodes.node_record import NodeRecord
 
-# Limit of changes in a queue. A reader that is further behind gets a snapshot. Entries share the records of the view,
-# so a queue needs little memory.
+# Maximum number of events queued for one subscriber. A subscriber that falls further behind gets a snapshot of the
+# cluster instead. A queue needs little memory, because events share their node data with the cluster view.
 MAX_QUEUED_EVENTS = 512
 
-# Limit of changes kept so that a client can resume after a lost connection. A client that is further behind gets a
-# snapshot. The changes need at most 5 MiB (10 KiB a record), and nothing until a client watches.
+# Maximum number of past events kept so that a client can resume watching after a lost connection. A client that is
+# further behind gets a snapshot of the cluster instead. The events take at most 5 MiB (10 KiB each), and none are kept
+# until a client watches.
 MAX_BACKLOG_EVENTS = 512
 
-# Limit of digits read from the revision of a token. A client could otherwise send a number too long for `int`.
-_DIGITS = 18
+# Maximum number of digits parsed from the revision in a resume token. A client could otherwise send a number that is
+# too long for `int`.
+_MAX_REVISION_DIGITS = 18
 
-# This kind of change is sent only to subscribers that ask for it, because every node samples its vitals once a second.
+# The event kind for new load and memory measurements. Only subscribers that ask for these events get them, because
+# every node takes measurements once a second.
 VITALS = "vitals"
 
-# Kinds of change that are never merged. The first three mark the start or end of a node's run, and a program that
-# restarts lost work must see each of them. The last two name a different node or claim each time.
-_NEVER_MERGED = frozenset({"joined", "replaced", "forgotten", "name-conflict", "claim-lost"})
+# Queued events of these kinds are never merged. "joined", "replaced" and "forgotten" mark the start or end of a node's
+# agent, and a program that restarts lost work must see every such event. "name-conflict" and "claim-lost" name a
+# different node or claim each time.
+_NEVER_MERGED_KINDS = frozenset({"joined", "replaced", "forgotten", "name-conflict", "claim-lost"})
 
-# Kinds of change that come many times a second in a busy cluster. The subscriber of one service gets such a change only
-# if it has altered that service.
-_FREQUENT = frozenset({"claims", "runtimes", "load", "history", "engines"})
+# Events of these kinds occur many times a second in a busy cluster. A subscriber that watches a single service gets
+# such an event only if the event affects that service.
+_FREQUENT_KINDS = frozenset({"claims", "runtimes", "load", "history", "engines"})
 
-# Lowest load of each band, in percent of the usable CPUs: 100 is one running task for each CPU.
-_BANDS = (("full", 100), ("busy", 50), ("light", 0))
-# Hysteresis in percentage points: a node drops to a lower band only when its load is more than this below the edge.
-# Otherwise a load near an edge would change the band at each measurement.
-_MARGIN = 10
+# The name and lower bound of each band of CPU load, in percent of the usable CPUs. A load of 100 means one running task
+# for each CPU.
+_LOAD_BANDS = (("full", 100), ("busy", 50), ("light", 0))
+# A node drops to a lower load band only when its load is more than this many percentage points below its current band.
+# Without this hysteresis, a load near a boundary would change the band at each measurement.
+_LOAD_HYSTERESIS_PERCENT = 10
 
 
 @attrs.frozen(kw_only=True)
 class NodeEvent:
-    """One change, with the node as it is afterwards.
+    """An event that tells subscribers about one change of a node.
 
-    `kind`: see `client.values.change.ChangeKind`. `other`: the second node of a name-conflict. `record` is None when
-    the node is no longer in the view. `at`: Unix time. `revision`: number of changes in this run, without vitals.
-    `keys`: the changed labels or runtimes. `detail`: the new band of a `load`, or the id of a lost claim.
-    `services`: see `changed_services`.
+    `kind` is a value of `client.values.change.ChangeKind`. `record` is the node's state after the change, or None if
+    the node has been removed. `other` is the second node of a name conflict. `at` is the Unix time of the change.
+
+    `revision` counts the events since the agent started, except load measurements (vitals). `keys` names the changed
+    labels or runtimes, and `services` names the affected services. `detail` is the new load band in a `load` event, or
+    the claim id in a `claim-lost` event.
     """
 
     kind: str
@@ -70,7 +80,10 @@ class NodeEvent:
 
 
 def changed_labels(before: NodeRecord | None, after: NodeRecord) -> tuple[str, ...]:
-    """Returns the sorted keys of the labels that differ; none if the labels of one record are unknown."""
+    """Returns the sorted keys of the labels that differ between two records of a node.
+
+    Returns () if the labels of either record are unknown.
+    """
     if before is None or before.capabilities is None or after.capabilities is None:
         return ()
     if before.capabilities is after.capabilities:
@@ -81,14 +94,17 @@ def changed_labels(before: NodeRecord | None, after: NodeRecord) -> tuple[str, .
 
 
 def changed_runtimes(before: NodeRecord | None, after: NodeRecord) -> tuple[str, ...]:
-    """Returns `name/instance` of each runtime that was published, changed or withdrawn."""
+    """Returns `name/instance` for each worker or runtime that a node has published, changed or withdrawn."""
     old, new = () if before is None else before.runtimes, after.runtimes
     changed = () if old is new else set(old) ^ set(new)
     return tuple(sorted({f"{runtime.name}/{runtime.instance}" for runtime in changed}))
 
 
 def changed_services(before: NodeRecord | None, after: NodeRecord) -> frozenset[str]:
-    """Returns the names of which a worker, a supervisor or a proxy's note was published, changed or withdrawn."""
+    """Returns the names of the services whose entries differ between two records of a node.
+
+    The entries are the node's workers and supervisors, and the workers that the node's proxies currently avoid.
+    """
     old = ((),) * 4 if before is None else (before.runtimes, before.starting, before.supervisors, before.avoiding)
     pairs = zip(old, (after.runtimes, after.starting, after.supervisors, after.avoiding), strict=True)
     return frozenset(runtime.name for was, now in pairs if was != now for runtime in {*was} ^ {*now})
@@ -96,24 +112,28 @@ def changed_services(before: NodeRecord | None, after: NodeRecord) -> frozenset[
 
 @attrs.frozen
 class EventsLost:
-    """This subscriber lost changes, and must read the whole view again."""
+    """Tells a subscriber that its event queue overflowed, so that it must read the whole cluster view again."""
 
 
 class Subscription:
-    """One subscriber's queue of changes. It receives changes inside its `with` block. Only for trio's thread."""
+    """One subscriber's queue of cluster change events.
+
+    Use it as a context manager: it receives events while the `with` block runs. It may be used only in trio's thread.
+    """
 
     def __init__(
         self, source: Subscriptions, *, vitals: bool, limit: int = MAX_QUEUED_EVENTS, service: str | None = None
     ) -> None:
         self._source = source
-        self._position = source.revision
+        self._last_read_revision = source.revision
         self.vitals = vitals
         self._limit = limit
         self._service = service
         self._queue: OrderedDict[object, NodeEvent] = OrderedDict()
-        # Vitals are sent after everything else. There is one entry for each node, so the number of nodes limits them.
+        # The latest event with load measurements from each node. These events are delivered after all other events.
+        # They need no size limit, because each node has only one entry.
         self._vitals: OrderedDict[str, NodeEvent] = OrderedDict()
-        self._missed = False
+        self._has_lost_events = False
         self._ready = trio.Event()
 
     def __enter__(self) -> Self:
@@ -124,66 +144,78 @@ class Subscription:
         self._source.discard(self)
 
     def begin_watch(self, token: str = "", vitals: Iterable[NodeEvent] = ()) -> str:
-        """Subscribes this new queue, so that its reader can resume later. Returns the kind of the watch's first event.
+        """Starts receiving events, in a way that lets the client resume after a lost connection.
 
-        `snapshot`: there is no `token`. `resumed`: the queue has the changes after `token`, followed by `vitals`. Pass
-        the current vitals of all nodes, because missed vitals are not kept. `resync`: some changes after `token` are no
-        longer kept.
+        Returns the kind of the first message to send to the client:
+
+        - "snapshot" if no resume `token` was given.
+        - "resumed" if the events since `token` have been queued, followed by the events in `vitals`.
+        - "resync" if some events since `token` are no longer available.
+
+        Pass the current load measurements of all nodes as `vitals`, because past measurements are not kept.
         """
-        missed = self._source.events_since(token)
+        missed_events = self._source.events_since(token)
         self._source.start_backlog()
         self._source.add(self)
-        self._position = self._source.revision
-        if missed is None:
+        self._last_read_revision = self._source.revision
+        if missed_events is None:
             return "resync" if token else "snapshot"
-        for event in chain(missed, vitals if self.vitals else ()):
+        for event in chain(missed_events, vitals if self.vitals else ()):
             self.enqueue_if_wanted(event)
         return "resumed"
 
     def enqueue_if_wanted(self, event: NodeEvent) -> None:
         if event.kind == VITALS and not self.vitals:
             return
-        if self._service is not None and event.kind in _FREQUENT and self._service not in event.services:
+        if self._service is not None and event.kind in _FREQUENT_KINDS and self._service not in event.services:
             return
-        if not self._missed:
+        if not self._has_lost_events:
             self._enqueue_and_merge(event)
         self._ready.set()
 
     def _enqueue_and_merge(self, event: NodeEvent) -> None:
+        """Queues an event, merging it with a queued event of the same node and kind where that is allowed.
+
+        If the queue is full, drops all queued events and records the loss.
+        """
         if event.kind == VITALS:
             self._vitals[event.node_id] = event
             return
-        self._vitals.pop(event.node_id, None)  # this event has a newer record than the queued vitals
-        key = event.revision if event.kind in _NEVER_MERGED else (event.node_id, event.kind)
+        # Drop the node's queued load measurements, because this event carries newer data about the node.
+        self._vitals.pop(event.node_id, None)
+        key = event.revision if event.kind in _NEVER_MERGED_KINDS else (event.node_id, event.kind)
         older = self._queue.pop(key, None)
         if older is not None and older.keys:
             event = attrs.evolve(event, keys=tuple(sorted({*older.keys, *event.keys})))
         if len(self._queue) >= self._limit:
             self._queue.clear()
             self._vitals.clear()
-            self._missed = True
+            self._has_lost_events = True
         else:
             self._queue[key] = event
 
     @property
     def has_pending_events(self) -> bool:
-        """True if `pop_event` would return something."""
-        return self._missed or bool(self._queue) or bool(self._vitals)
+        """True if an event, or a notice that events were lost, is waiting to be read."""
+        return self._has_lost_events or bool(self._queue) or bool(self._vitals)
 
     def pop_event(self) -> NodeEvent | EventsLost | None:
-        """Returns the next change, `EventsLost` once after a loss, or None when there is nothing."""
-        if self._missed:
-            self._missed = False
-            self._position = self._source.revision
+        """Removes and returns the next queued event, or None if the queue is empty.
+
+        After the queue has overflowed, this first returns `EventsLost` once.
+        """
+        if self._has_lost_events:
+            self._has_lost_events = False
+            self._last_read_revision = self._source.revision
             return EventsLost()
         if self._queue:
             event = self._queue.popitem(last=False)[1]
-            self._position = event.revision
+            self._last_read_revision = event.revision
             return event
         if self._vitals:
-            # Vitals are delivered last, so their revision may be old. They get the revision of the last change read;
-            # otherwise a client that resumes from them would receive changes twice.
-            return attrs.evolve(self._vitals.popitem(last=False)[1], revision=self._position)
+            # Give a load measurement event the revision of the last event that was read. Measurements are delivered
+            # last, so their own revision may be old, and a client that resumed from it would receive events twice.
+            return attrs.evolve(self._vitals.popitem(last=False)[1], revision=self._last_read_revision)
         return None
 
     async def next_change(self) -> NodeEvent | EventsLost:
@@ -194,35 +226,41 @@ class Subscription:
 
 
 class Subscriptions:
-    """The subscriptions. Call `publish` after replacing the view, so that readers find the change in the view.
+    """Delivers cluster change events to all subscribers.
 
-    After the first watch, the latest changes are kept, so that clients can resume after a lost connection. Their
-    position is the token `BOOT-REVISION`. `boot` is different in each run of the agent.
+    Call `publish` only after updating the cluster view, so that subscribers find the change in the view.
+
+    Once a client has started to watch, the latest events are kept, so that clients can resume after a lost connection.
+    A client gives its position as a resume token of the form `BOOT-REVISION`. BOOT is different at each start of the
+    agent.
     """
 
     def __init__(self, boot: str | None = None) -> None:
         self._boot = secrets.token_hex(4) if boot is None else boot
         self.revision: int = 0
-        """The number of changes until now."""
+        """The number of cluster changes since the agent started, not counting new load measurements."""
         self._backlog: deque[NodeEvent] | None = None
         self._subscriptions: set[Subscription] = set()
 
     @property
     def resume_token(self) -> str:
-        """The resume token for the position after the latest change."""
+        """The token with which a client can resume watching just after the latest event."""
         return self.resume_token_for(self.revision)
 
     def resume_token_for(self, revision: int) -> str:
         return f"{self._boot}-{revision}"
 
     def count_unpublished_event(self, kind: str) -> None:
-        """Counts a change without publishing it. The revision must follow the view even without subscribers."""
+        """Advances the revision for a change that is not published as an event.
+
+        The revision must reflect the changes of the cluster view even while there are no subscribers.
+        """
         if kind != VITALS:
             self.revision += 1
 
     @property
     def needs_events(self) -> bool:
-        """True if there is a subscriber, or a client may resume later."""
+        """True if events must be published, because there is a subscriber or a client may resume watching later."""
         return bool(self._subscriptions) or self._backlog is not None
 
     def publish(self, event: NodeEvent) -> None:
@@ -240,24 +278,31 @@ class Subscriptions:
         return Subscription(self, vitals=vitals, limit=limit, service=service)
 
     def start_backlog(self) -> None:
-        """Keeps the latest changes from now on, so that readers can resume."""
+        """Starts to keep the latest events, so that clients can resume watching after a lost connection."""
         if self._backlog is None:
             self._backlog = deque(maxlen=MAX_BACKLOG_EVENTS)
 
-    def node_ids_changed_since(self, token: str) -> set[str] | None:
-        """Returns the ids of the nodes that changed after this token; None if some changes were dropped."""
-        changes = self.events_since(token)
+    def node_ids_changed_since(self, resume_token: str) -> set[str] | None:
+        """Returns the ids of the nodes that have changed since a resume token was issued.
+
+        Returns None if the events since then are not all available.
+        """
+        changes = self.events_since(resume_token)
         return None if changes is None else {event.node_id for event in changes}
 
-    def events_since(self, token: str) -> Sequence[NodeEvent] | None:
-        """Returns the changes after this token; None if some are no longer kept, or if it belongs to another run."""
-        boot, _, revision = token.rpartition("-")
+    def events_since(self, resume_token: str) -> Sequence[NodeEvent] | None:
+        """Returns the events that were published after the position in a resume token.
+
+        Returns None if some of those events are no longer kept, or if the token is invalid or from an earlier run of
+        the agent.
+        """
+        boot, _, revision = resume_token.rpartition("-")
         if boot != self._boot or self._backlog is None or not revision.isascii() or not revision.isdigit():
             return None
-        missed = self.revision - int(revision[:_DIGITS])
-        if not 0 <= missed <= len(self._backlog):
+        missed_count = self.revision - int(revision[:_MAX_REVISION_DIGITS])
+        if not 0 <= missed_count <= len(self._backlog):
             return None
-        return tuple(islice(self._backlog, len(self._backlog) - missed, None))
+        return tuple(islice(self._backlog, len(self._backlog) - missed_count, None))
 
     def add(self, subscription: Subscription) -> None:
         self._subscriptions.add(subscription)
@@ -267,7 +312,7 @@ class Subscriptions:
 
     @property
     def vitals_subscriber_count(self) -> int:
-        """Number of subscriptions with vitals."""
+        """The number of subscribers that have asked for the nodes' periodic load and memory measurements."""
         return sum(subscription.vitals for subscription in self._subscriptions)
 
     def __len__(self) -> int:
@@ -275,21 +320,24 @@ class Subscriptions:
 
 
 class LoadBandTracker:
-    """The last load band of each node. A `load` event is published only when a node enters another band."""
+    """Tracks each node's band of CPU load (light, busy or full), so that only a change of band causes an event."""
 
     def __init__(self) -> None:
-        self._edges: dict[str, int] = {}
+        self._band_floor_by_node: dict[str, int] = {}
 
     def update_band(self, node_id: str, load1_centi: int | None, usable_milli: int) -> str:
-        """Records a node's load, and returns its new band; "" if the band is unchanged or this is the first sample."""
+        """Records a node's CPU load, and returns the name of its new load band: "light", "busy" or "full".
+
+        Returns "" if the band is unchanged, the load is unknown, or this is the node's first measurement.
+        """
         if load1_centi is None or usable_milli <= 0:
             return ""
-        load, before = 1000 * load1_centi // usable_milli, self._edges.get(node_id)
-        name, edge = next(band for band in _BANDS if load >= band[1])
-        if before is not None and before - _MARGIN <= load < before:
+        load, before = 1000 * load1_centi // usable_milli, self._band_floor_by_node.get(node_id)
+        name, edge = next(band for band in _LOAD_BANDS if load >= band[1])
+        if before is not None and before - _LOAD_HYSTERESIS_PERCENT <= load < before:
             return ""
-        self._edges[node_id] = edge
+        self._band_floor_by_node[node_id] = edge
         return "" if before in (None, edge) else name
 
     def remove_node(self, node_id: str) -> None:
-        self._edges.pop(node_id, None)
+        self._band_floor_by_node.pop(node_id, None)

@@ -1,13 +1,17 @@
-"""The reasons why a whole view may mislead, and what an answer says about them. Agents and replicas share this."""
+"""The reasons why an agent's whole view of the cluster may be incomplete or stale, and the warnings about them.
+
+Both agents and replicas use this module. A replica is a copy of an agent's view in a client's memory.
+"""
 
 import enum
 from collections.abc import Sized
 
 from ..errors import DeadlinePassed, ShoalError, UnknownNode
 
-# Seconds after its start in which an agent may not know all nodes yet.
+# For this many seconds after its start, an agent may not know all nodes yet.
 STARTING_SECONDS = 15.0
-# Seconds without a message after which a replica's copy is outdated. A restart of the agent takes far less.
+# A client's copy of the cluster view counts as outdated after this many seconds without a message from the agent. A
+# restart of the agent takes far less time.
 OUTDATED_SECONDS = 30.0
 
 UNKNOWN_RESOURCE = "no node has the resource"
@@ -17,18 +21,27 @@ OUTDATED_WARNING = f"this replica has not heard from its agent for over {OUTDATE
 
 
 class ViewUncertainty(enum.Enum):
-    """A reason to distrust a view."""
+    """A reason why an agent's or a client's view of the cluster may be incomplete or stale."""
 
     JOINING = enum.auto()
-    """The agent has just started, and no seed or remembered peer has answered yet. No query is called infeasible."""
+    """The agent has just started, and no seed or known peer has answered yet.
+
+    In this state, no placement query is answered with "infeasible".
+    """
     UNJOINED = enum.auto()
-    """Still no seed has answered. A first node may stay alone for good, so the impossible is infeasible again."""
+    """The agent's startup period is over, and still no seed has answered.
+
+    Placement queries may be answered with "infeasible" again, because a cluster's first node may stay alone for good.
+    """
     OUTDATED = enum.auto()
-    """The view is the copy of a replica that has lost its agent."""
+    """The view is a client's in-memory copy, and the client has lost contact with its agent."""
 
 
 def uncertainty_before_join(seconds_without_join: float | None) -> ViewUncertainty | None:
-    """Returns the doubt about the view of an agent with this `AgentHandle.seconds_without_join`."""
+    """Returns why the cluster view may be incomplete, given how long the agent has run without joining a cluster.
+
+    Returns None if `seconds_without_join` is None, which means that the agent is not waiting to join.
+    """
     if seconds_without_join is None:
         return None
     if seconds_without_join < STARTING_SECONDS:
@@ -37,18 +50,18 @@ def uncertainty_before_join(seconds_without_join: float | None) -> ViewUncertain
 
 
 def empty_listing_warnings(seconds_without_join: float | None, rows: Sized) -> list[str]:
-    """Returns a warning for a listing that may be empty only because the agent has not joined."""
+    """Returns a list with one warning if `rows` is empty and the agent has not joined its cluster; otherwise []."""
     if seconds_without_join is None or len(rows):
         return []
     return [NOT_JOINED_WARNING]
 
 
 def add_not_joined_hint(error: ShoalError, uncertainty: ViewUncertainty | None, call: str = "") -> None:
-    """Says in the error's hint that the agent has not joined, if missing nodes can have caused the error."""
+    """Adds to the error's hint that the agent has not joined its cluster, if that may have caused the error."""
     if uncertainty not in (ViewUncertainty.JOINING, ViewUncertainty.UNJOINED):
         return
-    is_wait_in_vain = call == "wait" and isinstance(error, DeadlinePassed)
-    if not (is_wait_in_vain or isinstance(error, UnknownNode) or UNKNOWN_RESOURCE in error.message):
+    has_wait_timed_out = call == "wait" and isinstance(error, DeadlinePassed)
+    if not (has_wait_timed_out or isinstance(error, UnknownNode) or UNKNOWN_RESOURCE in error.message):
         return
     if not error.hint:
         error.hint = NOT_JOINED_WARNING

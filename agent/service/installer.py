@@ -1,6 +1,7 @@
-"""Installs and removes the files of the service. A dry run only prints the steps.
+"""Installs and removes the files of shoal's systemd service, for `shoal system install` and `uninstall`.
 
-`shoal system install` and `shoal system uninstall` call it.
+`service_files` provides the paths and contents. The *job shutdown files* are the units and drop-ins that give jobs time
+to save their state when the machine shuts down. The option --agent-only leaves those files out.
 """
 
 from __future__ import annotations
@@ -31,24 +32,27 @@ from .service_files import (
 
 # This directory exists on systems that run systemd (sd_booted(3)).
 _BOOTED = Path("/run/systemd/system")
-# Limit in seconds for one systemd command, so that a hung systemd does not block the installation forever.
-_COMMAND_SECONDS = 60.0
-# Limit of a #! line in Linux.
-_LINE_BYTES = 256
+# Timeout for one systemd command, so that a hung systemd does not block the installation forever.
+_COMMAND_TIMEOUT_SECONDS = 60.0
+# Maximum length of a script's #! line on Linux.
+_MAX_SHEBANG_BYTES = 256
 _RELOAD = ("systemctl", "daemon-reload")
-_AFTER_INSTALL = (
+_COMMANDS_AFTER_INSTALL = (
     ("systemd-sysusers", "/etc/sysusers.d/shoal.conf"),
     ("systemd-tmpfiles", "--create", "/etc/tmpfiles.d/shoal.conf"),
     _RELOAD,
 )
-# After an upgrade, shoal-shutdown.service may be active without having started the target.
-_START_TARGET = ("systemctl", "start", "--job-mode=ignore-dependencies", STAY_UP_TARGET)
-# An agent that has started without this unit would start it only at its own restart.
+# The installer starts this target itself, because after an upgrade shoal-shutdown.service may be active without having
+# started the target.
+_START_STAY_UP_TARGET = ("systemctl", "start", "--job-mode=ignore-dependencies", STAY_UP_TARGET)
+# The installer starts the shutdown unit itself. An agent that was started without that unit would otherwise start it
+# only at the agent's next restart.
 _START_SHUTDOWN_UNIT = ("systemctl", "start", "--no-block", SHUTDOWN_UNIT)
-# The label kvm says that /dev/kvm can be opened, and most systems allow that only to this group. A line in
-# shoal.sysusers would create the group where it is missing.
-_JOIN_KVM = ("systemd-sysusers", "--inline", "m shoal kvm")
-_BEFORE_REMOVAL = (("systemctl", "disable", "--now", "shoal-online.service", "shoal.socket", "shoal.service"),)
+# Adds the user `shoal` to the group `kvm`. A node gets the label `kvm` only if its agent can open /dev/kvm, which most
+# systems allow only to that group. This is not a line in shoal.sysusers, because such a line would create the group
+# where it is missing.
+_JOIN_KVM_GROUP = ("systemd-sysusers", "--inline", "m shoal kvm")
+_COMMANDS_BEFORE_REMOVAL = (("systemctl", "disable", "--now", "shoal-online.service", "shoal.socket", "shoal.service"),)
 
 
 @contextlib.contextmanager
@@ -56,15 +60,16 @@ def _suggest_sudo_on_permission_error() -> Generator[None]:
     try:
         yield
     except PermissionError as error:
-        path = error.filename2 or error.filename  # of a link or a rename, the second is the path that is written
+        # Prefer the error's second file name. For a link or a rename, that is the path being written.
+        path = error.filename2 or error.filename
         raise NoPermission(f"{path}: {error.strerror}", hint="use sudo") from error
 
 
 class Installer:
-    """Installs or removes the service's files under the directory `root`.
+    """Installs or removes the files of shoal's systemd service under the directory `root`.
 
-    `report` is called with one line per step. With `dry`, steps are reported but not done. systemd commands run only if
-    `root` is `/` and the machine runs systemd.
+    `report` is called with one line of text for each step. With `dry_run`, the steps are reported but not done. systemd
+    commands run only if `root` is `/` and the machine runs systemd.
     """
 
     def __init__(self, report: Callable[[str], object], root: Path = Path("/"), *, dry_run: bool = False) -> None:
@@ -75,19 +80,20 @@ class Installer:
 
     @_suggest_sudo_on_permission_error()
     def is_agent_only(self) -> bool:
-        """Returns True if the last installation had --agent-only, also that of a package which is now removed."""
+        """Returns True if the last installation used --agent-only, even if it was of a package that is now removed."""
         unit = _read_if_exists(self._root / LOCAL_PATHS.units / "shoal.service") or b""
         return AGENT_ONLY_LINE.encode() in unit or all(map(_is_link_to_dev_null, self._job_shutdown_paths))
 
     @_suggest_sudo_on_permission_error()
     def install(self, files: Iterable[ServiceFile], *, agent_only: bool = False) -> None:
-        """Writes files that are missing or differ. An existing configuration is not changed.
+        """Writes the files that are missing or differ, and reloads systemd. An existing configuration is not changed.
 
-        `agent_only`: also removes the files for jobs that an earlier installation has written.
+        With `agent_only`, this also removes any installed units and drop-ins that let jobs save their state at a
+        shutdown.
 
         Raises:
             NoPermission: this user cannot write under the root directory.
-            ShoalError: a command of systemd failed; the message contains its output.
+            ShoalError: a systemd command failed; the message contains its output.
         """
         was_agent_only = self.is_agent_only()
         for file in files:
@@ -101,22 +107,26 @@ class Installer:
                 self._report(f"{'written ' if existing is None else 'replaced'}   {path}")
                 if not self._dry_run:
                     write_temporary_sibling(path, file.content, 0o644).replace(path)
-        commands: list[Sequence[str]] = [*_AFTER_INSTALL]
+        commands: list[Sequence[str]] = [*_COMMANDS_AFTER_INSTALL]
         if agent_only:
-            earlier = [path for path in self._job_shutdown_paths if path.exists()]
-            self._stop_job_shutdown_units(earlier)
-            self._remove_files(earlier)
+            installed_shutdown_files = [path for path in self._job_shutdown_paths if path.exists()]
+            self._stop_job_shutdown_units(installed_shutdown_files)
+            self._remove_files(installed_shutdown_files)
         else:
-            commands.append(_START_TARGET)
+            commands.append(_START_STAY_UP_TARGET)
             if was_agent_only:
                 commands.append(_START_SHUTDOWN_UNIT)
         if _group_exists("kvm"):
-            commands.append(_JOIN_KVM)
+            commands.append(_JOIN_KVM_GROUP)
         self._run_systemd_commands(commands)
 
     @_suggest_sudo_on_permission_error()
     def mask_job_shutdown_files(self) -> None:
-        """Disables a package's files for jobs by links to /dev/null. An upgrade would bring deleted files back."""
+        """Masks the packaged systemd units and drop-ins that let jobs save their state at a shutdown.
+
+        The files are masked with links to /dev/null and not deleted, because a package upgrade would restore deleted
+        files.
+        """
         if own := [
             path for path in self._job_shutdown_paths if os.path.lexists(path) and not _is_link_to_dev_null(path)
         ]:
@@ -138,19 +148,22 @@ class Installer:
             raise Refused("this package has no files for jobs", hint="install one that was built without --agent-only")
         if masks := list(filter(_is_link_to_dev_null, self._job_shutdown_paths)):
             self._remove_files(masks)
-            self._run_systemd_commands([_RELOAD, _START_TARGET, _START_SHUTDOWN_UNIT])
+            self._run_systemd_commands([_RELOAD, _START_STAY_UP_TARGET, _START_SHUTDOWN_UNIT])
 
     @_suggest_sudo_on_permission_error()
     def uninstall(self) -> None:
-        """Stops the service and removes its files. Keeps configuration, state and user, and prints their paths.
+        """Stops the service and removes its files.
+
+        The configuration, the state directory and the system user are kept. The paths of the kept directories are
+        reported.
 
         Raises:
             NoPermission: this user cannot write under the root directory.
-            ShoalError: a command of systemd failed.
+            ShoalError: a systemd command failed.
         """
         existing = [self._root / path for path in installed_paths() if _read_if_exists(self._root / path) is not None]
         if any(path.name == "shoal.service" for path in existing):
-            self._run_systemd_commands(_BEFORE_REMOVAL)
+            self._run_systemd_commands(_COMMANDS_BEFORE_REMOVAL)
         self._stop_job_shutdown_units(existing)
         self._remove_files(existing)
         self._run_systemd_commands([_RELOAD])
@@ -159,7 +172,10 @@ class Installer:
                 self._report(f"kept       {self._root / name} (your data; remove it by hand)")
 
     def _stop_job_shutdown_units(self, files: Iterable[Path]) -> None:
-        """Stops the shutdown unit and its target, as far as they are among the files. That stops no job."""
+        """Stops shoal-shutdown.service and shoal-stay-up.target, each only if its unit file is among `files`.
+
+        Stopping these units does not stop any job.
+        """
         if units := [path.name for path in files if path.name in (SHUTDOWN_UNIT, STAY_UP_TARGET)]:
             self._run_systemd_commands([("systemctl", "stop", *units)])
 
@@ -169,7 +185,8 @@ class Installer:
             if not self._dry_run:
                 path.unlink()
                 if path.parent.name in DROP_INS:
-                    with contextlib.suppress(OSError):  # the folder has other drop-ins
+                    # Ignore the error that occurs if the directory still contains other drop-ins.
+                    with contextlib.suppress(OSError):
                         path.parent.rmdir()
 
     def _run_systemd_commands(self, commands: Sequence[Sequence[str]]) -> None:
@@ -194,21 +211,24 @@ def _group_exists(name: str) -> bool:
 
 
 def check_service_user_can_run(program: Path) -> None:
-    """Raises Refused if the user of the service cannot run `program`, or the Python that its first line names."""
+    """Raises Refused if the service's user cannot run `program`, or the interpreter in the program's #! line."""
     _check_world_accessible(program, program, "install shoal where all users can read it, such as in /opt/shoal")
     with program.open("rb") as file:
-        first = file.readline(_LINE_BYTES)
-    if first.startswith(b"#!") and (words := first[2:].split()):
+        first_line = file.readline(_MAX_SHEBANG_BYTES)
+    if first_line.startswith(b"#!") and (words := first_line[2:].split()):
         hint = "make /opt/shoal with a Python that all users can run, as docs/start/install.md shows"
         _check_world_accessible(program, Path(os.fsdecode(words[0])), hint)
-    if program.parent == Path(sys.executable).parent:  # a copied interpreter still reads its library from there
+    # If the program is in this Python's environment, check the base installation too. Even a copied interpreter reads
+    # its standard library from there.
+    if program.parent == Path(sys.executable).parent:
         _check_world_accessible(
             program, Path(sys.base_prefix), "use a Python that all users can read; see docs/start/install.md"
         )
 
 
-def _check_world_accessible(program: Path, needed: Path, hint: str) -> None:
-    for path in (*reversed(needed.parents), *reversed(needed.resolve().parents), needed.resolve()):
+def _check_world_accessible(program: Path, required_path: Path, hint: str) -> None:
+    """Raises Refused unless all users have execute permission on `required_path` and every directory above it."""
+    for path in (*reversed(required_path.parents), *reversed(required_path.resolve().parents), required_path.resolve()):
         if not path.stat().st_mode & stat.S_IXOTH:
             raise Refused(
                 f"the user of the service cannot run {program}: {path} is not accessible to other users", hint=hint
@@ -216,19 +236,20 @@ def _check_world_accessible(program: Path, needed: Path, hint: str) -> None:
 
 
 def _run_command(command: Sequence[str]) -> None:
+    """Runs a command, and raises ShoalError if the command cannot start, times out or fails."""
     try:
-        done = subprocess.run(  # noqa: S603 - a fixed command of this module
+        result = subprocess.run(  # noqa: S603 - a fixed command of this module
             command,
             capture_output=True,
             text=True,
             check=False,
-            timeout=_COMMAND_SECONDS,
+            timeout=_COMMAND_TIMEOUT_SECONDS,
             env=os.environ | {"LC_ALL": "C"},
         )
     except (OSError, subprocess.TimeoutExpired) as error:
         raise ShoalError(f"{command[0]} failed: {error}") from error
-    if done.returncode != 0:
-        raise ShoalError(f"{' '.join(command)} failed: {(done.stderr or done.stdout).strip()}")
+    if result.returncode != 0:
+        raise ShoalError(f"{' '.join(command)} failed: {(result.stderr or result.stdout).strip()}")
 
 
 def _read_if_exists(path: Path) -> bytes | None:

@@ -1,4 +1,7 @@
-"""Paths and contents of the service's files, for packaging, installation and dry runs. Writes nothing."""
+"""The paths and contents of the files of shoal's systemd service, for packaging, installation and dry runs.
+
+This module writes nothing; `installer` does the writing.
+"""
 
 from __future__ import annotations
 
@@ -9,30 +12,33 @@ import attrs
 
 from ..config.example import example_config_text
 
-# The start command in the shipped units, which searches PATH. An installed unit has the full path instead.
-_BY_PATH = "/usr/bin/env shoal "
+# The bundled unit files start shoal with this command, which searches PATH. Installation replaces the command with the
+# program's full path.
+_PATH_SEARCH_COMMAND = "/usr/bin/env shoal "
 _QUEUE_UNIT = "shoal-queue.service"
 SHUTDOWN_UNIT = "shoal-shutdown.service"
 STAY_UP_TARGET = "shoal-stay-up.target"
-# The families of units that stay up while jobs save at a shutdown. They need a drop-in, because After= would have to
-# name each single login, interface or disk. Those whose start may never finish are ordered by way of the target.
-_DROP_IN = "# At a shutdown, shoal's jobs save before {} stop.\n[Unit]\nBefore={}\n"
+# The template of a systemd drop-in that keeps logins, VPNs or mounts up while jobs save their state at a shutdown. A
+# drop-in is needed because After= would have to name every single login, interface or disk. Units whose start may never
+# finish are ordered before shoal-stay-up.target, and not directly before the shutdown unit.
+_DROP_IN_TEMPLATE = "# At a shutdown, shoal's jobs save before {} stop.\n[Unit]\nBefore={}\n"
 DROP_INS = {
-    "session-.scope.d": _DROP_IN.format("the logins", SHUTDOWN_UNIT),
-    "user@.service.d": _DROP_IN.format("the logins", SHUTDOWN_UNIT),
-    "wg-quick@.service.d": _DROP_IN.format("the VPNs", STAY_UP_TARGET),
-    "mount.d": _DROP_IN.format("the mounts", STAY_UP_TARGET),
+    "session-.scope.d": _DROP_IN_TEMPLATE.format("the logins", SHUTDOWN_UNIT),
+    "user@.service.d": _DROP_IN_TEMPLATE.format("the logins", SHUTDOWN_UNIT),
+    "wg-quick@.service.d": _DROP_IN_TEMPLATE.format("the VPNs", STAY_UP_TARGET),
+    "mount.d": _DROP_IN_TEMPLATE.format("the mounts", STAY_UP_TARGET),
 }
-# The files that only let jobs save at a shutdown, relative to the folder of units. --agent-only leaves them out.
+# The files whose only purpose is to let jobs save their state at a shutdown, relative to the systemd unit directory.
+# The option --agent-only leaves these files out.
 JOB_SHUTDOWN_FILES = (SHUTDOWN_UNIT, STAY_UP_TARGET, *(f"{folder}/shoal.conf" for folder in DROP_INS))
-# This line in shoal.service records that choice, so never reword it. The mere lack of the files would not do, because
-# releases before 0.12.0 had none.
+# This line in shoal.service records that the installation used --agent-only, so never reword it. The absence of the job
+# shutdown files would not prove that choice, because releases before shoal 0.12.0 had no such files.
 AGENT_ONLY_LINE = "# Installed with --agent-only. Later installations keep that, unless you pass --with-jobs.\n"
 
 
 @attrs.frozen
 class InstallPaths:
-    """The directories of one kind of installation, relative to the root."""
+    """The directories into which a package, or a manual installation, puts its files. Paths are relative to `/`."""
 
     units: str
     user_units: str
@@ -42,7 +48,10 @@ class InstallPaths:
     zsh: str
 
     def man_page_or_completion_path(self, name: str) -> str:
-        """Returns the install path of a manual page (`name` such as `shoal.1`) or completion script (`bash`)."""
+        """Returns the install path of a manual page or a shell completion script.
+
+        `name` is either a page, such as "shoal.1", or a shell, such as "bash".
+        """
         scripts = {
             "bash": f"{self.share}/bash-completion/completions/shoal",
             "zsh": f"{self.zsh}/_shoal",
@@ -51,7 +60,7 @@ class InstallPaths:
         return scripts.get(name, f"{self.share}/man/man{name[-1]}/{name}")
 
 
-# The paths of an installation by an administrator. These files have priority over those of a package.
+# The directories for a manual installation by an administrator. Files in these directories override a package's files.
 LOCAL_PATHS = InstallPaths(
     units="etc/systemd/system",
     user_units="etc/systemd/user",
@@ -72,7 +81,10 @@ PACKAGE_PATHS = InstallPaths(
 
 @attrs.frozen
 class ServiceFile:
-    """A file to install; `path` is relative to the root. With `is_config`, an existing file is never overwritten."""
+    """A file to install. `path` is relative to the root directory.
+
+    If `is_config` is true, an existing file at that path is never overwritten.
+    """
 
     path: str
     content: str
@@ -82,18 +94,20 @@ class ServiceFile:
 def build_service_files(
     program: Path, documents: Mapping[str, str], paths: InstallPaths = LOCAL_PATHS
 ) -> list[ServiceFile]:
-    """Returns all files to install.
+    """Returns all files to install for shoal's systemd service.
 
-    `program`: the `shoal` executable that the units run. `documents`: manual pages and completion scripts by name.
+    `program` is the `shoal` executable that the units run. `documents` maps the names of manual pages and completion
+    scripts to their contents.
     """
     return [
         *(
-            ServiceFile(f"{paths.units}/{unit}", _read_bundled_file(unit).replace(_BY_PATH, f"{program} "))
+            ServiceFile(f"{paths.units}/{unit}", _read_bundled_file(unit).replace(_PATH_SEARCH_COMMAND, f"{program} "))
             for unit in ("shoal.service", "shoal-online.service", SHUTDOWN_UNIT, "shoal.socket", STAY_UP_TARGET)
         ),
         *(ServiceFile(f"{paths.units}/{folder}/shoal.conf", content) for folder, content in DROP_INS.items()),
         ServiceFile(
-            f"{paths.user_units}/{_QUEUE_UNIT}", _read_bundled_file(_QUEUE_UNIT).replace(_BY_PATH, f"{program} ")
+            f"{paths.user_units}/{_QUEUE_UNIT}",
+            _read_bundled_file(_QUEUE_UNIT).replace(_PATH_SEARCH_COMMAND, f"{program} "),
         ),
         ServiceFile(f"{paths.sysusers}/shoal.conf", _read_bundled_file("shoal.sysusers")),
         ServiceFile(f"{paths.tmpfiles}/shoal.conf", _read_bundled_file("shoal.tmpfiles")),
@@ -103,7 +117,10 @@ def build_service_files(
 
 
 def agent_only_files(files: Iterable[ServiceFile], paths: InstallPaths = LOCAL_PATHS) -> list[ServiceFile]:
-    """Returns the files for --agent-only, with which shoal changes no other unit."""
+    """Returns the files to install with the option --agent-only, which leaves other systemd units untouched.
+
+    The units and drop-ins that let jobs save their state at a shutdown are left out.
+    """
     left_out = {f"{paths.units}/{name}" for name in JOB_SHUTDOWN_FILES}
     kept: list[ServiceFile] = []
     for file in files:
@@ -115,7 +132,7 @@ def agent_only_files(files: Iterable[ServiceFile], paths: InstallPaths = LOCAL_P
 
 
 def installed_paths() -> list[str]:
-    """Returns all paths of an installation by an administrator, except the configuration."""
+    """Returns the paths of all files that a manual installation writes, except the configuration file."""
     names = ("shoal.1", "shoal.toml.5", "bash", "zsh", "fish")
     return [file.path for file in build_service_files(Path(), dict.fromkeys(names, "")) if not file.is_config]
 
