@@ -48,15 +48,16 @@ class RateLimitedLog:
         The line is counted either way, as written or as suppressed.
         """
         now = self._clock()
-        window_start, written, omitted = self._windows.get(event, (now, 0, 0))
+        window_start, written, suppressed = self._windows.get(event, (now, 0, 0))
         if now - window_start >= WINDOW_SECONDS:
-            self._log_suppressed_count(event, omitted)
-            window_start, written, omitted = now, 0, 0
-        is_allowed = written < MAX_LINES_PER_WINDOW
-        self._windows[event] = (window_start, written + is_allowed, omitted + (not is_allowed))
-        if not is_allowed:
-            self._line_was_suppressed.set()
-        return is_allowed
+            self._log_suppressed_count(event, suppressed)
+            window_start, written, suppressed = now, 0, 0
+        if written < MAX_LINES_PER_WINDOW:
+            self._windows[event] = (window_start, written + 1, suppressed)
+            return True
+        self._windows[event] = (window_start, written, suppressed + 1)
+        self._line_was_suppressed.set()
+        return False
 
     def info(self, event: str, **fields: object) -> None:
         if self.admit_line(event):
@@ -175,18 +176,19 @@ class ClusterLog:
         # it publishes them again, and that must not be logged as a change.
         if previous is None or previous.generation != record.generation:
             previous = NodeRecord(node_id="")
+
         if _scheduling_fields_to_compare(previous) != _scheduling_fields_to_compare(record):
-            reason = {"reason": record.schedule_note.reason} if record.schedule_note.reason else {}
-            schedule = {"schedule": str(record.schedulable), "weight": record.weight}
-            self._log.info("node.schedule", **_node_log_fields(record), **schedule, **reason)
+            schedule_fields = {"schedule": str(record.schedulable), "weight": record.weight}
+            if record.schedule_note.reason:
+                schedule_fields["reason"] = record.schedule_note.reason
+            self._log.info("node.schedule", **_node_log_fields(record), **schedule_fields)
+
         if record.unreachable and not previous.unreachable:
-            self._log.warning(
-                "node.unreachable",
-                **_node_log_fields(record),
-                hint="the node reports that other nodes cannot reach its address",
-            )
+            hint = "the node reports that other nodes cannot reach its address"
+            self._log.warning("node.unreachable", **_node_log_fields(record), hint=hint)
         elif previous.unreachable and not record.unreachable:
             self._log.info("node.reachable", **_node_log_fields(record))
+
         if changed_keys:
             authors = {_describe_label_author(label_sources.get(key)) for key in changed_keys}
             labels = join_truncated(changed_keys[:_MAX_LABELS_SHOWN], len(changed_keys))

@@ -56,27 +56,34 @@ class PeerRow:
 def age_absent_row(row: PeerRow, tombstone: Tombstone | None, now: int, reap_after: float) -> PeerRow:
     """Returns the stored data of a peer that is no longer a member, with its state advanced to the time `now`.
 
+    The peer is expected back for `wait_s` seconds from the time `since`. After that, `wait_s` becomes 0.
     `reap_after` is the number of seconds for which gossip lists a dead or departed member; the default is a day.
     """
     if not row.wait_s:
         return row
     state, since, wait_s = row.state, row.since, row.wait_s
-    if state is PeerState.ALIVE:
-        state, since = PeerState.UNSEEN, now
-    # Case 1: gossip's tombstone shows that the machine died or left over a day ago.
+    was_last_seen_alive = state is PeerState.ALIVE
+    if was_last_seen_alive:
+        state = PeerState.UNSEEN
+        since = now
+
     if tombstone is not None and tombstone.is_reaped:
+        # Gossip's tombstone shows that the machine died or left over a day ago.
         if tombstone.state is State.LEFT:
             wait_s = 0
         elif state is not PeerState.LONG_DEAD:
-            state, since, wait_s = PeerState.LONG_DEAD, now - int(tombstone.age), ABSENCE_WAIT_SECONDS
-    # Case 2: gossip dropped a live member because this agent was paused for a long time. Stop expecting the member
-    # back, because other nodes may have forgotten it meanwhile.
-    elif row.state is PeerState.ALIVE:
+            state = PeerState.LONG_DEAD
+            since = now - int(tombstone.age)
+            wait_s = ABSENCE_WAIT_SECONDS
+    elif was_last_seen_alive:
+        # Gossip dropped a live member because this agent was paused for a long time. Stop expecting the member back,
+        # because other nodes may have forgotten it meanwhile.
         wait_s = 0
-    # Case 3: gossip dropped a dead member because this agent was paused for a long time. Only the stored time then
-    # shows how long the member has been dead.
     elif state is PeerState.DEAD and now - since >= reap_after:
+        # Gossip dropped a dead member because this agent was paused for a long time. Only the stored time then shows
+        # how long the member has been dead.
         state = PeerState.LONG_DEAD
+
     if now - since >= wait_s:
         wait_s = 0
     return attrs.evolve(row, state=state, since=since, wait_s=wait_s, is_member=False)

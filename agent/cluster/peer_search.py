@@ -70,21 +70,28 @@ class AbsentPeerSearch:
 
     async def _search_until_address_changes(self, own_address: str) -> None:
         """Pings absent peers in rounds, with exponential backoff, until this agent's own address changes."""
-        pause, rounds_alone = _FIRST_PAUSE_SECONDS, 0
+        pause = _FIRST_PAUSE_SECONDS
+        rounds_alone = 0
         while not self._own_address_changed.is_set():
             alive_addresses = {row.address for row in self._peers.rows.values() if row.state is PeerState.ALIVE}
             absent_peers = self._select_peers_to_ping(own_address)
-            if random.SystemRandom().random() * len(alive_addresses) < _SEARCHING_MEMBERS_PER_ROUND:
+
+            # Take part in this round only at random, so that a large cluster does not flood an address.
+            is_taking_part = random.SystemRandom().random() * len(alive_addresses) < _SEARCHING_MEMBERS_PER_ROUND
+            if is_taking_part:
                 for row, address in absent_peers:
                     if row.address != own_address and row.address not in alive_addresses:
                         self._ping_with_each_cluster_key(row, address)
-            # While no peer is alive, also try the peers' host names, in rounds 1, 2, 4, 8 and so on. A host name is
-            # needed only if both this machine and the peer have changed their addresses.
+
+            # While no peer is alive, also try host names, in rounds 1, 2, 4, 8 and so on. A host name is needed only if
+            # both machines have moved, so try only the peers that know this agent by an old address (`met_at`).
             rounds_alone = 0 if alive_addresses else rounds_alone + 1
-            if rounds_alone.bit_count() == 1:
+            is_power_of_two = rounds_alone.bit_count() == 1
+            if is_power_of_two:
                 await self._ping_by_hostname(
                     [(row, address) for row, address in absent_peers if row.met_at not in {"", own_address}]
                 )
+
             with trio.move_on_after(pause):
                 await self._own_address_changed.wait()
             pause = min(2 * pause, _MAX_PAUSE_SECONDS)

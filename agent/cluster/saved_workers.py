@@ -57,14 +57,15 @@ class SavedWorkers:
         if self._state is None:
             return
         node_ids = {worker.node_id for worker in list_workers(view, None, now).workers} - {view.here}
+        nodes = filter(None, map(view.get, sorted(node_ids)[:_MAX_NODES]))
         rows = [
-            [node.node_id, node.name, RuntimesPayload(node.runtimes, node.starting).encode().hex()]
-            for node in filter(None, map(view.get, sorted(node_ids)[:_MAX_NODES]))
+            [node.node_id, node.name, RuntimesPayload(node.runtimes, node.starting).encode().hex()] for node in nodes
         ]
+        # Write an empty list only to replace an existing file.
         if rows or self._state.has_file_or_log(_FILE):
             with contextlib.suppress(StateUnusable):
-                value = {"boot": self._clock.boot, "at": self._wall_time(), "nodes": rows}
-                self._state.save(_FILE, value, is_synced=False)
+                file_content = {"boot": self._clock.boot, "at": self._wall_time(), "nodes": rows}
+                self._state.save(_FILE, file_content, is_synced=False)
 
     def _wall_time(self) -> float:
         return self._clock.unix() + self._clock.wall_step

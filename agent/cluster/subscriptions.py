@@ -105,9 +105,10 @@ def changed_services(before: NodeRecord | None, after: NodeRecord) -> frozenset[
 
     The entries are the node's workers and supervisors, and the workers that the node's proxies currently avoid.
     """
-    old = ((),) * 4 if before is None else (before.runtimes, before.starting, before.supervisors, before.avoiding)
-    pairs = zip(old, (after.runtimes, after.starting, after.supervisors, after.avoiding), strict=True)
-    return frozenset(runtime.name for was, now in pairs if was != now for runtime in {*was} ^ {*now})
+    old_lists = ((),) * 4 if before is None else (before.runtimes, before.starting, before.supervisors, before.avoiding)
+    new_lists = (after.runtimes, after.starting, after.supervisors, after.avoiding)
+    list_pairs = zip(old_lists, new_lists, strict=True)
+    return frozenset(entry.name for old, new in list_pairs if old != new for entry in set(old) ^ set(new))
 
 
 @attrs.frozen
@@ -183,16 +184,18 @@ class Subscription:
             return
         # Drop the node's queued load measurements, because this event carries newer data about the node.
         self._vitals.pop(event.node_id, None)
-        key = event.revision if event.kind in _NEVER_MERGED_KINDS else (event.node_id, event.kind)
-        older = self._queue.pop(key, None)
-        if older is not None and older.keys:
-            event = attrs.evolve(event, keys=tuple(sorted({*older.keys, *event.keys})))
+        # Events with the same queue key are merged. The revision is unique, so using it as the key prevents merging.
+        queue_key = event.revision if event.kind in _NEVER_MERGED_KINDS else (event.node_id, event.kind)
+        replaced_event = self._queue.pop(queue_key, None)
+        # Carry over the replaced event's list of changed labels or runtimes.
+        if replaced_event is not None and replaced_event.keys:
+            event = attrs.evolve(event, keys=tuple(sorted({*replaced_event.keys, *event.keys})))
         if len(self._queue) >= self._limit:
             self._queue.clear()
             self._vitals.clear()
             self._has_lost_events = True
         else:
-            self._queue[key] = event
+            self._queue[queue_key] = event
 
     @property
     def has_pending_events(self) -> bool:
@@ -328,16 +331,19 @@ class LoadBandTracker:
     def update_band(self, node_id: str, load1_centi: int | None, usable_milli: int) -> str:
         """Records a node's CPU load, and returns the name of its new load band: "light", "busy" or "full".
 
-        Returns "" if the band is unchanged, the load is unknown, or this is the node's first measurement.
+        `load1_centi` is 100 times the one-minute load average, and `usable_milli` is 1000 times the number of usable
+        CPUs. Returns "" if the band is unchanged, the load is unknown, or this is the node's first measurement.
         """
         if load1_centi is None or usable_milli <= 0:
             return ""
-        load, before = 1000 * load1_centi // usable_milli, self._band_floor_by_node.get(node_id)
-        name, edge = next(band for band in _LOAD_BANDS if load >= band[1])
-        if before is not None and before - _LOAD_HYSTERESIS_PERCENT <= load < before:
+        load_percent = 1000 * load1_centi // usable_milli
+        old_floor = self._band_floor_by_node.get(node_id)
+        band_name, new_floor = next((name, floor) for name, floor in _LOAD_BANDS if load_percent >= floor)
+        # Stay in the old band while the load is only slightly below that band's lower bound.
+        if old_floor is not None and old_floor - _LOAD_HYSTERESIS_PERCENT <= load_percent < old_floor:
             return ""
-        self._band_floor_by_node[node_id] = edge
-        return "" if before in (None, edge) else name
+        self._band_floor_by_node[node_id] = new_floor
+        return "" if old_floor in (None, new_floor) else band_name
 
     def remove_node(self, node_id: str) -> None:
         self._band_floor_by_node.pop(node_id, None)

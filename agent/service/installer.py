@@ -97,16 +97,7 @@ class Installer:
         """
         was_agent_only = self.is_agent_only()
         for file in files:
-            path = self._root / file.path
-            existing = _read_if_exists(path)
-            if existing == file.content.encode():
-                self._report(f"unchanged  {path}")
-            elif existing is not None and file.is_config:
-                self._report(f"kept       {path} (existing configuration)")
-            else:
-                self._report(f"{'written ' if existing is None else 'replaced'}   {path}")
-                if not self._dry_run:
-                    write_temporary_sibling(path, file.content, 0o644).replace(path)
+            self._write_file_if_needed(file)
         commands: list[Sequence[str]] = [*_COMMANDS_AFTER_INSTALL]
         if agent_only:
             installed_shutdown_files = [path for path in self._job_shutdown_paths if path.exists()]
@@ -120,6 +111,19 @@ class Installer:
             commands.append(_JOIN_KVM_GROUP)
         self._run_systemd_commands(commands)
 
+    def _write_file_if_needed(self, file: ServiceFile) -> None:
+        """Writes a file atomically, unless it is up to date or is an existing configuration. Reports the outcome."""
+        path = self._root / file.path
+        existing = _read_if_exists(path)
+        if existing == file.content.encode():
+            self._report(f"unchanged  {path}")
+        elif existing is not None and file.is_config:
+            self._report(f"kept       {path} (existing configuration)")
+        else:
+            self._report(f"{'written ' if existing is None else 'replaced'}   {path}")
+            if not self._dry_run:
+                write_temporary_sibling(path, file.content, 0o644).replace(path)
+
     @_suggest_sudo_on_permission_error()
     def mask_job_shutdown_files(self) -> None:
         """Masks the packaged systemd units and drop-ins that let jobs save their state at a shutdown.
@@ -127,10 +131,11 @@ class Installer:
         The files are masked with links to /dev/null and not deleted, because a package upgrade would restore deleted
         files.
         """
-        if own := [
+        overrides = [
             path for path in self._job_shutdown_paths if os.path.lexists(path) and not _is_link_to_dev_null(path)
-        ]:
-            raise Refused(f"{own[0]} overrides the package's file, and would be lost", hint="move it away first")
+        ]
+        if overrides:
+            raise Refused(f"{overrides[0]} overrides the package's file, and would be lost", hint="move it away first")
         for path in self._job_shutdown_paths:
             if _is_link_to_dev_null(path):
                 self._report(f"unchanged  {path}")

@@ -99,16 +99,16 @@ def build_service_files(
     `program` is the `shoal` executable that the units run. `documents` maps the names of manual pages and completion
     scripts to their contents.
     """
+
+    def build_unit_file(directory: str, unit: str) -> ServiceFile:
+        content = _read_bundled_file(unit).replace(_PATH_SEARCH_COMMAND, f"{program} ")
+        return ServiceFile(f"{directory}/{unit}", content)
+
+    system_units = ("shoal.service", "shoal-online.service", SHUTDOWN_UNIT, "shoal.socket", STAY_UP_TARGET)
     return [
-        *(
-            ServiceFile(f"{paths.units}/{unit}", _read_bundled_file(unit).replace(_PATH_SEARCH_COMMAND, f"{program} "))
-            for unit in ("shoal.service", "shoal-online.service", SHUTDOWN_UNIT, "shoal.socket", STAY_UP_TARGET)
-        ),
+        *(build_unit_file(paths.units, unit) for unit in system_units),
         *(ServiceFile(f"{paths.units}/{folder}/shoal.conf", content) for folder, content in DROP_INS.items()),
-        ServiceFile(
-            f"{paths.user_units}/{_QUEUE_UNIT}",
-            _read_bundled_file(_QUEUE_UNIT).replace(_PATH_SEARCH_COMMAND, f"{program} "),
-        ),
+        build_unit_file(paths.user_units, _QUEUE_UNIT),
         ServiceFile(f"{paths.sysusers}/shoal.conf", _read_bundled_file("shoal.sysusers")),
         ServiceFile(f"{paths.tmpfiles}/shoal.conf", _read_bundled_file("shoal.tmpfiles")),
         ServiceFile("etc/shoal/shoal.toml", example_config_text(), is_config=True),
