@@ -138,7 +138,7 @@ class ClusterLog:
             case ChangeKind.ADDRESS if old_address_field:
                 self._log.info("node.moved", **_node_log_fields(record), **old_address_field)
             case ChangeKind.UDP_BROKEN | ChangeKind.UDP_WORKS:
-                self._log_udp_state(record)
+                self._log_udp_reachability(record)
             case _:
                 pass
 
@@ -157,7 +157,7 @@ class ClusterLog:
             "node.forgotten", **(_node_log_fields(last_record) if last_record is not None else {"node": node_id})
         )
 
-    def _log_udp_state(self, record: NodeRecord) -> None:
+    def _log_udp_reachability(self, record: NodeRecord) -> None:
         if record.udp_broken:
             hint = "the node answers by TCP, so a firewall probably drops UDP to it"
             self._log.warning("node.udp_broken", **_node_log_fields(record), hint=hint)
