@@ -13,7 +13,8 @@ import time
 from tests.deadlines import PATIENCE
 
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
-# The browser resolves no name, so it reaches only loopback. Requests to other addresses are still recorded.
+# These flags stop the browser from resolving host names, so it reaches only loopback. A request to any other host is
+# still recorded.
 FLAGS = (
     "--headless=new",
     "--no-sandbox",
@@ -27,15 +28,17 @@ FLAGS = (
     "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
     "--remote-debugging-pipe",
 )
-# Chromium reads commands from descriptor 3 and writes answers to descriptor 4.
+# This Python program moves two pipes to descriptors 3 and 4, and then executes Chromium. Chromium reads commands from
+# descriptor 3 and writes responses to descriptor 4.
 START = "import os, sys; a, b, *rest = sys.argv[1:]; os.dup2(int(a), 3); os.dup2(int(b), 4); os.execv(rest[0], rest)"
 KEYS = {"Tab": 9, "Enter": 13, "Escape": 27, " ": 32, "ArrowRight": 39, "ArrowDown": 40, "/": 191}
 
 
 class Browser:
-    """One browser with one page.
+    """A headless Chromium with one page, which a test controls. `profile` is the browser's user data directory.
 
-    `requests` are the URLs that the page requested, `complaints` its errors and log entries.
+    `requests` lists the URLs that the page has requested. `complaints` lists the page's uncaught exceptions and log
+    entries.
     """
 
     def __init__(self, profile):
@@ -72,29 +75,31 @@ class Browser:
     _session = None
 
     def _read(self):
+        """Reads Chromium's NUL-terminated JSON messages until the pipe closes. Runs in a background thread."""
         with os.fdopen(self._answers, "rb") as answers:
-            rest = b""
+            incomplete = b""
             while data := answers.read1(1 << 16):
-                *messages, rest = (rest + data).split(b"\0")
+                *messages, incomplete = (incomplete + data).split(b"\0")
                 with self._changed:
                     for message in map(json.loads, messages):
                         self._take(message)
                     self._changed.notify_all()
 
     def _take(self, message):
-        said = message.get("params", {})
+        """Stores a DevTools message: a response to a command, or an event about a request, exception or log entry."""
+        params = message.get("params", {})
         match message.get("method"):
             case None:
                 self._replies[message["id"]] = message
             case "Network.requestWillBeSent":
-                self.requests.append(said["request"]["url"])
+                self.requests.append(params["request"]["url"])
             case "Runtime.exceptionThrown":
-                self.complaints.append(said["exceptionDetails"])
+                self.complaints.append(params["exceptionDetails"])
             case "Log.entryAdded":
-                self.complaints.append(said["entry"])
+                self.complaints.append(params["entry"])
 
     def do(self, method, **params):
-        """Sends one command of the protocol and returns its result."""
+        """Sends one DevTools command to the browser, waits for the response, and returns its result."""
         self._number += 1
         message = {"id": self._number, "method": method, "params": params}
         if self._session:
@@ -108,21 +113,23 @@ class Browser:
 
     def js(self, expression):
         """Evaluates a JavaScript expression in the page and returns its value."""
-        found = self.do("Runtime.evaluate", expression=expression, returnByValue=True, awaitPromise=True)
-        assert "exceptionDetails" not in found, found
-        return found["result"].get("value")
+        evaluation = self.do("Runtime.evaluate", expression=expression, returnByValue=True, awaitPromise=True)
+        assert "exceptionDetails" not in evaluation, evaluation
+        return evaluation["result"].get("value")
 
     def until(self, expression):
         """Waits until a JavaScript expression is true."""
-        ends = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + PATIENCE
         while not self.js(f"!!({expression})"):
-            assert time.monotonic() < ends, (expression, self.js("document.body.innerText"))
+            assert time.monotonic() < deadline, (expression, self.js("document.body.innerText"))
             time.sleep(0.05)
 
     def open(self, url):
+        """Starts to load `url` in the page, without waiting for the load to finish."""
         self.do("Page.navigate", url=url)
 
     def press(self, key, shift=False):
+        """Presses and releases a key. `key` is a name in `KEYS`, such as "Tab"."""
         code = {"key": key, "code": key, "windowsVirtualKeyCode": KEYS[key], "modifiers": 8 if shift else 0}
         text = {"text": "\r"} if key == "Enter" else {}
         self.do("Input.dispatchKeyEvent", type="keyDown", **code, **text)
@@ -133,9 +140,11 @@ class Browser:
             self.do("Input.dispatchKeyEvent", type="char", text=letter)
 
     def scheme(self, name):
+        """Sets the colour scheme that the browser prefers: "light" or "dark"."""
         self.do("Emulation.setEmulatedMedia", features=[{"name": "prefers-color-scheme", "value": name}])
 
     def width(self, pixels, height=800):
+        """Resizes the viewport. Below a width of 600 pixels, the browser emulates a mobile device."""
         metrics = {"width": pixels, "height": height, "deviceScaleFactor": 1, "mobile": pixels < 600}
         self.do("Emulation.setDeviceMetricsOverride", **metrics)
 
@@ -146,5 +155,6 @@ class Browser:
         self._process.kill()
         self._process.wait(PATIENCE)
         os.close(self._commands)
-        # A killed browser leaves the directory of its socket in /tmp. The profile has a link to that socket.
+        # Remove the socket directory that a killed Chromium leaves in /tmp. The profile has a symlink to the socket in
+        # that directory.
         shutil.rmtree((self._profile / "SingletonSocket").readlink().parent)

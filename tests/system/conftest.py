@@ -1,4 +1,8 @@
-"""Fixtures that run real agents as processes on loopback. Helpers wait for a condition with a deadline."""
+"""Fixtures for all system tests, which run real agents as processes, on loopback or in network namespaces.
+
+The fixture `agents` creates single agents, and `cluster` starts several that know each other. `on_host` and
+`spread_out` do the same on a virtual network. The helpers that wait poll for a condition, and fail at a deadline.
+"""
 
 import contextlib
 import fcntl
@@ -21,40 +25,53 @@ from shoal.agent.errors import ShoalError
 
 from tests.deadlines import PATIENCE
 
-# pytest imports tests by path (import-mode=importlib), so the helper modules of this folder need a search path.
+# Put this folder on the module search path, so that tests can import its helper modules. pytest does not do that with
+# import-mode=importlib.
 sys.path.insert(0, str(Path(__file__).parent))
-sys.path.append(str(Path(__file__).parents[1] / "docs"))  # `pages` reads the examples of the manual
+# Add tests/docs for its module `pages`, which reads the examples in the manual.
+sys.path.append(str(Path(__file__).parents[1] / "docs"))
 
 PAUSE = 0.02
 COMMAND = (sys.executable, "-m", "shoal.agent.cli")
-# The same command, which loads the agent's modules, says so, and waits for the end of its standard input.
-PRELOADED = (
+# This command runs the shoal CLI with a delay that the test controls. It imports the agent's modules, prints an empty
+# line, and starts the CLI only when its standard input is closed.
+PRELOADED_COMMAND = (
     sys.executable,
     "-c",
     "import sys, shoal.agent.daemon.process, shoal.agent.cli as cli; print(flush=True); sys.stdin.read(); cli.main()",
 )
-# The folders whose tests are about what agents do, and not about how their process starts (see `forked_agent`).
+# Tests in these folders start agents by forking a preloaded process, which is faster (see `forked_agent`). They test
+# what agents do, and not how an agent's process starts.
 FORKING = ("cluster", "compat", "embedding", "hostile", "jobs", "network", "process", "proxy", "runtimes")
-# The exceptions in those folders: tests of an agent's start, and of the signal handlers that it sets up.
-NOT_FORKING = ("process/test_refusals.py", "process/test_reload.py", "process/test_service.py")
-# Fixtures that take up to a minute.
-SHARED = ("debian_package", "debian_tree", "wheel")  # the package first: two builds at once would collide in build/
+# These test files never start agents by forking, because they test an agent's start-up and the signal handlers that it
+# installs.
+NOT_FORKING_FILES = ("process/test_refusals.py", "process/test_reload.py", "process/test_service.py")
+# These fixtures take up to a minute to build, so the tests that use one of them run in the same pytest-xdist worker.
+# `debian_package` is listed first and so takes priority, because two builds at the same time would collide in build/.
+SHARED = ("debian_package", "debian_tree", "wheel")
 FOREIGN = ("SHOAL_", "NOTIFY_SOCKET", "WATCHDOG_", "RUNTIME_DIRECTORY", "XDG_RUNTIME_DIR")
 
 
 def environment(**extra):
-    """Returns the environment without variables that configure or supervise another agent."""
+    """Returns the environment variables for a child process of a test, with the variables in `extra` added.
+
+    Inherited shoal settings and systemd's service variables are left out, because they are meant for another agent.
+    """
     return {key: value for key, value in os.environ.items() if not key.startswith(FOREIGN)} | extra
 
 
 def wait_until(holds, what="a condition", within=PATIENCE):
-    """Calls `holds` until its result is true, and returns it. Ignores errors of an agent that does not answer yet."""
-    until = time.monotonic() + within
+    """Polls `holds()` until it returns a true value, and returns that value.
+
+    Fails after `within` seconds, with `what` in the message. A `ShoalError` counts as false, because an agent may not
+    be responding yet.
+    """
+    deadline = time.monotonic() + within
     while True:
         with contextlib.suppress(ShoalError):
             if answer := holds():
                 return answer
-        assert time.monotonic() < until, f"waited {within:.0f} s for {what}"
+        assert time.monotonic() < deadline, f"waited {within:.0f} s for {what}"
         time.sleep(PAUSE)
 
 
@@ -70,7 +87,11 @@ def wait_for_port(port):
 
 
 class AgentProcess:
-    """One agent: its files, process and socket. `within` is a command prefix, for example to enter a namespace."""
+    """An agent that a test runs as a process, with its configuration, state, log and API socket in `directory`.
+
+    `settings` maps the names of TOML tables to their values. A test may set the attribute `within` to a command prefix,
+    for example to start the agent in a network namespace.
+    """
 
     def __init__(self, directory, name, settings):
         self.name = name
@@ -82,7 +103,8 @@ class AgentProcess:
         self.state = directory / f"{name}.state"
         self.log = directory / f"{name}.log"
         self.process = None
-        self._awaited = None  # the last process whose start was waited for
+        # This is the last process whose start-up `wait_for_start` has waited for.
+        self._awaited = None
         self.configure(settings)
 
     def configure(self, settings):
@@ -102,18 +124,25 @@ class AgentProcess:
         )
 
     def of_release(self, release):
-        """Makes the next start run this release of shoal (see `releases`)."""
+        """Makes the next `start` run the given shoal release, and returns self.
+
+        `release` is a commit from `releases.RELEASES`, or `releases.TODAY` for the working tree.
+        """
         import releases
 
         if release == releases.TODAY:
-            self.command = COMMAND  # only this command is forked
+            # Use the `COMMAND` object itself, because `start` forks the agent only if it finds that very object.
+            self.command = COMMAND
         else:
             module = "shoal.agent.cli" if release == "1004c0c" else "shoal.agent"
             self.command = (*releases.python(release), "-m", module)
         return self
 
     def start(self, **extra):
-        """Starts the process. `ready` waits until it answers, and so does its first client or `shoal` command."""
+        """Starts the agent with the additional environment variables `extra`, and returns self without waiting.
+
+        `ready()` waits until the agent responds. `client()` and the `shoal` fixture also wait for that.
+        """
         arguments = ["run", "--config", str(self.config)]
         namespace = self.within[-1] if self.within[:-1] == ("ip", "netns", "exec") else None
         if self.may_fork and self.command is COMMAND and not extra and (namespace or not self.within):
@@ -132,11 +161,12 @@ class AgentProcess:
         return self
 
     def restart_after(self, seconds):
-        """Kills the agent, and starts it again after this time. Its modules are loaded before the kill.
+        """Kills the agent, starts it again after `seconds`, and returns self.
 
-        On a busy machine, loading them takes several seconds, so the test could not choose how long the node is away.
+        The new process imports its modules before the kill. On a busy machine the imports take several seconds, which
+        would otherwise make the downtime unpredictable.
         """
-        arguments = [*self.within, *PRELOADED, "run", "--config", str(self.config)]
+        arguments = [*self.within, *PRELOADED_COMMAND, "run", "--config", str(self.config)]
         with self.log.open("ab") as log:
             successor = subprocess.Popen(
                 arguments, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log, env=environment()
@@ -149,12 +179,16 @@ class AgentProcess:
         return self
 
     def ready(self, within=PATIENCE):
+        """Waits up to `within` seconds until the agent responds, and returns self. Fails if the agent has exited."""
         self.wait_for_start(within)
         assert self.process.poll() is None, f"{self.name} ended with {self.process.returncode}:\n{self.output()}"
         return self
 
     def wait_for_start(self, within=PATIENCE):
-        """Waits until a new process answers or exits. Each process is asked only once, because a test may pause it."""
+        """Waits up to `within` seconds until the newly started agent responds or exits.
+
+        Later calls for the same process return at once, because a test may have paused the agent since.
+        """
 
         def answers():
             with Client(str(self.socket)) as client:
@@ -184,17 +218,21 @@ class AgentProcess:
         return self.status()["node_id"]
 
     def rows(self):
-        """Returns all nodes that the agent knows, by name."""
+        """Returns the entries of the agent's member list, by node name."""
         return {row["name"]: row for row in self.call("members")["nodes"]}
 
     def states(self):
         return {name: row["state"] for name, row in self.rows().items()}
 
     def living(self):
-        """Returns the names of the nodes that live. One that the busy machine delays is a suspect for a moment."""
+        """Returns the names of the nodes that this agent lists as alive or suspect.
+
+        Suspects are included because a healthy node can be suspected briefly when the test machine is busy.
+        """
         return {name for name, state in self.states().items() if state in ("alive", "suspect")}
 
     def send(self, number):
+        """Sends the signal with this number to the agent's process."""
         self.process.send_signal(number)
 
     def kill(self):
@@ -202,7 +240,7 @@ class AgentProcess:
         self.process.wait(PATIENCE)
 
     def stop(self, number=signal.SIGTERM):
-        """Stops the agent as a service manager does, and returns its exit code."""
+        """Sends the agent a signal, waits for the agent to exit, and returns its exit code."""
         self.send(number)
         return self.process.wait(PATIENCE)
 
@@ -211,33 +249,36 @@ class AgentProcess:
 
 
 class Watch:
-    """Collects the events of one agent in a thread."""
+    """Subscribes to an agent's cluster events, and appends them to the list `events` from a background thread."""
 
     def __init__(self, agent):
         self.events = []
         self._client = agent.client()
-        first = threading.Event()
-        threading.Thread(target=self._read, args=(first,), daemon=True).start()
-        assert first.wait(PATIENCE), "no snapshot came"
+        has_first_event = threading.Event()
+        threading.Thread(target=self._read, args=(has_first_event,), daemon=True).start()
+        assert has_first_event.wait(PATIENCE), "no snapshot came"
 
-    def _read(self, first):
+    def _read(self, has_first_event):
         with contextlib.suppress(ShoalError):
             for event in self._client.events(labels=True):
                 self.events.append(event)
-                first.set()
+                has_first_event.set()
 
     def kinds(self, node_id):
-        """Returns the kinds of events about one node, in order. Omits `load`, which depends on the whole machine."""
+        """Returns the types of the events received about one node, in order.
+
+        `load` events are omitted, because they depend on everything else that runs on the test machine.
+        """
         kinds = [event["event"] for event in self.events if event.get("node_id") == node_id]
         return [kind for kind in kinds if kind != "load"]
 
     def at(self, kind, node_id):
-        """Returns the Unix times of the events of one kind about one node."""
+        """Returns the Unix timestamps of the events of type `kind` that were received about one node."""
         return [event["at"] for event in self.events if (event["event"], event.get("node_id")) == (kind, node_id)]
 
 
 def agree(agents, states):
-    """Returns True when all agents report exactly these states, by name."""
+    """Returns whether every agent's member list equals `states`, which maps node names to states such as "alive"."""
     return all(agent.states() == states for agent in agents)
 
 
@@ -248,8 +289,8 @@ def wait_for_cluster(agents):
     def has_all_labels(agent):
         return all(row["labels"] is not None for row in agent.rows().values())
 
-    # An agent imports code at its first answer. On a busy machine it then misses a probe, and an agent that was
-    # asked before it suspects it for a moment. So only a second round shows a settled cluster.
+    # Check the cluster twice. An agent imports modules when it first responds to a query, and on a busy machine that
+    # makes it miss a gossip probe. An agent that has already passed the first check may then suspect it briefly.
     for _ in range(2):
         wait_until(lambda: agree(agents, alive) and all(map(has_all_labels, agents)), f"a cluster of {list(alive)}")
     return agents
@@ -257,13 +298,13 @@ def wait_for_cluster(agents):
 
 @pytest.fixture
 def joined():
-    """Waits until agents that a test has started itself are a cluster."""
+    """Returns a function that takes a list of started agents, waits until they form a cluster, and returns the list."""
     return wait_for_cluster
 
 
 @pytest.fixture
 def directory():
-    """Creates a directory with a short path, because the path of a socket has at most 103 bytes."""
+    """Yields a temporary directory. Its path is short, because the path of a Unix socket may have only 103 bytes."""
     path = Path(tempfile.mkdtemp(prefix="shoal-test-"))
     yield path
     shutil.rmtree(path, ignore_errors=True)
@@ -271,16 +312,22 @@ def directory():
 
 @pytest.fixture
 def agents(directory, request):
-    """Makes agents from a name and settings. Kills those that still run after the test, and prints their logs."""
-    made = {}
+    """Yields a function that creates an `AgentProcess`, not yet started, from a name and settings.
 
-    def make(name, **settings):
-        made[name] = AgentProcess(directory, name, settings)
-        made[name].may_fork = request.path.parent.name in FORKING and not any(map(request.path.match, NOT_FORKING))
-        return made[name]
+    Each keyword argument is a table of the configuration file, as in `agents("one", gossip={"seeds": [...]})`. After
+    the test, the fixture kills the agents that still run, and prints the logs of all agents.
+    """
+    agents_by_name = {}
 
-    yield make
-    for agent in made.values():
+    def make_agent(name, **settings):
+        agents_by_name[name] = AgentProcess(directory, name, settings)
+        agents_by_name[name].may_fork = request.path.parent.name in FORKING and not any(
+            map(request.path.match, NOT_FORKING_FILES)
+        )
+        return agents_by_name[name]
+
+    yield make_agent
+    for agent in agents_by_name.values():
         if agent.process is not None and agent.process.poll() is None:
             agent.process.kill()
             agent.process.wait()
@@ -289,8 +336,12 @@ def agents(directory, request):
 
 
 def _take_port_range(lock):
-    """Returns ports that no other test process uses, even of another run. The socket `lock` binds the port before."""
-    for first in range(23_000, 32_000, 200):  # the tests of earlier releases use those from 21 000, without a lock
+    """Reserves and returns a range of ports that no other test process uses, even in another pytest run.
+
+    The reservation is made by binding the socket `lock` to the port just below the range.
+    """
+    # Start at port 23000, because the tests of earlier shoal releases use ports from 21000 up without reserving them.
+    for first in range(23_000, 32_000, 200):
         with contextlib.suppress(OSError):
             lock.bind(("127.0.0.1", first))
             return range(first + 1, first + 200)
@@ -299,33 +350,34 @@ def _take_port_range(lock):
 
 @pytest.fixture(scope="session")
 def free_port():
-    """Returns a port of loopback that stays free while its owner is down.
+    """Yields a function that returns a free loopback port, which no other test takes while its server restarts.
 
-    The kernel gives ports from 32768 up to the connections of other tests. So each worker has its own range below them.
+    The kernel assigns ephemeral ports from 32768 up, and could give such a port to another test's connection. So each
+    pytest process takes its ports from a range of its own below 32768.
     """
 
     def free_port():
-        for port in itertools.islice(ports, len(own)):
+        for port in itertools.islice(ports, len(port_range)):
             with contextlib.suppress(OSError), socket.socket() as tcp, socket.socket(type=socket.SOCK_DGRAM) as udp:
                 tcp.bind(("127.0.0.1", port))
                 udp.bind(("127.0.0.1", port))
                 return port
-        pytest.fail(f"no free port in {own}")
+        pytest.fail(f"no free port in {port_range}")
 
     with socket.socket() as lock:
-        own = _take_port_range(lock)
-        ports = itertools.cycle(own)
+        port_range = _take_port_range(lock)
+        ports = itertools.cycle(port_range)
         yield free_port
 
 
 @pytest.fixture
 def cluster(agents, free_port):
-    """Starts agents and waits until they know each other; the first is the seed of the others.
+    """Returns a function that starts an agent for each name, waits until they form a cluster, and returns the agents.
 
-    `fixed_ports`: each agent can bind its address again after a restart.
+    The first agent is the gossip seed of the others. With `fixed_ports`, each agent keeps its address across restarts.
     """
 
-    def make(*names, profile="local", fixed_ports=False):
+    def start_cluster(*names, profile="local", fixed_ports=False):
         def start(name, **gossip):
             bind = f"127.0.0.1:{free_port() if fixed_ports else 0}"
             return agents(name, gossip={"bind": bind, "profile": profile, **gossip}).start()
@@ -334,11 +386,11 @@ def cluster(agents, free_port):
         seeds = [seed.address]
         return wait_for_cluster([seed, *(start(name, seeds=seeds) for name in names[1:])])
 
-    return make
+    return start_cluster
 
 
 def pytest_collection_modifyitems(items):
-    """Runs tests that share a slow fixture in one worker, so that the fixture is made once."""
+    """Assigns tests that share a slow fixture to the same pytest-xdist worker, so that the fixture is built once."""
     for item in items:
         if shared := [name for name in SHARED if name in item.fixturenames]:
             item.add_marker(pytest.mark.xdist_group(shared[0]))
@@ -346,7 +398,7 @@ def pytest_collection_modifyitems(items):
 
 @pytest.fixture
 def network():
-    """Makes hosts as network namespaces on a switch that can drop packets (see `network_lab`)."""
+    """Yields an empty virtual network, whose hosts are network namespaces on a switch that can drop packets."""
     import network_lab
 
     if why := network_lab.why_not():
@@ -357,12 +409,13 @@ def network():
 
 @pytest.fixture(scope="session")
 def debian_tree(tmp_path_factory):
-    """Makes a Debian tree to boot containers from (see `debian_container`). Tests must not change it."""
+    """Yields the path of a Debian root file system for booting containers. Tests must not change its files."""
     import debian_container
 
     if why := debian_container.why_not():
         pytest.skip(why)
-    cache = os.environ.get("TEST_CACHE_DIR")  # a folder that all stages of a run share
+    # If TEST_CACHE_DIR is set, keep the file system there, so that all stages of a test run can reuse it.
+    cache = os.environ.get("TEST_CACHE_DIR")
     tree = Path(cache or tmp_path_factory.mktemp("debian"), debian_container.RELEASE)
     with tree.with_suffix(".lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
@@ -378,7 +431,7 @@ def debian_tree(tmp_path_factory):
 
 @pytest.fixture(scope="session")
 def debian_package():
-    """Builds the Debian package by the line of the manual, and returns its path."""
+    """Builds shoal's Debian package with the command that the installation guide shows, and returns its path."""
     import pages
 
     root = Path(__file__).parents[2]
@@ -391,7 +444,7 @@ def debian_package():
 
 @pytest.fixture(scope="session")
 def login_tree(debian_package, tmp_path_factory):
-    """Makes a Debian tree with the package and a user (see `logins`). Tests must not change it."""
+    """Yields the path of a Debian root file system with shoal, sshd and the user ann. Tests must not change it."""
     import debian_container
     import logins
 
@@ -405,7 +458,10 @@ def login_tree(debian_package, tmp_path_factory):
 
 @pytest.fixture
 def on_host(network, agents):
-    """Makes an agent that runs on a host of the network. The host has the agent's name unless `place` is given."""
+    """Returns a function that creates an agent, not yet started, on a host of the virtual network.
+
+    `place` is the name of the host, and defaults to the agent's name. The host is created if it does not exist.
+    """
 
     def on_host(name, place=None, **settings):
         place = place or name
@@ -420,7 +476,10 @@ def on_host(network, agents):
 
 @pytest.fixture
 def spread_out(network, on_host):
-    """Starts a cluster with each agent on a separate host; the first is the seed of the others."""
+    """Returns a function that starts a cluster with each named agent on its own virtual host, and returns the agents.
+
+    The first agent is the gossip seed of the others.
+    """
 
     def spread_out(*names, gossip=None, **settings):
         seeds = {**(gossip or {}), "seeds": [network.host(names[0]).address]}
@@ -431,16 +490,20 @@ def spread_out(network, on_host):
 
 @pytest.fixture
 def shoal():
-    """Runs a `shoal` command and waits for its end."""
+    """Returns a function that runs the shoal CLI with the given arguments, and returns the `CompletedProcess`.
 
-    def shoal(*arguments, timeout=PATIENCE, agent=None, **extra):
-        leading = []
+    With `agent`, the command talks to that agent, once it has started. Other keywords, except `timeout`, become
+    environment variables.
+    """
+
+    def shoal(*arguments, timeout=PATIENCE, agent=None, **variables):
+        socket_option = []
         if agent is not None:
             agent.wait_for_start()
-            leading = ["--socket", str(agent.socket)]
+            socket_option = ["--socket", str(agent.socket)]
         return subprocess.run(
-            [*COMMAND, *leading, *map(str, arguments)],
-            env=environment(**extra),
+            [*COMMAND, *socket_option, *map(str, arguments)],
+            env=environment(**variables),
             timeout=timeout,
             check=False,
             capture_output=True,
@@ -453,16 +516,17 @@ def shoal():
 
 @pytest.fixture
 def eventually():
+    """Returns the function `wait_until`, which polls a condition until it is true, and fails after a timeout."""
     return wait_until
 
 
 @pytest.fixture
 def throughout():
-    """Checks repeatedly that a condition holds for a time in seconds."""
+    """Returns a function that polls `holds()` for `seconds`, and fails the test as soon as the result is false."""
 
     def throughout(seconds, holds, what="the condition"):
-        until = time.monotonic() + seconds
-        while time.monotonic() < until:
+        deadline = time.monotonic() + seconds
+        while time.monotonic() < deadline:
             assert holds(), f"no longer true within {seconds} s: {what}"
             time.sleep(10 * PAUSE)
 
@@ -470,17 +534,20 @@ def throughout():
 
 
 def facts_of(agent):
-    """Returns the part of an agent's view that is equal on all agents of a calm cluster, by the name of the node."""
+    """Returns an agent's member list by node name, with only the fields on which all agents agree after convergence."""
     keys = ("node_id", "state", "addr", "generation", "incarnation")
     return {name: {key: row[key] for key in keys} for name, row in agent.rows().items()}
 
 
 @pytest.fixture
 def settled():
-    """Waits until all agents show the same living nodes at these addresses, and then no change for `seconds`.
+    """Returns a function that waits until all agents have the same member list, unchanged for `seconds`.
 
-    On a busy machine an agent may miss a probe, and refute the suspicion with a new incarnation. The calm time then
-    begins again. Any other change fails the test at once, and suspicions that go on fail it at the deadline.
+    The list must have exactly the nodes in `addresses` (a map from node name to address), all alive. The function
+    returns that member list.
+
+    On a busy machine, an agent may miss a gossip probe and be suspected briefly. A suspicion restarts the wait, so
+    repeated suspicions end in a timeout. Any other change fails the test at once.
     """
 
     def settled(agents, addresses, seconds=6):
@@ -513,15 +580,17 @@ def settled():
 
 @pytest.fixture
 def watch():
+    """Returns the class `Watch`. Calling `watch(agent)` starts to collect that agent's cluster events."""
     return Watch
 
 
 @pytest.fixture
 def clean_environment():
+    """Returns a function that builds a child process's environment, without inherited shoal or systemd variables."""
     return environment
 
 
 @pytest.fixture(scope="session")
 def system_helpers():
-    """Gives `AgentProcess`, `environment` and `wait_until` to fixtures that outlive one test."""
+    """Returns the tuple `(AgentProcess, environment, wait_until)`, for fixtures that outlive a single test."""
     return AgentProcess, environment, wait_until

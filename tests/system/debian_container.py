@@ -1,4 +1,7 @@
-"""Debian containers that run systemd. All boot from one tree, and their changes are discarded."""
+"""Boots Debian containers that run systemd, with systemd-nspawn.
+
+All containers boot from the same root file system (the *tree*), and their changes to it are discarded.
+"""
 
 import contextlib
 import os
@@ -17,15 +20,17 @@ RELEASE = os.environ.get("SHOAL_TEST_DEBIAN", "bookworm")
 PACKAGES = "systemd,systemd-sysv,libpam-systemd,dbus,python3,python3-venv,procps,iproute2"
 # Without these flags, systemd silently ignores the device rules of units in a container.
 FLAGS = ("--capability=CAP_BPF,CAP_PERFMON", "--system-call-filter=bpf")
-# Seconds to wait for a start or a change on a loaded machine. Passing tests need much less.
+# This is the timeout, in seconds, for a container to boot or for a condition to become true. It allows for a loaded
+# machine; passing tests need much less.
 PATIENCE = 120.0
-INSIDE = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
-# Begins a script with lines of the manual. The tests are root already, and the containers have no sudo.
+CONTAINER_PATH = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+# This shell function replaces sudo in commands that are copied from the manual. The containers have no sudo, and the
+# tests already run as root.
 SUDO = 'sudo() { "$@"; }'
 
 
 def why_not():
-    """Returns the reason why this machine cannot run containers, or ""."""
+    """Returns the reason why this machine cannot run containers, or an empty string if it can."""
     if os.geteuid() != 0:
         return "needs root"
     for program, package in (("mmdebstrap", "mmdebstrap"), ("systemd-nspawn", "systemd-container")):
@@ -35,8 +40,11 @@ def why_not():
 
 
 def make_tree(tree, *more):
-    """Writes a Debian with `more` packages to `tree`. Returns the reason of a failure, or ""."""
-    # The tree need not survive a power loss, so dpkg does not wait for the disk.
+    """Creates a minimal Debian root file system at the path `tree`, with the additional packages in `more`.
+
+    Returns an error message if that fails, and otherwise an empty string.
+    """
+    # Tell dpkg to skip fsync, because these files need not survive a power loss.
     options = ["--variant=minbase", f"--include={','.join((PACKAGES, *more))}", "--dpkgopt=force-unsafe-io"]
     command = ["mmdebstrap", "-q", *options, RELEASE, str(tree)]
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=600)
@@ -44,15 +52,26 @@ def make_tree(tree, *more):
 
 
 class Container:
-    """A running container. `run` returns the output of a command; `shoal` runs the command line as root."""
+    """A running container, in which a test runs commands as root. `leader` is the pid of the container's systemd."""
 
     def __init__(self, leader):
         self.leader = leader
         self.root = Path(f"/proc/{leader}/root")
 
     def run(self, *words, check=True):
+        """Runs a command in the container, and returns its standard output. With `check`, the command must succeed."""
         done = subprocess.run(
-            ["nsenter", "-t", str(self.leader), "-a", "env", "-i", INSIDE, "DEBIAN_FRONTEND=noninteractive", *words],
+            [
+                "nsenter",
+                "-t",
+                str(self.leader),
+                "-a",
+                "env",
+                "-i",
+                CONTAINER_PATH,
+                "DEBIAN_FRONTEND=noninteractive",
+                *words,
+            ],
             capture_output=True,
             text=True,
             check=False,
@@ -62,7 +81,11 @@ class Container:
         return done.stdout
 
     def typed(self, *lines):
-        """Runs lines in one shell, and returns their output. Each must succeed, also the first part of an `&&`."""
+        """Runs shell commands in one shell in the container, and returns their output.
+
+        The lines are joined with `&&`, so a failing line fails the test, even if only the first part of an `a && b`
+        fails.
+        """
         return self.run("sh", "-c", " &&\n".join((SUDO, *lines)))
 
     def log(self):
@@ -72,11 +95,16 @@ class Container:
         return self.run("shoal", *words)
 
     def property(self, name, unit="shoal"):
+        """Returns the value of a systemd unit's property, such as "ActiveState"."""
         return self.run("systemctl", "show", "-p", name, "--value", unit).strip()
 
     def eventually(self, holds, what):
-        until = time.monotonic() + PATIENCE
-        while time.monotonic() < until:
+        """Polls `holds()` until it returns a true value, and returns that value.
+
+        After a timeout, fails with the description `what` and the agent's journal.
+        """
+        deadline = time.monotonic() + PATIENCE
+        while time.monotonic() < deadline:
             if answer := holds():
                 return answer
             time.sleep(0.1)
@@ -88,9 +116,14 @@ class Container:
 
 @contextlib.contextmanager
 def booted(tree, log, *options):
-    """Boots a container from `tree` with its own network. Its changes are kept in memory only."""
+    """Boots a container from the root file system `tree`, yields it as a `Container`, and kills it afterwards.
+
+    The container's file changes are kept in memory only, and its console output goes to the file `log`. `options` are
+    passed to systemd-nspawn. Without options, the container gets a private network.
+    """
     command = ["systemd-nspawn", "-q", "-D", str(tree), "--volatile=overlay", "--boot", "--register=no", "--keep-unit"]
-    command.append("--kill-signal=SIGKILL")  # its files are discarded, so its services need not stop in order
+    # Stop the container with SIGKILL. Its files are discarded, so its services need no orderly shutdown.
+    command.append("--kill-signal=SIGKILL")
     options = options or ("--private-network",)
     with log.open("wb") as output, _own_cgroup() as enter:
         process = subprocess.Popen(
@@ -101,7 +134,7 @@ def booted(tree, log, *options):
             start_new_session=True,
         )
         try:
-            yield Container(_leader(process, log))
+            yield Container(_wait_for_boot(process, log))
         finally:
             process.send_signal(signal.SIGTERM)
             try:
@@ -134,23 +167,26 @@ def _own_cgroup():
                     Path(folder).rmdir()
 
 
-def _leader(process, log):
-    """Returns the process id of the container's systemd, once its start is complete."""
+def _wait_for_boot(process, log):
+    """Waits until a container has booted, and returns the pid of its systemd.
+
+    `process` is the systemd-nspawn process, and `log` is the file with its output. Skips the test if the process exits.
+    """
     children = Path(f"/proc/{process.pid}/task/{process.pid}/children")
-    until = time.monotonic() + PATIENCE
-    while time.monotonic() < until:
+    deadline = time.monotonic() + PATIENCE
+    while time.monotonic() < deadline:
         if process.poll() is not None:
             pytest.skip(f"no container can run here: {log.read_text(errors='replace').strip()[-200:]}")
-        found = children.read_text().split()
-        if found and _is_up(found[0]):
-            return int(found[0])
+        child_pids = children.read_text().split()
+        if child_pids and _has_booted(child_pids[0]):
+            return int(child_pids[0])
         time.sleep(0.1)
     raise AssertionError(log.read_text(errors="replace"))
 
 
-def _is_up(leader):
-    asked = ["nsenter", "-t", leader, "-a", "systemctl", "is-system-running"]
+def _has_booted(leader):
+    command = ["nsenter", "-t", leader, "-a", "systemctl", "is-system-running"]
     with contextlib.suppress(subprocess.TimeoutExpired):
-        done = subprocess.run(asked, capture_output=True, text=True, check=False, timeout=5)
+        done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=5)
         return done.stdout.strip() in ("running", "degraded")
     return False

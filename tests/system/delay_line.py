@@ -1,6 +1,8 @@
-"""Passes frames between two interfaces with a delay, until its input ends. Not every kernel has netem.
+"""Forwards Ethernet frames between two interfaces with a fixed delay, until its standard input is closed.
 
-python delay_line.py SECONDS INTERFACE INTERFACE
+Tests use this program to add latency, because not every kernel has netem.
+
+    python delay_line.py SECONDS INTERFACE INTERFACE
 """
 
 import collections
@@ -9,11 +11,13 @@ import socket
 import sys
 import time
 
-# From packet(7). The header carries a checksum that the sender has left to its network card.
+# These constants are from packet(7). PACKET_VNET_HDR puts a virtio header before each frame, which preserves the
+# sender's request to offload the checksum to the network card.
 ALL_PROTOCOLS, SOL_PACKET, PACKET_VNET_HDR = 3, 263, 15
 
 
 def tap(interface):
+    """Returns a raw socket that receives and sends the Ethernet frames of this interface."""
     end = socket.socket(socket.AF_PACKET, socket.SOCK_RAW)
     end.setsockopt(SOL_PACKET, PACKET_VNET_HDR, 1)
     end.bind((interface, ALL_PROTOCOLS))

@@ -1,4 +1,4 @@
-"""Lets one test run under asyncio, trio, and anyio on asyncio, each with its own way to cancel."""
+"""Runs the same async test under asyncio, trio, and anyio on asyncio, which all cancel tasks differently."""
 
 import asyncio
 import functools
@@ -13,16 +13,18 @@ from tests.deadlines import PATIENCE
 
 
 class Loop:
+    """The base class of adapters that give a test the same few operations under asyncio, trio and anyio."""
+
     async def until(self, holds):
-        """Waits until a plain or async function returns something true."""
-        ends = time.monotonic() + PATIENCE
+        """Polls `holds`, a plain or async function, until it returns a true value. Fails after a timeout."""
+        deadline = time.monotonic() + PATIENCE
         while True:
             result = holds()
             if inspect.isawaitable(result):
                 result = await result
             if result:
                 return
-            assert time.monotonic() < ends, f"waited in vain for {holds}"
+            assert time.monotonic() < deadline, f"waited in vain for {holds}"
             await self.sleep(0.01)
 
 
@@ -36,7 +38,10 @@ class Asyncio(Loop):
         await asyncio.gather(*(work() for work in works))
 
     async def cancel(self, work, after):
-        """Runs `work` in a task, and cancels it when `after` returns. Returns True if that ended the work."""
+        """Runs `work()` in a task, and cancels the task when `after()` returns.
+
+        Returns True if the cancellation interrupted the task, and False if the task finished normally.
+        """
         task = asyncio.ensure_future(work())
         await after()
         task.cancel()
@@ -86,7 +91,10 @@ class Anyio(Asyncio):
 
 
 def in_both_loops(test):
-    """Runs an async test in each loop, which it gets as the argument `loop`. asyncio runs with and without anyio."""
+    """Decorates an async test so that it runs three times: under asyncio, under trio, and under anyio on asyncio.
+
+    The test's argument `loop` is an adapter with the methods `sleep`, `until`, `together` and `cancel`.
+    """
 
     @pytest.mark.parametrize("loop", [Asyncio(), Trio(), Anyio()], ids=["asyncio", "trio", "anyio"])
     @functools.wraps(test)

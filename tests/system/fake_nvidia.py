@@ -1,6 +1,7 @@
-"""A fake NVIDIA driver for real agents. Start an agent with `FakeDriver.environment`, and change its GPUs with `set`.
+"""A fake NVIDIA driver, which lets real agents detect simulated GPUs.
 
-The agent runs the real nvidia-ml-py on a library that is built from `fake_nvidia.c`, so this needs a C compiler.
+Start an agent with the variables in `FakeDriver.environment`, and change the GPUs with `FakeDriver.set`. The agent runs
+the real nvidia-ml-py on a library that is built from `fake_nvidia.c`, so this module needs a C compiler.
 """
 
 import functools
@@ -17,23 +18,33 @@ VERSION = 570
 
 
 def uuid_of(number):
+    """Returns a fixed GPU UUID in NVIDIA's format, which is different for each `number`."""
     return f"GPU-{number:08x}-0a1b-2c3d-4e5f-60718293a4b5"
 
 
 def gpu(uuid, mb=81920, used=0, name="NVIDIA A100-SXM4-80GB", **more):
-    """Describes a GPU, with amounts in MiB. A number in place of the uuid gets one of the real form.
+    """Returns the description of one simulated GPU, for `FakeDriver`. `mb` and `used` are its total and used MiB.
 
-    `more`: `error` (the code of every call), `reserved`, `mig` (a list of GPUs), `instance` (the GPU instance of a
-    slice), `utilisation`, `processes` and `drawing` (lists of [pid, MiB]; -1 MiB is unknown), `bus`, `mode`,
-    `recovery`, `remap_pending`, `remap_failed`, `ecc_errors`, `retiring`, `links` (the card at the end of each NVLink),
-    `nvswitch`, `switch` (the number of its PCIe switch), `context_error` (CUDA's code; -1 is a crash), `fabric` (the
-    state of a Hopper card), `fabric_status`, `brand` and `display` (1 if it drives one).
+    `uuid` is a string, or an integer from which a UUID in NVIDIA's format is made. The optional keywords are:
+
+    - `error`: the NVML error code that every call on this GPU returns
+    - `reserved`: the MiB that the driver reserves
+    - `mig`: a list of MIG slices, each described as a GPU; `instance` is a slice's GPU instance id
+    - `processes`, `drawing`: the compute and the graphics processes, as lists of [pid, MiB]; -1 MiB means unknown
+    - `bus`, `switch`: the numbers of the GPU's PCI bus and PCIe switch
+    - `links`: the index of the GPU at the other end of each NVLink
+    - `context_error`: CUDA's error code for creating a context; -1 crashes the process
+    - `fabric`: the fabric state, which also makes this a Hopper GPU
+    - `display`: 1 if the GPU drives a display
+    - `utilisation`, `mode` (the compute mode), `brand`, `nvswitch`, `fabric_status`, `recovery`, `remap_pending`,
+      `remap_failed`, `ecc_errors`, `retiring`: further values that NVML reports
     """
     return {"uuid": uuid_of(uuid) if isinstance(uuid, int) else uuid, "mb": mb, "used": used, "name": name, **more}
 
 
 @functools.cache
-def _library(version):
+def _compile_library(version):
+    """Compiles `fake_nvidia.c` as this driver version, and returns the bytes of the shared library."""
     if shutil.which("cc") is None:
         pytest.skip("needs cc")
     with tempfile.TemporaryDirectory() as directory:
@@ -43,15 +54,20 @@ def _library(version):
         return built.read_bytes()
 
 
-def _lines(owner, facts):
+def _format_properties(owner, facts):
+    """Yields the properties in `facts` as lines of the form "OWNER.KEY VALUE", which `fake_nvidia.c` reads.
+
+    `owner` identifies the device. It is 0 for the driver, and a GPU's index plus 1 for that GPU. For a MIG slice, it is
+    100 times the GPU's owner number plus the slice's index.
+    """
     for key, value in facts.items():
         if key == "mig":
             yield f"{owner}.mig 1"
             yield f"{owner}.slices {len(value)}"
-            for at, part in enumerate(value):
-                yield from _lines(100 * owner + at, part)
+            for index, part in enumerate(value):
+                yield from _format_properties(100 * owner + index, part)
         elif key == "links":
-            yield from (f"{owner}.link{at} {card + 1}" for at, card in enumerate(value))
+            yield from (f"{owner}.link{index} {card + 1}" for index, card in enumerate(value))
         elif key in ("processes", "drawing"):
             yield f"{owner}.{key} {' '.join(f'{pid} {size}' for pid, size in value)}"
         elif value is not None:
@@ -59,7 +75,10 @@ def _lines(owner, facts):
 
 
 class FakeDriver:
-    """The driver of one machine. It keeps its files in `directory`, which it creates."""
+    """A fake NVIDIA driver for one simulated machine, with its library and state file in the new `directory`.
+
+    The other arguments are those of `set`.
+    """
 
     def __init__(self, directory, *gpus, **driver):
         self._directory = Path(directory)
@@ -71,25 +90,30 @@ class FakeDriver:
 
     @property
     def environment(self):
+        """The environment variables that make a process load this driver."""
         return {"LD_LIBRARY_PATH": str(self._directory), "FAKE_NVIDIA": str(self._directory / "machine")}
 
     def install(self, version):
-        """Installs the library of this version as a package does: a new file, and a new link to it."""
-        (self._directory / f"libnvidia-ml.so.{version}").write_bytes(_library(version))
+        """Installs this version of the NVML library as an upgrade does: writes a new file, and moves the symlink."""
+        (self._directory / f"libnvidia-ml.so.{version}").write_bytes(_compile_library(version))
         (self._directory / "link").symlink_to(f"libnvidia-ml.so.{version}")
         (self._directory / "link").replace(self._directory / "libnvidia-ml.so.1")
 
     def set(self, *gpus, kernel=VERSION, **driver):
-        """Sets what the driver reports from now on. `kernel`: the version of its module.
+        """Sets the GPUs that the driver reports from now on. `kernel` is the version of the driver's kernel module.
 
-        `driver`: `error`, with which the library refuses to start; by a function's name, its error or `HANGS`;
-        `open_ms`, which the first session takes to open; `is_old`, for the earlier list of processes.
+        Further keywords change the driver's behaviour:
+
+        - `error`: the error code with which NVML's initialisation fails
+        - the name of an NVML function: the error code that this function returns, or `HANGS`
+        - `open_ms`: the milliseconds that it takes to open the first NVML session
+        - `is_old`: enables the older version (v2) of the function that lists compute processes
         """
-        lines = [*_lines(0, {"count": len(gpus), "kernel": kernel, **driver})]
-        buses = [facts.get("bus", 0xE0 + at) for at, facts in enumerate(gpus)]
-        for at, (facts, bus) in enumerate(zip(gpus, buses, strict=True)):
+        lines = [*_format_properties(0, {"count": len(gpus), "kernel": kernel, **driver})]
+        buses = [facts.get("bus", 0xE0 + index) for index, facts in enumerate(gpus)]
+        for index, (facts, bus) in enumerate(zip(gpus, buses, strict=True)):
             place = {"address": f"0000FFF0:{bus:02X}:00.0", "bus_id": f"FFF0:{bus:02X}:00.0"}
-            lines += _lines(at + 1, {**facts, **place, "place": sorted(buses).index(bus)})
+            lines += _format_properties(index + 1, {**facts, **place, "place": sorted(buses).index(bus)})
         new = self._directory / "new"
         new.write_text("\n".join(["", *lines, ""]))
         new.replace(self._directory / "machine")

@@ -1,4 +1,7 @@
-"""Starts an agent as a fork of a process that has loaded its modules. Loading them takes most of a test's time."""
+"""Starts agents quickly, by forking a server process that has already imported the agent's modules.
+
+Without this, the imports would take most of a test's time.
+"""
 
 import contextlib
 import ctypes
@@ -12,13 +15,14 @@ from pathlib import Path
 from shoal.agent.cli import main
 
 FORKS = multiprocessing.get_context("forkserver")
-# An agent loads the last module at its first `members`. On a busy machine that takes so long that it misses a probe.
+# Preload `api.calls.nodes` as well, which an agent would otherwise import at its first `members` call. On a busy
+# machine, that import takes so long that the agent misses a gossip probe.
 FORKS.set_forkserver_preload(["shoal.agent.cli.entry", "shoal.agent.daemon.process", "shoal.agent.api.calls.nodes"])
 
 CLONE_NEWNS = 0x20000
 
 
-def _enter(namespace):
+def _enter_network_namespace(namespace):
     """Does what `ip netns exec` does: enters a network namespace, and mounts the /sys that shows its interfaces."""
     libc = ctypes.CDLL(None, use_errno=True)
     with Path("/run/netns", namespace).open() as file:
@@ -28,19 +32,24 @@ def _enter(namespace):
 
 
 def _run(arguments, log, variables, namespace):
+    """Runs the shoal CLI in the forked process, with the environment `variables` and its output appended to `log`."""
     os.environ.clear()
     os.environ.update(variables)
     with log.open("ab") as file:
         for stream in (1, 2):
             os.dup2(file.fileno(), stream)
     if namespace:
-        _enter(namespace)
+        _enter_network_namespace(namespace)
     sys.argv = ["shoal", *arguments]
     sys.exit(main())
 
 
 class ForkedAgent:
-    """Has what the tests use of a `subprocess.Popen`."""
+    """An agent process that was started by a fork, with the part of the `subprocess.Popen` interface that tests use.
+
+    `arguments` are those of the shoal CLI, `log` is the file for the output, and `variables` is the whole environment.
+    `namespace` names a network namespace to enter, or is None.
+    """
 
     def __init__(self, arguments, log, variables, namespace):
         log.touch()
@@ -63,7 +72,8 @@ class ForkedAgent:
 
     def send_signal(self, number):
         if self.returncode is None:
-            # The fork server reaps an agent before it reports the exit code.
+            # The process may already be gone although `returncode` is None, because the fork server reaps a child
+            # before it reports the exit code.
             with contextlib.suppress(ProcessLookupError):
                 os.kill(self.pid, number)
 

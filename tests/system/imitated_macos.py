@@ -1,6 +1,7 @@
-"""Imitates macOS in the Python process that imports this module at its start. It needs no root, and is no Mac.
+"""Makes a Python process on Linux look like macOS to shoal, if the process imports this module at start-up.
 
-Only shoal's own code sees another platform, and misses /proc and the calls of Linux. trio and psutil go on using them.
+shoal's own code then sees the platform "darwin", no /proc and no Linux-only functions. Libraries such as trio and
+psutil still see Linux. The imitation needs no root, and does not replace a test on a real Mac.
 """
 
 import errno
@@ -30,11 +31,15 @@ SOL_LOCAL, LOCAL_PEERPID = 0, 2
 
 
 def package(frame):
+    """Returns the name of the top-level package whose code runs in this stack frame."""
     return frame.f_globals.get("__name__", "").partition(".")[0]
 
 
-def disguise(module, values):
-    """Shows shoal other attributes of a module. None stands for a missing attribute."""
+def override_for_shoal(module, values):
+    """Overrides attributes of `module`, but only for code in the shoal package.
+
+    `values` maps attribute names to what shoal sees. A value of None makes the attribute appear to be missing.
+    """
 
     def attribute(name):
         def get(_):
@@ -46,12 +51,15 @@ def disguise(module, values):
         return property(get)
 
     members = {name: attribute(name) for name in values}
-    members["__new__"] = lambda _, *words: types.ModuleType(*words)  # importlib makes modules with type(sys)
-    members["__getattr__"] = lambda _, name: getattr(object(), name)  # or newer Pythons would skip the properties
+    # Make the new class construct plain modules, because importlib creates modules by calling `type(sys)`.
+    members["__new__"] = lambda _, *words: types.ModuleType(*words)
+    # Define `__getattr__`, because newer Python versions would otherwise bypass the properties.
+    members["__getattr__"] = lambda _, name: getattr(object(), name)
     module.__class__ = type("module", (types.ModuleType,), members)
 
 
 def hide(path):
+    """Raises FileNotFoundError if shoal's code is accessing a path that macOS lacks, such as one in /proc."""
     if isinstance(path, str | bytes | os.PathLike) and f"{os.fsdecode(path)}/".startswith(MISSING):
         frame = sys._getframe()
         while frame and (package(frame) in sys.stdlib_module_names or package(frame) == __name__):
@@ -61,6 +69,8 @@ def hide(path):
 
 
 def hiding(function):
+    """Wraps a function such as `os.stat`, so that it fails when shoal's code passes a path that macOS lacks."""
+
     def call(path, *rest, **more):
         hide(path)
         return function(path, *rest, **more)
@@ -72,6 +82,7 @@ def hiding(function):
 
 
 def audit(event, arguments):
+    """Enforces macOS's limits as an audit hook: no Linux-only paths, and no long or abstract Unix socket addresses."""
     if event in ("open", "os.listdir", "os.scandir"):
         hide(arguments[0])
     elif event in ("socket.bind", "socket.connect") and arguments[0].family == socket.AF_UNIX:
@@ -82,7 +93,10 @@ def audit(event, arguments):
 
 
 def getsockopt(sock, level, option, *size, real=socket.socket.getsockopt):
-    """Answers LOCAL_PEERPID, and LOCAL_PEERCRED with a `struct xucred`."""
+    """Replaces `socket.getsockopt`, to emulate macOS's options LOCAL_PEERPID and LOCAL_PEERCRED on Unix sockets.
+
+    The result for LOCAL_PEERCRED is a packed `struct xucred`.
+    """
     if sock.family != socket.AF_UNIX or level != SOL_LOCAL:
         return real(sock, level, option, *size)
     pid, uid, gid = struct.unpack("3i", real(sock, socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
@@ -94,6 +108,6 @@ socket.socket.getsockopt = getsockopt
 os.stat, os.lstat, os.readlink = map(hiding, (os.stat, os.lstat, os.readlink))
 UNAME = os.uname_result(("Darwin", "Laboratory-MacBook-Pro.local", "24.4.0", "", "arm64"))
 os.uname = lambda: UNAME
-disguise(sys, {"platform": "darwin"})
+override_for_shoal(sys, {"platform": "darwin"})
 for each, names in LINUX_ONLY.items():
-    disguise(each, dict.fromkeys(names.split()))
+    override_for_shoal(each, dict.fromkeys(names.split()))

@@ -1,4 +1,7 @@
-"""Finds and ends the queues, runners and jobs of a test. They are detached, so only their XDG_STATE_HOME marks them."""
+"""Finds and kills the job queues, job runners and jobs that a test has started.
+
+These processes detach from their parents, so they can be recognised only by the XDG_STATE_HOME in their environment.
+"""
 
 import contextlib
 import signal
@@ -9,21 +12,23 @@ from tests.system.conftest import wait_until
 
 
 def processes_of(home):
-    found = psutil.process_iter(["environ", "cmdline"])
-    return [each for each in found if (each.info["environ"] or {}).get("XDG_STATE_HOME") == str(home)]
+    """Returns the `psutil.Process` of each process whose XDG_STATE_HOME is the directory `home`."""
+    processes = psutil.process_iter(["environ", "cmdline"])
+    return [process for process in processes if (process.info["environ"] or {}).get("XDG_STATE_HOME") == str(home)]
 
 
 def kill_all(home):
-    """Ends the processes that were started with this home, as a loss of power does.
+    """Kills all processes whose XDG_STATE_HOME is `home` at once, and waits until they are gone.
 
-    Call it before you delete the home: a running queue creates its socket again, and the deletion then fails.
+    Call this before deleting the directory. A running job queue would recreate its socket there, and the deletion would
+    fail.
     """
 
-    def none_is_left():
+    def kill_and_check_none_left():
         for number in (signal.SIGSTOP, signal.SIGKILL):
             for process in processes_of(home):
                 with contextlib.suppress(psutil.NoSuchProcess):
                     process.send_signal(number)
         return not processes_of(home)
 
-    wait_until(none_is_left, f"the end of the processes of {home}")
+    wait_until(kill_and_check_none_left, f"the end of the processes of {home}")

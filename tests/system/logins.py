@@ -1,4 +1,7 @@
-"""Debian containers with shoal's package, sshd and the user ann. A logout ends the processes of her session."""
+"""Boots Debian containers with shoal's package, sshd and the user ann, for tests that need real login sessions.
+
+logind is configured to kill the processes of a session when ann logs out.
+"""
 
 import json
 import shutil
@@ -30,23 +33,29 @@ echo "* $(cat /etc/ssh/ssh_host_ed25519_key.pub)" >/etc/ssh/ssh_known_hosts
 useradd --create-home --groups shoal ann
 runuser -u ann -- sh -ec 'cd; mkdir .ssh; cd .ssh; ssh-keygen -qN "" -t ed25519 -f id_ed25519; cp *.pub authorized_keys'
 """
-# What a machine keeps across a reboot.
+# These directories of a container persist across reboots. All other changes to its files are discarded.
 KEPT = ("home", "var/lib/shoal", "var/lib/systemd/linger", "var/log/journal")
 
 
 def install(tree, package):
+    """Installs shoal's Debian `package` in the root file system `tree`, and sets up the cluster key, ssh and a user."""
     shutil.copy(package, tree / "shoal.deb")
     done = subprocess.run(["chroot", tree, "sh", "-ec", SETUP], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
 
 
 def make_disk(tree, disk):
+    """Creates the directory `disk`, with copies of the directories of `tree` that a container keeps across reboots."""
     disk.mkdir()
     subprocess.run(["cp", "-a", "--parents", *KEPT, disk], cwd=tree, check=True)
 
 
 def booted(tree, disk, host, *more):
-    """Returns a context manager that runs a machine on a host of `network_lab`. `more`: options of systemd-nspawn."""
+    """Returns a context manager that boots a container on `host`, a host of the virtual network.
+
+    `tree` is the root file system, and `disk` is the directory from `make_disk` with the files that survive a reboot.
+    `more` are further options for systemd-nspawn.
+    """
     options = [f"--hostname={host.name}", f"--network-namespace-path=/run/netns/{host.namespace}"]
     options += [f"--uuid={uuid.uuid5(uuid.NAMESPACE_DNS, host.name)}", "--link-journal=no"]
     options += [f"--bind={disk / path}:/{path}" for path in KEPT]
@@ -54,7 +63,10 @@ def booted(tree, disk, host, *more):
 
 
 def log_in(machine, script):
-    """Runs a script in a session of ann, and returns all its output after the session's processes were ended."""
+    """Runs a shell script in an ssh session of the user ann on `machine`, and returns the script's output.
+
+    The output includes stderr. Returns only after logind has closed the session and killed its processes.
+    """
     before = sessions(machine)
     output = machine.run("runuser", "-u", "ann", "--", "ssh", "localhost", f"exec 2>&1; set -e; {script}")
     machine.eventually(lambda: sessions(machine) <= before, "the end of the session")
@@ -62,4 +74,5 @@ def log_in(machine, script):
 
 
 def sessions(machine):
-    return {each["session"] for each in json.loads(machine.run("loginctl", "list-sessions", "-o", "json") or "[]")}
+    """Returns the ids of the login sessions in the container `machine`."""
+    return {entry["session"] for entry in json.loads(machine.run("loginctl", "list-sessions", "-o", "json") or "[]")}

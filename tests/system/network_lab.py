@@ -1,7 +1,8 @@
-"""A virtual network for real agents: each host and the switch are separate network namespaces.
+"""A virtual network for real agents, in which each host and the switch is a separate network namespace.
 
-No address, route or rule is created outside of them. The switch drops packets, so the sender sees no error, as in a
-real network. A rule on the sender's host would make `sendto` fail, which is another fault.
+No address, route or firewall rule is created outside these namespaces. Packets are dropped at the switch, so the sender
+sees no error, as in a real network. A drop rule on the sender's host would make `sendto` fail, which is a different
+fault.
 """
 
 import contextlib
@@ -17,13 +18,14 @@ PORT = 7931
 NAMESPACES = Path("/run/netns")
 PREFIX = "shoal-test"
 SWITCH = "switch"
-# ARP and neighbour discovery pass, because a real switch rarely loses them.
-LOSSES = "meta l4proto {{ tcp, udp }} numgen random mod 1000 < {permille} counter drop"
+# This nftables rule drops TCP and UDP packets at random. It lets ARP and neighbour discovery pass, because a real
+# switch rarely loses those packets.
+RANDOM_LOSS_RULE = "meta l4proto {{ tcp, udp }} numgen random mod 1000 < {permille} counter drop"
 _NUMBERS = itertools.count()
 
 
 def why_not():
-    """Returns the reason why this machine cannot make such a network, or None."""
+    """Returns the reason why this machine cannot create network namespaces with nftables rules, or None if it can."""
     if os.geteuid() != 0:
         return "needs root: network namespaces"
     missing = [tool for tool in ("ip", "nft") if shutil.which(tool) is None]
@@ -38,7 +40,12 @@ def why_not():
 
 
 class Host:
-    """One machine: a namespace with one interface. `within` is the prefix of a command that runs in it."""
+    """A host of the virtual network: a network namespace with one interface.
+
+    `number` is the last part of its addresses.
+
+    Put the attribute `within` before a command to run the command on this host.
+    """
 
     def __init__(self, name, namespace, number):
         self.name = name
@@ -56,9 +63,9 @@ class Host:
 
 
 class Network:
-    """Hosts on one switch, and the rules by which it drops packets.
+    """A virtual network of hosts on one switch, which can drop packets to simulate faults.
 
-    A context manager that removes everything at its end.
+    Use it as a context manager. On exit, it deletes all its network namespaces.
     """
 
     def __init__(self):
@@ -67,7 +74,7 @@ class Network:
         self._made = []
 
     def __enter__(self):
-        _remove_abandoned()
+        _remove_abandoned_namespaces()
         with contextlib.ExitStack() as undo:
             undo.callback(self.remove)
             switch = self._add_namespace(SWITCH)
@@ -86,7 +93,7 @@ class Network:
         self._made = []
 
     def host(self, name, *, v4=True, v6=False):
-        """Adds a host and connects it to the switch."""
+        """Creates a host with an IPv4 address, an IPv6 address or both, connects it to the switch, and returns it."""
         number = len(self.hosts) + 1
         host = self.hosts[name] = Host(name, self._add_namespace(name), number)
         self._ip(
@@ -105,18 +112,21 @@ class Network:
         return host
 
     def move(self, host):
-        """Replaces the address of a host by a new one."""
+        """Gives a host a new IPv4 address, and removes its old address."""
         old = host.v4
         host.v4 = f"10.79.1.{old.rpartition('.')[2]}"
         self._ip(host.namespace, f"address delete {old}/16 dev eth0", f"address add {host.v4}/16 dev eth0")
 
     def lose(self, share):
-        """Drops this share of all TCP and UDP packets at random, until the next change."""
-        self.drop_where(LOSSES.format(permille=round(share * 1000)))
+        """Makes the switch drop a random fraction `share` of all TCP and UDP packets, until its rules are replaced."""
+        self.drop_where(RANDOM_LOSS_RULE.format(permille=round(share * 1000)))
 
     @contextlib.contextmanager
     def delayed(self, one, other, seconds):
-        """Connects two hosts only to each other, by a link with this delay in each direction."""
+        """Connects the hosts named `one` and `other` only to each other during the `with` block, over a slow link.
+
+        The link delays packets by `seconds` in each direction.
+        """
         self._ip(self.switch, *(f"link set {name} nomaster" for name in (one, other)))
         line = sys.executable, Path(__file__).with_name("delay_line.py"), str(seconds), one, other
         try:
@@ -126,23 +136,26 @@ class Network:
             self._ip(self.switch, *(f"link set {name} master bridge0" for name in (one, other)))
 
     def cut(self, some, others):
-        """Drops all packets between these hosts, given by name."""
+        """Partitions the network: drops all packets between two groups of hosts, each given as a list of host names."""
         self.cut_one_way((some, others), (others, some))
 
     def cut_one_way(self, *ways):
-        """Drops all packets from the first hosts to the second hosts of each pair, but not in the other direction."""
-        self.drop_where(*(_way(some, others, "counter drop") for some, others in ways))
+        """Drops packets in one direction only. Each argument is a pair (source host names, destination host names)."""
+        self.drop_where(*(_rule_between_hosts(some, others, "counter drop") for some, others in ways))
 
     def cut_udp(self, some, others):
-        """Drops the datagrams from `some` to `others`. TCP passes in both directions."""
-        self.drop_where(_way(some, others, "meta l4proto udp counter drop"))
+        """Drops the UDP datagrams from the hosts named in `some` to the hosts named in `others`. TCP still passes."""
+        self.drop_where(_rule_between_hosts(some, others, "meta l4proto udp counter drop"))
 
     def reject(self, host, sources, *, icmp=False, tracking=True):
-        """Makes the packet filter of `host` reject packets from these hosts: see nft(8), `reject`.
+        """Makes the firewall of `host` reject the TCP and UDP packets from the hosts named in `sources`.
 
-        TCP gets a reset, or an ICMP error with `icmp`; UDP always gets an ICMP error. With `tracking`, answers to
-        packets that the host sent within the last second pass. In a large cluster, the pauses between two packets of a
-        pair exceed the usual 30 s.
+        A TCP packet is answered with a reset, or with an ICMP error if `icmp` is true. A UDP packet always gets an ICMP
+        error.
+
+        With `tracking`, the firewall is stateful, and accepts replies to the host's own packets. It forgets a UDP flow
+        after 1 s instead of the usual 30 s. That imitates a large cluster, where two given nodes exchange packets less
+        often than every 30 s.
         """
         addresses = ", ".join(self.hosts[name].v4 for name in sources)
         tcp = "reject" if icmp else "reject with tcp reset"
@@ -158,33 +171,34 @@ class Network:
             _run([*host.within, "sh", "-c", f"echo 1 > /proc/sys/net/netfilter/nf_conntrack_{name}"])
 
     def rejected(self, host):
-        """Returns the number of packets that the filter of `host` rejected."""
+        """Returns the number of packets that the firewall of `host` has rejected."""
         listed = _run([*host.within, "nft", "list", "chain", "inet", "lab", "come"])
         return sum(int(count) for count in re.findall(r"counter packets (\d+)", listed))
 
     def plug(self, host, *, connected):
-        """Connects or disconnects the cable of a host."""
+        """Brings the host's network interface up or down, as if its cable were plugged in or pulled out."""
         self._ip(host.namespace, f"link set eth0 {'up' if connected else 'down'}")
 
     def heal(self):
+        """Removes all drop rules from the switch."""
         self.drop_where()
 
     @property
     def switch(self):
-        """The namespace of the switch. The interface to each host has the host's name."""
+        """The name of the switch's network namespace, where each interface is named after the host that it leads to."""
         return self._made[0]
 
     @property
     def dropped(self):
-        """Returns the number of packets that the current rules dropped.
+        """The number of packets that the switch's current rules have dropped.
 
-        Tests check that it is not 0, so that they do not pass when their fault did not happen.
+        Tests assert that the number is positive, to prove that the injected fault really occurred.
         """
         listed = _run([*self._at_switch, "nft", "list", "chain", "bridge", "lab", "way"])
         return sum(int(count) for count in re.findall(r"counter packets (\d+)", listed))
 
     def drop_where(self, *rules):
-        """Replaces all rules of the switch in one step."""
+        """Atomically replaces all rules of the switch with these nftables rules."""
         self._nft("flush chain bridge lab way\n" + "".join(f"add rule bridge lab way {rule}\n" for rule in rules))
 
     def _add_namespace(self, name):
@@ -194,6 +208,7 @@ class Network:
         return namespace
 
     def _ip(self, namespace, *lines):
+        """Runs each of `lines` as a command of ip(8) in this network namespace."""
         _run(["ip", "-netns", namespace, "-batch", "-"], "\n".join(lines))
 
     def _nft(self, text):
@@ -204,7 +219,8 @@ class Network:
         return ("ip", "netns", "exec", self.switch)
 
 
-def _way(some, others, verdict):
+def _rule_between_hosts(some, others, verdict):
+    """Returns an nftables rule that applies `verdict` to packets from the hosts named in `some` to those in `others`."""
     sources, targets = (", ".join(f'"{name}"' for name in names) for names in (some, others))
     return f"iifname {{ {sources} }} oifname {{ {targets} }} {verdict}"
 
@@ -215,8 +231,11 @@ def _run(command, text=""):
     return done.stdout
 
 
-def _remove_abandoned():
-    """Removes the namespaces of killed test runs. Their names contain the process id of the run."""
+def _remove_abandoned_namespaces():
+    """Deletes the network namespaces that killed test runs have left behind.
+
+    A namespace's name contains the pid of the test process that created it.
+    """
     for path in NAMESPACES.glob(f"{PREFIX}-*") if NAMESPACES.is_dir() else ():
         pid = path.name.split("-")[2]
         if pid.isdigit() and not Path("/proc", pid).exists():

@@ -1,6 +1,7 @@
-"""Records the datagrams that the switch of `network_lab` sends to a host, and sends them again, unchanged or damaged.
+"""Records the gossip datagrams that a host of the virtual network receives, and replays them, unchanged or damaged.
 
-The host cannot distinguish them from packets of its peers, because they have the same source addresses.
+The host cannot distinguish replayed datagrams from its peers' real datagrams, because the source addresses are the
+same.
 """
 
 import ctypes
@@ -20,30 +21,38 @@ _FRAME_BYTES = 2048
 
 
 def within(namespace, make):
-    """Returns `make()`, called in that network namespace. A socket stays in the namespace where it was made."""
-    made = []
+    """Calls `make()` inside the named network namespace, and returns the result.
+
+    Use this to create a socket there. A socket stays in the namespace in which it was created.
+    """
+    results = []
 
     def enter():
-        handle = os.open(NAMESPACES / namespace, os.O_RDONLY)
+        namespace_fd = os.open(NAMESPACES / namespace, os.O_RDONLY)
         try:
-            # Only this thread enters the namespace, and it ends afterwards.
-            if ctypes.CDLL(None, use_errno=True).setns(handle, _CLONE_NEWNET) != 0:
+            # setns affects only this temporary thread, so the rest of the process stays in its own namespace.
+            if ctypes.CDLL(None, use_errno=True).setns(namespace_fd, _CLONE_NEWNET) != 0:
                 raise OSError(ctypes.get_errno(), f"cannot enter {namespace}")
-            made.append(make())
+            results.append(make())
         finally:
-            os.close(handle)
+            os.close(namespace_fd)
 
     thread = threading.Thread(target=enter)
     thread.start()
     thread.join()
-    return made[0]
+    return results[0]
 
 
 class Recorder:
-    """Records the packets to one host, as a context manager. `play` sends packets to the same host."""
+    """A context manager that records, in `frames`, the gossip datagrams that the virtual switch sends to one host.
+
+    `switch` is the switch's network namespace, and `cable` is the name of its interface to the host. `play` sends a
+    recorded frame to the same host again.
+    """
 
     def __init__(self, switch, cable):
-        # With a protocol from the start, the socket would also get the frames of all other cables until it is bound.
+        # Create the socket with protocol 0, and choose the protocol only in `bind`. Otherwise the socket would receive
+        # the frames of all interfaces until it is bound.
         self._sock = within(switch, lambda: socket.socket(socket.AF_PACKET, socket.SOCK_RAW, 0))
         self._sock.bind((cable, _EVERYTHING))
         self._stopping = threading.Event()
@@ -65,7 +74,7 @@ class Recorder:
             self._thread.join()
 
     def play(self, payload_of, frame):
-        """Sends a recorded frame with the payload that `payload_of` makes from the original one."""
+        """Sends a recorded Ethernet frame again, with its UDP payload replaced by `payload_of(original_payload)`."""
         self._sock.send(with_payload(frame, payload_of(frame[HEADERS:])))
 
     def _record(self):
@@ -77,12 +86,16 @@ class Recorder:
 
 
 def _is_gossip(frame):
+    """Returns whether an Ethernet frame holds a UDP datagram to the gossip port, in an IPv4 packet without options."""
     is_udp = frame[12:14] == b"\x08\x00" and frame[_ETHERNET] == 0x45 and frame[_ETHERNET + 9] == socket.IPPROTO_UDP
     return is_udp and frame[_ETHERNET + _IP + 2 : _ETHERNET + _IP + 4] == PORT.to_bytes(2, "big")
 
 
 def with_payload(frame, payload):
-    """Returns the datagram with another payload. It has no UDP checksum, which IPv4 allows."""
+    """Returns a copy of an Ethernet frame with its UDP payload replaced.
+
+    The UDP checksum is omitted, which IPv4 allows.
+    """
     ethernet, ip = frame[:_ETHERNET], bytearray(frame[_ETHERNET : _ETHERNET + _IP])
     ip[2:4] = (_IP + _UDP + len(payload)).to_bytes(2, "big")
     ip[10:12] = bytes(2)
@@ -92,7 +105,7 @@ def with_payload(frame, payload):
 
 
 def _checksum(header):
-    total = sum(int.from_bytes(header[at : at + 2], "big") for at in range(0, len(header), 2))
+    total = sum(int.from_bytes(header[offset : offset + 2], "big") for offset in range(0, len(header), 2))
     while total >> 16:
         total = (total & 0xFFFF) + (total >> 16)
     return ~total & 0xFFFF

@@ -1,7 +1,9 @@
-"""The released versions of shoal, taken from git history, to run beside today's code.
+"""Extracts earlier shoal releases from the git history, so that tests can run them beside the current code.
 
-old = agents("old").of_release("1004c0c").start().ready()
-subprocess.run([*python("1004c0c"), "program.py"])
+A release is identified by its commit, and `TODAY` stands for the working tree. For example:
+
+    old = agents("old").of_release("1004c0c").start().ready()
+    subprocess.run([*python("1004c0c"), "program.py"])
 """
 
 import functools
@@ -17,7 +19,7 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 _RECORDS = ROOT / "tests" / "compat"
-# The commits of the releases, oldest first.
+# Each shoal release is identified by its git commit. The oldest release comes first.
 RELEASES = (
     "d138bc4",
     "1004c0c",
@@ -42,23 +44,35 @@ PACKAGES = ("agent", "capabilities", "gossip", "placement")
 
 
 def marks_of(release):
-    """Returns the marks of a test that is repeated for each release. CI takes the last two, so it does not grow."""
+    """Returns the pytest marks for the run of a parametrised test against this shoal release.
+
+    The latest release is always tested, the previous release is marked `long`, and any other is marked `big`. CI thus
+    tests only the last two releases, and does not get slower with each release.
+    """
     return {RELEASES[-1]: (), RELEASES[-2]: pytest.mark.long}.get(release, pytest.mark.big)
 
 
 def facts_of(release, name):
-    """Returns the set of a release's facts in `surface.txt` or `fields.txt` of `tests/compat`."""
-    return _replayed(RELEASES[: RELEASES.index(release) + 1], name)
+    """Returns the recorded interface of a shoal release, as a set of text lines.
+
+    `name` selects the file in tests/compat: "surface.txt" or "fields.txt".
+    """
+    return _apply_diffs(RELEASES[: RELEASES.index(release) + 1], name)
 
 
 def store_facts(release, name, facts):
-    """Stores a set of facts as the lines that the release has added (+) and replaced (-)."""
-    before = _replayed(RELEASES[: RELEASES.index(release)], name)
+    """Records the interface of a shoal release, given as the set of lines `facts`, in tests/compat/RELEASE/NAME.
+
+    The file holds only the difference from the previous release: added lines begin with "+", and removed lines with
+    "-".
+    """
+    before = _apply_diffs(RELEASES[: RELEASES.index(release)], name)
     lines = [f"-{fact}\n" for fact in sorted(before - facts)] + [f"+{fact}\n" for fact in sorted(facts - before)]
     (_RECORDS / release / name).write_text("".join(lines))
 
 
-def _replayed(releases, name):
+def _apply_diffs(releases, name):
+    """Returns the set of lines that results from applying the diff file `name` of each release in turn."""
     facts = set()
     for release in releases:
         for line in (_RECORDS / release / name).read_text().splitlines():
@@ -69,7 +83,7 @@ def _replayed(releases, name):
 
 @functools.cache
 def python(release):
-    """Returns the command of an interpreter in which `shoal` is this release."""
+    """Returns the command for a Python interpreter in which `import shoal` loads this release."""
     if release == TODAY:
         return (sys.executable,)
     command = ("env", f"PYTHONPATH={unpacked(release)}", sys.executable)
@@ -78,7 +92,10 @@ def python(release):
 
 
 def assert_loads(interpreter, release):
-    """Fails if the interpreter imports another release. A test would then compare today's code with itself."""
+    """Asserts that the Python command `interpreter` imports shoal from the expected release.
+
+    Without this check, a compatibility test could silently compare the current code with itself.
+    """
     source = ROOT
     if release != TODAY:
         source = unpacked(release) / "shoal"
@@ -89,7 +106,10 @@ def assert_loads(interpreter, release):
 
 @functools.cache
 def unpacked(release):
-    """Returns a folder with the release's package. It stays in the environment, so that it is compiled only once."""
+    """Extracts a shoal release from git, and returns the folder to put on PYTHONPATH.
+
+    The folder is cached in the virtual environment, so that Python compiles the release's modules only once.
+    """
     folder = Path(sys.prefix, "shoal-releases", release)
     if folder.exists():
         return folder
@@ -101,13 +121,16 @@ def unpacked(release):
     draft = Path(tempfile.mkdtemp(dir=folder.parent))
     draft.chmod(0o755)
     with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as tar:
-        tar.extraction_filter = getattr(tarfile, "data_filter", None)  # Python 3.11 has it since 3.11.4
+        # Use tarfile's data filter if it is available. Python 3.11 has the filter only since 3.11.4.
+        tar.extraction_filter = getattr(tarfile, "data_filter", None)
         tar.extractall(draft / "shoal")
-    # Since 0.16.0, this folder is installed as the package `shoal` itself.
+    # Copy the files of agent/top_level into the package root. Since shoal 0.16.0, they are installed as the package
+    # `shoal` itself.
     for file in (draft / "shoal" / "agent" / "top_level").glob("*"):
         shutil.copy(file, draft / "shoal")
     try:
         draft.rename(folder)
-    except OSError:  # another test process was faster
+    except OSError:
+        # Discard this copy, because another test process has extracted the same release in the meantime.
         shutil.rmtree(draft)
     return folder

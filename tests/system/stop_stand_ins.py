@@ -1,7 +1,8 @@
-"""A trainer, and stand-ins for the launchers and container engines around it. The file's name chooses the program.
+"""Fakes of a training job and of the launchers and container engines around it, for tests of stopping jobs.
 
-Each launcher does at SIGTERM what the real one does, but kills at once where the real one waits some seconds.
-The programs note what happens in the file `notes` of the working directory.
+The test copies this file under each name in `PROGRAMS`, and the file's name selects the program. Each fake launcher
+reacts to SIGTERM like the real one, except that it kills its child at once where the real one waits some seconds. The
+programs log their events to the file `notes` in the working directory.
 """
 
 import contextlib
@@ -17,15 +18,18 @@ from pathlib import Path
 
 
 def note(text, name="notes"):
+    """Appends `text` as a line to the file `name`, which the test reads."""
     with Path(name).open("a") as file:
         file.write(f"{text}\n")
 
 
 def rename(name):
+    """Sets the name of this process, as `ps` shows it."""
     Path("/proc/self/comm").write_text(name)
 
 
 def exit_code(process):
+    """Waits for a process, and returns its exit code as a shell reports it: 128 + N after a kill by signal N."""
     code = process.wait()
     return code if code >= 0 else 128 - code
 
@@ -60,7 +64,10 @@ def train(*modes):
 
 
 def serve(port):
-    """Sends the first part of each response at once, and the rest after computing for the requested seconds."""
+    """Runs a TCP server whose responses take CPU time. Each request is a number of seconds.
+
+    The server sends "first" at once, computes for that many seconds, and then sends "rest".
+    """
     with socket.create_server(("127.0.0.1", int(port))) as server:
         note(os.getpid(), "pids")
         while True:
@@ -73,21 +80,24 @@ def serve(port):
 
 
 def launch(command, at_sigterm, **how):
+    """Runs `command` as a child, and returns its exit code. If this process gets SIGTERM, calls `at_sigterm(child)`."""
     child = subprocess.Popen(command, **how)
     signal.signal(signal.SIGTERM, lambda *_: at_sigterm(child))
     return exit_code(child)
 
 
-def signals_group(*command):
+def launch_and_signal_group(*command):
+    """Imitates a launcher such as mpirun, which forwards SIGTERM to the new process group of its command."""
     return launch(command, lambda child: os.killpg(child.pid, signal.SIGTERM), start_new_session=True)
 
 
 def repeats(_verb, *command):
+    """Imitates a launcher such as `uv run`, which forwards SIGTERM to its child, here after 0.1 s."""
     return launch(command, lambda child: (time.sleep(0.1), child.terminate()))
 
 
 def pixi(verb, *command):
-    """Runs a further task if the command succeeds."""
+    """Imitates `pixi run` with two tasks. The first task is the command, and the second runs only if it succeeds."""
     code = repeats(verb, *command)
     if code == 0:
         note("published", "tasks")
@@ -95,24 +105,31 @@ def pixi(verb, *command):
 
 
 def kills(_verb, *command):
+    """Imitates a launcher such as `accelerate launch`, which reacts to SIGTERM by killing its child with SIGKILL."""
     return launch(command, subprocess.Popen.kill)
 
 
 def torchrun(*command):
+    """Imitates torchrun.
+
+    With `--max-restarts`, restarts the command forever. Otherwise forwards SIGTERM to the command.
+    """
     rename("pt_elastic")
     if command[0] != "--max-restarts":
-        return signals_group(*command)
+        return launch_and_signal_group(*command)
     while True:
         subprocess.run(command[1:], start_new_session=True, check=False)
 
 
 def conda(_verb, *command):
+    """Imitates `conda run`, which runs the command under a shell, buffers its output, and forwards no signals."""
     done = subprocess.run(["sh", "-c", '"$@"; exit $?', "sh", *command], capture_output=True, check=False)
     sys.stderr.buffer.write(done.stderr)
     return done.returncode
 
 
 def conmon(*command):
+    """Imitates Podman's container monitor: daemonises, starts the command, prints its pid, and forwards SIGTERM."""
     if os.fork() == 0:
         os.setsid()
         child = subprocess.Popen(command, start_new_session=True, stdout=subprocess.DEVNULL)
@@ -122,7 +139,10 @@ def conmon(*command):
 
 
 def podman(_verb, _image, *command):
-    """Holds the file `name` until the container has exited."""
+    """Imitates `podman run`, which starts the command under conmon and forwards SIGTERM to the command.
+
+    The file `name` exists until the container has exited, like the reservation of a container's name.
+    """
     Path("name").touch()
     monitor = subprocess.Popen(["conmon", *command], stdout=subprocess.PIPE)
     container = int(monitor.stdout.readline())
@@ -155,7 +175,7 @@ def docker(verb, *words):
 
 
 class DockerRequest(socketserver.StreamRequestHandler):
-    """A container's id is its pid."""
+    """Handles one request to the fake Docker daemon. A container is a plain child process, and its id is its pid."""
 
     def handle(self):
         with contextlib.suppress(BrokenPipeError):
@@ -175,7 +195,9 @@ class DockerRequest(socketserver.StreamRequestHandler):
             return exit_code(process)
         if verb == "kill":
             name = words[0].partition("--signal=")[2] or "KILL"
-            if name != "STKFLT" or "--init" in flags:  # process 1 ignores a signal that it does not handle
+            # Drop SIGSTKFLT unless the container was started with --init. Without --init, the command would be process
+            # 1, which ignores signals that it has no handler for.
+            if name != "STKFLT" or "--init" in flags:
                 process.send_signal(signal.Signals[f"SIG{name}"])
         return process.pid
 
@@ -189,7 +211,7 @@ def dockerd():
 
 PROGRAMS = {
     **{program.__name__: program for program in (train, serve, torchrun, conda, conmon, podman, docker, dockerd)},
-    "mpirun": signals_group,
+    "mpirun": launch_and_signal_group,
     "accelerate": kills,
     "micromamba": kills,
     "uv": repeats,

@@ -1,4 +1,7 @@
-"""Writes a GGUF file of 250 KB that real engines load, and that answers every prompt with ` hello`."""
+"""Writes a 250 KB language model in GGUF format, which real inference engines can load.
+
+The model answers every prompt by repeating the token ` hello`.
+"""
 
 import struct
 
@@ -21,6 +24,8 @@ KEYS = {
     "tokenizer.ggml.token_type": [UNKNOWN, CONTROL, CONTROL, *[BYTE] * 256, NORMAL],
 }
 # The one block adds nothing, and only the last token's row of the output matches the embeddings.
+# These matrices are all zero, so the model's single transformer block leaves the embeddings unchanged. In the output
+# matrix, only the row of the token "hello" is non-zero, so that token always wins.
 MATRICES = ("attn_q", "attn_k", "attn_v", "attn_output", "ffn_gate", "ffn_up", "ffn_down")
 TENSORS = {
     "token_embd": [1.0] * WIDTH * len(TOKENS),
@@ -32,7 +37,7 @@ UINT32, INT32, FLOAT32, STRING, ARRAY = 4, 5, 6, 8, 9
 
 
 def _encoded(value):
-    """Returns the type of a value, and its bytes."""
+    """Returns the GGUF type code of a metadata value, and the value encoded as bytes."""
     if isinstance(value, str):
         return STRING, struct.pack("<Q", len(value.encode())) + value.encode()
     if isinstance(value, list):
@@ -42,6 +47,7 @@ def _encoded(value):
 
 
 def write(path):
+    """Writes the model to the file `path`, and returns `path`."""
     header, data = b"GGUF" + struct.pack("<IQQ", 3, len(TENSORS), len(KEYS)), b""
     for key, value in KEYS.items():
         kind, encoded = _encoded(value)

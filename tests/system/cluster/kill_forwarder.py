@@ -1,11 +1,14 @@
-"""Kills an agent that forwards claims, its clients or both with SIGKILL at each step, and checks the target afterwards.
+"""Checks that claims stay consistent when an agent that forwards claim calls, its clients, or both get SIGKILL.
 
-`test_claims.py` runs it: `kill_forwarder.py CONFIG SOCKET TARGET_CONFIG TARGET_SOCKET`. It prints the victims before
-each kill. `kill_steps.py` does the same to an agent that grants.
+Clients call one agent (the *forwarder*), which passes each call to the agent that has the GPUs (the *target*). A *step*
+is a point in the forwarding, such as "half-sent". The forwarder stores nothing, so only steps that the target or the
+client can observe matter. A *case* is a call and a step, such as "renew:half-sent".
 
-A forwarder stores nothing, so its steps are those that the target or the client can see. Each pair of call and step has
-its own client and GPU. The agent keeps each call waiting at its step, so one kill hits all steps, whatever the timing.
-The target's clock is set forward, so nothing waits for a lease.
+Each case has its own client and GPU. The forwarder suspends each call at its step, so one kill hits all steps, whatever
+the timing. The target's clock is set forward, so the program never waits for a lease to expire.
+
+`test_claims.py` runs `kill_forwarder.py CONFIG SOCKET TARGET_CONFIG TARGET_SOCKET`. Before each kill, the program
+prints the victims: "agent", "both" or "client". `kill_steps.py` does the same for an agent that grants claims itself.
 """
 
 import contextlib
@@ -30,22 +33,30 @@ CONFIG, FORWARDER, TARGET_CONFIG, TARGET = sys.argv[1:]
 TTL = 1000
 UNSENT = ("before-connect", "before-send", "half-sent")
 STEPS = (*UNSENT, "before-reply", "after-reply", "before-answer", "after-answer")
-# The claim ids. The position of each is the index of its GPU.
+# Each test case is named "CALL:STEP". The name is also the case's claim id, and its index in this list is the index of
+# the GPU that the case claims.
 CASES = [f"{name}:{at}" for name, at in itertools.product(("claim", "hold", "renew", "release"), STEPS)]
 FORK = multiprocessing.get_context("fork")
-# Shared with the forks: the calls that have not reached their step yet, and the seconds added to the target's clock.
-on_its_way, skipped = FORK.RawArray("b", len(CASES)), FORK.RawValue("i", 0)
+# The forked processes share these two values. The array flags each call that has not yet reached the step at which it
+# will be suspended. The integer is the number of seconds added to the clock of the agent that has the GPUs.
+is_before_step, skipped = FORK.RawArray("b", len(CASES)), FORK.RawValue("i", 0)
 current = contextvars.ContextVar("current", default="")
 
 
 async def step(name):
+    """Suspends the current call forever if its test case is to be interrupted at the step `name`.
+
+    Each case is suspended only once, so a later call with the same claim id runs normally.
+    """
     case = current.get()
-    if case.endswith(f":{name}") and on_its_way[CASES.index(case)]:
-        on_its_way[CASES.index(case)] = False
+    if case.endswith(f":{name}") and is_before_step[CASES.index(case)]:
+        is_before_step[CASES.index(case)] = False
         await trio.sleep_forever()
 
 
 def between_steps(function, before, after=None):
+    """Wraps an async function so that a call can be suspended at the steps named `before` and `after` it."""
+
     async def wrapped(*args, **named):
         await step(before)
         result = await function(*args, **named)
@@ -85,13 +96,17 @@ def run_forwarder(seed):
 
 
 def run_target():
+    """Runs the agent that has the GPUs, with a clock that the main process can set forward."""
     unix = Clock.unix
     Clock.unix = lambda clock: unix(clock) + skipped.value
     run_agent(TARGET_CONFIG)
 
 
 def run_client(case):
-    """Makes the call. Stays if it is answered, and ends with the code 0 if it gets an error."""
+    """Makes the call of one test case, such as "renew:half-sent", through the forwarding agent.
+
+    After a response, the process sleeps until it is killed. After a `ShoalError`, the process exits with code 0.
+    """
     name, gpu = case.split(":")[0], CASES.index(case)
     arguments = {"renew": {"ttl_s": 2 * TTL}, "release": {}}.get(name, {"gpus": [gpu], "ttl_s": TTL})
     with contextlib.suppress(ShoalError), Client(FORWARDER, 60) as client, contextlib.ExitStack() as stack:
@@ -99,7 +114,7 @@ def run_client(case):
         if name == "hold":
             stack.enter_context(answer)
         assert case.endswith("after-answer"), f"{case} missed its step"
-        on_its_way[gpu] = False
+        is_before_step[gpu] = False
         signal.pause()
 
 
@@ -122,15 +137,17 @@ def call(socket, name, **args):
 
 
 def claim(socket, claim_id, *gpus):
-    """Returns the fence of the claim, or None if it is denied."""
+    """Claims these GPUs through the agent at `socket`. Returns the fencing token, or None if the claim is denied."""
     return call(socket, "claim", node="two", claim_id=claim_id, gpus=list(gpus), ttl_s=TTL)["fence"]
 
 
 def fences():
+    """Returns the fencing token of each claim on the agent that has the GPUs, by claim id."""
     return {row["claim_id"]: row["fence"] for row in call(TARGET, "claims")["claims"]}
 
 
 def until(read, wanted):
+    """Polls `read()` until it returns `wanted`, and ignores any `ShoalError` meanwhile. Fails after 45 s."""
     deadline, found = time.monotonic() + 45, None
     while found != wanted:
         assert time.monotonic() < deadline, f"waited for {wanted}, found {found}"
@@ -139,47 +156,63 @@ def until(read, wanted):
             found = read()
 
 
-def until_target_is_known(socket):
+def wait_until_target_is_known(socket):
+    """Waits until the agent at `socket` knows the node that has the GPUs."""
     until(lambda: len(call(socket, "find", requirement=f"gpu_count>={len(CASES)}")["nodes"]), 1)
 
 
 def start_forwarder():
     forwarder = start(run_forwarder, call(TARGET, "status")["addr"])
-    until_target_is_known(FORWARDER)
+    wait_until_target_is_known(FORWARDER)
     return forwarder
 
 
-def leases_left(case, victims):
-    """Returns for how many TTLs the target must keep the claim after the kill."""
-    name, at = case.split(":")
-    if at in UNSENT:
+def expected_lease_in_ttls(case, victims):
+    """Returns the lease that a test case's claim must have left after the kill, as a multiple of `TTL`.
+
+    0 means that the claim must not exist. `victims` says what was killed: "agent", "client", "both", or None before the
+    kill.
+    """
+    name, step_name = case.split(":")
+    if step_name in UNSENT:
         return int(name in ("renew", "release"))
     if victims == "client" and name in ("claim", "hold"):
-        return int(case == "claim:after-answer")  # a living forwarder ends all others at once
+        # The forwarding agent is still alive, and at once releases the claims of dead clients. Only a plain `claim`
+        # whose response has reached the client survives.
+        return int(case == "claim:after-answer")
     return {"renew": 2, "release": 0}.get(name, 1)
 
 
-def until_leases(victims):
+def wait_for_expected_leases(victims):
+    """Waits until exactly the expected claims exist, each with the lease that `expected_lease_in_ttls` predicts."""
     until(
         lambda: {row["claim_id"]: round(row["expires_s"] / TTL) for row in call(TARGET, "claims")["claims"]},
-        {case: left for case in CASES if (left := leases_left(case, victims))},
+        {case: left for case in CASES if (left := expected_lease_in_ttls(case, victims))},
     )
 
 
-def run_to_the_steps():
-    """Returns the clients when each call is at its step, and the target has done all that was sent."""
+def start_calls_and_wait_for_steps():
+    """Starts a client for each test case, and returns the client processes by case.
+
+    Returns only when each call has reached the step at which it is to be interrupted, and the agent with the GPUs has
+    executed every call that was sent to it.
+    """
     for gpu, case in enumerate(CASES):
         if case.startswith(("renew", "release")):
             assert claim(FORWARDER, case, gpu)
-        on_its_way[gpu] = True
+        is_before_step[gpu] = True
     clients = {case: start(run_client, case) for case in CASES}
-    until(lambda: [*itertools.compress(CASES, on_its_way)], [])
-    until_leases(victims=None)
+    until(lambda: [*itertools.compress(CASES, is_before_step)], [])
+    wait_for_expected_leases(victims=None)
     return clients
 
 
 def check_owners():
-    """Checks shortly before the end of the leases that a repeated claim or its rival has each GPU, and never both."""
+    """Checks, shortly before the leases expire, that each GPU is granted to exactly one claim.
+
+    If the original claim survived the kill, a competing claim must be denied, and a retry of the original must return
+    the same fencing token. Otherwise the competing claim must be granted, and the retry denied.
+    """
     held = fences()
     skipped.value += TTL - 300
     for gpu, case in enumerate(CASES):
@@ -188,6 +221,7 @@ def check_owners():
 
 
 def check_nothing_leaked():
+    """Lets all leases expire, and checks that one claim can then get every GPU, with a higher fencing token."""
     highest = max(fences().values())
     skipped.value += 2 * TTL
     assert (claim(FORWARDER, "all", *range(len(CASES))) or 0) > highest, "a GPU leaked, or a fence was used again"
@@ -196,12 +230,14 @@ def check_nothing_leaked():
 
 
 def main():
-    gc.freeze()  # or each fork would copy all memory at its first collection
+    # Exempt the existing objects from garbage collection. Otherwise each forked process would copy all memory pages at
+    # its first collection.
+    gc.freeze()
     target = start(run_target)
-    until_target_is_known(TARGET)
+    wait_until_target_is_known(TARGET)
     forwarder = start_forwarder()
     for victims in ("agent", "both", "client"):
-        clients = run_to_the_steps()
+        clients = start_calls_and_wait_for_steps()
         print(victims, flush=True)
         if victims != "client":
             kill(forwarder)
@@ -212,7 +248,7 @@ def main():
                 until(lambda client=client: client.exitcode, 0)
         if victims != "client":
             forwarder = start_forwarder()
-        until_leases(victims)
+        wait_for_expected_leases(victims)
         check_owners()
         check_nothing_leaked()
         kill(*clients.values())

@@ -1,10 +1,12 @@
 """Kills an agent, its client or both with SIGKILL at each step of one call, and checks the claims afterwards.
 
-`test_claims.py` runs it: `kill_steps.py CONFIG SOCKET CALL VICTIMS`. It prints each step before the kill.
+The steps are: before and after the agent changes its table of claims (the *ledger*), before each source line that
+writes the change to disk, and before and after the agent responds. The agent stops itself with SIGSTOP at the chosen
+step, so no kill depends on timing. The agent's clock is set forward, so nothing waits for a lease to expire. Agents and
+clients are forks of this program, because imports take most of their start-up time.
 
-The steps are before and after the change of the ledger, each line of the write to disk, and before and after the
-answer. The agent stops itself there with SIGSTOP, so no kill depends on timing. Its clock is set forward, so nothing
-waits for a lease. Agents and clients are forks of this program, because loading their modules takes most of a start.
+`test_claims.py` runs `kill_steps.py CONFIG SOCKET CALL VICTIMS`. CALL is claim, hold, renew or release. VICTIMS is
+agent, client or both. The program prints each step before the kill.
 """
 
 import contextlib
@@ -29,12 +31,17 @@ from shoal.agent.node.state.change_log import ChangeLog
 CONFIG, SOCKET, CALL, VICTIMS = sys.argv[1:]
 TTL = 1000
 FORK = multiprocessing.get_context("fork")
-# Shared with the forks: the steps of the call so far, the step to stop at, and the seconds added to the clock.
+# The forked processes share these three integers: the number of steps that the call has passed, the number of the step
+# at which the agent must stop, and the seconds added to the agent's clock.
 steps, stop_at, skipped = (FORK.RawValue("i", 0) for _ in range(3))
 stopped_at = FORK.RawArray("c", 200)
 
 
 def step(name):
+    """Counts one step of the call under test, and stops the agent with SIGSTOP if this is the step chosen for the kill.
+
+    Counting begins just before the agent changes its table of claims.
+    """
     if steps.value < stop_at.value and (steps.value or name == "before the ledger"):
         steps.value += 1
         if steps.value == stop_at.value:
@@ -43,6 +50,8 @@ def step(name):
 
 
 def between_steps(function, name):
+    """Wraps `function` so that the agent can be stopped just before and just after it. `name` labels both points."""
+
     def wrapped(*args):
         step(f"before {name}")
         result = function(*args)
@@ -52,7 +61,9 @@ def between_steps(function, name):
     return wrapped
 
 
-def line_by_line(write):
+def with_step_before_each_line(write):
+    """Wraps a function that writes claims to disk, so that the agent can be stopped before each of its source lines."""
+
     def trace(frame, event, _arg):
         if event == "line":
             step("before " + linecache.getline(frame.f_code.co_filename, frame.f_lineno).strip())
@@ -68,13 +79,16 @@ def line_by_line(write):
 
 
 def run_agent():
+    """Runs an agent that is patched to stop at a chosen point of a call, and whose clock can be set forward."""
     for change in ("grant", "renew", "release"):
         setattr(ClaimLedger, change, between_steps(getattr(ClaimLedger, change), "the ledger"))
-    if CALL == "hold":  # as on a slow disk, where each change replaces the file
+    # For the call `hold`, disable the append-only change log, so that each change replaces the whole state file, as it
+    # does on a slow disk.
+    if CALL == "hold":
         directory.StateDirectory.append_change = lambda *_: False
-        directory.write_json_atomically = line_by_line(directory.write_json_atomically)
+        directory.write_json_atomically = with_step_before_each_line(directory.write_json_atomically)
     else:
-        ChangeLog._write = line_by_line(ChangeLog._write)
+        ChangeLog._write = with_step_before_each_line(ChangeLog._write)
     Outbox.send_or_buffer = between_steps(Outbox.send_or_buffer, "the answer")
     unix = Clock.unix
     Clock.unix = lambda clock: unix(clock) + skipped.value
@@ -83,8 +97,12 @@ def run_agent():
 
 
 def run_client():
-    """Makes the call. The exit code is 0 if it was answered."""
-    # The agent is started again only after this client has ended, so a long wait for it would only cost time.
+    """Makes the call under test in a client process. The process exits with code 1 if the call fails.
+
+    After a response, the process exits with code 0 if only the agent is to be killed, and otherwise waits to be killed.
+    """
+    # Shorten the client's wait for the agent to restart. The agent is restarted only after this client has exited, so
+    # the wait cannot succeed.
     blocking.RESTART_SECONDS = 0.1
     arguments = {"renew": {"ttl_s": 2 * TTL}, "release": {}}.get(CALL, {"gpus": [1], "ttl_s": TTL})
     with contextlib.suppress(ShoalError), Client(SOCKET, 60) as client, contextlib.ExitStack() as stack:
@@ -109,11 +127,12 @@ def call(name, **args):
 
 
 def claim(claim_id, *gpus, ttl_s=TTL):
-    """Returns the fence of the claim, or None if it is denied."""
+    """Claims the GPUs with these indexes. Returns the claim's fencing token, or None if the claim is denied."""
     return call("claim", claim_id=claim_id, gpus=list(gpus), ttl_s=ttl_s)["fence"]
 
 
 def until(holds, what):
+    """Polls `holds()` until it is true, and ignores any `ShoalError`. Fails after 45 s, with `what` in the message."""
     deadline = time.monotonic() + 45
     while True:
         with contextlib.suppress(ShoalError):
@@ -130,7 +149,11 @@ def start_agent():
 
 
 def kill_at(number, agent):
-    """Runs the call up to this step, and kills. Returns the running agent, and whether a living client was answered."""
+    """Runs the call until the agent stops itself at step `number`, and then kills the agent, the client or both.
+
+    Returns a running agent process (a new one if `agent` was killed), and whether the client survived and got a
+    response.
+    """
     steps.value, stop_at.value = 0, number
     client = start(run_client)
     assert os.WIFSTOPPED(os.waitpid(agent.pid, os.WUNTRACED)[1])
@@ -146,7 +169,11 @@ def kill_at(number, agent):
 
 
 def check_owners(is_answered):
-    """Checks that each answer holds until shortly before the end of its lease."""
+    """Checks, shortly before the lease expires, that the kill has not caused any GPU to be granted twice.
+
+    `is_answered` says whether the client got a response. If it did, its grant, renewal or release must still be in
+    effect.
+    """
     if (CALL, VICTIMS) == ("hold", "client"):
         until(lambda: len(call("claims")["claims"]) == 1, "the end of the dead client's claim")
     skipped.value += (2 * TTL if is_answered and CALL == "renew" else TTL) - 300
@@ -160,6 +187,10 @@ def check_owners(is_answered):
 
 
 def check_nothing_leaked(earlier_fence):
+    """Lets all leases expire, and checks that one claim can then get both GPUs.
+
+    That claim's fencing token must be higher than `earlier_fence`, a token from before the kill.
+    """
     skipped.value += 2 * TTL
     assert (claim("all", 0, 1) or 0) > earlier_fence, "a GPU leaked, or a fence was used again"
     call("release", claim_id="all")
@@ -167,7 +198,9 @@ def check_nothing_leaked(earlier_fence):
 
 
 def main():
-    gc.freeze()  # or each fork would copy all memory at its first collection
+    # Exempt the existing objects from garbage collection. Otherwise each forked process would copy all memory pages at
+    # its first collection.
+    gc.freeze()
     agent = start_agent()
     while stopped_at.value != b"after the answer":
         fence = claim("bystander", 0, ttl_s=2 * TTL)

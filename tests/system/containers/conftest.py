@@ -1,4 +1,8 @@
-"""A machine in private namespaces, with real Docker, rootless Podman, and an agent with two simulated GPUs."""
+"""Fixtures for tests of jobs that run in containers.
+
+They boot an isolated machine in private namespaces, with real Docker, rootless Podman, and an agent that has two
+simulated GPUs.
+"""
 
 import shutil
 import subprocess
@@ -10,19 +14,24 @@ from fake_nvidia import FakeDriver, gpu
 
 HERE = Path(__file__).parent
 DEBIAN = pages.TREE / ".venv/heavy/containers"
-# Nothing of the caller's environment is passed on, because DOCKER_HOST could lead to another engine.
+# Commands get only these variables. The test's own environment is not passed on, because its DOCKER_HOST could point to
+# a container engine outside the test.
 ENVIRONMENT = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "PODMAN_IGNORE_CGROUPSV1_WARNING": "1"}
 SHOAL = "#!/usr/bin/python3\nimport sys\nfrom shoal.agent.cli import main\nsys.exit(main())\n"
 
 
 class Machine:
-    """Runs shell lines as the user `ann`. `folder` is the working directory, which is /srv inside."""
+    """Runs shell commands as the user `ann` inside the namespaces of the process with the pid `leader`.
+
+    `folder` is the commands' working directory as the test sees it. Inside the namespaces, it is mounted at /srv.
+    """
 
     def __init__(self, leader, folder):
         self._enter = ["nsenter", "-t", leader, "-a", "as-ann"]
         self.folder = folder
 
     def run(self, line, *, check=True):
+        """Runs a shell command, and returns its stripped standard output. With `check`, the command must succeed."""
         done = subprocess.run(
             [*self._enter, "sh", "-c", line],
             env=ENVIRONMENT,
@@ -36,16 +45,20 @@ class Machine:
         return done.stdout.strip()
 
     def events(self, card):
-        """Returns what `gpu_program.py` has done on this GPU."""
+        """Returns the events, such as "started" or "saved", that `gpu_program.py` has logged for the GPU with index
+        `card`.
+        """
         path = self.folder / f"gpu-{card}.events"
         return path.read_text().split() if path.exists() else []
 
 
 def install_shoal(root):
+    """Copies shoal from the working tree into the root file system at `root`, and creates /usr/bin/shoal there."""
     (packages,) = root.glob("usr/local/lib/python3*/dist-packages")
     for package in ("agent", "capabilities", "gossip", "placement"):
         shutil.copytree(pages.TREE / package, packages / "shoal" / package, ignore=shutil.ignore_patterns("*.pyc"))
-    subprocess.run(["chown", "-R", "1000", packages], check=True)  # so that Python can store its bytecode
+    # Give the files to the unprivileged user, so that Python can cache its bytecode beside them.
+    subprocess.run(["chown", "-R", "1000", packages], check=True)
     (root / "usr/bin/shoal").write_text(SHOAL)
     (root / "usr/bin/shoal").chmod(0o755)
 
@@ -76,6 +89,6 @@ def booted(tmp_path_factory):
 
 @pytest.fixture
 def box(booted):
-    """The machine. Jobs and containers that a failed test leaves behind are removed."""
+    """Yields the shared test machine. Afterwards, removes the jobs and containers that a failed test may have left."""
     yield booted
     booted.run("shoal cancel --all; docker ps -aq | xargs -r docker rm -f; podman rm -af -t 0; rm -f gpu-*")

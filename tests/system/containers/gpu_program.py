@@ -1,6 +1,8 @@
-"""A trainer or a model server for a container: `gpu_program.py saves|ignores|serves [PORT]`.
+"""Imitates a training job or a model server inside a container: `gpu_program.py saves|ignores|serves [PORT]`.
 
-It appends its events to its GPU's file. A lock on that file stands for the GPU's memory.
+`saves` writes a checkpoint after SIGTERM and exits, `ignores` keeps running after SIGTERM, and `serves` is an HTTP
+server. The program appends its events to the file /srv/gpu-N.events, where N is the index of its GPU. It also locks
+that file, so that a second program on the same GPU fails as if it were out of GPU memory.
 """
 
 import fcntl
@@ -20,12 +22,15 @@ def note(event):
 
 
 def train(*, saves):
+    """Waits for SIGTERM, and logs each SIGTERM that arrives. If `saves` is true, pretends to save, and returns."""
     signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
-    signal.signal(signal.SIGTERM, lambda *_: None)  # shoal looks for a handler
+    # Install a handler that does nothing, because shoal checks whether a process handles SIGTERM.
+    signal.signal(signal.SIGTERM, lambda *_: None)
     note("started")
     signal.sigwait([signal.SIGTERM])
     note("sigterm")
-    # Saving takes 3 s, in which a second signal would arrive.
+    # Pretend that saving takes 3 s (an hour if `saves` is false), and log any further SIGTERM that arrives in that
+    # time.
     while signal.sigtimedwait([signal.SIGTERM], 3 if saves else 3600):
         note("sigterm")
     print("saving", flush=True)
@@ -34,6 +39,10 @@ def train(*, saves):
 
 class Server(BaseHTTPRequestHandler):
     def do_GET(self):
+        """Responds with status 200. For the path /prompt, then keeps the connection open and computes for 25 s.
+
+        If the test has created the file gpu-N.hang, the server first hangs for an hour, and ignores SIGTERM.
+        """
         if GPU.with_suffix(".hang").exists():
             GPU.with_suffix(".hang").unlink()
             signal.signal(signal.SIGTERM, signal.SIG_IGN)
@@ -43,7 +52,8 @@ class Server(BaseHTTPRequestHandler):
         self.end_headers()
         if self.path == "/prompt":
             note("asked")
-            # A drain gives up after 15 s without traffic and without use of the CPU.
+            # Use the CPU, but send nothing, for 25 s. shoal stops draining a server that has had neither traffic nor
+            # CPU use for 15 s, so only the CPU use keeps the drain waiting.
             until = time.monotonic() + 25
             while time.monotonic() < until:
                 sum(range(1_000_000))

@@ -1,4 +1,4 @@
-"""A machine on which services and programs run side by side."""
+"""A fixture for tests in which standalone agents and agents embedded in programs share one machine and its GPU."""
 
 import base64
 import contextlib
@@ -22,7 +22,7 @@ with AgentThread(Config.of(json.loads(sys.argv[1]))) as agent, contextlib.ExitSt
 
 
 class Program(subprocess.Popen):
-    """A host program. Calling it returns the value of an expression there."""
+    """A Python process with an embedded agent. Calling this object evaluates an expression in that process."""
 
     def __call__(self, expression):
         print(expression, file=self.stdin, flush=True)
@@ -30,11 +30,16 @@ class Program(subprocess.Popen):
 
 
 class Machine:
-    """A machine with one GPU, in the cluster of `desk`."""
+    """A simulated machine with one GPU, on which a test starts standalone and embedded agents.
+
+    All these agents join the cluster of `desk`, an agent without GPUs. The attribute `shoal` is a client of `desk`.
+    """
 
     def __init__(self, agents, directory, stack):
         self._agents, self._stack = agents, stack
-        self.uuid = f"GPU-{uuid.uuid4()}"  # other tests share this machine's beacons
+        # Give the GPU a random UUID. Agents announce their GPUs to all other agents on the same host, including the
+        # agents of tests that run in parallel.
+        self.uuid = f"GPU-{uuid.uuid4()}"
         self.driver = FakeDriver(directory / "driver", gpu(self.uuid))
         key = directory / "key"
         key.touch(0o600)
@@ -44,10 +49,16 @@ class Machine:
         self.shoal = stack.enter_context(self.desk.client())
 
     def service(self, name="box", release=None, **settings):
+        """Starts a standalone agent that detects the machine's GPU, and returns the agent once it responds."""
         agent = self._agents(name, gossip=self._gossip, detect={"enabled": True}, **settings)
         return (agent.of_release(release) if release else agent).start(**self.driver.environment).ready()
 
     def program(self, name, under=(), labels=(), **gossip):
+        """Starts a Python process with an embedded agent called `name`, and returns it as a `Program`.
+
+        `under` is a prefix for the command, `labels` are additional node labels, and other keywords are gossip
+        settings.
+        """
         gossip = {"bind": "127.0.0.1:0", "profile": "local", **self._gossip, **gossip}
         settings = {"node": {"name": name}, "gossip": gossip, "api": "none", "labels": {"app": name, **dict(labels)}}
         command, pipe = [*under, sys.executable, "-c", HOST, json.dumps(settings)], subprocess.PIPE
@@ -57,9 +68,11 @@ class Machine:
         return program
 
     def computes(self, *pids):
+        """Makes the fake driver report that exactly these processes use the GPU, with 100 MiB each."""
         self.driver.set(gpu(self.uuid, used=100 * len(pids), processes=[[pid, 100] for pid in pids]))
 
     def offering(self):
+        """Returns the names of the alive nodes that offer at least one GPU to the cluster."""
         rows = self.shoal.call("capacity")["nodes"]
         return [row["name"] for row in rows if row["gpus"] and row["state"] == "alive"]
 

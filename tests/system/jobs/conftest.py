@@ -1,4 +1,7 @@
-"""A cluster for `shoal exec`: the nodes `home`, where exec is called, and `away`. Each has two simulated GPUs."""
+"""Fixtures for tests of `shoal exec`, with a cluster of two nodes that have two simulated GPUs each.
+
+Tests run their commands on the node `home`. A fake ssh starts the jobs that are placed on the node `away`.
+"""
 
 import contextlib
 import json
@@ -18,7 +21,8 @@ import pytest
 from job_processes import kill_all
 
 LABELS = {"gpu_nvidia": True, "gpu_count": 2, "gpu_vram_mb": 24_564, "cpu_count": 16, "ram_mb": 64_000}
-# A replacement of ssh that runs COMMAND on this machine, after the noise of a login.
+# This script replaces ssh. It prints a login banner, and then runs the remote command on the local machine. It fails
+# for the host named in $UNREACHABLE.
 SSH = """#!/bin/sh
 while [ $# -gt 2 ]; do shift; done
 [ "$1" != "${UNREACHABLE-}" ] || { echo "ssh: connect to host $1 port 22: No route to host" >&2; exit 255; }
@@ -26,7 +30,8 @@ echo "Welcome to $1"
 cd /
 exec env -i PATH=/usr/bin:/bin HOME=/nowhere XDG_STATE_HOME="${XDG_STATE_HOME-}" sh -c "$2"
 """
-# A command with a child in its process group and one in a new session, as torchrun makes. It prints their pids.
+# This test job starts one child in its own process group and one child in a new session, as torchrun does. It prints
+# the three pids and its claim id, and then waits for a line of input.
 FAMILY = """
 import json, os, signal, subprocess, sys, time
 if "stubborn" in sys.argv:
@@ -44,34 +49,46 @@ def is_alive(process):
 
 
 class Family:
-    """A running `FAMILY`. `command`: its three processes. `keeper`: their parent."""
+    """A test job with two child processes (the program `FAMILY`), which runs under `shoal exec`.
+
+    `exec` is the `shoal exec` process, `command` lists the job's three processes, and `claim` is the job's claim id.
+    `keeper` is the job's parent process, which holds the claim.
+    """
 
     def __init__(self, process):
         self.exec = process
         line = process.stdout.readline()
         assert line, process.stderr.read()
-        told = json.loads(line)
-        self.claim = told["claim"]
-        self.command = [psutil.Process(pid) for pid in told["pids"]]
+        report = json.loads(line)
+        self.claim = report["claim"]
+        self.command = [psutil.Process(pid) for pid in report["pids"]]
         self.keeper = self.command[0].parent()
 
     def alive(self):
         return [process for process in self.command if is_alive(process)]
 
     def finish(self):
-        """Lets the command end. Returns exec's exit code, output and errors."""
+        """Sends the job the input line that lets it exit. Returns the exit code, stdout and stderr of `shoal exec`."""
         out, err = self.exec.communicate(b"line\n", timeout=45)
         return self.exec.returncode, out, err
 
 
 class Lab:
+    """A cluster of the two agents `home` and `away`, with methods that run shoal commands on `home`.
+
+    The commands run in `directory`, with `variables` as their environment.
+    """
+
     def __init__(self, directory, home, away, variables):
         self.directory, self.home, self.away = directory, home, away
         self.variables = variables | {"SHOAL_API_SOCKET": str(home.socket)}
         self._started, self._families = [], []
 
     def start(self, *words, command="exec", variables=None, **how):
-        """Starts a command of shoal without a terminal, with pipes for its streams."""
+        """Starts `shoal COMMAND WORDS...` with pipes and without a terminal, and returns the process.
+
+        `variables` are added to the environment. Other keywords go to `subprocess.Popen`.
+        """
         pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
         process = subprocess.Popen(
             [*self.home.within, sys.executable, "-m", "shoal.agent.cli", command, *words],
@@ -82,11 +99,16 @@ class Lab:
         return process
 
     def run(self, *words, data=b"", **how):
+        """Runs a shoal command (by default `exec`) with the input `data`. Returns its exit code, stdout and stderr."""
         process = self.start(*words, **how)
         out, err = process.communicate(data, timeout=45)
         return process.returncode, out, err
 
     def family(self, *words, stubborn=False):
+        """Starts a test job with two child processes under `shoal exec`, and returns it as a `Family`.
+
+        `words` are the options of `shoal exec`. With `stubborn`, the job ignores SIGTERM.
+        """
         family = Family(self.start(*words, "--", sys.executable, "-Sc", FAMILY, *["stubborn"] * stubborn))
         self._families.append(family)
         return family
@@ -95,9 +117,11 @@ class Lab:
         return [claim for agent in (self.home, self.away) for claim in agent.call("claims")["claims"]]
 
     def keeps_gpus(self):
+        """Returns whether any GPU is being held back for waiting work, which `shoal gpus` shows as "kept"."""
         return any(gpu["state"] == "kept" for gpu in self.home.call("gpus")["gpus"])
 
     def clean(self):
+        """Kills the shoal commands and the test jobs that were started through this object."""
         for process in self._started:
             with process:
                 process.kill()
@@ -108,7 +132,10 @@ class Lab:
 
 @pytest.fixture(scope="session")
 def make_lab(system_helpers, free_port):
-    """Returns a context manager that runs a `Lab`. `hosts`: network namespaces for the two nodes."""
+    """Returns a context manager function that starts the agents `home` and `away`, and yields them as a `Lab`.
+
+    Its optional argument `hosts` is a pair of virtual network hosts for the two agents. By default, both use loopback.
+    """
     agent_process, environment, wait_until = system_helpers
 
     @contextlib.contextmanager
@@ -146,7 +173,7 @@ def shared_lab(make_lab):
 
 @pytest.fixture
 def lab(shared_lab, eventually):
-    """One cluster serves all tests, and each must leave it with all GPUs free."""
+    """Yields the two-node cluster that the tests share. After each test, waits until all GPUs are free again."""
     yield shared_lab
     shared_lab.clean()
     eventually(lambda: shared_lab.claims() == [], "the release of all claims")
@@ -155,12 +182,12 @@ def lab(shared_lab, eventually):
 
 @pytest.fixture(params=["home", "away"])
 def node(request):
-    """The node of the command: here as a child, or there behind ssh."""
+    """Runs a test once for each node that can run its job: "home" (as a local child process) and "away" (by ssh)."""
     return request.param
 
 
 class Shell:
-    """An interactive bash on a pseudo-terminal of the node `home`."""
+    """An interactive bash on a pseudo-terminal, in which a test types commands. It runs on the cluster's node `home`."""
 
     PROMPT = "PROMPT> "
 
@@ -179,15 +206,22 @@ class Shell:
         self.type(f"alias shoal={shlex.quote(sys.executable + ' -m shoal.agent.cli')}; set -b\n", self.PROMPT)
 
     def type(self, text, expected=None):
+        """Types `text` into the terminal.
+
+        If the regular expression `expected` is given, waits until it appears, and returns the output up to its end.
+        """
         os.write(self.master, text.encode())
         return expected and self.expect(expected)
 
     def expect(self, pattern):
-        """Returns the output up to the end of the pattern."""
-        while not (found := re.search(pattern, self._seen)):
+        """Waits until the terminal's output matches the regular expression `pattern`.
+
+        Returns the output up to the end of the match. The next call searches only the output after that.
+        """
+        while not (match := re.search(pattern, self._seen)):
             assert select.select([self.master], [], [], 45)[0], f"no {pattern!r} in {self._seen!r}"
             self._seen += os.read(self.master, 4096).decode()
-        before, self._seen = self._seen[: found.end()], self._seen[found.end() :]
+        before, self._seen = self._seen[: match.end()], self._seen[match.end() :]
         return before
 
 

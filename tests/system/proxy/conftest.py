@@ -1,4 +1,4 @@
-"""The fixture that runs programs on the hosts of the proxy's tests."""
+"""A fixture that starts programs, such as a proxy, a server or a client, on the same virtual host as an agent."""
 
 import contextlib
 import os

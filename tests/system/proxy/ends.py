@@ -1,4 +1,8 @@
-"""The two ends of a proxy, as programs for a namespace: `serve SOCKET HOST`, and `call URL [CERTIFICATE]`."""
+"""A backend server and an HTTP client for the proxy's tests, which run them in network namespaces.
+
+ends.py serve SOCKET HOST        serves on HOST:9000, and registers as a worker with the agent at SOCKET
+ends.py call URL [CERTIFICATE]   sends requests to the proxy at URL until its standard input is closed
+"""
 
 import contextlib
 import ssl
@@ -12,8 +16,11 @@ from urllib.request import HTTPSHandler, ProxyHandler, build_opener
 from shoal.agent import Client
 
 
-class Thinker(BaseHTTPRequestHandler):
-    """Answers with its address after a moment. The answer is one packet, so none has begun at a power-off."""
+class SlowHandler(BaseHTTPRequestHandler):
+    """Responds to each POST after 0.3 s, with the server's IP address as the body.
+
+    The response is sent as one packet, so a simulated power failure never leaves a client with a partial response.
+    """
 
     wbufsize = -1
 
@@ -30,17 +37,21 @@ class Thinker(BaseHTTPRequestHandler):
 class Server(ThreadingHTTPServer):
     request_queue_size = 64
 
-    def server_bind(self):  # the original looks its name up
+    def server_bind(self):
+        """Binds the socket without the DNS lookup that `HTTPServer.server_bind` does."""
         self.socket.bind(self.server_address)
 
 
 def serve(socket_path, host):
-    with Server((host, 9000), Thinker) as server, Client(socket_path).published("chat", "one", f"{host}:9000"):
+    with Server((host, 9000), SlowHandler) as server, Client(socket_path).published("chat", "one", f"{host}:9000"):
         server.serve_forever()
 
 
 def call(url, certificate=None):
-    """Calls from six threads until the end of stdin, and prints a line for each answer."""
+    """Sends requests to the proxy at `url` from six threads, until standard input is closed.
+
+    Prints one line for each request: the response body, or the error. `certificate` is a CA file to trust for HTTPS.
+    """
     opener = build_opener(ProxyHandler({}), HTTPSHandler(context=ssl.create_default_context(cafile=certificate)))
     ended = threading.Event()
 

@@ -1,4 +1,7 @@
-"""Three machines with real sshd and two ordinary users, for submitted jobs (see `machines`)."""
+"""Fixtures for tests of `shoal submit`: simulated machines (usually three) with a real sshd and two ordinary users.
+
+A *site* is such a group of machines. `machines.py` implements it.
+"""
 
 import contextlib
 import shutil
@@ -38,7 +41,10 @@ def shared_site(system_helpers):
 
 @pytest.fixture
 def site(shared_site):
-    """The machines of a whole module, for tests that harm only the users' processes and files."""
+    """Yields three simulated machines that all tests of a module share, and resets them after the test.
+
+    The test may damage only the users' processes and files. It fails if an agent or a job queue has logged a traceback.
+    """
     yield shared_site
     crashes = shared_site.crashes()
     shared_site.reset()
@@ -47,7 +53,7 @@ def site(shared_site):
 
 @pytest.fixture
 def own_site(eventually):
-    """Machines for one test."""
+    """Yields three newly booted simulated machines, which no other test uses."""
     with running_site(eventually) as site:
         yield site
         assert not site.crashes(), site.crashes()
@@ -62,7 +68,10 @@ def site_of_20(eventually):
 
 @pytest.fixture
 def faulty_site(eventually):
-    """Machines for one test, whose clocks can step and whose homes can fail (see `machines.Switches`)."""
+    """Yields three newly booted simulated machines, on which the test can inject clock jumps and file system errors.
+
+    The test turns a fault on through a machine's attribute `switches` (see `machines.Switches`).
+    """
     if shutil.which("cc") is None:
         pytest.skip("needs cc")
     with running_site(eventually, has_switches=True) as site:

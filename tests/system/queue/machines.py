@@ -1,6 +1,8 @@
-"""Machines that can be switched off: each has its own network, processes, host name and local disk, sshd and an agent.
+"""Simulated machines that a test can boot and power off, built from Linux namespaces.
 
-The users ann and bob have one home on all of them. Every mount is private to its machine and ends with it.
+Each machine has its own network, processes, host name and local disk, and runs sshd and an agent. The home directories
+of the users ann and bob are shared by all machines, as with NFS. Every mount is private to its machine, and disappears
+when the machine is powered off.
 """
 
 import contextlib
@@ -26,9 +28,10 @@ PROGRAMS = Path(sys.executable).parent
 ROOT = Path(__file__).parents[3]
 PATH = f"{PROGRAMS}:/usr/sbin:/usr/bin:/sbin:/bin"
 LABELS = ("gpu_nvidia=true", "gpu_count=2", "gpu_vram_mb=24564", "cpu_count=16", "ram_mb=64000")
-# Seconds for one command on a loaded machine.
+# This is the timeout for one command, in seconds. It allows for a loaded test machine.
 PATIENCE = 120
-# The shell stays as process 1, and reaps orphans while it waits for `cat`. That ends with the test's process.
+# This script boots a simulated machine. The shell stays as process 1, and reaps orphans while it waits for `cat`. `cat`
+# reads a pipe from the test process, so the machine stops when the test process exits.
 BOOT = """
 hostname {name}
 mount --bind {own}/run /run; mkdir -p /run/sshd /run/shoal
@@ -41,7 +44,7 @@ echo up; cat; exit
 """
 
 
-def _exposing_mounts():
+def _mount_commands_to_expose_python():
     """Returns commands that let users reach Python and shoal where these lie below a private home directory."""
     needed = {Path(each).resolve() for each in (sys.base_prefix, sys.prefix, ROOT)}
     closed = {each: [up for up in each.parents if not up.stat().st_mode & stat.S_IXOTH] for each in needed}
@@ -53,22 +56,38 @@ def _exposing_mounts():
 
 
 def _role(process):
-    words = process.cmdline()
-    if "--run-queue" in words and words[0] != "/bin/sh":
+    """Returns which part of shoal a process is: "agent", "queue" (the job queue), "runner" or "keeper".
+
+    A runner is started on a node by ssh, and forks one keeper process for each job. For any other process, the result
+    is its name.
+    """
+    arguments = process.cmdline()
+    if "--run-queue" in arguments and arguments[0] != "/bin/sh":
         return "queue"
-    if "--runner" in words:  # a keeper is a fork of the runner that has left the link
+    # A job's keeper process is forked from the runner, so both have the same command line. Only the keeper has replaced
+    # its standard input, the ssh connection, with /dev/null.
+    if "--runner" in arguments:
         return "keeper" if Path(f"/proc/{process.pid}/fd/0").readlink() == Path(os.devnull) else "runner"
-    return "agent" if "--no-detect" in words else process.name()
+    return "agent" if "--no-detect" in arguments else process.name()
 
 
 class Switches(ctypes.Structure):
-    """The faults of `faulty_libc.c` on one machine. `store_errors` counts the calls that have failed with EIO."""
+    """Shared memory through which a test injects faults into one machine, whose processes preload `faulty_libc.c`.
+
+    `clock_step` is the number of seconds added to the wall clock. `store_fails` makes reads and writes of the job
+    database fail with EIO, and `store_errors` counts those failures. `no_sockets` stops the job queue from creating its
+    socket in the home directory.
+    """
 
     _fields_ = tuple((name, ctypes.c_int64) for name in ("clock_step", "store_fails", "store_errors", "no_sockets"))
 
 
 class Machine:
-    """One machine. `disk`: where the test finds what the machine has in `Site.local`."""
+    """A simulated machine with sshd and an agent, on `host` of the virtual network. `site` is its group of machines.
+
+    The attribute `disk` is the path at which the test sees the machine's local disk. Processes on the machine see the
+    same directory at `site.local`.
+    """
 
     def __init__(self, site, host):
         self.name, self.host, self._site = host.name, host, site
@@ -79,6 +98,7 @@ class Machine:
         self._power = self._agent = self._first = self.switches = None
 
     def add_switches(self):
+        """Creates the memory-mapped file through which the test injects faults, and exposes it as `self.switches`."""
         with (self.disk / "switches").open("w+b") as file:
             os.fchmod(file.fileno(), 0o666)
             file.truncate(ctypes.sizeof(Switches))
@@ -89,7 +109,7 @@ class Machine:
         (self._own / "run").mkdir()
         (self._own / "boot_id").write_text(f"{uuid.uuid4()}\n")
         places = {"own": self._own, "site": self._site.directory}
-        script = BOOT.format(name=self.name, sshd=SSHD, expose=_exposing_mounts(), **places)
+        script = BOOT.format(name=self.name, sshd=SSHD, expose=_mount_commands_to_expose_python(), **places)
         line = [*self.host.within, "unshare", "--pid", "--uts", "--kill-child", "--mount-proc", "sh", "-ec", script]
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
         self._power = subprocess.Popen(line, env={"PATH": PATH}, **pipes)
@@ -99,7 +119,10 @@ class Machine:
         self.start_agent()
 
     def switch_off(self):
-        """Ends all processes at once. The cable goes first, because a machine without power closes no connection."""
+        """Simulates a power failure, by killing all of the machine's processes at once.
+
+        The network is disconnected first, because a machine that loses power does not close its TCP connections.
+        """
         if self._power is not None:
             self._site.network.plug(self.host, connected=False)
             with self._power:
@@ -125,7 +148,7 @@ class Machine:
         self._agent.wait(PATIENCE)
 
     def wipe_state(self):
-        """The next agent gets a new id."""
+        """Deletes the agent's state directory, so that the agent gets a new node id at its next start."""
         shutil.rmtree(self._own / "state")
 
     def call(self, name, args=None):
@@ -133,11 +156,14 @@ class Machine:
             return client.call(name, args)
 
     def known_nodes(self):
-        """Returns the number of living nodes whose GPUs the agent knows of, claimed or not."""
+        """Returns the number of live nodes whose GPUs, free or claimed, this machine's agent knows about."""
         return len(self.call("find", {"requirement": "gpu_count=2"})["nodes"])
 
     def start(self, user, script, **streams):
-        """Starts a shell's script in the user's home."""
+        """Starts a shell script on this machine as `user`, in that user's home directory, and returns the process.
+
+        `streams` are keywords for `subprocess.Popen`, such as `stdout`.
+        """
         home = self._site.directory / "home" / user
         become = ["setpriv", f"--reuid={user}", f"--regid={user}", "--init-groups"] * (user != "root")
         line = ["nsenter", "-t", str(self._first.pid), "-n", "-m", "-p", "-u", *become, "sh", "-ec", f"cd; {script}"]
@@ -151,18 +177,22 @@ class Machine:
         return subprocess.CompletedProcess(script, process.returncode, out, err)
 
     def submit(self, words, user="ann"):
+        """Runs `shoal submit` with the arguments in the string `words`, and returns the job id."""
         return self.run(f"shoal submit {words}", user).stdout.strip()
 
     def tasks(self, job="", user="ann"):
         return json.loads(self.run(f"shoal jobs -o json {job}", user).stdout)["jobs"]
 
     def wait(self, job, user="ann"):
-        """Returns the tasks of a job after its end."""
+        """Waits until a job has finished, successfully or not, and returns its tasks as `shoal jobs` lists them."""
         self.run(f"shoal wait --job {job} --timeout {PATIENCE - 20} || [ $? = 1 ]", user)
         return self.tasks(job, user)
 
     def processes(self, role=None):
-        """Returns this machine's `queue`, `runner`, `keeper`, `agent` or `ssh` processes; by default all of users."""
+        """Returns this machine's processes that have the given role, or by default all processes of ann and bob.
+
+        `role` is a part of shoal ("agent", "queue", "runner" or "keeper"), or a process name such as "ssh".
+        """
         namespace, found = Path(f"/proc/{self._first.pid}/ns/pid").readlink(), []
         for process in map(_process, psutil.pids()):
             with contextlib.suppress(psutil.Error, OSError):
@@ -172,7 +202,11 @@ class Machine:
         return found
 
     def kill(self, role=None, choose=list):
-        """Sends SIGKILL to the processes that `choose` takes from `processes`. Returns them."""
+        """Sends SIGKILL to processes of this machine, and returns the list of those processes.
+
+        The candidates are the result of `self.processes(role)`. The function `choose` picks the victims from that list,
+        by default all.
+        """
         found = self.processes(role)
         for process in (chosen := found and choose(found)):
             with contextlib.suppress(psutil.NoSuchProcess):
@@ -180,7 +214,10 @@ class Machine:
         return chosen
 
     def limit_files(self, processes, size):
-        """Lets each user set the soft limit of file size for their own among these processes."""
+        """Sets the soft RLIMIT_FSIZE of these processes to `size`, a number of bytes or "unlimited".
+
+        `prlimit` runs on the machine, as the user who owns each process.
+        """
         pids = {uid: [] for uid in USERS.values()}
         for process in processes:
             with contextlib.suppress(psutil.Error, OSError):
@@ -199,7 +236,10 @@ def _process(pid):
 
 
 class Site:
-    """The machines alpha, beta and gamma, and `more` others. `local`: a directory on each machine's own disk."""
+    """A cluster of simulated machines with shared home directories: alpha, beta, gamma, and `more` further machines.
+
+    The attribute `local` is a path at which each machine sees its own local disk.
+    """
 
     def __init__(self, directory, network, wait_until, more=0):
         self.directory, self.network, self.wait_until = directory, network, wait_until
@@ -215,7 +255,10 @@ class Site:
             self._make_home(user)
 
     def add_switches(self):
-        """Gives each machine its `switches`. Call it before they boot."""
+        """Enables fault injection on all machines, by compiling and preloading `faulty_libc.c`.
+
+        Call this before they boot.
+        """
         library, source = self.directory / "faulty_libc.so", Path(__file__).with_name("faulty_libc.c")
         define = f'-DSWITCHES="{self.local}/switches"'
         subprocess.run(["cc", "-shared", "-fPIC", define, "-o", library, source, "-ldl"], check=True)
@@ -226,6 +269,7 @@ class Site:
             machine.add_switches()
 
     def _write_system_files(self):
+        """Writes the files that all machines share: passwd, group, hosts, configuration files, and keys."""
         directory = self.directory
         accounts = "".join(f"{user}:*:{uid}:{uid}::{self.home(user)}:/bin/sh\n" for user, uid in USERS.items())
         groups = "".join(f"{user}:*:{uid}:\n" for user, uid in USERS.items()) + f"lab:*:{GROUP}:{','.join(USERS)}\n"
@@ -256,12 +300,12 @@ class Site:
         return self.directory / "home" / user
 
     def state(self, machine, user="ann"):
-        """Returns the directory of a user's queue and runners on a machine."""
+        """Returns the directory in which shoal keeps the state of this user's jobs on `machine`."""
         return self.home(user) / ".local/state/shoal/jobs" / machine.call("status")["node_id"]
 
     def await_cluster(self):
         def is_whole():
-            return all(each.known_nodes() == len(self.machines) for each in self.machines)
+            return all(machine.known_nodes() == len(self.machines) for machine in self.machines)
 
         self.wait_until(is_whole, "a cluster of all machines", PATIENCE)
 
@@ -269,14 +313,19 @@ class Site:
         return [claim for machine in self.machines for claim in machine.call("claims")["claims"]]
 
     def crashes(self):
-        """Returns the first traceback of each log of an agent or a queue."""
+        """Returns the first traceback in each agent log and job queue log, as one string.
+
+        It is empty if nothing crashed.
+        """
         logs = [path.read_text() for path in self.directory.glob("home/*/.local/state/shoal/jobs/*/queue.log")]
         logs += [machine.logs() for machine in self.machines]
         return "\n".join(log[max(0, at - 500) : at + 5000] for log in logs if (at := log.find("Traceback")) >= 0)
 
     def reset(self):
-        """Ends the users' processes, and gives them new homes."""
-        self.wait_until(lambda: not [each for each in self.machines if each.kill()], "the end of users' processes")
+        """Kills the users' processes, recreates their home directories, and waits until all claims are released."""
+        self.wait_until(
+            lambda: not [machine for machine in self.machines if machine.kill()], "the end of users' processes"
+        )
         for user in USERS:
             shutil.rmtree(self.home(user))
             self._make_home(user)

@@ -1,10 +1,10 @@
-"""The user's programs for tests of supervised workers. They run on `machines`, in network namespaces.
+"""Programs that a user would write to keep workers running and to call them. Tests run them on simulated machines.
 
-    serving.py KIND join HEAD        joins Ray or Thespian
-    serving.py KIND supervise HEAD   keeps two workers
-    serving.py KIND call HEAD        calls them until the file `stop` exists, and keeps its counts in `counts`
+    serving.py KIND join HEAD        registers a running Ray or Thespian system with shoal
+    serving.py KIND supervise HEAD   keeps two workers running
+    serving.py KIND call HEAD        calls the workers until the file `stop` exists, and writes statistics to `counts`
 
-KIND is http, llama, ray or thespian. HEAD is the address of the first machine.
+KIND is http, llama, ray or thespian. HEAD is the IP address of the first machine (see `machines.py`).
 """
 
 import itertools
@@ -22,7 +22,7 @@ from shoal.agent import Client, supervise
 from thespian.actors import Actor, ActorSystem
 
 NAME = "hello"
-# Seconds after which a caller tries the next worker.
+# The client waits this many seconds for a worker's response, and then tries the next worker.
 PATIENCE = 5
 
 
@@ -43,8 +43,9 @@ class RayGreeter:
 
 
 def start_ray(site):
-    """Runs in the test: starts Ray on all machines, with its defaults."""
-    head, logged = site.alpha.host.v4, ">ray.log 2>&1 || { cat ray.log; exit 1; }"  # its daemons would keep a pipe open
+    """Starts Ray on all simulated machines of `site`, and registers it with shoal. Runs in the test process."""
+    # Send Ray's output to a file, because its daemons would keep the test's pipe open.
+    head, logged = site.alpha.host.v4, ">ray.log 2>&1 || { cat ray.log; exit 1; }"
     for machine in site.machines:
         first = f"--head --include-dashboard=false --temp-dir {site.local}/ray"
         role = first if machine is site.alpha else f"--address {head}:6379"
@@ -54,11 +55,15 @@ def start_ray(site):
 
 
 def line(site, kind, step):
-    """Runs in the test: returns the command for one step."""
+    """Returns the shell command that runs this script on a simulated machine of `site`, with its output in STEP.log.
+
+    `kind` is http, llama, ray or thespian. `step` is join, supervise or call.
+    """
     return f"exec python {__file__} {kind} {step} {site.alpha.host.v4} >>{step}.log 2>&1"
 
 
 def connected_ray(head):
+    """Connects to the Ray cluster whose head node has the IP address `head`, and returns the module `ray`."""
     os.environ["RAY_AUTH_MODE"] = "disabled"
     import ray
 
@@ -83,6 +88,10 @@ def join(kind, head):
 
 
 def keep(kind, head):
+    """Runs a supervisor that keeps two actors with one GPU each running, until this process is killed.
+
+    `kind` is "ray" or "thespian", and `head` is the IP address of that system's head node.
+    """
     if kind == "ray":
         connected_ray(head)
         from shoal.agent.integrations.ray import create_actor, worker_of
@@ -102,7 +111,11 @@ def keep(kind, head):
 
 
 def asking(kind, head):
-    """Returns a function that asks one worker, and fails unless that answers."""
+    """Returns a function that sends one request to a given worker, and raises an exception unless the worker responds.
+
+    `kind` is the type of the workers: http, llama, ray or thespian. `head` is the IP address of Ray's or Thespian's
+    head node.
+    """
     if kind == "ray":
         ray = connected_ray(head)
         return lambda worker: ray.get(ray.get_actor(worker.handle, namespace="shoal").hello.remote(), timeout=PATIENCE)
@@ -112,7 +125,9 @@ def asking(kind, head):
         system = thespian_system(head)
 
         def ask(worker):
-            with system.private() as own:  # a late answer must not be taken for the next one
+            # Use a private endpoint for each request, so that a late response is not mistaken for the response to the
+            # next request.
+            with system.private() as own:
                 answer = own.ask(address_of(worker.handle), "hello", PATIENCE)
             assert answer == worker.node, answer
 
@@ -127,6 +142,11 @@ def asking(kind, head):
 
 
 def call(kind, head):
+    """Sends requests to the workers until the file `stop` exists, and fails over to the next worker after an error.
+
+    After each request, the JSON file `counts` holds the successes and failures for each node, and under "lost" the
+    number of requests that no worker answered. `kind` and `head` select the type of the workers and their head node.
+    """
     ask, counts = asking(kind, head), Counter()
     with Client() as shoal:
         for key in itertools.cycle(map(str, range(20))):

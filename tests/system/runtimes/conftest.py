@@ -1,3 +1,5 @@
+"""Fixtures for tests of shoal's integrations with distributed runtimes, such as Ray, Dask and Thespian."""
+
 import contextlib
 import json
 import os
@@ -10,7 +12,8 @@ import psutil
 import pytest
 
 GPUS = {"gpu_nvidia": True, "gpu_count": 2, "gpu_vram_mb": 24576}
-# The end of a user's program: it runs each line of its input, and prints the value of an expression.
+# This code is appended to a test's program, to make it a simple REPL. It evaluates each input line as a Python
+# expression, and prints the value as JSON.
 PROMPT = """
 import json, sys
 answers, sys.stdout = sys.stdout, sys.stderr  # Ray reports the death of a worker there
@@ -26,11 +29,17 @@ for line in sys.stdin:
 
 @pytest.fixture
 def python(directory, clean_environment):
-    """Starts a program with pipes, which can import modules of `directory`. Kills it after the test."""
+    """Yields a function that runs Python source code in a new process, with pipes for stdin and stdout.
+
+    The program can import modules from the test's temporary `directory`. Its process group is killed after the test.
+    """
     started = []
 
     def python(program, *arguments, on=None):
-        """`on`: the agent whose host and socket the program uses."""
+        """Starts the source code `program`, and returns the process.
+
+        If `on` is an agent, the program runs on that agent's host and uses that agent's API socket.
+        """
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
         environment = clean_environment(
             PYTHONPATH=str(directory), HOME=str(directory), TMPDIR=str(directory), PYTHONUNBUFFERED="1"
@@ -51,13 +60,18 @@ def python(directory, clean_environment):
 
 @pytest.fixture
 def user(python):
-    """Starts a program, and returns a function that evaluates an expression in it."""
+    """Returns a function that starts a Python program on the host of the agent `on`, and waits until its code has run.
+
+    That function returns `evaluate(expression)`, which evaluates a Python expression in the program's process and
+    returns the value. An exception is returned as the string "TYPE: MESSAGE".
+    """
 
     def user(program, *arguments, on):
         process = python(program + PROMPT, *arguments, on=on)
 
         def answer():
-            # A runtime's daemons inherit the pipe, so the program's failure would not end it.
+            # Wait with a timeout. The daemons of a runtime such as Ray inherit the pipe, so a crash of the program
+            # would not cause an end of file.
             assert select.select([process.stdout], [], [], 120)[0], "the program gave no answer"
             return json.loads(process.stdout.readline())
 
@@ -73,7 +87,7 @@ def user(python):
 
 @pytest.fixture
 def pair(agents, free_port, joined):
-    """Starts two nodes; the second has two GPUs of 24 GiB."""
+    """Starts a cluster of two agents on loopback, and returns both. The second has two simulated GPUs of 24 GiB."""
     one = agents("one").start().ready()
     gossip = {"seeds": [one.address], "bind": f"127.0.0.1:{free_port()}"}
     return joined([one, agents("two", gossip=gossip, labels=GPUS).start()])
@@ -81,13 +95,20 @@ def pair(agents, free_port, joined):
 
 @pytest.fixture
 def hosts(on_host, joined):
-    """Starts the same two nodes in network namespaces, for runtimes that look for outside addresses."""
+    """Yields a cluster of two agents in separate network namespaces. The second agent has two simulated GPUs.
+
+    Use this fixture for runtimes that look for a non-loopback address.
+    """
     one = on_host("one").start().ready()
     two = on_host("two", gossip={"seeds": [one.address]}, labels=GPUS).start().ready()
-    for agent in (one, two):  # Thespian learns its own address from the default route, which ends at the switch
+    # Add a default route on each host, because Thespian uses that route to find its own address. The route leads only
+    # to the virtual switch.
+    for agent in (one, two):
         subprocess.run([*agent.within, "ip", "route", "add", "default", "dev", "eth0"], check=True)
     yield joined([one, two])
-    for agent in (one, two):  # runtimes detach their daemons from the program that starts them
+    # Kill every process in the two network namespaces, because runtimes detach their daemons from the program that
+    # started them.
+    for agent in (one, two):
         listed = subprocess.run(["ip", "netns", "pids", agent.within[-1]], capture_output=True, check=True)
         for pid in listed.stdout.split():
             with contextlib.suppress(ProcessLookupError):
@@ -96,10 +117,11 @@ def hosts(on_host, joined):
 
 @pytest.fixture
 def check_actors(eventually):
-    """Checks the promises of `create_actor`, which are the same for all runtimes.
+    """Returns a function that checks the guarantees of shoal's `create_actor`, which are the same for all runtimes.
 
-    The program behind `evaluate` has `create(name, **demand)`, `where(name)` and `end(name)`. `where` returns the
-    actor's pid, and the node and GPUs that its constructor saw. Each actor starts a `sleep` in a new session.
+    The function's argument `evaluate` evaluates an expression in a test program. That program must define
+    `create(name, **resources)`, `end(name)` and `where(name)`. `where` returns the actor's pid, and the node and GPUs
+    that the actor's constructor saw. Each actor must start a `sleep` process in a new session.
     """
 
     def is_gone(pid):
@@ -123,7 +145,7 @@ def check_actors(eventually):
         assert evaluate("create('c', gpus=1)").startswith("NotReserved: ")
 
         assert evaluate("end('a')") is None
-        # Sooner than a lease would expire.
+        # The claim must be released within 20 s, which is sooner than its lease would expire.
         eventually(lambda: notes() == ["b"] and is_gone(a[0]), "the end of the claim with its actor", within=20)
         assert list(map(is_gone, engines)) == [True, False]
 
@@ -137,7 +159,7 @@ def check_actors(eventually):
         eventually(lambda: is_gone(b[0]) and is_gone(engines[1]), "the end of the actor and its child with the claim")
         assert evaluate("create('e', cpus=0.1, node='two')") is None, "the runtime goes on"
         assert evaluate("end('e')") is None
-        # Sooner than a lease would expire.
+        # The claim must be released within 20 s, which is sooner than its lease would expire.
         eventually(lambda: not notes(), "the end of the last claim", within=20)
 
     return check
@@ -145,7 +167,11 @@ def check_actors(eventually):
 
 @pytest.fixture
 def check_only_for(eventually):
-    """Restarts the second node with `only_for`, and checks who gets it. The arguments are as for `check_actors`."""
+    """Returns a function that checks that a node with the setting `only_for` gets only the actors that ask for it.
+
+    The function restarts the agent `two` with `only_for = "backup"`. A running actor must survive the restart. A new
+    actor may be placed there only if it requires "backup". The arguments are the same as for `check_actors`.
+    """
 
     def check(runtime, evaluate, one, two):
         assert evaluate("create('running', gpus=1)") is None

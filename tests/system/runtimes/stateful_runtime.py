@@ -1,6 +1,8 @@
-"""One node's process of an asyncio runtime with stateful actors: `stateful_runtime.py NODE SEED`, in the test's folder.
+"""A minimal asyncio actor runtime with stateful actors, of which `test_stateful_actors.py` runs one process per node.
 
-The actors use the store of the manual. They append what they do to `journal`, by which `test_stateful_actors` judges.
+The test runs `stateful_runtime.py NODE SEED` in its temporary folder, and sends JSON requests to the socket
+NODE.runtime. The actors save their state with the example class `Store` from the manual. They append their events to
+the file `journal`, which the test checks.
 """
 
 import asyncio
@@ -22,15 +24,21 @@ actors = {}
 
 
 def note(event, **fields):
+    """Appends an event to the journal file that the processes of all nodes share, as one line of JSON."""
     os.write(JOURNAL, json.dumps({"event": event, "at": time.monotonic(), "node": NODE, **fields}).encode() + b"\n")
 
 
 class Counter:
-    """Counts messages, one at a time. Only one actor at a time should use the state with this `name`."""
+    """An actor that counts the messages that it handles, one at a time, and saves the count in a shared database.
+
+    `name` is the key of the saved state. Only one actor at a time should use each key.
+    """
 
     def __init__(self, claim_id, name):
         self.store, self.turn = Store(connect("actors.db"), name), asyncio.Lock()
-        self.store.db.execute("PRAGMA synchronous = OFF")  # so that a freeze seldom finds the database locked
+        # Turn off fsync to keep transactions short, so that the test seldom freezes a process while it has the database
+        # locked.
+        self.store.db.execute("PRAGMA synchronous = OFF")
         self.who = {"actor": claim_id, "state": name, "epoch": self.store.epoch}
         note("opened", **self.who)
 
@@ -39,6 +47,10 @@ class Counter:
             pass
 
     async def count(self, seconds):
+        """Handles one message: sleeps for `seconds`, and then saves the count increased by one.
+
+        The database refuses the write if a newer actor has opened the same state.
+        """
         async with self.turn:
             await asyncio.sleep(seconds)
             began, count = time.monotonic(), self.store.state.get("count", 0) + 1
@@ -72,10 +84,10 @@ async def held(shoal, order):
         yield claim, ready
 
 
-async def live(shoal, order, holding):
+async def live(shoal, order, has_claim):
     async with held(shoal, order) as (claim, ready):
         name, unit = claim.claim_id, "writer" if claim.resources else f"GPU of {NODE}"
-        holding.set()
+        has_claim.set()
         note("took", actor=name, unit=unit)
         try:
             await asyncio.sleep(order["load_s"])
@@ -96,15 +108,15 @@ async def live(shoal, order, holding):
 async def main():
     async def serve(reader, writer):
         with contextlib.closing(writer), contextlib.suppress(ShoalError, sqlite3.OperationalError):
-            order = json.loads(await reader.readline())
-            if "publish" in order:
-                tasks.add(living := asyncio.create_task(live(shoal, order, holding := asyncio.Event())))
+            request = json.loads(await reader.readline())
+            if "publish" in request:
+                tasks.add(living := asyncio.create_task(live(shoal, request, holding := asyncio.Event())))
                 living.add_done_callback(lambda _: holding.set())
                 await holding.wait()
-            elif (actor := actors.get(order["to"])) is not None:
-                note("accepted", message=order["message"], **actor.who)
-                await actor.count(order.get("seconds_of_work") or CHANCE.uniform(0, 0.3))
-                note("answered", message=order["message"], **actor.who)
+            elif (actor := actors.get(request["to"])) is not None:
+                note("accepted", message=request["message"], **actor.who)
+                await actor.count(request.get("seconds_of_work") or CHANCE.uniform(0, 0.3))
+                note("answered", message=request["message"], **actor.who)
 
     tasks = set()
     async with aio.Client(f"{NODE}.sock") as shoal:

@@ -1,4 +1,7 @@
-"""Calls the proxy with `openai`, without retries, until stdin ends. Prints a line of JSON for each request."""
+"""Sends chat requests to the proxy with the `openai` client, without retries, until standard input is closed.
+
+The program prints one line of JSON for each request. `home_lab.Callers` reads these lines.
+"""
 
 import json
 import os
@@ -9,13 +12,18 @@ import time
 import openai
 
 CLIENT = openai.OpenAI(base_url="http://127.0.0.1:8080/v1", api_key="secret", max_retries=0, timeout=90)
-# Each caller's tokens an answer, and if it streams. A long answer outlasts the 2 s that any withdrawn worker has.
+# Each pair describes one client thread: the number of tokens per response, and whether the response is streamed. A
+# response of 60 tokens takes longer than the 2 s that shoal always waits between unpublishing a worker and stopping it.
 CALLERS = [(3, False), (3, True), (60, False), (60, True)]
 stopping = threading.Event()
 
 
 def ask(tokens, stream, key):
-    """Yields the model and the text of each piece of an answer. The head of a stream is its first piece."""
+    """Sends one chat request, and yields (model name, text) for each chunk of the response.
+
+    For a streamed response, first yields (None, "") when the headers arrive. `key`, if given, is sent as the proxy's
+    routing key.
+    """
     asked = {"model": "chat", "messages": [{"role": "user", "content": "hi"}], "max_tokens": tokens}
     answer = CLIENT.chat.completions.create(**asked, stream=stream, extra_headers={"Shoal-Key": key} if key else {})
     if stream:
@@ -26,6 +34,7 @@ def ask(tokens, stream, key):
 
 
 def call(tokens, stream, key=None):
+    """Sends one request after another until the program stops, and prints the times and outcome of each as JSON."""
     while not stopping.is_set():
         request = {"key": key, "stream": stream, "sent": time.time(), "begun": None, "model": None, "error": None}
         text = ""
@@ -43,7 +52,9 @@ def call(tokens, stream, key=None):
 
 for caller in CALLERS:
     threading.Thread(target=call, args=caller).start()
-for line in sys.stdin:  # a key, for which two further callers ask for long answers
+# Each input line is a routing key. Start two more clients that request long responses with that key, one of them
+# streaming.
+for line in sys.stdin:
     for stream in (False, True):
         threading.Thread(target=call, args=(100, stream, line.strip())).start()
 stopping.set()

@@ -1,4 +1,4 @@
-"""The fixture of the story (see `home_lab`)."""
+"""The fixture for the end-to-end tests in which a user serves a model on a few home machines (see `home_lab.py`)."""
 
 import subprocess
 import sys
@@ -13,7 +13,11 @@ sys.path.insert(0, str(Path(__file__).parent))
 
 @pytest.fixture
 def home_lab(login_tree, network, tmp_path):
-    """Returns a function that boots the named machines as a cluster. A failed test shows their journals."""
+    """Yields a function that boots a container for each given name, and returns the cluster as a `HomeLab`.
+
+    Keywords describe each machine's simulated GPU. After the test, the fixture prints the machines' journals, and
+    checks them for tracebacks and damaged state.
+    """
     from home_lab import HomeLab
 
     if subprocess.run([program("python"), "-c", "import openai"], check=False).returncode:

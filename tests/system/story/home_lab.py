@@ -1,4 +1,7 @@
-"""The machines and callers of the story. Only the GPUs and the pace of the model are simulated."""
+"""A home cluster of Debian containers and its HTTP clients, for the end-to-end tests of serving a model.
+
+systemd, ssh, shoal's package and the model servers are real. Only the GPUs and the model's speed are simulated.
+"""
 
 import contextlib
 import itertools
@@ -22,7 +25,8 @@ LLAMA_SERVER = """#!/bin/sh
 export LD_PRELOAD=/usr/local/bin/slow_llama.so LLAMA_ARG_THREADS=1 LLAMA_ARG_N_PARALLEL=8 LLAMA_ARG_KV_UNIFIED=1
 exec /opt/llama/bin/llama-server "$@"
 """
-# A real embedder's file names its pooling, but the tiny model does not.
+# Set the pooling type for embeddings explicitly. The file of a real embedding model specifies it, but the tiny test
+# model does not.
 VARIABLES = "export LLAMA_ARG_POOLING=mean OLLAMA_NO_CLOUD=1"
 OLLAMA_MODEL = """
 ollama serve >/dev/null 2>&1 &
@@ -33,7 +37,11 @@ kill $!
 
 
 class HomeLab:
-    """Machines with one GPU each. ann works at the first, her `desk`. Each of her homes has the model and the key."""
+    """A cluster of Debian containers called `names`, each with one simulated GPU that the keywords `gpu` describe.
+
+    The user ann types her commands on the first machine, which is the property `desk`. On every machine, her home
+    directory has a tiny model and an API key. `tree` is the containers' root file system.
+    """
 
     def __init__(self, tree, network, directory, names, **gpu):
         self._tree, self._network, self._directory = tree, network, directory
@@ -49,7 +57,8 @@ class HomeLab:
             "/opt/llama": Path(program("llama-server")).resolve().parents[1],
             "/etc/systemd/system/shoal.service.d/gpu.conf": directory / "gpu.conf",
         }
-        if len(names) == 1:  # as the package leaves it: no setting, and no key
+        # Test a single machine as a fresh installation of the package, with no configuration and no gossip key.
+        if len(names) == 1:
             (directory / "empty").mkdir()
             self._mounts |= dict.fromkeys(("/etc/shoal", "/etc/credstore"), directory / "empty")
         for number, name in enumerate(names):
@@ -70,15 +79,18 @@ class HomeLab:
 
     def power_on(self, *names):
         self._silence(set(self.names) - {*self.running, *names})
-        _at_once(self._boot, names)
+        _run_in_parallel(self._boot, names)
 
     def power_off(self, *names):
-        """Kills all processes, and returns when the machines fell silent. No FIN or RST leaves them."""
+        """Simulates a power failure of the named machines, and returns the Unix time at which they became unreachable.
+
+        Their network is cut before their processes are killed, so they send no TCP FIN or RST.
+        """
         self._silence(set(self.names) - set(self.running) | set(names))
         silent_at = time.time()
         for name in names:
             self.running.pop(name, None)
-        _at_once(lambda name: self._power[name].close(), names)
+        _run_in_parallel(lambda name: self._power[name].close(), names)
         return silent_at
 
     def reboot(self, name):
@@ -96,16 +108,20 @@ class HomeLab:
         self.running[name] = self._power[name].enter_context(machine)
 
     def _silence(self, names):
+        """Cuts exactly the named machines off from the network, and reconnects all other machines."""
         if names:
             self._network.cut(names, self.names)
         else:
             self._network.heal()
 
     def as_root_everywhere(self, line):
-        _at_once(lambda machine: machine.typed(line), self.running.values())
+        _run_in_parallel(lambda machine: machine.typed(line), self.running.values())
 
     def ann_types(self, line, code=0):
-        """Logs in at the desk, runs the line, and logs out. Returns the output."""
+        """Runs a shell command in a new login session of the user ann on the first machine, and returns the output.
+
+        The command must exit with `code`, and print no traceback.
+        """
         output, _, status = logins.log_in(self.desk, f"set +e; {line}; echo exit $?").rpartition("exit ")
         print(f"{time.strftime('%X')} $ {line}\n{output}", flush=True)
         assert int(status) == code, output
@@ -117,11 +133,14 @@ class HomeLab:
         return json.loads(listed or "{}").get("workers", [])
 
     def key_of(self, node):
-        """Returns a key whose requests go to the worker on this node."""
+        """Returns a routing key for which the proxy sends requests to the worker on this node."""
         return next(key for key in map(str, itertools.count()) if self.workers("--key", key)[0]["node"] == node)
 
     def settles(self, count, revision):
-        """Waits until just so many servers run, as ready workers of this revision. Returns their instances by node."""
+        """Waits until exactly `count` workers exist, all ready and at this `revision` of the supervised command.
+
+        No other llama-server process may be running. Returns a map from node name to the worker's instance id.
+        """
 
         def settled():
             time.sleep(1)
@@ -134,21 +153,28 @@ class HomeLab:
         return {each["node"]: each["instance"] for each in workers}
 
     def stays(self, count, revision):
-        """Like `settles`, and the same workers must outlast the 10 s for which all rest after an agent's start."""
+        """Waits for `count` ready workers of this revision, and asserts that the same workers are running 20 s later.
+
+        That is longer than the 10 s for which supervisors take no action after an agent starts. Returns a map from node
+        name to the worker's instance id.
+        """
         workers = self.settles(count, revision)
         time.sleep(20)
         assert self.settles(count, revision) == workers
         return workers
 
     def journal(self, name):
-        """Returns what the agent and the installed lines have logged in all boots."""
+        """Returns what the agent, the supervisor and the proxy have logged on the named machine, in all its boots."""
         units = [f"--identifier={unit}" for unit in ("shoal", "shoal-supervise-chat", "shoal-proxy-chat")]
         line = ["journalctl", "--merge", "--directory", self._directory / name / "var/log/journal", *units]
         return subprocess.run(line, capture_output=True, text=True, check=False).stdout
 
     @contextlib.contextmanager
     def callers(self):
-        """Calls the desk's proxy during the block. At its end, the running requests finish."""
+        """Sends continuous requests to the proxy on the first machine during the `with` block.
+
+        Yields a `Callers`, which has the results. On exit, waits for the requests in flight, and prints statistics.
+        """
         line = [*self._network.hosts[self.names[0]].within, program("python"), HERE / "callers.py"]
         path = self._directory / "requests"
         with path.open("w") as log, subprocess.Popen(line, stdin=subprocess.PIPE, stdout=log, env={}) as process:
@@ -162,7 +188,7 @@ class HomeLab:
 
 
 class Callers:
-    """A running `callers.py`."""
+    """Controls a running load generator (`callers.py`), and reads the results of its requests from the file `log`."""
 
     def __init__(self, process, log, eventually):
         self._process, self._log, self._eventually = process, log, eventually
@@ -176,18 +202,22 @@ class Callers:
         return [each for each in self.requests if each.error or not each.is_whole]
 
     def answering_models(self):
-        """Returns the names of the models that answer the next ten requests."""
+        """Waits until ten new requests have finished, and returns the set of model names in their responses."""
         now = time.time()
         self._eventually(lambda: sum(each.sent > now for each in self.requests) >= 10, "ten requests")
         return {each.model for each in self.requests if each.sent > now}
 
     def ask_at_length(self, key):
-        """Adds two callers with this key, of which one streams. Returns while their first answers are computed."""
+        """Adds two clients that request long responses with the routing key `key`. One of the two clients streams.
+
+        Returns while their first responses are still being generated.
+        """
         self._process.stdin.write(f"{key}\n".encode())
         self._process.stdin.flush()
         self.answering_models()
 
 
-def _at_once(work, items):
+def _run_in_parallel(work, items):
+    """Calls `work(item)` for all items in parallel threads, and waits until all calls have finished."""
     with ThreadPoolExecutor() as pool:
         list(pool.map(work, items))

@@ -1,4 +1,7 @@
-"""A user's shell on the node `home` of a lab, with a queue of its own, and the examples of docs/guides/tools.md."""
+"""Fixtures that run the examples of docs/guides/tools.md and slurm.md as a user would, in a cluster of two nodes.
+
+The user works on the node `home`, and has a separate home directory and job queue.
+"""
 
 import contextlib
 import json
@@ -15,7 +18,8 @@ import pytest
 
 GUIDES = Path(__file__).parents[4] / "docs/guides"
 MANUAL = "".join((GUIDES / name).read_text() for name in ("tools.md", "slurm.md"))
-# A replacement of ssh that runs COMMAND on the host of `away`.
+# This script template replaces ssh. It runs the remote command in the network namespace of the node `away`, if that
+# node has one.
 SSH = """#!/bin/sh
 while [ $# -gt 2 ]; do shift; done
 cd /
@@ -25,7 +29,10 @@ PATIENCE = 180
 
 
 class User:
-    """Runs commands in a directory of its own. `python` and `shoal` are those of the tests."""
+    """A simulated user, who runs shell scripts in a fresh working directory on the node `home` of the cluster `lab`.
+
+    In the scripts, `python` and `shoal` are the programs of the tests' virtual environment.
+    """
 
     def __init__(self, lab, eventually):
         self.lab, self.eventually, self._started = lab, eventually, []
@@ -33,7 +40,7 @@ class User:
 
     @staticmethod
     def examples(heading):
-        """Returns the fenced blocks of a section of the manual."""
+        """Returns the contents of the code blocks under this second-level heading of tools.md or slurm.md."""
         section = MANUAL.partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
         return re.findall(r"^```\w*\n(.*?)^```$", section, re.MULTILINE | re.DOTALL)
 
@@ -41,6 +48,7 @@ class User:
         (self.directory / name).write_text(text)
 
     def read(self, pattern):
+        """Returns the contents of the files that match a glob pattern in the working directory, as a sorted list."""
         return sorted(path.read_text() for path in self.directory.glob(pattern))
 
     def start(self, script):
@@ -52,14 +60,14 @@ class User:
         return self._started[-1]
 
     def run(self, script, *, fails=False):
-        """Returns the output and the errors of a shell script."""
+        """Runs a shell script, and returns its stdout and stderr. `fails` says whether the script must fail."""
         process = self.start(script)
         out, err = process.communicate(timeout=PATIENCE)
         assert bool(process.returncode) == fails, out + err
         return out, err
 
     def python(self, program):
-        """Returns what the program has printed last, as JSON."""
+        """Runs the Python source code `program`, and returns the last line of its output, parsed as JSON."""
         self.write("program.py", program)
         return json.loads(self.run("python program.py")[0].splitlines()[-1])
 
@@ -71,11 +79,12 @@ class User:
 
     @contextlib.contextmanager
     def only_away(self):
-        """Takes the GPUs of `home`, so that a recipe's jobs must go to the other node."""
+        """Claims both local GPUs during the `with` block, so that GPU jobs must run on the remote node `away`."""
         with self.lab.home.client() as agent, agent.reserve(node="home", gpus=2):
             yield
 
     def clean(self):
+        """Terminates the scripts that still run. If the test has left claims, cancels all jobs and fails the test."""
         for process in self._started:
             with process, contextlib.suppress(ProcessLookupError):
                 if process.poll() is None:
@@ -86,30 +95,31 @@ class User:
             pytest.fail("the test has left claims")
 
 
-def _with_queue(lab):
+def _add_home_and_ssh(lab):
+    """Gives the commands of the cluster `lab` a home directory for their job queue, and a fake ssh. Returns `lab`."""
     home, ssh = lab.directory / "login", lab.directory / "ssh-with-home"
     home.mkdir(exist_ok=True)
     ssh.write_text(SSH.format(within=" ".join(lab.away.within), home=home))
     ssh.chmod(0o755)
     path = f"{Path(sys.executable).parent}:{lab.variables['PATH']}"
-    own = {"HOME": str(home), "TMPDIR": str(home), "XDG_STATE_HOME": str(home / ".local/state")}
-    lab.variables |= own | {"SHOAL_SSH": str(ssh), "PATH": path}
+    home_variables = {"HOME": str(home), "TMPDIR": str(home), "XDG_STATE_HOME": str(home / ".local/state")}
+    lab.variables |= home_variables | {"SHOAL_SSH": str(ssh), "PATH": path}
     return lab
 
 
 @pytest.fixture(scope="package")
 def loopback_lab(make_lab):
     with make_lab() as lab:
-        yield _with_queue(lab)
+        yield _add_home_and_ssh(lab)
 
 
 @pytest.fixture(scope="package")
 def closed_lab(make_lab):
-    """Two hosts on a network that leads nowhere, for the runtimes that look for outside addresses."""
+    """Yields a two-node cluster on an isolated virtual network, for tools that look for a non-loopback address."""
     if why := network_lab.why_not():
         pytest.skip(why)
     with network_lab.Network() as network, make_lab([network.host("home"), network.host("away")]) as lab:
-        yield _with_queue(lab)
+        yield _add_home_and_ssh(lab)
 
 
 @pytest.fixture

@@ -1,9 +1,10 @@
-"""Runs the examples of a page as they are written, in order, and compares what they print with the page.
+"""Runs the examples on pages of the manual, in order, and compares their output with the output that the page shows.
 
     python tests/system/process/manual/manual_examples.py [--write] [--big] docs/guides/jobs.md ...
 
-`--write` puts the real output into the page where it differs. `--big` runs the blocks that are marked so, in place of
-the others. The pages share one lab. docs/internals/contributing.md describes the blocks.
+`--write` updates the page with the real output where the two differ. `--big` runs only the code blocks that are marked
+`big`, which are otherwise skipped. All pages of one run share a simulated machine (see `manual_lab`).
+docs/internals/contributing.md describes the HTML comments with which a page marks its code blocks.
 """
 
 import re
@@ -17,16 +18,19 @@ sys.path.insert(0, str(Path(__file__).parents[3] / "docs"))
 import manual_lab
 import pages
 
-# These pages start their own agents, or need none.
+# The examples on these pages need no running cluster, because they start their own agents or use no agent.
 WITHOUT_CLUSTER = ("docs/start/tutorial.md", "docs/reference/swactor-axis.md")
-# A reader types more slowly than this script. So a command that only looks is repeated until the cluster has caught up.
+# This pattern matches read-only commands, which are retried until their output matches the page. The script runs
+# commands faster than a person types, so the cluster may not have caught up yet.
 LOOKS = re.compile(
     r"(sudo )?(shoal (jobs|logs|gpus|claims|workers|members|find|explain|place|show|doctor|keys$)|curl|cat)"
 )
-# Seconds for that. With --write, the page's text may be one that never comes.
+# A read-only command is retried for this many seconds. The shorter time applies with --write, where the output on the
+# page may be outdated and never appear, and after an example has failed.
 CATCH_UP_S, CATCH_UP_WRITING_S = 45, 12
-# What differs from run to run: ids, times, ports that the system chose, fences, and a small program's peak of memory.
-# Also whether a job has ended by the time that `cancel` answers.
+# These (pattern, placeholder) pairs mask the output that differs from run to run: ids, times, ephemeral ports, fencing
+# tokens, and a small program's peak memory. They also mask whether a job has already exited when `shoal cancel`
+# responds.
 VARYING = (
     (r"\b(?=[a-f]*\d|[a-f]{8})[0-9a-f]{8,32}\b", "ID"),
     (r"(?<=known, data ).*", "AGE"),
@@ -43,9 +47,10 @@ FILE_NAME = re.compile(r"(?:#!.*\n)?# (/etc/shoal/\S+|[\w-]+\.\w+)\n")
 
 @dataclass(frozen=True)
 class Step:
-    """A command for the shell. `shown`: its output in the page, at `span`; with None, it only must end with 0.
+    """One shell command from a page of the manual, with the output that the page shows for it.
 
-    `varies`: a pattern for further parts of the output that differ from run to run.
+    `shown` is that output, and `span` is its start and end offset in the page. If `shown` is None, the command only has
+    to exit with code 0. `varies` is a regular expression for further parts of the output that differ from run to run.
     """
 
     command: str
@@ -55,19 +60,23 @@ class Step:
 
 
 def save(name, text):
+    """Returns a shell command that writes `text` to the file `name`, and creates the file's directory if necessary."""
     return f"mkdir -p \"$(dirname {name})\" && cat >{name} <<'END OF FILE'\n{text}END OF FILE"
 
 
 def console_steps(block):
-    """Yields each `$ ` line with the indented lines that continue it, and its output."""
+    """Yields a `Step` for each `$ ` command of a console code block, with its continuation lines and its output."""
     varies = block.remarks.get("varies", "")
-    for found in re.finditer(r"^\$ (.*(?:\n    .*)*)\n((?:(?!\$ ).*\n)*)", block.text, re.MULTILINE):
-        start, end = found.span(2)
-        yield Step(found[1], found[2], (block.span[0] + start, block.span[0] + end), varies)
+    for match in re.finditer(r"^\$ (.*(?:\n    .*)*)\n((?:(?!\$ ).*\n)*)", block.text, re.MULTILINE):
+        start, end = match.span(2)
+        yield Step(match[1], match[2], (block.span[0] + start, block.span[0] + end), varies)
 
 
-def own_steps(block, output):
-    """Yields the commands of a block. `output`: the `text` block that follows it directly, or None."""
+def steps_of_block(block, output):
+    """Yields the `Step`s that run one code block in the language `console`, `sh` or `python`.
+
+    `output` is the `text` block that directly follows and shows what a Python block prints, or None.
+    """
     if block.language == "console":
         yield from console_steps(block)
     elif block.language == "sh":
@@ -96,7 +105,7 @@ def steps(text, *, big=False, left_to=None):
             yield Step(save(named[1], block.text))
             continue
         is_output = following and text[block.span[1] : following.span[0]].split() == ["```", "```text"]
-        commands = list(own_steps(block, following if is_output else None))
+        commands = list(steps_of_block(block, following if is_output else None))
         if condition := block.remarks.get("until"):
             # A job that has ended before the condition holds makes `kill` fail.
             waiting = f"until {condition} || ! kill -0 $!; do sleep 0.5; done; kill $! && {{ wait $!; true; }}"
@@ -105,15 +114,22 @@ def steps(text, *, big=False, left_to=None):
 
 
 def steady(text, varies):
+    """Returns command output with placeholders for the parts that differ between runs, such as ids and times.
+
+    `varies` is a regular expression for further such parts, or an empty string.
+    """
     if varies:
         text = re.sub(varies, "ANY", text)
-    for pattern, word in VARYING:
-        text = re.sub(pattern, word, text)
+    for pattern, placeholder in VARYING:
+        text = re.sub(pattern, placeholder, text)
     return text.strip()
 
 
 def matches(step, printed):
-    """Compares without what varies. In the page, `...` stands for any text."""
+    """Returns whether the output `printed` matches the output that the manual shows for this step.
+
+    Parts that differ between runs, such as ids and times, are ignored. In the manual, `...` stands for any text.
+    """
     pattern = ".*".join(re.escape(part.strip()) for part in steady(step.shown, step.varies).split("..."))
     return re.fullmatch(pattern, steady(printed, step.varies), re.DOTALL) is not None
 
@@ -150,7 +166,10 @@ def run_page(page, *, write, big):
 
 
 def run_pages(names, *, write=False, big=False):
-    """Runs pages one after the other, each with an empty home and an idle cluster. Returns their failures."""
+    """Runs the examples of the named pages, and returns a message for each example that fails.
+
+    Each page starts with an empty home directory and an idle cluster.
+    """
     manual_lab.set_up_machine()
     has_cluster, failures = not set(names) <= set(WITHOUT_CLUSTER), []
     if has_cluster:
@@ -163,7 +182,7 @@ def run_pages(names, *, write=False, big=False):
 
 
 def command(*words):
-    """Returns the command that runs pages in a new lab. `words`: the pages and the flags."""
+    """Returns the command line that runs this script in new namespaces. `words` are the pages to run and the flags."""
     return [*manual_lab.UNSHARE, sys.executable, __file__, "--inside", *words]
 
 

@@ -1,7 +1,7 @@
-"""The machine on which the manual's examples run: a shell of the user `ann` on `desk`, in a cluster of five nodes.
+"""Simulates the machine on which the manual's examples run: the node `desk`, with the user ann, in a five-node cluster.
 
-All of it lives in new namespaces (`UNSHARE`), with a private network, /run, /etc and /var. So the examples can use real
-addresses, ports and paths as they are written, reach nothing outside, and leave no process behind.
+Everything runs in new namespaces (see `UNSHARE`), with a private network, /run and /etc. So the examples can use their
+addresses, ports and paths unchanged, cannot reach the outside, and leave no process behind.
 """
 
 import base64
@@ -22,7 +22,7 @@ import time
 import types
 from pathlib import Path
 
-# `sh` is process 1 there, and collects the daemons that have ended.
+# This prefix runs a command in new namespaces. A shell stays there as process 1, to reap the daemons that exit.
 UNSHARE = (
     *("unshare", "--user", "--map-root-user", "--net", "--mount", "--uts", "--pid", "--fork", "--mount-proc"),
     *("--kill-child", "sh", "-c", '"$@"; exit', "sh"),
@@ -30,7 +30,8 @@ UNSHARE = (
 ADDRESSES = {"desk": "10.0.0.5", "gpu-box": "10.0.0.7", "small-gpu": "10.0.0.8"}
 ADDRESSES |= {"big-memory": "10.0.0.9", "arm-box": "10.0.0.10"}
 DESK = {"arch": "amd64", "region": "us-east", "cpu_count": 4, "ram_mb": 16384, "gpu_nvidia": False}
-# The clone may lie in /home, so that folder cannot be replaced. Output shows the home as `SHOWN_HOME`.
+# The user's home is under /run, because a mount over /home could hide this repository. In the output of commands, the
+# real path is replaced with /home/ann.
 HOME, SHOWN_HOME = Path("/run/home/ann"), "/home/ann"
 LAB = Path("/run/lab")
 TREE = Path(__file__).resolve().parents[4]
@@ -41,7 +42,8 @@ HUB_CONFIG = {"hidden_size": 1024, "num_hidden_layers": 8, "num_attention_heads"
 HUB_SIZES = {"config.json": len(json.dumps(HUB_CONFIG)) + 1, "model.safetensors": 1 << 30}
 HUB_FILES = {"id": "", "sha": "main", "siblings": [{"rfilename": name, "size": n} for name, n in HUB_SIZES.items()]}
 
-# Each node is this machine, and the user may do everything here.
+# These shell scripts are put on the PATH of the manual's examples. The fake ssh and sudo just run their command
+# locally, because all nodes run on this machine and the user already has every permission.
 PROGRAMS = {
     "shoal": f'exec "{sys.executable}" -m shoal.agent.cli "$@"',
     "python": f'exec "{sys.executable}" "$@"',
@@ -49,7 +51,8 @@ PROGRAMS = {
     "sudo": 'PATH=$PATH:/usr/sbin exec "$@"',
     "systemctl": '[ "$*" = "restart shoal" ] && exec restart desk',
     **dict.fromkeys(("docker", "jupyter"), "true"),
-    # The remarks `meanwhile:` use the others.
+    # The remaining scripts set up situations for examples. A page calls them in a hidden `meanwhile: COMMAND` comment
+    # before a code block.
     "bob": f'exec env SHOAL_API_SOCKET={LAB}/big-memory/api.sock XDG_STATE_HOME={LAB}/bob shoal "$@"',
     "crash": f'kill -KILL "$(cat {LAB}/$1/pid)"',
     "restart": f"""
@@ -67,14 +70,15 @@ PROGRAMS = {
         PYTHONPATH="{TREE}/tests/system" exec python -c \\
             'import pathlib, sys, tiny_model; tiny_model.write(pathlib.Path(sys.argv[1]))' "$(basename "$1")"
     """,
-    # llama.cpp finds the model of `-hf OWNER/NAME:QUANT` in its own cache, which shoal does not read.
+    # This script puts a tiny model into llama.cpp's download cache, where `-hf OWNER/NAME:QUANT` finds it. shoal does
+    # not read that cache.
     "cached-model": f"""
         folder=$LLAMA_CACHE/models--$(echo "${{1%:*}}" | sed 's,/,--,')
         tiny-model "$folder/snapshots/{"a" * 40}/model-${{1#*:}}.gguf"
         mkdir "$folder/refs"
         printf {"a" * 40} >"$folder/refs/main"
     """,
-    # Serves one repository as Hugging Face's hub does, with the configuration of a small model.
+    # This script starts a fake Hugging Face hub, which serves one repository with the configuration of a small model.
     "start-hub": f"""
         mkdir -p "{LAB}/hub/api/models/${{1%/*}}" "{LAB}/hub/$1/resolve/main"
         cd {LAB}/hub
@@ -82,7 +86,8 @@ PROGRAMS = {
         echo '{json.dumps(HUB_FILES)}' >"api/models/$1"
         python -m http.server --bind 127.0.0.1 {HUB_PORT} >/dev/null 2>&1 &
         until curl -sf localhost:{HUB_PORT} >/dev/null; do sleep 0.1; done""",
-    # Ray learns its own address from the default route, which leads nowhere here.
+    # This script starts Ray on three nodes. It first adds a default route that leads nowhere, because Ray uses that
+    # route to find its own address.
     "start-ray": f"""
         ip route add default dev eth0
         sizes='--num-cpus=1 --object-store-memory=100000000'
@@ -92,7 +97,8 @@ PROGRAMS = {
                         address=$(getent hosts $node | cut -d' ' -f1)
             ssh $node "ray start --address {ADDRESSES["desk"]}:6379 $sizes --node-ip-address $address"
         done""",
-    # The lab has no registry, so pip finds shoal's dependencies and its build tool among the packages of the tests.
+    # This script imitates `git clone`. No package index is reachable, so it also links the packages of the tests'
+    # environment into a folder, where pip finds shoal's dependencies and build tool.
     "clone": f"""
         git -C "{TREE}" ls-files -z | tar -C "{TREE}" --null --ignore-failed-read -T - -c | tar -x --no-same-owner
         mkdir {LAB}/packages
@@ -107,17 +113,19 @@ VARIABLES = {
     "HF_ENDPOINT": f"http://127.0.0.1:{HUB_PORT}",
     "LLAMA_CACHE": f"{LAB}/llama",
     "LLAMA_ARG_OFFLINE": "1",
-    "TORCH_CPP_LOG_LEVEL": "ERROR",  # torch warns that the lab has no name server
+    # Silence torch's warning that no DNS server is reachable.
+    "TORCH_CPP_LOG_LEVEL": "ERROR",
     "RAY_TMPDIR": str(LAB),
     "RAY_USAGE_STATS_ENABLED": "0",
     "RAY_AUTH_MODE": "disabled",
     "PIP_NO_INDEX": "1",
-    "PIP_NO_BUILD_ISOLATION": "0",  # pip reads the last one as "isolation: no"
+    # Despite the variable's name, the value "0" turns pip's build isolation off.
+    "PIP_NO_BUILD_ISOLATION": "0",
 }
 
 
 def why_not():
-    """Returns the reason why this machine cannot make the namespaces, or None."""
+    """Returns the reason why this machine cannot run the examples in user namespaces, or None if it can."""
     if missing := [name for name in ("unshare", "ip", "curl", "jq") if shutil.which(name) is None]:
         return f"needs {' and '.join(missing)}"
     tried = subprocess.run([*UNSHARE, "ip", "link", "add", "eth0", "type", "bridge"], capture_output=True, check=False)
@@ -244,7 +252,7 @@ def tidy_up(*, has_cluster):
 
 
 class Shell:
-    """A bash whose output is a terminal, so that tables look as a user sees them."""
+    """A bash process that writes to a pseudo-terminal, so that shoal formats its tables as it does for a user."""
 
     _END = re.compile(r"<ended with (\d+)>\r\n")
 

@@ -1,4 +1,4 @@
-"""The entry point that vLLM finds when this folder is on PYTHONPATH."""
+"""Registers a fake hardware platform with vLLM, which loads this plugin when its folder is on PYTHONPATH."""
 
 
 def register():

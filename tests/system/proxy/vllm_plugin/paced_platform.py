@@ -1,4 +1,7 @@
-"""A platform on which vLLM serves without a GPU or compiled kernels. Only vLLM's own environment can import this."""
+"""A fake vLLM platform, with which vLLM serves requests without a GPU or compiled kernels.
+
+This module can be imported only in the virtual environment where vLLM is installed.
+"""
 
 from vllm.platforms.cpu import CpuPlatform
 

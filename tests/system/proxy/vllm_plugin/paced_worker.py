@@ -1,4 +1,4 @@
-"""Replaces vLLM's forward pass by a pause and a fixed token. It loads no weights, and has no KV cache."""
+"""A fake vLLM worker, whose forward pass sleeps and returns a fixed token. It loads no weights, and has no KV cache."""
 
 import os
 import time
@@ -37,6 +37,7 @@ class PacedWorker(WorkerBase):
     def execute_model(self, scheduler_output):
         requests = list(scheduler_output.num_scheduled_tokens)
         if requests:
-            # With the file `crawl`, a short stream outlasts the start of another server, even on a loaded machine.
+            # Take 2 s for each token if the test has created the file `crawl`. Even a short streamed response then
+            # lasts longer than another server needs to start on a loaded machine.
             time.sleep(2 if Path("crawl").exists() else STEP_SECONDS)
         return ModelRunnerOutput(req_ids=requests, sampled_token_ids=[[TOKEN] for _ in requests])
