@@ -42,35 +42,38 @@ class Browser:
     """
 
     def __init__(self, profile):
+        """Starts Chromium with the user data directory `profile`, opens a blank page, and subscribes to its events."""
         self._profile = profile
-        commands, self._commands = os.pipe()
-        self._answers, answers = os.pipe()
-        ends = [fcntl.fcntl(end, fcntl.F_DUPFD, 10) for end in (commands, answers)]
+        self._start_chromium()
+        self.requests = []
+        self.complaints = []
+        self._replies = {}
+        self._number = 0
+        self._changed = threading.Condition()
+        threading.Thread(target=self._read, daemon=True).start()
+
+        page_id = self.do("Target.createTarget", url="about:blank")["targetId"]
+        self._session = None
+        self._session = self.do("Target.attachToTarget", targetId=page_id, flatten=True)["sessionId"]
+        for domain in ("Page", "Runtime", "Network", "Log"):
+            self.do(f"{domain}.enable")
+
+    def _start_chromium(self):
+        """Starts the browser process, with one pipe for DevTools commands and one pipe for its responses."""
+        command_reader, self._commands = os.pipe()
+        self._answers, answer_writer = os.pipe()
+        # Duplicate the browser's pipe ends to descriptors from 10 up, so that moving them to 3 and 4 overwrites
+        # neither.
+        child_fds = [fcntl.fcntl(fd, fcntl.F_DUPFD, 10) for fd in (command_reader, answer_writer)]
+        chromium_command = [CHROMIUM, *FLAGS, f"--user-data-dir={self._profile}", "about:blank"]
         self._process = subprocess.Popen(
-            [
-                sys.executable,
-                "-c",
-                START,
-                *map(str, ends),
-                CHROMIUM,
-                *FLAGS,
-                f"--user-data-dir={profile}",
-                "about:blank",
-            ],
-            pass_fds=ends,
+            [sys.executable, "-c", START, *map(str, child_fds), *chromium_command],
+            pass_fds=child_fds,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
         )
-        for end in (commands, answers, *ends):
-            os.close(end)
-        self.requests, self.complaints, self._replies, self._number = [], [], {}, 0
-        self._changed = threading.Condition()
-        threading.Thread(target=self._read, daemon=True).start()
-        target = self.do("Target.createTarget", url="about:blank")["targetId"]
-        self._session = None
-        self._session = self.do("Target.attachToTarget", targetId=target, flatten=True)["sessionId"]
-        for domain in ("Page", "Runtime", "Network", "Log"):
-            self.do(f"{domain}.enable")
+        for fd in (command_reader, answer_writer, *child_fds):
+            os.close(fd)
 
     _session = None
 

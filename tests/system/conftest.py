@@ -108,20 +108,23 @@ class AgentProcess:
         self.configure(settings)
 
     def configure(self, settings):
+        """Writes the agent's TOML configuration file: the defaults for tests, overridden by `settings`.
+
+        `settings` maps table names to their values, as in `{"gossip": {"seeds": [...]}}`.
+        """
         tables = {
             "node": {"name": self.name, "state_dir": str(self.state)},
             "gossip": {"bind": "127.0.0.1:0", "profile": "local"},
             "api": {"socket": str(self.socket), "group": "no-such-group-here"},
             "detect": {"enabled": False},
         }
-        for section, values in settings.items():
-            tables.setdefault(section, {}).update(values)
-        self.config.write_text(
-            "\n".join(
-                f"[{table}]\n" + "".join(f"{key} = {json.dumps(value)}\n" for key, value in values.items())
-                for table, values in tables.items()
-            )
-        )
+        for table, values in settings.items():
+            tables.setdefault(table, {}).update(values)
+
+        def format_table(table, values):
+            return f"[{table}]\n" + "".join(f"{key} = {json.dumps(value)}\n" for key, value in values.items())
+
+        self.config.write_text("\n".join(format_table(table, values) for table, values in tables.items()))
 
     def of_release(self, release):
         """Makes the next `start` run the given shoal release, and returns self.
@@ -144,8 +147,11 @@ class AgentProcess:
         `ready()` waits until the agent responds. `client()` and the `shoal` fixture also wait for that.
         """
         arguments = ["run", "--config", str(self.config)]
+        # Forking a preloaded process is faster than starting Python. A fork can only run the current code with the
+        # default environment, and the only command prefix (`self.within`) that it can imitate is `ip netns exec`.
         namespace = self.within[-1] if self.within[:-1] == ("ip", "netns", "exec") else None
-        if self.may_fork and self.command is COMMAND and not extra and (namespace or not self.within):
+        has_other_prefix = self.within and not namespace
+        if self.may_fork and self.command is COMMAND and not extra and not has_other_prefix:
             from forked_agent import ForkedAgent
 
             self.process = ForkedAgent(arguments, self.log, environment(), namespace)
@@ -172,6 +178,8 @@ class AgentProcess:
                 arguments, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log, env=environment()
             )
         with successor.stdin, successor.stdout:
+            # The new process prints a line when its imports are done. It starts the agent when this block closes its
+            # standard input.
             successor.stdout.readline()
             self.kill()
             self.process = successor
@@ -320,11 +328,10 @@ def agents(directory, request):
     agents_by_name = {}
 
     def make_agent(name, **settings):
-        agents_by_name[name] = AgentProcess(directory, name, settings)
-        agents_by_name[name].may_fork = request.path.parent.name in FORKING and not any(
-            map(request.path.match, NOT_FORKING_FILES)
-        )
-        return agents_by_name[name]
+        agent = agents_by_name[name] = AgentProcess(directory, name, settings)
+        # Start the agent by a fast fork, unless this test file needs a normally started process.
+        agent.may_fork = request.path.parent.name in FORKING and not any(map(request.path.match, NOT_FORKING_FILES))
+        return agent
 
     yield make_agent
     for agent in agents_by_name.values():
@@ -357,6 +364,7 @@ def free_port():
     """
 
     def free_port():
+        # Try each port of the range once, and return the first that is free for both TCP and UDP.
         for port in itertools.islice(ports, len(port_range)):
             with contextlib.suppress(OSError), socket.socket() as tcp, socket.socket(type=socket.SOCK_DGRAM) as udp:
                 tcp.bind(("127.0.0.1", port))
@@ -417,6 +425,8 @@ def debian_tree(tmp_path_factory):
     # If TEST_CACHE_DIR is set, keep the file system there, so that all stages of a test run can reuse it.
     cache = os.environ.get("TEST_CACHE_DIR")
     tree = Path(cache or tmp_path_factory.mktemp("debian"), debian_container.RELEASE)
+    # Only one test process builds the file system. It builds in a temporary folder and then renames the folder, so that
+    # a failed build is never reused.
     with tree.with_suffix(".lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not tree.exists():
@@ -551,29 +561,31 @@ def settled():
     """
 
     def settled(agents, addresses, seconds=6):
+        """Waits until all agents list exactly the nodes in `addresses` as alive, with no change for `seconds`."""
         for agent in agents:
             agent.ready()
-        wanted = {name: ("alive", address) for name, address in addresses.items()}
+        expected_nodes = {name: ("alive", address) for name, address in addresses.items()}
 
-        def suspicions():
+        def count_logged_suspicions():
             return sum(agent.output().count("node.suspected") for agent in agents)
 
-        def stays_calm():
-            earlier = suspicions()
-            view, *others = map(facts_of, agents)
-            shown = {name: (row["state"], row["addr"]) for name, row in view.items()}
-            if shown != wanted or any(other != view for other in others):
+        def member_list_if_stable():
+            """Returns the member list if all agents agree on it for `seconds`, or False if the wait must restart."""
+            suspicions_before = count_logged_suspicions()
+            members, *other_member_lists = map(facts_of, agents)
+            listed_nodes = {name: (member["state"], member["addr"]) for name, member in members.items()}
+            if listed_nodes != expected_nodes or any(other != members for other in other_member_lists):
                 return False
-            until = time.monotonic() + seconds
-            while time.monotonic() < until:
+            deadline = time.monotonic() + seconds
+            while time.monotonic() < deadline:
                 time.sleep(10 * PAUSE)
-                views = [facts_of(agent) for agent in agents]
-                if suspicions() > earlier:
+                member_lists = [facts_of(agent) for agent in agents]
+                if count_logged_suspicions() > suspicions_before:
                     return False
-                assert views == [view] * len(agents)
-            return view
+                assert member_lists == [members] * len(agents)
+            return members
 
-        return wait_until(stays_calm, f"{seconds} s in which all agents show {addresses}")
+        return wait_until(member_list_if_stable, f"{seconds} s in which all agents show {addresses}")
 
     return settled
 

@@ -136,6 +136,7 @@ def booted(tree, log, *options):
         try:
             yield Container(_wait_for_boot(process, log))
         finally:
+            # Ask systemd-nspawn to stop the container, and kill systemd-nspawn if that takes too long.
             process.send_signal(signal.SIGTERM)
             try:
                 process.wait(20)
@@ -146,23 +147,30 @@ def booted(tree, log, *options):
 
 @contextlib.contextmanager
 def _own_cgroup():
-    """Yields the prefix of a command that runs in a new cgroup below ours.
+    """Creates a child of this process's cgroup, and yields a command prefix that runs a command in that child.
 
-    Otherwise all containers share one tree, and a systemd takes the processes of another's unit for its own.
+    Each container needs its own cgroup. Otherwise its systemd would mistake the processes of a unit in another
+    container for its own. The cgroup is removed on exit.
     """
-    ours = dict(line.split(":", 2)[1:] for line in Path("/proc/self/cgroup").read_text().splitlines())
-    mounts = {"": "unified", "name=systemd": "systemd"} if "name=systemd" in ours else {"": ""}
-    parents = [Path(f"/sys/fs/cgroup/{mount}{ours[key]}") for key, mount in mounts.items() if key in ours]
+    # Each line of /proc/self/cgroup has the form ID:CONTROLLERS:PATH. CONTROLLERS is empty for cgroup v2.
+    own_paths = dict(line.split(":", 2)[1:] for line in Path("/proc/self/cgroup").read_text().splitlines())
+    has_cgroup_v1 = "name=systemd" in own_paths
+    mount_names = {"": "unified", "name=systemd": "systemd"} if has_cgroup_v1 else {"": ""}
+    parents = [
+        Path(f"/sys/fs/cgroup/{mount_name}{own_paths[controllers]}")
+        for controllers, mount_name in mount_names.items()
+        if controllers in own_paths
+    ]
     name = f"shoal-test-{uuid.uuid4().hex[:8]}"
-    groups = [parent / name for parent in parents if os.access(parent, os.W_OK)]
-    for group in groups:
-        group.mkdir()
+    cgroups = [parent / name for parent in parents if os.access(parent, os.W_OK)]
+    for cgroup in cgroups:
+        cgroup.mkdir()
     try:
-        moves = "".join(f"echo $$ >{shlex.quote(str(group))}/cgroup.procs; " for group in groups)
-        yield "sh", "-ec", f'{moves}exec "$@"', "sh"
+        join_cgroups = "".join(f"echo $$ >{shlex.quote(str(cgroup))}/cgroup.procs; " for cgroup in cgroups)
+        yield "sh", "-ec", f'{join_cgroups}exec "$@"', "sh"
     finally:
-        for group in groups:
-            for folder, _, _ in os.walk(group, topdown=False):
+        for cgroup in cgroups:
+            for folder, _, _ in os.walk(cgroup, topdown=False):
                 with contextlib.suppress(OSError):
                     Path(folder).rmdir()
 

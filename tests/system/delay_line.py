@@ -25,16 +25,22 @@ def tap(interface):
 
 
 def main():
-    seconds, (one, other), frames = float(sys.argv[1]), map(tap, sys.argv[2:]), collections.deque()
+    """Forwards each Ethernet frame to the other interface after the delay, until standard input is closed."""
+    delay = float(sys.argv[1])
+    left, right = map(tap, sys.argv[2:])
+    # Each entry is a tuple of the time at which to send a frame, the destination socket, and the frame.
+    pending = collections.deque()
     while True:
-        pause = max(0, frames[0][0] - time.monotonic()) if frames else None
-        for end in select.select([sys.stdin, one, other], [], [], pause)[0]:
-            if end is sys.stdin:
+        timeout = max(0, pending[0][0] - time.monotonic()) if pending else None
+        readable, _, _ = select.select([sys.stdin, left, right], [], [], timeout)
+        for source in readable:
+            if source is sys.stdin:
                 return
-            frames.append((time.monotonic() + seconds, other if end is one else one, end.recv(1 << 17)))
-        while frames and frames[0][0] <= time.monotonic():
-            _, end, frame = frames.popleft()
-            end.send(frame)
+            destination = right if source is left else left
+            pending.append((time.monotonic() + delay, destination, source.recv(1 << 17)))
+        while pending and pending[0][0] <= time.monotonic():
+            _, destination, frame = pending.popleft()
+            destination.send(frame)
 
 
 if __name__ == "__main__":

@@ -39,21 +39,23 @@ def override_for_shoal(module, values):
     """Overrides attributes of `module`, but only for code in the shoal package.
 
     `values` maps attribute names to what shoal sees. A value of None makes the attribute appear to be missing.
+    This works by giving the module a new class, with a property for each attribute that checks who is reading it.
     """
 
-    def attribute(name):
+    def make_property(name):
         def get(_):
-            found = values[name] if package(sys._getframe(1)) == "shoal" else vars(module).get(name)
-            if found is None:
+            is_read_by_shoal = package(sys._getframe(1)) == "shoal"
+            value = values[name] if is_read_by_shoal else vars(module).get(name)
+            if value is None:
                 raise AttributeError(name)
-            return found
+            return value
 
         return property(get)
 
-    members = {name: attribute(name) for name in values}
+    members = {name: make_property(name) for name in values}
     # Make the new class construct plain modules, because importlib creates modules by calling `type(sys)`.
-    members["__new__"] = lambda _, *words: types.ModuleType(*words)
-    # Define `__getattr__`, because newer Python versions would otherwise bypass the properties.
+    members["__new__"] = lambda _, *arguments: types.ModuleType(*arguments)
+    # Define a `__getattr__` that only fails. Without this method, newer Python versions would bypass the properties.
     members["__getattr__"] = lambda _, name: getattr(object(), name)
     module.__class__ = type("module", (types.ModuleType,), members)
 

@@ -96,19 +96,19 @@ class Network:
         """Creates a host with an IPv4 address, an IPv6 address or both, connects it to the switch, and returns it."""
         number = len(self.hosts) + 1
         host = self.hosts[name] = Host(name, self._add_namespace(name), number)
+        # The host's cable is a veth pair, with one end on the switch's bridge and the other end as the host's eth0.
         self._ip(
             self.switch,
             f"link add {name} type veth peer name eth0 netns {host.namespace}",
             f"link set {name} master bridge0",
             f"link set {name} up",
         )
-        self._ip(
-            host.namespace,
-            *([f"address add {host.v4}/16 dev eth0"] if v4 else []),
-            *([f"address add {host.v6}/64 dev eth0 nodad"] if v6 else []),
-            "link set lo up",
-            "link set eth0 up",
-        )
+        address_commands = []
+        if v4:
+            address_commands.append(f"address add {host.v4}/16 dev eth0")
+        if v6:
+            address_commands.append(f"address add {host.v6}/64 dev eth0 nodad")
+        self._ip(host.namespace, *address_commands, "link set lo up", "link set eth0 up")
         return host
 
     def move(self, host):
@@ -150,25 +150,23 @@ class Network:
     def reject(self, host, sources, *, icmp=False, tracking=True):
         """Makes the firewall of `host` reject the TCP and UDP packets from the hosts named in `sources`.
 
-        A TCP packet is answered with a reset, or with an ICMP error if `icmp` is true. A UDP packet always gets an ICMP
-        error.
-
-        With `tracking`, the firewall is stateful, and accepts replies to the host's own packets. It forgets a UDP flow
-        after 1 s instead of the usual 30 s. That imitates a large cluster, where two given nodes exchange packets less
-        often than every 30 s.
+        A TCP packet gets a reset, or an ICMP error if `icmp` is true. A UDP packet always gets an ICMP error.
+        With `tracking`, the firewall is stateful, and accepts replies to the host's own packets.
         """
         addresses = ", ".join(self.hosts[name].v4 for name in sources)
-        tcp = "reject" if icmp else "reject with tcp reset"
-        rules = [
-            *(["ct state established,related accept"] if tracking else []),
-            f"ip saddr {{ {addresses} }} meta l4proto tcp counter {tcp}",
-            f"ip saddr {{ {addresses} }} meta l4proto udp counter reject",
-        ]
-        chain = "add table inet lab; add chain inet lab come { type filter hook input priority 0; }\n"
-        added = "".join(f"add rule inet lab come {rule}\n" for rule in rules)
-        _run([*host.within, "nft", "-f", "-"], f"{chain}flush chain inet lab come\n{added}")
-        for name in ("udp_timeout", "udp_timeout_stream") if tracking else ():
-            _run([*host.within, "sh", "-c", f"echo 1 > /proc/sys/net/netfilter/nf_conntrack_{name}"])
+        tcp_verdict = "reject" if icmp else "reject with tcp reset"
+        rules = ["ct state established,related accept"] if tracking else []
+        rules.append(f"ip saddr {{ {addresses} }} meta l4proto tcp counter {tcp_verdict}")
+        rules.append(f"ip saddr {{ {addresses} }} meta l4proto udp counter reject")
+
+        create_chain = "add table inet lab; add chain inet lab come { type filter hook input priority 0; }\n"
+        add_rules = "".join(f"add rule inet lab come {rule}\n" for rule in rules)
+        _run([*host.within, "nft", "-f", "-"], f"{create_chain}flush chain inet lab come\n{add_rules}")
+        if tracking:
+            # Make conntrack forget a UDP flow after 1 s instead of the usual 30 s. This imitates a large cluster,
+            # where more than 30 s pass between the packets of any two nodes.
+            for name in ("udp_timeout", "udp_timeout_stream"):
+                _run([*host.within, "sh", "-c", f"echo 1 > /proc/sys/net/netfilter/nf_conntrack_{name}"])
 
     def rejected(self, host):
         """Returns the number of packets that the firewall of `host` has rejected."""
@@ -185,7 +183,7 @@ class Network:
 
     @property
     def switch(self):
-        """The name of the switch's network namespace, where each interface is named after the host that it leads to."""
+        """The name of the switch's network namespace, where each interface is named after the host it leads to."""
         return self._made[0]
 
     @property
@@ -220,7 +218,7 @@ class Network:
 
 
 def _rule_between_hosts(some, others, verdict):
-    """Returns an nftables rule that applies `verdict` to packets from the hosts named in `some` to those in `others`."""
+    """Returns an nftables rule that applies `verdict` to packets from the hosts `some` to the hosts `others`."""
     sources, targets = (", ".join(f'"{name}"' for name in names) for names in (some, others))
     return f"iifname {{ {sources} }} oifname {{ {targets} }} {verdict}"
 

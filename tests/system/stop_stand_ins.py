@@ -35,32 +35,58 @@ def exit_code(process):
 
 
 def train(*modes):
-    """Saves at SIGTERM or SIGINT, for which it needs its data loader and both output streams."""
-    got = []
+    """Imitates a training job that saves a checkpoint after SIGTERM or SIGINT, and then exits.
+
+    The save succeeds only if the job's data loader process is still alive, and stdout and stderr are still writable.
+    `modes` may contain "plain" (install no signal handlers), "hangs" (never exit), "computes" (keep a CPU busy), and
+    "tee" (save only after the process that reads stdout has exited).
+    """
+    received_signals = []
+
+    def record_signal(number, _frame):
+        note(signal.Signals(number).name)
+        received_signals.append(number)
+
     if "plain" not in modes:
         for number in (signal.SIGTERM, signal.SIGINT):
-            signal.signal(number, lambda number, _: (note(signal.Signals(number).name), got.append(number)))
-    trainer, (ready, readying) = os.getpid(), os.pipe()
-    if (loader := os.fork()) == 0:
+            signal.signal(number, record_signal)
+    loader_pid = _fork_data_loader()
+    note(os.getpid(), "pids")
+    while not received_signals or "hangs" in modes:
+        time.sleep(0 if "computes" in modes else 0.02)
+
+    # Pause before saving, so that a signal that shoal should not have sent has time to arrive.
+    time.sleep(0.5)
+    # The test's `tee` process has written its pid to the file "reader".
+    while "tee" in modes and Path(f"/proc/{int(Path('reader').read_text())}/fd/0").exists():
+        time.sleep(0.02)
+    # Write more than a pipe can buffer, so that the write completes only if some process reads the output.
+    sys.stdout.write("data\n" * 20_000)
+    sys.stdout.flush()
+    sys.stderr.write("saving\n")
+    is_loader_alive = os.waitpid(loader_pid, os.WNOHANG)[0] == 0
+    if is_loader_alive:
+        note("saved")
+
+
+def _fork_data_loader():
+    """Forks a child that imitates a PyTorch data loader, and returns its pid once its signal handlers are installed.
+
+    The child exits at SIGTERM or when its parent exits, and ignores SIGINT.
+    """
+    parent_pid = os.getpid()
+    ready_reader, ready_writer = os.pipe()
+    loader_pid = os.fork()
+    if loader_pid == 0:
         rename("pt_data_worker")
         signal.signal(signal.SIGTERM, lambda *_: os._exit(1))
         signal.signal(signal.SIGINT, signal.SIG_IGN)
-        os.write(readying, b".")
-        while os.getppid() == trainer:
+        os.write(ready_writer, b".")
+        while os.getppid() == parent_pid:
             time.sleep(0.05)
         os._exit(0)
-    os.read(ready, 1)
-    note(trainer, "pids")
-    while not got or "hangs" in modes:
-        time.sleep(0 if "computes" in modes else 0.02)
-    time.sleep(0.5)  # lets a wrong signal arrive
-    while "tee" in modes and Path(f"/proc/{int(Path('reader').read_text())}/fd/0").exists():
-        time.sleep(0.02)
-    sys.stdout.write("data\n" * 20_000)  # more than a pipe holds
-    sys.stdout.flush()
-    sys.stderr.write("saving\n")
-    if os.waitpid(loader, os.WNOHANG)[0] == 0:
-        note("saved")
+    os.read(ready_reader, 1)
+    return loader_pid
 
 
 def serve(port):
@@ -151,27 +177,37 @@ def podman(_verb, _image, *command):
     Path("name").unlink()
 
 
-def docker(verb, *words):
-    """Passes signals on to its container, which its own death does not touch."""
+def docker(verb, *arguments):
+    """Imitates the Docker CLI, by sending the subcommand `verb` to a fake daemon. Returns the CLI's exit code.
 
-    def ask(*request):
+    A foreground `docker run` forwards signals to its container, and waits for the container to exit. As with the real
+    Docker, the container keeps running if the CLI is killed.
+    """
+
+    def call_daemon(*request):
         with socket.socket(socket.AF_UNIX) as daemon:
             daemon.connect(os.environ["DOCKER_HOST"].removeprefix("unix://"))
             daemon.sendall(json.dumps(request).encode() + b"\n")
             return daemon.makefile().read()
 
+    def forward_signal(number, _frame):
+        name = signal.Signals(number).name.removeprefix("SIG")
+        call_daemon("kill", f"--signal={name}", container_id)
+
     note(verb, "calls")
-    if verb != "run" or "-d" in words:
-        sys.stdout.write(ask(verb, *words))
+    is_foreground_run = verb == "run" and "-d" not in arguments
+    if not is_foreground_run:
+        sys.stdout.write(call_daemon(verb, *arguments))
         return 0
     note(os.getpid(), "client")
-    passed = signal.SIGINT, signal.SIGTERM, signal.SIGSTKFLT
-    for number in passed:
-        signal.signal(number, lambda number, _: ask("kill", f"--signal={signal.Signals(number).name[3:]}", container))
-    signal.pthread_sigmask(signal.SIG_BLOCK, passed)
-    container = ask(verb, *words)
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, passed)
-    return int(ask("wait", container))
+    forwarded_signals = signal.SIGINT, signal.SIGTERM, signal.SIGSTKFLT
+    for number in forwarded_signals:
+        signal.signal(number, forward_signal)
+    # Block the signals while the container starts, because their handler needs the container's id.
+    signal.pthread_sigmask(signal.SIG_BLOCK, forwarded_signals)
+    container_id = call_daemon(verb, *arguments)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, forwarded_signals)
+    return int(call_daemon("wait", container_id))
 
 
 class DockerRequest(socketserver.StreamRequestHandler):
@@ -181,22 +217,30 @@ class DockerRequest(socketserver.StreamRequestHandler):
         with contextlib.suppress(BrokenPipeError):
             self.wfile.write(str(self.answer(self.server.containers, *json.loads(self.rfile.readline()))).encode())
 
-    def answer(self, containers, verb, *words):
+    def answer(self, containers, verb, *arguments):
+        """Executes a Docker subcommand such as `run`, `ps`, `wait` or `kill`, and returns the response for the CLI.
+
+        `containers` maps each container id to the container's process and the flags of its `docker run`.
+        """
         if verb == "run":
-            at = words.index("image")
-            process = subprocess.Popen(words[at + 1 :], stdout=subprocess.DEVNULL)
-            containers[str(process.pid)] = process, words[:at]
+            image_index = arguments.index("image")
+            process = subprocess.Popen(arguments[image_index + 1 :], stdout=subprocess.DEVNULL)
+            containers[str(process.pid)] = process, arguments[:image_index]
             return process.pid
         if verb == "ps":
-            label = words[-1].replace("--filter=", "--")
-            return "\n".join(pid for pid, (each, flags) in containers.items() if label in flags and each.poll() is None)
-        process, flags = containers[words[-1]]
+            # Turn "--filter=label=X" into "--label=X", and list the running containers that were started with that
+            # flag.
+            label = arguments[-1].replace("--filter=", "--")
+            return "\n".join(
+                pid for pid, (child, flags) in containers.items() if label in flags and child.poll() is None
+            )
+        process, flags = containers[arguments[-1]]
         if verb == "wait":
             return exit_code(process)
         if verb == "kill":
-            name = words[0].partition("--signal=")[2] or "KILL"
-            # Drop SIGSTKFLT unless the container was started with --init. Without --init, the command would be process
-            # 1, which ignores signals that it has no handler for.
+            name = arguments[0].partition("--signal=")[2] or "KILL"
+            # Drop SIGSTKFLT unless the container was started with --init. Without --init, the command would be
+            # process 1, which ignores signals that it has no handler for.
             if name != "STKFLT" or "--init" in flags:
                 process.send_signal(signal.Signals[f"SIG{name}"])
         return process.pid

@@ -72,23 +72,33 @@ def run_agent(config, *more):
 
 
 def run_forwarder(seed):
-    call_node = remote.RemoteCallSender.forward_call
+    """Runs the agent that forwards calls, patched so that each call hangs at the step that its claim id names.
+
+    The claim ids look like "renew:half-sent". `seed` is the address of the agent that receives the forwarded calls.
+    """
+    original_ask = remote.RemoteCallSender.forward_call
+    original_take_idle = ConnectionPool.take_idle
 
     async def ask(agent, node, name, arguments, caller):
+        # Store the claim id in a context variable, from which the patched network functions learn where to hang.
         current.set(arguments.get("claim_id", ""))
-        return await between_steps(call_node, None, "before-answer")(agent, node, name, arguments, caller)
+        return await between_steps(original_ask, None, "before-answer")(agent, node, name, arguments, caller)
 
     async def send_in_halves(connection, payload):
         frame = tcp._LENGTH.pack(len(payload)) + payload
-        await between_steps(connection.send_all, "before-send", "half-sent")(frame[: len(frame) // 2])
-        await connection.send_all(frame[len(frame) // 2 :])
+        middle = len(frame) // 2
+        await between_steps(connection.send_all, "before-send", "half-sent")(frame[:middle])
+        await connection.send_all(frame[middle:])
 
-    remote.RemoteCallSender.forward_call, tcp._send_frame = ask, send_in_halves
-    remote.RESPONSE_TIMEOUT_SECONDS = 60  # a call waits at its step until all others have reached theirs
-    take = ConnectionPool.take_idle
-    ConnectionPool.take_idle = lambda kept, route: (
-        None if current.get().endswith(":before-connect") else take(kept, route)
-    )
+    def take_idle(pool, route):
+        # A call that must hang before it connects gets no pooled connection, so it has to open a new one.
+        return None if current.get().endswith(":before-connect") else original_take_idle(pool, route)
+
+    remote.RemoteCallSender.forward_call = ask
+    tcp._send_frame = send_in_halves
+    # Lengthen the timeout of forwarded calls, because each call hangs until all calls have reached their steps.
+    remote.RESPONSE_TIMEOUT_SECONDS = 60
+    ConnectionPool.take_idle = take_idle
     tcp._connect = between_steps(tcp._connect, "before-connect")
     tcp._wait_and_read = between_steps(tcp._wait_and_read, "before-reply")
     tcp._receive_frame = between_steps(tcp._receive_frame, None, "after-reply")
@@ -230,6 +240,7 @@ def check_nothing_leaked():
 
 
 def main():
+    """Kills the forwarding agent, its clients or both in the middle of their calls, and checks the claims each time."""
     # Exempt the existing objects from garbage collection. Otherwise each forked process would copy all memory pages at
     # its first collection.
     gc.freeze()
@@ -239,14 +250,18 @@ def main():
     for victims in ("agent", "both", "client"):
         clients = start_calls_and_wait_for_steps()
         print(victims, flush=True)
-        if victims != "client":
+        kills_forwarder = victims != "client"
+        kills_clients = victims != "agent"
+        if kills_forwarder:
             kill(forwarder)
-        if victims != "agent":
+        if kills_clients:
             kill(*clients.values())
-        for case, client in clients.items():
-            if victims == "agent" and not case.endswith("after-answer"):
-                until(lambda client=client: client.exitcode, 0)
-        if victims != "client":
+        else:
+            # Each client that was still waiting for a response must get an error, after which it exits with code 0.
+            for case, client in clients.items():
+                if not case.endswith("after-answer"):
+                    until(lambda client=client: client.exitcode, 0)
+        if kills_forwarder:
             forwarder = start_forwarder()
         wait_for_expected_leases(victims)
         check_owners()

@@ -62,16 +62,18 @@ def between_steps(function, name):
 
 
 def with_step_before_each_line(write):
-    """Wraps a function that writes claims to disk, so that the agent can be stopped before each of its source lines."""
+    """Wraps a function that writes state to disk, so that the agent can be stopped before each of its source lines."""
 
     def trace(frame, event, _arg):
         if event == "line":
             step("before " + linecache.getline(frame.f_code.co_filename, frame.f_lineno).strip())
         return trace if frame.f_code is write.__code__ else None
 
-    def wrapped(*args, **how):
-        sys.settrace(trace if isinstance(args[1], dict) or args[1] == "claims" else None)
-        result = write(*args, **how)
+    def wrapped(*args, **keywords):
+        # Trace only writes of claims. The second argument is then a change log entry, or the file name "claims".
+        is_about_claims = isinstance(args[1], dict) or args[1] == "claims"
+        sys.settrace(trace if is_about_claims else None)
+        result = write(*args, **keywords)
         sys.settrace(None)
         return result
 
@@ -172,11 +174,13 @@ def check_owners(is_answered):
     """Checks, shortly before the lease expires, that the kill has not caused any GPU to be granted twice.
 
     `is_answered` says whether the client got a response. If it did, its grant, renewal or release must still be in
-    effect.
+    effect. An uninvolved claim holds GPU 0, and the interrupted call was about the claim "mine" on GPU 1.
     """
     if (CALL, VICTIMS) == ("hold", "client"):
         until(lambda: len(call("claims")["claims"]) == 1, "the end of the dead client's claim")
-    skipped.value += (2 * TTL if is_answered and CALL == "renew" else TTL) - 300
+    # Set the agent's clock forward to 300 s before the lease of the client's claim expires.
+    lease_seconds = 2 * TTL if is_answered and CALL == "renew" else TTL
+    skipped.value += lease_seconds - 300
     assert not claim("thief", 0), "the bystander's GPU was granted twice"
     rival = claim("rival", 1)
     if CALL == "release":
@@ -198,6 +202,7 @@ def check_nothing_leaked(earlier_fence):
 
 
 def main():
+    """Repeats the call with a kill at each successive step, and checks the claims after each kill."""
     # Exempt the existing objects from garbage collection. Otherwise each forked process would copy all memory pages at
     # its first collection.
     gc.freeze()

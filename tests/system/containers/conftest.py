@@ -65,24 +65,33 @@ def install_shoal(root):
 
 @pytest.fixture(scope="module")
 def booted(tmp_path_factory):
+    """Yields an isolated `Machine` with Docker, Podman, and a running agent that has two simulated GPUs.
+
+    Skips the tests if the container engines are not installed or cannot run here.
+    """
     if not DEBIAN.is_dir():
         pytest.skip("needs the container engines of deploy/heavy")
     folder = tmp_path_factory.mktemp("containers")
     FakeDriver(folder / "driver", gpu(0), gpu(1))
     shutil.copy(HERE / "gpu_program.py", folder)
+
+    # machine.sh starts Docker and Podman in new namespaces, prints "ready", and runs until its input is closed.
     command = ["unshare", "-mnpuiC", "--fork", "--kill-child", "bash", HERE / "machine.sh", DEBIAN, folder]
-    log, pipe = folder / "machine.log", subprocess.PIPE
+    log = folder / "machine.log"
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     with (
         log.open("w") as errors,
-        subprocess.Popen(command, env=ENVIRONMENT, stdin=pipe, stdout=pipe, stderr=errors, umask=0o022) as process,
+        subprocess.Popen(command, env=ENVIRONMENT, stderr=errors, umask=0o022, **pipes) as process,
     ):
         if process.stdout.readline() != b"ready\n":
             pytest.skip(f"Docker and Podman cannot run here: {log.read_text().strip()[-300:]} (see {log})")
-        leader = Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text().strip()
-        install_shoal(Path(f"/proc/{leader}/root"))
-        machine = Machine(leader, folder)
-        driver = "LD_LIBRARY_PATH=/srv/driver FAKE_NVIDIA=/srv/driver/machine"
-        machine.run(f"{driver} shoal run --bind 127.0.0.1:7931 >agent.log 2>&1 &")
+        init_pid = Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text().strip()
+        install_shoal(Path(f"/proc/{init_pid}/root"))
+        machine = Machine(init_pid, folder)
+
+        # Start the agent on the fake NVIDIA driver, and wait until the agent responds.
+        driver_variables = "LD_LIBRARY_PATH=/srv/driver FAKE_NVIDIA=/srv/driver/machine"
+        machine.run(f"{driver_variables} shoal run --bind 127.0.0.1:7931 >agent.log 2>&1 &")
         machine.run("until shoal gpus; do sleep 1; done")
         yield machine
 

@@ -138,27 +138,38 @@ def make_lab(system_helpers, free_port):
     """
     agent_process, environment, wait_until = system_helpers
 
+    def configure_agent(directory, name, host, peers):
+        """Returns a new agent with two simulated GPUs, which will join `peers`. If `host` is None, it uses loopback."""
+        gossip = {"bind": host.address, "allow_plaintext": True} if host else {"bind": f"127.0.0.1:{free_port()}"}
+        gossip["seeds"] = [peer.address for peer in peers]
+        agent = agent_process(directory, name, {"gossip": gossip, "labels": LABELS})
+        agent.within = host.within if host else ()
+        agent.may_fork = True
+        return agent
+
+    def knows_both_nodes(agent):
+        return len(agent.call("find", {"gpus": 2})["nodes"]) == 2
+
     @contextlib.contextmanager
     def make_lab(hosts=(None, None)):
-        directory, agents = Path(tempfile.mkdtemp(prefix="shoal-test-")), []
+        """Runs a cluster of two agents with a fake ssh, and afterwards removes all its processes and files."""
+        directory = Path(tempfile.mkdtemp(prefix="shoal-test-"))
+        agents = []
         with contextlib.ExitStack() as stack:
             stack.callback(shutil.rmtree, directory)
             stack.callback(kill_all, directory / "state")
             for name, host in zip(("home", "away"), hosts, strict=True):
-                gossip = (
-                    {"bind": host.address, "allow_plaintext": True} if host else {"bind": f"127.0.0.1:{free_port()}"}
-                )
-                gossip["seeds"] = [agent.address for agent in agents]
-                agent = agent_process(directory, name, {"gossip": gossip, "labels": LABELS})
-                agent.within, agent.may_fork = host.within if host else (), True
-                stack.callback(agent.start().kill)
+                agent = configure_agent(directory, name, host, peers=agents)
+                agent.start()
+                stack.callback(agent.kill)
                 agents.append(agent.ready())
-            wait_until(lambda: all(len(each.call("find", {"gpus": 2})["nodes"]) == 2 for each in agents), "all GPUs")
-            (directory / "ssh").write_text(SSH)
-            os.chmod(directory / "ssh", 0o755)  # noqa: PTH101
-            lab = Lab(
-                directory, *agents, environment(SHOAL_SSH=str(directory / "ssh"), XDG_STATE_HOME=f"{directory}/state")
-            )
+            wait_until(lambda: all(knows_both_nodes(agent) for agent in agents), "all GPUs")
+
+            fake_ssh = directory / "ssh"
+            fake_ssh.write_text(SSH)
+            fake_ssh.chmod(0o755)
+            variables = environment(SHOAL_SSH=str(fake_ssh), XDG_STATE_HOME=f"{directory}/state")
+            lab = Lab(directory, *agents, variables)
             stack.callback(lab.clean)
             yield lab
 
@@ -187,7 +198,7 @@ def node(request):
 
 
 class Shell:
-    """An interactive bash on a pseudo-terminal, in which a test types commands. It runs on the cluster's node `home`."""
+    """An interactive bash on a pseudo-terminal, in which a test types commands on the cluster's node `home`."""
 
     PROMPT = "PROMPT> "
 

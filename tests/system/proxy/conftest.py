@@ -12,7 +12,11 @@ import pytest
 
 @pytest.fixture
 def start(directory, clean_environment):
-    """Starts a program beside an agent. Its `said()` returns its output so far."""
+    """Yields a function that starts a command on an agent's host, and returns the process.
+
+    The command uses that agent's API socket, and keywords become its environment variables. `process.said()` returns
+    the output so far. After the test, the fixture kills each command's process group, and prints the end of its output.
+    """
     started = []
 
     def start(agent, *line, **variables):

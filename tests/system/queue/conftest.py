@@ -17,13 +17,21 @@ sys.path.insert(0, str(Path(__file__).parent))
 
 @contextlib.contextmanager
 def running_site(wait_until, *, has_switches=False, more=0):
+    """Boots a cluster of 3 + `more` simulated machines, yields it as a `machines.Site`, and powers it off afterwards.
+
+    `wait_until` is the function that polls for a condition. `has_switches` enables the injection of clock and file
+    system faults. Skips the test if network namespaces or sshd are not available.
+    """
     import machines
 
-    if why := network_lab.why_not() or (None if shutil.which(machines.SSHD) else "needs openssh-server"):
-        pytest.skip(why)
+    if skip_reason := network_lab.why_not():
+        pytest.skip(skip_reason)
+    if not shutil.which(machines.SSHD):
+        pytest.skip("needs openssh-server")
     with contextlib.ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="shoal-test-")))
-        site = machines.Site(directory, stack.enter_context(network_lab.Network()), wait_until, more)
+        network = stack.enter_context(network_lab.Network())
+        site = machines.Site(directory, network, wait_until, more)
         if has_switches:
             site.add_switches()
         for machine in site.machines:

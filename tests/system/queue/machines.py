@@ -45,14 +45,21 @@ echo up; cat; exit
 
 
 def _mount_commands_to_expose_python():
-    """Returns commands that let users reach Python and shoal where these lie below a private home directory."""
-    needed = {Path(each).resolve() for each in (sys.base_prefix, sys.prefix, ROOT)}
-    closed = {each: [up for up in each.parents if not up.stat().st_mode & stat.S_IXOTH] for each in needed}
-    hidden = sorted(each for each in needed if closed[each])
-    lines = [f"mkdir /run/{at}; mount --bind {shlex.quote(str(each))} /run/{at}" for at, each in enumerate(hidden)]
-    lines += [f"mount -t tmpfs -o mode=755 none {shlex.quote(str(up))}" for up in {closed[each][-1] for each in hidden}]
-    lines += [f"mount --bind -o X-mount.mkdir /run/{at} {shlex.quote(str(each))}" for at, each in enumerate(hidden)]
-    return "\n".join(lines)
+    """Returns shell commands that let ordinary users reach Python and shoal inside a private directory, such as /root.
+
+    The commands bind-mount the needed directories under /run, cover the private directory with a public tmpfs, and
+    mount the needed directories back at their original paths.
+    """
+    needed = {Path(path).resolve() for path in (sys.base_prefix, sys.prefix, ROOT)}
+    private_parents = {path: [up for up in path.parents if not up.stat().st_mode & stat.S_IXOTH] for path in needed}
+    hidden = sorted(path for path in needed if private_parents[path])
+    outermost_private = {private_parents[path][-1] for path in hidden}
+    quoted = [shlex.quote(str(path)) for path in hidden]
+
+    commands = [f"mkdir /run/{index}; mount --bind {path} /run/{index}" for index, path in enumerate(quoted)]
+    commands += [f"mount -t tmpfs -o mode=755 none {shlex.quote(str(path))}" for path in outermost_private]
+    commands += [f"mount --bind -o X-mount.mkdir /run/{index} {path}" for index, path in enumerate(quoted)]
+    return "\n".join(commands)
 
 
 def _role(process):

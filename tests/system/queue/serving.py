@@ -96,17 +96,17 @@ def keep(kind, head):
         connected_ray(head)
         from shoal.agent.integrations.ray import create_actor, worker_of
 
-        create = partial(create_actor, RayGreeter)
+        create_greeter = partial(create_actor, RayGreeter)
     else:
         from shoal.agent.integrations.thespian import create_actor, worker_of
 
-        create = partial(create_actor, thespian_system(head), "serving.Greeter")
+        create_greeter = partial(create_actor, thespian_system(head), "serving.Greeter")
 
-    def start(**how):
-        worker = worker_of(create(**how))
+    def start_worker(**options):
+        worker = worker_of(create_greeter(**options))
         print("created", worker.node, worker.claim_id, worker.state, flush=True)
 
-    with supervise(NAME, count=2, start=start, gpus=1):
+    with supervise(NAME, count=2, start=start_worker, gpus=1):
         threading.Event().wait()
 
 

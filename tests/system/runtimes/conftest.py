@@ -67,9 +67,10 @@ def user(python):
     """
 
     def user(program, *arguments, on):
+        """Starts Python code on the host of the agent `on`. Returns a function that evaluates expressions there."""
         process = python(program + PROMPT, *arguments, on=on)
 
-        def answer():
+        def read_value():
             # Wait with a timeout. The daemons of a runtime such as Ray inherit the pipe, so a crash of the program
             # would not cause an end of file.
             assert select.select([process.stdout], [], [], 120)[0], "the program gave no answer"
@@ -77,9 +78,10 @@ def user(python):
 
         def evaluate(expression):
             print(expression, file=process.stdin, flush=True)
-            return answer()
+            return read_value()
 
-        assert answer() is None
+        # The program prints "null" when its own code has run and it is ready for expressions.
+        assert read_value() is None
         return evaluate
 
     return user
@@ -129,7 +131,16 @@ def check_actors(eventually):
             return psutil.Process(pid).status() == psutil.STATUS_ZOMBIE
         return True
 
+    def pid_of_sleep_child(pid):
+        return next(child.pid for child in psutil.Process(pid).children() if child.name() == "sleep")
+
     def check(runtime, evaluate, one, two):
+        """Checks that actors get their own GPUs, survive an agent's restart, and end together with their claims.
+
+        `runtime` is a name such as "ray". `evaluate` evaluates an expression in a program that uses the runtime. `one`
+        and `two` are agents, and `two` has two GPUs.
+        """
+
         def published():
             return len(one.client().find(f"runtime({runtime})")) == 2
 
@@ -137,26 +148,32 @@ def check_actors(eventually):
             return [claim["note"] for claim in two.client().claims()]
 
         eventually(published, "the runtime on both nodes")
+        # Two actors get one GPU each, and a third actor is refused. "where" returns [pid, node, GPU index].
         for name in "ab":
             assert evaluate(f"create('{name}', gpus=1, require='gpu_nvidia | mlx', note='{name}', ttl_s=30)") is None
         a, b = evaluate("where('a')"), evaluate("where('b')")
         assert sorted([a[1:], b[1:]]) == [["two", "0"], ["two", "1"]]
-        engines = [next(it.pid for it in psutil.Process(pid).children() if it.name() == "sleep") for pid, *_ in (a, b)]
+        child_pids = [pid_of_sleep_child(pid) for pid, *_ in (a, b)]
         assert evaluate("create('c', gpus=1)").startswith("NotReserved: ")
 
+        # Ending an actor releases its claim, and kills only that actor's child process.
         assert evaluate("end('a')") is None
         # The claim must be released within 20 s, which is sooner than its lease would expire.
         eventually(lambda: notes() == ["b"] and is_gone(a[0]), "the end of the claim with its actor", within=20)
-        assert list(map(is_gone, engines)) == [True, False]
+        assert list(map(is_gone, child_pids)) == [True, False]
 
+        # The other actor and its claim survive a crash and restart of the agent.
         two.kill()
         two.start().ready()
         eventually(lambda: two.client().find(f"runtime({runtime}), node.name=two"), "the runtime after the restart")
         (kept,) = (claim for claim in two.client().claims() if claim["note"] == "b")
         assert evaluate("where('b')") == b
 
+        # Releasing a claim kills its actor and the actor's child process, but the runtime keeps working.
         assert two.client().release(kept.claim_id)
-        eventually(lambda: is_gone(b[0]) and is_gone(engines[1]), "the end of the actor and its child with the claim")
+        eventually(
+            lambda: is_gone(b[0]) and is_gone(child_pids[1]), "the end of the actor and its child with the claim"
+        )
         assert evaluate("create('e', cpus=0.1, node='two')") is None, "the runtime goes on"
         assert evaluate("end('e')") is None
         # The claim must be released within 20 s, which is sooner than its lease would expire.
@@ -181,6 +198,7 @@ def check_only_for(eventually):
         eventually(lambda: one.client().find(f"runtime({runtime}), backup"), "the runtime on the closed node")
         assert evaluate("where('running')") == running
 
+        # The restricted node refuses an actor that does not mention "backup", or that merely prefers it.
         assert "requires backup" in evaluate("create('refused', gpus=1)")
         assert evaluate("create('stray', cpus=0.1, options={'prefer': [{'requirement': 'backup'}]})") is None
         assert evaluate("create('asking', gpus=1, require='backup')") is None

@@ -63,56 +63,80 @@ class Counter:
 
 
 @contextlib.asynccontextmanager
-async def held(shoal, order):
-    """Yields the claim, and the function that makes the actor ready. A hidden actor is not listed while it loads."""
-    service, labels = order["publish"], order["labels"]
-    if "claim" in order and not order["is_hidden"]:
-        async with shoal.actor(service, NODE, order["claim"], handover=order["secret"], labels=labels) as actor:
+async def held(shoal, request):
+    """Holds the claim for a new actor, and yields the claim and a function that publishes the actor as ready.
+
+    The test has either made a claim already, which this process takes over with `request["secret"]`, or it lists the
+    resources to claim in `request["wanted"]`. The three branches exercise three different methods of the client.
+    """
+    service, labels = request["publish"], request["labels"]
+    is_handed_over = "claim" in request
+    if is_handed_over and not request["is_hidden"]:
+        # Only in this branch is the actor already listed as a worker while it is still loading.
+        async with shoal.actor(service, NODE, request["claim"], handover=request["secret"], labels=labels) as actor:
             yield actor.claim, actor.ready
         return
 
-    async def ready(**health):
+    async def publish_as_ready(**health):
         name = claim.claim_id
         await stack.enter_async_context(shoal.published(service, name, NODE, claim_id=name, labels=labels, **health))
 
-    if "claim" in order:
-        block = shoal.keep([order["claim"]], handover=order["secret"])
+    if is_handed_over:
+        claim_context = shoal.keep([request["claim"]], handover=request["secret"])
     else:
-        block = shoal.reserve(node=NODE, wait=10, **order["wanted"])
-    async with block as got, contextlib.AsyncExitStack() as stack:
-        claim = got[0] if "claim" in order else got
-        yield claim, ready
+        claim_context = shoal.reserve(node=NODE, wait=10, **request["wanted"])
+    async with claim_context as claim_or_claims, contextlib.AsyncExitStack() as stack:
+        claim = claim_or_claims[0] if is_handed_over else claim_or_claims
+        yield claim, publish_as_ready
 
 
-async def live(shoal, order, has_claim):
-    async with held(shoal, order) as (claim, ready):
-        name, unit = claim.claim_id, "writer" if claim.resources else f"GPU of {NODE}"
+async def live(shoal, request, has_claim):
+    """Runs one actor: gets its claim, pretends to load, and serves until the claim is lost. Logs to the test's journal.
+
+    Sets the event `has_claim` once the claim is held. `request["fate"]` can inject a fault at the end of loading:
+    "killed" kills this whole process, and "failed" raises an error.
+    """
+    async with held(shoal, request) as (claim, publish_as_ready):
+        name = claim.claim_id
+        # The actor has exclusive use of either a named resource ("writer") or this node's only GPU.
+        resource = "writer" if claim.resources else f"GPU of {NODE}"
         has_claim.set()
-        note("took", actor=name, unit=unit)
+        note("took", actor=name, unit=resource)
         try:
-            await asyncio.sleep(order["load_s"])
-            if order["fate"] == "killed":
+            await asyncio.sleep(request["load_s"])
+            if request["fate"] == "killed":
                 os.kill(os.getpid(), signal.SIGKILL)
-            if order["fate"] == "failed":
+            if request["fate"] == "failed":
                 note("failed", actor=name)
                 raise MemoryError
-            actors[name] = actor = Counter(name, order["state"] or unit)
-            await ready(health=actor.ping, health_time="10m")
+            actor = Counter(name, request["state"] or resource)
+            actors[name] = actor
+            await publish_as_ready(health=actor.ping, health_time="10m")
             await claim.lost.wait()
             del actors[name]
-            await actor.count(CHANCE.uniform(0.3, 1.5))  # the last save, after all accepted messages
+            # Save the actor's state one last time. This call queues behind all messages that the actor has accepted.
+            await actor.count(CHANCE.uniform(0.3, 1.5))
         finally:
-            note("left", actor=name, unit=unit, grace_left_s=claim.grace_left_s)
+            note("left", actor=name, unit=resource, grace_left_s=claim.grace_left_s)
 
 
 async def main():
-    async def serve(reader, writer):
+    """Serves the test's JSON requests on a Unix socket. A request either starts an actor, or is a message to one."""
+
+    async def start_actor(request):
+        """Starts an actor in a background task, and waits until the actor has its claim or the task has ended."""
+        has_claim = asyncio.Event()
+        task = asyncio.create_task(live(shoal, request, has_claim))
+        tasks.add(task)
+        task.add_done_callback(lambda _: has_claim.set())
+        await has_claim.wait()
+
+    async def handle_connection(reader, writer):
+        """Handles one request, and then closes the connection to tell the test that the request is done."""
         with contextlib.closing(writer), contextlib.suppress(ShoalError, sqlite3.OperationalError):
             request = json.loads(await reader.readline())
             if "publish" in request:
-                tasks.add(living := asyncio.create_task(live(shoal, request, holding := asyncio.Event())))
-                living.add_done_callback(lambda _: holding.set())
-                await holding.wait()
+                await start_actor(request)
             elif (actor := actors.get(request["to"])) is not None:
                 note("accepted", message=request["message"], **actor.who)
                 await actor.count(request.get("seconds_of_work") or CHANCE.uniform(0, 0.3))
@@ -120,7 +144,7 @@ async def main():
 
     tasks = set()
     async with aio.Client(f"{NODE}.sock") as shoal:
-        server = await asyncio.start_unix_server(serve, f"{NODE}.runtime")
+        server = await asyncio.start_unix_server(handle_connection, f"{NODE}.runtime")
         print("listening", flush=True)
         await server.serve_forever()
 

@@ -44,29 +44,38 @@ class HomeLab:
     """
 
     def __init__(self, tree, network, directory, names, **gpu):
+        """Prepares a disk, a network host and a fake GPU for each named machine, in `directory`. Boots no machine."""
         self._tree, self._network, self._directory = tree, network, directory
-        self.names, self.running, self._power = names, {}, {name: contextlib.ExitStack() for name in names}
+        self.names = names
+        self.running = {}
+        # Closing a machine's exit stack kills its container.
+        self._power = {name: contextlib.ExitStack() for name in names}
+
+        # Wrap llama-server in a script that preloads a library to slow it down, because the test model is tiny.
         programs = directory / "bin"
         programs.mkdir()
         subprocess.run(["cc", "-shared", "-fPIC", "-o", programs / "slow_llama.so", HERE / "slow_llama.c"], check=True)
         (programs / "llama-server").write_text(LLAMA_SERVER)
         (programs / "llama-server").chmod(0o755)
         (directory / "gpu.conf").write_text(AGENT_WITH_GPU)
+        # Each container gets these read-only bind mounts, which map a path in the container to a path on the host.
         self._mounts = {
             "/usr/local/bin": programs,
             "/opt/llama": Path(program("llama-server")).resolve().parents[1],
             "/etc/systemd/system/shoal.service.d/gpu.conf": directory / "gpu.conf",
         }
-        # Test a single machine as a fresh installation of the package, with no configuration and no gossip key.
         if len(names) == 1:
+            # Test a single machine as a fresh installation of the package, with no configuration and no gossip key.
             (directory / "empty").mkdir()
             self._mounts |= dict.fromkeys(("/etc/shoal", "/etc/credstore"), directory / "empty")
+
         for number, name in enumerate(names):
+            disk = directory / name
             network.host(name)
-            logins.make_disk(tree, directory / name)
-            fake_nvidia.FakeDriver(directory / name / "nvidia", fake_nvidia.gpu(number, **gpu))
-            tiny_model.write(directory / name / "home/ann/model.gguf")
-            (directory / name / "home/ann/key").write_text("secret\n")
+            logins.make_disk(tree, disk)
+            fake_nvidia.FakeDriver(disk / "nvidia", fake_nvidia.gpu(number, **gpu))
+            tiny_model.write(disk / "home/ann/model.gguf")
+            (disk / "home/ann/key").write_text("secret\n")
 
     @property
     def desk(self):
@@ -142,15 +151,17 @@ class HomeLab:
         No other llama-server process may be running. Returns a map from node name to the worker's instance id.
         """
 
-        def settled():
+        def workers_if_settled():
             time.sleep(1)
             workers = self.workers()
-            states = [(each["state"], each["labels"].get("shoal.revision")) for each in workers]
-            servers = [each.run("pgrep", "-cx", "llama-server", check=False) for each in self.running.values()]
-            return states == [("ready", revision)] * count and sum(map(int, servers)) == count and workers
+            states = [(worker["state"], worker["labels"].get("shoal.revision")) for worker in workers]
+            machines = self.running.values()
+            server_counts = [machine.run("pgrep", "-cx", "llama-server", check=False) for machine in machines]
+            is_settled = states == [("ready", revision)] * count and sum(map(int, server_counts)) == count
+            return is_settled and workers
 
-        workers = self.desk.eventually(settled, f"{count} workers of revision {revision}")
-        return {each["node"]: each["instance"] for each in workers}
+        workers = self.desk.eventually(workers_if_settled, f"{count} workers of revision {revision}")
+        return {worker["node"]: worker["instance"] for worker in workers}
 
     def stays(self, count, revision):
         """Waits for `count` ready workers of this revision, and asserts that the same workers are running 20 s later.

@@ -90,27 +90,45 @@ def steps_of_block(block, output):
 
 
 def steps(text, *, big=False, left_to=None):
-    """Yields the steps of a page: those of its big blocks, or of the others. Files are saved for both.
+    """Yields a `Step` (a shell command and its expected output) for each example in a manual page's Markdown `text`.
 
-    `left_to`: take only the blocks that are marked `tested in` this file.
+    HTML comments before a code block give it `remarks`, which decide whether and how the block runs. `big` selects
+    the blocks that are marked "big" instead of the unmarked blocks. `left_to` is the path of a test file, and selects
+    only the blocks that are marked "tested in" that file.
     """
     blocks = pages.blocks(text)
-    for block, following in zip(blocks, [*blocks[1:], None], strict=False):
-        named = FILE_NAME.match(block.text)
-        if block.remarks.get("tested in") != left_to or (not named and ("big" in block.remarks) != big):
+    for block, next_block in zip(blocks, [*blocks[1:], None], strict=False):
+        # A block that begins with a comment such as "# train.py" is a file. It is saved whatever the value of `big`.
+        file_name = FILE_NAME.match(block.text)
+        is_selected = file_name or ("big" in block.remarks) == big
+        if block.remarks.get("tested in") != left_to or not is_selected:
             continue
+        # The remark "meanwhile" holds a hidden command that prepares the example.
         if "meanwhile" in block.remarks:
             yield Step(block.remarks["meanwhile"])
-        if named:
-            yield Step(save(named[1], block.text))
+        if file_name:
+            yield Step(save(file_name[1], block.text))
             continue
-        is_output = following and text[block.span[1] : following.span[0]].split() == ["```", "```text"]
-        commands = list(steps_of_block(block, following if is_output else None))
+        output_block = next_block if _is_output_of(block, next_block, text) else None
+        block_steps = list(steps_of_block(block, output_block))
+        # The remark "until" holds a condition at which the block's last command is stopped.
         if condition := block.remarks.get("until"):
-            # A job that has ended before the condition holds makes `kill` fail.
-            waiting = f"until {condition} || ! kill -0 $!; do sleep 0.5; done; kill $! && {{ wait $!; true; }}"
-            commands[-1] = replace(commands[-1], command=f"{commands[-1].command} &\n{waiting}")
-        yield from commands
+            block_steps[-1] = _stop_when(condition, block_steps[-1])
+        yield from block_steps
+
+
+def _is_output_of(block, next_block, page_text):
+    """Returns whether `next_block` is a `text` block that follows `block` with no prose in between."""
+    if next_block is None:
+        return False
+    return page_text[block.span[1] : next_block.span[0]].split() == ["```", "```text"]
+
+
+def _stop_when(condition, step):
+    """Returns a copy of `step` that runs its command in the background until the shell command `condition` succeeds."""
+    # If the background command exits before the condition is true, `kill` fails, and so does the whole step.
+    wait_and_kill = f"until {condition} || ! kill -0 $!; do sleep 0.5; done; kill $! && {{ wait $!; true; }}"
+    return replace(step, command=f"{step.command} &\n{wait_and_kill}")
 
 
 def steady(text, varies):
@@ -135,34 +153,54 @@ def matches(step, printed):
 
 
 def run_page(page, *, write, big):
-    """Returns a text for each example that fails. Runs inside the lab's namespaces."""
+    """Runs the examples of one manual page in a shell, and returns a message for each example that fails.
+
+    With `write`, output that differs from the page is written into the page, and is not a failure. `big` runs the
+    examples that are marked "big" instead of the others. Call this only inside the namespaces of `manual_lab`.
+    """
     text = pages.read(page)
-    shell, failures, rewritten = manual_lab.Shell(), [], []
+    shell = manual_lab.Shell()
+    failures = []
+    corrections = []
     for step in steps(text, big=big):
-        code, printed = shell.run(step.command)
-        if code != 0 and (step.shown is None or big):
-            failures.append(f"{step.command}\nended with {code}:\n{printed}")
+        exit_code, printed = shell.run(step.command)
+        # An ordinary example whose output the page shows is judged only by that output, so it may demonstrate an error.
+        must_succeed = step.shown is None or big
+        if exit_code != 0 and must_succeed:
+            failures.append(f"{step.command}\nended with {exit_code}:\n{printed}")
         if step.shown is None:
             continue
-        until = time.monotonic() + (CATCH_UP_WRITING_S if write or failures else CATCH_UP_S)
-        pause = 0.2
-        # Each of these commands prints something in the end, so an empty output in the page is one to be written.
-        while LOOKS.match(step.command) and not (printed and matches(step, printed)) and time.monotonic() < until:
-            time.sleep(pause)
-            pause = min(2 * pause, 2)
-            code, printed = shell.run(step.command)
+        timeout = CATCH_UP_WRITING_S if write or failures else CATCH_UP_S
+        printed = _retry_if_read_only(shell, step, printed, timeout)
         if matches(step, printed):
             continue
         if write:
-            rewritten.append((step.span, f"{printed}\n" if printed else ""))
+            corrections.append((step.span, f"{printed}\n" if printed else ""))
             print(f"$ {step.command}\n{printed}")
         else:
             failures.append(f"$ {step.command}\n--- the page shows\n{step.shown}--- it printed\n{printed}")
-    for (start, end), printed in reversed(rewritten):
+    # Apply the corrections from the end of the page backwards, so that the earlier offsets stay valid.
+    for (start, end), printed in reversed(corrections):
         text = text[:start] + printed + text[end:]
-    if rewritten:
+    if corrections:
         (pages.TREE / page).write_text(text, encoding="utf-8")
     return failures
+
+
+def _retry_if_read_only(shell, step, printed, timeout):
+    """Repeats a read-only command until its output matches the manual, or for `timeout` seconds.
+
+    `printed` is the output of the first run. Returns the output of the last run.
+    """
+    deadline = time.monotonic() + timeout
+    pause = 0.2
+    # Never accept empty output, because each of these commands prints something eventually. An empty output in the
+    # manual only means that --write has yet to fill it in.
+    while LOOKS.match(step.command) and not (printed and matches(step, printed)) and time.monotonic() < deadline:
+        time.sleep(pause)
+        pause = min(2 * pause, 2)
+        _, printed = shell.run(step.command)
+    return printed
 
 
 def run_pages(names, *, write=False, big=False):

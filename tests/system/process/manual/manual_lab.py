@@ -133,8 +133,13 @@ def why_not():
 
 
 def set_up_machine():
-    """Gives the new namespaces their files and addresses."""
+    """Turns the new namespaces into the machine "desk" of the manual, with its files, addresses and programs.
+
+    Also replaces the environment and the working directory of this process, which the examples inherit.
+    """
     assert os.getppid() == 1, "this changes /etc, so it must run below UNSHARE"
+    # Mount a private /run and /etc, create the user ann, and put the addresses of all nodes on one interface. Most
+    # entries of the new /etc are symlinks into a read-only mount of the real /etc.
     script = f"""
         mount -t tmpfs -o mode=755 none /run
         mkdir -p /run/host/etc /run/shoal {HOME} {LAB}/bin
@@ -159,9 +164,11 @@ def set_up_machine():
     subprocess.run(["sh", "-ec", script], check=True)
     hosts = {"localhost": "127.0.0.1"} | ADDRESSES
     Path("/etc/hosts").write_text("".join(f"{address} {name}\n" for name, address in hosts.items()))
+    # Install the shell scripts that the examples run in place of ssh, sudo and other commands.
     for name, text in PROGRAMS.items():
         (LAB / "bin" / name).write_text(f"#!/bin/sh\n{text}\n")
         (LAB / "bin" / name).chmod(0o755)
+    # Start from an almost empty environment, so that the caller's settings do not affect the examples.
     kept = {key: os.environ[key] for key in ("PYTHONDONTWRITEBYTECODE",) if key in os.environ}
     path = f"{LAB}/bin:{Path(sys.executable).parent}:{os.environ['PATH']}"
     os.environ.clear()
@@ -170,7 +177,11 @@ def set_up_machine():
 
 
 def start_cluster():
-    """Starts the demo's simulated nodes and `desk`, with a key. They are forks, because five imports take seconds."""
+    """Starts an agent for the node "desk" and for each simulated node of `shoal demo`, and waits for the cluster.
+
+    The agents share a new gossip key. They are forks of this process, because importing shoal five times would take
+    seconds.
+    """
     import shoal.agent.daemon.process  # noqa: F401
     from shoal.agent import Client, ShoalError, cli
     from shoal.agent.cli.demo.demo import HARDWARE
@@ -178,41 +189,30 @@ def start_cluster():
     from shoal.agent.node import identity
 
     _preload_lazy_modules()
-    key = Path("/etc/shoal/gossip.key")
-    key.touch(mode=0o600)
-    key.write_bytes(base64.b64encode(os.urandom(32)))
+    key_file = Path("/etc/shoal/gossip.key")
+    key_file.touch(mode=0o600)
+    key_file.write_bytes(base64.b64encode(os.urandom(32)))
     for name, labels in {"desk": DESK, **HARDWARE}.items():
-        folder = (LAB / name).resolve()
-        (folder / "conf.d").mkdir(parents=True)
-        tables = {
-            "node": {"name": name, "state_dir": f"{LAB}/{name}.state"},
-            "gossip": {"bind": ADDRESSES[name], "seeds": ["10.0.0.5", "10.0.0.7"], "profile": "local"},
-            "api": {"socket": str((folder / "api.sock").resolve())},
-            "detect": {"enabled": False, "labels_dir": str(folder / "labels.d")},
-            "labels": {"hostname": name, **labels},
-        }
-        tables["gossip"]["key_file"] = str(key)
-        if name == "desk":
-            tables["api"]["http"] = "127.0.0.1:7932"
-        (folder / "shoal.toml").write_text(
-            "".join(
-                f"[{table}]\n" + "".join(f"{key} = {json.dumps(value)}\n" for key, value in values.items())
-                for table, values in tables.items()
-            )
-        )
+        folder = _write_agent_config(name, labels, key_file)
         if pid := os.fork():
             (folder / "pid").write_text(str(pid))
             continue
+
+        # Only the forked child gets here. It logs to a file, and becomes the agent.
         log = os.open(LAB / f"{name}.log", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
         os.dup2(log, 1)
         os.dup2(log, 2)
-        # Node ids decide ties, the order of ranks and the home of a key, so each run has the same ones.
+        # Derive the node id from the name, so that every run prints the same output. Node ids break ties in
+        # placement, order the ranks of a distributed job, and decide which node a key is mapped to.
         node_id = hashlib.sha256(name.encode()).digest()
         identity.secrets = types.SimpleNamespace(token_bytes=lambda size, node_id=node_id: node_id[:size])
-        if name == "big-memory":  # a user namespace has one uid, so a second user is a second name for it
+        if name == "big-memory":
+            # Simulate a second user by making this agent call every user "bob". The user namespace has only one uid.
             pwd.getpwuid = lambda _uid: types.SimpleNamespace(pw_name="bob")
         os._exit(cli.main(["run", "--config", str(folder)]))
-    until = time.monotonic() + PATIENCE
+
+    # Wait until each agent knows all nodes. Retry after an error, because the agent may not be listening yet.
+    deadline = time.monotonic() + PATIENCE
     for name in ADDRESSES:
         with Client(str(LAB / name / "api.sock")) as client:
             while True:
@@ -220,20 +220,49 @@ def start_cluster():
                     client.wait(len(ADDRESSES), PATIENCE, requirement="has(region)", cpus=1)
                     break
                 except ShoalError:
-                    assert time.monotonic() < until, (LAB / f"{name}.log").read_text()
+                    assert time.monotonic() < deadline, (LAB / f"{name}.log").read_text()
                     time.sleep(0.05)
 
 
+def _write_agent_config(name, labels, key_file):
+    """Creates the configuration folder of the node `name`, whose hardware `labels` describe, and returns its path."""
+    folder = (LAB / name).resolve()
+    (folder / "conf.d").mkdir(parents=True)
+    tables = {
+        "node": {"name": name, "state_dir": f"{LAB}/{name}.state"},
+        "gossip": {"bind": ADDRESSES[name], "seeds": ["10.0.0.5", "10.0.0.7"], "profile": "local"},
+        "api": {"socket": str((folder / "api.sock").resolve())},
+        "detect": {"enabled": False, "labels_dir": str(folder / "labels.d")},
+        "labels": {"hostname": name, **labels},
+    }
+    tables["gossip"]["key_file"] = str(key_file)
+    if name == "desk":
+        tables["api"]["http"] = "127.0.0.1:7932"
+    toml = ""
+    for table, values in tables.items():
+        toml += f"[{table}]\n"
+        toml += "".join(f"{key} = {json.dumps(value)}\n" for key, value in values.items())
+    (folder / "shoal.toml").write_text(toml)
+    return folder
+
+
 def tidy_up(*, has_cluster):
-    """Ends what a page has left running, and removes its files. What it has done to the agents stays."""
+    """Cleans up after the examples of one manual page: kills their processes, and removes their files.
+
+    With `has_cluster`, also releases all claims and waits until the cluster is idle. The agents keep running, and any
+    other change that the examples made to them remains.
+    """
     from shoal.agent import Client
 
     assert os.getppid() == 1, "this ends all processes that it sees, so it must run below UNSHARE"
+    # Spare process 1, this process and the agents.
     kept = {1, os.getpid(), *(int(path.read_text()) for path in LAB.glob("*/pid"))}
-    for number in (signal.SIGSTOP, signal.SIGKILL):  # stopped first, so that no watcher starts its queue again
+    # Stop all processes before killing them, so that no watchdog process can restart a killed job queue.
+    for number in (signal.SIGSTOP, signal.SIGKILL):
         for pid in {int(path.name) for path in Path("/proc").glob("[0-9]*")} - kept:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, number)
+    # Remove the drop-in configuration and label files, and the files of the users bob and ann.
     for path in Path("/etc/shoal").glob("*.d/*"):
         path.unlink()
     shutil.rmtree(LAB / "bob", ignore_errors=True)
