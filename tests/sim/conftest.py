@@ -1,4 +1,7 @@
-"""A failing run reports its seeds and how to repeat it. The seed alone determines a run."""
+"""Makes a failing simulation test report its random seeds, and the pytest command that reproduces the failure.
+
+The seed alone determines a simulation's run.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,8 @@ import pytest
 from shoal.gossip.simulator.cluster import Cluster
 from shoal.gossip.wire import items
 
-# pytest imports tests by path (import-mode=importlib), so the shared modules in `checks` need a search path.
+# Put the folder `checks` on the import path, so that tests can import the shared simulations from there. pytest adds no
+# folder to the path in the import mode that this project uses (importlib).
 sys.path.insert(0, str(Path(__file__).parent / "checks"))
 
 _SEEDS: list[str] = []
@@ -17,7 +21,7 @@ _SEEDS: list[str] = []
 
 @pytest.fixture(autouse=True)
 def noted_seeds(monkeypatch):
-    """Records the seed of every cluster that a test makes."""
+    """Records the seed of every simulated cluster that a test creates, for the report of a failure."""
     _SEEDS.clear()
     build = Cluster.__init__
 
@@ -26,7 +30,7 @@ def noted_seeds(monkeypatch):
         build(self, count, settings, seed=seed, **rest)
 
     monkeypatch.setattr(Cluster, "__init__", noted)
-    # The cache must not survive a test, because mutations change which rows are valid.
+    # Clear the parser's cache before and after each test, because mutation tests change what the parser accepts.
     items._parse_row_cached.cache_clear()
     yield
     items._parse_row_cached.cache_clear()
@@ -34,6 +38,7 @@ def noted_seeds(monkeypatch):
 
 @pytest.hookimpl(hookwrapper=True)
 def pytest_runtest_makereport(item, call):
+    """Adds a "replay" section to a failed test's report, with the latest seeds and the command that reruns the test."""
     outcome = yield
     report = outcome.get_result()
     if report.when == "call" and report.failed:

@@ -1,6 +1,11 @@
-"""Checks of the properties in docs/internals/protocol.md: each runs a scenario and raises `Broken` with the reason.
+"""Checks the properties of the gossip protocol, which docs/internals/protocol.md numbers P1 to P20.
 
-The property tests run them on the real core, the mutation tests on cores with a deliberate fault.
+Each check runs a scenario on a simulated cluster, and raises `Broken` if the property does not hold. The property tests
+run the checks on the real gossip code. The mutation tests run them on code with a deliberate bug.
+
+In most checks, `seed` seeds all randomness, `count` is the number of nodes, and `within` is a deadline in simulated
+seconds. A *section* is a separately versioned piece of data that a node gossips. This module also has the helper
+functions that the other gossip checks share.
 """
 
 from __future__ import annotations
@@ -15,21 +20,25 @@ from sim_mischief import Mischief
 
 
 class Broken(AssertionError):
-    """A property does not hold."""
+    """Raised when a simulation violates a property that the gossip protocol guarantees."""
 
 
 def demand(holds, prop, *why):
+    """Raises `Broken` if the condition is false, with a message that names the property and lists the details."""
     if not holds:
         raise Broken(f"{prop}: " + " ".join(map(str, why)))
 
 
 def seeds(usual, *, big):
-    """Returns `big` seeds for `parametrize`. Only the first `usual` of them run without `-m big`."""
+    """Returns the seeds 0 to `big` - 1 as pytest parameters. Seeds from `usual` on run only with `pytest -m big`."""
     return [seed if seed < usual else pytest.param(seed, marks=pytest.mark.big) for seed in range(big)]
 
 
 def rest(count, seed, *, settings=None, network=None, record=b""):
-    """Returns a cluster in which all nodes know each other and nothing is queued."""
+    """Returns a simulated cluster of `count` nodes that already know each other and have no updates to send.
+
+    `record` is the payload that each node has published as its description.
+    """
     return Cluster.established(count, settings or Settings.lan(), seed=seed, network=network, record=record)
 
 
@@ -54,12 +63,16 @@ def table_of(machine):
 
 
 def equal_tables(cluster):
+    """Returns True if the member tables of all running nodes agree, apart from suspicions and load measurements."""
     tables = [table_of(machine) for machine in cluster.running_machines()]
     return all(table == tables[0] for table in tables)
 
 
 def differences(cluster):
-    """Returns the first differences to the table of the first node, for a message."""
+    """Returns up to four entries in which a node's member table differs from that of the first running node.
+
+    Each item is (the node's index, the member's index, the first node's entry, the differing entry).
+    """
     machines = cluster.running_machines()
     first = table_of(machines[0])
     return [
@@ -72,13 +85,20 @@ def differences(cluster):
 
 
 def false_deaths(cluster, dead=()):
-    """Returns the `failed` events about nodes that are not in `dead`."""
+    """Returns the events in which one healthy node declared another healthy node dead.
+
+    `dead` holds the indexes of the nodes that are not healthy.
+    """
     deaths = cluster.changes_of_kind(ChangeKind.FAILED)
     return [h for h in deaths if cluster.index_of(h.subject) not in dead and h.observer not in dead]
 
 
 class ClaimRules:
-    """P7, checked while a cluster runs: versions in a table never decrease, and only the owner creates new versions."""
+    """Checks the member tables of a running cluster periodically, at intervals of `every` simulated seconds.
+
+    The version of a member's status must never decrease in a table. Only the member itself may raise that version.
+    These rules are protocol property P7.
+    """
 
     def __init__(self, cluster, *, every=0.5):
         self._cluster = cluster

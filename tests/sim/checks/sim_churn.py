@@ -1,4 +1,4 @@
-"""P10: measures everything that could grow in a node, and runs a day of churn."""
+"""Checks that a node's memory stays bounded while other nodes come and go for a day (protocol property P10)."""
 
 from __future__ import annotations
 
@@ -36,6 +36,7 @@ def sizes(machine):
 
 
 def rows_are_bounded(cluster):
+    """Checks that no member table has more entries than there have been node ids in the cluster."""
     ids = len(cluster._index_of)
     for machine in cluster.running_machines():
         demand(len(machine.node._core.table) <= ids, "P10 rows <= distinct ids", machine.index)
@@ -89,6 +90,7 @@ def churn(seed, *, hours=24.0, count=8, settings=None):
 
 
 def biggest(cluster):
+    """Returns the largest size that each internal collection has on any running node, by the collection's name."""
     found = Counter()
     for machine in cluster.running_machines():
         for key, value in sizes(machine).items():
@@ -97,9 +99,12 @@ def biggest(cluster):
 
 
 def stays_flat(seed, **how):
-    """P10: the collections are as large after a day as after half a day."""
+    """Checks that no collection in a node keeps growing while nodes come and go for a day (protocol property P10).
+
+    The check compares the sizes at half time with the sizes at the end. Keyword arguments are passed to `churn`.
+    """
     middle, end, events = churn(seed, **how)
     demand(events <= 16 * 8, "P10 timers", events)
     for what, size in end.items():
-        # Allows 50 % more for normal variation. A collection that only grows would double.
+        # Allow 50 % growth as normal variation. A collection that leaks would double between half time and the end.
         demand(size <= max(1.5 * middle[what], 32), "P10 grows", what, middle[what], size)

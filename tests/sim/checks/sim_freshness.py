@@ -1,4 +1,8 @@
-"""P19: how soon a change of claims reaches the other nodes, and what that costs. `bench/freshness.py` runs it too."""
+"""Measures how fast a change in a node's resource usage reaches the other nodes, and how much traffic that takes.
+
+The tests of protocol property P19 and `tests/bench/freshness.py` use this module. An *owner* is a node whose usage
+changes, and an *observer* is a node at which the arrival of the changes is timed.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +22,8 @@ from sim_checks import false_deaths, rest
 
 CLAIMS = SectionKind.CLAIMS
 _OBSERVERS = 40
-# Seconds after the last change. What has not arrived by then counts with its age.
+# Seconds for which the simulation continues after the last change. A change that has still not arrived by then is
+# counted as if it arrived at that moment.
 _TAIL_SECONDS = 6.0
 
 
@@ -45,7 +50,10 @@ def claims_of_a_busy_node(serial, chance):
 
 
 def workers_of_a_node(owner, serial, count):
-    """Returns the section of a node that has replaced the oldest of its `count` actors `serial` times."""
+    """Returns the encoded list of workers that the node `owner` would gossip if it ran `count` actors.
+
+    Each increment of `serial` replaces the oldest actor in the list with a new actor.
+    """
     workers = []
     for number in range(serial, serial + count):
         chance = Random(f"{owner} {number}")
@@ -58,7 +66,11 @@ def workers_of_a_node(owner, serial, count):
 
 
 class Freshness(NamedTuple):
-    """Delays run from a change until an observer has that change or a later one. Bytes are UDP and TCP together."""
+    """The measured delays of gossiped changes, in seconds, and the traffic that a node sent per second.
+
+    A delay lasts from a change until an observing node has received that change or a later one. The byte rates include
+    both UDP and TCP.
+    """
 
     median_s: float
     p99_s: float
@@ -70,10 +82,15 @@ class Freshness(NamedTuple):
 
 
 class BusyCluster:
-    """A cluster in which the claims of `owners` change at random times, `rate` times a second in all.
+    """A simulated cluster in which the nodes' resource usage changes at random times, `rate` times a second in total.
 
-    With `directly=False`, owners gossip as they do beside an older agent, at the pace at which the rate limit settles.
-    With `actors`, each owner has so many workers, and these change instead of its claims.
+    Args:
+        owners: The indexes of the nodes whose usage changes. The default is all nodes.
+        directly: If False, the nodes spread changes by ordinary gossip, as they do in a cluster with an older agent.
+        They then publish at the interval that the rate limit reaches when all of them are sending.
+        padding: The number of bytes to append to each usage update.
+        actors: If above 0, each of the nodes runs this many actors, and its list of actors changes instead of its
+        usage.
     """
 
     def __init__(self, count, seed, *, rate, owners=None, network=None, directly=True, padding=0, actors=0):
@@ -100,6 +117,7 @@ class BusyCluster:
             self.cluster.power_off(index)
 
     def _change(self):
+        """Records a change on a random node, and schedules both the publication of this change and the next change."""
         if not self._is_changing:
             return
         owner, cluster = self._chance.choice(self._owners), self.cluster
@@ -133,6 +151,7 @@ class BusyCluster:
         return self.cluster.section_seen_by(observer, owner, self._kind).payload
 
     def _arrived(self, owner, observer, serial):
+        """Records that the node `observer` now has the node `owner`'s first `serial` changes, and their delays."""
         if owner != observer and owner not in self.dead:
             news = self._changes[owner][self._seen[owner, observer] : serial]
             self._delays += [self.cluster.now - at for at in news if at >= self._measured_from]

@@ -1,4 +1,8 @@
-"""P17: one member makes every kind of false statement that the protocol allows. Checks the tables of the others."""
+"""Checks that the member tables of honest nodes recover from one member that lies (protocol property P17).
+
+The lying member sends every kind of false statement that the gossip protocol can express. All packets stay inside the
+simulator.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +23,7 @@ from sim_checks import demand, rest
 
 _FRAMES = PlainFrameCodec("shoal")
 _RECORD, _SCHEDULE = SectionKind.RECORD, SectionKind.SCHEDULE
-# Values at the limits of each field, and some between them.
+# The version numbers to forge: the extremes that each field can hold, and some values in between.
 _VERSIONS = (2, 50, 1 << 31, (1 << 32) - 2, (1 << 32) - 1)
 _INCARNATIONS = (1, 1 << 31, INCARNATION_LIMIT - 1)
 _PUSHED_ROWS = 5_000
@@ -34,10 +38,12 @@ class Liar:
         self._chance = Random(seed)
         self._until = until
         self.told = Counter()
+        """How often each kind of forged message was chosen, by the name of the method that sends it."""
         self.peak = 0
-        """The largest number of changes that one input caused."""
+        """The largest number of actions that a node has produced in response to one forged member table."""
 
     def begin(self):
+        """Sends a random kind of forged message to all honest nodes every 0.2 s, until the end time."""
         if self._cluster.now >= self._until:
             return
         about_sections = (self._section, self._withdrawn, self._kinds, self._update, self._batch)
@@ -49,7 +55,7 @@ class Liar:
         self._cluster.call_later(0.2, self.begin)
 
     def fill_tables(self):
-        """Invents members until all tables are full."""
+        """Announces members that do not exist, until the member table of every running node is full."""
         while not all(machine.node.is_full for machine in self._cluster.running_machines()):
             demand(self._cluster.now < self._until, "the tables become full")
             for victim in self._honest():
@@ -65,7 +71,7 @@ class Liar:
         self._cluster.inject_datagram(victim.index, data, self._me.address)
 
     def _about(self):
-        """Returns the claim of an honest member, for a forgery with higher versions."""
+        """Returns a random honest node's own entry in its member table, as the basis for a forged message about it."""
         return self._chance.choice(self._honest()).node._core.me
 
     def _invent(self, victim):
@@ -105,7 +111,11 @@ class Liar:
         self._say(victim, items.pack_section(owner.node_id, _SCHEDULE, lie))
 
     def _update(self, victim):
-        """Sends a direct update in the name of another member, and advertises a version that does not exist."""
+        """Sends two lies to the node `victim` about the data that a random honest member has published.
+
+        The first is an update with that member as its forged sender. The second advertises a version that does not
+        exist.
+        """
         owner, version = self._about(), self._chance.choice(_VERSIONS)
         update = items.pack_section_updates([SectionUpdate(SectionKind.CLAIMS, version, b"lie")])
         data = _FRAMES.wrap(wire.pack_message(wire.GOSSIP, SenderStatus(*owner.status[:3]), [update]))
@@ -130,7 +140,7 @@ class Liar:
         )
 
     def _kinds(self, victim):
-        """Sends a row with unused kinds of sections, as many as a row can contain."""
+        """Sends a member table entry that lists 15 kinds of published data, the maximum, including unused kinds."""
         owner, first = self._about(), self._chance.choice((0, 1, 16, 241))
         heads = tuple(
             SectionVersion(kind, self._chance.choice(_VERSIONS[:2]), bytes(8)) for kind in range(first, first + 15)
@@ -144,6 +154,7 @@ class Liar:
             self._say(victim, items.pack_vitals(owner.node_id, generation, 0.0, packed))
 
     def _push(self, victim):
+        """With a probability of 10 %, sends the node `victim` a member table with thousands of invented members."""
         if self._chance.random() > 0.1:
             return
         me = self._me.node.identity
@@ -181,7 +192,10 @@ def a_liar_changes_nothing_for_long(seed, *, count=8, seconds=12.0, afterwards=6
 
 
 def flooded(seed, count, most):
-    """Returns a cluster of `count` nodes whose tables of `most` places are full of invented members."""
+    """Returns a cluster of `count` nodes whose member tables are full of invented members.
+
+    `most` is the maximum number of entries in a member table.
+    """
     cluster = Cluster(count, Settings.lan(max_members=most), seed=seed)
     cluster.recorded_kinds = frozenset({ChangeKind.FAILED})
     cluster.seeds = [0]
@@ -217,7 +231,11 @@ def a_real_node_joins_a_full_table(seed, *, count=4, most=300, within=30.0):
 
 
 def invented_members_are_found_out(seed, *, count=4, most=700, within=60.0):
-    """Returns the seconds until no invented member is shown alive. They are dead one suspicion later."""
+    """Checks that the nodes detect the invented members that fill their member tables of `most` entries.
+
+    No invented member may be shown alive after `within` seconds. All invented members must be declared dead one
+    suspicion timeout later. Returns the seconds until no invented member was shown alive.
+    """
     cluster = flooded(seed, count, most)
     began, nodes = cluster.now, [machine.node for machine in cluster.machines]
     found_out = cluster.run_until(lambda: all(node.alive == count for node in nodes), within)
@@ -230,7 +248,7 @@ def invented_members_are_found_out(seed, *, count=4, most=700, within=60.0):
 
 
 def _right(observer, owner):
-    """Checks that an honest node shows another one as that node describes itself."""
+    """Checks that what the node `observer` knows about the node `owner` matches what `owner` says about itself."""
     shown, truth = observer.node.member(owner.node.identity.node_id), owner.node.me
     demand(shown is not None, "P17 an honest node is known", observer.index, owner.index)
     demand(shown.state is State.ALIVE, "P17 an honest node is shown alive", observer.index, owner.index, shown.state)

@@ -1,6 +1,7 @@
-"""Whole agents in virtual time, with real state directories, encryption and API calls.
+"""Runs complete agents in one process and in virtual time, with real state directories, encryption and API calls.
 
-The network, the name server, threads and clocks are simulated. No packet is lost, and none leaves the process.
+The network, DNS, threads and clocks are simulated. No packet is lost, and no packet leaves the process. A test passes
+its scenario to `simulate`.
 """
 
 import functools
@@ -37,7 +38,7 @@ _ADMIN = Caller(0, frozenset(), Level.ADMIN)
 
 
 class Plug:
-    """The UDP socket and the TCP server of one agent."""
+    """An in-memory replacement for both the UDP socket and the TCP server of one agent."""
 
     ipv6_scope_id = 0
     serve = invitation_handler = None
@@ -87,7 +88,7 @@ class Plug:
 
 
 class Machine:
-    """A machine with its configuration and its disk. `agent` is None while the machine is off."""
+    """A simulated machine with its configuration and its state directory. `agent` is None while the machine is off."""
 
     def __init__(self, lab, name, seeds):
         self.lab, self.name, self.seeds = lab, name, seeds
@@ -95,7 +96,7 @@ class Machine:
         self.state = lab.folder / str(len(lab.machines))
         self.agent = self.node_id = self.started_at = None
         self.key_ids = ()
-        """The keys that the agent had when it last stopped."""
+        """The ids of the encryption keys that the machine's agent had when it last stopped."""
 
     def __repr__(self):
         return self.name
@@ -123,6 +124,7 @@ class Machine:
         await self._stopped()
 
     async def lose_power(self):
+        """Stops the agent abruptly, so that it can neither save its state nor tell other nodes that it is leaving."""
         self.agent.parts.state.save = lambda *_, **__: None
         self.lab.plugs[self.host, PORT].close()
         self._power.cancel()
@@ -139,24 +141,28 @@ class Machine:
         await self.start()
 
     def move(self, host):
+        """Changes the machine's IP address to `host`. A running agent rebinds and announces the new address."""
         self.host = host
         if self.agent:
             self.agent.parts.address_watcher._rebind_if_changed(ChosenHost(host))
             self.agent.parts.address_watcher._announce_new_address((host, PORT))
 
     async def call(self, name, **arguments):
+        """Makes the API call `name` on this machine's agent as an administrator, and returns the response."""
         call = self.agent.api.get_call(name)
         answer = call.run(self.agent.api.request(call, arguments, _ADMIN))
         return await answer if isinstance(call, Command) else answer
 
     def members(self, *states):
+        """Returns the cluster members that this machine's agent shows in one of the given states, by node id."""
         return {each.node_id: each for each in self.agent.handle.view if each.state.value in states}
 
     def cluster(self):
-        """Returns the running machines that this one shows alive, itself included."""
+        """Returns the running machines that this machine's agent lists as alive, including this machine."""
         return [each for each in self.lab.running if each.node_id in self.members("alive")]
 
     def missed(self):
+        """Returns the names of the absent nodes that the agent's status reports as missed or long dead, by node id."""
         status = self.agent.handle.status()
         return {peer["node_id"]: peer["name"] for peer in status["missed"] + status["long_dead"]}
 
@@ -164,7 +170,11 @@ class Machine:
         return (self.state / "peers.json").read_text()
 
     async def rotate(self, key):
-        """Takes the steps of `shoal keys rotate`. Returns the machines that hold it up, and `not_awaited`."""
+        """Replaces the cluster's encryption key with `key`, in the same steps as `shoal keys rotate`.
+
+        Returns two lists of names of absent nodes: the nodes that block the rotation because they lack the new key, and
+        the nodes for which the rotation does not wait. The old keys are removed only if the first list is empty.
+        """
         not_awaited = (await self.call("keys_rotate", key=key_text(key)))["not_awaited"]
         await self._until_all(key, "have")
         await self.call("keys_use", id=key_id(key))
@@ -173,11 +183,16 @@ class Machine:
         for old in (await self.call("keys_list"))["keys"]:
             if not old["in_use"]:
                 await self.call("keys_remove", id=old["id"])
-        await trio.sleep(15)  # removed keys are accepted for 10 s
+        # Wait until the agents reject the old keys. An agent still accepts a key for 10 s after its removal.
+        await trio.sleep(15)
         self.lab.key = key
         return [], not_awaited
 
     async def _until_all(self, key, field):
+        """Waits until all members have or use `key`, as `field` ("have" or "using") selects.
+
+        Returns the key's entry.
+        """
         with trio.fail_after(5 * MINUTE):
             while True:
                 ring = await self.call("keys_list")
@@ -188,7 +203,13 @@ class Machine:
 
 
 class Lab:
-    """The machines and their network. `unheard`: the datagrams to hosts that were off. `lookups`: the names asked."""
+    """A set of simulated machines, with their network and their DNS server.
+
+    Attributes:
+        unheard: The (host, data) of each datagram that was sent to an address at which no agent was running.
+        lookups: The host names that the agents have looked up in DNS.
+        resolves_names: If True, DNS resolves the name of a running machine to the machine's address.
+    """
 
     def __init__(self, folder, rng, has_key):
         self.folder, self.rng = folder, rng
@@ -196,7 +217,8 @@ class Lab:
         self.clock = trio.testing.MockClock(autojump_threshold=0)
         self.machines, self.plugs, self.unheard, self.lookups = [], {}, [], []
         self.resolves_names = False
-        self.unused_hosts = []  # addresses that the name server lists first for every name
+        # The simulated DNS server returns these addresses first, whichever name is looked up.
+        self.unused_hosts = []
         self.nursery = None
 
     @property
@@ -208,7 +230,11 @@ class Lab:
         return [host for number in range(1, 99) if (host := f"192.0.2.{number}") not in taken]
 
     async def add(self, *names):
-        """Starts new machines, and lets them meet. As after `shoal init`, only the first machine has no seed."""
+        """Starts a new machine for each name, waits 10 s for the machines to join the cluster, and returns them.
+
+        Each machine gets the address of the first running machine as its seed. So the first machine has no seed, as
+        after `shoal init`.
+        """
         for name in names:
             self.machines.append(Machine(self, name, [each.host for each in self.running[:1]]))
             await self.machines[-1].start()
@@ -216,7 +242,11 @@ class Lab:
         return self.machines[-len(names) :]
 
     async def skip(self, seconds):
-        """Lets a long time pass in jumps, which the agents take neither for a pause nor for a silence of the others."""
+        """Advances the clock by `seconds`, in jumps of up to about a day, without simulating the time in between.
+
+        After each jump, this method updates the agents' timestamps. An agent would otherwise conclude that it had been
+        paused, or that it had lost contact with the other nodes.
+        """
         while seconds > 0:
             await trio.testing.wait_all_tasks_blocked()
             self.clock.jump(min(seconds, 1.1 * DAY))
@@ -228,6 +258,9 @@ class Lab:
             await trio.sleep(5)
 
     async def _ask(self, to, payload, within, _zone, *, source, **_):
+        """Simulates a TCP request to the address `to`, which times out after `within` seconds if no agent listens
+        there.
+        """
         await trio.sleep(0.001)
         if to not in self.plugs or self.plugs[to].serve is None:
             await trio.sleep(within)
@@ -244,12 +277,17 @@ class Lab:
         return [(socket.AF_INET, socket.SOCK_DGRAM, 0, "", (each, port)) for each in hosts]
 
     def replace_world(self, patch):
+        """Replaces the agents' network, threads, clocks and randomness with deterministic, simulated versions.
+
+        `patch` is a function like `monkeypatch.setattr`.
+        """
         now, rng = self.clock.current_time, self.rng
 
         async def in_this_thread(function, *args, **_):
             await trio.lowlevel.checkpoint()
             return function(*args)
 
+        # Keep all network traffic in memory, and run the work of other threads in the calling thread.
         patch(endpoint, "bind_udp_and_tcp", lambda host, _port: 2 * (Plug(self, host),))
         patch(driver, "TcpServer", Plug.as_server)
         patch(driver, "send_tcp_request", self._ask)
@@ -257,19 +295,21 @@ class Lab:
         patch(trio.socket, "getaddrinfo", self._resolve)
         patch(trio.to_thread, "run_sync", in_this_thread)
         patch(links.LinkClassifier, "link_to", lambda *_: ("", False))
-        # Clocks. Each start of an agent follows a boot.
+        # Make all clocks show the virtual time.
         patch(time, "monotonic", now)
         patch(time, "clock_gettime", lambda _clock: now())
         patch(time, "time", lambda: 1.8e9 + now())
         patch(time, "time_ns", lambda: int(1e9 * time.time()))
         patch(parts, "Clock", functools.partial(clock.Clock, time.time))
+        # Return a new boot id each time, so that every start of an agent looks like the first start after a reboot.
         patch(identity, "_boot_fingerprint", lambda: rng.randbytes(8).hex())
-        # Chance, including the order of trio's tasks.
+        # Derive all randomness from the seed, including the order in which trio runs its tasks.
         patch(random, "SystemRandom", lambda: rng)
         patch(secrets, "token_bytes", rng.randbytes)
         patch(trio._core._run, "_ALLOW_DETERMINISTIC_SCHEDULING", True)
         patch(trio._core._run, "_r", random.Random(rng.random()))
-        # The load and the hardware of the real machine must not change a run.
+        # Turn off hardware probes, frequent sampling, disk syncs and logs, so that the real machine cannot affect a
+        # run.
         patch(vitals, "SAMPLE_SECONDS", DAY)
         patch(links, "CHECK_SECONDS", DAY)
         patch(directory, "RETRY_SECONDS", DAY)
@@ -279,7 +319,10 @@ class Lab:
 
 
 def simulate(scene, seed=0, *, has_key=True):
-    """Runs `await scene(lab)`."""
+    """Runs the async test scenario `scene` in virtual time, and passes it a new `Lab` in which to start machines.
+
+    With `has_key`, the agents encrypt their traffic with a shared key.
+    """
 
     async def main():
         async with trio.open_nursery() as lab.nursery:

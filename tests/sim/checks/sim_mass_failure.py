@@ -1,6 +1,7 @@
-"""Faults that hit many nodes at once, for the tests of P14 and P18 and for `tests/bench/mass_failure.py`.
+"""Simulates faults that hit many nodes at once, such as a power cut or a network partition.
 
-Each scene takes a cluster from `at_rest`, and returns its `Figures`.
+Each scenario takes a cluster that `at_rest` has built, and returns its measurements as `Figures`. The tests of protocol
+properties P14 and P18 run the scenarios, and so does `tests/bench/mass_failure.py`.
 """
 
 from __future__ import annotations
@@ -20,30 +21,39 @@ from shoal.gossip.values import effects
 sys.path.append(str(Path(__file__).parents[2] / "system"))
 from releases import unpacked
 
-RELEASE = "15f608c0"  # 0.5.0, the last one without the roll call
-# Those of an agent with GPUs, a key and a worker. Each makes its row longer.
+# The commit of shoal 0.5.0. It is the last release without the roll call, in which a node that hears of a suspected
+# failure immediately probes further members.
+RELEASE = "15f608c0"
+# The kinds of data that an agent gossips if it has GPUs, an encryption key and a worker. Each kind adds bytes to the
+# messages about that agent.
 KINDS = (SectionKind.RECORD, SectionKind.SCHEDULE, SectionKind.KEYS, SectionKind.CLAIMS, SectionKind.OWNERSHIP)
 LIMIT_SECONDS = 120.0
 
 
 class Figures(NamedTuple):
     seconds: float
-    """Until every node shows what is true; `LIMIT_SECONDS` if that never happened."""
+    """The seconds until every node showed the true state of the cluster, or `LIMIT_SECONDS` if that never happened."""
     false_verdicts: int
-    """Verdicts on nodes that the observer could reach, summed over all observers."""
+    """How often a node declared another node dead although it could reach that node, summed over all nodes."""
     peak_bytes: int
-    """The most that one node sent by UDP within a second."""
+    """The largest number of bytes that any one node sent by UDP within one second."""
 
 
 def released_tables(release=RELEASE):
-    """Returns the module `shared_tables` of a release, whose nodes can run in today's simulator."""
-    # An empty package, so that its effects can be replaced before another module imports them.
+    """Imports the gossip code of an earlier release, so that nodes of that release can run in the current simulator.
+
+    `release` is a git commit. The result is that commit's module `simulator.shared_tables`, which creates the nodes.
+    """
+    # Create the package by hand, without running its `__init__.py`. Some classes in the package must be replaced before
+    # any of its other modules imports them.
     package = ModuleType(f"released_{release}")
     sys.modules[package.__name__] = package
     package.__path__ = [str(unpacked(release) / "shoal" / "gossip")]
     its_effects = importlib.import_module(f"{package.__name__}.values.effects")
+    # Make the old code use the current classes for effects (actions such as sending a packet), because the simulator
+    # recognises an effect by its class.
     for name, value in vars(effects).items():
-        if isinstance(value, type) and value is not effects.Purpose:  # the simulator knows an effect by its class
+        if isinstance(value, type) and value is not effects.Purpose:
             setattr(its_effects, name, value)
     return importlib.import_module(f"{package.__name__}.simulator.shared_tables")
 
@@ -66,10 +76,15 @@ def at_rest(count, seed, *, releases=(shared_tables,)):
 
 
 def all_show(cluster, alive):
+    """Returns True if every running node counts exactly `alive` members as alive, and suspects no member."""
     return all(machine.node.alive == alive and not machine.node.suspected for machine in cluster.running_machines())
 
 
 def follow(cluster, is_over, is_false=lambda _observer, _subject: True):
+    """Runs the cluster until `is_over()` is true or the time limit is reached, and returns the measurements.
+
+    `is_false(observer, subject)` says whether the node `observer` was wrong to declare the node `subject` dead.
+    """
     began, peak = cluster.now, 0
     cluster.observed_changes.clear()
     while not is_over() and cluster.now < began + LIMIT_SECONDS:
@@ -81,14 +96,14 @@ def follow(cluster, is_over, is_false=lambda _observer, _subject: True):
 
 
 def cut_in_halves(cluster):
-    """Splits the network. Returns a function that tells if two machines are in the same half."""
+    """Partitions the network into halves. Returns a function that says whether two machines are in the same half."""
     count = len(cluster.machines)
     cluster.partition(range(count // 2), range(count // 2, count))
     return lambda one, other: (one < count // 2) == (other < count // 2)
 
 
 def power_off(cluster, share=0.5):
-    """A share of the machines loses power."""
+    """Cuts the power of a random `share` of the machines, and measures how the other nodes detect the failures."""
     count = len(cluster.machines)
     victims = set(cluster.rng.sample(range(count), round(share * count)))
     for victim in victims:
@@ -97,12 +112,12 @@ def power_off(cluster, share=0.5):
 
 
 def split(cluster):
-    """The network splits in halves."""
+    """Partitions the network into halves, and measures how each half detects that the other half is gone."""
     return follow(cluster, lambda: all_show(cluster, len(cluster.machines) // 2), cut_in_halves(cluster))
 
 
 def heal(cluster, seconds=40.0):
-    """A split ends after some seconds. The figures count from then."""
+    """Partitions the network into halves for `seconds`, and measures the recovery from the end of the partition on."""
     in_one_half = cut_in_halves(cluster)
     cluster.run(seconds)
     cluster.heal()
@@ -110,7 +125,7 @@ def heal(cluster, seconds=40.0):
 
 
 def short_split(cluster, seconds=6.0):
-    """A split that should end before any verdict."""
+    """Measures a network partition that lasts `seconds`, which should be too short for any node to be declared dead."""
     cut_in_halves(cluster)
     cluster.call_later(seconds, cluster.heal)
     end = cluster.now + seconds
@@ -118,7 +133,10 @@ def short_split(cluster, seconds=6.0):
 
 
 def stalls(cluster, seconds=30.0):
-    """A quarter of the nodes keep stopping for up to 10 s. Verdicts on the others are false."""
+    """Measures a cluster in which a quarter of the nodes freeze repeatedly, each time for up to 10 s.
+
+    A death counts as a false positive only if the node that is declared dead never freezes.
+    """
     end, stalled = cluster.now + seconds, len(cluster.machines) // 4
     for index in range(stalled):
         cluster.stall(index, 10.0, working=10.0, until=end)
@@ -126,7 +144,10 @@ def stalls(cluster, seconds=30.0):
 
 
 def loss(cluster, seconds=30.0):
-    """A quarter of the datagrams are lost. No ping goes over TCP, which the simulator never loses."""
+    """Measures a cluster that loses a quarter of its datagrams for `seconds`.
+
+    The fallback ping over TCP is turned off, because the simulator never loses TCP messages.
+    """
     end = cluster.now + seconds
     cluster.network = Network(loss=0.25)
     for machine in cluster.machines:

@@ -1,4 +1,4 @@
-"""P4: a random schedule of faults."""
+"""Injects random faults into a simulated cluster, to test that the nodes' member tables converge afterwards."""
 
 from __future__ import annotations
 
@@ -9,12 +9,16 @@ from shoal.gossip import SectionKind
 from shoal.gossip.simulator.cluster import Network
 from shoal.gossip.values.member import SECTION_KIND_LIMIT
 
-# A valid kind that no version uses yet. Nodes must store and relay it too.
+# A valid type number for gossiped data that no release uses yet. Nodes must store and relay data of unknown types.
 UNKNOWN_KIND = SECTION_KIND_LIMIT - 1
 
 
 class Mischief:
-    """P4: causes random faults, all of which end by `until`."""
+    """Injects random crashes, restarts, pauses, partitions and packet loss into a simulated cluster.
+
+    At the time `until`, the faults stop: the network is then repaired, and the crashed nodes are restarted. `ended_at`
+    is the time of that repair, and `done` counts the actions by kind.
+    """
 
     def __init__(self, cluster, seed, *, until):
         self._cluster = cluster
@@ -48,10 +52,14 @@ class Mischief:
                 cluster.restart(machine.index)
 
     def _some(self):
+        """Returns the indexes of a random set of machines, which has at least one machine and at most half of them."""
         indexes = range(len(self._cluster.machines))
         return self._chance.sample(indexes, 1 + self._chance.randrange(len(indexes) // 2))
 
     def _any(self, *, up):
+        """Returns the index of a random machine that is running (`up=True`) or stopped; None if there is no such
+        machine.
+        """
         found = [m.index for m in self._cluster.machines if m.up is up]
         return self._chance.choice(found) if found else None
 

@@ -1,7 +1,8 @@
-"""An owner switches up to four machines off and on, moves, reinstalls and forgets them, and rotates their key.
+"""Simulates a person who administers up to four machines, and checks that the machines always find each other again.
 
-The model notes who has met whom, and holds the agents to "When machines meet again" in docs/behaviour/guarantees.md.
-It reads none of their stored rows.
+The person switches the machines off and on, changes their addresses, reinstalls and forgets them, and rotates the
+cluster's key. The simulation keeps its own record of which machines have met, and never reads the agents' stored lists
+of peers. From that record it checks the guarantees under "When machines meet again" in docs/behaviour/guarantees.md.
 """
 
 import collections
@@ -15,28 +16,34 @@ from sim_machines import DAY, HOUR, MINUTE
 
 @attrs.frozen
 class Meeting:
-    """The last time that one node was in a cluster with another, with the other's host and name, and its own host."""
+    """Records the last time that a node was in the same cluster as a peer.
+
+    `host` and `name` are the peer's address and name at that time. `own_host` is the node's own address at that time.
+    """
 
     at: float
     host: str
     name: str
     own_host: str
     end: str = ""
-    """"left" or "dead", if the other has stopped in this node's presence."""
+    """How the peer has since stopped while this node was watching: "left" or "dead". Otherwise the empty string."""
 
 
 class Owner:
+    """Performs random administrative actions on the machines of `lab`, and checks the agents' guarantees in between."""
+
     def __init__(self, lab, rng):
         self.lab, self.rng = lab, rng
         self.size = rng.choice((1, 2, 2, 2, 3, 3, 3, 4, 4))
         self.meetings = collections.defaultdict(dict)
-        """By the id of a node, then by the id of the other."""
+        """The last time that two nodes were in the same cluster, as `meetings[node_id][peer_id]`."""
         self.removed = collections.defaultdict(set)
-        """By the id of a node: the ids that were forgotten or reinstalled in its presence."""
+        """For each node id, the ids of the peers that the node has seen being forgotten or reinstalled."""
         self.awaited_since = collections.defaultdict(dict)
+        """The time since which a node has waited for an absent peer, as `awaited_since[node_id][peer_id]`."""
         self.backups, self.restored_at = {}, collections.defaultdict(float)
         self.next_key = None
-        """The key of an unfinished rotation."""
+        """The new encryption key while a key rotation is unfinished; None at other times."""
         self.is_settled = False
 
     async def live(self, steps=18):
@@ -80,11 +87,12 @@ class Owner:
         step, _, candidates = self.rng.choices(possible, [weight for _, weight, _ in possible])[0]
         return step, self.rng.choice(candidates)
 
-    # The steps
+    # The methods below are the actions that the simulated administrator can take.
 
     async def start(self, machine):
         if self.lab.key and key_id(self.lab.key) not in machine.key_ids:
-            machine.key = self.lab.key  # the way back after a missed rotation
+            # Give the machine the cluster's current key, which is how a machine rejoins after missing a key rotation.
+            machine.key = self.lab.key
         await machine.start()
         for ids in self.removed.values():
             ids.discard(machine.node_id)
@@ -123,7 +131,8 @@ class Owner:
         await self.restart(machine)
 
     async def move(self, machine):
-        machine.move(self.rng.choice(self.lab.free_hosts()[:4]))  # often one that another machine has had
+        # Choose among the first four free addresses, so that the new address has often belonged to another machine.
+        machine.move(self.rng.choice(self.lab.free_hosts()[:4]))
         print(f"  to {machine.host}")
 
     async def wait(self, _machine):
@@ -134,6 +143,7 @@ class Owner:
         await self.lab.add("abcd"[len(self.lab.machines)])
 
     async def forget(self, desk):
+        """Runs `shoal forget` on the machine `desk` for a random absent node, if that machine knows of any."""
         await self.settle()
         gone = {*desk.members("dead", "left"), *desk.missed()} - {each.node_id for each in self.lab.running}
         if gone:
@@ -142,7 +152,8 @@ class Owner:
             await trio.sleep(10)
             for machine in desk.cluster():
                 self.removed[machine.node_id].add(node_id)
-            # A forgotten machine is promised nothing, and nothing is promised about it.
+            # Delete all recorded meetings of the forgotten machine, because no guarantee applies to that machine any
+            # more.
             self.meetings[node_id].clear()
             self.backups = {each: kept for each, kept in self.backups.items() if each.node_id != node_id}
             for meetings in (*self.meetings.values(), *(kept[0] for kept in self.backups.values())):
@@ -171,10 +182,12 @@ class Owner:
         await self.start(machine)
 
     async def rotate(self, desk):
+        """Starts or resumes a rotation of the cluster's encryption key from the machine `desk`."""
         await self.settle()
         target = (await desk.call("keys_list"))["target"]
+        # Skip the rotation if the cluster is split or `desk` knows a different target key: two rotations would compete.
         if desk.cluster() != self.lab.running or target != (self.next_key and key_id(self.next_key)):
-            return  # two rotations would compete
+            return
         self.next_key = self.next_key or self.rng.randbytes(32)
         awaited, not_awaited = await desk.rotate(self.next_key)
         print(f"  waits for {awaited}, but not for {not_awaited}")
@@ -183,12 +196,13 @@ class Owner:
             self.next_key = None
 
     def note_end(self, machine, end):
+        """Records which peers witness the machine's stop. `end` is "left" for a shutdown, "dead" for a power cut."""
         for other in self.lab.running:
             meetings = self.meetings[other.node_id]
             if machine.node_id in meetings and machine in other.cluster():
                 meetings[machine.node_id] = attrs.evolve(meetings[machine.node_id], end=end)
 
-    # The checks
+    # The methods below check the agents' guarantees.
 
     async def settle(self):
         """Waits until the machines that must meet have met, and have had time to store that."""
@@ -209,6 +223,9 @@ class Owner:
             self.check_absent(machine)
 
     def problems(self):
+        """Yields a message for each machine that has a wrong member list, or has not yet found a machine that it must
+        find.
+        """
         for machine in self.lab.running:
             shown = {(each.name, each.addr.partition(":")[0]) for each in machine.members("alive", "suspect").values()}
             if shown != {(each.name, each.host) for each in machine.cluster()} or machine.members("suspect"):
@@ -218,6 +235,7 @@ class Owner:
                     yield f"{machine} has not found {other}"
 
     def must_find(self, machine, other):
+        """Returns True if the documented guarantees require `machine` to get into contact with the machine `other`."""
         if other in machine.cluster():
             return True
         is_understood = not self.lab.key or machine.agent.parts.keys.ring.in_use in other.agent.parts.keys.ring.ids
@@ -226,7 +244,8 @@ class Owner:
         meeting = self.meetings[machine.node_id].get(other.node_id)
         if not self.lab.key or meeting is None or meeting.host != other.host:
             return False
-        # The one exception: a machine that has left must search, but a restored backup can leave both waiting.
+        # Allow one exception. A node that has left the cluster is responsible for finding its peers again, but after a
+        # backup is restored, each of the two nodes may wait for the other.
         is_restored = max(self.restored_at[machine.node_id], self.restored_at[other.node_id]) > meeting.at
         return not (is_restored and meeting.end == "left" and meeting.own_host == machine.host)
 
@@ -241,6 +260,12 @@ class Owner:
                 meetings[other.node_id] = Meeting(trio.current_time(), other.host, other.name, machine.host)
 
     def check_absent(self, machine):
+        """Checks which absent nodes the machine's agent still waits for.
+
+        The agent must not wait for a forgotten or reinstalled node, nor for over a week for a node that it no longer
+        lists. The agent must still remember a node that died less than a week ago, unless another member has that
+        node's address.
+        """
         now, members = trio.current_time(), machine.members("alive", "dead", "left")
         awaited = {*machine.missed(), *(machine.agent.parts.keys.coverage().gone if machine.key else ())}
         assert not awaited & self.removed[machine.node_id], f"{machine} waits for a forgotten or reinstalled node"
@@ -256,10 +281,15 @@ class Owner:
                 assert other.node_id in {*members, *machine.missed()}, f"{machine} does not miss {other}"
 
     def is_in_its_week(self, machine, meeting):
-        """Returns True if the machine has died at this meeting, less than a week ago, and has stayed off."""
+        """Returns True if `meeting` is under a week old, and the machine then lost power and has stayed off."""
         return meeting.end == "dead" and machine.started_at < meeting.at > trio.current_time() - 6.9 * DAY
 
     def check_lockouts(self, desk, not_awaited):
+        """Checks that a finished key rotation has locked out only machines that were long absent, and has reported
+        them.
+
+        `desk` is the machine that ran the rotation. `not_awaited` holds the names that the rotation reported.
+        """
         for machine in self.lab.machines:
             meeting = self.meetings[desk.node_id].get(machine.node_id)
             if meeting and not machine.agent and key_id(self.next_key) not in machine.key_ids:

@@ -1,4 +1,4 @@
-"""P1 and P2: the time until a crashed node is first pinged, and the longest time without a probe."""
+"""Checks how soon a crashed node is pinged, and that every node is probed regularly (protocol properties P1 and P2)."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ FRAMES = PlainFrameCodec("shoal")
 
 
 def pings(cluster):
-    """Returns a list that collects every ping to a member as it is sent: (time, sender's index, target's id)."""
+    """Starts recording the pings that the nodes send to known members, and returns the list that receives the records.
+
+    Each record is (time, the sender's index, the target's node id).
+    """
     seen = []
 
     def tap(machine, data, _to):
@@ -46,14 +49,18 @@ def crash_once(count, seed):
 
 
 def first_ping_comes_soon(seed, *, count=3, runs=120):
-    """P1, over `runs` crashes with the seeds from `seed * runs` on.
+    """Checks that a crashed node is pinged within two probe intervals (protocol property P1).
 
-    The next node on the ring pings the crashed one within 2 T. Each of the N - 2 others does so once in 2 (N - 2) T.
-    For large N, the first ping comes after 2 / e = 0.74 T on average, and earlier in a small cluster.
+    The check simulates `runs` crashes, each in a new cluster of `count` nodes, with the seeds from `seed * runs` on.
+
+    The limits follow from the probe schedule, for N nodes and the probe interval T. The crashed node's neighbour on the
+    ring of node ids pings it within 2 T. Each of the N - 2 other nodes pings it once in 2 (N - 2) T. So for large N,
+    the first ping comes after 2 / e = 0.74 T on average. In a small cluster it comes earlier.
     """
     first, suspected = zip(*(crash_once(count, seed * runs + run) for run in range(runs)), strict=True)
     demand(max(first) <= 2.0, "P1 latest of first pings", max(first))
-    # Allows three standard errors; the standard deviation of the first ping is below 0.5 T.
+    # Let the mean exceed its expected value by three standard errors. The standard deviation of the time until the
+    # first ping is below half a probe interval.
     demand(mean(first) <= 2 / math.e + 1.5 / math.sqrt(runs), "P1 mean of first pings", mean(first))
     demand(mean(first) < mean(suspected) <= 1.2, "P1 mean of first suspicions", mean(suspected))
 

@@ -1,4 +1,8 @@
-"""P15: a machine that refuses packets proves that its agent is gone. Other refusals must not count as that proof."""
+"""Checks how nodes interpret refused packets, such as TCP resets (protocol property P15).
+
+If a machine refuses packets because its agent has died, the other nodes should declare the agent dead quickly. A
+refusal from a firewall, or during a short restart, must not cause a node to be declared dead.
+"""
 
 from __future__ import annotations
 
@@ -26,13 +30,19 @@ def crash_times(seed, *, count=64, crashes=4, **how):
 
 
 def killed_agent_is_dead_soon(seed, *, count=32):
-    """Measures from the first suspicion on, because the time of the first ping is random (P1)."""
+    """Checks that all nodes declare a killed agent dead within 4.5 s after the first node suspects it.
+
+    The time is not measured from the kill, because the delay until the first ping is random.
+    """
     times = crash_times(seed, count=count, crashes=2)
     demand(max(last - first for first, last in times) <= 4.5, "P15 a killed agent is shown dead soon", times)
 
 
 def silent_machine_gets_the_full_suspicion(seed, *, count=32):
-    """A machine that sends nothing must not be treated as one that refuses packets."""
+    """Checks that a machine that loses power is declared dead only after being suspected for more than 4.5 s.
+
+    The shorter timeout is reserved for a machine that actively refuses packets.
+    """
     cluster = rest(count, seed)
     cluster.run(5.0)
     cluster.power_off(7)
@@ -48,7 +58,11 @@ def silent_machine_gets_the_full_suspicion(seed, *, count=32):
 
 
 def filters_make_no_node_dead(seed, *, count=64, share=1.0, seconds=60.0, both=False, tracking=True):
-    """The packet filter of machine 0 rejects packets from this share of the other nodes."""
+    """Checks that no node is declared dead while the firewall of machine 0 rejects a `share` of the other nodes.
+
+    With `both`, those nodes also reject the packets of machine 0. With `tracking`, the firewalls are stateful, and let
+    replies in.
+    """
     cluster = rest(count, seed)
     cluster.run(5.0)
     others = range(1, 1 + max(1, round(share * (count - 1))))

@@ -1,6 +1,7 @@
-"""Scenarios with forged rows, a deaf node, a duplicate identity or lost news. Each raises `Broken` with the reason.
+"""Checks how the gossip protocol handles forged messages, nodes that receive nothing, duplicate ids and lost updates.
 
-Forgers use only what a network neighbour can send: rows in valid frames, from any source address.
+Each check runs a scenario on a simulated cluster of `count` nodes, and raises `Broken` if the outcome is wrong. The
+forged messages are limited to what any host on the network could send: well-formed packets, with any source address.
 """
 
 from __future__ import annotations
@@ -20,22 +21,29 @@ FOREIGN = ("10.9.9.9", 7931)
 
 
 def claim_of(cluster, index):
+    """Returns the gossip status that the node with this index reports for itself, including its version numbers."""
     return cluster.machines[index].node._core.me.status
 
 
 def forged(sender, *claims, frames=FRAMES):
-    """Returns a gossip packet in the name of a node, with these claims."""
+    """Returns a gossip packet that carries the given member statuses, and appears to come from `sender`.
+
+    `sender` is the member status of the node to impersonate.
+    """
     speaker = SenderStatus(sender.node_id, sender.generation, sender.incarnation)
     return frames.wrap(wire.pack_message(wire.GOSSIP, speaker, [pack_row(MemberRow(claim)) for claim in claims]))
 
 
 def inject(cluster, to, sender, *claims, source=None):
-    """Delivers claims to one node as if another node had sent them."""
+    """Delivers a forged gossip packet with the given member statuses to the node with the index `to`.
+
+    The packet appears to come from the node with the index `sender`. `source` overrides the packet's source address.
+    """
     cluster.inject_datagram(to, forged(claim_of(cluster, sender), *claims), source or cluster.machines[sender].address)
 
 
 def reported_death_is_refuted(seed, *, count=16):
-    """A forged death claim starts only a suspicion: the accused node refutes it, and no node shows it dead."""
+    """Checks that a forged report of a node's death is refuted by that node, and that no node is declared dead."""
     cluster = rest(count, seed)
     cluster.run(5.0)
     inject(cluster, 2, 3, claim_of(cluster, 5)._replace(rank=Rank.DEAD))
@@ -66,9 +74,10 @@ def claims_of_dead_nodes_are_ignored(seed, *, count=16):
 
 
 def deaf_node_accuses_nobody(seed, *, count=16, seconds=8.0):
-    """A node receives nothing for less than two times the shortest suspicion.
+    """Checks that a node that receives no packets for a short time suspects no other node.
 
-    Nothing proves that it is connected, so it accuses nobody.
+    The node must assume that its own connection has failed. `seconds` must be less than twice the minimum suspicion
+    timeout.
     """
     cluster = rest(count, seed)
     cluster.run(5.0)
@@ -97,7 +106,7 @@ def deaf_node_keeps_to_its_budget(seed, *, count=32, seconds=60.0):
 
 
 def refuted_is_no_death(seed, *, count=12):
-    """A node is paused until others suspect it. It refutes when it continues, and no node shows it dead."""
+    """Checks that a briefly frozen node is suspected, but refutes the suspicion in time and is never declared dead."""
     cluster = rest(count, seed)
     cluster.run(5.0)
     for _ in range(6):
@@ -113,7 +122,10 @@ def refuted_is_no_death(seed, *, count=12):
 
 
 def restart_is_one_replacement(seed, *, count=16):
-    """All others see a restart as one replacement, without any other event."""
+    """Checks that when a node restarts at a new address, each other node reports only "replaced" and "address", once.
+
+    Returns the seconds from the restart until the last node has noticed the restart.
+    """
     cluster = rest(count, seed)
     cluster.seeds = [0]
     cluster.run(5.0)
@@ -129,7 +141,7 @@ def restart_is_one_replacement(seed, *, count=16):
 
 
 def news_is_sent_a_limited_number_of_times(seed, *, count=16):
-    """Queued news is sent a limited number of times. Nodes with equal tables then send none."""
+    """Checks that nodes stop retransmitting an update: 10 s after a few updates, all broadcast queues must be empty."""
     cluster = rest(count, seed)
     cluster.run(2.0)
     for index in range(4):
@@ -262,7 +274,10 @@ def limits_are_refused(seed, *, count=12):
 
 
 def paused_node_declares_nobody_dead(seed, *, count=12):
-    """A node is paused while the suspicion of another one is refuted. Afterwards it must not declare that one dead."""
+    """Checks that a node that resumes after a freeze does not act on a suspicion that was refuted during the freeze.
+
+    Node 7 is frozen while it suspects node 4. After resuming, node 7 must not declare any node dead.
+    """
     cluster = rest(count, seed)
     cluster.run(5.0)
     cluster.partitions.block([4], range(count))

@@ -1,4 +1,7 @@
-"""Faults in which sends fail on the sender's machine. Each takes a cluster from `sim_mass_failure.at_rest`."""
+"""Simulates faults in which sending a packet fails with a local error, such as a missing route or a full buffer.
+
+Each fault is a function that takes a cluster built by `sim_mass_failure.at_rest`.
+"""
 
 from __future__ import annotations
 
@@ -16,18 +19,18 @@ def withdraw_both_ways(cluster, one_side, other_side):
 
 
 def link_down(cluster):
-    """One machine loses its link. The others still send to it, without an error."""
+    """Disconnects machine 0, so that its sends fail. Packets to machine 0 are dropped without an error."""
     cluster.send_errors.withdraw_routes([0], everyone(cluster))
     cluster.partitions.block_inbound([0])
 
 
 def link_down_in_mesh(cluster):
-    """One machine loses its link, and all others lose their route to it."""
+    """Disconnects machine 0 as in a mesh VPN: sends fail with an error both from and to machine 0."""
     withdraw_both_ways(cluster, [0], everyone(cluster))
 
 
 def link_down_in_half_of_mesh(cluster):
-    """One machine loses its link, and half of the others lose their route to it."""
+    """Disconnects machine 0. Only half of the other machines get an error when they send to machine 0."""
     link_down(cluster)
     cluster.send_errors.withdraw_routes(everyone(cluster)[1::2], [0])
 
@@ -49,26 +52,30 @@ def all_buffers_often_full(cluster):
 
 
 def buffers_often_full_without_tcp(cluster):
-    """The ping over TCP cannot make up for a datagram that was not sent."""
+    """Makes half of all UDP sends fail, and blocks TCP so that the fallback ping over TCP cannot hide the failures."""
     all_buffers_often_full(cluster)
     cluster.partitions.block_streams(everyone(cluster))
 
 
 def false_deaths(cluster, fault, seconds):
-    """Applies a fault for some seconds. Returns how often a node was declared dead, summed over all observers."""
+    """Applies `fault(cluster)` for `seconds`, and then repairs the cluster and waits until it has recovered.
+
+    Returns how often a node was declared dead, summed over all observing nodes.
+    """
     cluster.observed_changes.clear()
     fault(cluster)
     cluster.run(seconds)
     assert any(machine.node.counters["sends failed"] for machine in cluster.machines)
     cluster.send_errors.clear()
     cluster.heal()
-    cluster.run(5.0)  # rounds that began during the fault can still accuse
+    # Keep running, because a probe that began during the fault can still fail and raise a suspicion.
+    cluster.run(5.0)
     assert cluster.run_until(lambda: all_show(cluster, len(cluster.machines)), 120.0)
     return len(cluster.changes_of_kind(ChangeKind.FAILED))
 
 
 def power_off_in_mesh(cluster, victims):
-    """Machines lose power, and all others lose their routes to them."""
+    """Powers off the machines with the indexes `victims`, and removes the routes to them, as a mesh VPN would."""
     cluster.send_errors.withdraw_routes(everyone(cluster), victims)
     for victim in victims:
         cluster.power_off(victim)

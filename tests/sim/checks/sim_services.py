@@ -1,4 +1,8 @@
-"""Services for `sim_line`: a plain supervisor that hears of each end late, and asks for a replacement in line."""
+"""Adds services with a fixed number of workers to the wait queue simulation in `sim_line`.
+
+The supervisor is a simple stand-in. It learns of each worker's exit after a delay, and then queues a job for a
+replacement.
+"""
 
 from shoal.placement import NodeRecord
 from shoal.placement.index.workers import build_worker_listing
@@ -9,7 +13,11 @@ LOAD_SECONDS = 2.0
 
 
 class Service:
-    """`count` workers. `life` returns the seconds after which the next one ends. `shape`: more fields of its job."""
+    """A simulated service that keeps `count` workers running, by queueing a new job whenever a worker exits.
+
+    `life()` returns the lifetime of each new worker in seconds. Other keyword arguments are passed to each worker's
+    `Job`.
+    """
 
     def __init__(self, lab, name, count, life=lambda: 1e9, **shape):
         self.lab, self.name, self.count, self.life, self.shape = lab, name, count, life, shape

@@ -1,19 +1,24 @@
-"""P6: bytes and packets that nodes send, idle and during faults."""
+"""Measures the traffic that nodes send when idle and during faults, and checks its limits (protocol property P6)."""
 
 from __future__ import annotations
 
 from shoal.gossip.simulator.cluster import Network
 from sim_checks import demand, rest
 
-# Bytes a second: full packets to all receivers at each gossip tick, and as much for pings, acks and relays.
+# Maximum bytes per second that a node may send during a fault. Gossip can send a full packet of 1228 bytes to 3 nodes,
+# 5 times a second. The factor 2 allows as much again for pings, acks and relayed pings.
 MAX_BYTES = 2 * 5 * 3 * 1228
-# A long queue of rows has four times the receivers. Deaths and splits leave fewer pings to answer than loss does.
-MAX_BYTES_OF_LONG_QUEUE, MAX_BYTES_OF_DEATHS = 4 * MAX_BYTES, 3 * MAX_BYTES
+# Maximum bytes per second for a node with a long backlog of member updates, which gossips to four times as many nodes.
+MAX_BYTES_OF_LONG_QUEUE = 4 * MAX_BYTES
+# Maximum bytes per second after mass crashes or a partition. A node then has fewer pings to answer than under packet
+# loss, so this limit is lower than `MAX_BYTES_OF_LONG_QUEUE`.
+MAX_BYTES_OF_DEATHS = 3 * MAX_BYTES
+# Maximum bytes and packets per second that a node sends in an idle cluster.
 IDLE_BYTES, IDLE_PACKETS = 221, 2.05
 
 
 def traffic(cluster, seconds):
-    """Returns the bytes, packets and TCP bytes that each node sends per second."""
+    """Runs the cluster for `seconds`, and returns what each node sent per second: (UDP bytes, packets, TCP bytes)."""
     before = [(m.bytes_out, m.packets_out, m.stream_bytes_out) for m in cluster.machines]
     cluster.run(seconds)
     after = [(m.bytes_out, m.packets_out, m.stream_bytes_out) for m in cluster.machines]
@@ -62,7 +67,11 @@ FAULTS = [heavy_loss, halves, blocked_udp, one_way, half_dead, stalled, twin, do
 
 
 def is_bounded(seed, *, fault, count=32):
-    """P6: the bytes of each node are limited during a fault, and as low as idle some time after it."""
+    """Checks that each node's traffic stays below a limit during a fault (protocol property P6).
+
+    `fault(cluster)` injects the fault. Two minutes after the network is repaired, the mean traffic must be back near
+    its idle level.
+    """
     cluster = rest(count, seed, record=bytes(440))
     cluster.seeds = [0, 1]
     cluster.run(5.0)
