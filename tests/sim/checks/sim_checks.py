@@ -43,23 +43,23 @@ def rest(count, seed, *, settings=None, network=None, record=b""):
 
 
 def table_of(machine):
-    """Returns what must become equal in all member tables: everything but suspicions, accusers and vitals."""
-    return {
-        entry.node_id: (
-            entry.status.generation,
-            entry.status.incarnation,
-            entry.status.rank is Rank.LEFT,
-            entry.state in {State.ALIVE, State.SUSPECT} or entry.state,
-            tuple(
-                sorted(
-                    (int(kind), held.version, held.digest.hex())
-                    for kind, held in entry.sections.items()
-                    if held.generation == entry.status.generation
-                )
-            ),
+    """Returns the parts of a node's member table on which all nodes must eventually agree, by node id.
+
+    Load measurements are left out, and a suspected member counts as alive.
+    """
+    table = {}
+    for entry in machine.node._core.table:
+        status = entry.status
+        has_left = status.rank is Rank.LEFT
+        liveness = True if entry.state in {State.ALIVE, State.SUSPECT} else entry.state
+        # Compare only the data that the member has published since its last restart.
+        published_versions = sorted(
+            (int(kind), section.version, section.digest.hex())
+            for kind, section in entry.sections.items()
+            if section.generation == status.generation
         )
-        for entry in machine.node._core.table
-    }
+        table[entry.node_id] = (status.generation, status.incarnation, has_left, liveness, tuple(published_versions))
+    return table
 
 
 def equal_tables(cluster):
@@ -90,7 +90,18 @@ def false_deaths(cluster, dead=()):
     `dead` holds the indexes of the nodes that are not healthy.
     """
     deaths = cluster.changes_of_kind(ChangeKind.FAILED)
-    return [h for h in deaths if cluster.index_of(h.subject) not in dead and h.observer not in dead]
+    return [death for death in deaths if cluster.index_of(death.subject) not in dead and death.observer not in dead]
+
+
+def require_no_deaths(cluster, message):
+    """Raises `Broken` with this message if any node has been declared dead."""
+    deaths = cluster.changes_of_kind(ChangeKind.FAILED)
+    demand(not deaths, message, deaths[:3])
+
+
+def alive_counts(cluster):
+    """Returns, for each running node, the number of members that the node shows as alive."""
+    return [machine.node.alive for machine in cluster.running_machines()]
 
 
 class ClaimRules:
@@ -117,62 +128,74 @@ class ClaimRules:
             demand(len(machine.node._core.table) <= ids, "P10 rows <= distinct ids", machine.index)
         cluster.call_later(self._every, self._look)
 
-    def _check(self, machine, entry, owners):
+    def _check(self, machine, entry, own_statuses):
+        """Checks that one entry of a node's member table has changed legally since the previous check.
+
+        `own_statuses` holds the status that each node reports for itself, by node id.
+        """
         key = (machine.index, machine.process_epoch, entry.node_id)
-        claim, shown = entry.status, entry.state
-        before = self._held.get(key)
-        self._held[key] = (claim, shown)
-        if before is not None and before != (claim, shown):
-            demand(
-                precedence_key(before[0]) <= precedence_key(claim), "P7 claims in a table never decrease", before, claim
-            )
-            revived = before[1] in {State.DEAD, State.LEFT} and shown in {State.ALIVE, State.SUSPECT}
-            raised = precedence_key(before[0])[:3] < precedence_key(claim)[:3]
-            demand(raised or not revived, "P7 dead nodes stay dead", before, claim, shown)
-        owner = owners.get(entry.node_id)
-        if owner is not None and claim.rank is not Rank.LEFT:
-            mine = (owner.generation, owner.incarnation)
-            demand((claim.generation, claim.incarnation) <= mine, "P7 only the owner raises a version", claim, owner)
+        status, state = entry.status, entry.state
+        previous = self._held.get(key)
+        self._held[key] = (status, state)
+
+        # A status must never be replaced by an older one, and a dead member may return only with a higher version.
+        if previous is not None and previous != (status, state):
+            previous_status, previous_state = previous
+            old_order, new_order = precedence_key(previous_status), precedence_key(status)
+            demand(old_order <= new_order, "P7 claims in a table never decrease", previous, status)
+            is_revived = previous_state in {State.DEAD, State.LEFT} and state in {State.ALIVE, State.SUSPECT}
+            has_higher_version = old_order[:3] < new_order[:3]
+            demand(has_higher_version or not is_revived, "P7 dead nodes stay dead", previous, status, state)
+
+        # No table may hold a higher version of a member's status than the member itself has issued.
+        own_status = own_statuses.get(entry.node_id)
+        if own_status is not None and status.rank is not Rank.LEFT:
+            version = (status.generation, status.incarnation)
+            own_version = (own_status.generation, own_status.incarnation)
+            demand(version <= own_version, "P7 only the owner raises a version", status, own_status)
 
 
 def crash_is_noticed(seed, *, count=16, victims=1, within=25.0, settings=None, network=None):
-    """All survivors declare the crashed nodes dead in time, and no other node."""
+    """Crashes `victims` random nodes, and checks that all survivors declare them dead in `within` seconds.
+
+    No other node may be declared dead. Returns the seconds that the detection took.
+    """
     cluster = rest(count, seed, settings=settings, network=network)
     ClaimRules(cluster, every=0.5 if count <= 64 else 8.0)
     cluster.run(4.0)
-    dead = cluster.rng.sample(range(count), victims)
-    for victim in dead:
+    crashed = cluster.rng.sample(range(count), victims)
+    for victim in crashed:
         cluster.crash(victim)
+    survivors = count - victims
 
-    def known():
-        return all(m.node.alive == count - victims and not m.node.suspected for m in cluster.running_machines())
+    def all_have_noticed():
+        return all(m.node.alive == survivors and not m.node.suspected for m in cluster.running_machines())
 
-    noticed = cluster.run_until(known, within)
-    left = sorted(m.node.alive + m.node.suspected - (count - victims) for m in cluster.running_machines())
-    demand(noticed, "P14 all dead nodes are declared dead", left)
-    took = cluster.now - 4.0
+    is_noticed = cluster.run_until(all_have_noticed, within)
+    undetected_counts = sorted(m.node.alive + m.node.suspected - survivors for m in cluster.running_machines())
+    demand(is_noticed, "P14 all dead nodes are declared dead", undetected_counts)
+    detection_seconds = cluster.now - 4.0
+
     cluster.run(10.0)
-    demand(not false_deaths(cluster, dead), "P5 no other node is declared dead", false_deaths(cluster, dead)[:3])
-    return took
+    false_positives = false_deaths(cluster, crashed)
+    demand(not false_positives, "P5 no other node is declared dead", false_positives[:3])
+    return detection_seconds
 
 
 def loss_makes_no_node_dead(seed, *, count=32, loss=0.1, seconds=120.0, settings=None):
-    """P5: packet loss alone makes no node dead."""
+    """Checks that no node is declared dead while the share `loss` of all packets is lost. Returns the cluster."""
     cluster = rest(count, seed, settings=settings, network=Network(loss=loss))
     ClaimRules(cluster, every=2.0)
     cluster.run(seconds)
-    demand(
-        not cluster.changes_of_kind(ChangeKind.FAILED),
-        "P5 packet loss makes no node dead",
-        cluster.changes_of_kind(ChangeKind.FAILED)[:3],
-    )
+    require_no_deaths(cluster, "P5 packet loss makes no node dead")
     return cluster
 
 
 def stalls_make_no_node_dead(seed, *, count=64, stalled=16, seconds=120.0, settings=None, noticed=True):
-    """P8: healthy nodes never declare each other dead while others stall for up to 10 s.
+    """Checks that no healthy node is declared dead while the first `stalled` nodes keep stalling for up to 10 s.
 
-    With `noticed`, the stalled nodes notice their own delay; otherwise only their packets are late.
+    With `noticed`, the stalling processes are frozen, which they can detect afterwards. Otherwise only their incoming
+    packets are delayed. Returns the cluster.
     """
     cluster = rest(count, seed, settings=settings)
     for index in range(stalled):
@@ -181,162 +204,166 @@ def stalls_make_no_node_dead(seed, *, count=64, stalled=16, seconds=120.0, setti
         else:
             cluster.machines[index].max_read_delay = 10.0
     cluster.run(seconds + 15.0)
-    wrong = false_deaths(cluster, range(stalled))
-    demand(
-        not wrong,
-        "P8 healthy nodes never declare each other dead",
-        [(h.observer, cluster.index_of(h.subject)) for h in wrong],
-    )
-    about_healthy = [
-        h for h in cluster.changes_of_kind(ChangeKind.FAILED) if (cluster.index_of(h.subject) or 0) >= stalled
-    ]
-    demand(not about_healthy, "P8 no node declares a healthy node dead", about_healthy[:3])
+
+    deaths_among_healthy = false_deaths(cluster, range(stalled))
+    pairs = [(death.observer, cluster.index_of(death.subject)) for death in deaths_among_healthy]
+    demand(not deaths_among_healthy, "P8 healthy nodes never declare each other dead", pairs)
+
+    # A stalling node must not declare a healthy node dead either.
+    deaths = cluster.changes_of_kind(ChangeKind.FAILED)
+    deaths_of_healthy = [death for death in deaths if (cluster.index_of(death.subject) or 0) >= stalled]
+    demand(not deaths_of_healthy, "P8 no node declares a healthy node dead", deaths_of_healthy[:3])
     return cluster
 
 
 def tables_become_equal(seed, *, count=12, seconds=90.0, settings=None):
-    """P4 and P7: after random faults, all tables, sections and tombstones are equal within two sync intervals."""
+    """Injects random faults for `seconds`, and checks that all member tables are equal within two sync intervals.
+
+    Returns the seconds from the end of the faults until the tables were equal.
+    """
     settings = settings or Settings.local()
     cluster = rest(count, seed, settings=settings, record=b"first")
     cluster.seeds = [0, 1]
     ClaimRules(cluster)
-    mischief = Mischief(cluster, seed, until=seconds)
-    mischief.begin()
-    cluster.run_until(lambda: mischief.ended_at is not None, seconds + 10.0)
+    faults = Mischief(cluster, seed, until=seconds)
+    faults.begin()
+    cluster.run_until(lambda: faults.ended_at is not None, seconds + 10.0)
 
-    def healed():
-        return (
-            all(m.frozen_until <= cluster.now for m in cluster.machines)
-            and cluster.is_converged()
-            and equal_tables(cluster)
-        )
+    def has_recovered():
+        is_none_frozen = all(machine.frozen_until <= cluster.now for machine in cluster.machines)
+        return is_none_frozen and cluster.is_converged() and equal_tables(cluster)
 
-    equal = cluster.run_until(healed, 2 * settings.sync_interval)
-    demand(equal, "P4 tables become equal", differences(cluster), mischief.done)
-    return cluster.now - mischief.ended_at
+    is_recovered_in_time = cluster.run_until(has_recovered, 2 * settings.sync_interval)
+    demand(is_recovered_in_time, "P4 tables become equal", differences(cluster), faults.done)
+    return cluster.now - faults.ended_at
 
 
 def pauses_and_wrong_clocks_are_harmless(seed, *, count=32):
-    """P9: clock steps, drift, suspend and SIGSTOP make no node dead. A paused node accuses nobody afterwards."""
+    """Checks that wrong clocks and short pauses get no node declared dead, and that a resumed node accuses nobody."""
     cluster = rest(count, seed)
     cluster.seeds = [0]
-    years = 10 * 365 * 86400.0
+
+    # Make each monotonic clock 10 % too slow or too fast, and each wall clock wrong by ten years.
+    ten_years = 10 * 365 * 86400.0
     for index in range(count):
         cluster.set_clock_rate(index, 0.9 + 0.2 * (index % 2))
-        cluster.set_wall_clock_error(index, years if index % 3 else -years)
+        cluster.set_wall_clock_error(index, ten_years if index % 3 else -ten_years)
     cluster.run(20.0)
-    demand(
-        not cluster.changes_of_kind(ChangeKind.FAILED),
-        "P9 clock drift makes no node dead",
-        cluster.changes_of_kind(ChangeKind.FAILED)[:3],
-    )
+    require_no_deaths(cluster, "P9 clock drift makes no node dead")
+
+    # Restart a node, because a node derives the version number of each new run from its wall clock.
     cluster.crash(1)
     cluster.run(0.2)
-    cluster.restart(1)  # its wall clock is ten years off
+    cluster.restart(1)
     cluster.run(20.0)
-    demand(
-        cluster.is_converged(),
-        "P9 a node restarted with a wrong clock is alive",
-        [m.node.alive for m in cluster.running_machines()],
-    )
-    demand(
-        not cluster.changes_of_kind(ChangeKind.FAILED),
-        "P9 clock steps make no node dead",
-        cluster.changes_of_kind(ChangeKind.FAILED)[:3],
-    )
-    for away, stop in ((2, cluster.freeze), (3, cluster.suspend), (4, cluster.freeze), (5, cluster.suspend)):
-        seconds = 3.0 if away < 4 else 30.0
-        cluster.observed_changes.clear()
-        stop(away, seconds)
-        cluster.run(seconds + 25.0)
-        returned = cluster.now - 25.0
-        accused = [
-            h
-            for h in cluster.changes_of_kind(ChangeKind.SUSPECTED, ChangeKind.FAILED)
-            if h.observer == away and h.at >= returned
-        ]
-        demand(not accused, "P9 a node accuses nobody after its pause", away, accused[:3])
-        wrong = false_deaths(cluster, [away])
-        demand(not wrong, "P9 a pause makes no other node dead", away, wrong[:3])
-        demand(
-            seconds > 3 or not cluster.changes_of_kind(ChangeKind.FAILED), "P9 a short pause makes no node dead", away
-        )
-        demand(
-            cluster.is_converged(),
-            "P9 the node is alive again within seconds",
-            away,
-            [m.node.alive for m in cluster.running_machines()],
-        )
+    demand(cluster.is_converged(), "P9 a node restarted with a wrong clock is alive", alive_counts(cluster))
+    require_no_deaths(cluster, "P9 clock steps make no node dead")
+
+    _check_pause(cluster, 2, cluster.freeze, seconds=3.0)
+    _check_pause(cluster, 3, cluster.suspend, seconds=3.0)
+    _check_pause(cluster, 4, cluster.freeze, seconds=30.0)
+    _check_pause(cluster, 5, cluster.suspend, seconds=30.0)
+
+
+def _check_pause(cluster, index, pause, *, seconds):
+    """Pauses one node by calling `pause(index, seconds)`, and checks that the cluster recovers within 25 s.
+
+    The paused node must suspect nobody after it resumes. It may be declared dead only if its pause is longer than 3 s.
+    """
+    cluster.observed_changes.clear()
+    pause(index, seconds)
+    cluster.run(seconds + 25.0)
+    resumed_at = cluster.now - 25.0
+
+    accusations = cluster.changes_of_kind(ChangeKind.SUSPECTED, ChangeKind.FAILED)
+    by_resumed_node = [event for event in accusations if event.observer == index and event.at >= resumed_at]
+    demand(not by_resumed_node, "P9 a node accuses nobody after its pause", index, by_resumed_node[:3])
+    false_positives = false_deaths(cluster, [index])
+    demand(not false_positives, "P9 a pause makes no other node dead", index, false_positives[:3])
+    demand(seconds > 3 or not cluster.changes_of_kind(ChangeKind.FAILED), "P9 a short pause makes no node dead", index)
+    demand(cluster.is_converged(), "P9 the node is alive again within seconds", index, alive_counts(cluster))
 
 
 def spread_is_quick(seed, *, count=200, loss=0.0, news=8):
-    """P3: returns the p99 of the ticks in which a row, with a small section, reaches all nodes."""
+    """Checks that a small update reaches all nodes, and 99 % of them within a logarithmic number of gossip rounds.
+
+    `news` is the number of updates to publish, each on a random node. Returns the 99th percentile of the delay, in
+    gossip rounds.
+    """
     cluster = rest(count, seed, network=Network(loss=loss))
     cluster.run(5.0)
-    took = []
+    delays = []
     for number in range(news):
         cluster.observed_changes.clear()
-        index = cluster.rng.randrange(count)
-        at = cluster.now
-        cluster.publish(index, bytes([number]), SectionKind.SCHEDULE)
+        publisher = cluster.rng.randrange(count)
+        published_at = cluster.now
+        cluster.publish(publisher, bytes([number]), SectionKind.SCHEDULE)
         cluster.run(6.0)
-        seen = cluster.first_seen_times(ChangeKind.SECTION, index)
-        demand(len(seen) == count, "P3 the news reached all nodes", len(seen))
-        took += [moment - at for observer, moment in seen.items() if observer != index]
-    ticks = sorted(took)[int(0.99 * len(took))] / cluster.settings.gossip_tick
-    limit = math.ceil(math.log(count, cluster.settings.fanout + 1)) + 2 + (loss > 0)
-    demand(ticks <= limit, "P3 p99 in ticks", ticks, "of", limit)
-    return ticks
+        arrival_times = cluster.first_seen_times(ChangeKind.SECTION, publisher)
+        demand(len(arrival_times) == count, "P3 the news reached all nodes", len(arrival_times))
+        delays += [at - published_at for observer, at in arrival_times.items() if observer != publisher]
+
+    p99_rounds = sorted(delays)[int(0.99 * len(delays))] / cluster.settings.gossip_tick
+    # Allow two rounds more than an ideal broadcast tree needs, and a third if packets are lost.
+    ideal_rounds = math.ceil(math.log(count, cluster.settings.fanout + 1))
+    max_rounds = ideal_rounds + 2 + (loss > 0)
+    demand(p99_rounds <= max_rounds, "P3 p99 in ticks", p99_rounds, "of", max_rounds)
+    return p99_rounds
 
 
 def leave_is_known(seed, *, count=128, loss=0.1):
-    """P12: returns the p99 of the seconds until all know that a node left, at most 2. No node shows it as failed."""
+    """Checks that all nodes learn of a node's graceful leave, 99 % of them within 2 s, and that none sees a failure.
+
+    Returns the 99th percentile of the delay, in seconds.
+    """
     cluster = rest(count, seed, network=Network(loss=loss))
     cluster.run(5.0)
-    at = cluster.now
-    cluster.leave(7)
+    leaver, left_at = 7, cluster.now
+    cluster.leave(leaver)
     cluster.run(30.0)
-    seen = {who: when for who, when in cluster.first_seen_times(ChangeKind.LEFT, 7).items() if who != 7}
-    demand(len(seen) == count - 1, "P12 all nodes know of the leave", len(seen))
-    p99 = sorted(seen.values())[int(0.99 * len(seen))] - at
-    demand(p99 <= 2.0, "P12 p99 of leaving", p99)
-    demand(
-        not cluster.changes_of_kind(ChangeKind.FAILED),
-        "P12 a leave is not shown as a failure",
-        cluster.changes_of_kind(ChangeKind.FAILED)[:3],
-    )
-    return p99
+
+    time_by_observer = cluster.first_seen_times(ChangeKind.LEFT, leaver)
+    arrival_times = sorted(at for observer, at in time_by_observer.items() if observer != leaver)
+    demand(len(arrival_times) == count - 1, "P12 all nodes know of the leave", len(arrival_times))
+    p99_delay = arrival_times[int(0.99 * len(arrival_times))] - left_at
+    demand(p99_delay <= 2.0, "P12 p99 of leaving", p99_delay)
+    require_no_deaths(cluster, "P12 a leave is not shown as a failure")
+    return p99_delay
 
 
 def partition_heals(seed, *, count=32, seconds=600.0):
-    """P13: after a long partition in halves, returns the seconds until the tables are equal again, at most 30.
+    """Partitions the cluster into halves for `seconds`, and checks that the halves merge within 30 s afterwards.
 
-    During the partition, no node declares a node of its own half dead.
+    During the partition, no node may declare a node of its own half dead. Returns the seconds from the end of the
+    partition until all member tables were equal.
     """
     cluster = rest(count, seed)
     ClaimRules(cluster, every=2.0)
-    half = count // 2
+    first_half, second_half = range(count // 2), range(count // 2, count)
     cluster.run(3.0)
-    cluster.partition(range(half), range(half, count))
+    cluster.partition(first_half, second_half)
     cluster.run(seconds)
 
-    def side(index):
-        return index is not None and index < half
-
-    within = [
-        h for h in cluster.changes_of_kind(ChangeKind.FAILED) if side(h.observer) == side(cluster.index_of(h.subject))
+    deaths_in_own_half = [
+        death
+        for death in cluster.changes_of_kind(ChangeKind.FAILED)
+        if (death.observer in first_half) == (cluster.index_of(death.subject) in first_half)
     ]
-    demand(not within, "P13 no node is declared dead in its own half", within[:3])
-    across = {cluster.state_seen_by(one, other) for one in range(half) for other in range(half, count)}
-    demand(across == {State.DEAD}, "P13 the other half is shown dead", across)
+    demand(not deaths_in_own_half, "P13 no node is declared dead in its own half", deaths_in_own_half[:3])
+    states_across = {cluster.state_seen_by(observer, subject) for observer in first_half for subject in second_half}
+    demand(states_across == {State.DEAD}, "P13 the other half is shown dead", states_across)
+
     cluster.heal()
-    healed = cluster.run_until(lambda: cluster.is_converged() and equal_tables(cluster), 30.0)
-    demand(healed, "P13 the halves are one cluster within 30 s", [m.node.alive for m in cluster.running_machines()])
+    has_merged = cluster.run_until(lambda: cluster.is_converged() and equal_tables(cluster), 30.0)
+    demand(has_merged, "P13 the halves are one cluster within 30 s", alive_counts(cluster))
     return cluster.now - seconds - 3.0
 
 
 def all_restart(seed, *, count=100, loss=0.05, over=5.0, within=10.0):
-    """P11: restarts all nodes in random order. Returns the seconds from the last restart until all know each other."""
+    """Restarts every node at a random time in a period of `over` seconds, and checks that the cluster forms again.
+
+    All nodes must show each other alive in `within` seconds after that period. Returns the seconds that this took.
+    """
     cluster = rest(count, seed, network=Network(loss=loss), record=bytes(440))
     cluster.seeds = [0, 1, 2]
     cluster.recorded_kinds = frozenset({ChangeKind.FAILED})
@@ -355,18 +382,23 @@ def all_restart(seed, *, count=100, loss=0.05, over=5.0, within=10.0):
 
 
 def meshed(cluster):
+    """Returns True if every running node shows every running node as alive, and knows of its latest restart."""
     return not holes(cluster, most=1)
 
 
 def holes(cluster, most=5):
-    """Returns pairs of nodes where the first does not show the second alive in its current generation."""
-    found = []
-    for one in cluster.running_machines():
-        table = one.node._core.table
-        for other in cluster.running_machines():
-            entry = table.get(other.identity.node_id)
-            if entry is None or entry.state is not State.ALIVE or entry.status.generation != other.identity.generation:
-                found.append((one.index, other.index))
-                if len(found) >= most:
-                    return found
-    return found
+    """Returns up to `most` pairs (observer, subject) of running nodes where the observer's member table is wrong.
+
+    The table is wrong if it does not show the subject as alive, or has missed the subject's latest restart.
+    """
+    pairs = []
+    for observer in cluster.running_machines():
+        table = observer.node._core.table
+        for subject in cluster.running_machines():
+            entry = table.get(subject.identity.node_id)
+            is_shown_alive = entry is not None and entry.state is State.ALIVE
+            if not is_shown_alive or entry.status.generation != subject.identity.generation:
+                pairs.append((observer.index, subject.index))
+                if len(pairs) >= most:
+                    return pairs
+    return pairs

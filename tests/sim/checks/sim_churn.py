@@ -9,30 +9,33 @@ from shoal.gossip import ChangeKind, Settings
 from shoal.gossip.simulator.cluster import Network
 from sim_checks import demand, rest
 
+# The components of a gossip node whose collections are measured.
+_MEASURED_COMPONENTS = (
+    "broadcaster",
+    "sections",
+    "prober",
+    "responder",
+    "stream_sync",
+    "sync_server",
+    "joiner",
+    "vitals",
+    "member_updater",
+    "suspicions",
+    "merger",
+    "periodic",
+)
+
 
 def sizes(machine):
-    """Returns the size of each collection in a node."""
+    """Returns the length of each dict, list and set in the components of a machine's gossip node, by name."""
     node, parts = machine.node, machine.node._parts
-    found = {"rows": len(node._core.table), "recent": len(node._core.recent_senders), "queue": len(parts.broadcaster)}
-    for name in (
-        "broadcaster",
-        "sections",
-        "prober",
-        "responder",
-        "stream_sync",
-        "sync_server",
-        "joiner",
-        "vitals",
-        "member_updater",
-        "suspicions",
-        "merger",
-        "periodic",
-    ):
-        part = node._dispatch._periodic_tasks if name == "periodic" else getattr(parts, name)
-        for key, value in vars(part).items():
+    lengths = {"rows": len(node._core.table), "recent": len(node._core.recent_senders), "queue": len(parts.broadcaster)}
+    for name in _MEASURED_COMPONENTS:
+        component = node._dispatch._periodic_tasks if name == "periodic" else getattr(parts, name)
+        for attribute, value in vars(component).items():
             if isinstance(value, dict | list | set):
-                found[f"{name}.{key}"] = len(value)
-    return found
+                lengths[f"{name}.{attribute}"] = len(value)
+    return lengths
 
 
 def rows_are_bounded(cluster):
@@ -43,11 +46,10 @@ def rows_are_bounded(cluster):
 
 
 def churn(seed, *, hours=24.0, count=8, settings=None):
-    """P10: simulates a day of crashes, restarts, leaves, replacements and changes.
+    """Simulates `hours` of random crashes, restarts, leaves, reinstalls and updates, to reveal memory leaks.
 
-    Returns the sizes at half time and at the end.
-
-    Half of the nodes are never restarted, because a restart would clear what they have collected.
+    Returns the sizes of the nodes' internal collections at half time, their sizes at the end, and the number of events
+    that are still scheduled in the simulator.
     """
     settings = settings or Settings.lan(
         probe_interval=10.0,
@@ -61,32 +63,34 @@ def churn(seed, *, hours=24.0, count=8, settings=None):
     cluster = rest(count, seed, settings=settings, network=Network(loss=0.02))
     cluster.seeds = [0, 1]
     cluster.recorded_kinds = frozenset({ChangeKind.FAILED})
-    chance, end = Random(seed), hours * 3600.0
+    duration = hours * 3600.0
 
-    def turn():
-        index = chance.randrange(count // 2, count)
-        machine = cluster.machines[index]
-        act = chance.randrange(4)
-        if not machine.up:
-            cluster.restart(index, moved=chance.random() < 0.2)
-        elif act == 0:
-            cluster.crash(index)
-        elif act == 1:
-            cluster.leave(index)
-        elif act == 2:
-            cluster.reinstall(index)
-        else:
-            cluster.publish(index, chance.randbytes(300))
-        if cluster.now < end:
-            cluster.call_later(600.0 * chance.random(), turn)
+    _keep_disturbing_nodes(cluster, count, Random(seed), duration)
+    cluster.run(duration / 2)
+    rows_are_bounded(cluster)
+    sizes_at_half_time = biggest(cluster)
+    cluster.run(duration / 2)
+    rows_are_bounded(cluster)
+    return sizes_at_half_time, biggest(cluster), len(cluster._heap)
 
-    turn()
-    cluster.run(end / 2)
-    rows_are_bounded(cluster)
-    middle = biggest(cluster)
-    cluster.run(end / 2)
-    rows_are_bounded(cluster)
-    return middle, biggest(cluster), len(cluster._heap)
+
+def _keep_disturbing_nodes(cluster, count, rng, until):
+    """Applies a random action to one of the `count` nodes, and repeats at random intervals until the time `until`."""
+    # Leave the first half of the nodes alone, because a restart would clear whatever a node has leaked.
+    index = rng.randrange(count // 2, count)
+    action = rng.randrange(4)
+    if not cluster.machines[index].up:
+        cluster.restart(index, moved=rng.random() < 0.2)
+    elif action == 0:
+        cluster.crash(index)
+    elif action == 1:
+        cluster.leave(index)
+    elif action == 2:
+        cluster.reinstall(index)
+    else:
+        cluster.publish(index, rng.randbytes(300))
+    if cluster.now < until:
+        cluster.call_later(600.0 * rng.random(), _keep_disturbing_nodes, cluster, count, rng, until)
 
 
 def biggest(cluster):

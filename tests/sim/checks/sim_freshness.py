@@ -28,23 +28,32 @@ _TAIL_SECONDS = 6.0
 
 
 def claims_of_a_busy_node(serial, chance):
-    """Returns the section of a node with 8 linked GPUs, which jobs of three users fill."""
-    sizes = chance.choice(((4, 4), (4, 2, 1), (2, 2, 2, 1), (4, 1, 1, 1, 1), (2, 2, 1, 1, 1, 1)))
-    jobs = [Shape(1000 * size, 4000 * chance.randint(1, 4), 8192 * chance.randint(1, 12), False) for size in sizes]
-    held = {
+    """Returns a realistic gossip payload with the resource usage of a busy node that has 8 linked GPUs.
+
+    Random jobs of up to three users occupy seven or eight of the GPUs. `serial` is the payload's version number, and
+    `chance` is the random number generator.
+    """
+    gpus_per_job = chance.choice(((4, 4), (4, 2, 1), (2, 2, 2, 1), (4, 1, 1, 1, 1), (2, 2, 1, 1, 1, 1)))
+    jobs = [
+        Shape(1000 * gpus, 4000 * chance.randint(1, 4), 8192 * chance.randint(1, 12), False) for gpus in gpus_per_job
+    ]
+    usage_by_user = {
         f"student{number}": (("cpus", job.cpus_milli), ("gpus", job.gpu_milli), ("memory", job.memory_mb))
         for number, job in zip(chance.sample(range(40), 3), jobs, strict=False)
     }
+    busy_count = sum(gpus_per_job)
+    busy_gpus = [GpuUsage(index, 0, 1000, 81920) for index in range(busy_count)]
+    idle_gpus = [GpuUsage(index, 0, 0, 0, 300) for index in range(busy_count, 8)]
     usage = Usage(
         serial=serial,
-        gpus=tuple(GpuUsage(at, 0, 1000, 81920) if at < sum(sizes) else GpuUsage(at, 0, 0, 0, 300) for at in range(8)),
+        gpus=(*busy_gpus, *idle_gpus),
         claimed=(("cpus", sum(job.cpus_milli for job in jobs)), ("memory", sum(job.memory_mb for job in jobs))),
         foreign_mb=chance.randrange(2000, 30_000),
         claims=len(jobs),
         shapes=tuple(Counter(jobs).most_common()),
-        holders=tuple(Holder(user, ("cpus", "gpus", "memory")) for user in held),
+        holders=tuple(Holder(user, ("cpus", "gpus", "memory")) for user in usage_by_user),
         links="c" * 28,
-        held=tuple(held.items()),
+        held=tuple(usage_by_user.items()),
     )
     return encode_usage(usage)
 
@@ -94,20 +103,30 @@ class BusyCluster:
     """
 
     def __init__(self, count, seed, *, rate, owners=None, network=None, directly=True, padding=0, actors=0):
+        """Builds a cluster of `count` nodes, and starts the random changes whose delivery will be timed."""
         self.cluster = rest(count, seed, network=network, record=bytes(440))
         self.cluster.recorded_kinds = frozenset({ChangeKind.FAILED, ChangeKind.SUSPECTED})
         self.observers = set(range(max(0, count - _OBSERVERS), count))
         self.dead = set()
-        self._chance, self._rate, self._owners = Random(seed), rate, list(owners or range(count))
-        self._directly, self._padding = directly, bytes(padding)
-        self._actors, self._kind = actors, SectionKind.RUNTIMES if actors else CLAIMS
-        self._pause = publish_interval_seconds(0 if directly else len(self._owners) - 1)
-        self._due = {owner: self._chance.uniform(0, self._pause) for owner in self._owners}
-        self._waiting = set()
-        self._changes = {owner: [] for owner in self._owners}
-        self._serial_of, self._seen, self._delays = {}, Counter(), []
-        self._is_changing, self._measured_from = True, float("inf")
+        self._rng = Random(seed)
+        self._rate, self._directly, self._actors = rate, directly, actors
+        self._owners = list(owners or range(count))
+        self._padding = bytes(padding)
+        self._kind = SectionKind.RUNTIMES if actors else CLAIMS
+
+        # Limit how often each node publishes its changes, as a real agent does.
+        self._publish_interval = publish_interval_seconds(0 if directly else len(self._owners) - 1)
+        self._next_publish_at = {owner: self._rng.uniform(0, self._publish_interval) for owner in self._owners}
+        self._owners_with_pending_publish = set()
+
+        # Record when each change is made, and how long it takes to arrive.
+        self._change_times = {owner: [] for owner in self._owners}
+        self._serial_by_payload, self._received_serial, self._delays = {}, Counter(), []
+        self._measured_from = float("inf")
+
+        # Intercept the simulator's execution of each node's actions, to see when a change arrives at a node.
         self._execute, self.cluster.execute = self.cluster.execute, self._observe
+        self._is_changing = True
         self._change()
 
     def power_off(self, indexes):
@@ -120,24 +139,24 @@ class BusyCluster:
         """Records a change on a random node, and schedules both the publication of this change and the next change."""
         if not self._is_changing:
             return
-        owner, cluster = self._chance.choice(self._owners), self.cluster
-        self._changes[owner].append(cluster.now)
-        if owner not in self._waiting:
-            self._waiting.add(owner)
-            cluster.call_later(max(0.0, self._due[owner] - cluster.now), self._publish, owner)
-        cluster.call_later(self._chance.expovariate(self._rate), self._change)
+        owner, cluster = self._rng.choice(self._owners), self.cluster
+        self._change_times[owner].append(cluster.now)
+        if owner not in self._owners_with_pending_publish:
+            self._owners_with_pending_publish.add(owner)
+            cluster.call_later(max(0.0, self._next_publish_at[owner] - cluster.now), self._publish, owner)
+        cluster.call_later(self._rng.expovariate(self._rate), self._change)
 
     def _publish(self, owner):
-        self._waiting.remove(owner)
+        self._owners_with_pending_publish.remove(owner)
         if owner in self.dead:
             return
-        self._due[owner] = self.cluster.now + self._pause
-        serial = len(self._changes[owner])
+        self._next_publish_at[owner] = self.cluster.now + self._publish_interval
+        serial = len(self._change_times[owner])
         if self._actors:
             payload = workers_of_a_node(owner, serial, self._actors)
         else:
-            payload = claims_of_a_busy_node(serial, self._chance) + self._padding
-        self._serial_of[owner, payload] = serial
+            payload = claims_of_a_busy_node(serial, self._rng) + self._padding
+        self._serial_by_payload[owner, payload] = serial
         (self.cluster.publish_directly if self._directly else self.cluster.publish)(owner, payload, self._kind)
 
     def _observe(self, machine, effects):
@@ -145,7 +164,7 @@ class BusyCluster:
         for effect in effects if machine.index in self.observers else ():
             if type(effect) is Changed and effect.section == self._kind:
                 owner = self.cluster.index_of(effect.node_id)
-                self._arrived(owner, machine.index, self._serial_of[owner, self._held(owner, machine.index)])
+                self._arrived(owner, machine.index, self._serial_by_payload[owner, self._held(owner, machine.index)])
 
     def _held(self, owner, observer):
         return self.cluster.section_seen_by(observer, owner, self._kind).payload
@@ -153,27 +172,32 @@ class BusyCluster:
     def _arrived(self, owner, observer, serial):
         """Records that the node `observer` now has the node `owner`'s first `serial` changes, and their delays."""
         if owner != observer and owner not in self.dead:
-            news = self._changes[owner][self._seen[owner, observer] : serial]
+            news = self._change_times[owner][self._received_serial[owner, observer] : serial]
             self._delays += [self.cluster.now - at for at in news if at >= self._measured_from]
-        self._seen[owner, observer] = serial
+        self._received_serial[owner, observer] = serial
 
     def measure(self, seconds, *, tail=_TAIL_SECONDS):
-        """Runs for `seconds`, then stops the changes. Returns the figures of the changes made in that time."""
-        cluster, self._measured_from = self.cluster, self.cluster.now
-        before = [(each.bytes_out + each.stream_bytes_out, each.packets_out) for each in cluster.machines]
+        """Runs the cluster for `seconds`, and returns the traffic and the delays of the changes made in that time.
+
+        The cluster then runs for `tail` more seconds without new changes, so that the last changes can arrive.
+        """
+        cluster = self.cluster
+        self._measured_from = cluster.now
+        bytes_before = [machine.bytes_out + machine.stream_bytes_out for machine in cluster.machines]
+        packets_before = [machine.packets_out for machine in cluster.machines]
         cluster.run(seconds)
-        octets = [
-            (it.bytes_out + it.stream_bytes_out - before[it.index][0]) / seconds for it in cluster.running_machines()
-        ]
-        packets = statistics.fmean(
-            (it.packets_out - before[it.index][1]) / seconds for it in cluster.running_machines()
-        )
+        running = cluster.running_machines()
+        byte_rates = [(m.bytes_out + m.stream_bytes_out - bytes_before[m.index]) / seconds for m in running]
+        packet_rate = statistics.fmean((m.packets_out - packets_before[m.index]) / seconds for m in running)
+
         self._is_changing = False
         cluster.run(tail)
-        for owner, changes in self._changes.items():
+        # Count each change that has still not arrived as if it arrived now.
+        for owner, change_times in self._change_times.items():
             for observer in self.observers:
-                self._arrived(owner, observer, len(changes))
+                self._arrived(owner, observer, len(change_times))
+
         delays = sorted(self._delays)
-        median, p99, longest = (delays[int(share * (len(delays) - 1))] for share in (0.5, 0.99, 1))
+        median, p99, longest = (delays[int(quantile * (len(delays) - 1))] for quantile in (0.5, 0.99, 1))
         deaths = len(false_deaths(cluster, self.dead))
-        return Freshness(median, p99, longest, statistics.fmean(octets), max(octets), packets, deaths)
+        return Freshness(median, p99, longest, statistics.fmean(byte_rates), max(byte_rates), packet_rate, deaths)

@@ -124,20 +124,20 @@ class Liar:
         self._say(victim, items.pack_advert(SectionAdvert(owner.node_id, owner.status.generation, head)))
 
     def _batch(self, victim):
-        """Has a forged delta relayed to everybody, offers it, asks for it, and names a batch that does not exist."""
+        """Sends `victim` forged messages of the sub-protocol that relays the nodes' changes in numbered batches."""
         owner, number = self._about(), self._chance.getrandbits(31)
         lie = Section(owner.status.generation, self._chance.choice(_VERSIONS), items.section_digest(b"lie"), b"lie")
-        delta = make_delta(owner.node_id, SectionKind.CLAIMS, None, lie)
-        batch = DeltaBatch(
-            number, owner.node_id, (delta, delta._replace(kind=SectionKind.RUNTIMES, body=b"junk")), queued_seconds=600
-        )
+        forged_change = make_delta(owner.node_id, SectionKind.CLAIMS, None, lie)
+        garbled_change = forged_change._replace(kind=SectionKind.RUNTIMES, body=b"junk")
+        batch = DeltaBatch(number, owner.node_id, (forged_change, garbled_change), queued_seconds=600)
+
+        # Ask the victim to relay the forged batch to all nodes.
         self._say(victim, items.pack_batch(batch), items.pack_item(items.ARC, victim.node.identity.node_id))
-        self._say(victim, items.pack_item(items.OFFER, items.pack_delta(delta)))
-        self._say(
-            victim,
-            items.pack_batch_numbers(items.MISSED, [number] * 16),
-            items.pack_batch_numbers(items.HELD, [number + 1]),
-        )
+        # Offer the forged change for inclusion in a later batch.
+        self._say(victim, items.pack_item(items.OFFER, items.pack_delta(forged_change)))
+        # Request the same batch 16 times, and pretend to have a batch that does not exist.
+        request = items.pack_batch_numbers(items.MISSED, [number] * 16)
+        self._say(victim, request, items.pack_batch_numbers(items.HELD, [number + 1]))
 
     def _kinds(self, victim):
         """Sends a member table entry that lists 15 kinds of published data, the maximum, including unused kinds."""
@@ -167,26 +167,29 @@ class Liar:
 
 
 def a_liar_changes_nothing_for_long(seed, *, count=8, seconds=12.0, afterwards=60.0):
-    """Within 60 s after the liar stops, the honest nodes have correct tables. None of them was shown dead."""
+    """Lets one member send forged messages for `seconds`, and checks that the honest nodes recover.
+
+    No honest node may declare another honest node dead. Their member tables must be correct `afterwards` seconds after
+    the last forged message. Returns the `Liar`.
+    """
     cluster = rest(count, seed, record=b"true")
+    # Give each node a distinct load, so that a forged load measurement can be recognised.
     for machine in cluster.machines:
         cluster.execute(machine, machine.node.set_vitals(Vitals(load1_centi=100 + machine.index), 0.5))
-    liar = Liar(cluster, count - 1, seed, until=cluster.now + seconds)
-    honest = cluster.machines[:-1]
+    liar_index, honest = count - 1, cluster.machines[:-1]
+    liar = Liar(cluster, liar_index, seed, until=cluster.now + seconds)
     liar.begin()
     cluster.run(seconds + afterwards)
-    ids = {machine.index: machine.node.identity.node_id for machine in honest}
-    deaths = [
-        h
-        for h in cluster.changes_of_kind(ChangeKind.FAILED)
-        if h.subject in set(ids.values()) and h.observer != count - 1
-    ]
-    demand(not deaths, "P17 no honest node is shown dead", deaths[:3])
-    for machine in honest:
-        table = machine.node._core.table
+
+    honest_ids = {machine.node.identity.node_id for machine in honest}
+    deaths = cluster.changes_of_kind(ChangeKind.FAILED)
+    honest_deaths = [death for death in deaths if death.subject in honest_ids and death.observer != liar_index]
+    demand(not honest_deaths, "P17 no honest node is shown dead", honest_deaths[:3])
+    for observer in honest:
+        table = observer.node._core.table
         demand(len(table) <= count + NEW_IDS_PER_SECOND * seconds, "P17 the table is bounded", len(table))
-        for owner in honest:
-            _right(machine, owner)
+        for subject in honest:
+            _right(observer, subject)
     demand(liar.peak <= 2 * NEW_IDS_PER_SECOND, "P17 no input causes more changes than one turn allows", liar.peak)
     return liar
 
@@ -213,21 +216,24 @@ def _none_shown_dead(cluster):
 
 
 def a_real_node_joins_a_full_table(seed, *, count=4, most=300, within=30.0):
-    """Returns the seconds until a new node and all others show each other alive, with its record."""
+    """Checks that a new node can join although invented members fill all member tables to their limit of `most`.
+
+    Returns the seconds until every old node had the new node's data, and the new node showed every old node alive.
+    """
     cluster = flooded(seed, count, most)
-    began, new = cluster.now, cluster.add().index
+    began_at, new = cluster.now, cluster.add().index
     cluster.start([new])
     cluster.run(0.001)
     cluster.publish(new, b"new")
 
-    def is_known():
+    def has_joined():
         return all(
             cluster.section_seen_by(old, new) and cluster.state_seen_by(new, old) is State.ALIVE for old in range(count)
         )
 
-    demand(cluster.run_until(is_known, within), "P17 invented members keep no real node out")
+    demand(cluster.run_until(has_joined, within), "P17 invented members keep no real node out")
     _none_shown_dead(cluster)
-    return cluster.now - began
+    return cluster.now - began_at
 
 
 def invented_members_are_found_out(seed, *, count=4, most=700, within=60.0):

@@ -59,16 +59,22 @@ def released_tables(release=RELEASE):
 
 
 def at_rest(count, seed, *, releases=(shared_tables,)):
-    """Returns a cluster in which all know all. The machines take turns in running the code of `releases`."""
+    """Returns a running cluster of `count` nodes that all know each other, possibly with mixed software versions.
+
+    `releases` holds the module `shared_tables` of each version to run. The versions are assigned to the machines
+    round-robin.
+    """
     cluster = Cluster(count, Settings.lan(), seed=seed)
-    cluster.seeds, cluster.recorded_kinds = [], frozenset({ChangeKind.FAILED})
-    rows = [(machine.identity, machine.address, dict.fromkeys(KINDS, b"x")) for machine in cluster.machines]
-    for turn, tables in enumerate(releases):
-        base = tables.BaseTable(rows)
-        for machine in cluster.machines[turn :: len(releases)]:
+    cluster.seeds = []
+    cluster.recorded_kinds = frozenset({ChangeKind.FAILED})
+    members = [(machine.identity, machine.address, dict.fromkeys(KINDS, b"x")) for machine in cluster.machines]
+    for offset, release in enumerate(releases):
+        # The nodes of one version share their initial member table, to save memory.
+        initial_table = release.BaseTable(members)
+        for machine in cluster.machines[offset :: len(releases)]:
             rng = Random(cluster.rng.getrandbits(64))
-            machine.node = tables.SharedTableNode(
-                machine.identity, cluster.settings, rng, base, advertise=machine.address
+            machine.node = release.SharedTableNode(
+                machine.identity, cluster.settings, rng, initial_table, advertise=machine.address
             )
             cluster.execute(machine, machine.node.start(machine.clock.local_time(0.0)))
     cluster.run(12.0)

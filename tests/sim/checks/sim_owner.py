@@ -47,13 +47,16 @@ class Owner:
         self.is_settled = False
 
     async def live(self, steps=18):
-        await self.lab.add(*"abcd"[: self.rng.randint(min(2, self.size), self.size)])
+        """Sets up a cluster, performs `steps` random actions, and finally checks that all machines meet again."""
+        initial_size = self.rng.randint(min(2, self.size), self.size)
+        await self.lab.add(*"abcd"[:initial_size])
         await self.settle()
         for _ in range(steps):
-            step, machine = self.draw()
+            action, machine = self.draw()
+            # After a quarter of the actions, continue at once instead of waiting for the cluster to settle.
             is_hasty = self.rng.random() < 0.25
-            print(f"{trio.current_time():.0f} s: {step.__name__} {machine}{', and at once' * is_hasty}")
-            await step(machine)
+            print(f"{trio.current_time():.0f} s: {action.__name__} {machine}{', and at once' * is_hasty}")
+            await action(machine)
             self.is_settled = False
             await trio.sleep(0.3)
             if not is_hasty:
@@ -63,8 +66,10 @@ class Owner:
         await self.settle()
 
     def draw(self):
+        """Returns a random action that is possible now, and a random machine to which the action can be applied."""
         machines, on = self.lab.machines, self.lab.running
-        off = [each for each in machines if each not in on]
+        off = [machine for machine in machines if machine not in on]
+        # Each choice is (action, weight, eligible machines). An action without eligible machines is impossible.
         choices = [
             (self.start, 16, off),
             (self.start_all, 4, off),
@@ -76,16 +81,16 @@ class Owner:
             (self.rename, 1, on),
             (self.move, 8, machines),
             (self.wait, 10, machines),
-            (self.invite, 10, len(machines) < self.size and on),
-            (self.forget, 5, off and on),
-            (self.reinstall, 3, on and off),
-            (self.rotate, 7, self.lab.key and on),
+            (self.invite, 10, on if len(machines) < self.size else []),
+            (self.forget, 5, on if off else []),
+            (self.reinstall, 3, off if on else []),
+            (self.rotate, 7, on if self.lab.key else []),
             (self.back_up, 4, off),
-            (self.restore, 6, [each for each in off if each in self.backups]),
+            (self.restore, 6, [machine for machine in off if machine in self.backups]),
         ]
-        possible = [choice for choice in choices if choice[2]]
-        step, _, candidates = self.rng.choices(possible, [weight for _, weight, _ in possible])[0]
-        return step, self.rng.choice(candidates)
+        possible = [(action, weight, eligible) for action, weight, eligible in choices if eligible]
+        action, _, eligible = self.rng.choices(possible, [weight for _, weight, _ in possible])[0]
+        return action, self.rng.choice(eligible)
 
     # The methods below are the actions that the simulated administrator can take.
 
@@ -205,17 +210,24 @@ class Owner:
     # The methods below check the agents' guarantees.
 
     async def settle(self):
-        """Waits until the machines that must meet have met, and have had time to store that."""
+        """Waits until all machines that must find each other have done so, and then checks what they know of absent
+        nodes.
+
+        The member lists must stay correct and unchanged for 8 s, which gives the agents time to save their peers. The
+        test fails if that takes over four minutes.
+        """
         if self.is_settled:
             return
-        deadline, before = trio.current_time() + 4 * MINUTE, None
+        deadline = trio.current_time() + 4 * MINUTE
+        previous_member_lists = None
         await trio.sleep(1)
         while True:
-            problems, clusters = [*self.problems()], [each.cluster() for each in self.lab.running]
-            if not problems and clusters == before:
+            problems = list(self.problems())
+            member_lists = [machine.cluster() for machine in self.lab.running]
+            if not problems and member_lists == previous_member_lists:
                 break
             assert trio.current_time() < deadline, problems
-            before = None if problems else clusters
+            previous_member_lists = None if problems else member_lists
             await trio.sleep(2 if problems else 8)
         self.is_settled = True
         for machine in self.lab.running:

@@ -32,20 +32,22 @@ def pings(cluster):
 
 
 def crash_once(count, seed):
-    """Returns the probe intervals from a crash to the first ping at that node, and to the first suspicion."""
+    """Crashes a node at a random moment, and returns the delays until it is first pinged and first suspected.
+
+    The delays are in seconds, and the probe interval is one second.
+    """
     cluster = rest(count, seed)
     cluster.run(3.0 + 7.0 * cluster.rng.random())
     cluster.observed_changes.clear()
-    seen = pings(cluster)
+    sent_pings = pings(cluster)
     cluster.crash(0)
-    at, target = cluster.now, cluster.machines[0].identity.node_id
-    demand(
-        cluster.run_until(lambda: bool(cluster.changes_of_kind(ChangeKind.SUSPECTED)), 2.0 * count + 10.0),
-        "P1 nobody suspects it",
-    )
-    return min(when for when, _, whom in seen if whom == target) - at, cluster.changes_of_kind(ChangeKind.SUSPECTED)[
-        0
-    ].at - at
+    crashed_at, crashed_id = cluster.now, cluster.machines[0].identity.node_id
+
+    is_suspected = cluster.run_until(lambda: bool(cluster.changes_of_kind(ChangeKind.SUSPECTED)), 2.0 * count + 10.0)
+    demand(is_suspected, "P1 nobody suspects it")
+    first_ping_at = min(sent_at for sent_at, _, target_id in sent_pings if target_id == crashed_id)
+    first_suspicion_at = cluster.changes_of_kind(ChangeKind.SUSPECTED)[0].at
+    return first_ping_at - crashed_at, first_suspicion_at - crashed_at
 
 
 def first_ping_comes_soon(seed, *, count=3, runs=120):
@@ -66,21 +68,25 @@ def first_ping_comes_soon(seed, *, count=3, runs=120):
 
 
 def everybody_is_probed(seed, *, count=12, newcomers=3):
-    """P2: every node probes every other one within 2N - 1 periods, where N counts all nodes seen in that time."""
+    """Checks that each of the `count` initial nodes pings every other node at least once in 2N - 1 probe intervals.
+
+    During the run, `newcomers` further nodes join. N is the total number of nodes, and a probe interval is one second.
+    """
     cluster = rest(count, seed)
     cluster.seeds = [0]
-    seen = pings(cluster)
+    sent_pings = pings(cluster)
     cluster.run(40.0)
     for _ in range(newcomers):
         cluster.start([cluster.add().index])
         cluster.run(10.0)
     cluster.run(60.0)
-    limit = 2 * (count + newcomers) - 1
-    turns = defaultdict(list)
-    for when, sender, whom in seen:
+
+    ping_times_by_pair = defaultdict(list)
+    for sent_at, sender, target_id in sent_pings:
         if sender < count:
-            turns[sender, cluster.index_of(whom)].append(when)
-    for (sender, target), moments in turns.items():
-        gaps = [after - before for before, after in zip(moments, [*moments[1:], cluster.now], strict=True)]
-        demand(max(gaps) <= limit, "P2 periods between two probes", sender, target, max(gaps))
-    demand(len(turns) == count * (count + newcomers - 1), "P2 all are probed by all", len(turns))
+            ping_times_by_pair[sender, cluster.index_of(target_id)].append(sent_at)
+    total = count + newcomers
+    for (sender, target), times in ping_times_by_pair.items():
+        gaps = [later - earlier for earlier, later in zip(times, [*times[1:], cluster.now], strict=True)]
+        demand(max(gaps) <= 2 * total - 1, "P2 periods between two probes", sender, target, max(gaps))
+    demand(len(ping_times_by_pair) == count * (total - 1), "P2 all are probed by all", len(ping_times_by_pair))

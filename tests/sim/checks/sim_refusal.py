@@ -7,26 +7,29 @@ refusal from a firewall, or during a short restart, must not cause a node to be 
 from __future__ import annotations
 
 from shoal.gossip import ChangeKind
-from sim_checks import demand, rest
+from sim_checks import demand, require_no_deaths, rest
 
 
-def crash_times(seed, *, count=64, crashes=4, **how):
-    """Returns, for each crash, the seconds to the first suspicion and to the death on all nodes."""
-    cluster = rest(count, seed, **how)
+def crash_times(seed, *, count=64, crashes=4, **cluster_options):
+    """Kills `crashes` agents one after another, and measures how fast the other nodes detect each crash.
+
+    Returns a pair for each crash: the seconds until the first node suspected the agent, and the seconds until the last
+    node declared the agent dead.
+    """
+    cluster = rest(count, seed, **cluster_options)
     cluster.run(10.0)
-    times = []
+    delays = []
     for victim in range(10, 10 + crashes):
         cluster.run(cluster.rng.random())
         cluster.crash(victim)
-        at = cluster.now
+        crashed_at = cluster.now
         cluster.run(20.0)
-        failed = cluster.first_seen_times(ChangeKind.FAILED, victim)
-        missing = {machine.index for machine in cluster.running_machines()} - set(failed)
-        demand(not missing, "P15 all nodes notice a crash", missing)
-        times.append(
-            (min(cluster.first_seen_times(ChangeKind.SUSPECTED, victim).values()) - at, max(failed.values()) - at)
-        )
-    return times
+        death_times = cluster.first_seen_times(ChangeKind.FAILED, victim)
+        unaware_nodes = {machine.index for machine in cluster.running_machines()} - set(death_times)
+        demand(not unaware_nodes, "P15 all nodes notice a crash", unaware_nodes)
+        suspicion_times = cluster.first_seen_times(ChangeKind.SUSPECTED, victim)
+        delays.append((min(suspicion_times.values()) - crashed_at, max(death_times.values()) - crashed_at))
+    return delays
 
 
 def killed_agent_is_dead_soon(seed, *, count=32):
@@ -41,19 +44,19 @@ def killed_agent_is_dead_soon(seed, *, count=32):
 def silent_machine_gets_the_full_suspicion(seed, *, count=32):
     """Checks that a machine that loses power is declared dead only after being suspected for more than 4.5 s.
 
-    The shorter timeout is reserved for a machine that actively refuses packets.
+    A shorter timeout applies only to a machine that actively refuses packets.
     """
     cluster = rest(count, seed)
     cluster.run(5.0)
-    cluster.power_off(7)
+    victim = 7
+    cluster.power_off(victim)
     cluster.run(30.0)
-    first = min(cluster.first_seen_times(ChangeKind.SUSPECTED, 7).values())
-    failed = cluster.first_seen_times(ChangeKind.FAILED, 7)
-    demand(set(failed) == set(range(count)) - {7}, "P14 all nodes notice it", failed)
+    first_suspected_at = min(cluster.first_seen_times(ChangeKind.SUSPECTED, victim).values())
+    death_times = cluster.first_seen_times(ChangeKind.FAILED, victim)
+    demand(set(death_times) == set(range(count)) - {victim}, "P14 all nodes notice it", death_times)
+    suspected_seconds = min(death_times.values()) - first_suspected_at
     demand(
-        min(failed.values()) - first > 4.5,
-        "P15 a silent machine does not count as one that refuses packets",
-        min(failed.values()) - first,
+        suspected_seconds > 4.5, "P15 a silent machine does not count as one that refuses packets", suspected_seconds
     )
 
 
@@ -70,15 +73,14 @@ def filters_make_no_node_dead(seed, *, count=64, share=1.0, seconds=60.0, both=F
     if both:
         cluster.partitions.reject([0], others, tracking=tracking)
     cluster.run(seconds)
-    demand(
-        not cluster.changes_of_kind(ChangeKind.FAILED),
-        "P15 a filter makes no node dead",
-        cluster.changes_of_kind(ChangeKind.FAILED)[:3],
-    )
+    require_no_deaths(cluster, "P15 a filter makes no node dead")
 
 
 def restarted_agent_is_never_dead(seed, *, count=64, away=2.0):
-    """A supervisor restarts a crashed agent. No node may declare it dead."""
+    """Checks that an agent that crashes and is restarted `away` seconds later is never declared dead.
+
+    Three agents are restarted in turn, and every other node must report each restart.
+    """
     cluster = rest(count, seed)
     cluster.seeds = [0]
     cluster.run(5.0)
@@ -87,11 +89,7 @@ def restarted_agent_is_never_dead(seed, *, count=64, away=2.0):
         cluster.run(away)
         cluster.restart(victim)
         cluster.run(8.0)
-    demand(
-        not cluster.changes_of_kind(ChangeKind.FAILED),
-        "P15 a restarted agent is never shown dead",
-        cluster.changes_of_kind(ChangeKind.FAILED)[:3],
-    )
-    replaced = {(h.observer, h.subject) for h in cluster.changes_of_kind(ChangeKind.REPLACED)}
-    demand(len(replaced) >= 3 * (count - 1), "P15 all nodes see the replacement", len(replaced))
+    require_no_deaths(cluster, "P15 a restarted agent is never shown dead")
+    restart_reports = {(event.observer, event.subject) for event in cluster.changes_of_kind(ChangeKind.REPLACED)}
+    demand(len(restart_reports) >= 3 * (count - 1), "P15 all nodes see the replacement", len(restart_reports))
     demand(cluster.is_converged(), "P15 all nodes are alive again")

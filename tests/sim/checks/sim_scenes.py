@@ -14,7 +14,7 @@ from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire.frames import PlainFrameCodec
 from shoal.gossip.wire.items import pack_row
 from shoal.gossip.wire.messages import MemberRow, SenderStatus
-from sim_checks import demand, equal_tables, false_deaths, meshed, rest
+from sim_checks import alive_counts, demand, equal_tables, false_deaths, meshed, require_no_deaths, rest
 
 FRAMES = PlainFrameCodec("shoal")
 FOREIGN = ("10.9.9.9", 7931)
@@ -48,29 +48,30 @@ def reported_death_is_refuted(seed, *, count=16):
     cluster.run(5.0)
     inject(cluster, 2, 3, claim_of(cluster, 5)._replace(rank=Rank.DEAD))
     cluster.run(30.0)
-    demand(
-        not cluster.changes_of_kind(ChangeKind.FAILED),
-        "P7 a reported death alone makes no node dead",
-        cluster.changes_of_kind(ChangeKind.FAILED)[:3],
-    )
+    require_no_deaths(cluster, "P7 a reported death alone makes no node dead")
     demand(claim_of(cluster, 5).incarnation == 1, "the accused node refutes", claim_of(cluster, 5))
 
 
 def claims_of_dead_nodes_are_ignored(seed, *, count=16):
-    """Reported as daos#15894. A node that all others show dead claims that all others are dead."""
+    """Checks that nodes ignore reports of deaths from a node that they have already declared dead.
+
+    This scenario comes from issue 15894 of the DAOS project.
+    """
     cluster = rest(count, seed)
     cluster.run(5.0)
-    cluster.crash(1)
+    dead_node = 1
+    cluster.crash(dead_node)
     cluster.run(40.0)
     cluster.observed_changes.clear()
-    for observer in range(2, count):
-        dead = [claim_of(cluster, i)._replace(rank=Rank.DEAD) for i in range(2, count) if i != observer]
-        inject(cluster, observer, 1, *dead)
+
+    # In the dead node's name, tell each node that its peers are dead.
+    for receiver in range(2, count):
+        reports = [claim_of(cluster, peer)._replace(rank=Rank.DEAD) for peer in range(2, count) if peer != receiver]
+        inject(cluster, receiver, dead_node, *reports)
     cluster.run(20.0)
-    accused = [
-        h for h in cluster.changes_of_kind(ChangeKind.SUSPECTED, ChangeKind.FAILED) if cluster.index_of(h.subject) != 1
-    ]
-    demand(not accused, "daos#15894 claims of a dead node are ignored", accused[:3])
+    accusations = cluster.changes_of_kind(ChangeKind.SUSPECTED, ChangeKind.FAILED)
+    false_accusations = [event for event in accusations if cluster.index_of(event.subject) != dead_node]
+    demand(not false_accusations, "daos#15894 claims of a dead node are ignored", false_accusations[:3])
 
 
 def deaf_node_accuses_nobody(seed, *, count=16, seconds=8.0):
@@ -88,21 +89,26 @@ def deaf_node_accuses_nobody(seed, *, count=16, seconds=8.0):
 
 
 def deaf_node_keeps_to_its_budget(seed, *, count=32, seconds=60.0):
-    """A node that receives nothing for long may accuse only a limited number of others, and none of them dies."""
+    """Checks that a node that receives no packets for a long time suspects only a limited number of peers at once.
+
+    The node must notice that it is isolated, and its suspicions must not make the healthy nodes declare each other
+    dead.
+    """
     cluster = rest(count, seed)
     cluster.run(5.0)
-    cluster.partitions.block_inbound([3])
-    node = cluster.machines[3].node
-    low = min_suspicion_timeout(cluster.settings, count)
-    cluster.run(low + 2.0)
-    demand(node.isolated, "isolated after the shortest suspicion")
+    deaf_index = 3
+    cluster.partitions.block_inbound([deaf_index])
+    deaf_node = cluster.machines[deaf_index].node
+    cluster.run(min_suspicion_timeout(cluster.settings, count) + 2.0)
+    demand(deaf_node.isolated, "isolated after the shortest suspicion")
+
     end = cluster.now + seconds
     while cluster.now < end:
         cluster.run(0.5)
-        allowed = max_unconfirmed_suspicions(node._core.table.cluster_size)
-        demand(node.suspected <= allowed, "budget of unconfirmed suspicions", node.suspected, allowed)
-    wrong = false_deaths(cluster, [3])
-    demand(not wrong, "an isolated node makes no other node dead", wrong[:3])
+        limit = max_unconfirmed_suspicions(deaf_node._core.table.cluster_size)
+        demand(deaf_node.suspected <= limit, "budget of unconfirmed suspicions", deaf_node.suspected, limit)
+    false_positives = false_deaths(cluster, [deaf_index])
+    demand(not false_positives, "an isolated node makes no other node dead", false_positives[:3])
 
 
 def refuted_is_no_death(seed, *, count=12):
@@ -112,11 +118,7 @@ def refuted_is_no_death(seed, *, count=12):
     for _ in range(6):
         cluster.freeze(4, 3.4)
         cluster.run(30.0)
-        demand(
-            not cluster.changes_of_kind(ChangeKind.FAILED),
-            "P9 a node that refutes in time is never shown dead",
-            cluster.changes_of_kind(ChangeKind.FAILED)[:3],
-        )
+        require_no_deaths(cluster, "P9 a node that refutes in time is never shown dead")
     demand(cluster.changes_of_kind(ChangeKind.SUSPECTED), "the scenario causes a suspicion")
     demand(meshed(cluster), "all alive at the end")
 
@@ -152,141 +154,168 @@ def news_is_sent_a_limited_number_of_times(seed, *, count=16):
 
 
 def lost_news_arrives_by_sync(seed, *, count=16, within=10.0):
-    """News that gossip lost arrives by a sync soon after the table is quiet, long before the next regular sync."""
+    """Checks that an update that gossip has lost still reaches all nodes in `within` seconds, by a full state sync.
+
+    The nodes must start that sync as soon as their tables stop changing, long before the periodic sync is due.
+    """
     cluster = rest(count, seed)
     cluster.run(40.0)
+
+    # Publish an update, but lose both its first packets and its queued retransmissions.
     cluster.network = Network(loss=1.0)
     cluster.publish(7, b"changed", SectionKind.SCHEDULE)
-    queue = cluster.machines[7].node._parts.broadcaster
-    queue.clear()
-    # As after a busy time. Without a backoff, a lasting difference alone would start the sync just as soon.
-    sync = cluster.machines[7].node._parts.stream_sync
+    publisher = cluster.machines[7].node._parts
+    publisher.broadcaster.clear()
+    # Give the publisher a long sync backoff, as after a busy period. Without a backoff, the lasting difference between
+    # the tables would alone start a sync just as soon.
+    sync = publisher.stream_sync
     sync._backoff = sync._core.settings.sync_interval
     cluster.network = Network()
+
     demand(not equal_tables(cluster), "the scenario makes the tables differ")
-    filled = cluster.run_until(lambda: equal_tables(cluster), within)
-    demand(filled, "P4 quiet tables become equal by a sync", cluster.now)
+    is_repaired = cluster.run_until(lambda: equal_tables(cluster), within)
+    demand(is_repaired, "P4 quiet tables become equal by a sync", cluster.now)
 
 
 def duplicate_takes_a_new_id(seed, *, count=12):
-    """A copied state directory: one of the two nodes takes a new id within seconds, once, and reports the conflict."""
+    """Starts a node with a copy of another node's state directory, and checks that the clash of ids is resolved.
+
+    Within 15 s, the conflict must be reported, and one of the two nodes must take a new id.
+    """
     cluster = rest(count, seed)
     cluster.seeds = [0]
     cluster.run(5.0)
-    twin = cluster.clone(4)
-    cluster.start([twin.index])
+    clone = cluster.clone(4)
+    cluster.start([clone.index])
     cluster.run(15.0)
-    ids = {m.identity.node_id for m in cluster.running_machines()}
+    ids = {machine.identity.node_id for machine in cluster.running_machines()}
     demand(len(ids) == count + 1, "two nodes have different ids", len(ids))
     demand(cluster.conflicts, "the conflict is reported")
+
+    # The cluster must then stay stable, without further conflicts or flapping.
     cluster.observed_changes.clear()
-    conflicts = len(cluster.conflicts)
+    conflict_count = len(cluster.conflicts)
     cluster.run(60.0)
-    flapping = [
-        h for h in cluster.observed_changes if h.what in {ChangeKind.SUSPECTED, ChangeKind.REPLACED, ChangeKind.ADDRESS}
-    ]
-    demand(not flapping and len(cluster.conflicts) == conflicts, "the ids change only once", flapping[:3])
-    demand(meshed(cluster), "all nodes know each other", [m.node.alive for m in cluster.running_machines()])
+    signs_of_flapping = {ChangeKind.SUSPECTED, ChangeKind.REPLACED, ChangeKind.ADDRESS}
+    flapping = [event for event in cluster.observed_changes if event.what in signs_of_flapping]
+    demand(not flapping and len(cluster.conflicts) == conflict_count, "the ids change only once", flapping[:3])
+    demand(meshed(cluster), "all nodes know each other", alive_counts(cluster))
 
 
 def spoofed_flood_is_not_amplified(seed, *, count=8, packets=200, unknown_senders=False):
-    """Reported as memberlist#371. A forged source address never gets more bytes than the forged packets contained.
+    """Checks that the cluster sends no more bytes to a spoofed source address than the spoofed packets contained.
 
-    The packets are pings in a member's name, or all kinds of messages from unknown senders.
+    By default, the packets are pings in the name of a member. With `unknown_senders`, they come from random node ids,
+    and every second packet announces invented members. Returns the amplification factor. This scenario comes from issue
+    371 of HashiCorp's memberlist.
     """
     cluster = rest(count, seed, record=bytes(440))
     cluster.run(5.0)
+    # Give every node an update to spread, which could be piggybacked on its replies.
     for index in range(count):
         cluster.publish(index, bytes(400), SectionKind.SCHEDULE)
-    received, sent = 0, 0
+    spoofed_bytes = reflected_bytes = 0
 
-    def tap(_machine, data, to):
-        nonlocal sent
-        if to == FOREIGN:
-            sent += len(data)
+    def count_reflected_bytes(_machine, data, destination):
+        nonlocal reflected_bytes
+        if destination == FOREIGN:
+            reflected_bytes += len(data)
 
-    cluster.tap = tap
-    claim = claim_of(cluster, 5)
+    cluster.tap = count_reflected_bytes
+    member = claim_of(cluster, 5)
     for number in range(packets):
-        speaker = (
-            SenderStatus(cluster.rng.randbytes(16), claim.generation, 0)
-            if unknown_senders
-            else SenderStatus(*claim[:3])
-        )
-        target_part = wire.pack_ping_target(
-            claim_of(cluster, 1).node_id, claim_of(cluster, 1).generation, Rank.ALIVE, 0
-        )
-        header = wire.pack_probe_header(wire.PING, number, speaker, 0, (0, bytes(8), 1, 0, 1))
-        data = FRAMES.wrap(header + target_part)
+        if unknown_senders:
+            sender = SenderStatus(cluster.rng.randbytes(16), member.generation, 0)
+        else:
+            sender = SenderStatus(*member[:3])
         if unknown_senders and number % 2:
-            rows = [
-                pack_row(MemberRow(MemberStatus(cluster.rng.randbytes(16), 1, 0, Rank.ALIVE, FOREIGN)))
-                for _ in range(15)
-            ]
-            data = FRAMES.wrap(wire.pack_message(wire.GOSSIP, speaker, rows))
-        received += len(data)
-        cluster.inject_datagram(1, data, FOREIGN)
+            packet = _gossip_about_invented_members(sender, cluster.rng)
+        else:
+            packet = _forged_ping(sender, claim_of(cluster, 1), number)
+        spoofed_bytes += len(packet)
+        cluster.inject_datagram(1, packet, FOREIGN)
         cluster.run(0.01)
     cluster.run(60.0)
-    demand(sent <= received, "memberlist#371 amplified", sent, received)
-    return sent / received
+    demand(reflected_bytes <= spoofed_bytes, "memberlist#371 amplified", reflected_bytes, spoofed_bytes)
+    return reflected_bytes / spoofed_bytes
+
+
+def _forged_ping(sender, target, sequence_number):
+    target_part = wire.pack_ping_target(target.node_id, target.generation, Rank.ALIVE, 0)
+    header = wire.pack_probe_header(wire.PING, sequence_number, sender, 0, (0, bytes(8), 1, 0, 1))
+    return FRAMES.wrap(header + target_part)
+
+
+def _gossip_about_invented_members(sender, rng):
+    """Returns a gossip packet that announces 15 members with random ids, all at an address outside the cluster."""
+    rows = [pack_row(MemberRow(MemberStatus(rng.randbytes(16), 1, 0, Rank.ALIVE, FOREIGN))) for _ in range(15)]
+    return FRAMES.wrap(wire.pack_message(wire.GOSSIP, sender, rows))
 
 
 def dead_stay_dead(seed, *, count=24):
-    """After a crash no node shows the dead node alive again, even when old rows arrive late."""
+    """Checks that no node shows a crashed node as alive again when gossip from before the crash arrives late."""
     cluster = rest(count, seed, network=Network(reordered=0.3, max_reorder_delay=20.0))
     cluster.run(5.0)
-    stale = claim_of(cluster, 6)
-    cluster.crash(6)
+    victim = 6
+    stale_alive = claim_of(cluster, victim)
+    stale_suspect = stale_alive._replace(rank=Rank.SUSPECT, accusers=(bytes(8),))
+    cluster.crash(victim)
     cluster.run(60.0)
     cluster.observed_changes.clear()
-    for observer in (1, 2, 3):
-        inject(cluster, observer, 9, stale, stale._replace(rank=Rank.SUSPECT, accusers=(bytes(8),)))
+
+    # Deliver the outdated statuses to three nodes, in the name of node 9.
+    for receiver in (1, 2, 3):
+        inject(cluster, receiver, 9, stale_alive, stale_suspect)
     cluster.run(30.0)
-    back = [
-        h for h in cluster.changes_of_kind(ChangeKind.JOINED, ChangeKind.REFUTED) if cluster.index_of(h.subject) == 6
-    ]
-    demand(not back, "P7 dead nodes stay dead", back[:3])
-    shown = {m.node._core.table.get(stale.node_id) for m in cluster.running_machines()}
-    demand(all(e is not None and e.state is State.DEAD for e in shown), "P7 tombstones are kept")
+    events = cluster.changes_of_kind(ChangeKind.JOINED, ChangeKind.REFUTED)
+    revivals = [event for event in events if cluster.index_of(event.subject) == victim]
+    demand(not revivals, "P7 dead nodes stay dead", revivals[:3])
+    entries = {machine.node._core.table.get(stale_alive.node_id) for machine in cluster.running_machines()}
+    demand(all(entry is not None and entry.state is State.DEAD for entry in entries), "P7 tombstones are kept")
 
 
 def limits_are_refused(seed, *, count=12):
-    """Rows with values at or beyond the limit of their type change nothing."""
+    """Checks that forged member statuses with huge version numbers do no harm.
+
+    A status has two version numbers: the generation counts a node's restarts, and the incarnation its refutations.
+    """
     cluster = rest(count, seed)
     cluster.run(5.0)
-    target = claim_of(cluster, 4)
+    target, forged_sender = claim_of(cluster, 4), 9
+
+    # Every node must drop a status whose version is out of range, and must count it as malformed.
+    invalid_versions = ((1 << 63, 0), ((1 << 64) - 1, 0), (target.generation, (1 << 32) - 1))
     for rank in (Rank.ALIVE, Rank.DEAD, Rank.LEFT):
-        for generation, incarnation in (((1 << 63), 0), ((1 << 64) - 1, 0), (target.generation, (1 << 32) - 1)):
-            claim = MemberStatus(target.node_id, generation, incarnation, rank, target.address)
-            for observer in range(count):
-                inject(cluster, observer, 9, claim)
+        for generation, incarnation in invalid_versions:
+            status = MemberStatus(target.node_id, generation, incarnation, rank, target.address)
+            for receiver in range(count):
+                inject(cluster, receiver, forged_sender, status)
     cluster.run(30.0)
     demand(not cluster.observed_changes, "refused", cluster.observed_changes[:3])
-    refused = sum(v for m in cluster.machines for k, v in m.node.counters.items() if k.startswith("malformed"))
-    demand(refused >= 9 * count, "counted", refused)
-    # With the largest valid values, the owner refutes or takes another id, and is alive on all nodes.
-    inject(cluster, 2, 9, target._replace(generation=(1 << 63) - 1, rank=Rank.DEAD))
-    inject(cluster, 3, 9, target._replace(incarnation=(1 << 32) - 2, rank=Rank.DEAD))
+    counters = [counter for machine in cluster.machines for counter in machine.node.counters.items()]
+    malformed_count = sum(value for name, value in counters if name.startswith("malformed"))
+    demand(malformed_count >= 9 * count, "counted", malformed_count)
+
+    # Report the target dead with the largest valid versions. The target must refute the reports or take a new id, so
+    # that all nodes still show it alive.
+    inject(cluster, 2, forged_sender, target._replace(generation=(1 << 63) - 1, rank=Rank.DEAD))
+    inject(cluster, 3, forged_sender, target._replace(incarnation=(1 << 32) - 2, rank=Rank.DEAD))
     cluster.run(60.0)
-    alive = [m.node.alive for m in cluster.running_machines()]
+    alive = alive_counts(cluster)
     demand(alive == [count] * count, "alive everywhere", alive)
 
 
 def paused_node_declares_nobody_dead(seed, *, count=12):
-    """Checks that a node that resumes after a freeze does not act on a suspicion that was refuted during the freeze.
-
-    Node 7 is frozen while it suspects node 4. After resuming, node 7 must not declare any node dead.
-    """
+    """Checks that a node that resumes after a freeze does not act on a suspicion that was refuted during the freeze."""
     cluster = rest(count, seed)
     cluster.run(5.0)
-    cluster.partitions.block([4], range(count))
-    suspected = cluster.run_until(lambda: cluster.state_seen_by(7, 4) is State.SUSPECT, 30.0, every=0.02)
-    demand(suspected, "the scenario causes a suspicion")
-    cluster.freeze(7, 40.0)
+    suspect, frozen = 4, 7
+    cluster.partitions.block([suspect], range(count))
+    is_suspected = cluster.run_until(lambda: cluster.state_seen_by(frozen, suspect) is State.SUSPECT, 30.0, every=0.02)
+    demand(is_suspected, "the scenario causes a suspicion")
+    cluster.freeze(frozen, 40.0)
     cluster.heal()
     cluster.run(60.0)
-    killed = [h for h in cluster.changes_of_kind(ChangeKind.FAILED) if h.observer == 7]
-    demand(
-        not killed, "P9 a paused node declares nobody dead", [(h.at, cluster.index_of(h.subject)) for h in killed[:3]]
-    )
+    deaths = [death for death in cluster.changes_of_kind(ChangeKind.FAILED) if death.observer == frozen]
+    details = [(death.at, cluster.index_of(death.subject)) for death in deaths[:3]]
+    demand(not deaths, "P9 a paused node declares nobody dead", details)
