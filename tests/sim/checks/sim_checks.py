@@ -23,10 +23,10 @@ class Broken(AssertionError):
     """Raised when a simulation violates a property that the gossip protocol guarantees."""
 
 
-def demand(holds, prop, *why):
+def demand(condition, property_name, *details):
     """Raises `Broken` if the condition is false, with a message that names the property and lists the details."""
-    if not holds:
-        raise Broken(f"{prop}: " + " ".join(map(str, why)))
+    if not condition:
+        raise Broken(f"{property_name}: " + " ".join(map(str, details)))
 
 
 def seeds(usual, *, big):
@@ -104,7 +104,7 @@ def alive_counts(cluster):
     return [machine.node.alive for machine in cluster.running_machines()]
 
 
-class ClaimRules:
+class MemberTableChecker:
     """Checks the member tables of a running cluster periodically, at intervals of `every` simulated seconds.
 
     The version of a member's status must never decrease in a table. Only the member itself may raise that version.
@@ -119,10 +119,10 @@ class ClaimRules:
 
     def _look(self):
         cluster = self._cluster
-        owners = {m.node.identity.node_id: m.node._core.me.status for m in cluster.machines}
+        own_statuses = {m.node.identity.node_id: m.node._core.me.status for m in cluster.machines}
         for machine in cluster.running_machines():
             for entry in machine.node._core.table:
-                self._check(machine, entry, owners)
+                self._check(machine, entry, own_statuses)
         ids = len({m.identity.node_id for m in cluster.machines} | set(cluster._index_of))
         for machine in cluster.running_machines():
             demand(len(machine.node._core.table) <= ids, "P10 rows <= distinct ids", machine.index)
@@ -161,7 +161,7 @@ def crash_is_noticed(seed, *, count=16, victims=1, within=25.0, settings=None, n
     No other node may be declared dead. Returns the seconds that the detection took.
     """
     cluster = rest(count, seed, settings=settings, network=network)
-    ClaimRules(cluster, every=0.5 if count <= 64 else 8.0)
+    MemberTableChecker(cluster, every=0.5 if count <= 64 else 8.0)
     cluster.run(4.0)
     crashed = cluster.rng.sample(range(count), victims)
     for victim in crashed:
@@ -185,7 +185,7 @@ def crash_is_noticed(seed, *, count=16, victims=1, within=25.0, settings=None, n
 def loss_makes_no_node_dead(seed, *, count=32, loss=0.1, seconds=120.0, settings=None):
     """Checks that no node is declared dead while the share `loss` of all packets is lost. Returns the cluster."""
     cluster = rest(count, seed, settings=settings, network=Network(loss=loss))
-    ClaimRules(cluster, every=2.0)
+    MemberTableChecker(cluster, every=2.0)
     cluster.run(seconds)
     require_no_deaths(cluster, "P5 packet loss makes no node dead")
     return cluster
@@ -224,7 +224,7 @@ def tables_become_equal(seed, *, count=12, seconds=90.0, settings=None):
     settings = settings or Settings.local()
     cluster = rest(count, seed, settings=settings, record=b"first")
     cluster.seeds = [0, 1]
-    ClaimRules(cluster)
+    MemberTableChecker(cluster)
     faults = Mischief(cluster, seed, until=seconds)
     faults.begin()
     cluster.run_until(lambda: faults.ended_at is not None, seconds + 10.0)
@@ -338,7 +338,7 @@ def partition_heals(seed, *, count=32, seconds=600.0):
     partition until all member tables were equal.
     """
     cluster = rest(count, seed)
-    ClaimRules(cluster, every=2.0)
+    MemberTableChecker(cluster, every=2.0)
     first_half, second_half = range(count // 2), range(count // 2, count)
     cluster.run(3.0)
     cluster.partition(first_half, second_half)

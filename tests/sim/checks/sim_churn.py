@@ -102,13 +102,13 @@ def biggest(cluster):
     return found
 
 
-def stays_flat(seed, **how):
+def stays_flat(seed, **churn_options):
     """Checks that no collection in a node keeps growing while nodes come and go for a day (protocol property P10).
 
     The check compares the sizes at half time with the sizes at the end. Keyword arguments are passed to `churn`.
     """
-    middle, end, events = churn(seed, **how)
+    half_time_sizes, final_sizes, events = churn(seed, **churn_options)
     demand(events <= 16 * 8, "P10 timers", events)
-    for what, size in end.items():
+    for name, size in final_sizes.items():
         # Allow 50 % growth as normal variation. A collection that leaks would double between half time and the end.
-        demand(size <= max(1.5 * middle[what], 32), "P10 grows", what, middle[what], size)
+        demand(size <= max(1.5 * half_time_sizes[name], 32), "P10 grows", name, half_time_sizes[name], size)

@@ -47,7 +47,7 @@ class Liar:
         if self._cluster.now >= self._until:
             return
         about_sections = (self._section, self._withdrawn, self._kinds, self._update, self._batch)
-        lies = (self._invent, self._accuse, self._outdate, *about_sections, self._vitals, self._push)
+        lies = (self._invent, self._accuse, self._forge_higher_version, *about_sections, self._vitals, self._push)
         lie = self._chance.choice(lies)
         self.told[lie.__name__] += 1
         for victim in self._honest():
@@ -70,26 +70,26 @@ class Liar:
         data = _FRAMES.wrap(wire.pack_message(wire.GOSSIP, SenderStatus(me.node_id, me.generation, 0), parts))
         self._cluster.inject_datagram(victim.index, data, self._me.address)
 
-    def _about(self):
+    def _random_honest_member(self):
         """Returns a random honest node's own entry in its member table, as the basis for a forged message about it."""
         return self._chance.choice(self._honest()).node._core.me
 
     def _invent(self, victim):
-        rows = [self._invented() for _ in range(20)]
+        rows = [self._pack_invented_member() for _ in range(20)]
         self._say(victim, *rows)
 
-    def _invented(self):
+    def _pack_invented_member(self):
         place = (f"10.200.{self._chance.randrange(250)}.{self._chance.randrange(250)}", 7931)
         return items.pack_row(MemberRow(MemberStatus(self._chance.randbytes(16), 7, 0, Rank.ALIVE, place)))
 
     def _accuse(self, victim):
-        claim = self._about().status
+        claim = self._random_honest_member().status
         accusers = tuple(sorted(self._chance.randbytes(8) for _ in range(3)))
         self._say(victim, items.pack_row(MemberRow(claim._replace(rank=Rank.SUSPECT, accusers=accusers))))
-        self._say(victim, items.pack_row(MemberRow(self._about().status._replace(rank=Rank.DEAD))))
+        self._say(victim, items.pack_row(MemberRow(self._random_honest_member().status._replace(rank=Rank.DEAD))))
 
-    def _outdate(self, victim):
-        claim = self._about().status
+    def _forge_higher_version(self, victim):
+        claim = self._random_honest_member().status
         incarnation = self._chance.choice(_INCARNATIONS)
         self._say(victim, items.pack_row(MemberRow(claim._replace(incarnation=incarnation))))
         generation = self._chance.choice((claim.generation + 1, GENERATION_LIMIT - 1))
@@ -97,14 +97,14 @@ class Liar:
             self._say(victim, items.pack_row(MemberRow(claim._replace(generation=generation))))
 
     def _section(self, victim):
-        owner = self._about()
+        owner = self._random_honest_member()
         version = self._chance.choice(_VERSIONS)
         lie = Section(owner.status.generation, version, items.section_digest(b"lie"), b"lie")
         self._say(victim, items.pack_section(owner.node_id, _RECORD, lie))
         self._say(victim, items.pack_row(MemberRow(owner.status, (SectionVersion(_RECORD, version, b"\xff" * 8),))))
 
     def _withdrawn(self, victim):
-        owner = self._about()
+        owner = self._random_honest_member()
         lie = Section(
             owner.status.generation, self._chance.choice(_VERSIONS), items.section_digest(b"cordon"), b"cordon"
         )
@@ -116,7 +116,7 @@ class Liar:
         The first is an update with that member as its forged sender. The second advertises a version that does not
         exist.
         """
-        owner, version = self._about(), self._chance.choice(_VERSIONS)
+        owner, version = self._random_honest_member(), self._chance.choice(_VERSIONS)
         update = items.pack_section_updates([SectionUpdate(SectionKind.CLAIMS, version, b"lie")])
         data = _FRAMES.wrap(wire.pack_message(wire.GOSSIP, SenderStatus(*owner.status[:3]), [update]))
         self._cluster.inject_datagram(victim.index, data, owner.status.address)
@@ -125,7 +125,7 @@ class Liar:
 
     def _batch(self, victim):
         """Sends `victim` forged messages of the sub-protocol that relays the nodes' changes in numbered batches."""
-        owner, number = self._about(), self._chance.getrandbits(31)
+        owner, number = self._random_honest_member(), self._chance.getrandbits(31)
         lie = Section(owner.status.generation, self._chance.choice(_VERSIONS), items.section_digest(b"lie"), b"lie")
         forged_change = make_delta(owner.node_id, SectionKind.CLAIMS, None, lie)
         garbled_change = forged_change._replace(kind=SectionKind.RUNTIMES, body=b"junk")
@@ -141,14 +141,14 @@ class Liar:
 
     def _kinds(self, victim):
         """Sends a member table entry that lists 15 kinds of published data, the maximum, including unused kinds."""
-        owner, first = self._about(), self._chance.choice((0, 1, 16, 241))
+        owner, first = self._random_honest_member(), self._chance.choice((0, 1, 16, 241))
         heads = tuple(
             SectionVersion(kind, self._chance.choice(_VERSIONS[:2]), bytes(8)) for kind in range(first, first + 15)
         )
         self._say(victim, items.pack_row(MemberRow(owner.status, heads)))
 
     def _vitals(self, victim):
-        owner = self._about()
+        owner = self._random_honest_member()
         packed = Vitals(counter=self._chance.choice(_VERSIONS) % ((1 << 32) - 1), load1_centi=0).pack()
         for generation in (owner.status.generation, GENERATION_LIMIT - 1):
             self._say(victim, items.pack_vitals(owner.node_id, generation, 0.0, packed))
@@ -158,7 +158,7 @@ class Liar:
         if self._chance.random() > 0.1:
             return
         me = self._me.node.identity
-        rows = [self._invented() for _ in range(_PUSHED_ROWS)]
+        rows = [self._pack_invented_member() for _ in range(_PUSHED_ROWS)]
         body = [*rows, items.pack_address(self._me.address)]
         frame = _FRAMES.wrap(wire.pack_message(wire.PUSH, SenderStatus(me.node_id, me.generation, 0), body))
         _, effects = victim.node.serve(frame, self._me.address, victim.clock.local_time(self._cluster.now))
@@ -189,7 +189,7 @@ def a_liar_changes_nothing_for_long(seed, *, count=8, seconds=12.0, afterwards=6
         table = observer.node._core.table
         demand(len(table) <= count + NEW_IDS_PER_SECOND * seconds, "P17 the table is bounded", len(table))
         for subject in honest:
-            _right(observer, subject)
+            _check_entry_matches_owner(observer, subject)
     demand(liar.peak <= 2 * NEW_IDS_PER_SECOND, "P17 no input causes more changes than one turn allows", liar.peak)
     return liar
 
@@ -208,7 +208,7 @@ def flooded(seed, count, most):
     return cluster
 
 
-def _none_shown_dead(cluster):
+def _check_no_real_node_declared_dead(cluster):
     deaths = [
         change for change in cluster.changes_of_kind(ChangeKind.FAILED) if cluster.index_of(change.subject) is not None
     ]
@@ -232,7 +232,7 @@ def a_real_node_joins_a_full_table(seed, *, count=4, most=300, within=30.0):
         )
 
     demand(cluster.run_until(has_joined, within), "P17 invented members keep no real node out")
-    _none_shown_dead(cluster)
+    _check_no_real_node_declared_dead(cluster)
     return cluster.now - began_at
 
 
@@ -249,11 +249,11 @@ def invented_members_are_found_out(seed, *, count=4, most=700, within=60.0):
     took = cluster.now - began
     cluster.run(suspicion_timeout(nodes[0].settings, most, 0))
     demand(all((node.alive, node.suspected) == (count, 0) for node in nodes), "P17 invented members are dead")
-    _none_shown_dead(cluster)
+    _check_no_real_node_declared_dead(cluster)
     return took
 
 
-def _right(observer, owner):
+def _check_entry_matches_owner(observer, owner):
     """Checks that what the node `observer` knows about the node `owner` matches what `owner` says about itself."""
     shown, truth = observer.node.member(owner.node.identity.node_id), owner.node.me
     demand(shown is not None, "P17 an honest node is known", observer.index, owner.index)

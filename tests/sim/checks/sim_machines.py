@@ -37,7 +37,7 @@ MINUTE, HOUR, DAY = 60, 3600, 86400
 _ADMIN = Caller(0, frozenset(), Level.ADMIN)
 
 
-class Plug:
+class FakeSocket:
     """An in-memory replacement for both the UDP socket and the TCP server of one agent."""
 
     ipv6_scope_id = 0
@@ -176,9 +176,9 @@ class Machine:
         the nodes for which the rotation does not wait. The old keys are removed only if the first list is empty.
         """
         not_awaited = (await self.call("keys_rotate", key=key_text(key)))["not_awaited"]
-        await self._until_all(key, "have")
+        await self._wait_for_all_members(key, "have")
         await self.call("keys_use", id=key_id(key))
-        if awaited := (await self._until_all(key, "using"))["gone_lacking"]:
+        if awaited := (await self._wait_for_all_members(key, "using"))["gone_lacking"]:
             return awaited, not_awaited
         for old in (await self.call("keys_list"))["keys"]:
             if not old["in_use"]:
@@ -188,7 +188,7 @@ class Machine:
         self.lab.key = key
         return [], not_awaited
 
-    async def _until_all(self, key, field):
+    async def _wait_for_all_members(self, key, field):
         """Waits until all members have or use `key`, as `field` ("have" or "using") selects.
 
         Returns the key's entry.
@@ -288,8 +288,8 @@ class Lab:
             return function(*args)
 
         # Keep all network traffic in memory, and run the work of other threads in the calling thread.
-        patch(endpoint, "bind_udp_and_tcp", lambda host, _port: 2 * (Plug(self, host),))
-        patch(driver, "TcpServer", Plug.as_server)
+        patch(endpoint, "bind_udp_and_tcp", lambda host, _port: 2 * (FakeSocket(self, host),))
+        patch(driver, "TcpServer", FakeSocket.as_server)
         patch(driver, "send_tcp_request", self._ask)
         patch(clone_check, "send_tcp_request", self._ask)
         patch(trio.socket, "getaddrinfo", self._resolve)

@@ -35,8 +35,17 @@ class Mischief:
         if cluster.now >= self._until:
             self._end()
             return
-        acts = [self._crash, self._restart, self._leave, self._cut, self._one_way, self._udp, self._heal, self._publish]
-        acts += [self._weather, self._freeze, self._suspend, self._publish, self._restart]
+        acts = [
+            self._crash,
+            self._restart,
+            self._leave,
+            self._cut,
+            self._block_one_way,
+            self._udp,
+            self._heal,
+            self._publish,
+        ]
+        acts += [self._degrade_network, self._freeze, self._suspend, self._publish, self._restart]
         act = chance.choice(acts)
         self.done[act.__name__] += 1
         act()
@@ -51,12 +60,12 @@ class Mischief:
             if not machine.up and not machine.left:
                 cluster.restart(machine.index)
 
-    def _some(self):
+    def _random_machine_indexes(self):
         """Returns the indexes of a random set of machines, which has at least one machine and at most half of them."""
         indexes = range(len(self._cluster.machines))
         return self._chance.sample(indexes, 1 + self._chance.randrange(len(indexes) // 2))
 
-    def _any(self, *, up):
+    def _random_machine_index(self, *, up):
         """Returns the index of a random machine that is running (`up=True`) or stopped; None if there is no such
         machine.
         """
@@ -64,50 +73,50 @@ class Mischief:
         return self._chance.choice(found) if found else None
 
     def _crash(self):
-        index = self._any(up=True)
+        index = self._random_machine_index(up=True)
         if index and len(self._cluster.running_machines()) > 3:
             (self._cluster.crash if self._chance.random() < 0.5 else self._cluster.power_off)(index)
 
     def _restart(self):
-        index = self._any(up=False)
+        index = self._random_machine_index(up=False)
         if index is not None:
             self._cluster.restart(index, moved=self._chance.random() < 0.3)
 
     def _leave(self):
-        index = self._any(up=True)
+        index = self._random_machine_index(up=True)
         if index and len(self._cluster.running_machines()) > 3 and self._chance.random() < 0.4:
             self._cluster.leave(index)
 
     def _cut(self):
-        one = self._some()
+        one = self._random_machine_indexes()
         self._cluster.partition(one, [i for i in range(len(self._cluster.machines)) if i not in one])
 
-    def _one_way(self):
-        self._cluster.partitions.block(self._some(), self._some())
+    def _block_one_way(self):
+        self._cluster.partitions.block(self._random_machine_indexes(), self._random_machine_indexes())
 
     def _udp(self):
-        self._cluster.partitions.block(self._some(), self._some(), streams=False)
+        self._cluster.partitions.block(self._random_machine_indexes(), self._random_machine_indexes(), streams=False)
 
     def _heal(self):
         self._cluster.heal()
 
     def _publish(self):
-        index = self._any(up=True)
+        index = self._random_machine_index(up=True)
         kind = self._chance.choice((SectionKind.RECORD, SectionKind.SCHEDULE, UNKNOWN_KIND))
         size = self._chance.choice((3, 440, 4000))
         if index is not None and not self._cluster.machines[index].node._core.is_leaving:
             self._cluster.publish(index, self._chance.randbytes(size), kind)
 
-    def _weather(self):
+    def _degrade_network(self):
         loss = self._chance.choice((0.0, 0.05, 0.2, 0.4))
         self._cluster.network = Network(loss=loss, duplicated=0.1, reordered=0.1, max_reorder_delay=2.0)
 
     def _freeze(self):
-        index = self._any(up=True)
+        index = self._random_machine_index(up=True)
         if index is not None:
             self._cluster.freeze(index, min(8 * self._chance.random(), max(self._until - self._cluster.now, 0.1)))
 
     def _suspend(self):
-        index = self._any(up=True)
+        index = self._random_machine_index(up=True)
         if index is not None:
             self._cluster.suspend(index, min(20 * self._chance.random(), max(self._until - self._cluster.now, 0.1)))
