@@ -96,10 +96,10 @@ class BusyCluster:
     Args:
         owners: The indexes of the nodes whose usage changes. The default is all nodes.
         directly: If False, the nodes spread changes by ordinary gossip, as they do in a cluster with an older agent.
-        They then publish at the interval that the rate limit reaches when all of them are sending.
+            They then publish at the interval that the rate limit reaches when all of them are sending.
         padding: The number of bytes to append to each usage update.
         actors: If above 0, each of the nodes runs this many actors, and its list of actors changes instead of its
-        usage.
+            usage.
     """
 
     def __init__(self, count, seed, *, rate, owners=None, network=None, directly=True, padding=0, actors=0):
