@@ -55,9 +55,9 @@ class NodeObserver:
         if self._keys is None:
             return
         if change.what is not ChangeKind.SECTION:
-            self._keys.schedule_carrier_check()
+            self._keys.schedule_key_report_refresh()
         elif change.section == SectionKind.KEYS and member is not None:
-            self._keys.on_report(member)
+            self._keys.handle_key_report(member)
 
     def on_isolation_change(self, *, isolated: bool) -> None:
         log.warning("agent.isolated" if isolated else "agent.connected")

@@ -4,7 +4,7 @@ from ...capabilities.values.checks import check_instance
 from ..errors import StateUnusable
 from ..log import Log
 from ..node.state.change_queue import PlannedChange
-from ..node.state.directory import StateDirectory, load_checked
+from ..node.state.directory import StateDirectory, load_and_decode_state
 
 log: Log = Log("shoal.agent")
 
@@ -13,7 +13,9 @@ PEERS_FILE = "peers"
 
 def load_peers_file(state: StateDirectory | None) -> list[object]:
     """Returns the content of `peers.json`, or an empty list if the file is missing or damaged."""
-    return load_checked(state, PEERS_FILE, lambda value: check_instance(value, PEERS_FILE, "a list", list)) or []
+    return (
+        load_and_decode_state(state, PEERS_FILE, lambda value: check_instance(value, PEERS_FILE, "a list", list)) or []
+    )
 
 
 class PeersFileWriter:

@@ -21,7 +21,7 @@ from ...placement.nodes.node_record import NodeRecord, NodeState
 from ..errors import StateUnusable
 from ..node.clock import Clock
 from ..node.runtime_section import RuntimesPayload
-from ..node.state.directory import StateDirectory, load_checked
+from ..node.state.directory import StateDirectory, load_and_decode_state
 
 _FILE = "workers"
 # Maximum number of nodes whose workers are saved, so that the agent stops quickly. In a larger cluster, some other
@@ -38,7 +38,7 @@ class SavedWorkers:
         self, state: StateDirectory | None, clock: Clock, get_member: Callable[[bytes], Member | None]
     ) -> None:
         self._state, self._clock, self._member = state, clock, get_member
-        self._nodes: dict[bytes, NodeRecord] = load_checked(state, _FILE, self._parse_saved_nodes) or {}
+        self._nodes: dict[bytes, NodeRecord] = load_and_decode_state(state, _FILE, self._parse_saved_nodes) or {}
 
     def list_workers(self, view: View, name: str | None, now: float) -> WorkerListing:
         """Returns the workers in the cluster view, plus the saved workers of nodes not yet heard from."""
@@ -62,7 +62,7 @@ class SavedWorkers:
             [node.node_id, node.name, RuntimesPayload(node.runtimes, node.starting).encode().hex()] for node in nodes
         ]
         # Write an empty list only to replace an existing file.
-        if rows or self._state.has_file_or_log(_FILE):
+        if rows or self._state.has_file_or_change_log(_FILE):
             with contextlib.suppress(StateUnusable):
                 file_content = {"boot": self._clock.boot, "at": self._wall_time(), "nodes": rows}
                 self._state.save(_FILE, file_content, is_synced=False)

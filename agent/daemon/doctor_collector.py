@@ -104,7 +104,7 @@ async def _test_state_directory_write(parts: AgentParts) -> str:
         return ""
     failure = f"a test write did not end within {_HARDWARE_TEST_TIMEOUT_SECONDS:.0f} s"
     with trio.move_on_after(_HARDWARE_TEST_TIMEOUT_SECONDS):
-        failure = await trio.to_thread.run_sync(state.probe_write_error, abandon_on_cancel=True)
+        failure = await trio.to_thread.run_sync(state.try_test_write, abandon_on_cancel=True)
     return state.write_error or (failure and f"{state.path} cannot be written: {failure}")
 
 
@@ -155,17 +155,17 @@ def _collect_local_doctor_facts(parts: AgentParts, config: Config) -> DoctorFact
         dead=tuple(_list_dead_nodes_with_seconds_dead(node.members(), parts.roster)),
         is_member_table_full=node.is_full,
         refused_keys=_describe_refused_key_updates(parts),
-        ring=None if keys is None else keys.coverage(),
+        ring=None if keys is None else keys.key_distribution(),
         key_file="" if config.origin("gossip.key_file").source == "credential" else gossip.key_file,
-        file_keys=() if keys is None else keys.file_ids,
+        file_keys=() if keys is None else keys.key_file_ids,
         exposed_keys=() if keys is None else keys.exposed_key_ids,
         is_detection_enabled=config.detect.enabled,
         gpus=sum(not gpu.is_lost for gpu in parts.own_record.gpus),
         gpu_fault=describe_gpu_faults(parts.own_record.detected_labels, parts.claims.accounting.usage),
-        has_suspended_nvidia=parts.own_record.has_suspended_nvidia,
+        has_suspended_nvidia=parts.own_record.has_nvidia_gpus_and_was_suspended,
         has_slow_driver="gpu_driver_slow" in parts.own_record.detected_labels,
         empty_mig_cards=parts.own_record.empty_mig_cards,
-        minor_card_remark=parts.small_gpu_remark,
+        minor_card_remark=parts.doctor_note_on_small_gpus,
         gpu_owners=tuple(sorted(map(parts.roster.name_of, filter(None, parts.offered_machine.other_owners.values())))),
         gpus_of_other_clusters=tuple(parts.offered_machine.shared_with_other_clusters()),
         detect_warnings=parts.own_record.warnings,

@@ -22,7 +22,7 @@ def raise_preserving_context(error: BaseException) -> NoReturn:
         error.__context__ = context
 
 
-def raise_unwrapped(group: BaseExceptionGroup[BaseException]) -> NoReturn:
+def raise_single_exception_or_group(group: BaseExceptionGroup[BaseException]) -> NoReturn:
     """Raises the only exception in a nursery's group, or the whole group if it has several exceptions.
 
     Only one level is unwrapped, so a group that the host program's own code raised stays a group.

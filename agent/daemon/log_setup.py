@@ -56,7 +56,7 @@ def _create_logger_and_processors(
     add_timestamp = structlog.processors.TimeStamper(fmt="iso", utc=True)
     if style == "auto" and journal.is_journal_stream(stream, environment.get("JOURNAL_STREAM", "")):
         journal_logger = _JournalLogger(journal.JournalClient(journal.SOCKET), stream_logger)
-        return journal_logger, [_escape_control_characters, _to_journal_arguments]
+        return journal_logger, [_escape_control_characters, _event_to_journal_arguments]
     if style == "json":
         render_json = structlog.processors.JSONRenderer(default=str)
         return stream_logger, [
@@ -81,7 +81,7 @@ def _get_console_renderer(*, colors: bool) -> structlog.dev.ConsoleRenderer:
     return structlog.dev.ConsoleRenderer(colors=colors, pad_event_to=0, exception_formatter=_write_escaped_traceback)
 
 
-def _to_journal_arguments(
+def _event_to_journal_arguments(
     logger: Any, method: str, fields: MutableMapping[str, Any]
 ) -> tuple[tuple[Any, ...], dict[str, Any]]:
     """Converts a structlog event to the arguments for the journal logger: the text line, level and fields."""
@@ -146,10 +146,10 @@ class _JournalLogger:
 
     def __init__(self, client: journal.JournalClient, fallback_logger: _StreamLogger) -> None:
         self._journal = client
-        self._lines = fallback_logger
+        self._fallback_logger = fallback_logger
 
     def msg(self, message: str, level: str, fields: Mapping[str, object]) -> None:
         if not self._journal.send(message, level, fields):
-            self._lines.msg(f"<{journal.syslog_priority(level)}>{message}")
+            self._fallback_logger.msg(f"<{journal.syslog_priority(level)}>{message}")
 
     debug = info = warning = error = critical = exception = msg

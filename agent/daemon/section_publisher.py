@@ -29,7 +29,7 @@ class SectionPublisher:
 
     def __init__(self, driver: GossipDriver) -> None:
         self._driver = driver
-        self._older: set[bytes] = set()
+        self._without_direct_updates: set[bytes] = set()
         """The ids of the alive or suspect members whose release is too old to support direct updates."""
         self._without_batches: set[bytes] = set()
         """The ids of the alive or suspect members whose release is too old to read batched updates."""
@@ -42,12 +42,12 @@ class SectionPublisher:
         Raises:
             SectionTooLarge: the payload exceeds the size limit.
         """
-        self._driver.publish_section(kind, payload, directly=not self._older)
+        self._driver.publish_section(kind, payload, directly=not self._without_direct_updates)
 
     def on_member_change(self, change: Changed, member: Member | None) -> None:
         """Tracks which update formats a member's release supports, and when the member last gossiped its claims."""
         if member is None or not member.state.is_living:
-            self._older.discard(change.node_id)
+            self._without_direct_updates.discard(change.node_id)
             self._without_batches.discard(change.node_id)
             self._claims_gossiped_at.pop(change.node_id, None)
         elif change.section == SectionKind.CLAIMS:
@@ -57,7 +57,7 @@ class SectionPublisher:
             # The member's state or labels have changed, so check again which release it runs.
             version = decode_agent_version(record.payload) or ""
             for members_without_feature, first_release in (
-                (self._older, DIRECT_UPDATES_SINCE),
+                (self._without_direct_updates, DIRECT_UPDATES_SINCE),
                 (self._without_batches, BATCHES_SINCE),
             ):
                 if is_older(version, first_release):
@@ -71,9 +71,9 @@ class SectionPublisher:
         claims = member.sections.get(SectionKind.CLAIMS)
         if claims is None or claims.version == 1:
             return False
-        return bool(self._older) or not self._driver.node.can_publish_directly(claims.payload)
+        return bool(self._without_direct_updates) or not self._driver.node.can_publish_directly(claims.payload)
 
-    def count_claim_senders(self) -> int:
+    def count_other_nodes_gossiping_claims(self) -> int:
         """Returns how many other nodes have recently gossiped their claims, and so share gossip's rate limit.
 
         Returns 0 if this node's own claims are not sent by gossip.

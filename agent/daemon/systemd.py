@@ -9,7 +9,7 @@ import trio
 
 # Timeout for sending READY or FDSTORE while systemd is busy. The start fails if READY is lost, whereas the other
 # messages may be dropped.
-READY_SECONDS = 1.0
+SEND_TIMEOUT_SECONDS = 1.0
 
 
 class SystemdNotifier:
@@ -17,7 +17,7 @@ class SystemdNotifier:
 
     def __init__(self, environment: Mapping[str, str] = os.environ) -> None:
         self._address = environment.get("NOTIFY_SOCKET", "")
-        self._watchdog = _watchdog_ping_interval_seconds(environment)
+        self._watchdog_interval_s = _watchdog_ping_interval_seconds(environment)
 
     @property
     def has_service_manager(self) -> bool:
@@ -25,7 +25,7 @@ class SystemdNotifier:
         return bool(self._address)
 
     def notify_ready(self, status: str) -> None:
-        self._notify(f"READY=1\nSTATUS={status}", timeout=READY_SECONDS)
+        self._notify(f"READY=1\nSTATUS={status}", timeout=SEND_TIMEOUT_SECONDS)
 
     def notify_status(self, text: str) -> None:
         self._notify(f"STATUS={text}")
@@ -46,16 +46,16 @@ class SystemdNotifier:
 
     def store_descriptor(self, name: str, descriptor: int) -> None:
         """Asks systemd to keep a file descriptor for the service's next start, replacing any stored under `name`."""
-        self._notify(f"FDSTOREREMOVE=1\nFDNAME={name}", timeout=READY_SECONDS)
-        self._notify(f"FDSTORE=1\nFDNAME={name}", timeout=READY_SECONDS, descriptor=descriptor)
+        self._notify(f"FDSTOREREMOVE=1\nFDNAME={name}", timeout=SEND_TIMEOUT_SECONDS)
+        self._notify(f"FDSTORE=1\nFDNAME={name}", timeout=SEND_TIMEOUT_SECONDS, descriptor=descriptor)
 
     async def run_watchdog(self) -> None:
         """Pings the watchdog from the event loop, so that a blocked loop leads to a restart."""
-        if not self._address or self._watchdog is None:
+        if not self._address or self._watchdog_interval_s is None:
             return
         while True:
             self._notify("WATCHDOG=1")
-            await trio.sleep(self._watchdog)
+            await trio.sleep(self._watchdog_interval_s)
 
     def _notify(self, message: str, timeout: float = 0.0, descriptor: int | None = None) -> None:
         if not self._address:

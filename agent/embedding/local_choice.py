@@ -16,7 +16,7 @@ from ..config.seed_sources import format_seed
 from ..daemon.log_setup import configure_embedded_logging
 from ..errors import BadConfiguration, Unreachable
 from ..log import Log
-from ..node.keys.configured_keys import load_configured_ring
+from ..node.keys.configured_keys import load_configured_key_ring
 
 log: Log = Log("shoal.agent")
 
@@ -111,7 +111,7 @@ def _is_agent_key_in_file(status: Mapping[str, Any], key_file: str) -> bool | No
     An unreadable key file is not an error, because a program that only uses the system agent needs no key.
     """
     try:
-        ring = load_configured_ring(key_file, None, os.environ)
+        ring = load_configured_key_ring(key_file, None, os.environ)
     except BadConfiguration:
         return None
     return None if ring is None else str(status["encryption"]).removeprefix("key ") in ring.ids

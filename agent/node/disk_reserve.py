@@ -40,7 +40,7 @@ class DiskReserve:
         self._shortages: list[tuple[str, _ShortageKind]] = []
         """Each path whose disk is full, and whether space or inodes ran out. The oldest shortage comes first."""
 
-    def observe(self, disks: Mapping[str, DiskSpace]) -> None:
+    def update_from_measurements(self, disks: Mapping[str, DiskSpace]) -> None:
         """Updates which disks count as full, given new measurements of all monitored paths. Ignores unknown amounts."""
         # Forget the paths that are no longer monitored after a reload of the settings.
         self._shortages = [(path, kind) for path, kind in self._shortages if path in disks]

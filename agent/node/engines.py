@@ -15,7 +15,7 @@ from ...capabilities.engines.state import Engines
 from ..config.settings import DetectConfig
 from ..log import Log
 from .clock import Clock
-from .hardware import probe_facades
+from .hardware import system_interfaces_for_probes
 from .sections import EnginesPayload
 
 log: Log = Log("shoal.detect")
@@ -72,7 +72,7 @@ def _log_new_warnings(sample: survey.EngineFacts, warned: set[str], logged_by_de
 
 
 def _detect_inference_engines(config: DetectConfig, previous_sample: survey.EngineFacts | None) -> survey.EngineFacts:
-    return survey.sample_engines(facades=probe_facades(config), before=previous_sample)
+    return survey.sample_engines(facades=system_interfaces_for_probes(config), before=previous_sample)
 
 
 def engines_from_sample(sample: survey.EngineFacts, wall_step: int = 0) -> Engines:

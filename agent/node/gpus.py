@@ -79,7 +79,7 @@ def is_uuid_prefix(name: int | str, uuids: Iterable[str | None]) -> bool:
     return text.startswith(("GPU-", "MIG-")) and any(uuid.upper().startswith(text) for uuid in uuids if uuid)
 
 
-def describe_minor_gpus(devices: Sequence[GpuDevice], reserved: Sequence[int | str]) -> str:
+def describe_small_gpus(devices: Sequence[GpuDevice], reserved: Sequence[int | str]) -> str:
     """Returns a hint about GPUs that are far smaller than the node's largest, such as a display card; "" if none is.
 
     The hint says how to keep work off these GPUs. GPUs that are already in `reserved`, the setting `reserve.gpus`, are
@@ -96,7 +96,7 @@ def describe_minor_gpus(devices: Sequence[GpuDevice], reserved: Sequence[int | s
     )
 
 
-def gpu_environment(devices: Sequence[GpuDevice]) -> dict[str, str]:
+def gpu_visibility_env_vars(devices: Sequence[GpuDevice]) -> dict[str, str]:
     """Returns the environment variables that let a program see only the given GPUs, which must all have one vendor."""
     # Set both AMD variables, because Ray refuses ROCR_VISIBLE_DEVICES without HIP_VISIBLE_DEVICES. Also, PyTorch counts
     # an empty ROCR_VISIBLE_DEVICES as one GPU.
@@ -141,7 +141,7 @@ def _vulkan_visibility_env_vars(devices: Sequence[GpuDevice]) -> dict[str, str]:
     return _NO_VULKAN
 
 
-def cuda_numbers(devices: Sequence[GpuDevice]) -> list[int] | None:
+def cuda_device_indexes(devices: Sequence[GpuDevice]) -> list[int] | None:
     """Returns CUDA's index for each device, with CUDA sorting by PCI address; None unless every index is known."""
     numbers = [device.cuda_number for device in devices if device.cuda_number is not None]
     return numbers if numbers and len(numbers) == len(devices) else None

@@ -25,7 +25,7 @@ from ..errors import StateUnusable
 from ..log import Log
 from .clock import Clock
 from .sections import HistoryPayload
-from .state.directory import StateDirectory, load_checked
+from .state.directory import StateDirectory, load_and_decode_state
 from .state.threads import write_in_thread
 
 log: Log = Log("shoal.agent")
@@ -245,4 +245,4 @@ def _load_history(state: StateDirectory | None, clock: Clock) -> History:
         now, history = clock.unix(), history_from_plain(value)
         return history.shifted(round(clock.wall_step_since(value[-1]))).bounded(now).pruned(now)
 
-    return load_checked(state, _HISTORY_FILE, decode) or History()
+    return load_and_decode_state(state, _HISTORY_FILE, decode) or History()

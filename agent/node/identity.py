@@ -17,7 +17,7 @@ from ...capabilities.survey import boot_id
 from ...capabilities.values.checks import bytes_of, integer
 from ...gossip.values.member import Identity
 from ..errors import StateUnusable
-from .state.directory import StateDirectory, load_checked
+from .state.directory import StateDirectory, load_and_decode_state
 
 IDENTITY_FILE = "identity"
 # The largest possible generation (the counter that increases with each agent start). A node that reaches this value
@@ -36,13 +36,13 @@ class StoredIdentity:
     boot: str = ""
 
 
-def may_be_clone(state: StateDirectory | None, *, has_peers: bool) -> bool:
+def may_have_cloned_node_id(state: StateDirectory | None, *, has_peers: bool) -> bool:
     """Returns True if another machine may have the same stored node id, as happens when a disk image is cloned.
 
     A cloned image often keeps the OS machine id too. So the node id is certainly unique only if the node has had peers
-    since the current boot. Call this before `next_run_identity`, which overwrites the stored boot id.
+    since the current boot. Call this before `create_identity_for_new_run`, which overwrites the stored boot id.
     """
-    stored = load_checked(state, IDENTITY_FILE, _parse_stored_identity)
+    stored = load_and_decode_state(state, IDENTITY_FILE, _parse_stored_identity)
     return stored is not None and not (has_peers and stored.boot == _boot_fingerprint())
 
 
@@ -54,13 +54,13 @@ def _boot_fingerprint() -> str:
     return f"{boot_id()} {socket.gethostname()!a}"
 
 
-def next_run_identity(state: StateDirectory | None, unix_ms: int) -> Identity:
+def create_identity_for_new_run(state: StateDirectory | None, unix_ms: int) -> Identity:
     """Returns and saves the identity for this run of the agent: the stored node id, with a higher generation number.
 
     A new node id is created if the identity file is missing or damaged, if it was copied from another machine, or if
     the generation has reached its maximum.
     """
-    stored = load_checked(state, IDENTITY_FILE, _parse_stored_identity)
+    stored = load_and_decode_state(state, IDENTITY_FILE, _parse_stored_identity)
     machine = machine_id()
 
     # Discard an identity that was copied from another machine.

@@ -19,5 +19,5 @@ ordinary node ever reaches such a high incarnation, it merely gets no work until
 FIRST_INCARNATION = 1_000_000
 
 
-def reason_for_older_releases(only_for: str) -> str:
+def cordon_reason_for_older_releases(only_for: str) -> str:
     return f"only for {only_for}; to ask for this node, upgrade to shoal 0.15 or later"

@@ -102,7 +102,7 @@ class RuntimesPayload:
         return cls(**{name: tuple(filter(None, rows)) for name, rows in arrays.items()})
 
 
-def description_size_bytes(runtimes: Iterable[Runtime]) -> int:
+def runtime_descriptions_size_bytes(runtimes: Iterable[Runtime]) -> int:
     """Returns the encoded size of the runtimes in gossip, counting only the fields that their clients supplied."""
     return len(encode_msgpack([[encode_runtime_row(runtime)[: len(FIELDS)] for runtime in runtimes]]))
 

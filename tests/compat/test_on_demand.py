@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 import pytest
 import scene
 from releases import RELEASES, TODAY, marks_of, python
-from shoal.agent.cli.commands.doctor_proxies import check_proxies
+from shoal.agent.cli.commands.doctor_proxies import check_for_outdated_proxies
 from shoal.agent.cli.installing.installed_command import CommandStack, InstalledCommand
 from shoal.agent.cli.installing.unit import UserUnit
 from shoal.agent.jobs import INSTALLED_FLAG
@@ -44,13 +44,13 @@ def test_the_doctor_names_older_proxies_however_they_were_started(agents, direct
 
     def start_unit(release, unit):
         folder = directory / f"shoal-proxy-{name}-{unit}"
-        UserUnit(folder).store(
-            CommandStack().pushed(InstalledCommand(token="t", words=words, directory="/", variables={}))
+        UserUnit(folder).store_commands(
+            CommandStack().with_command_pushed(InstalledCommand(token="t", words=words, directory="/", variables={}))
         )
         return start(release, INSTALLED_FLAG, str(folder))
 
     def findings(*on_demand):
-        found = check_proxies({(each, user) for each in on_demand})
+        found = check_for_outdated_proxies({(each, user) for each in on_demand})
         return sorted(f"{what} | {todo}" for _, what, todo in found if name in what)
 
     name, user = f"chat-{secrets.token_hex(4)}", getpass.getuser()  # other tests have older proxies too

@@ -70,11 +70,11 @@ def test_the_table_of_exit_codes_is_complete():
 
 
 def test_the_table_of_state_files_is_complete():
-    """A module reads its file by `load_checked(state, NAME, ...)`, with a constant as the name."""
+    """A module reads its file by `load_and_decode_state(state, NAME, ...)`, with a constant as the name."""
     files = {
         getattr(importlib.import_module(f"shoal.{'.'.join(path.relative_to(pages.TREE).with_suffix('').parts)}"), name)
         for path in (pages.TREE / "agent").rglob("*.py")
-        for name in re.findall(r"load_checked\([\w.]+, (\w+),", path.read_text())
+        for name in re.findall(r"load_and_decode_state\([\w.]+, (\w+),", path.read_text())
     }
     expected = {"lock", "claims.changes", *(f"{name}.json" for name in files)}
     assert first_column("docs/reference/settings.md", "| file | holds |") == expected

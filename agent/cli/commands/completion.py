@@ -60,7 +60,7 @@ function __shoal_words
 end
 complete -c shoal -f -a '(__shoal_words)'
 """
-SCRIPTS = {"bash": _BASH_SCRIPT, "zsh": _ZSH_SCRIPT, "fish": _FISH_SCRIPT}
+COMPLETION_SCRIPTS = {"bash": _BASH_SCRIPT, "zsh": _ZSH_SCRIPT, "fish": _FISH_SCRIPT}
 # The shell scripts request completions by running `shoal completion` with these first two arguments.
 _COMPLETION_REQUEST_PREFIX = ("words", "--")
 
@@ -80,11 +80,13 @@ class _CompletionCommand(Subcommand):
 
 
 def _print_completion_script(options: argparse.Namespace) -> None:
-    output.write_lines(SCRIPTS[options.shell].rstrip())
+    output.write_lines(COMPLETION_SCRIPTS[options.shell].rstrip())
 
 
 _SHELL_ARGUMENT = positional(
-    "shell", "shell to print the script for; try it with `source <(shoal completion bash)`", choices=tuple(SCRIPTS)
+    "shell",
+    "shell to print the script for; try it with `source <(shoal completion bash)`",
+    choices=tuple(COMPLETION_SCRIPTS),
 )
 completion: Subcommand = _CompletionCommand(
     _print_completion_script, [_SHELL_ARGUMENT], prints_text=True, asks_agent=False

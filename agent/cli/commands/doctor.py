@@ -18,9 +18,9 @@ from ..command import command, create_agent_client
 from ..demand import require_demand_support
 from ..output import TableRow
 from ..parser import flag
-from .doctor_ssh import check_logins
-from .doctor_versions import check_versions
-from .doctor_workers import check_ports, check_services
+from .doctor_ssh import check_ssh_logins
+from .doctor_versions import check_for_outdated_processes
+from .doctor_workers import check_services, check_worker_ports
 
 _FINDING_COLUMNS: Sequence[output.Column] = (
     ("CHECK", lambda row: row["check"]),
@@ -41,7 +41,7 @@ def doctor(options: argparse.Namespace) -> int:
     """
     if options.gpus:
         return _run_gpu_isolation_test(options)
-    report = _answer(options)
+    report = _run_all_checks(options)
     if options.output == "json":
         output.write_json(report)
     else:
@@ -57,19 +57,19 @@ def doctor(options: argparse.Namespace) -> int:
 
 def _run_gpu_isolation_test(options: argparse.Namespace) -> int:
     """Claims each free GPU of this node, and checks that CUDA or HIP then sees only that GPU. Returns the exit code."""
-    from .resources.gpu_trial import trial, write_report
+    from .resources.gpu_trial import check_local_gpus, print_gpu_check_report
 
     shoal = create_agent_client(options)
     require_demand_support(shoal, "shoal doctor --gpus")
-    report = trial(shoal)
+    report = check_local_gpus(shoal)
     if options.output == "json":
         output.write_json(report)
     else:
-        write_report(report)
+        print_gpu_check_report(report)
     return 0 if report["well"] else 1
 
 
-def _answer(options: argparse.Namespace) -> TableRow:
+def _run_all_checks(options: argparse.Namespace) -> TableRow:
     """Runs the agent's checks and this process's checks, and returns one combined report.
 
     In the report, `findings` lists the results, and `well` is True if the node and its cluster are healthy.
@@ -84,14 +84,14 @@ def _answer(options: argparse.Namespace) -> TableRow:
 
     worker_findings = [
         *_collect_check_findings("workers", check_services(shoal)),
-        *_collect_check_findings("ports", check_ports(shoal)),
+        *_collect_check_findings("ports", check_worker_ports(shoal)),
     ]
     is_healthy = agent_report["well"] and all(finding["level"] == "ok" for finding in worker_findings)
-    version_findings = _collect_check_findings("versions", check_versions(shoal))
+    version_findings = _collect_check_findings("versions", check_for_outdated_processes(shoal))
     findings = [*agent_report["findings"], *version_findings, *worker_findings]
     if not options.no_ssh:
         # The ssh findings do not affect the overall health, because many clusters do not need ssh.
-        findings += _collect_check_findings("ssh", check_logins(shoal, insists=options.ssh))
+        findings += _collect_check_findings("ssh", check_ssh_logins(shoal, is_forced=options.ssh))
     return {**agent_report, "well": is_healthy, "findings": findings}
 
 

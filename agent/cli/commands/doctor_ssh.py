@@ -30,14 +30,14 @@ from .. import output
 _MAX_LOGINS = 8
 # Timeout for one ssh login, which is longer than ssh's own ConnectTimeout. The check also starts no further login once
 # it has run for this long.
-_SECONDS = 15.0
+_LOGIN_TIMEOUT_S = 15.0
 # After a refused ssh login, the doctor tries no login for this long. The job queue slows its own logins to the same
 # rate.
 _PAUSE_AFTER_REFUSAL_S = 600.0
 _FORCE_CHECK_COMMAND = "shoal doctor --ssh"
 
 
-def check_logins(shoal: Client, *, insists: bool) -> Iterator[tuple[str, str, str]]:
+def check_ssh_logins(shoal: Client, *, is_forced: bool) -> Iterator[tuple[str, str, str]]:
     """Tests ssh logins to other nodes, and yields each result as (level, description, suggested fix).
 
     The test is skipped if the user probably does not need ssh, or if a login was refused recently. The flag `--ssh`
@@ -47,9 +47,9 @@ def check_logins(shoal: Client, *, insists: bool) -> Iterator[tuple[str, str, st
     refusal_file = Path(state_dirs.jobs_directory()).with_name(f"ssh-refused.{os.uname().nodename}")
     if not other_nodes:
         yield "ok", "not tried: no other node is alive", ""
-    elif not insists and (skip_reason := _reason_to_skip_ssh_check(other_nodes)):
+    elif not is_forced and (skip_reason := _reason_to_skip_ssh_check(other_nodes)):
         yield "ok", f"not tried: {skip_reason}; --ssh tries it", ""
-    elif not insists and (recent_refusal := _read_recent_login_refusal(refusal_file)):
+    elif not is_forced and (recent_refusal := _read_recent_login_refusal(refusal_file)):
         advice = f"a refused login is not repeated soon, to avoid a ban; `{_FORCE_CHECK_COMMAND}` tries now"
         yield "warning", recent_refusal, advice
     else:
@@ -81,7 +81,7 @@ def _try_ssh_logins(shoal: Client, nodes: Sequence[Node], refusal_file: Path) ->
     """
     # Raise now if ssh is not installed, so that the error is reported once and not for each node.
     ssh.client_command(os.environb)
-    deadline = time.monotonic() + _SECONDS
+    deadline = time.monotonic() + _LOGIN_TIMEOUT_S
     attempts = 0
     successes = 0
     with contextlib.suppress(OSError):
@@ -93,7 +93,7 @@ def _try_ssh_logins(shoal: Client, nodes: Sequence[Node], refusal_file: Path) ->
         if not _can_node_run_jobs(shoal, node):
             continue
         attempts += 1
-        ssh_error = probe_login(shoal, node, dict(os.environb), _SECONDS)
+        ssh_error = probe_login(shoal, node, dict(os.environb), _LOGIN_TIMEOUT_S)
         if not ssh_error:
             successes += 1
             continue

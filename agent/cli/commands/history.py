@@ -25,11 +25,11 @@ _FAILURE_CLASSES = (
 )  # fmt: skip
 # The output shows this text in place of a kind of work if a failure applies to every kind of work.
 _ALL_WORK = "all work"
-_NODE = positional("node", "name, id or id prefix of the node")
+_NODE_ARGUMENT = positional("node", "name, id or id prefix of the node")
 
 
 @command(
-    _NODE,
+    _NODE_ARGUMENT,
     *WORK_ARGUMENTS,
     option("--tool NAME", "a program that the run needed; repeatable", action="append"),
     option("--prefer", "a backend that the run asked for; repeatable", action="append", choices=BACKENDS),
@@ -59,7 +59,7 @@ def observe(options: argparse.Namespace) -> None:
 
 
 @command(
-    _NODE,
+    _NODE_ARGUMENT,
     positional("failure", f"one of: {', '.join(_FAILURE_CLASSES)}", choices=_FAILURE_CLASSES, metavar="FAILURE"),
     *WORK_ARGUMENTS,
 )
@@ -84,7 +84,7 @@ def _describe_failure_effect(failure: TableRow | None) -> str:
     return output.to_printable(f"{failure['name']}: {effect} for {_format_hours_or_days(failure['for_s'])} ({cause})")
 
 
-@command(_NODE, *WORK_ARGUMENTS)
+@command(_NODE_ARGUMENT, *WORK_ARGUMENTS)
 def override(options: argparse.Namespace) -> int:
     """Cancels the effect of a node's recorded failures on placement. Exits with 3 if no failure matches."""
     response = call_agent(options, "override", node=options.node, task=build_history_task_argument(options) or None)
@@ -138,7 +138,7 @@ def _format_run_measurements(run: TableRow) -> str:
     return runs + took + "".join(peaks) + ("" if run["success"] else ", the last one failed")
 
 
-def _state(history_entry: TableRow) -> str:
+def _format_outcome(history_entry: TableRow) -> str:
     """Formats the outcome of a history entry: the measurements of a run, or the effect of a failure on placement."""
     if history_entry["what"] == "run":
         return _format_run_measurements(history_entry)
@@ -171,6 +171,6 @@ _HISTORY_COLUMNS: Sequence[output.Column] = (
     ("WHAT", lambda row: row["what"]),
     ("WORK", _format_kind_of_work),
     ("SEEN", lambda row: f"{output.format_age_ms(row['age_s'] * 1000)} ago"),
-    ("HOW", _state),
+    ("HOW", _format_outcome),
     ("RECORDED", _format_recording_user_and_node),
 )

@@ -68,16 +68,18 @@ _EXIT_CODES = (
 )
 def manual(options: argparse.Namespace) -> None:
     """Prints the roff source of the manual page shoal(1) or shoal.toml(5)."""
-    output.write_lines((command_page() if options.page == COMMANDS_PAGE else settings_page()).rstrip())
+    output.write_lines(
+        (render_commands_man_page() if options.page == COMMANDS_PAGE else render_settings_man_page()).rstrip()
+    )
 
 
-def command_page() -> str:
+def render_commands_man_page() -> str:
     """Returns the roff source of the manual page shoal(1), which describes every command."""
     parts = [
         _format_man_page_title("shoal", 1),
         _format_man_section("NAME", r"shoal \- track the machines of a cluster, and choose the best one for a task"),
         _format_man_section("SYNOPSIS", _SYNOPSIS),
-        _format_man_section("DESCRIPTION", _text(_COMMANDS_DESCRIPTION)),
+        _format_man_section("DESCRIPTION", _text_to_roff(_COMMANDS_DESCRIPTION)),
         ".SH COMMANDS",
         *map(_format_command_subsection, COMMANDS),
         _format_man_section("EXIT STATUS", _format_tagged_paragraphs(_EXIT_CODES)),
@@ -88,7 +90,7 @@ def command_page() -> str:
     return "\n".join(parts) + "\n"
 
 
-def settings_page() -> str:
+def render_settings_man_page() -> str:
     """Returns the roff source of the manual page shoal.toml(5), which describes every setting."""
     from ...config.config import Config
     from ...config.example import format_toml_value
@@ -98,7 +100,7 @@ def settings_page() -> str:
     parts = [
         _format_man_page_title("shoal.toml", 5),
         _format_man_section("NAME", r"shoal.toml \- configuration of the shoal agent"),
-        _format_man_section("DESCRIPTION", _text(_SETTINGS_DESCRIPTION)),
+        _format_man_section("DESCRIPTION", _text_to_roff(_SETTINGS_DESCRIPTION)),
     ]
     for section, section_settings in SETTINGS.items():
         parts.append(f".SH [{section}]")
@@ -107,13 +109,13 @@ def settings_page() -> str:
             default = "" if key in ("socket", "http_socket") else format_toml_value(defaults.written(section, key))
             default_sentence = f" Default: {default}." if default else ""
             description = f"{setting.help}.{default_sentence} Flag: {cli_flag_for(section, key)}."
-            parts.append(f".TP\n.B {_escape_roff(key)}\n{_text(description)}")
+            parts.append(f".TP\n.B {_escape_roff(key)}\n{_text_to_roff(description)}")
 
     resources_description = "Counters that claims can take, as NAME = NUMBER, such as matlab = 4."
     labels_description = 'Labels of this node, as KEY = VALUE. Values have types: "true" in quotes is text.'
     parts += [
-        _format_man_section("[resources]", _text(resources_description)),
-        _format_man_section("[labels]", _text(labels_description)),
+        _format_man_section("[resources]", _text_to_roff(resources_description)),
+        _format_man_section("[labels]", _text_to_roff(labels_description)),
         _format_man_section("SEE ALSO", ".BR shoal (1)"),
     ]
     return "\n".join(parts) + "\n"
@@ -123,7 +125,7 @@ def _format_command_subsection(name: str) -> str:
     """Returns the roff subsection for one command, with its summary, usage, arguments and example."""
     parser = command_of(name).parser(name)
     usage = " ".join(parser.format_usage().removeprefix("usage: ").split())
-    lines = [f".SS {_escape_roff(name)}", _text(str(parser.description)), ".PP", f".B {_escape_roff(usage)}"]
+    lines = [f".SS {_escape_roff(name)}", _text_to_roff(str(parser.description)), ".PP", f".B {_escape_roff(usage)}"]
     options = [*parser.positionals(), *parser.options_shown_in_help()]
     lines += [
         _format_argument_as_roff(action)
@@ -144,7 +146,7 @@ def _format_argument_as_roff(action: argparse.Action) -> str:
             heading += " {" + ",".join(map(str, action.choices)) + "}"
         else:
             heading += f" {action.dest.upper()}"
-    return f".TP\n.B {_escape_roff(heading)}\n{_text(action.help or '')}"
+    return f".TP\n.B {_escape_roff(heading)}\n{_text_to_roff(action.help or '')}"
 
 
 def _format_man_page_title(name: str, section: int) -> str:
@@ -158,11 +160,11 @@ def _format_man_section(name: str, body: str) -> str:
 def _format_tagged_paragraphs(terms_and_descriptions: Iterable[tuple[str, str]]) -> str:
     """Formats (term, description) pairs as a roff list of tagged paragraphs."""
     return "\n".join(
-        f".TP\n.B {_escape_roff(tag)}\n{_text(description)}" for tag, description in terms_and_descriptions
+        f".TP\n.B {_escape_roff(tag)}\n{_text_to_roff(description)}" for tag, description in terms_and_descriptions
     )
 
 
-def _text(text: str) -> str:
+def _text_to_roff(text: str) -> str:
     """Converts plain text to escaped roff in which each sentence starts on a new line, as groff expects."""
     return "\n".join(_wrap_sentences_as_roff(" ".join(text.split()).replace("%%", "%")))
 

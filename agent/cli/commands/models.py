@@ -70,7 +70,7 @@ def _format_token_count(count: int) -> str:
     return str(count) if count % 1024 else f"{count // 1024}k"
 
 
-def _context(model: TableRow) -> str:
+def _format_context_length(model: TableRow) -> str:
     """Formats a model's context length. If only the maximum is known, the text starts with `<=`."""
     if model["context"]:
         return _format_token_count(model["context"])
@@ -89,7 +89,7 @@ _COLUMNS: Sequence[output.Column] = (
     ("ENGINE", lambda row: row["engine"]),
     ("STATE", lambda row: "loaded" if row["loaded"] else "on-disk"),
     ("SIZE", lambda row: "-" if row["size_mb"] is None else output.format_mebibytes(row["size_mb"])),
-    ("CONTEXT", _context),
+    ("CONTEXT", _format_context_length),
     ("URL", _format_model_url),
 )
 _WIDE_COLUMNS: Sequence[output.Column] = (

@@ -19,59 +19,59 @@ from ..parser import flag
 
 # Maximum number of label changes shown in one line. A driver update can change so many labels that the line would be
 # unreadable.
-_MAX_LABELS = 8
+_MAX_LABEL_CHANGES_SHOWN = 8
 
 
 @command(flag("--vitals", "also show changes of load and free memory"), formats=FORMATS)
 def watch(options: argparse.Namespace) -> None:
     """Prints changes in the cluster as they happen, until the user interrupts the command."""
     output_format = options.output
-    last_seen = LastSeen(painted=output.should_use_colour())
+    last_seen = ClusterEventFormatter(painted=output.should_use_colour())
     for event in create_agent_client(options).events(labels=output_format != "name", vitals=options.vitals):
         if output_format in ("json", "jsonl"):
             output.write_json(event, indent=None)
         elif output_format == "name":
-            output.write_shell_safe_names(_nodes(event))
+            output.write_shell_safe_names(_nodes_in_event(event))
         else:
-            output.write_lines(*last_seen.lines(event))
+            output.write_lines(*last_seen.record_and_format_event(event))
         sys.stdout.flush()
 
 
-class LastSeen:
+class ClusterEventFormatter:
     """Formats cluster events as lines of text, and remembers the last known state of each node.
 
     An event contains only a node's new state, so the old values that a line shows come from the remembered state.
     """
 
     def __init__(self, *, painted: bool) -> None:
-        self._painted = painted
-        self._rows: dict[str, TableRow] = {}
+        self._uses_colour = painted
+        self._nodes_by_id: dict[str, TableRow] = {}
 
-    def lines(self, event: TableRow) -> list[str]:
+    def record_and_format_event(self, event: TableRow) -> list[str]:
         """Updates the remembered node states from an event, and returns the lines to print for the event.
 
         A change of one node gives one line. A snapshot of the cluster gives one line for each node.
         """
         is_snapshot = "nodes" in event
         if is_snapshot:
-            self._rows = {node["node_id"]: node for node in event["nodes"]}
-            return [self._line(event, node, "") for node in event["nodes"]]
+            self._nodes_by_id = {node["node_id"]: node for node in event["nodes"]}
+            return [self._format_event_line(event, node, "") for node in event["nodes"]]
 
-        old_node = self._rows.pop(event["node_id"], None)
+        old_node = self._nodes_by_id.pop(event["node_id"], None)
         new_node = event.get("node")
         change_text = ""
         if new_node is not None:
-            self._rows[event["node_id"]] = new_node
+            self._nodes_by_id[event["node_id"]] = new_node
             change_text = _describe_node_change(event, old_node or {}, new_node)
         shown_node = new_node or old_node or {"node_id": event["node_id"]}
-        return [self._line(event, shown_node, change_text)]
+        return [self._format_event_line(event, shown_node, change_text)]
 
-    def _line(self, event: TableRow, node: TableRow, detail: str) -> str:
+    def _format_event_line(self, event: TableRow, node: TableRow, detail: str) -> str:
         timestamp = time.strftime("%H:%M:%S", time.localtime(event.get("at")))
         event_type = output.to_printable(f"{event['event']:<10}")
         cells = (f"{output.node_name(node):<20}", f"{node.get('state', ''):<8}", f"{node.get('addr', ''):<21}", detail)
         node_text = output.to_printable("  ".join(cells).rstrip())
-        return f"{timestamp}  {output.colour_node_state(event_type) if self._painted else event_type}  {node_text}"
+        return f"{timestamp}  {output.colour_node_state(event_type) if self._uses_colour else event_type}  {node_text}"
 
 
 def _describe_node_change(event: TableRow, old_node: TableRow, node: TableRow) -> str:
@@ -122,7 +122,7 @@ def _describe_name_and_label_changes(old_node: TableRow, new_node: TableRow) -> 
         for key in sorted({**old_labels, **new_labels})
         if _differs_in_value_or_type(old_labels.get(key), new_labels.get(key))
     ]
-    return join_truncated(changes[:_MAX_LABELS], len(changes))
+    return join_truncated(changes[:_MAX_LABEL_CHANGES_SHOWN], len(changes))
 
 
 def _differs_in_value_or_type(old: object, new: object) -> bool:
@@ -138,6 +138,6 @@ def _format_label_change(key: str, old_labels: TableRow, new_labels: TableRow) -
     return f"{key} {output.to_printable(old_labels[key])} -> {output.to_printable(new_labels[key])}"
 
 
-def _nodes(event: TableRow) -> list[TableRow]:
+def _nodes_in_event(event: TableRow) -> list[TableRow]:
     """Returns the nodes that an event is about: all nodes of a snapshot, or else the one node that changed."""
     return event["nodes"] if "nodes" in event else [event.get("node") or {"node_id": event["node_id"]}]

@@ -15,18 +15,18 @@ from .processes import DemoFailed
 _RESPONSE_TIMEOUT_SECONDS = 20.0
 
 
-class DemoCaller:
+class DemoProxyClient:
     """An HTTP client of the proxy at `address`, which records the latency of each successful request."""
 
     def __init__(self, address: str) -> None:
         self._address = address
-        self.seconds: list[float] = []
+        self.latencies_s: list[float] = []
 
-    def ask(self, keys: Iterable[str]) -> dict[str, str]:
+    def request_each_key(self, keys: Iterable[str]) -> dict[str, str]:
         """Sends one HTTP request for each routing key, and returns the response bodies by key."""
-        return {key: self._get(key) for key in keys}
+        return {key: self._request_with_key(key) for key in keys}
 
-    def _get(self, key: str) -> str:
+    def _request_with_key(self, key: str) -> str:
         """Sends a GET request with a routing key to the proxy, and returns the response body.
 
         Raises DemoFailed if the request fails, or if the status is not 200.
@@ -42,5 +42,5 @@ class DemoCaller:
             raise DemoFailed(f"a request to the proxy failed: {error}") from None
         if response.status != HTTPStatus.OK:
             raise DemoFailed(f"the proxy answered {response.status}: {body}")
-        self.seconds.append(time.monotonic() - started_at)
+        self.latencies_s.append(time.monotonic() - started_at)
         return body

@@ -22,7 +22,7 @@ from types import MappingProxyType
 from ...client.client import Client
 from ...client.values import Worker
 from ...errors import ShoalError
-from .caller import DemoCaller
+from .caller import DemoProxyClient
 from .processes import DemoCluster, DemoFailed
 
 # The labels of the four simulated nodes, by node name. Memory is in MiB. As on real GPUs, the usable memory
@@ -49,13 +49,13 @@ HARDWARE: Mapping[str, Mapping[str, bool | int | str]] = MappingProxyType(
         },
     }
 )  # fmt: skip
-QUESTIONS = (
+FIND_REQUIREMENTS = (
     "gpu_nvidia, gpu_vram_mb>=20GiB, region=us-east",
     "(arch=arm64 | ram_mb>=500GiB)",
 )
 PLACE_ARGUMENTS = ("--tool", "git", "run a 13b model")
 UNSATISFIABLE_REQUIREMENT = "gpu_nvidia, gpu_count>=4"
-VICTIM = "gpu-box"
+VICTIM_NODE = "gpu-box"
 LARGE_GPU = "gpu_vram_mb>=20GiB"
 # This shell script is the demo's job. It prints its node and GPU, and then runs until its stdin is closed.
 _JOB_SCRIPT = """\
@@ -88,7 +88,7 @@ while os.path.exists("serve.py") and os.path.exists(off):
     time.sleep(0.1)
 """
 # The routing keys of the demo's HTTP requests. The proxy sends requests with the same key to the same worker.
-KEYS = tuple(f"user-{number}" for number in range(60))
+ROUTING_KEYS = tuple(f"user-{number}" for number in range(60))
 POLL_SECONDS = 0.02
 WAIT_SECONDS = 20.0
 # The exit code that shells use for Ctrl-C.
@@ -98,21 +98,21 @@ _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 def main(*, keep: bool = False) -> int:
     """Runs the demo, and returns its exit code. With `keep`, a successful demo leaves the cluster running."""
-    stop_signals = Interrupts()
+    stop_signals = StopSignalHandler()
     directory = Path(tempfile.mkdtemp(prefix="shoal-demo-"))
-    cluster = DemoCluster(directory, defer_signals=stop_signals.held)
+    cluster = DemoCluster(directory, defer_signals=stop_signals.deferred)
     is_left_running = False
     try:
         try:
             # Allow Ctrl-C only from here on, where the cleanup below is sure to run.
-            stop_signals.begin()
+            stop_signals.end_deferral()
             _run_demo_steps(cluster)
             if keep:
                 _print_kept_cluster_instructions(cluster)
                 cluster.detach()
                 is_left_running = True
         finally:
-            stop_signals.over()
+            stop_signals.ignore_signals()
     except DemoFailed as failure:
         print(f"shoal demo: {failure}", file=sys.stderr)
         return ShoalError.exit_code
@@ -121,7 +121,7 @@ def main(*, keep: bool = False) -> int:
         return INTERRUPTED
     finally:
         # Repeat this call, in case a signal has interrupted the call above.
-        stop_signals.over()
+        stop_signals.ignore_signals()
         if not is_left_running:
             try:
                 cluster.stop()
@@ -132,7 +132,7 @@ def main(*, keep: bool = False) -> int:
     return 0
 
 
-class Interrupts:
+class StopSignalHandler:
     """Turns SIGINT, SIGTERM and SIGHUP into KeyboardInterrupt, but defers them during critical sections.
 
     Signals are deferred from construction until the first call of `end_deferral`, and inside a `deferred` block. After
@@ -142,34 +142,34 @@ class Interrupts:
     def __init__(self) -> None:
         # Count the nested deferrals. The count starts at 1, so that signals are deferred until the caller is ready to
         # catch KeyboardInterrupt.
-        self._holding = 1
-        self._pending = False
+        self._deferral_depth = 1
+        self._has_received_signal = False
         for number in _STOP_SIGNALS:
-            signal.signal(number, self._arrived)
+            signal.signal(number, self._handle_signal)
 
-    def _arrived(self, _signal_number: int, _frame: object) -> None:
-        self._pending = True
-        if not self._holding:
+    def _handle_signal(self, _signal_number: int, _frame: object) -> None:
+        self._has_received_signal = True
+        if not self._deferral_depth:
             raise KeyboardInterrupt
 
-    def begin(self) -> None:
+    def end_deferral(self) -> None:
         """Ends one level of signal deferral. At the last level, raises KeyboardInterrupt if a signal has arrived."""
-        self._holding -= 1
-        if self._pending and not self._holding:
+        self._deferral_depth -= 1
+        if self._has_received_signal and not self._deferral_depth:
             raise KeyboardInterrupt
 
     @contextlib.contextmanager
-    def held(self) -> Generator[None]:
+    def deferred(self) -> Generator[None]:
         """Defers stop signals such as SIGINT until the end of the `with` block."""
-        self._holding += 1
+        self._deferral_depth += 1
         try:
             yield
         finally:
-            self.begin()
+            self.end_deferral()
 
-    def over(self) -> None:
+    def ignore_signals(self) -> None:
         """Ignores further signals, so that a second Ctrl-C does not interrupt the cleanup."""
-        self._holding += 1
+        self._deferral_depth += 1
         # Use SIG_IGN instead of a handler that does nothing, because Python restores the default action of handled
         # signals while the interpreter exits.
         for number in _STOP_SIGNALS:
@@ -181,7 +181,7 @@ def _run_demo_steps(cluster: DemoCluster) -> None:
     local_node = _start_five_agents(cluster)
 
     _run_and_print_command(cluster, local_node, "members")
-    for requirement in QUESTIONS:
+    for requirement in FIND_REQUIREMENTS:
         _run_and_print_command(cluster, local_node, "find", requirement)
     _run_and_print_command(cluster, local_node, "place", *PLACE_ARGUMENTS)
     _run_and_print_command(cluster, local_node, "explain", UNSATISFIABLE_REQUIREMENT, "small-gpu")
@@ -211,12 +211,12 @@ def _start_five_agents(cluster: DemoCluster) -> str:
         # Avoid a clash with the name of a simulated node.
         local_node = f"{local_node}-here"
 
-    cluster.start(local_node, {"region": "us-east"}, simulated=False)
-    seed_address = cluster.address(local_node)
+    cluster.start_agent(local_node, {"region": "us-east"}, simulated=False)
+    seed_address = cluster.wait_for_gossip_address(local_node)
     for name, labels in HARDWARE.items():
-        cluster.start(name, labels, simulated=True, seed=seed_address)
+        cluster.start_agent(name, labels, simulated=True, seed=seed_address)
     for name in HARDWARE:
-        cluster.address(name)
+        cluster.wait_for_gossip_address(name)
     ready_at = time.monotonic()
 
     _wait_until(
@@ -239,28 +239,30 @@ def _demonstrate_node_failure(cluster: DemoCluster, local_node: str) -> None:
 
     Raises DemoFailed unless the node returns with the same node id and a higher generation (start counter).
     """
-    before = cluster.client(local_node).show(VICTIM)
-    survivors = [name for name in cluster.names() if name != VICTIM]
+    before = cluster.client(local_node).show(VICTIM_NODE)
+    survivors = [name for name in cluster.agent_names() if name != VICTIM_NODE]
 
     def all_survivors_report(state: str) -> bool:
         return all(_get_victim_node_state(cluster, name) == state for name in survivors)
 
-    _print_and_flush(f"Killing {VICTIM} with SIGKILL; the other agents must detect it ...")
+    _print_and_flush(f"Killing {VICTIM_NODE} with SIGKILL; the other agents must detect it ...")
     killed_at = time.monotonic()
-    cluster.kill(VICTIM)
+    cluster.kill_agent(VICTIM_NODE)
     _wait_until("every other agent to detect the failure", lambda: all_survivors_report("dead"))
     detection_s = time.monotonic() - killed_at
     _print_and_flush(f"Every one of the {len(survivors)} other agents showed it as dead after {detection_s:.1f} s.\n")
-    _run_and_print_command(cluster, local_node, "find", QUESTIONS[0])
+    _run_and_print_command(cluster, local_node, "find", FIND_REQUIREMENTS[0])
 
-    _print_and_flush(f"Starting {VICTIM} again with its state directory ...")
+    _print_and_flush(f"Starting {VICTIM_NODE} again with its state directory ...")
     restarted_at = time.monotonic()
-    cluster.start(VICTIM, HARDWARE[VICTIM], simulated=True, seed=cluster.address(local_node))
+    cluster.start_agent(
+        VICTIM_NODE, HARDWARE[VICTIM_NODE], simulated=True, seed=cluster.wait_for_gossip_address(local_node)
+    )
     _wait_until("every agent to show the restarted node as alive", lambda: all_survivors_report("alive"))
-    after = cluster.client(local_node).show(VICTIM)
+    after = cluster.client(local_node).show(VICTIM_NODE)
     if after.node_id != before.node_id or after.generation <= before.generation:
         raise DemoFailed(
-            f"{VICTIM} came back as {after.node_id} in generation {after.generation}; "
+            f"{VICTIM_NODE} came back as {after.node_id} in generation {after.generation}; "
             f"expected {before.node_id} in a generation above {before.generation}"
         )
     recovery_s = time.monotonic() - restarted_at
@@ -295,16 +297,16 @@ def _demonstrate_waiting_jobs(cluster: DemoCluster, local_node: str) -> None:
     for job_number in "123":
         arguments = ("exec", "--gpus", "1", "--gpu-memory", "20GiB", "--wait", "--", "sh", "train.sh", job_number)
         _print_and_flush(f"$ shoal {shlex.join(arguments)} &")
-        jobs.append(cluster.ask(local_node, *arguments))
+        jobs.append(cluster.start_command(local_node, *arguments))
         _print_and_flush(jobs[-1].stdout.readline().rstrip())  # pyright: ignore[reportOptionalMemberAccess]
     _print_and_flush("")
     _run_and_print_command(cluster, local_node, "claims", "--all")
 
     # Finish the first job, which frees a GPU, and show that the third job then starts.
     first, second, third = jobs
-    _print_and_flush(cluster.finish(first).rstrip())
+    _print_and_flush(cluster.finish_command(first).rstrip())
     _print_and_flush(third.stdout.readline().rstrip())  # pyright: ignore[reportOptionalMemberAccess]
-    _print_and_flush(cluster.finish(second) + cluster.finish(third))
+    _print_and_flush(cluster.finish_command(second) + cluster.finish_command(third))
     if failure_codes := [job.returncode for job in jobs if job.returncode]:
         raise DemoFailed(f"a job ended with {failure_codes[0]}")
 
@@ -330,27 +332,29 @@ def _demonstrate_supervised_workers(cluster: DemoCluster, local_node: str) -> No
     _print_and_flush(f"$ shoal {shlex.join(supervise_arguments)} python serve.py {{port}} &\n")
     try:
         worker_command = (sys.executable, "-S", "serve.py", "{port}")
-        supervisor = cluster.ask(local_node, *supervise_arguments, *worker_command, until_eof=True)
+        supervisor = cluster.start_command(local_node, *supervise_arguments, *worker_command, until_eof=True)
         _wait_until("three workers", lambda: len(_list_ready_workers(cluster, local_node)) == 3)
         _run_and_print_command(cluster, local_node, "workers", "embed")
 
         # Start the proxy on a free port. Its first line of output contains its URL.
         proxy_arguments = ("proxy", "embed", "--listen", "127.0.0.1:0")
         _print_and_flush(f"$ shoal {shlex.join(proxy_arguments)} &")
-        proxy = cluster.ask(local_node, *proxy_arguments, until_eof=True)
+        proxy = cluster.start_command(local_node, *proxy_arguments, until_eof=True)
         first_line = proxy.stdout.readline()  # pyright: ignore[reportOptionalMemberAccess]
         _print_and_flush(first_line)
         proxy_address = first_line.partition("http://")[2].strip()
 
-        lost_node = _demonstrate_power_cut(cluster, local_node, DemoCaller(proxy_address)).node
-        _print_and_flush(f"The proxy's log:\n{cluster.finish(proxy)}")
+        lost_node = _demonstrate_power_cut(cluster, local_node, DemoProxyClient(proxy_address)).node
+        _print_and_flush(f"The proxy's log:\n{cluster.finish_command(proxy)}")
         _print_and_flush("The supervisor's log:")
-        supervisor_log = cluster.finish(supervisor).splitlines()
+        supervisor_log = cluster.finish_command(supervisor).splitlines()
         # Hide the message about the lost worker's exit, which a node that had really lost power could not report.
         _print_and_flush("\n".join(line for line in supervisor_log if line and "shoal logs" not in line) + "\n")
 
         _print_and_flush(f"{lost_node} gets its power back, and the workers are stopped ...\n")
-        cluster.start(lost_node, HARDWARE[lost_node], simulated=True, seed=cluster.address(local_node))
+        cluster.start_agent(
+            lost_node, HARDWARE[lost_node], simulated=True, seed=cluster.wait_for_gossip_address(local_node)
+        )
         _wait_until("all five nodes again", lambda: _knows_all_nodes(cluster.client(local_node)))
         _wait_until("the lost worker's end", lambda: len(cluster.client(local_node).workers("embed")) == 3)
         _run_and_print_command(cluster, local_node, "supervise", "embed", "--count", "0")
@@ -359,37 +363,38 @@ def _demonstrate_supervised_workers(cluster: DemoCluster, local_node: str) -> No
         worker_script.unlink()
 
 
-def _demonstrate_power_cut(cluster: DemoCluster, local_node: str, caller: DemoCaller) -> Worker:
+def _demonstrate_power_cut(cluster: DemoCluster, local_node: str, caller: DemoProxyClient) -> Worker:
     """Simulates a power cut on one worker's node while requests go through the proxy. Returns the lost worker."""
     node_by_address = {worker.handle: worker.node for worker in _list_ready_workers(cluster, local_node)}
     # Each worker responds with its own address, so the responses show which worker serves each routing key.
-    address_before = caller.ask(KEYS)
+    address_before = caller.request_each_key(ROUTING_KEYS)
     victim = _list_ready_workers(cluster, local_node)[0]
 
     def do_three_other_workers_respond() -> bool:
-        return len(set(caller.ask(KEYS).values()) - {victim.handle}) == 3
+        return len(set(caller.request_each_key(ROUTING_KEYS).values()) - {victim.handle}) == 3
 
     _print_and_flush(
-        f"A client calls that URL with {len(KEYS)} keys, and never retries. Now {victim.node} loses power ..."
+        f"A client calls that URL with {len(ROUTING_KEYS)} keys, and never retries. Now {victim.node} loses power ..."
     )
     power_cut_at = time.monotonic()
     # The worker stops responding while this file exists.
     power_off_file = cluster.directory / f"{victim.node}.off"
-    with cluster.silenced(victim.node):
+    with cluster.simulate_power_cut(victim.node):
         power_off_file.touch()
         _wait_until("the replacement", do_three_other_workers_respond)
     power_off_file.unlink()
     replacement_s = time.monotonic() - power_cut_at
 
-    address_after = caller.ask(KEYS)
-    unmoved_keys = [key for key in KEYS if address_after[key] == address_before[key]]
+    address_after = caller.request_each_key(ROUTING_KEYS)
+    unmoved_keys = [key for key in ROUTING_KEYS if address_after[key] == address_before[key]]
     example_key = unmoved_keys[0]
     example_node = node_by_address[address_before[example_key]]
     _print_and_flush(
-        f"All {len(caller.seconds)} requests were answered. The slowest took {max(caller.seconds):.1f} s: "
+        f"All {len(caller.latencies_s)} requests were answered. The slowest took {max(caller.latencies_s):.1f} s: "
         "the proxy retried it once gossip had declared the node dead.\n"
         f"A replacement answered after {replacement_s:.1f} s. "
-        f"Of {len(KEYS)} keys, {len(unmoved_keys)} stay where they were, such as {example_key} on {example_node}.\n"
+        f"Of {len(ROUTING_KEYS)} keys, {len(unmoved_keys)} stay where they were,"
+        f" such as {example_key} on {example_node}.\n"
         "The other keys belonged to the lost worker, or moved to the new worker.\n"
     )
     _run_and_print_command(cluster, local_node, "workers", "embed", "--key", example_key)
@@ -400,13 +405,13 @@ def _list_ready_workers(cluster: DemoCluster, local_node: str) -> list[Worker]:
     return [worker for worker in cluster.client(local_node).workers("embed") if worker.state == "ready"]
 
 
-def _run_and_print_command(cluster: DemoCluster, name: str, *arguments: str) -> int:
+def _run_and_print_command(cluster: DemoCluster, agent_name: str, *arguments: str) -> int:
     """Runs a `shoal` command against the named agent, and returns the exit code.
 
     The command and its output are printed, as they would appear in a terminal.
     """
     _print_and_flush(f"$ shoal {shlex.join(arguments)}")
-    _print_and_flush(cluster.finish(process := cluster.ask(name, *arguments)))
+    _print_and_flush(cluster.finish_command(process := cluster.start_command(agent_name, *arguments)))
     return process.returncode
 
 
@@ -416,9 +421,9 @@ def _knows_all_nodes(client: Client) -> bool:
     return len(nodes) == len(HARDWARE) + 1 and all(node.labels for node in nodes)
 
 
-def _get_victim_node_state(cluster: DemoCluster, name: str) -> str:
+def _get_victim_node_state(cluster: DemoCluster, agent_name: str) -> str:
     """Returns the membership state (such as "dead") that one agent reports for the node that the demo kills."""
-    return cluster.client(name).show(VICTIM).state
+    return cluster.client(agent_name).show(VICTIM_NODE).state
 
 
 def _wait_until(description: str, condition: Callable[[], bool]) -> None:
@@ -433,15 +438,17 @@ def _wait_until(description: str, condition: Callable[[], bool]) -> None:
 def _print_kept_cluster_instructions(cluster: DemoCluster) -> None:
     """Prints how to use and how to stop the cluster that `shoal demo --keep` leaves running."""
     _print_and_flush(f"The cluster keeps running; its files are in {cluster.directory}. Use any of its agents:")
-    for name in cluster.names():
-        _print_and_flush(f"  shoal --socket {shlex.quote(cluster.socket(name))} members")
-    local_node = cluster.names()[0]
-    variables = " ".join(f"{name}={shlex.quote(value)}" for name, value in cluster.variables(local_node).items())
+    for name in cluster.agent_names():
+        _print_and_flush(f"  shoal --socket {shlex.quote(cluster.socket_path(name))} members")
+    local_node = cluster.agent_names()[0]
+    variables = " ".join(
+        f"{name}={shlex.quote(value)}" for name, value in cluster.command_variables(local_node).items()
+    )
     _print_and_flush(
         f"To run jobs on its simulated nodes:\n  export {variables}\n  shoal exec --gpus 1 -- printenv SHOAL_NODE"
     )
     _print_and_flush(f"Its status page:\n  http://{cluster.client(local_node).status()['http'][-1]}/")
-    pids = " ".join(str(pid) for pid in cluster.pids())
+    pids = " ".join(str(pid) for pid in cluster.agent_pids())
     _print_and_flush(f"Stop it with:\n  kill {pids}; rm -r {shlex.quote(str(cluster.directory))}")
 
 

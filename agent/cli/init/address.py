@@ -26,7 +26,7 @@ _VM_NAT_ADDRESS = "10.0.2.15"
 _HOST_ONLY_INTERFACE_PREFIXES = ("docker", "br-", "virbr", "podman", "cni", "lxcbr", "lxdbr")
 
 
-def chosen_bind(seeds: Sequence[Address], port: int | None = None) -> str:
+def choose_bind_setting(seeds: Sequence[Address], port: int | None = None) -> str:
     """Chooses the value of the setting `gossip.bind` for a new node.
 
     The node uses the local address on the route to the seeds, or else on the default route, or else its only address.
@@ -47,7 +47,7 @@ def chosen_bind(seeds: Sequence[Address], port: int | None = None) -> str:
     host = _to_stable_address(host)
 
     # For the first node of a cluster, avoid the address behind a virtual machine's NAT, which no other node can reach.
-    if not seeds and host == _VM_NAT_ADDRESS and (alternatives := other_addresses(host)):
+    if not seeds and host == _VM_NAT_ADDRESS and (alternatives := other_reachable_addresses(host)):
         host = _require_single_address([str(address.host) for address in alternatives])
 
     if is_non_loopback_ip(host):
@@ -59,7 +59,7 @@ def chosen_bind(seeds: Sequence[Address], port: int | None = None) -> str:
     return address_text((host, port or GOSSIP_PORT))
 
 
-def fallback_for(bind: str) -> str:
+def find_bind_fallback(bind: str) -> str:
     """Returns the network in which the agent should pick an address if the fixed address in `bind` disappears.
 
     For an address without a network, such as a VPN's /32, returns the name of its interface. Returns "" unless `bind`
@@ -83,7 +83,7 @@ def _to_stable_address(host: str) -> str:
     return host
 
 
-def bind_on_route(gossip: GossipConfig, seeds: Sequence[Address]) -> str | None:
+def suggest_bind_for_seeds(gossip: GossipConfig, seeds: Sequence[Address]) -> str | None:
     """Returns a better `gossip.bind` if no route to a seed uses the configured address, and otherwise None.
 
     That happens, for example, after the cluster has moved to a VPN. If `gossip.advertise` is set, the result is None.
@@ -99,7 +99,7 @@ def bind_on_route(gossip: GossipConfig, seeds: Sequence[Address]) -> str | None:
         if is_wildcard(bound_host) or bound_host in route_sources:
             return None
     port = gossip.bind.port if isinstance(gossip.bind, OwnAddress) else gossip.bind[1]
-    return chosen_bind(remote_seeds, None if port == GOSSIP_PORT else port)
+    return choose_bind_setting(remote_seeds, None if port == GOSSIP_PORT else port)
 
 
 def _list_link_local_addresses() -> list[str]:
@@ -112,7 +112,7 @@ def _list_link_local_addresses() -> list[str]:
     ]
 
 
-def other_addresses(host: str) -> list[LocalAddress]:
+def other_reachable_addresses(host: str) -> list[LocalAddress]:
     """Returns this machine's IPv4 addresses, except `host`, that other machines may be able to reach."""
     usable = set(routable_local_addresses(v6=False)) - {host}
     return [
@@ -122,13 +122,13 @@ def other_addresses(host: str) -> list[LocalAddress]:
     ]
 
 
-def same_address_hint(seeds: Sequence[Address], own_port: int) -> str | None:
+def hint_if_seeds_are_own_address(seeds: Sequence[Address], own_port: int) -> str | None:
     """Returns advice for the user if every seed in a join token is this node's own address, and otherwise None."""
     own_hosts = routable_local_addresses(v6=True)
     if not all(host in own_hosts and port == own_port for host, port in seeds):
         return None
     host = seeds[0][0]
-    networks = " or ".join(str(address.network or address.host) for address in other_addresses(host))
+    networks = " or ".join(str(address.network or address.host) for address in other_reachable_addresses(host))
     return (
         f"the token's address {host} is this machine's own too, as behind the NAT of virtual machines. Run shoal init"
         f" --force --bind {networks or 'NETWORK'} on the first machine, with a network that both share; then join here"
@@ -136,13 +136,13 @@ def same_address_hint(seeds: Sequence[Address], own_port: int) -> str | None:
     )
 
 
-def other_network_hint(seeds: Sequence[Address]) -> str | None:
+def hint_if_seeds_are_in_other_network(seeds: Sequence[Address]) -> str | None:
     """Returns advice for the user if no seed in a join token is in one of this machine's networks.
 
     Returns None if a seed is in such a network, is a loopback address, or is a host name.
     """
     link_local = [address for address in local_addresses() if str(address.host) in _list_link_local_addresses()]
-    own_addresses = (*other_addresses(""), *link_local)
+    own_addresses = (*other_reachable_addresses(""), *link_local)
     networks = [address.network for address in own_addresses if address.network is not None]
     try:
         seed_ips = [ipaddress.ip_address(host) for host, _ in seeds]
@@ -171,7 +171,7 @@ def _require_single_address(hosts: Sequence[str]) -> str:
     return hosts[0]
 
 
-def bound_address(gossip: GossipConfig) -> Address:
+def resolve_bind_address(gossip: GossipConfig) -> Address:
     """Returns the gossip address that an agent with this configuration would bind if it started now.
 
     Raises AddressUnusable if `gossip.bind` matches no usable address of this machine.
@@ -179,9 +179,9 @@ def bound_address(gossip: GossipConfig) -> Address:
     return address_with_port(choose_local_host(gossip.bind), gossip.bind, GOSSIP_PORT)
 
 
-def announced_address(gossip: GossipConfig) -> Address:
+def resolve_advertised_address(gossip: GossipConfig) -> Address:
     """Returns the address that an agent with this configuration would advertise to other nodes.
 
     Raises BadConfiguration if no address can be chosen.
     """
-    return choose_advertised_address(gossip.advertise, bound_address(gossip), gossip.seeds)[0]
+    return choose_advertised_address(gossip.advertise, resolve_bind_address(gossip), gossip.seeds)[0]

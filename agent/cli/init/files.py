@@ -27,8 +27,8 @@ from ...errors import BadConfiguration, NoPermission
 from ...node.keys.configured_keys import KEYS_FILE
 from ...node.keys.store import StoredKeys
 from ...service.file_writing import make_directory, write_temporary_sibling
-from .checks import acting_as_service, check_writable
-from .places import Places, service_account
+from .checks import check_writable, run_as_service_user
+from .places import NodeDirectories, service_uid_and_gid
 
 _DROP_IN_FILE = "conf.d/cluster.toml"
 _FILE_HEADER = (
@@ -49,72 +49,82 @@ class NodeFiles:
     to write.
     """
 
-    places: Places
-    by_file: Mapping[Path, tuple[RawSetting, ...]]
+    places: NodeDirectories
+    settings_by_file: Mapping[Path, tuple[RawSetting, ...]]
 
     @classmethod
-    def read(cls, places: Places) -> NodeFiles:
+    def read(cls, places: NodeDirectories) -> NodeFiles:
         """Reads the files in the configuration directory, if it exists. Raises BadConfiguration for invalid TOML."""
         files = find_config_files(str(places.config)) if os.path.lexists(places.config) else ()
         return cls(places, {file: tuple(read_file_settings(file, (*SETTINGS, *FREE_FORM_SECTIONS))) for file in files})
 
     @property
-    def given(self) -> dict[str, RawSetting]:
+    def effective_settings(self) -> dict[str, RawSetting]:
         """The effective value of each setting in the files, by `section.key`. Later files override earlier files."""
-        return {_name(item): item for items in self.by_file.values() for item in items}
+        return {_full_setting_name(item): item for items in self.settings_by_file.values() for item in items}
 
-    def _path(self, name: str) -> Path | None:
+    def _get_path_setting(self, setting_name: str) -> Path | None:
         """Returns the value of the named setting as a path, or None if the value is missing, empty or not a string."""
-        value = self.given[name].value if name in self.given else None
+        value = self.effective_settings[setting_name].value if setting_name in self.effective_settings else None
         return Path(value) if isinstance(value, str) and value else None
 
     @property
-    def state(self) -> Path:
+    def state_dir(self) -> Path:
         # For the systemd service, ignore `node.state_dir` in the files, because the unit overrides it with an
         # environment variable.
-        return self.places.state if self.places.is_service else self._path("node.state_dir") or self.places.state
+        return (
+            self.places.state
+            if self.places.is_service
+            else self._get_path_setting("node.state_dir") or self.places.state
+        )
 
     @property
     def key_file(self) -> Path:
-        return self._path("gossip.key_file") or self.places.credential or self.places.config / CREDENTIAL_NAME
+        return (
+            self._get_path_setting("gossip.key_file")
+            or self.places.credential_key_file
+            or self.places.config / CREDENTIAL_NAME
+        )
 
     @property
-    def target(self) -> Path:
+    def config_file_to_write(self) -> Path:
         """The configuration file that `shoal init` writes: `shoal.toml`, or the drop-in `conf.d/cluster.toml`.
 
         The drop-in file is chosen if it exists already, or if `shoal.toml` has content that `shoal init` did not write.
         """
         main_file = self.places.config / MAIN_FILE
         drop_in_file = self.places.config / _DROP_IN_FILE
-        if drop_in_file in self.by_file:
+        if drop_in_file in self.settings_by_file:
             return drop_in_file
-        if main_file not in self.by_file:
+        if main_file not in self.settings_by_file:
             return main_file
-        has_only_init_settings = all(_name(setting) in _INIT_SETTINGS for setting in self.by_file[main_file])
+        has_only_init_settings = all(
+            _full_setting_name(setting) in _INIT_SETTINGS for setting in self.settings_by_file[main_file]
+        )
         if has_only_init_settings and main_file.read_bytes().startswith(_FILE_HEADER.encode()):
             return main_file
         return drop_in_file
 
-    def has_written(self, setting_name: str) -> bool:
+    def is_setting_written_by_init(self, setting_name: str) -> bool:
         """Returns True if the effective value of the named setting comes from the file that `shoal init` writes."""
-        return self.given.get(setting_name) in self.by_file.get(self.target, ())
+        return self.effective_settings.get(setting_name) in self.settings_by_file.get(self.config_file_to_write, ())
 
-    def overriding(self, setting_name: str) -> RawSetting | None:
+    def find_overriding_setting(self, setting_name: str) -> RawSetting | None:
         """Returns the named setting from a file that takes precedence over the file that `shoal init` writes.
 
         Returns None if no such file has the setting.
         """
-        target = self.target
-        for file, settings in self.by_file.items():
+        target = self.config_file_to_write
+        for file, settings in self.settings_by_file.items():
             # The main file is read first, and then the drop-in files in the order of their names.
             is_drop_in = file.name != MAIN_FILE or file.parent != self.places.config
             if is_drop_in and (target.name == MAIN_FILE or file > target):
                 for setting in settings:
-                    if _name(setting) == setting_name:
+                    if _full_setting_name(setting) == setting_name:
                         return setting
         return None
 
-    def keys(self, state: Path) -> list[bytes]:
+    def read_cluster_keys(self, state_dir: Path) -> list[bytes]:
         """Returns this node's cluster keys from the key file and the state directory, with the encryption key first.
 
         After a key rotation, only the state directory has the latest key.
@@ -123,7 +133,7 @@ class NodeFiles:
             BadConfiguration, NoPermission: the key file exists, but cannot be used.
         """
         file_keys = self._read_key_file()
-        stored = _stored_keys(state)
+        stored = _read_stored_keys(state_dir)
         key_by_id = {key_id(key): key for key in (*stored.document.carried, *stored.own, *file_keys)}
         # The order that the agent has stored takes precedence over the order in the key file.
         ordered_ids = dict.fromkeys((*stored.document.ids, *map(key_id, file_keys), *key_by_id))
@@ -136,7 +146,7 @@ class NodeFiles:
             return []
         if not os.access(path, os.R_OK):
             raise NoPermission(f"this user cannot read the key file {path}", hint="use sudo")
-        with acting_as_service(self.places, when=path.stat().st_uid != 0):
+        with run_as_service_user(self.places, when=path.stat().st_uid != 0):
             numbered_lines = read_key_lines(str(path), {})
         try:
             return [parse_key(line) for _, line in numbered_lines]
@@ -145,61 +155,67 @@ class NodeFiles:
 
     def check_writable(self, state_dir: Path) -> None:
         """Raises NoPermission unless this user can write the configuration file, key file and state directory."""
-        for directory in (self.target.parent, self.key_file.parent, state_dir):
+        for directory in (self.config_file_to_write.parent, self.key_file.parent, state_dir):
             try:
                 check_writable(directory)
             except OSError as error:
                 raise NoPermission(f"{directory}: {error.strerror}", hint="use sudo, or another --config") from error
 
-    def write(self, settings: Mapping[str, object], key: bytes | None, state: Path, fallback: str) -> Iterator[str]:
+    def write(
+        self, settings: Mapping[str, object], key: bytes | None, state_dir: Path, bind_fallback: str
+    ) -> Iterator[str]:
         """Creates the state directory, and writes the changed `settings` and the cluster key, if any.
 
         Yields a message for the user about each file. `bind_fallback` is the network or interface that the agent uses
         if the new `gossip.bind` address disappears.
         """
-        service_owner = service_account() if self.places.is_service else None
-        config_file = self.target
+        service_owner = service_uid_and_gid() if self.places.is_service else None
+        config_file = self.config_file_to_write
         make_directory(config_file.parent)
-        if not state.exists():
-            make_directory(state, 0o750)
+        if not state_dir.exists():
+            make_directory(state_dir, 0o750)
             if service_owner is not None:
-                os.chown(state, *service_owner)
-            yield f"made       {state}"
+                os.chown(state_dir, *service_owner)
+            yield f"made       {state_dir}"
 
         if key is not None:
             # Move the old cluster's keys and peers away. Otherwise the agent would use the old keys as well as the new
             # key, and would connect the two clusters.
             for name in (KEYS_FILE, PEERS_FILE):
-                yield from _rename_to_backup(state / f"{name}.json")
+                yield from _rename_to_backup(state_dir / f"{name}.json")
             # A systemd credential keeps its owner, because systemd reads it on behalf of the service.
-            key_owner = None if self.key_file == self.places.credential else service_owner
-            yield from _write(self.key_file, f"{key_text(key)}\n", 0o600, key_owner)
+            key_owner = None if self.key_file == self.places.credential_key_file else service_owner
+            yield from _write_with_backup(self.key_file, f"{key_text(key)}\n", 0o600, key_owner)
 
         if settings:
-            existing_settings = {_name(setting): setting.value for setting in self.by_file.get(config_file, ())}
+            existing_settings = {
+                _full_setting_name(setting): setting.value for setting in self.settings_by_file.get(config_file, ())
+            }
             # An unchanged bind address keeps its existing fallback.
-            if "gossip.bind" not in settings and self.has_written("gossip.bind"):
-                fallback = self.given["gossip.bind"].fallback
-            yield from _write(config_file, _toml({**existing_settings, **settings}, fallback), 0o644)
+            if "gossip.bind" not in settings and self.is_setting_written_by_init("gossip.bind"):
+                bind_fallback = self.effective_settings["gossip.bind"].fallback
+            yield from _write_with_backup(
+                config_file, _format_config_file({**existing_settings, **settings}, bind_fallback), 0o644
+            )
 
 
-def give_key_to_service(places: Places) -> None:
+def chown_key_file_to_service_user(places: NodeDirectories) -> None:
     """Makes the user of the systemd service the owner of the cluster key file that `shoal init` has written.
 
     This is needed if `shoal init` ran before the service was installed. A key file at any other path is left alone.
     """
     with contextlib.suppress(BadConfiguration, FileNotFoundError):
-        key_file, owner = places.config / CREDENTIAL_NAME, service_account()
-        key_file_setting = NodeFiles.read(places).given.get("gossip.key_file")
+        key_file, owner = places.config / CREDENTIAL_NAME, service_uid_and_gid()
+        key_file_setting = NodeFiles.read(places).effective_settings.get("gossip.key_file")
         if owner is not None and key_file_setting is not None and key_file_setting.value == str(key_file):
             os.chown(key_file, *owner, follow_symlinks=False)
 
 
-def _name(setting: RawSetting) -> str:
+def _full_setting_name(setting: RawSetting) -> str:
     return f"{setting.section}.{setting.key}"
 
 
-def _stored_keys(state_dir: Path) -> StoredKeys:
+def _read_stored_keys(state_dir: Path) -> StoredKeys:
     """Returns the cluster keys that the agent has saved in its state directory. An unreadable file yields none.
 
     The state directory is not locked, because a running agent holds that lock.
@@ -209,7 +225,7 @@ def _stored_keys(state_dir: Path) -> StoredKeys:
     return StoredKeys()
 
 
-def _toml(settings: Mapping[str, object], bind_fallback: str) -> str:
+def _format_config_file(settings: Mapping[str, object], bind_fallback: str) -> str:
     """Returns the contents of a configuration file with these settings, which are keyed by `section.key`.
 
     A non-empty `bind_fallback` is written as a comment below `gossip.bind`, where the agent reads it.
@@ -227,7 +243,7 @@ def _toml(settings: Mapping[str, object], bind_fallback: str) -> str:
     return _FILE_HEADER + "".join(tables.values())
 
 
-def _write(path: Path, text: str, mode: int, owner: tuple[int, int] | None = None) -> Iterator[str]:
+def _write_with_backup(path: Path, text: str, mode: int, owner: tuple[int, int] | None = None) -> Iterator[str]:
     """Writes a file, and keeps any previous file as a backup. Yields a message for the user about each of the two."""
     temporary_path = write_temporary_sibling(path, text, mode, owner)
     backup_messages = [*_rename_to_backup(path)]

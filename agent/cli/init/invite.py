@@ -19,7 +19,7 @@ from ...config.sources import RawSetting
 from ...errors import Refused, UnknownCall, Unreachable
 from ...net.voucher import InvitationVoucher
 from ..output import Answer
-from .address import announced_address
+from .address import resolve_advertised_address
 from .files import NodeFiles
 from .token import Invitation
 
@@ -27,7 +27,7 @@ from .token import Invitation
 _MAX_TOKEN_SEEDS = 3
 
 
-def invitation_of(
+def build_invitation(
     files: NodeFiles, socket: str | None, expires_s: float | None = None, uses: int | None = None
 ) -> Invitation:
     """Returns the key, cluster name and seed addresses that another machine needs to join this node's cluster.
@@ -39,14 +39,14 @@ def invitation_of(
         ShoalError: this node has no key or no address, or this user cannot read the key.
     """
     key_file_setting = RawSetting("gossip", "key_file", str(files.key_file), "file", str(files.key_file))
-    file_settings = [setting for settings in files.by_file.values() for setting in settings]
+    file_settings = [setting for settings in files.settings_by_file.values() for setting in settings]
     config = build_config([*file_settings, key_file_setting])
-    keys = files.keys(files.state)
+    keys = files.read_cluster_keys(files.state_dir)
     socket_path = socket or config.api.socket
-    status, members = _ask(socket_path)
+    status, members = _fetch_status_and_members(socket_path)
     # The running agent may use another state directory than the files say, so read the keys stored there too.
     if status.get("state_dir") and os.path.lexists(files.key_file):
-        keys += files.keys(Path(status["state_dir"]))
+        keys += files.read_cluster_keys(Path(status["state_dir"]))
 
     # Prefer the data of the running agent, if it encrypts with one of this node's keys.
     active_key = next((key for key in keys if status.get("encryption") == f"key {key_id(key)}"), None)
@@ -69,9 +69,9 @@ def invitation_of(
     if expires_s is not None:
         raise Refused(
             f"a token that expires needs a running agent with the key of {files.key_file}",
-            hint=f"start the agent with {files.places.start_line}",
+            hint=f"start the agent with {files.places.agent_start_command}",
         )
-    return Invitation(key=keys[0], cluster=config.gossip.cluster, seeds=configured_seeds(config))
+    return Invitation(key=keys[0], cluster=config.gossip.cluster, seeds=token_seeds_from_config(config))
 
 
 def _choose_seeds_among_members(own_address: str, members: list[Answer]) -> tuple[Address, ...]:
@@ -97,17 +97,17 @@ def _request_invitation_voucher(socket: str, expires_s: float, uses: int | None)
     return InvitationVoucher.from_bytes(bytes.fromhex(voucher))
 
 
-def configured_seeds(config: Config) -> tuple[Address, ...]:
+def token_seeds_from_config(config: Config) -> tuple[Address, ...]:
     """Returns the seed addresses for a join token: this node's own address, followed by its configured seeds.
 
     Entries of `gossip.seeds` that stand for a list of addresses, such as seed files, are left out. The result is cut to
     the number of seeds that a token may hold.
     """
     seed_addresses = (seed for seed in config.gossip.seeds if isinstance(seed, tuple))
-    return tuple(dict.fromkeys((announced_address(config.gossip), *seed_addresses)))[:_MAX_TOKEN_SEEDS]
+    return tuple(dict.fromkeys((resolve_advertised_address(config.gossip), *seed_addresses)))[:_MAX_TOKEN_SEEDS]
 
 
-def _ask(socket: str) -> tuple[Answer, list[Answer]]:
+def _fetch_status_and_members(socket: str) -> tuple[Answer, list[Answer]]:
     """Returns the agent's status and the cluster members that are alive. Both are empty if no agent is running."""
     with contextlib.suppress(Unreachable), Client(socket or None) as client:
         return client.call("status"), client.call("members", {"states": ["alive"], "labels": False})["nodes"]

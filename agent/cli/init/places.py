@@ -24,7 +24,7 @@ CREDENTIAL_STORE = Path("/etc/credstore")
 
 
 @attrs.frozen(kw_only=True)
-class Places:
+class NodeDirectories:
     """The configuration directory and the state directory of a node."""
 
     config: Path
@@ -33,7 +33,7 @@ class Places:
     """True if the agent's systemd service is installed and reads this configuration directory."""
 
     @property
-    def flag(self) -> str:
+    def config_flag_text(self) -> str:
         """The text " --config DIR" to append to a suggested `shoal` command, or "" if DIR is this user's default."""
         is_default = self.config == (
             Path(DEFAULT_DIRECTORY) if os.geteuid() == 0 else _locate_user_directories().config
@@ -41,12 +41,12 @@ class Places:
         return "" if is_default else f" --config {shlex.quote(str(self.config))}"
 
     @property
-    def start_line(self) -> str:
+    def agent_start_command(self) -> str:
         """The shell command that starts the agent with this configuration, for use in messages."""
-        return "systemctl restart shoal" if self.is_service else f"shoal run{self.flag}"
+        return "systemctl restart shoal" if self.is_service else f"shoal run{self.config_flag_text}"
 
     @property
-    def credential(self) -> Path | None:
+    def credential_key_file(self) -> Path | None:
         """The key file that systemd passes to the agent's service as a credential.
 
         None if that file does not exist, or if this is not the service's configuration.
@@ -55,7 +55,7 @@ class Places:
         return path if self.is_service and os.path.exists(path) else None  # noqa: PTH110 - False without permission
 
 
-def places_for(config_flag: str | None) -> Places:
+def locate_node_directories(config_flag: str | None) -> NodeDirectories:
     """Returns the node's configuration and state directories, given the value of `--config` as `config_flag`.
 
     By default, these are the system directories. A user other than root gets directories in their home instead, but
@@ -71,11 +71,11 @@ def places_for(config_flag: str | None) -> Places:
         return _locate_user_directories(force_per_machine=is_taken_by_other_machine)
     config = Path(os.path.abspath(os.path.expanduser(requested_path or DEFAULT_DIRECTORY)))  # noqa: PTH100, PTH111 - keeps links
     if config == Path(DEFAULT_DIRECTORY):
-        return Places(config=config, state=_SYSTEM_STATE, is_service=has_service)
-    return Places(config=config, state=config / "state")
+        return NodeDirectories(config=config, state=_SYSTEM_STATE, is_service=has_service)
+    return NodeDirectories(config=config, state=config / "state")
 
 
-def path_to_read(config_flag: str | None) -> str | None:
+def find_config_path(config_flag: str | None) -> str | None:
     """Returns the configuration path that commands such as `shoal run` read, or None for the system default.
 
     A path from `--config` (`config_flag`) or the environment takes precedence. Otherwise a user other than root gets
@@ -90,7 +90,7 @@ def path_to_read(config_flag: str | None) -> str | None:
     return None
 
 
-def service_account() -> tuple[int, int] | None:
+def service_uid_and_gid() -> tuple[int, int] | None:
     """Returns the uid and gid of the account that runs the agent's systemd service, or None if it does not exist."""
     with contextlib.suppress(KeyError):
         account = pwd.getpwnam(_SERVICE_USER)
@@ -98,7 +98,7 @@ def service_account() -> tuple[int, int] | None:
     return None
 
 
-def _locate_user_directories(*, force_per_machine: bool = False) -> Places:
+def _locate_user_directories(*, force_per_machine: bool = False) -> NodeDirectories:
     """Returns the configuration and state directories in the current user's home.
 
     If several machines share the home, every machine after the first uses the subdirectories `machines/HOSTNAME`. These
@@ -108,16 +108,16 @@ def _locate_user_directories(*, force_per_machine: bool = False) -> Places:
     state = _xdg_shoal_directory("XDG_STATE_HOME", ".local/state")
     machine_subdirectory = Path("machines", os.uname().nodename.replace("/", "_"))
     if force_per_machine or os.path.isdir(config / machine_subdirectory):  # noqa: PTH112 - never raises
-        return Places(config=config / machine_subdirectory, state=state / machine_subdirectory)
-    return Places(config=config, state=state)
+        return NodeDirectories(config=config / machine_subdirectory, state=state / machine_subdirectory)
+    return NodeDirectories(config=config, state=state)
 
 
-def _belongs_to_other_machine(state: Path) -> bool:
+def _belongs_to_other_machine(state_dir: Path) -> bool:
     """Returns True if the state directory records another machine's id, as can happen in a shared home directory."""
     from ...node.identity import IDENTITY_FILE, machine_id
 
     with contextlib.suppress(OSError, ValueError, LookupError, TypeError):
-        stored_machine_id = json.loads((state / f"{IDENTITY_FILE}.json").read_bytes())["value"]["machine"]
+        stored_machine_id = json.loads((state_dir / f"{IDENTITY_FILE}.json").read_bytes())["value"]["machine"]
         return bool(stored_machine_id and machine_id() and stored_machine_id != machine_id())
     return False
 

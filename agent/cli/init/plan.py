@@ -20,7 +20,7 @@ from ...config.settings import cli_flag_for
 from ...config.sources import RawSetting
 from ...errors import BadConfiguration, Refused, UsageError
 from ...net.voucher import InvitationVoucher
-from .address import bind_on_route, chosen_bind, fallback_for
+from .address import choose_bind_setting, find_bind_fallback, suggest_bind_for_seeds
 from .checks import check_seeds_reachable, check_state_directory
 from .files import NodeFiles
 from .token import Invitation
@@ -29,7 +29,7 @@ _FORCE_HINT = "add --force to replace it; the old file is kept with the ending .
 
 
 @attrs.frozen(kw_only=True)
-class Plan:
+class InitPlan:
     """The changes that `shoal init` will make to a node's files, and the configuration that results."""
 
     config: Config
@@ -39,19 +39,21 @@ class Plan:
     """The cluster key, or a voucher that must first be exchanged for the key at the inviting node."""
     is_new_key: bool
     """True if this machine does not have the cluster key yet, so that the key file must be written."""
-    fallback: str
+    bind_fallback: str
     """The network or interface that the agent uses if the new `gossip.bind` address disappears, or "" for none."""
 
     @property
-    def state(self) -> Path:
+    def state_dir(self) -> Path:
         return Path(self.config.node.state_dir)
 
     @property
-    def writes(self) -> bool:
+    def has_changes_to_write(self) -> bool:
         return self.is_new_key or bool(self.changes)
 
 
-def plan_for(files: NodeFiles, invitation: Invitation | None, flags: Mapping[str, str], *, force: bool) -> Plan:
+def make_init_plan(
+    files: NodeFiles, invitation: Invitation | None, flags: Mapping[str, str], *, force: bool
+) -> InitPlan:
     """Decides what `shoal init` must write to join the cluster of `invitation`, or to create a cluster if None.
 
     `flags` holds the settings from the command line, by `section.key`. Joining the cluster that the node is already in
@@ -73,11 +75,16 @@ def plan_for(files: NodeFiles, invitation: Invitation | None, flags: Mapping[str
         **_cluster_settings_from_invitation(files, invitation, is_new_key=is_new_key),
         **flags,
     }
-    current = files.given
+    current = files.effective_settings
     # With --force, replace the bind address from an earlier `shoal init` if no route to the seeds uses it.
-    if force and invitation is not None and "gossip.bind" not in flags and files.has_written("gossip.bind"):
+    if (
+        force
+        and invitation is not None
+        and "gossip.bind" not in flags
+        and files.is_setting_written_by_init("gossip.bind")
+    ):
         gossip = _build_config_with_changes(files, wanted).gossip
-        if (new_bind := bind_on_route(gossip, invitation.seeds)) is not None:
+        if (new_bind := suggest_bind_for_seeds(gossip, invitation.seeds)) is not None:
             wanted |= {"gossip.bind": new_bind, "gossip.seeds": [*map(address_text, invitation.seeds)]}
     changes = {name: value for name, value in wanted.items() if name not in current or current[name].value != value}
 
@@ -88,11 +95,11 @@ def plan_for(files: NodeFiles, invitation: Invitation | None, flags: Mapping[str
         if force and "gossip.bind" in current and current["gossip.bind"].fallback:
             changes["gossip.bind"] = flags["gossip.bind"]
     elif "gossip.bind" in changes:
-        bind_fallback = fallback_for(str(changes["gossip.bind"]))
+        bind_fallback = find_bind_fallback(str(changes["gossip.bind"]))
 
     _refuse_conflicting_changes(files, changes, force=force)
     config = _build_and_check_config(files, changes)
-    return Plan(config=config, changes=changes, key=key, is_new_key=is_new_key, fallback=bind_fallback)
+    return InitPlan(config=config, changes=changes, key=key, is_new_key=is_new_key, bind_fallback=bind_fallback)
 
 
 def _refuse_conflicting_changes(files: NodeFiles, changes: Mapping[str, object], *, force: bool) -> None:
@@ -100,14 +107,14 @@ def _refuse_conflicting_changes(files: NodeFiles, changes: Mapping[str, object],
 
     Without `force`, also refuses to replace an existing value or to rewrite an existing file.
     """
-    current = files.given
+    current = files.effective_settings
     for name in changes:
-        if (override := files.overriding(name)) is not None:
+        if (override := files.find_overriding_setting(name)) is not None:
             raise Refused(f"{override.location} sets {name}, and would override shoal init", hint="remove that line")
         if not force and name in current and current[name].value not in ("", []):
             raise Refused(f"{current[name].location} already sets {name} to another value", hint=_FORCE_HINT)
-    if changes and not force and files.target in files.by_file:
-        raise Refused(f"{files.target} exists already, and lacks {', '.join(changes)}", hint=_FORCE_HINT)
+    if changes and not force and files.config_file_to_write in files.settings_by_file:
+        raise Refused(f"{files.config_file_to_write} exists already, and lacks {', '.join(changes)}", hint=_FORCE_HINT)
 
 
 def _has_cluster_key(files: NodeFiles, key: bytes | InvitationVoucher, *, force: bool) -> bool:
@@ -116,7 +123,7 @@ def _has_cluster_key(files: NodeFiles, key: bytes | InvitationVoucher, *, force:
     An invalid key file raises BadConfiguration. With `force`, such a file counts as having no key.
     """
     try:
-        keys = files.keys(files.state) if os.path.lexists(files.key_file) else []
+        keys = files.read_cluster_keys(files.state_dir) if os.path.lexists(files.key_file) else []
     except BadConfiguration:
         if force:
             return False
@@ -128,11 +135,12 @@ def _has_cluster_key(files: NodeFiles, key: bytes | InvitationVoucher, *, force:
 
 def _refuse_if_already_in_cluster(files: NodeFiles) -> None:
     """Raises Refused if this machine has a key file or stored keys, and therefore already belongs to a cluster."""
-    for path in (files.key_file, files.state / "keys.json"):
+    for path in (files.key_file, files.state_dir / "keys.json"):
         if os.path.lexists(path):
             raise Refused(
                 f"this machine belongs to a cluster already: {path} holds its key",
-                hint=f"{files.places.start_line} starts its agent again, and shoal invite{files.places.flag} prints the"
+                hint=f"{files.places.agent_start_command} starts its agent again,"
+                f" and shoal invite{files.places.config_flag_text} prints the"
                 " command for other machines; to leave that cluster and replace the key, add --force",
             )
 
@@ -141,12 +149,12 @@ def _defaults_for_missing_settings(
     files: NodeFiles, invitation: Invitation | None, flags: Mapping[str, str]
 ) -> dict[str, object]:
     """Returns defaults for the state directory, key file and bind address, unless a file or a flag sets them."""
-    already_set = {name for name, item in files.given.items() if item.value != ""} | flags.keys()
-    defaults: dict[str, object] = {"node.state_dir": str(files.state), "gossip.key_file": str(files.key_file)}
-    if files.key_file == files.places.credential:
+    already_set = {name for name, item in files.effective_settings.items() if item.value != ""} | flags.keys()
+    defaults: dict[str, object] = {"node.state_dir": str(files.state_dir), "gossip.key_file": str(files.key_file)}
+    if files.key_file == files.places.credential_key_file:
         del defaults["gossip.key_file"]
     if "gossip.bind" not in already_set:
-        defaults["gossip.bind"] = chosen_bind(() if invitation is None else invitation.seeds)
+        defaults["gossip.bind"] = choose_bind_setting(() if invitation is None else invitation.seeds)
     return {name: value for name, value in defaults.items() if name not in already_set}
 
 
@@ -154,7 +162,7 @@ def _cluster_settings_from_invitation(
     files: NodeFiles, invitation: Invitation | None, *, is_new_key: bool
 ) -> dict[str, object]:
     """Returns the seeds and cluster name to configure. For a new cluster (no invitation), old seeds are cleared."""
-    current = files.given
+    current = files.effective_settings
     if invitation is None:
         return {"gossip.seeds": []} if "gossip.seeds" in current else {}
     settings: dict[str, object] = {"gossip.seeds": [*map(address_text, invitation.seeds)]}
@@ -169,8 +177,13 @@ def _cluster_settings_from_invitation(
 
 def _build_config_with_changes(files: NodeFiles, changes: Mapping[str, object]) -> Config:
     """Builds the configuration that would result from applying `changes` to the node's existing files."""
-    items = [item for items in files.by_file.values() for item in items if f"{item.section}.{item.key}" not in changes]
-    implied = {"node.state_dir": str(files.state), "gossip.key_file": str(files.key_file)}
+    items = [
+        item
+        for items in files.settings_by_file.values()
+        for item in items
+        if f"{item.section}.{item.key}" not in changes
+    ]
+    implied = {"node.state_dir": str(files.state_dir), "gossip.key_file": str(files.key_file)}
     for name, value in {**implied, **changes}.items():
         section, _, key = name.partition(".")
         items.append(RawSetting(section, key, value, "flag", cli_flag_for(section, key)))

@@ -50,8 +50,8 @@ class Invitation:
         """The invitation encoded as a join token, which `shoal init --join` accepts."""
         body = bytes(self.key) + "\n".join((self.cluster, *map(address_text, self.seeds))).encode()
         if isinstance(self.key, InvitationVoucher):
-            return _encoded(_EXPIRING_PREFIX, body)
-        return _encoded(PREFIX, body)
+            return _encode_token(_EXPIRING_PREFIX, body)
+        return _encode_token(PREFIX, body)
 
 
 def looks_like_token(text: str) -> bool:
@@ -96,7 +96,7 @@ def _decode_token(prefix: str, base32_text: str) -> Invitation | None:
         return None
     # Verify the checksum by encoding the token again. This also detects a typo in the last letter, some of whose bits
     # base32 decoding ignores.
-    if not seeds or _encoded(prefix, body) != prefix + base32_text:
+    if not seeds or _encode_token(prefix, body) != prefix + base32_text:
         return None
     key = body[:secret_length]
     if prefix == _EXPIRING_PREFIX:
@@ -104,15 +104,15 @@ def _decode_token(prefix: str, base32_text: str) -> Invitation | None:
     return Invitation(key=key, cluster=cluster, seeds=seeds)
 
 
-def _encoded(prefix: str, body: bytes) -> str:
+def _encode_token(prefix: str, body: bytes) -> str:
     """Returns the text of a join token: the prefix, followed by `body` and its checksum in lower-case base32."""
-    checksum = _checksum(body)
+    checksum = _compute_checksum(body)
     if prefix == _EXPIRING_PREFIX:
         # Include the prefix in the checksum, so that a typo in the prefix cannot turn an expiring token into a
         # permanent token, or the reverse.
-        checksum = _checksum(prefix.encode() + body)
+        checksum = _compute_checksum(prefix.encode() + body)
     return prefix + base64.b32encode(body + checksum).decode().rstrip("=").lower()
 
 
-def _checksum(body: bytes) -> bytes:
+def _compute_checksum(body: bytes) -> bytes:
     return hashlib.blake2b(body, digest_size=_CHECKSUM_BYTES).digest()

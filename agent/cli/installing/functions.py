@@ -31,9 +31,9 @@ ServiceKind = Literal["supervise", "proxy", "publish"]
 
 # These command-line flags correspond to a Python keyword with a different name. Every other keyword is named after its
 # flag.
-_KEYWORDS = {"--on": "node", "--resource": "resources", "--socket": "socket_path"}
+_KEYWORD_BY_FLAG = {"--on": "node", "--resource": "resources", "--socket": "socket_path"}
 _FLAGS_WITHOUT_KEYWORD = ("--install", "--uninstall", "--help", "--output")
-_ONLY_IN_PYTHON = ("start", "labels", "version")
+_KEYWORDS_WITHOUT_FLAG = ("start", "labels", "version")
 # An exception quotes this many of the child process's last output lines. That is enough for the cause of the failure,
 # including the end of a worker's log.
 _TAIL_LINES = 30
@@ -81,7 +81,9 @@ def install(
     seconds = (
         None if timeout is None else requests.clamp_timeout_seconds(requests.duration_to_seconds(timeout, "timeout"))
     )
-    _run(command_line(kind, names, "--install", options), report, cwd=cwd, env=env, seconds=seconds)
+    _run_shoal_command(
+        build_shoal_arguments(kind, names, "--install", options), report, cwd=cwd, env=env, seconds=seconds
+    )
 
 
 def uninstall(
@@ -100,10 +102,12 @@ def uninstall(
     """
     if count:
         raise BadArgument(f"argument count: expected 0, which ends the workers, got {count!r}", path="count")
-    _run(command_line(kind, [name], "--uninstall", {"count": count, "socket_path": socket_path}), report)
+    _run_shoal_command(
+        build_shoal_arguments(kind, [name], "--uninstall", {"count": count, "socket_path": socket_path}), report
+    )
 
 
-def command_line(kind: str, names: Sequence[str], action: str, options: Mapping[str, Any]) -> list[str]:
+def build_shoal_arguments(kind: str, names: Sequence[str], action: str, options: Mapping[str, Any]) -> list[str]:
     """Converts a call of `install` or `uninstall` to the command-line arguments that follow `shoal`.
 
     `action` is "--install" or "--uninstall". Raises BadArgument for an invalid value, and TypeError for an unknown
@@ -125,7 +129,7 @@ def command_line(kind: str, names: Sequence[str], action: str, options: Mapping[
         for keyword, value in requests.normalize_requirement_keyword(options).items()
         if value is not None
     }
-    for keyword in _ONLY_IN_PYTHON:
+    for keyword in _KEYWORDS_WITHOUT_FLAG:
         if keyword in keywords:
             hint = "leave it out, or run this program under a unit of your own"
             raise BadArgument(f"argument {keyword}: an installed service cannot have it", hint=hint, path=keyword)
@@ -156,7 +160,7 @@ def _keywords_to_flags(kind: str, keywords: Mapping[str, Any]) -> list[str]:
     """Converts Python keyword arguments to flags of the subcommand `kind`, such as `count=3` to "--count=3"."""
     action_by_flag = command_of(kind).parser(kind).options_by_name()
     flag_by_keyword = {
-        _KEYWORDS.get(flag, flag[2:].replace("-", "_")): flag
+        _KEYWORD_BY_FLAG.get(flag, flag[2:].replace("-", "_")): flag
         for flag in action_by_flag
         if flag.startswith("--") and flag not in _FLAGS_WITHOUT_KEYWORD
     }
@@ -176,11 +180,11 @@ def _keywords_to_flags(kind: str, keywords: Mapping[str, Any]) -> list[str]:
                 f"argument {keyword}: expected one text or number, got {keywords[keyword]!r}", path=keyword
             )
         # Join flag and value with "=", so that a value with a leading dash is not parsed as another flag.
-        arguments += [f"{flag}={_text(item, is_time=action.metavar == 'TIME')}" for item in values]
+        arguments += [f"{flag}={_format_flag_value(item, is_time=action.metavar == 'TIME')}" for item in values]
     return arguments
 
 
-def _text(value: Any, *, is_time: bool) -> str:
+def _format_flag_value(value: Any, *, is_time: bool) -> str:
     """Formats a Python value as the value of a command-line flag.
 
     With `is_time`, a number or timedelta is formatted in seconds, such as "90s".
@@ -190,7 +194,7 @@ def _text(value: Any, *, is_time: bool) -> str:
     return os.fsdecode(value) if hasattr(value, "__fspath__") else str(value)
 
 
-def _run(
+def _run_shoal_command(
     arguments: Sequence[str],
     report: Callable[[str], object] | None,
     *,

@@ -74,7 +74,7 @@ class CommandStack(PlainValue):
     def current(self) -> InstalledCommand | None:
         return self.lines[-1] if self.lines else None
 
-    def has_proven(self, command: InstalledCommand) -> bool:
+    def is_current_and_known_to_work(self, command: InstalledCommand) -> bool:
         """Returns True if the current command is known to work, and installing `command` would change nothing.
 
         Of the environment, only the `SHOAL_` variables are compared, because most commands read no others. The
@@ -92,7 +92,7 @@ class CommandStack(PlainValue):
             return False
         return comparison_key(current) == comparison_key(command)
 
-    def pushed(self, command: InstalledCommand) -> CommandStack:
+    def with_command_pushed(self, command: InstalledCommand) -> CommandStack:
         """Returns a new stack with `command` on top.
 
         An earlier entry for the same command is dropped if it has never worked. Otherwise a rollback from `command`
@@ -105,13 +105,13 @@ class CommandStack(PlainValue):
         earlier = [entry for entry in self.lines if not is_unverified_duplicate(entry)]
         return self.replace(lines=[*earlier, command])
 
-    def proven(self) -> CommandStack:
+    def with_current_marked_working(self) -> CommandStack:
         """Returns a new stack that contains only the current command, marked as known to work."""
         command = self.lines[-1]
         revision = command.revision and command.revision.replace(needs_proof=False)
         return self.replace(lines=[command.replace(is_trial=False, revision=revision)])
 
-    def popped(self) -> CommandStack:
+    def with_current_rolled_back(self) -> CommandStack:
         """Returns a new stack without the current command, and records that its revision was rolled back."""
         *earlier, failed = self.lines
         return CommandStack(
@@ -123,7 +123,7 @@ class CommandStack(PlainValue):
         return json.dumps({"format": FORMAT, "lines": lines, "given_up": self.given_up}, indent=1) + "\n"
 
     @classmethod
-    def of_json(cls, data: bytes, path: str) -> CommandStack:
+    def from_json(cls, data: bytes, path: str) -> CommandStack:
         """Parses the stored file. Raises BadConfiguration if it is damaged, or has the format of a later release."""
         hint = "remove it with --uninstall, and install the command again"
         try:

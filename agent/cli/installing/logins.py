@@ -17,7 +17,7 @@ _SSH_AGENT_VARIABLE = b"SSH_AUTH_SOCK"
 _MAX_PROBED_NODES = 3
 
 
-def agent_only_logins(shoal: Client, requirement: str) -> list[str]:
+def warnings_if_login_needs_ssh_agent(shoal: Client, requirement: str) -> list[str]:
     """Returns a warning if ssh to a node that matches `requirement` works only with this session's ssh-agent.
 
     The test stops at the first node that denies the login, because failed logins can get the user banned.

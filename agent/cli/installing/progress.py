@@ -28,19 +28,19 @@ def _progress_socket_path(install_id: str) -> str:
 
 
 @contextlib.contextmanager
-def listening(token: str) -> Generator[socket.socket]:
+def listen_for_unit_progress(install_id: str) -> Generator[socket.socket]:
     """Listens on the Unix socket to which the systemd unit reports its progress, and removes the socket afterwards."""
     with socket.socket(socket.AF_UNIX) as listener:
-        listener.bind(_progress_socket_path(token))
+        listener.bind(_progress_socket_path(install_id))
         try:
             listener.listen()
             listener.settimeout(_SECONDS)
             yield listener
         finally:
-            os.unlink(_progress_socket_path(token))  # noqa: PTH108
+            os.unlink(_progress_socket_path(install_id))  # noqa: PTH108
 
 
-def show(listener: socket.socket, has_ended: Callable[[], bool]) -> int | None:
+def print_unit_output(listener: socket.socket, has_ended: Callable[[], bool]) -> int | None:
     """Waits for the systemd unit to connect, and prints its output until it reports a result.
 
     Returns 0 if the installed command is ready, or its exit code if it has failed. Returns None if the unit exits
@@ -74,7 +74,7 @@ class ProgressSender:
     def __init__(self, install_id: str) -> None:
         self._socket, self._lock = socket.socket(socket.AF_UNIX), threading.RLock()
         self._socket.settimeout(_SECONDS)
-        self.was_heard: bool = self._socket.connect_ex(_progress_socket_path(install_id)) == 0
+        self.had_listener_at_start: bool = self._socket.connect_ex(_progress_socket_path(install_id)) == 0
         """True if an `--install` process was listening when the unit started. False at boot, for example."""
 
     def send(self, **message: object) -> None:
@@ -84,14 +84,14 @@ class ProgressSender:
             except OSError:
                 self._socket.close()
 
-    def end(self, code: int) -> None:
+    def send_exit_code_and_close(self, exit_code: int) -> None:
         """Sends the exit code for the waiting `--install` process, and closes the connection."""
         with self._lock:
-            self.send(code=code)
+            self.send(code=exit_code)
             self._socket.close()
 
 
-class CopiedStream(io.TextIOWrapper):
+class ProgressTeeStream(io.TextIOWrapper):
     """A wrapper for stdout or stderr that also sends all written text to the waiting `--install` process.
 
     The wrapper is line-buffered, so that each line reaches the journal at once.

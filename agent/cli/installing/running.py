@@ -19,7 +19,7 @@ from ...jobs.model.keeper_messages import SIGNAL_EXIT_BASE
 from ...jobs.model.spec import JobTerms, encode_variables, replace_login_variables
 from .. import output
 from .installed_command import CommandStack, InstalledCommand
-from .progress import CopiedStream, ProgressSender
+from .progress import ProgressSender, ProgressTeeStream
 from .unit import UserUnit
 
 # Time for which a command waits for the agent, which may still be starting. Inside a systemd unit, the command retries
@@ -38,7 +38,7 @@ class UnitRun:
         self._unit = unit
         self.installed: InstalledCommand = installed
         self.progress: ProgressSender = ProgressSender(installed.token)
-        self.failure_is_final: bool = self.progress.was_heard
+        self.failure_is_final: bool = self.progress.had_listener_at_start
         """True if a failure should undo the installation, which is the case while `--install` waits for the result.
 
         False at boot, when a command may fail only because its files or other nodes are not available yet.
@@ -50,11 +50,11 @@ class UnitRun:
         that was saved with the command.
         """
 
-    def prove(self) -> None:
+    def mark_command_as_working(self) -> None:
         """Records that the command works, and drops the earlier commands that were kept for a rollback."""
         try:
             if stack := self._read_stack_if_on_trial():
-                self._unit.store(stack.proven())
+                self._unit.store_commands(stack.with_current_marked_working())
         # Only warn, because a full disk must not stop a service that works. The next start of the unit tries again.
         except (OSError, ShoalError) as error:
             output.warn(f"cannot record that this command works: {error}")
@@ -64,14 +64,14 @@ class UnitRun:
         stack = self._read_stack_if_on_trial()
         return stack is not None and len(stack.lines) > 1
 
-    def fail(self, code: int) -> None:
+    def handle_command_failure(self, exit_code: int) -> None:
         """Reports that the command has failed, and undoes its installation if it never worked and the failure is final.
 
         systemd then starts the previously installed command. If there is no such command, the unit is removed.
         """
         stack = self._read_stack_if_on_trial() if self.failure_is_final else None
         if stack is not None and len(stack.lines) > 1:
-            self._unit.store(stack.popped())
+            self._unit.store_commands(stack.with_current_rolled_back())
             # Keep the wording at the end of this message, because users' scripts search for it.
             text = f"rolling back to the previous command: {self._unit.name} returns to its earlier line"
             print(f"shoal: {text}", file=sys.stderr)
@@ -80,35 +80,35 @@ class UnitRun:
             self._unit.stop(waits=False)
             self._unit.remove()
             print(f"shoal: {self._unit.name} is uninstalled, because it never became ready", file=sys.stderr)
-        self.progress.end(code)
+        self.progress.send_exit_code_and_close(exit_code)
 
     def _read_stack_if_on_trial(self) -> CommandStack | None:
         """Returns the unit's stored commands if this command is on trial: installed, but not yet known to work.
 
         Returns None once this command has worked, or if another command has replaced it.
         """
-        stack = self._unit.read()
+        stack = self._unit.read_commands()
         current = stack.current
         if current and current.token == self.installed.token and current.is_trial:
             return stack
         return None
 
 
-def run_installed(folder: str, main: Callable[[Sequence[str], Mapping[str, object]], int]) -> int:
+def run_installed_command(folder: str, main: Callable[[Sequence[str], Mapping[str, object]], int]) -> int:
     """Runs the command stored in `folder` as the main process of its systemd unit, and returns the exit code.
 
     The command runs in the directory and environment in which it was installed. `main` is the entry point of the CLI,
     which takes the arguments and overrides for the parsed options.
     """
     unit = UserUnit(Path(folder))
-    if (installed := unit.read().current) is None:
+    if (installed := unit.read_commands().current) is None:
         raise NoMatch(f"no service is installed in {folder}")
-    unit.note_version()
+    unit.record_running_version()
     run = UnitRun(unit, installed)
     # Copy all output to the `--install` process, if one is waiting in the user's terminal.
-    sys.stdout = CopiedStream(sys.stdout, run.progress, is_error=False)
-    sys.stderr = CopiedStream(sys.stderr, run.progress, is_error=True)
-    if run.progress.was_heard and set(installed.groups) - {os.getgid(), *os.getgroups()}:
+    sys.stdout = ProgressTeeStream(sys.stdout, run.progress, is_error=False)
+    sys.stderr = ProgressTeeStream(sys.stderr, run.progress, is_error=True)
+    if run.progress.had_listener_at_start and set(installed.groups) - {os.getgid(), *os.getgroups()}:
         restart_command = f"sudo systemctl restart user@{os.getuid()}"
         output.warn(
             "your systemd lacks some of your groups, such as new ones;"
@@ -127,7 +127,7 @@ def run_installed(folder: str, main: Callable[[Sequence[str], Mapping[str, objec
 
     # An exit that a signal has caused does not count as a failure of the command.
     if 0 < exit_code < SIGNAL_EXIT_BASE:
-        run.fail(exit_code)
+        run.handle_command_failure(exit_code)
     # Return 0 if the unit has been uninstalled, because systemd would otherwise keep listing it as failed.
     return exit_code if unit.is_installed else 0
 
@@ -144,18 +144,18 @@ def _apply_stored_environment(installed: InstalledCommand) -> None:
     os.chdir(installed.directory)
 
 
-def serves(run: UnitRun | None) -> None:
+def report_service_ready(run: UnitRun | None) -> None:
     """Reports that the installed command works. Safe to call from any thread.
 
     The command then stays installed, and the `--install` process that waits for this report exits. Does nothing if
     `run` is None, which means that the command is not running as an installed service.
     """
     if run is not None:
-        run.prove()
-        run.progress.end(0)
+        run.mark_command_as_working()
+        run.progress.send_exit_code_and_close(0)
 
 
-def await_agent(socket_path: str | None, run: UnitRun | None = None) -> None:
+def wait_for_agent(socket_path: str | None, run: UnitRun | None = None) -> None:
     """Waits until the agent responds on its socket.
 
     An installed service passes `run`, and waits without a limit. It must poll, because systemd cannot order a user unit

@@ -71,7 +71,7 @@ class UserUnit:
         self._version_file = runtime_directory() / f"{self.name}.version"
 
     @classmethod
-    def of(cls, command: str, name: str) -> UserUnit:
+    def for_command(cls, command: str, name: str) -> UserUnit:
         """Returns the unit `shoal-COMMAND-NAME`, whether installed or not. Raises Refused without systemd."""
         return cls(_installed_services_directory() / f"shoal-{command}-{name}")
 
@@ -88,13 +88,13 @@ class UserUnit:
     def is_installed(self) -> bool:
         return self._folder.exists()
 
-    def read(self) -> CommandStack:
+    def read_commands(self) -> CommandStack:
         """Returns the commands that are stored for this unit. The stack is empty if nothing is installed."""
         path = self._folder / _COMMANDS_FILE
-        return CommandStack.of_json(path.read_bytes(), str(path)) if path.exists() else CommandStack()
+        return CommandStack.from_json(path.read_bytes(), str(path)) if path.exists() else CommandStack()
 
-    def store(self, stack: CommandStack) -> None:
-        _write(self._folder / _COMMANDS_FILE, stack.to_json())
+    def store_commands(self, stack: CommandStack) -> None:
+        _write_file_atomically(self._folder / _COMMANDS_FILE, stack.to_json())
 
     def enable(self) -> None:
         """Writes the start script and the unit file, and enables the unit without starting it."""
@@ -109,29 +109,35 @@ class UserUnit:
         if sys.flags.ignore_environment:
             # Pass on Python's -E flag, so that a job queue process that the unit starts also ignores PYTHONHOME.
             argv.insert(1, "-E")
-        _write(self._folder / _START_SCRIPT, f"{exports}exec {shlex.join(argv)}\n")
+        _write_file_atomically(self._folder / _START_SCRIPT, f"{exports}exec {shlex.join(argv)}\n")
 
         is_proxy = self.name.startswith("shoal-proxy-")
         unit_text = _UNIT_TEMPLATE.format(more=_PROXY_UNIT_SETTINGS if is_proxy else "")
-        _write(_home() / _UNIT_DIRECTORY / self._service, unit_text, mode=0o644)
+        _write_file_atomically(_home_directory() / _UNIT_DIRECTORY / self._service, unit_text, mode=0o644)
         systemctl("enable", self._service)
         # Flush the symlink that `systemctl enable` has created to disk.
-        sync_directory(str(_home() / _UNIT_DIRECTORY / "default.target.wants"))
+        sync_directory(str(_home_directory() / _UNIT_DIRECTORY / "default.target.wants"))
 
     def restart(self) -> None:
         systemctl("restart", "--no-block", self._service)
 
     def stop(self, *, waits: bool = True) -> None:
-        if self._property("LoadState") != "not-found" or self._property("ActiveState") != "inactive":
+        if (
+            self._read_systemd_property("LoadState") != "not-found"
+            or self._read_systemd_property("ActiveState") != "inactive"
+        ):
             systemctl("stop", *([] if waits else ["--no-block"]), self._service)
 
-    def runs_steadily(self) -> bool:
+    def is_running_steadily(self) -> bool:
         """Returns True if the unit has been running for long enough to rule out a crash loop."""
-        if self._property("SubState") != "running":
+        if self._read_systemd_property("SubState") != "running":
             return False
-        return time.monotonic() - int(self._property("ExecMainStartTimestampMonotonic")) / 1e6 > _STEADY_SECONDS
+        return (
+            time.monotonic() - int(self._read_systemd_property("ExecMainStartTimestampMonotonic")) / 1e6
+            > _STEADY_SECONDS
+        )
 
-    def note_version(self) -> None:
+    def record_running_version(self) -> None:
         """Records which shoal release runs in this unit, so that `shoal doctor` can report it.
 
         The file is in the user's runtime directory, so it does not survive a reboot.
@@ -145,13 +151,17 @@ class UserUnit:
         Returns "" for releases before shoal 0.7, which did not record their version.
         """
         with contextlib.suppress(ShoalError, OSError):
-            if self._property("SubState") == "running":
+            if self._read_systemd_property("SubState") == "running":
                 return self._version_file.read_text() if self._version_file.exists() else ""
         return None
 
     def has_ended(self) -> bool:
         """Returns True if the unit's process has exited, and systemd has no start or stop job pending for the unit."""
-        return not self._property("Job") and self._property("SubState") in ("dead", "failed", "auto-restart")
+        return not self._read_systemd_property("Job") and self._read_systemd_property("SubState") in (
+            "dead",
+            "failed",
+            "auto-restart",
+        )
 
     def remove(self) -> None:
         """Deletes the installed command's files and the unit file.
@@ -162,9 +172,9 @@ class UserUnit:
         self._version_file.unlink(missing_ok=True)
         if not any(self._folder.parents[1].glob(f"*/{self.name}/{_COMMANDS_FILE}")):
             for folder in (f"{_UNIT_DIRECTORY}/default.target.wants", _UNIT_DIRECTORY):
-                (_home() / folder / self._service).unlink(missing_ok=True)
+                (_home_directory() / folder / self._service).unlink(missing_ok=True)
 
-    def _property(self, name: str) -> str:
+    def _read_systemd_property(self, name: str) -> str:
         return systemctl("show", "--value", f"--property={name}", self._service).strip()
 
 
@@ -209,14 +219,14 @@ def _installed_services_directory() -> Path:
         hint = "let your own service manager run the command without --install"
         raise Refused("this machine does not run systemd, so nothing is changed", hint=hint)
     machine = Path("/etc/machine-id").read_text().strip()
-    return _home() / _INSTALLED_DIRECTORY / machine
+    return _home_directory() / _INSTALLED_DIRECTORY / machine
 
 
-def _home() -> Path:
+def _home_directory() -> Path:
     return Path(pwd.getpwuid(os.getuid()).pw_dir)
 
 
-def _write(path: Path, text: str, mode: int = 0o600) -> None:
+def _write_file_atomically(path: Path, text: str, mode: int = 0o600) -> None:
     """Replaces a file atomically, so that a power cut leaves either the old content or the new content."""
     make_private_directory(str(path.parent))
     descriptor, temporary_path = tempfile.mkstemp(dir=path.parent, prefix=".")

@@ -26,20 +26,20 @@ _SYMBOL_BY_GPU_STATE = {"claimed": CLAIMED, "shared": SHARED, "busy": FOREIGN, "
 # A node with up to this many GPUs is drawn with one symbol for each GPU. A node with more gets a bar of this width.
 _MAX_GPU_SYMBOLS = 16
 
-Parts = Mapping[str, float]
+UsageAmounts = Mapping[str, float]
 """Maps each usage symbol, such as `FREE` or `CLAIMED`, to the amount of a resource that is in that state."""
 
 
-def gpus_of(node_row: TableRow) -> list[Answer]:
+def get_node_gpus(node_row: TableRow) -> list[Answer]:
     return node_row["stock"]["gpus"] if node_row.get("stock") else []
 
 
-def pool_of(node_row: TableRow, resource: str) -> Answer | None:
+def get_node_resource_amounts(node_row: TableRow, resource: str) -> Answer | None:
     """Returns the node's total, claimed and available amounts of the resource `resource`, or None if unknown."""
     return node_row["stock"]["pools"].get(resource) if node_row.get("stock") else None
 
 
-def user_of(claim: TableRow) -> str:
+def format_claim_user(claim: TableRow) -> str:
     """Returns the name of the user who made a claim or a waiting request.
 
     Returns `uid N` if the node reported a numeric id because it does not know the user's name.
@@ -48,37 +48,37 @@ def user_of(claim: TableRow) -> str:
     return f"uid {user}" if user.isdecimal() else user
 
 
-def is_open(node_row: TableRow) -> bool:
+def node_accepts_work(node_row: TableRow) -> bool:
     """Returns True if the node accepts new work."""
     is_offered = node_row["schedulable"] == "yes" and node_row["weight"] > 0
     return is_offered and node_row["state"] in LIVING_STATES and not node_row.get("unreachable")
 
 
-def mark(gpu: Answer) -> str:
+def gpu_state_symbol(gpu: Answer) -> str:
     return _SYMBOL_BY_GPU_STATE.get(gpu["state"], RESERVED)
 
 
-def marks(gpus: list[Answer]) -> str:
+def render_gpu_symbols(gpus: list[Answer]) -> str:
     """Returns one usage symbol for each GPU, or a proportional bar if there are too many GPUs."""
-    symbols = "".join(map(mark, gpus))
-    return symbols if len(symbols) <= _MAX_GPU_SYMBOLS else bar(Counter(symbols), _MAX_GPU_SYMBOLS)
+    symbols = "".join(map(gpu_state_symbol, gpus))
+    return symbols if len(symbols) <= _MAX_GPU_SYMBOLS else render_usage_bar(Counter(symbols), _MAX_GPU_SYMBOLS)
 
 
-def pool_parts(pool: Answer) -> Parts:
-    return _parts(pool["total"], pool["claimed"], pool.get("foreign", 0), pool["available"])
+def split_resource_by_usage(pool: Answer) -> UsageAmounts:
+    return _split_total_by_usage(pool["total"], pool["claimed"], pool.get("foreign", 0), pool["available"])
 
 
-def memory_parts(gpu: Answer) -> Parts:
+def split_gpu_memory_by_usage(gpu: Answer) -> UsageAmounts:
     """Splits a GPU's memory into claimed, free and other amounts, for drawing a bar.
 
     If the memory size is unknown, or the GPU is held for a waiting request, the whole bar shows the GPU's state.
     """
     if not gpu["memory_mb"] or gpu["state"] == "kept":
-        return {mark(gpu): 1}
-    return _parts(gpu["memory_mb"], gpu["claimed_mb"], gpu["foreign_mb"], gpu["free_mb"])
+        return {gpu_state_symbol(gpu): 1}
+    return _split_total_by_usage(gpu["memory_mb"], gpu["claimed_mb"], gpu["foreign_mb"], gpu["free_mb"])
 
 
-def _parts(total: float, claimed: float, foreign: float, free: float) -> Parts:
+def _split_total_by_usage(total: float, claimed: float, foreign: float, free: float) -> UsageAmounts:
     """Splits `total` into the amounts for a usage bar.
 
     What is neither claimed nor free counts as used without a claim, up to the amount `foreign`. Any remainder counts as
@@ -88,26 +88,26 @@ def _parts(total: float, claimed: float, foreign: float, free: float) -> Parts:
     return {CLAIMED: claimed, FOREIGN: min(foreign, rest), FREE: free, RESERVED: max(0, rest - foreign)}
 
 
-def total_parts(rows: Iterable[TableRow], resource: str) -> Parts:
+def sum_resource_usage(rows: Iterable[TableRow], resource: str) -> UsageAmounts:
     """Sums the claimed, free and other amounts of one resource, such as `cpus` or `gpus`, over the given nodes.
 
     Free resources on a node that accepts no work are counted as reserved.
     """
     totals: dict[str, float] = dict.fromkeys(COLOURS, 0)
     for row in rows:
-        pool = pool_of(row, resource)
-        node_amounts: Parts
+        pool = get_node_resource_amounts(row, resource)
+        node_amounts: UsageAmounts
         if resource == "gpus":
-            node_amounts = Counter(map(mark, gpus_of(row)))
+            node_amounts = Counter(map(gpu_state_symbol, get_node_gpus(row)))
         else:
-            node_amounts = pool_parts(pool) if pool else {}
+            node_amounts = split_resource_by_usage(pool) if pool else {}
         for symbol, amount in node_amounts.items():
-            is_free_but_unusable = symbol == FREE and not is_open(row)
+            is_free_but_unusable = symbol == FREE and not node_accepts_work(row)
             totals[RESERVED if is_free_but_unusable else symbol] += amount
     return totals
 
 
-def bar(amounts: Parts, width: int) -> str:
+def render_usage_bar(amounts: UsageAmounts, width: int) -> str:
     """Draws a bar of `width` characters, in which each usage symbol gets a share proportional to its amount.
 
     A claimed or free amount gets at least one character, however small it is.

@@ -12,7 +12,7 @@ from ..columns import GONE_STATES, LIVING_STATES, NodeColumn
 from ..output import TableRow, align_columns, format_mebibytes, get_node_labels, get_node_vital, node_name, to_printable
 from . import amounts
 from .amounts import CLAIMED, FOREIGN, FREE, KEPT, LEGEND, SHARED
-from .state import BUSY, SHOWN, USED, TopState, count_text, memory_text
+from .state import BUSY, NODE_TABLE_COLUMNS, USED, TopState, format_memory_size, format_resource_count
 
 # Minimum terminal size in columns and lines. A smaller terminal shows only a message.
 MIN_WIDTH, MIN_HEIGHT = 40, 8
@@ -29,7 +29,11 @@ _MIN_NAME_WIDTH, _MIN_WHO_WIDTH = 8, 14
 # A terminal needs this many lines to show the totals of GPUs, CPUs and memory. A shorter one shows only the first
 # total.
 _MIN_HEIGHT_FOR_ALL_TOTALS = 16
-_TOTALS = (("GPUs", "gpus", count_text), ("CPUs", "cpus", count_text), ("memory", "memory_mb", memory_text))
+_TOTALS = (
+    ("GPUs", "gpus", format_resource_count),
+    ("CPUs", "cpus", format_resource_count),
+    ("memory", "memory_mb", format_memory_size),
+)
 _MEMORY_BAR_WIDTH = 12
 _UNCLAIMED_GPU_TEXTS = {"busy": "in use, no claim", "kept": "kept for a waiter"}
 _RIGHT_ALIGNED = frozenset({"since", "use", "cpu", "load", "cpus", "mem", "free", "ram"})
@@ -59,7 +63,7 @@ StyledLine = tuple[str, str]
 """A line of text and its ANSI style code (SGR). The code is "" for the default style."""
 
 
-def frame(state: TopState, width: int, height: int, clock: str) -> list[StyledLine]:
+def render_screen(state: TopState, width: int, height: int, clock: str) -> list[StyledLine]:
     """Renders the whole screen of `shoal top` as `height` lines of at most `width` printable characters.
 
     From top to bottom, the screen has a header, the table of nodes or GPUs, some panels, and a prompt line.
@@ -68,7 +72,7 @@ def frame(state: TopState, width: int, height: int, clock: str) -> list[StyledLi
         text = f"needs at least {MIN_WIDTH} x {MIN_HEIGHT}"
         return _pad_to_screen_size([(text, _WARN)], width, height)
 
-    node_rows = state.in_order
+    node_rows = state.sorted_node_rows
     totals = _render_resource_totals(node_rows, width)
     if height < _MIN_HEIGHT_FOR_ALL_TOTALS:
         totals = totals[:1]
@@ -85,14 +89,14 @@ def frame(state: TopState, width: int, height: int, clock: str) -> list[StyledLi
             footer, width
         )
 
-    columns = _GPU_COLUMNS if state.shows_gpus else SHOWN
+    columns = _GPU_COLUMNS if state.shows_gpus else NODE_TABLE_COLUMNS
     rows = list(_expand_nodes_to_gpu_rows(state, node_rows)) if state.shows_gpus else node_rows
     # The panels below the table get a third of the body (up to 8 lines), or all lines that the table does not need.
     body_height = height - len(header) - len(footer)
     panels_height = max(min(8, body_height // 3), body_height - len(rows) - 2)
-    panels = _waiting(state, panels_height)
+    panels = _render_wait_queue_panel(state, panels_height)
     panels += _render_workers_panel(state, panels_height - len(panels))
-    panels += _events(state, panels_height - len(panels))
+    panels += _render_events_panel(state, panels_height - len(panels))
     table = _render_table(columns, rows, state.offset, (width, body_height - len(panels)))
     return _truncate_lines_to_width([*header, *table, *panels, *footer], width)
 
@@ -139,11 +143,11 @@ def _render_resource_totals(rows: Sequence[TableRow], width: int) -> list[str]:
     """
     lines: list[str] = []
     for title, name, format_amount in _TOTALS:
-        parts = amounts.total_parts(rows, name)
+        parts = amounts.sum_resource_usage(rows, name)
         if total := sum(parts.values()):
             used = {"claimed": parts[CLAIMED] + parts[SHARED], "kept": parts[KEPT], "without a claim": parts[FOREIGN]}
             usage_text = "".join(f", {format_amount(size)} {usage}" for usage, size in used.items() if size)
-            bar = amounts.bar(parts, max(8, min(40, width - 64)))
+            bar = amounts.render_usage_bar(parts, max(8, min(40, width - 64)))
             lines.append(f"{title:<7}{bar} {format_amount(parts[FREE])} of {format_amount(total)} free{usage_text}")
     return lines or [_render_load_and_memory_totals([row for row in rows if row["state"] in LIVING_STATES])]
 
@@ -164,10 +168,10 @@ def _int_or_zero(value: object) -> int:
 
 def _render_prompt_line(state: TopState) -> StyledLine:
     """Returns the bottom line: the filter that the user is typing, or else the list of keys."""
-    return (_KEYS, _DIM) if state.typing is None else (f"filter: {state.typing}_", _TITLE)
+    return (_KEYS, _DIM) if state.filter_input is None else (f"filter: {state.filter_input}_", _TITLE)
 
 
-def _waiting(state: TopState, available_lines: int) -> list[StyledLine]:
+def _render_wait_queue_panel(state: TopState, available_lines: int) -> list[StyledLine]:
     """Renders the WAITING panel, which lists the oldest requests in the wait queue.
 
     The panel uses about half of `available_lines`, and is omitted if nothing is waiting.
@@ -178,7 +182,7 @@ def _waiting(state: TopState, available_lines: int) -> list[StyledLine]:
     rows = [
         (
             claim_texts.format_seconds(waiter["waited_s"]),
-            amounts.user_of(waiter),
+            amounts.format_claim_user(waiter),
             claim_texts.format_requested_resources(waiter),
             _describe_waiting_request(waiter),
             waiter.get("prospect") or "",  # The agent's estimate of when the request will be granted.
@@ -232,11 +236,11 @@ def _render_workers_panel(state: TopState, available_lines: int) -> list[StyledL
     for service, line in zip(services, align_columns(rows), strict=True):
         lines.append((line, _STYLE_BY_SERVICE_LEVEL[service.level]))
         if service in services_with_failure_line:
-            lines.append((f"  {service_texts.format_last_failure(service, state.asked_at)}", _DIM))
+            lines.append((f"  {service_texts.format_last_failure(service, state.services_fetched_at)}", _DIM))
     return lines
 
 
-def _events(state: TopState, height: int) -> list[StyledLine]:
+def _render_events_panel(state: TopState, height: int) -> list[StyledLine]:
     """Returns the EVENTS panel, which lists the latest changes in the cluster, padded to `height` lines."""
     if height < 2:
         return []
@@ -254,7 +258,7 @@ def _expand_nodes_to_gpu_rows(state: TopState, rows: Sequence[TableRow]) -> Iter
     Each row is the node's row, plus `device` for the GPU and `activity` for its utilisation and processes.
     """
     for row in rows:
-        for gpu in amounts.gpus_of(row):
+        for gpu in amounts.get_node_gpus(row):
             yield {**row, "device": gpu, "activity": state.activity.get((row["node_id"], gpu["index"]), {})}
 
 
@@ -266,7 +270,7 @@ def _format_gpu_utilisation(row: TableRow) -> str:
 def _format_gpu_memory_bar(row: TableRow) -> str:
     gpu = row["device"]
     sizes = f"{format_mebibytes(gpu['free_mb']):>5}/{format_mebibytes(gpu['memory_mb'])}" if gpu["memory_mb"] else ""
-    return f"{amounts.bar(amounts.memory_parts(gpu), _MEMORY_BAR_WIDTH)} {sizes}"
+    return f"{amounts.render_usage_bar(amounts.split_gpu_memory_by_usage(gpu), _MEMORY_BAR_WIDTH)} {sizes}"
 
 
 def _format_gpu_users(row: TableRow) -> str:
@@ -275,7 +279,8 @@ def _format_gpu_users(row: TableRow) -> str:
     claims = [claim for claim in row["claims"] if gpu["index"] in claim["gpus"] and gpu["claimed_share"]]
     # Setting `gpu_share` to 1 keeps the claimed fraction of the GPU out of the text.
     claim_descriptions = (
-        amounts.user_of(claim) + claim_texts.format_claim_details({**claim, "gpu_share": 1}) for claim in claims
+        amounts.format_claim_user(claim) + claim_texts.format_claim_details({**claim, "gpu_share": 1})
+        for claim in claims
     )
     claimed_text = ", ".join(dict.fromkeys(claim_descriptions))
 
@@ -288,7 +293,7 @@ def _format_gpu_users(row: TableRow) -> str:
     # Take the idle time from the oldest claim, which has observed the GPU for longest.
     idle_time = claim_texts.format_gpu_idle_time(claims[0]) if claims else ""
     prefix = f"idle {idle_time}: " if idle_time else ""
-    suffix = "" if amounts.is_open(row) else "; the node takes no work"
+    suffix = "" if amounts.node_accepts_work(row) else "; the node takes no work"
     return prefix + (claimed_text or unclaimed_text) + suffix
 
 
@@ -387,7 +392,7 @@ def _choose_row_style(row: TableRow) -> str:
     if "device" in row:
         return ""
     full = any(isinstance(value := column.value(row), float) and value >= _FULL_PERCENT for column in (BUSY, USED))
-    cpus = amounts.pool_of(row, "cpus")
+    cpus = amounts.get_node_resource_amounts(row, "cpus")
     if cpus and _int_or_zero(get_node_vital(row, "load1_centi")) > _OVERLOAD_PERCENT * cpus["total"]:
         return _BAD
     return _WARN if full else ""

@@ -39,7 +39,7 @@ _SYMBOL_RUN_PATTERN = re.compile(f"([{''.join(COLOURS)}])\\1*")
 _READ_BYTES = 1024
 
 
-def keys(text: str) -> list[str]:
+def parse_key_presses(text: str) -> list[str]:
     """Splits terminal input into key presses. Unknown escape sequences are skipped.
 
     Each key press is a printable character, or the name of a special key such as `up`.
@@ -55,22 +55,22 @@ class Screen:
     It installs signal handlers, so it works only in the main thread.
     """
 
-    def __init__(self, *, painted: bool) -> None:
-        self._painted = painted
+    def __init__(self, *, use_colour: bool) -> None:
+        self._use_colour = use_colour
         self._has_utf8 = locale.getencoding().lower().replace("-", "") == "utf8"
         self._in, self._out = sys.stdin.fileno(), sys.stdout.fileno()
         self._saved_modes: list[Any] | None = None
         self._handlers: dict[int, Any] = {}
         # Signals write to this pipe, which wakes up the `select` call that waits for key presses.
-        self._woken, self._wake = os.pipe()
-        self._stopping = False
+        self._wakeup_read_fd, self._wakeup_write_fd = os.pipe()
+        self._suspend_requested = False
 
     def __enter__(self) -> Self:
         """Installs the signal handlers and enters full-screen mode. Undoes both if a step fails."""
         try:
-            os.set_blocking(self._wake, False)
-            os.set_blocking(self._woken, False)
-            signal.set_wakeup_fd(self._wake, warn_on_full_buffer=False)
+            os.set_blocking(self._wakeup_write_fd, False)
+            os.set_blocking(self._wakeup_read_fd, False)
+            signal.set_wakeup_fd(self._wakeup_write_fd, warn_on_full_buffer=False)
             for number, handler in (
                 (signal.SIGWINCH, _handle_resize_signal),
                 (signal.SIGTSTP, self._request_suspend),
@@ -92,8 +92,8 @@ class Screen:
             for number, handler in self._handlers.items():
                 signal.signal(number, handler)
             signal.set_wakeup_fd(-1)
-            os.close(self._woken)
-            os.close(self._wake)
+            os.close(self._wakeup_read_fd)
+            os.close(self._wakeup_write_fd)
         finally:
             signal.signal(signal.SIGINT, on_interrupt)
 
@@ -113,11 +113,11 @@ class Screen:
 
     def _request_suspend(self, _number: int, _frame: FrameType | None) -> None:
         """Handles SIGTSTP (Ctrl-Z) by setting a flag. The process suspends itself when it next waits for keys."""
-        self._stopping = True
+        self._suspend_requested = True
 
-    def _stop(self) -> None:
+    def _suspend_process(self) -> None:
         """Restores the terminal and suspends this process, for Ctrl-Z. Re-enters full-screen mode after `fg`."""
-        self._stopping = False
+        self._suspend_requested = False
         self._restore_terminal()
         handler = signal.signal(signal.SIGTSTP, signal.SIG_DFL)
         os.kill(os.getpid(), signal.SIGTSTP)
@@ -133,10 +133,10 @@ class Screen:
             return 80, 24
         return size.columns or 80, size.lines or 24
 
-    def show(self, lines: Sequence[StyledLine]) -> None:
+    def draw_lines(self, lines: Sequence[StyledLine]) -> None:
         """Redraws the whole screen with `lines`, in a single write."""
         text = "\r\n".join(
-            f"{_add_colour_codes(text, style) if self._painted else text}\x1b[K" for text, style in lines
+            f"{_add_colour_codes(text, style) if self._use_colour else text}\x1b[K" for text, style in lines
         )
         self._write(f"\x1b[H{text if self._has_utf8 else text.translate(ASCII)}\x1b[J")
 
@@ -145,22 +145,22 @@ class Screen:
         while data:
             data = data[os.write(self._out, data) :]
 
-    def wait(self, timeout: float) -> list[str]:
+    def wait_for_keys(self, timeout: float) -> list[str]:
         """Waits up to `timeout` seconds for key presses, and returns them.
 
         Resizing the terminal ends the wait early. If the terminal was closed, the result is `["eof"]`.
         """
-        ready, _, _ = select.select([self._in, self._woken], [], [], max(0.0, timeout))
-        if self._woken in ready:
+        ready, _, _ = select.select([self._in, self._wakeup_read_fd], [], [], max(0.0, timeout))
+        if self._wakeup_read_fd in ready:
             with contextlib.suppress(BlockingIOError):
-                os.read(self._woken, _READ_BYTES)
-        if self._stopping:
-            self._stop()
+                os.read(self._wakeup_read_fd, _READ_BYTES)
+        if self._suspend_requested:
+            self._suspend_process()
             return []
         if self._in not in ready:
             return []
         data = os.read(self._in, _READ_BYTES)
-        return keys(data.decode("utf-8", "ignore")) if data else ["eof"]
+        return parse_key_presses(data.decode("utf-8", "ignore")) if data else ["eof"]
 
 
 def _add_colour_codes(text: str, style: str) -> str:
@@ -170,7 +170,10 @@ def _add_colour_codes(text: str, style: str) -> str:
 
 
 def _handle_resize_signal(_number: int, _frame: FrameType | None) -> None:
-    """Handles SIGWINCH by doing nothing. With a handler set, the signal wakes `Screen.wait` through the wakeup fd."""
+    """Handles SIGWINCH by doing nothing.
+
+    With a handler set, the signal wakes `Screen.wait_for_keys` through the wakeup fd.
+    """
 
 
 def _exit_on_signal(number: int, _frame: FrameType | None) -> NoReturn:

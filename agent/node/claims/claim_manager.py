@@ -30,7 +30,7 @@ from ...protocol import claim_marks
 from ...protocol.claim_terms import LONGEST_TTL_SECONDS
 from ...protocol.worker_labels import HEALTH
 from ..clock import Clock
-from ..gpu_owner.machine_share import MachineShare
+from ..gpu_owner.machine_share import SharedMachineUsage
 from ..gpus import GpuDevice
 from ..state.directory import StateDirectory
 from .accounting import CapacitySettings, NodeMeasurement, ResourceAccounting
@@ -143,7 +143,7 @@ class ClaimManager:
         self._started_at = clock.unix()
         self.idleness: GpuIdleTracker = GpuIdleTracker()
         self.gpu_time: GpuTimeCounter = GpuTimeCounter()
-        self.machine_share: MachineShare = MachineShare()
+        self.machine_share: SharedMachineUsage = SharedMachineUsage()
         """The resources that other agents on this machine have granted or reserved."""
 
         self.refresh_machine_share: Callable[[], Awaitable[None]] | None = None

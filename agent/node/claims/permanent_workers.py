@@ -14,7 +14,7 @@ from typing import Any
 
 from ....placement.resources.usage import MAX_CLAIMS
 from ..clock import Clock
-from ..state.directory import StateDirectory, load_checked
+from ..state.directory import StateDirectory, load_and_decode_state
 from ..state.threads import write_in_thread
 from .claim import Claim
 
@@ -34,7 +34,7 @@ class PermanentWorkersFile:
 
     def __init__(self, state: StateDirectory | None, clock: Clock) -> None:
         self._state, self._clock = state, clock
-        claims, has_rebooted = load_checked(state, _FILE_NAME, self._decode) or ([], False)
+        claims, has_rebooted = load_and_decode_state(state, _FILE_NAME, self._decode) or ([], False)
         self.before_reboot: Sequence[Claim] = claims if has_rebooted else ()
         self._seen = {claim.fence: (claim, clock.unix()) for claim in claims}
 

@@ -31,7 +31,7 @@ from ...errors import StateUnusable
 from ...log import Log
 from ..clock import Clock
 from ..state.change_log import LoggedChanges
-from ..state.directory import DATA_LOSS_EVENTS, StateDirectory, load_checked
+from ..state.directory import DATA_LOSS_EVENTS, StateDirectory, load_and_decode_state
 from ..state.threads import write_in_thread
 from .claim import Claim
 from .ledger import ClaimLedger
@@ -289,17 +289,17 @@ class ClaimStore:
 
     def _load(self) -> StoredClaims:
         """Reads the stored claims. If claims from the current boot were lost, the result pauses new grants."""
-        self._highest_reserved_fence = load_checked(self._state, _FENCE_FILE, int) or 0
+        self._highest_reserved_fence = load_and_decode_state(self._state, _FENCE_FILE, int) or 0
         no_claims = StoredClaims(ClaimLedger((), self._highest_reserved_fence), {}, ())
         state = self._state
         if state is None:
             return no_claims
 
         # `clock.zero` is the Unix time at which the machine booted.
-        was_written_during_this_boot = state.written_at(_CLAIMS) >= self._clock.zero
+        was_written_during_this_boot = state.last_write_time(_CLAIMS) >= self._clock.zero
         earlier_warning_count = len(state.warnings)
         state.warn_if_log_is_orphaned(_CLAIMS)
-        stored = load_checked(state, _CLAIMS, self._decode) or no_claims
+        stored = load_and_decode_state(state, _CLAIMS, self._decode) or no_claims
         has_lost_data = any(event in DATA_LOSS_EVENTS for event, _ in state.warnings[earlier_warning_count:])
         if not (has_lost_data and was_written_during_this_boot):
             return stored

@@ -53,23 +53,23 @@ def preferred_other_owner(me: GpuContender, others: Sequence[GpuContender]) -> G
 
 
 @attrs.define
-class ClaimProcesses:
+class ClaimedGpuProcessTracker:
     """Tracks the processes on one GPU that started while the GPU was claimed, and so are attributed to a claim.
 
     `pids` contains those of the processes that are still computing on the GPU.
     """
 
     pids: AbstractSet[int] = frozenset[int]()
-    _bystanders: AbstractSet[int] = frozenset[int]()
+    _unrelated_pids: AbstractSet[int] = frozenset[int]()
     _was_claimed: bool = False
 
-    def observe(self, computing_pids: AbstractSet[int], *, is_claimed: bool) -> None:
+    def update_from_measurement(self, computing_pids: AbstractSet[int], *, is_claimed: bool) -> None:
         """Updates `pids`, given the processes that are now computing on the GPU and whether the GPU is claimed."""
         # Attribute new processes to a claim also in the first measurement after the claim has ended, because a process
         # may not have shown up earlier.
         if is_claimed or self._was_claimed:
-            self.pids = computing_pids - self._bystanders
+            self.pids = computing_pids - self._unrelated_pids
         else:
             self.pids = computing_pids & self.pids
-        self._bystanders = computing_pids - self.pids
+        self._unrelated_pids = computing_pids - self.pids
         self._was_claimed = is_claimed

@@ -23,20 +23,20 @@ _CAPACITY_LABELS = frozenset(("cpu_count", "cpu_usable_milli", "ram_mb", "ram_li
 SHARING_SINCE = "0.6.0"
 
 
-class MachineShare(NamedTuple):
+class SharedMachineUsage(NamedTuple):
     """The corrections that this agent makes to its resource accounting because other agents run on the same machine.
 
-    `granted` is the part of this agent's CPUs and memory that the other agents have granted to claims. `foreign_mb` is
-    the memory used by processes without a claim, as reported by the agents that have memory claims. `named_only` has
-    the indexes of the GPUs that the machine's system agent has reserved.
+    `granted` is the part of this agent's CPUs and memory that the other agents have granted to claims.
+    `unclaimed_used_mb` is the memory used by processes without a claim, as reported by the agents that have memory
+    claims. `reserved_gpu_indexes` has the indexes of the GPUs that the machine's system agent has reserved.
     """
 
     granted: PoolAmounts = ()
-    foreign_mb: int | None = None
-    named_only: tuple[int, ...] = ()
+    unclaimed_used_mb: int | None = None
+    reserved_gpu_indexes: tuple[int, ...] = ()
 
 
-class MachineAgent(NamedTuple):
+class AgentOnMachine(NamedTuple):
     """One of the agents on this machine, with its gossiped node data and the origin of its operator-set labels."""
 
     neighbour: NeighbourAgent
@@ -61,23 +61,23 @@ class MachineAgent(NamedTuple):
     def is_embedded(self) -> bool:
         return self.neighbour.ownership.is_embedded
 
-    def is_on_same_host(self, other: MachineAgent) -> bool:
+    def is_on_same_host(self, other: AgentOnMachine) -> bool:
         return self.hostname is not None and self.hostname == other.hostname
 
-    def reserves_gpu(self, key: str, me: MachineAgent) -> bool:
+    def reserves_gpu(self, gpu_key: str, me: AgentOnMachine) -> bool:
         """Returns True if this system agent has excluded the GPU `gpu_key` from claims with the setting `reserve.gpus`.
 
         Agents before shoal 0.6.0 do not gossip which GPUs they reserve. For such an agent, the GPU counts as reserved
         if the agent runs on the same host as `me`, has some reserved GPU, and does not compete to own this GPU.
         """
         if not is_older(self.node.version, SHARING_SINCE):
-            return key in self.neighbour.ownership.reserved
+            return gpu_key in self.neighbour.ownership.reserved
         gpus = (self.node.usage and self.node.usage.gpus) or ()
         has_reserved = any(gpu.is_reserved and not gpu.fault for gpu in gpus)
-        return has_reserved and self.is_on_same_host(me) and self.neighbour.gpu_status(key) is None
+        return has_reserved and self.is_on_same_host(me) and self.neighbour.gpu_status(gpu_key) is None
 
 
-def agents_sharing_capacity(me: MachineAgent, others: Sequence[MachineAgent]) -> list[MachineAgent]:
+def agents_sharing_capacity(me: AgentOnMachine, others: Sequence[AgentOnMachine]) -> list[AgentOnMachine]:
     """Returns the other running agents on this host whose grants reduce the CPUs and memory that `me` can grant.
 
     Two system agents never share capacity, because running several on one host is the operator's choice. Nor do two
@@ -95,7 +95,7 @@ def agents_sharing_capacity(me: MachineAgent, others: Sequence[MachineAgent]) ->
     ]
 
 
-def sum_neighbour_grants(me: MachineAgent, neighbours: Sequence[MachineAgent]) -> MachineShare:
+def sum_neighbour_grants(me: AgentOnMachine, neighbours: Sequence[AgentOnMachine]) -> SharedMachineUsage:
     """Returns how much of this agent's CPUs and memory the other agents on the machine have granted to claims.
 
     An agent under a cgroup limit, as in a container, has only part of the machine. Grants by agents outside that limit
@@ -127,10 +127,10 @@ def sum_neighbour_grants(me: MachineAgent, neighbours: Sequence[MachineAgent]) -
         remainder = max(0, machine_capacity[resource] - own_capacity)
         overflow = max(0, granted_outside[resource] - remainder)
         granted[resource] = min(own_capacity, granted_inside[resource] + overflow)
-    return MachineShare(amounts_of(granted), min(unclaimed_usage_reports_mb, default=None))
+    return SharedMachineUsage(amounts_of(granted), min(unclaimed_usage_reports_mb, default=None))
 
 
-def _is_under_same_cgroup_limit(me: MachineAgent, other: MachineAgent) -> bool:
+def _is_under_same_cgroup_limit(me: AgentOnMachine, other: AgentOnMachine) -> bool:
     """Returns True if both agents have the same capacity, and are not known to be in different cgroup namespaces."""
     return other.capacity == me.capacity and other.neighbour.ownership.cgroups in ("", me.neighbour.ownership.cgroups)
 
@@ -139,7 +139,7 @@ def _int_label_or_zero(node: NodeRecord, label: str) -> int:
     return value if type(value := node.get(label)) is int else 0
 
 
-def governing_system_agents(me: MachineAgent, others: Sequence[MachineAgent]) -> list[MachineAgent]:
+def governing_system_agents(me: AgentOnMachine, others: Sequence[AgentOnMachine]) -> list[AgentOnMachine]:
     """Returns the system agents on this machine whose restrictions apply to `me`, if `me` is embedded in a program.
 
     A stopped system agent is included unless another system agent is running with the same host name.
@@ -149,7 +149,7 @@ def governing_system_agents(me: MachineAgent, others: Sequence[MachineAgent]) ->
     return [other for other in system_agents if other.neighbour.is_living or other.hostname not in running_hostnames]
 
 
-def followed_system_agent(me: MachineAgent, system_agents: Sequence[MachineAgent]) -> NodeRecord | None:
+def find_system_agent_to_follow(me: AgentOnMachine, system_agents: Sequence[AgentOnMachine]) -> NodeRecord | None:
     """Returns the system agent on this host whose cordon and drain the embedded agent `me` adopts, or None.
 
     Returns None if several system agents are running, because they then form a cluster on one host.

@@ -27,7 +27,7 @@ class NeighbourAgent:
     is_living: bool = True
     is_listed: bool = True
     ended_at: float | None = None
-    vacated: set[str] = attrs.field(factory=set[str])
+    vacated_gpu_keys: set[str] = attrs.field(factory=set[str])
     """The hashed ids of the GPUs on which no work of this exited agent is left.
 
     Processes that appear on these GPUs later are not attributed to the exited agent.
@@ -47,19 +47,21 @@ class NeighbourAgent:
         else:
             is_running = self.is_living
         if is_running:
-            self.ended_at, self.vacated = None, set()
+            self.ended_at, self.vacated_gpu_keys = None, set()
         elif self.ended_at is None:
             self.ended_at = now
 
-    def gpu_status(self, key: str) -> GpuOwnershipStatus | None:
-        return next((gpu for gpu in self.ownership.gpus if gpu.key == key and key not in self.vacated), None)
+    def gpu_status(self, gpu_key: str) -> GpuOwnershipStatus | None:
+        return next(
+            (gpu for gpu in self.ownership.gpus if gpu.key == gpu_key and gpu_key not in self.vacated_gpu_keys), None
+        )
 
-    def has_claims(self, gpu: GpuOwnershipStatus, now: float) -> bool:
+    def may_have_claims_on_gpu(self, gpu: GpuOwnershipStatus, now: float) -> bool:
         """Returns True if a claim that this agent granted on the GPU may still be in use.
 
         After the agent has exited, a client may go on using its claim until the lease expires.
         """
         return gpu.is_in_use and (self.ended_at is None or now <= self.ended_at + gpu.lease_s)
 
-    def as_contender(self, gpu: GpuOwnershipStatus) -> GpuContender:
+    def as_gpu_contender(self, gpu: GpuOwnershipStatus) -> GpuContender:
         return GpuContender(self.ownership.is_embedded, self.generation, self.node_id, gpu.is_owned, gpu.is_in_use)

@@ -9,7 +9,7 @@ from ..gpus import GpuDevice
 from ..record.record_manager import NodeRecordManager
 
 
-class OfferedMachine:
+class ClaimableHardware:
     """Gives the claim manager this machine's hardware and measurements, without the GPUs that other agents own.
 
     `other_owners` maps the identity of each hidden GPU to the node id of the agent that owns it. This class implements
@@ -17,25 +17,25 @@ class OfferedMachine:
     """
 
     def __init__(self, record_manager: NodeRecordManager) -> None:
-        self._whole = record_manager
+        self._record_manager = record_manager
         self.other_owners: Mapping[str, str] = {}
         self.shared_with_other_clusters: Callable[[], Sequence[str]] = tuple
         """A callback that returns the identities of the GPUs that an agent of another cluster has also detected."""
 
     @property
     def record(self) -> NodeCapabilities:
-        return self._whole.record
+        return self._record_manager.record
 
     @property
     def gpus(self) -> Sequence[GpuDevice]:
-        gpus = self._whole.gpus
+        gpus = self._record_manager.gpus
         return tuple(gpu for gpu in gpus if gpu.identity not in self.other_owners) if self.other_owners else gpus
 
     def available_memory_mb(self) -> int | None:
-        return self._whole.available_memory_mb()
+        return self._record_manager.available_memory_mb()
 
     def gpu_is_gone(self, identity: str) -> bool:
-        return self._whole.gpu_is_gone(identity)
+        return self._record_manager.gpu_is_gone(identity)
 
     async def measure_gpus(self) -> None:
-        await self._whole.measure_gpus()
+        await self._record_manager.measure_gpus()

@@ -23,7 +23,7 @@ from ... import forks
 _SOCKET_NAME_PATTERN = re.compile(rb" @shoal-gpu/(\w+)/(\w+)/(\w+)/([01])([01])$", re.MULTILINE)
 
 
-class Presence(NamedTuple):
+class PresenceAnnouncement(NamedTuple):
     """The facts that an agent announces to other local agents in the name of one abstract Unix socket.
 
     `gpu` is a hash that identifies one of the agent's GPUs, or else its host. `cluster` is a hash that identifies its
@@ -37,7 +37,7 @@ class Presence(NamedTuple):
     has_peer_addresses: bool
 
     @property
-    def address(self) -> str:
+    def socket_address(self) -> str:
         return f"\0shoal-gpu/{self.gpu}/{self.node_id}/{self.cluster}/{self.is_embedded:d}{self.has_peer_addresses:d}"
 
 
@@ -48,10 +48,10 @@ class PresenceSockets:
     """
 
     def __init__(self) -> None:
-        self._bound: dict[Presence, socket.socket] = {}
+        self._bound: dict[PresenceAnnouncement, socket.socket] = {}
         self.namespace: str = ""
 
-    def bind_exactly(self, wanted: AbstractSet[Presence]) -> bool:
+    def set_bound_sockets(self, wanted: AbstractSet[PresenceAnnouncement]) -> bool:
         """Binds a socket for each item of `wanted`, and closes all other sockets. Returns True if that is a change."""
         if wanted == self._bound.keys():
             return False
@@ -62,11 +62,11 @@ class PresenceSockets:
             namespace = str(Path("/proc/self/ns/net").readlink())
             for presence in wanted - self._bound.keys():
                 self._bound[presence] = forks.close_socket_in_children(socket.socket(socket.AF_UNIX))
-                self._bound[presence].bind(presence.address)
+                self._bound[presence].bind(presence.socket_address)
             self.namespace = namespace
         return True
 
-    def list_other_agents(self) -> list[Presence] | None:
+    def list_other_agents(self) -> list[PresenceAnnouncement] | None:
         """Returns what the other agents on this machine announce in the names of their Unix sockets.
 
         Returns None if /proc/net/unix is unreadable, or is unreliable because it lists none of this agent's own
@@ -77,11 +77,13 @@ class PresenceSockets:
         except OSError:
             return None
         listed = [
-            Presence(gpu.decode(), node_id.decode(), cluster.decode(), is_embedded == b"1", has_peers == b"1")
+            PresenceAnnouncement(
+                gpu.decode(), node_id.decode(), cluster.decode(), is_embedded == b"1", has_peers == b"1"
+            )
             for gpu, node_id, cluster, is_embedded, has_peers in names
         ]
         others = [presence for presence in listed if presence not in self._bound]
         return others if len(others) < len(listed) else None
 
     def close(self) -> None:
-        self.bind_exactly(frozenset())
+        self.set_bound_sockets(frozenset())

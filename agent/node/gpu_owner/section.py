@@ -72,7 +72,7 @@ class OwnershipPayload(NamedTuple):
             return cls()
 
 
-def decode_record_fields(data: bytes) -> dict[str, Any]:
+def decode_node_record_fields(data: bytes) -> dict[str, Any]:
     """Extracts the fields for a `NodeRecord` from a node's gossiped GPU ownership data; returns {} if it is malformed.
 
     The list of GPUs is skipped, because agents on other machines do not need it.
@@ -93,10 +93,10 @@ def decode_record_fields(data: bytes) -> dict[str, Any]:
 
 
 _SHORT_TEXT = text(64, empty=True)
-_WORDS = list_of(_SHORT_TEXT, max_items=MAX_GPUS)
+_SHORT_TEXTS = list_of(_SHORT_TEXT, max_items=MAX_GPUS)
 _GPU = row_of({"key": _SHORT_TEXT, "is_owned": flag, "is_in_use": flag, "lease_s": integer(0, MAX_LEASE_SECONDS)})
 _FIELDS = {
-    "owners": _WORDS,
+    "owners": _SHORT_TEXTS,
     "machine": _SHORT_TEXT,
     "gpus": list_of(Check(lambda value, path: GpuOwnershipStatus(**_GPU(value, path))), max_items=MAX_GPUS),
     "is_embedded": flag,
@@ -104,7 +104,7 @@ _FIELDS = {
     "socket": text(_PATH_BYTES, empty=True),
     "sole_user": text(_PATH_BYTES, empty=True).where(str.isprintable, "printable text"),
     "follows": _SHORT_TEXT,
-    "reserved": _WORDS,
+    "reserved": _SHORT_TEXTS,
     "cgroups": _SHORT_TEXT,
 }
 _SECTION = row_of(_FIELDS, required=list(_FIELDS).index("sole_user"))

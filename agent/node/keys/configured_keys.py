@@ -17,8 +17,8 @@ if TYPE_CHECKING:
 KEYS_FILE = "keys"
 
 
-def load_configured_ring(
-    path: str, state: StateDirectory | None, environ: Mapping[str, str], *, where: str = ""
+def load_configured_key_ring(
+    path: str, state: StateDirectory | None, environ: Mapping[str, str], *, setting_source: str = ""
 ) -> KeyRing | None:
     """Reads the gossip encryption keys from the key file at `path`. Returns None if `path` is empty.
 
@@ -36,10 +36,10 @@ def load_configured_ring(
     try:
         return _parse_key_ring(read_key_lines(path, environ), path)
     except BadConfiguration as error:
-        if not where:
+        if not setting_source:
             raise
         # Do not name the setting twice. For a configuration built in code, the source is just the setting's name.
-        prefix = ": ".join(dict.fromkeys((where, "gossip.key_file")))
+        prefix = ": ".join(dict.fromkeys((setting_source, "gossip.key_file")))
         prefixed_error = BadConfiguration(f"{prefix}: {error.message}", hint=error.hint)
         prefixed_error.is_temporary = error.is_temporary
         raise prefixed_error from error

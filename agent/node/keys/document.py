@@ -24,7 +24,7 @@ from ..sections import decode_msgpack, encode_msgpack
 
 # Maximum number of removed keys that the gossiped key list names, so that the list does not grow with each rotation. A
 # node that has missed more removals than this may bring a removed key back.
-MAX_REMOVED = 16
+MAX_REMOVED_KEYS = 16
 EPOCH_LIMIT = 1 << 32
 _REPORT_FORMAT_VERSION = 1
 _KEY_ID_BYTES = 4
@@ -32,7 +32,7 @@ _DIGEST_BYTES = 8
 PROOF_BYTES = 16
 _NODE_ID_BYTES = 16
 
-DocumentOrder = tuple[int, bytes]
+DocumentVersion = tuple[int, bytes]
 """The version of a gossiped key list, as (epoch, digest). The digest breaks ties between equal epochs."""
 
 
@@ -60,7 +60,7 @@ class KeyDocument:
     """Additional MACs as (key id, MAC), for nodes that lack the key of the main MAC. Older agents ignore them."""
 
     @property
-    def order(self) -> DocumentOrder:
+    def order(self) -> DocumentVersion:
         """The version of this key list as (epoch, digest), for deciding which of two lists is newer."""
         if not self.epoch:
             return (0, b"")
@@ -90,7 +90,9 @@ class KeyDocument:
         more_proofs = [[bytes.fromhex(key), mac] for key, mac in self.more_proofs]
         return [*self.signed_fields(), bytes.fromhex(self.prover), self.proof, self.at_once, more_proofs]
 
-    def build_ring(self, current_ring: KeyRing, own: tuple[bytes, ...], removed: Collection[str]) -> KeyRing:
+    def build_key_ring(
+        self, current_ring: KeyRing, local_keys: tuple[bytes, ...], removed_ids: Collection[str]
+    ) -> KeyRing:
         """Returns a node's new key ring: the keys that this document lists, plus the node's locally installed keys.
 
         Removed keys are left out, and so are listed keys that the node neither has nor receives with the document. If
@@ -98,9 +100,9 @@ class KeyDocument:
         """
         # Let this node's keys override keys sent in the document. An attacker can find another key with the same 32-bit
         # id.
-        keys_by_id = {key_id(key): key for key in (*self.carried, *current_ring.keys, *own)}
-        listed_ids = [id_ for id_ in self.ids if id_ in keys_by_id and id_ not in removed]
-        local_ids = [id_ for id_ in map(key_id, own) if id_ not in removed]
+        keys_by_id = {key_id(key): key for key in (*self.carried, *current_ring.keys, *local_keys)}
+        listed_ids = [id_ for id_ in self.ids if id_ in keys_by_id and id_ not in removed_ids]
+        local_ids = [id_ for id_ in map(key_id, local_keys) if id_ not in removed_ids]
         candidate_ids = [*dict.fromkeys((*listed_ids, *local_ids))]
         if not candidate_ids:
             return current_ring
@@ -120,7 +122,7 @@ class KeyReport:
     list that the node has adopted. `document` is that list itself, if this node is the one that distributes it.
     """
 
-    order: DocumentOrder = (0, b"")
+    order: DocumentVersion = (0, b"")
     ids: tuple[str, ...] = ()
     document: KeyDocument | None = None
 
@@ -150,7 +152,7 @@ _DOCUMENT_CHECK = row_of(
         "issuer": bytes_of(_NODE_ID_BYTES),
         "ids": list_of(_KEY_ID_CHECK, max_items=MAX_KEYS),
         "carried": list_of(bytes_of(KEY_BYTES), max_items=MAX_KEYS),
-        "removed": list_of(_KEY_ID_CHECK, max_items=MAX_REMOVED),
+        "removed": list_of(_KEY_ID_CHECK, max_items=MAX_REMOVED_KEYS),
         "target": _allow_empty_value(_KEY_ID_CHECK, ""),
         "prover": _allow_empty_value(_KEY_ID_CHECK, ""),
         "proof": _allow_empty_value(bytes_of(PROOF_BYTES), b""),

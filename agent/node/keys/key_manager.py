@@ -36,19 +36,19 @@ from ...log import Log
 from ..state.change_queue import ChangeQueue, PlannedChange
 from ..state.directory import StateDirectory
 from .authority import (
-    DocumentVerdict,
-    add_proofs,
-    adopt_document,
-    document_for_new_nodes,
+    KeyDocumentVerdict,
+    adopt_key_document,
+    document_verifiable_by_new_nodes,
+    highest_rank_of_proving_keys,
     is_recent_past_epoch,
-    judge_document,
+    judge_key_document,
     next_epoch,
-    rank_of_proof,
+    sign_and_adopt_document,
 )
-from .coverage import KeyCoverage, RingCoverage, count_ring_coverage
-from .document import MAX_REMOVED, DocumentOrder, KeyDocument, KeyReport
+from .coverage import KeyDistribution, KeyRingDistribution, count_nodes_per_key
+from .document import MAX_REMOVED_KEYS, DocumentVersion, KeyDocument, KeyReport
 from .reports import MemberKeyReports
-from .store import StoredKeys, load_initial_keys, ring_with_extra_keys, warn_if_exposed
+from .store import StoredKeys, load_initial_keys, ring_with_extra_keys, warn_if_keys_exposed
 
 log: Log = Log("shoal.agent")
 
@@ -57,7 +57,7 @@ _Result = TypeVar("_Result")
 # Grace period in seconds after an encryption key is removed. During this period the node still decrypts with the key,
 # and replies to peers that recently used it. That gives gossip time to tell those peers of the removal, even with the
 # slower `wan` profile.
-LINGER_SECONDS = 10.0
+REMOVED_KEY_GRACE_SECONDS = 10.0
 # Minimum seconds between two checks of which node should gossip the cluster's key list. That choice changes only when
 # the members change.
 REPORT_REFRESH_SECONDS = 1.0
@@ -79,9 +79,9 @@ class KeyManager:
     """
 
     def __init__(self, file_ring: KeyRing, cluster: str, rng: Any, *, state: StateDirectory | None) -> None:
-        self._file = file_ring
+        self._file_ring = file_ring
         self._state = state
-        self.refused_documents: dict[tuple[bytes, DocumentOrder], str] = {}
+        self.refused_documents: dict[tuple[bytes, DocumentVersion], str] = {}
         """Why each gossiped key list was refused, by (sender's node id, list version). `shoal doctor` shows this."""
         self.name_of: Callable[[str], str] = short_id
         """Converts a node id in hex to the node's name, for error messages."""
@@ -89,31 +89,35 @@ class KeyManager:
         """Called when this node begins to encrypt with a different key."""
         self.changes: ChangeQueue = ChangeQueue()
         """Serializes all key changes, whether they come from an operator's command or from another node."""
-        self._heard: dict[bytes, tuple[KeyDocument, Sequence[int]]] = {}
+        self._queued_documents: dict[bytes, tuple[KeyDocument, Sequence[int]]] = {}
         """The latest key list from each member that still has to be checked, by node id.
 
         Each list is paired with the version numbers (epochs) that this node trusted when the list arrived.
         """
         self._document_queued = trio.Event()
-        self._wake = trio.Event()
+        self._carrier_check_requested = trio.Event()
         self._key_removed = trio.Event()
         self._keys_in_grace_period: tuple[bytes, ...] = ()
         """Removed keys that are still accepted for decryption during their grace period."""
         self._stored, ring = load_initial_keys(file_ring, state)
-        self._wanted = ring
+        self._desired_ring = ring
         """The key ring without the removed keys that are still in their grace period."""
         self.seal: Seal = Seal(ring, cluster, rng)
-        self._exposed_ids_at_start = warn_if_exposed(state, ring)
+        self._exposed_ids_at_start = warn_if_keys_exposed(state, ring)
 
     def connect(
-        self, *, here: Callable[[], bytes], members: Callable[[], Iterable[Member]], publish: Callable[[bytes], None]
+        self,
+        *,
+        local_node_id: Callable[[], bytes],
+        members: Callable[[], Iterable[Member]],
+        publish: Callable[[bytes], None],
     ) -> None:
         """Connects the key manager to the gossip node, through three callbacks.
 
         `local_node_id` returns this node's id, and `members` returns all members. `publish` gossips the encoded list of
         this node's key ids.
         """
-        self._here = here
+        self._local_node_id = local_node_id
         self._publish = publish
         self.reports: MemberKeyReports = MemberKeyReports(members)
 
@@ -123,9 +127,9 @@ class KeyManager:
         return self.seal.ring
 
     @property
-    def file_ids(self) -> tuple[str, ...]:
+    def key_file_ids(self) -> tuple[str, ...]:
         """The ids of the keys that were in the key file when the agent started."""
-        return self._file.ids
+        return self._file_ring.ids
 
     @property
     def exposed_key_ids(self) -> tuple[str, ...]:
@@ -135,7 +139,7 @@ class KeyManager:
     @property
     def _locally_installed_keys(self) -> tuple[bytes, ...]:
         """The keys that an operator put on this machine, through the key file or `shoal keys install --here`."""
-        return (*self._file.keys, *self._stored.own)
+        return (*self._file_ring.keys, *self._stored.own)
 
     def key_ids_for_absent_node(self, last_known_ids: Sequence[str]) -> list[str]:
         """Returns the ids of the keys with which to ping a node that is down, given the keys that it last had.
@@ -145,25 +149,28 @@ class KeyManager:
         """
         # Skip keys that an operator has replaced in the key file. They still decrypt, but may belong to another
         # cluster.
-        current_ids = {*self._stored.document.ids, *self._file.ids}
-        shared_ids = [id_ for id_ in self._wanted.ids if id_ in last_known_ids and id_ in current_ids]
-        return shared_ids or [self._wanted.in_use]
+        current_ids = {*self._stored.document.ids, *self._file_ring.ids}
+        shared_ids = [id_ for id_ in self._desired_ring.ids if id_ in last_known_ids and id_ in current_ids]
+        return shared_ids or [self._desired_ring.in_use]
 
-    def publish_report(self) -> None:
+    def publish_key_report(self) -> None:
         """Gossips the ids of this node's keys, unless nothing has changed since the last call.
 
         If this node is the one that distributes the cluster's key list, the list is attached.
         """
         document = self._stored.document
-        is_carrier = bool(document.epoch) and self.reports.document_carrier_id(document, self._here()) == self._here()
-        carried = document_for_new_nodes(self._stored, self.ring) if is_carrier else None
+        is_carrier = (
+            bool(document.epoch)
+            and self.reports.choose_document_sender(document, self._local_node_id()) == self._local_node_id()
+        )
+        carried = document_verifiable_by_new_nodes(self._stored, self.ring) if is_carrier else None
         self._publish(KeyReport(order=document.order, ids=self.ring.ids, document=carried).encode())
 
-    def on_report(self, member: Member) -> None:
+    def handle_key_report(self, member: Member) -> None:
         """Handles a member's newly gossiped key ids. If the cluster's key list is attached, queues it for checking."""
-        if (document := self.reports.on_report(member)) is not None and member.node_id != self._here():
+        if (document := self.reports.handle_key_report(member)) is not None and member.node_id != self._local_node_id():
             self._queue_document(document, member, self.reports.trusted_epochs())
-        self.schedule_carrier_check()
+        self.schedule_key_report_refresh()
 
     def recheck_refused_documents(self) -> None:
         """Queues again the key lists that this node refused because their version (epoch) was implausible.
@@ -171,12 +178,12 @@ class KeyManager:
         Peers may have confirmed that epoch since. This applies only while this node has not adopted any key list.
         """
         if self.refused_documents and not self._stored.document.epoch:
-            epochs = self.reports.trusted_epochs(is_check=True)
-            for document, member in self.reports.documents():
-                if self.refused_documents.get((member.node_id, document.order)) == DocumentVerdict.FAR.value:
+            epochs = self.reports.trusted_epochs(count_as_check=True)
+            for document, member in self.reports.documents_with_senders():
+                if self.refused_documents.get((member.node_id, document.order)) == KeyDocumentVerdict.FAR.value:
                     self._queue_document(document, member, epochs)
                     # Request another round, because trusting an epoch takes many consecutive checks.
-                    self.schedule_carrier_check()
+                    self.schedule_key_report_refresh()
 
     def _queue_document(self, document: KeyDocument, member: Member, trusted_epochs: Sequence[int]) -> None:
         """Queues a key list that a member has gossiped.
@@ -184,7 +191,7 @@ class KeyManager:
         The list is checked only after earlier key changes have finished, because they can affect whether it is
         accepted.
         """
-        self._heard[member.node_id] = (document, trusted_epochs)
+        self._queued_documents[member.node_id] = (document, trusted_epochs)
         self._document_queued.set()
 
     @trio.lowlevel.enable_ki_protection
@@ -197,29 +204,29 @@ class KeyManager:
 
     async def process_queued_documents(self) -> None:
         """Adopts or refuses each key list that has been received from other members so far."""
-        for member_id in list(self._heard):
-            await self.changes.execute(partial(self.plan_adoption, member_id))
+        for member_id in list(self._queued_documents):
+            await self.changes.execute(partial(self.plan_document_adoption, member_id))
 
-    def plan_adoption(self, member_id: bytes) -> PlannedChange[None]:
+    def plan_document_adoption(self, member_id: bytes) -> PlannedChange[None]:
         """Checks the key list that a member has gossiped, and plans to adopt it if it is accepted.
 
         If the list is refused, the planned change only logs the refusal, once per list.
         """
         # Do nothing if a concurrent call of `process_queued_documents` has already handled this member's list.
-        if member_id not in self._heard:
+        if member_id not in self._queued_documents:
             return PlannedChange(apply=lambda: None)
-        document, trusted_epochs = self._heard.pop(member_id)
-        known_keys = (*self._wanted.keys, *self._locally_installed_keys, *self._keys_in_grace_period)
-        verdict = judge_document(document, self._stored, known_keys, trusted_epochs)
-        if verdict is not DocumentVerdict.FOLLOW:
-            return PlannedChange(apply=partial(self._record_refusal, document, member_id, verdict))
+        document, trusted_epochs = self._queued_documents.pop(member_id)
+        known_keys = (*self._desired_ring.keys, *self._locally_installed_keys, *self._keys_in_grace_period)
+        verdict = judge_key_document(document, self._stored, known_keys, trusted_epochs)
+        if verdict is not KeyDocumentVerdict.FOLLOW:
+            return PlannedChange(apply=partial(self._record_refused_document, document, member_id, verdict))
 
-        proof_rank = rank_of_proof(document, self._stored, known_keys) or 0
-        new_state = adopt_document(document, self._stored, proof_rank)
+        proof_rank = highest_rank_of_proving_keys(document, self._stored, known_keys) or 0
+        new_state = adopt_key_document(document, self._stored, proof_rank)
         store = None if self._state is None else partial(new_state.save_or_queue, self._state)
         return PlannedChange(store=store, apply=partial(self._apply_adopted_document, new_state))
 
-    def _record_refusal(self, document: KeyDocument, member_id: bytes, verdict: DocumentVerdict) -> None:
+    def _record_refused_document(self, document: KeyDocument, member_id: bytes, verdict: KeyDocumentVerdict) -> None:
         """Logs and remembers the refusal of a member's key list. Skips lists that are only old or already logged."""
         if not verdict.is_refusal:
             return
@@ -232,34 +239,34 @@ class KeyManager:
             del self.refused_documents[oldest]
         log.warning("keys.document_refused", member=member_id.hex(), epoch=document.epoch, reason=verdict.value)
         # Wake the task that rechecks refused lists, because it may have run just before this refusal was recorded.
-        self.schedule_carrier_check()
+        self.schedule_key_report_refresh()
 
-    def schedule_carrier_check(self) -> None:
+    def schedule_key_report_refresh(self) -> None:
         """Wakes the background task that checks whether this node should gossip the cluster's key list.
 
         Call this after the members have changed.
         """
-        self._wake.set()
+        self._carrier_check_requested.set()
 
     @trio.lowlevel.enable_ki_protection
     async def run(self) -> None:
-        """Runs until cancelled, and refreshes this node's gossiped key report after each `schedule_carrier_check`."""
+        """Refreshes this node's gossiped key report after each `schedule_key_report_refresh`."""
         while True:
-            await self._wake.wait()
-            self._wake = trio.Event()
+            await self._carrier_check_requested.wait()
+            self._carrier_check_requested = trio.Event()
             self.recheck_refused_documents()
             self._update_peers_with_current_key()
-            self.publish_report()
+            self.publish_key_report()
             await trio.sleep(REPORT_REFRESH_SECONDS)
 
     @trio.lowlevel.enable_ki_protection
-    async def run_removals(self) -> None:
+    async def run_removed_key_expiry(self) -> None:
         """Runs until cancelled, and drops removed keys when their grace period has ended."""
         while True:
             await self._key_removed.wait()
             self._key_removed = trio.Event()
             lingering = self._keys_in_grace_period
-            await trio.sleep(LINGER_SECONDS)
+            await trio.sleep(REMOVED_KEY_GRACE_SECONDS)
             self.drop_removed_keys(lingering)
 
     def drop_removed_keys(self, keys: Iterable[bytes] | None = None) -> None:
@@ -281,10 +288,10 @@ class KeyManager:
 
     def _activate_stored_keys(self, stored: StoredKeys) -> None:
         """Makes `stored` the current key state, and starts the grace period of any keys that it removes."""
-        old_ring = self._wanted
+        old_ring = self._desired_ring
         self._stored = stored
-        self._wanted = stored.document.build_ring(old_ring, self._locally_installed_keys, stored.removed)
-        removed_keys = tuple(key for key in old_ring.keys if key not in self._wanted.keys)
+        self._desired_ring = stored.document.build_key_ring(old_ring, self._locally_installed_keys, stored.removed)
+        removed_keys = tuple(key for key in old_ring.keys if key not in self._desired_ring.keys)
         if stored.document.at_once:
             self._keys_in_grace_period = ()
         elif removed_keys:
@@ -295,8 +302,10 @@ class KeyManager:
     def _apply_keys_to_cipher(self) -> None:
         """Hands the current keys to the gossip cipher (`seal`), and gossips their ids."""
         old_ring = self.ring
-        self._keys_in_grace_period = tuple(key for key in self._keys_in_grace_period if key not in self._wanted.keys)
-        ring = ring_with_extra_keys(self._wanted, self._keys_in_grace_period)
+        self._keys_in_grace_period = tuple(
+            key for key in self._keys_in_grace_period if key not in self._desired_ring.keys
+        )
+        ring = ring_with_extra_keys(self._desired_ring, self._keys_in_grace_period)
         # Assign the key ring even if it is unchanged, because the setter also forgets which peer used which key.
         self.seal.ring = ring
         self._update_peers_with_current_key()
@@ -304,7 +313,7 @@ class KeyManager:
             self.on_switch()
         if ring != old_ring:
             log.info("keys.changed", in_use=ring.in_use, installed=", ".join(ring.ids), was=", ".join(old_ring.ids))
-        self.publish_report()
+        self.publish_key_report()
 
     def _update_peers_with_current_key(self) -> None:
         """Tells the gossip cipher which peer addresses have the key that this node encrypts with.
@@ -314,14 +323,14 @@ class KeyManager:
         ring = self.ring
         self.seal.holders = frozenset() if len(ring.keys) == 1 else self.reports.addresses_with_key(ring.in_use)
 
-    def coverage(self) -> RingCoverage:
+    def key_distribution(self) -> KeyRingDistribution:
         """Returns which members have which encryption keys, as far as this node knows.
 
         Nodes that have left count like dead nodes, because they may come back with their old keys, for example after a
         reboot.
         """
         ring = self.ring
-        living, absent = self.reports.live_and_gone_key_ids(self._here(), ring.ids)
+        living, absent = self.reports.key_ids_of_living_and_absent_nodes(self._local_node_id(), ring.ids)
 
         # A key rotation has ended once no node has any key other than the rotation's new key (its target).
         target_id = self._stored.document.target
@@ -330,11 +339,13 @@ class KeyManager:
         )
         running_target_id = "" if has_rotation_ended else target_id
 
-        coverage = count_ring_coverage(ring, living, absent, target=running_target_id, stored=self._state is not None)
-        keys = tuple(attrs.evolve(key, removed=self._stored.is_removed_for_all(key.id)) for key in coverage.keys)
+        coverage = count_nodes_per_key(ring, living, absent, target=running_target_id, stored=self._state is not None)
+        keys = tuple(
+            attrs.evolve(key, removed=self._stored.is_key_removed_cluster_wide(key.id)) for key in coverage.keys
+        )
         return attrs.evolve(coverage, keys=keys)
 
-    def plan_install(self, key_text: str, *, everywhere: bool = True) -> PlannedChange[str]:
+    def plan_install_key(self, key_text: str, *, everywhere: bool = True) -> PlannedChange[str]:
         """Plans to install a decryption key on all nodes, or only on this node. The plan's result is the key's id."""
         key = _call_converting_key_errors(parse_key, key_text)
         new_key_id = key_id(key)
@@ -346,11 +357,11 @@ class KeyManager:
             self._refuse_if_key_was_removed(key)
 
         if everywhere:
-            ring = _call_converting_key_errors(self._wanted.install, key)
+            ring = _call_converting_key_errors(self._desired_ring.install, key)
             is_already_gossiped = key in self._stored.document.carried
             if not is_already_gossiped:
                 return self._plan_store_and_activate_keys(self._issue_key_document(ring, key_to_send=key), new_key_id)
-        elif key not in self._wanted.keys:
+        elif key not in self._desired_ring.keys:
             return self._plan_install_on_this_node(key)
         # The key is already installed, so nothing changes.
         return PlannedChange(apply=lambda: new_key_id)
@@ -361,9 +372,9 @@ class KeyManager:
         new_key_id = key_id(key)
         own_keys = (*(other for other in stored.own if key_id(other) not in stored.removed), key)
         # Check that the local keys fit into a key ring. Gossiped keys need not fit, because local keys displace them.
-        _call_converting_key_errors(KeyRing.of, [*dict.fromkeys((*self._file.keys, *own_keys))])
+        _call_converting_key_errors(KeyRing.of, [*dict.fromkeys((*self._file_ring.keys, *own_keys))])
 
-        ranks = {**stored.ranks, new_key_id: stored.next_higher_rank()}
+        ranks = {**stored.ranks, new_key_id: stored.rank_above_all_keys()}
         removed_ids = tuple(id_ for id_ in stored.removed if id_ != new_key_id)
         new_state = attrs.evolve(stored, own=own_keys, ranks=ranks, removed=removed_ids)
         activation = self._plan_store_and_activate_keys(new_state, new_key_id)
@@ -371,7 +382,7 @@ class KeyManager:
         def activate_and_recheck_documents() -> str:
             installed_id = activation.apply()
             # Check the members' key lists again, because the new key may authenticate a list that was refused.
-            for document, member in self.reports.documents():
+            for document, member in self.reports.documents_with_senders():
                 self._queue_document(document, member, self.reports.trusted_epochs())
             return installed_id
 
@@ -384,7 +395,7 @@ class KeyManager:
                 hint="create a new key with shoal keys gen",
             )
 
-    def plan_rotate(self, new_key_text: str | None, installed_key_id: str | None) -> PlannedChange[str]:
+    def plan_rotate_key(self, new_key_text: str | None, installed_key_id: str | None) -> PlannedChange[str]:
         """Plans to start a key rotation, either to a new key or to a key that is already installed.
 
         If neither key is given, the running rotation is resumed. The plan's result is the id of the key to rotate to.
@@ -392,7 +403,7 @@ class KeyManager:
         Raises:
             Refused: a rotation to another key is running, or no key was given and no rotation is running.
         """
-        running_target_id = self.coverage().target
+        running_target_id = self.key_distribution().target
         new_key = None if new_key_text is None else _call_converting_key_errors(parse_key, new_key_text)
         requested_id = installed_key_id if new_key is None else key_id(new_key)
         if requested_id is None:
@@ -402,7 +413,9 @@ class KeyManager:
 
         # A key that an operator installed by hand is more trusted than the cluster's current key list. Let such a key
         # override the running rotation, which an attacker may have started.
-        may_override = installed_key_id is not None and self._stored.rank(installed_key_id) > self._stored.authority
+        may_override = (
+            installed_key_id is not None and self._stored.trust_rank_of_key(installed_key_id) > self._stored.authority
+        )
         if not may_override:
             if requested_id == running_target_id:
                 return PlannedChange(apply=lambda: running_target_id)
@@ -420,20 +433,20 @@ class KeyManager:
         """Plans to announce a rotation to the key `target_id`. If given, the secret `new_key` is gossiped too."""
         if new_key is None:
             # Check that the key is installed. The key ring that `use` returns is not needed.
-            _call_converting_key_errors(self._wanted.use, target_id)
-            new_state = self._issue_key_document(self._wanted, target_id=target_id)
+            _call_converting_key_errors(self._desired_ring.use, target_id)
+            new_state = self._issue_key_document(self._desired_ring, target_id=target_id)
         else:
             self._refuse_if_key_was_removed(new_key)
-            ring = _call_converting_key_errors(self._wanted.install, new_key)
+            ring = _call_converting_key_errors(self._desired_ring.install, new_key)
             new_state = self._issue_key_document(ring, key_to_send=new_key, target_id=target_id)
         return self._plan_store_and_activate_keys(new_state, target_id)
 
-    def plan_use(self, new_key_id: str, *, force: bool = False) -> PlannedChange[None]:
+    def plan_use_key(self, new_key_id: str, *, force: bool = False) -> PlannedChange[None]:
         """Plans to make all nodes encrypt with the key that has the given id.
 
         Raises Refused while a living member may lack that key, unless `force` is set.
         """
-        ring = _call_converting_key_errors(self._wanted.use, new_key_id)
+        ring = _call_converting_key_errors(self._desired_ring.use, new_key_id)
         if not force:
             lacking = self._distribution_of_key(new_key_id).lacking
             self._refuse_if_nodes_affected(
@@ -441,21 +454,21 @@ class KeyManager:
             )
         # Gossip a new key list even if this node already encrypts with the key, as long as the cluster's list names
         # another key for encryption. That happens when this node lacks the other key.
-        if ring != self._wanted or self._stored.document.ids[:1] not in {(), (new_key_id,)}:
+        if ring != self._desired_ring or self._stored.document.ids[:1] not in {(), (new_key_id,)}:
             return self._plan_store_and_activate_keys(self._issue_key_document(ring), None)
         return PlannedChange(apply=lambda: None)
 
-    def plan_remove(self, old_key_id: str, *, force: bool = False, now: bool = False) -> PlannedChange[None]:
+    def plan_remove_key(self, old_key_id: str, *, force: bool = False, now: bool = False) -> PlannedChange[None]:
         """Plans to remove a key on all nodes.
 
         Raises Refused while a member may lack the current encryption key, unless `force` is set. The removed key still
         decrypts during a grace period, unless `now` is set.
         """
-        is_on_this_node = old_key_id in self._wanted.ids
+        is_on_this_node = old_key_id in self._desired_ring.ids
         # Other nodes can have a key that this node lacks, for example from their key files. Such a key is removed
         # there.
         is_only_on_other_nodes = not is_on_this_node and any(
-            key.id == old_key_id and not key.removed for key in self.coverage().keys
+            key.id == old_key_id and not key.removed for key in self.key_distribution().keys
         )
         is_already_removed = not is_on_this_node and not is_only_on_other_nodes and old_key_id in self._stored.removed
         if is_already_removed:
@@ -463,7 +476,11 @@ class KeyManager:
                 return PlannedChange(apply=self.drop_removed_keys)
             return PlannedChange(apply=lambda: None)
 
-        ring = self._wanted if is_only_on_other_nodes else _call_converting_key_errors(self._wanted.remove, old_key_id)
+        ring = (
+            self._desired_ring
+            if is_only_on_other_nodes
+            else _call_converting_key_errors(self._desired_ring.remove, old_key_id)
+        )
         # Removing the new key (the target) of a running rotation cancels the rotation, and needs no check.
         target_id = self._stored.document.target
         cancels_rotation = old_key_id == target_id
@@ -487,8 +504,8 @@ class KeyManager:
             key.gone_lacking, f"are down or left and lack key {key.id}, so they could not come back", hint
         )
 
-    def _distribution_of_key(self, wanted_key_id: str) -> KeyCoverage:
-        return next(key_coverage for key_coverage in self.coverage().keys if key_coverage.id == wanted_key_id)
+    def _distribution_of_key(self, wanted_key_id: str) -> KeyDistribution:
+        return next(key_coverage for key_coverage in self.key_distribution().keys if key_coverage.id == wanted_key_id)
 
     def _refuse_if_nodes_affected(self, node_ids: tuple[str, ...], problem: str, hint: str) -> None:
         """Raises Refused, with the names of the nodes and their problem, unless the list of nodes is empty."""
@@ -514,17 +531,17 @@ class KeyManager:
         sent_keys = (*previous.carried, key_to_send) if key_to_send else previous.carried
         removed_ids = tuple(id_ for id_ in previous.removed if id_ not in ring.ids)
         if id_to_remove:
-            removed_ids = (*removed_ids, id_to_remove)[-MAX_REMOVED:]
+            removed_ids = (*removed_ids, id_to_remove)[-MAX_REMOVED_KEYS:]
         document = KeyDocument(
             epoch=next_epoch(previous.epoch),
-            issuer=self._here(),
+            issuer=self._local_node_id(),
             ids=ring.ids,
             carried=tuple(key for key in dict.fromkeys(sent_keys) if key in ring.keys),
             removed=removed_ids,
-            target=self.coverage().target if target_id is None else target_id,
+            target=self.key_distribution().target if target_id is None else target_id,
             at_once=skip_grace_period,
         )
-        return add_proofs(document, self._stored, (*ring.keys, *self._wanted.keys))
+        return sign_and_adopt_document(document, self._stored, (*ring.keys, *self._desired_ring.keys))
 
     def _plan_store_and_activate_keys(self, stored: StoredKeys, result: _Result) -> PlannedChange[_Result]:
         """Plans to write the key state to disk and then activate it, for an operator's command.

@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 
 from ....gossip.values.member import Address, Member, SectionKind
 from ..sections import PayloadError
-from .authority import EpochWitnesses
+from .authority import TrustedEpochTracker
 from .coverage import KeyIdsByNode
 from .document import EPOCH_LIMIT, KeyDocument, KeyReport
 
@@ -31,8 +31,8 @@ class MemberKeyReports:
     def __init__(self, members: Callable[[], Iterable[Member]]) -> None:
         self._members = members
         self._decoded: dict[bytes, tuple[tuple[int, int, bytes], KeyReport | None]] = {}
-        self._limit = _SPARE_CACHE_ENTRIES
-        self._witnesses = EpochWitnesses()
+        self._cache_size_limit = _SPARE_CACHE_ENTRIES
+        self._epoch_tracker = TrustedEpochTracker()
         self.absent_key_ids: Callable[[], KeyIdsByNode] = dict
         """Returns the last known key ids of each node that is no longer a member, but may come back."""
         self.not_awaited: Callable[[], list[str]] = list
@@ -62,7 +62,7 @@ class MemberKeyReports:
             report = KeyReport.decode(section.payload)
         except PayloadError:
             report = None
-        if len(self._decoded) >= self._limit:
+        if len(self._decoded) >= self._cache_size_limit:
             self._drop_former_members()
         self._decoded[member.node_id] = (version, report)
         return report
@@ -70,20 +70,20 @@ class MemberKeyReports:
     def _drop_former_members(self) -> None:
         decoded = self._decoded
         self._decoded = {m.node_id: decoded[m.node_id] for m in self._members() if m.node_id in decoded}
-        self._limit = 2 * len(self._decoded) + _SPARE_CACHE_ENTRIES
+        self._cache_size_limit = 2 * len(self._decoded) + _SPARE_CACHE_ENTRIES
 
     def _reports_of_living_members(self) -> Iterator[tuple[Member, KeyReport]]:
         for member in self._members():
             if member.state.is_living and (report := self.report_of(member)) is not None:
                 yield member, report
 
-    def on_report(self, member: Member) -> KeyDocument | None:
+    def handle_key_report(self, member: Member) -> KeyDocument | None:
         """Handles a member's newly gossiped key ids. Returns the cluster's key list if the member attached it."""
         report = self.report_of(member)
-        self._witnesses.record_first_seed_epochs(self._epochs_by_address(self.seeds(), (member,)))
+        self._epoch_tracker.record_first_seed_epochs(self._epochs_by_address(self.seeds(), (member,)))
         return None if report is None else report.document
 
-    def trusted_epochs(self, *, is_check: bool = False) -> list[int]:
+    def trusted_epochs(self, *, count_as_check: bool = False) -> list[int]:
         """Returns the key list versions (epochs) that a new node, which has no key list yet, can trust.
 
         With `count_as_check`, the call also counts toward the consecutive checks after which a reported epoch is
@@ -91,12 +91,12 @@ class MemberKeyReports:
         """
         living_members = [member for member in self._members() if member.state.is_living]
         epochs_by_seed = self._epochs_by_address(self.seeds(), living_members)
-        self._witnesses.record_first_seed_epochs(epochs_by_seed)
-        if is_check:
+        self._epoch_tracker.record_first_seed_epochs(epochs_by_seed)
+        if count_as_check:
             epochs_by_peer = self._epochs_by_address(set(self.answered_addresses()), living_members)
             # Count this node with epoch 0, because it has no key list yet.
-            self._witnesses.count_reported_epochs(epochs_by_seed, [0, *epochs_by_peer.values()])
-        return self._witnesses.trusted_epochs()
+            self._epoch_tracker.count_reported_epochs(epochs_by_seed, [0, *epochs_by_peer.values()])
+        return self._epoch_tracker.trusted_epochs()
 
     def _epochs_by_address(self, addresses: Collection[Address], members: Iterable[Member]) -> dict[Address, int]:
         """Returns, for each of the addresses, the lowest key list version (epoch) that a member there reports.
@@ -110,7 +110,7 @@ class MemberKeyReports:
                 epochs[member.address] = min(report.order[0], epochs.get(member.address, EPOCH_LIMIT))
         return epochs
 
-    def documents(self) -> list[tuple[KeyDocument, Member]]:
+    def documents_with_senders(self) -> list[tuple[KeyDocument, Member]]:
         """Returns each key list that a living member currently gossips, paired with that member."""
         return [
             (report.document, member)
@@ -126,7 +126,7 @@ class MemberKeyReports:
             if m.address is not None and key_id in report.ids
         )
 
-    def document_carrier_id(self, document: KeyDocument, local_node_id: bytes) -> bytes:
+    def choose_document_sender(self, document: KeyDocument, local_node_id: bytes) -> bytes:
         """Returns the id of the node that should gossip the key list `document` to the cluster.
 
         The candidates are this node and the living members that have adopted the list. The node that issued the list is
@@ -139,7 +139,9 @@ class MemberKeyReports:
         }
         return document.issuer if document.issuer in candidate_ids else min(candidate_ids)
 
-    def live_and_gone_key_ids(self, local_node_id: bytes, own: tuple[str, ...]) -> tuple[KeyIdsByNode, KeyIdsByNode]:
+    def key_ids_of_living_and_absent_nodes(
+        self, local_node_id: bytes, local_key_ids: tuple[str, ...]
+    ) -> tuple[KeyIdsByNode, KeyIdsByNode]:
         """Returns two maps from node id to key ids: for the living members, and for absent nodes that may come back.
 
         The caller passes this node's own key ids, because the ids that this node last gossiped may be out of date.
@@ -150,7 +152,7 @@ class MemberKeyReports:
         for member in self._members():
             report = self.report_of(member)
             reported_ids = () if report is None else report.ids
-            key_ids = own if member.node_id == local_node_id else reported_ids
+            key_ids = local_key_ids if member.node_id == local_node_id else reported_ids
             # Prefer the current member list to what is remembered about former members.
             absent.pop(member.node_id, None)
             if member.state.is_living:

@@ -16,7 +16,7 @@ from ....gossip.values.errors import KeyRefused
 from ....gossip.wire.keyring import KeyRing, key_id, parse_key
 from ...errors import StateUnusable
 from ...log import Log
-from ..state.directory import StateDirectory, load_checked
+from ..state.directory import StateDirectory, load_and_decode_state
 from .configured_keys import KEYS_FILE
 from .coverage import EXPOSED_KEYS_HINT
 from .document import KeyDocument
@@ -25,7 +25,7 @@ log: Log = Log("shoal.agent")
 
 # Maximum number of removed keys that a node remembers, so that the state file stays small. With one rotation a week,
 # this covers more than a year. A key that has been forgotten can be installed again.
-MAX_REMEMBERED = 64
+MAX_REMEMBERED_KEYS = 64
 
 
 @attrs.frozen(kw_only=True)
@@ -46,17 +46,17 @@ class StoredKeys:
     removed: tuple[str, ...] = ()
     """The ids of removed keys, oldest first. Gossip cannot bring these keys back."""
 
-    def rank(self, key: str) -> int:
-        return self.ranks.get(key, 0)
+    def trust_rank_of_key(self, id_of_key: str) -> int:
+        return self.ranks.get(id_of_key, 0)
 
-    def is_removed_for_all(self, id_of_key: str) -> bool:
+    def is_key_removed_cluster_wide(self, id_of_key: str) -> bool:
         """Returns True if both this node and the cluster's current key list mark the key as removed.
 
         This node's own mark is not enough, because it may come from an earlier list that reached no other node.
         """
         return id_of_key in self.removed and id_of_key in self.document.removed
 
-    def next_higher_rank(self) -> int:
+    def rank_above_all_keys(self) -> int:
         """Returns a trust level (rank) that is higher than the rank of every known key."""
         return 1 + max((self.authority, *self.ranks.values()))
 
@@ -114,7 +114,7 @@ class StoredKeys:
             file=tuple(str(id_) for id_ in value["file"]),
             ranks=ranks,
             authority=int(value.get("authority", 0)),
-            removed=tuple(dict.fromkeys(removed_ids))[-MAX_REMEMBERED:],
+            removed=tuple(dict.fromkeys(removed_ids))[-MAX_REMEMBERED_KEYS:],
         )
 
 
@@ -147,10 +147,10 @@ def load_stored_keys(state: StateDirectory | None) -> StoredKeys | None:
             # Report only the error's type, because its message could quote a secret key and would be logged.
             raise ValueError(f"invalid keys ({type(error).__name__})") from None
 
-    return load_checked(state, KEYS_FILE, parse_without_leaking_keys)
+    return load_and_decode_state(state, KEYS_FILE, parse_without_leaking_keys)
 
 
-def warn_if_exposed(state: StateDirectory | None, ring: KeyRing) -> tuple[str, ...]:
+def warn_if_keys_exposed(state: StateDirectory | None, ring: KeyRing) -> tuple[str, ...]:
     """Logs a warning if other local users could read the stored keys.
 
     Returns the ids of all keys in `ring` in that case, and otherwise an empty tuple.
@@ -161,7 +161,7 @@ def warn_if_exposed(state: StateDirectory | None, ring: KeyRing) -> tuple[str, .
     return ring.ids
 
 
-def load_initial_keys(file: KeyRing, state: StateDirectory | None) -> tuple[StoredKeys, KeyRing]:
+def load_initial_keys(file_ring: KeyRing, state: StateDirectory | None) -> tuple[StoredKeys, KeyRing]:
     """Returns the key state and the key ring with which a node starts.
 
     Combines the keys of the configured key file with the keys in the state directory. The stored keys take priority,
@@ -169,22 +169,22 @@ def load_initial_keys(file: KeyRing, state: StateDirectory | None) -> tuple[Stor
     """
     stored = load_stored_keys(state)
     if stored is None:
-        initial_state = StoredKeys(file=file.ids)
+        initial_state = StoredKeys(file=file_ring.ids)
         initial_state.save_or_queue(state)
-        return initial_state, file
+        return initial_state, file_ring
 
     # Treat the key file as unchanged if the operator only copied the key of the last rotation into it.
-    if _key_file_matches_last_rotation(file, stored):
-        stored = attrs.evolve(stored, file=file.ids)
+    if _key_file_matches_last_rotation(file_ring, stored):
+        stored = attrs.evolve(stored, file=file_ring.ids)
         stored.save_or_queue(state)
-    if stored.file == file.ids:
-        return stored, stored.document.build_ring(file, (*file.keys, *stored.own), stored.removed)
+    if stored.file == file_ring.ids:
+        return stored, stored.document.build_key_ring(file_ring, (*file_ring.keys, *stored.own), stored.removed)
 
     # The key file has changed. Encrypt with its first key, and keep the stored keys for decryption.
-    log.warning("keys.file_changed", keys=", ".join(file.ids))
-    stored_ring = stored.document.build_ring(file, stored.own, stored.removed)
-    ring = ring_with_extra_keys(file, stored_ring.keys)
-    new_state = _state_after_key_file_change(file, stored)
+    log.warning("keys.file_changed", keys=", ".join(file_ring.ids))
+    stored_ring = stored.document.build_key_ring(file_ring, stored.own, stored.removed)
+    ring = ring_with_extra_keys(file_ring, stored_ring.keys)
+    new_state = _state_after_key_file_change(file_ring, stored)
     new_state.save_or_queue(state)
     return new_state, ring
 
@@ -194,14 +194,14 @@ def _state_after_key_file_change(file_ring: KeyRing, stored: StoredKeys) -> Stor
     old_ranks = {**dict.fromkeys(stored.file, 0), **stored.ranks}
     # Do not promote an old key that stays in the file beside another key, because the old key may have leaked.
     promoted_ids = (id_ for id_ in file_ring.ids if id_ not in old_ranks or len(file_ring.ids) == 1)
-    ranks = {**old_ranks, **dict.fromkeys(promoted_ids, stored.next_higher_rank())}
+    ranks = {**old_ranks, **dict.fromkeys(promoted_ids, stored.rank_above_all_keys())}
     removed_ids = tuple(id_ for id_ in stored.removed if id_ not in file_ring.ids)
     return StoredKeys(file=file_ring.ids, ranks=ranks, removed=removed_ids)
 
 
-def _key_file_matches_last_rotation(file: KeyRing, stored: StoredKeys) -> bool:
+def _key_file_matches_last_rotation(file_ring: KeyRing, stored: StoredKeys) -> bool:
     """Returns True if the key file's only new key is the key of the last rotation, which operators often copy there."""
-    new_keys = [key for key in file.keys if key_id(key) not in stored.file]
+    new_keys = [key for key in file_ring.keys if key_id(key) not in stored.file]
     if len(new_keys) != 1:
         return False
     new_key = new_keys[0]

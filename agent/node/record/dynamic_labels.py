@@ -19,7 +19,7 @@ from ....capabilities.values.values import CapValue, check_key, check_value
 from ...errors import BadArgument, Refused
 from ...log import Log
 from ..sections import UNKNOWN_USER
-from ..state.directory import StateDirectory, load_checked
+from ..state.directory import StateDirectory, load_and_decode_state
 
 log: Log = Log("shoal.detect")
 
@@ -33,7 +33,7 @@ _LABELS_FILE = "labels"
 _USERS_KEY = ":users"
 
 
-def label_bytes(labels: Mapping[str, CapValue]) -> int:
+def encoded_size_of_labels(labels: Mapping[str, CapValue]) -> int:
     """Returns the encoded size of the labels in bytes, or `MAX_RECORD_BYTES + 1` if they exceed that limit."""
     try:
         return len(NodeCapabilities(labels).to_wire())
@@ -56,7 +56,7 @@ class DynamicLabels:
     @classmethod
     def load(cls, state: StateDirectory | None) -> DynamicLabels:
         """Reads the run-time labels from the state directory. Drops invalid labels with a warning."""
-        entries = dict(load_checked(state, _LABELS_FILE, Check(check_str_keyed_map)) or {})
+        entries = dict(load_and_decode_state(state, _LABELS_FILE, Check(check_str_keyed_map)) or {})
         users_entry: object = entries.pop(_USERS_KEY, None)
         stored_uids = cast("dict[str, object]", users_entry) if isinstance(users_entry, dict) else {}
         labels: dict[str, CapValue] = {}
@@ -86,8 +86,8 @@ class DynamicLabels:
             raise BadArgument(str(error)) from error
 
         values = {**self.values, **labels}
-        new_size = label_bytes(values)
-        old_size = label_bytes(self.values)
+        new_size = encoded_size_of_labels(values)
+        old_size = encoded_size_of_labels(self.values)
         # If the labels already exceed the limit, still allow a change that does not make them larger.
         if new_size > MAX_DYNAMIC_LABEL_BYTES and new_size > old_size:
             raise Refused(
@@ -98,7 +98,9 @@ class DynamicLabels:
         users = self.users if uid is None else {**self.users, **dict.fromkeys(labels, uid)}
         return DynamicLabels(values, users)
 
-    def without_replaced(self, protected_keys: Collection[str], may_override: Callable[[int], bool]) -> DynamicLabels:
+    def without_forbidden_overrides(
+        self, protected_keys: Collection[str], may_override: Callable[[int], bool]
+    ) -> DynamicLabels:
         """Drops the run-time labels that override a detected or configured label without permission, and logs them.
 
         `protected_keys` holds the keys that detection or the configuration defines. `may_override` says whether a uid

@@ -31,7 +31,7 @@ from ..gpus import GpuDevice
 # After a driver error that may be transient, a GPU is withdrawn only when it has been missing for this many scans and
 # also for this many seconds. Counting scans is not enough, because claims and `shoal doctor` trigger extra scans.
 SCANS_TO_CONFIRM_LOSS = 3
-DOUBT_SECONDS = 15.0
+SECONDS_TO_CONFIRM_LOSS = 15.0
 # Seconds for which a GPU that has been lost twice must respond again before it gets new work. The time doubles with
 # each further loss.
 PROBATION_SECONDS = 120.0
@@ -75,7 +75,7 @@ class _KnownGpu:
     The message is empty if the GPU was removed on purpose, or disappeared together with its whole driver.
     """
 
-    def after_detected(self, gpu: DetectedGpu, now: float, *, skip_probation: bool) -> _KnownGpu:
+    def updated_as_detected(self, gpu: DetectedGpu, now: float, *, skip_probation: bool) -> _KnownGpu:
         """Returns this GPU's history after a scan has found the GPU.
 
         A GPU that was lost at least twice is advertised again only after it has responded for a probation period.
@@ -99,7 +99,7 @@ class _KnownGpu:
             self, gpu=gpu, since=responding_since, misses=0, losses=losses, is_listed=is_listed, is_gone=False, loss=""
         )
 
-    def after_missing(self, fault: Fault | None, now: float, *, is_planned: bool) -> _KnownGpu:
+    def updated_as_missing(self, fault: Fault | None, now: float, *, is_planned: bool) -> _KnownGpu:
         """Returns this GPU's history after a scan has missed the GPU. `fault` is the driver's error, if any.
 
         `is_planned` means that the GPU was reconfigured on purpose, which does not count as a loss.
@@ -107,7 +107,7 @@ class _KnownGpu:
         missing_since = self.since if self.misses else now
         entry = attrs.evolve(self, misses=self.misses + 1, since=missing_since)
         may_be_transient = fault in (Fault.FAILING, Fault.SILENT)
-        is_unconfirmed = entry.misses < SCANS_TO_CONFIRM_LOSS or now - missing_since < DOUBT_SECONDS
+        is_unconfirmed = entry.misses < SCANS_TO_CONFIRM_LOSS or now - missing_since < SECONDS_TO_CONFIRM_LOSS
         if may_be_transient and is_unconfirmed:
             return entry
 
@@ -186,7 +186,7 @@ class GpuInventory:
     labels: Mapping[str, CapValue] = attrs.field(factory=dict[str, CapValue])
 
     @property
-    def listed_gpus(self) -> dict[str, DetectedGpu]:
+    def advertised_gpus(self) -> dict[str, DetectedGpu]:
         """The GPUs that this node advertises to other nodes, by UUID or bus location."""
         return {entry.identity: entry.gpu for entry in self._entries if entry.is_listed}
 
@@ -226,7 +226,7 @@ class GpuInventory:
         return any(entry.is_listed and entry.misses for entry in self._entries)
 
     @property
-    def on_probation(self) -> tuple[str, ...]:
+    def gpu_ids_on_probation(self) -> tuple[str, ...]:
         """The ids of the GPUs that respond again after repeated failures, but do not get new work yet."""
         return tuple(entry.identity for entry in self._entries if not entry.is_listed and not entry.misses)
 
@@ -240,12 +240,12 @@ class GpuInventory:
             return entry.is_gone
         return all(fault is Fault.LOST for fault in self.look.faults.values())
 
-    def agrees_on_gone_gpus(self, other: GpuInventory) -> bool:
+    def has_same_gone_gpus_as(self, other: GpuInventory) -> bool:
         """Returns True if both inventories consider the same GPUs to be gone, including GPUs that neither has seen."""
         identities = ["", *(entry.identity for entry in (*self._entries, *other._entries))]
         return all(self.is_gone(identity) == other.is_gone(identity) for identity in identities)
 
-    def after_scan(self, scan: GpuLook, now: float, *, skip_probation: bool = False) -> GpuInventory:
+    def with_scan_result(self, scan: GpuLook, now: float, *, skip_probation: bool = False) -> GpuInventory:
         """Returns the inventory updated with the result of a new scan for GPUs.
 
         `skip_probation` is set when an operator asked for the scan. GPUs that failed repeatedly then get work again at
@@ -259,7 +259,7 @@ class GpuInventory:
             gpu = next(filter(entry.is_same_gpu, unmatched), None)
             if gpu is not None:
                 unmatched.remove(gpu)
-                entries.append(entry.after_detected(gpu, now, skip_probation=skip_probation))
+                entries.append(entry.updated_as_detected(gpu, now, skip_probation=skip_probation))
             elif missing := _update_or_forget_missing_gpu(entry, scan, now, is_operator_scan=skip_probation):
                 entries.append(missing)
 
@@ -340,7 +340,7 @@ def _update_or_forget_missing_gpu(
     # Report a GPU that vanished without any error as faulty, unless an operator asked for this scan.
     if fault is None and not is_planned and not is_operator_scan:
         fault_message = _describe_gpu_disappearance(scan, entry)
-    return attrs.evolve(entry.after_missing(fault, now, is_planned=is_planned), loss=fault_message)
+    return attrs.evolve(entry.updated_as_missing(fault, now, is_planned=is_planned), loss=fault_message)
 
 
 def _assign_gpu_numbers(entries: Sequence[_KnownGpu], nvidia_card_count: int) -> tuple[_KnownGpu, ...]:

@@ -112,8 +112,8 @@ class NodeRecordManager:
         return self._layers.operator_labels
 
     @property
-    def sources(self) -> dict[str, LabelSource]:
-        return self._layers.sources
+    def label_sources(self) -> dict[str, LabelSource]:
+        return self._layers.label_sources
 
     @property
     def gpus(self) -> tuple[GpuDevice, ...]:
@@ -139,12 +139,12 @@ class NodeRecordManager:
             self._set_current_layers(attrs.evolve(self._layers, inventory=inventory))
 
     @property
-    def gpus_are_current(self) -> bool:
+    def has_recent_gpu_measurement(self) -> bool:
         """True if the GPU memory values are recent. False if `measure_gpus` timed out and the driver is still busy."""
         return self._gpu_poller.has_recent_measurement
 
     @property
-    def has_suspended_nvidia(self) -> bool:
+    def has_nvidia_gpus_and_was_suspended(self) -> bool:
         """True if the machine has NVIDIA cards, and has been suspended since its boot."""
         return self.detected_labels.get("gpu_nvidia") is True and has_been_suspended()
 
@@ -179,7 +179,9 @@ class NodeRecordManager:
         flapping_text = (
             "the GPU has failed repeatedly, and gets no work until it stays well; shoal reload ends the wait"
         )
-        flapping_gpus = (DetectWarning("gpus", identity, flapping_text) for identity in layers.inventory.on_probation)
+        flapping_gpus = (
+            DetectWarning("gpus", identity, flapping_text) for identity in layers.inventory.gpu_ids_on_probation
+        )
         faulty_gpus = (
             DetectWarning("gpus", f"GPU {gpu.index}", gpu.condition.fault)
             for gpu in self.gpus
@@ -212,7 +214,7 @@ class NodeRecordManager:
 
         old_layers = self._layers
         new_layers = old_layers.with_detection(hardware, trio.current_time())
-        self._set_current_layers(new_layers.without_replaced(self.may_override))
+        self._set_current_layers(new_layers.without_forbidden_overrides(self.may_override))
         # Store the run-time labels if detected or configured labels have displaced some of them.
         if self._layers.dynamic is not old_layers.dynamic:
             await self._store_dynamic_labels()
@@ -244,10 +246,10 @@ class NodeRecordManager:
         """Gossips and keeps the labels and devices that result from a reload. Returns the old and the new state."""
         before = self._layers
         layers = attrs.evolve(before, detect=detect, configured=configured, omitted=frozenset())
-        layers = layers.with_detection(hardware, trio.current_time()).without_replaced(self.may_override)
-        layers.check_configured_size()
+        layers = layers.with_detection(hardware, trio.current_time()).without_forbidden_overrides(self.may_override)
+        layers.check_size_of_configured_labels()
         if before.omitted:
-            layers = self._publish_within_size_limit(layers, unless=before)
+            layers = self._publish_within_size_limit(layers, already_published=before)
         elif layers.differs_from(before):
             self._publish(layers)
         self._set_current_layers(layers)
@@ -272,10 +274,10 @@ class NodeRecordManager:
         self._log_undetected_gpus()
         if "gpu_driver_slow" in self.detected_labels:
             self.on_slow_driver()
-        old, new = before.inventory.listed_gpus, layers.inventory.listed_gpus
+        old, new = before.inventory.advertised_gpus, layers.inventory.advertised_gpus
         for identity in sorted(old.keys() - new.keys()):
             log.warning("gpu.withdrawn", gpu=identity, vendor=old[identity].vendor, model=old[identity].group().model)
-        if before.gpus != layers.gpus or not before.inventory.agrees_on_gone_gpus(layers.inventory):
+        if before.gpus != layers.gpus or not before.inventory.has_same_gone_gpus_as(layers.inventory):
             self.on_gpus_changed()
 
     @trio.lowlevel.enable_ki_protection
@@ -304,8 +306,8 @@ class NodeRecordManager:
             hardware = await with_current_cpus_and_memory(before := self._layers.hardware)
             if hardware is not before:
                 changes = ReloadChanges.between(before.record, hardware.record)
-                if changes.labels_changed:
-                    log.info("detect.resized", labels=changes.labels_changed)
+                if changes.changed_label_keys:
+                    log.info("detect.resized", labels=changes.changed_label_keys)
                 self._publish_and_set_layers(attrs.evolve(self._layers, hardware=hardware))
 
     async def scan_gpus(self) -> None:
@@ -322,7 +324,7 @@ class NodeRecordManager:
                 if old_fingerprint is not None and self._hotplug_fingerprint == old_fingerprint:
                     return
             scan = await trio.to_thread.run_sync(gpu_check.scan_gpus, abandon_on_cancel=True)
-            inventory = self._layers.inventory.after_scan(scan, trio.current_time())
+            inventory = self._layers.inventory.with_scan_result(scan, trio.current_time())
             self._publish_and_set_layers(self._layers.with_inventory(inventory))
 
     @property
@@ -385,37 +387,39 @@ class NodeRecordManager:
             log.warning("gpu.not_detected", labels=keys, detected=len(self.gpus), hint=hint)
         self._logged_gpu_labels = keys
 
-    def publish_trimmed(self) -> None:
+    def publish_trimmed_record(self) -> None:
         """Gossips this node's labels and devices, and leaves out labels that exceed the size limit.
 
         Raises Refused if the configured labels alone are too large.
         """
-        self._layers.check_configured_size()
+        self._layers.check_size_of_configured_labels()
         self._set_current_layers(self._publish_within_size_limit(self._layers))
 
     def publish(self) -> None:
         """Gossips this node's labels and devices. Raises Refused if they exceed the size limit."""
         self._publish(self._layers)
 
-    def refresh_clock(self) -> None:
+    def republish_if_clock_changed(self) -> None:
         """Gossips this node's labels and clock reading again if the clock was adjusted since they were last sent."""
         reading = self.read_clock()
         if reading is None:
             return
-        if self._published_clock is None or not self._published_clock.has_same_offsets(reading):
+        if self._published_clock is None or not self._published_clock.has_same_clock_offsets(reading):
             # Allow labels to be dropped, because the new clock reading can be a few bytes longer and exceed the size
             # limit.
-            self.publish_trimmed()
+            self.publish_trimmed_record()
 
-    def _publish_within_size_limit(self, layers: RecordLayers, unless: RecordLayers | None = None) -> RecordLayers:
+    def _publish_within_size_limit(
+        self, layers: RecordLayers, already_published: RecordLayers | None = None
+    ) -> RecordLayers:
         """Gossips the labels and devices, and drops labels one by one until the message fits the size limit.
 
         Returns a copy of `layers` that records the dropped labels. Sends nothing if the result would look the same to
         other nodes as `already_published`.
         """
         trimmed = layers
-        for trimmed in layers.with_ever_fewer_labels():
-            if unless is not None and not trimmed.differs_from(unless):
+        for trimmed in layers.variants_with_fewer_labels():
+            if already_published is not None and not trimmed.differs_from(already_published):
                 return trimmed
             with contextlib.suppress(Refused):
                 return self._publish(trimmed)
@@ -424,11 +428,11 @@ class NodeRecordManager:
 
     def _publish(self, layers: RecordLayers) -> RecordLayers:
         reading = self.read_clock()
-        self._send(self._encode(layers, reading))
+        self._send(self._encode_record(layers, reading))
         self._published_clock = reading
         return layers
 
-    def _encode(self, layers: RecordLayers, clock_reading: ClockReading | None) -> bytes:
+    def _encode_record(self, layers: RecordLayers, clock_reading: ClockReading | None) -> bytes:
         """Encodes the labels and devices for gossip. Raises Refused if the result exceeds the size limit."""
         hint = "use fewer or shorter labels"
         try:
@@ -437,7 +441,7 @@ class NodeRecordManager:
                 __version__,
                 layers.record,
                 clock=clock_reading,
-                sources=layers.sources,
+                sources=layers.label_sources,
                 only_for=layers.only_for,
             ).encode()
         except RecordError as error:
@@ -484,23 +488,23 @@ class NodeRecordManager:
 
         return PlannedChange(store=self._make_label_writer(remaining_labels), apply=apply_removal)
 
-    def _check_record_size_with_labels(self, dynamic: DynamicLabels) -> None:
+    def _check_record_size_with_labels(self, dynamic_labels: DynamicLabels) -> None:
         """Raises Refused if the node's gossiped labels would exceed the size limit with these run-time labels.
 
         The check is skipped if some labels are already left out for lack of space.
         """
         if not self._layers.omitted:
-            self._encode(attrs.evolve(self._layers, dynamic=dynamic), self.read_clock())
+            self._encode_record(attrs.evolve(self._layers, dynamic=dynamic_labels), self.read_clock())
 
-    def _make_label_writer(self, dynamic: DynamicLabels) -> Callable[[], None] | None:
+    def _make_label_writer(self, dynamic_labels: DynamicLabels) -> Callable[[], None] | None:
         if self._state is None:
             return None
-        return partial(dynamic.save, self._state)
+        return partial(dynamic_labels.save, self._state)
 
-    def _apply_dynamic_labels(self, dynamic: DynamicLabels) -> None:
+    def _apply_dynamic_labels(self, dynamic_labels: DynamicLabels) -> None:
         # Start from the current state and not from the state at planning time, because the GPUs, CPUs or memory may
         # have changed while the labels were written to disk.
-        layers = attrs.evolve(self._layers, dynamic=dynamic)
+        layers = attrs.evolve(self._layers, dynamic=dynamic_labels)
         with _log_and_suppress_publish_errors():
             layers = self._publish_within_size_limit(layers)
         self._set_current_layers(layers)

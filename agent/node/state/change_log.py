@@ -37,9 +37,9 @@ class ChangeLog:
 
     def __init__(self, dir_fd: int, name: str, token: str) -> None:
         draft = f".{change_log_file_name(name)}.draft"
-        self._handle = forks.close_fd_in_children(create_private_file(dir_fd, draft))
+        self._fd = forks.close_fd_in_children(create_private_file(dir_fd, draft))
         try:
-            self._write(token)
+            self._write_line(token)
             os.replace(draft, change_log_file_name(name), src_dir_fd=dir_fd, dst_dir_fd=dir_fd)
         except OSError:
             self.close()
@@ -52,22 +52,22 @@ class ChangeLog:
         Returns False if the write failed, or if the log file was deleted. The caller must then stop using this log.
         """
         try:
-            self._write(value)
-            return os.fstat(self._handle).st_nlink > 0
+            self._write_line(value)
+            return os.fstat(self._fd).st_nlink > 0
         except OSError:
             return False
 
-    def _write(self, value: Any) -> None:
+    def _write_line(self, value: Any) -> None:
         text = json.dumps(value).encode()
         line = b"%s %s\n" % (_checksum(text), text)
-        if (written := os.write(self._handle, line)) < len(line):
+        if (written := os.write(self._fd, line)) < len(line):
             # Remove the partly written line, because a reader would take it for file corruption.
-            os.ftruncate(self._handle, os.fstat(self._handle).st_size - written)
+            os.ftruncate(self._fd, os.fstat(self._fd).st_size - written)
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     def close(self) -> None:
-        forks.unregister_fd(self._handle)
-        os.close(self._handle)
+        forks.unregister_fd(self._fd)
+        os.close(self._fd)
 
 
 def change_log_file_name(name: str) -> str:

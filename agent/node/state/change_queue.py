@@ -52,7 +52,7 @@ class ChangeQueue:
     """
 
     def __init__(self) -> None:
-        self._turn = trio.StrictFIFOLock()
+        self._fifo_lock = trio.StrictFIFOLock()
         self._running_change: _RunningChange[Any] | None = None
         """The change that has been validated, but is not yet both written to disk and applied in memory."""
 
@@ -63,7 +63,7 @@ class ChangeQueue:
         Returns the result of applying the change. The whole call is shielded from cancellation.
         """
         with trio.CancelScope(shield=True):
-            async with self._turn:
+            async with self._fifo_lock:
                 planned = plan()
                 change = _RunningChange(planned)
                 self._running_change = change
@@ -85,9 +85,9 @@ class ChangeQueue:
     async def wait_until_empty(self) -> None:
         """Waits until all queued changes are finished. The wait is shielded from cancellation."""
         with trio.CancelScope(shield=True):
-            while self._turn.locked():
-                await self._turn.acquire()
-                self._turn.release()
+            while self._fifo_lock.locked():
+                await self._fifo_lock.acquire()
+                self._fifo_lock.release()
 
     def _finish_running_change(self) -> None:
         change = self._running_change

@@ -37,7 +37,14 @@ from ... import forks
 from ...errors import StateInUse, StateUnusable
 from ...log import Log
 from .change_log import ChangeLog, LoggedChanges, change_log_file_name, parse_changes
-from .file_access import FILE_MODE, UntrustedFile, open_lock, open_trusted_file, to_state_error, write_json_atomically
+from .file_access import (
+    FILE_MODE,
+    UntrustedFile,
+    open_lock_file,
+    open_trusted_file,
+    to_state_error,
+    write_json_atomically,
+)
 from .safe_open import is_trusted_file, open_directory
 from .threads import write_in_thread
 
@@ -82,12 +89,12 @@ class StateDirectory:
         self.write_counts: Counter[bool] = Counter[bool]()
         """Counts successful (True) and failed (False) writes for a metric. Racing threads may lose an increment."""
         self._queued_writes: dict[str, Any] = {}
-        self._absent: set[str] = set()
+        self._names_missing_at_load: set[str] = set()
         """The names of the state files that did not exist when the agent tried to load them.
 
         If such a file appears later, it is on a disk that was mounted late. A retried write must not overwrite it.
         """
-        self._logs: dict[str, ChangeLog] = {}
+        self._change_logs: dict[str, ChangeLog] = {}
         self._lock: int | None = None
         self._file_locks: dict[str, threading.RLock] = {}
         """One lock per state file, held while that file is written.
@@ -118,7 +125,7 @@ class StateDirectory:
             return
         with _opened_directory(self.path, _DIRECTORY_MODE) as dir_fd:
             self._remove_write_access_of_others(dir_fd)
-            lock_fd = open_lock(self.path, dir_fd)
+            lock_fd = open_lock_file(self.path, dir_fd)
         try:
             fcntl.flock(lock_fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
             # Fail if this user lacks write permission. A read-only file system is tolerated, because writes are
@@ -145,9 +152,9 @@ class StateDirectory:
         """
         file = self.file_path(name)
         try:
-            content = self._read(file)
+            content = self._read_and_make_private(file)
         except FileNotFoundError:
-            self._absent.add(name)
+            self._names_missing_at_load.add(name)
             return None
         except UntrustedFile as error:
             self.quarantine_file(name, str(error))
@@ -222,7 +229,7 @@ class StateDirectory:
             self.write_errors.pop(name, None)
             self.write_errors.pop("lock", None)
             self._queued_writes.pop(name, None)
-            self._absent.discard(name)
+            self._names_missing_at_load.discard(name)
 
     def save_or_queue(self, name: str, value: Any) -> None:
         """Writes a value to its state file, or queues the value for a later retry if the write fails."""
@@ -243,22 +250,22 @@ class StateDirectory:
         """
         self.close_change_log(name)
         with contextlib.suppress(OSError), _opened_directory(self.path) as dir_fd:
-            self._logs[name] = ChangeLog(dir_fd, name, token)
+            self._change_logs[name] = ChangeLog(dir_fd, name, token)
 
     def append_change(self, name: str, value: Any) -> bool:
         """Appends a change to the log of a state file. Returns True if the change will survive a crash of the agent.
 
         If the result is False, the caller must `save` the whole state file instead.
         """
-        if name in self._logs and self._logs[name].append(value):
+        if name in self._change_logs and self._change_logs[name].append(value):
             self.write_counts[True] += 1
             return True
         self.close_change_log(name)
         return False
 
     def close_change_log(self, name: str) -> None:
-        if name in self._logs:
-            self._logs.pop(name).close()
+        if name in self._change_logs:
+            self._change_logs.pop(name).close()
 
     def load_changes(self, name: str, token: str) -> LoggedChanges:
         """Returns the logged changes to the version of a state file that `token` identifies.
@@ -267,18 +274,18 @@ class StateDirectory:
         """
         file = self.path / change_log_file_name(name)
         try:
-            changes = parse_changes(self._read(file), token)
+            changes = parse_changes(self._read_and_make_private(file), token)
         except (UntrustedFile, OSError) as error:
             changes = LoggedChanges([], getattr(error, "strerror", None) or str(error))
         if changes.fault:
             self.warnings.append(("state.changes_lost", {"file": str(file), "why": changes.fault}))
         return changes
 
-    def has_file_or_log(self, name: str) -> bool:
+    def has_file_or_change_log(self, name: str) -> bool:
         """Returns True if the state file `name` exists, or the log of its changes does."""
         return os.path.lexists(self.file_path(name)) or os.path.lexists(self.path / change_log_file_name(name))
 
-    def written_at(self, name: str) -> float:
+    def last_write_time(self, name: str) -> float:
         """Returns the Unix time of the last write to a state file or its change log, or 0 if neither exists."""
         times = [0.0]
         for file in (self.file_path(name), self.path / change_log_file_name(name)):
@@ -288,7 +295,7 @@ class StateDirectory:
 
     def warn_if_log_is_orphaned(self, name: str) -> None:
         """Records a warning if the change log of a state file exists, but the state file itself is missing."""
-        if self.has_file_or_log(name) and not os.path.lexists(self.file_path(name)):
+        if self.has_file_or_change_log(name) and not os.path.lexists(self.file_path(name)):
             fields = {"file": str(self.path / change_log_file_name(name)), "why": f"{name}.json is missing"}
             self.warnings.append(("state.changes_lost", fields))
 
@@ -332,7 +339,7 @@ class StateDirectory:
         earlier_errors = self.write_errors.copy()
         if not earlier_errors or self._queued_writes:
             return
-        if self.probe_write_error():
+        if self.try_test_write():
             return
         for name in earlier_errors:
             with self._file_lock(name):
@@ -348,7 +355,7 @@ class StateDirectory:
         """
         file = self.file_path(name)
         with self._file_lock(name), contextlib.suppress(StateUnusable):
-            if name in self._queued_writes and name in self._absent and file.exists():
+            if name in self._queued_writes and name in self._names_missing_at_load and file.exists():
                 # Keep the file on the newly mounted disk, because it holds this node's real state. The next start will
                 # load it.
                 del self._queued_writes[name]
@@ -357,7 +364,7 @@ class StateDirectory:
             elif name in self._queued_writes:
                 self.save(name, self._queued_writes[name])
 
-    def probe_write_error(self) -> str:
+    def try_test_write(self) -> str:
         """Writes and removes a test file. Returns the error message if the write failed, and otherwise ""."""
         with self._file_lock(_TEST_FILE_NAME):
             with contextlib.suppress(StateUnusable, OSError):
@@ -376,7 +383,7 @@ class StateDirectory:
         return f"state not written: {', '.join(sorted(failed))}: {next(iter(failed.values()))}"
 
     def close(self) -> None:
-        for name in list(self._logs):
+        for name in list(self._change_logs):
             self.close_change_log(name)
         if self._lock is not None:
             forks.unregister_fd(self._lock)
@@ -389,7 +396,7 @@ class StateDirectory:
             os.fchmod(dir_fd, stat.S_IMODE(mode) & ~_WRITABLE_BY_OTHERS)
             self._warn_of_unsafe_permissions(self.path, mode)
 
-    def _read(self, file: Path) -> bytes:
+    def _read_and_make_private(self, file: Path) -> bytes:
         """Returns the content of a state file, and makes the file private if other users could access it.
 
         A warning is recorded only if other users could write the file. Files of shoal's first release were readable by
@@ -413,7 +420,7 @@ class StateDirectory:
         self.warnings.append(("state.permissions_fixed", fields))
 
 
-def load_checked(state: StateDirectory | None, name: str, decode: Callable[[Any], _Value]) -> _Value | None:
+def load_and_decode_state(state: StateDirectory | None, name: str, decode: Callable[[Any], _Value]) -> _Value | None:
     """Loads the state file `name`, and returns its value as parsed by `decode`. Returns None if there is no value.
 
     If `decode` fails, even with an error such as TypeError, the file is moved aside and the result is None. Such a file

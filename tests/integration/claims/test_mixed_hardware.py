@@ -100,7 +100,7 @@ def detected(kind):
 
 
 def gpus_of(kind):
-    return GpuInventory().after_scan(detected(kind).gpu_look, 0.0).devices
+    return GpuInventory().with_scan_result(detected(kind).gpu_look, 0.0).devices
 
 
 NO_ROOM, CPU, OFFLOAD, SLOW, FAST = range(5)

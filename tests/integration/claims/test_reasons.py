@@ -6,7 +6,7 @@ import functools
 import pytest
 import trio
 from shoal.agent import NotReserved
-from shoal.agent.cli.commands.resources.reserving import report_refusal
+from shoal.agent.cli.commands.resources.reserving import report_claim_refusal
 from shoal.agent.errors import StateUnusable
 from shoal.agent.reserving import owner_client, search
 from shoal.agent.supervision.capacity import CapacityFinder
@@ -74,5 +74,5 @@ async def test_an_id_that_is_reused_for_other_amounts_is_not_blamed_on_capacity(
     assert answer["verdict"] == "busy"
     assert answer["reason"].startswith("refused by desk: this claim id is used for ")
     assert str(NotReserved.of(answer)).count("this claim id") == 1
-    assert report_refusal(answer, argparse.Namespace(output="table", wait=0)) == 3
+    assert report_claim_refusal(answer, argparse.Namespace(output="table", wait=0)) == 3
     assert "--wait" not in capsys.readouterr().err

@@ -279,7 +279,7 @@ class Owner:
         node's address.
         """
         now, members = trio.current_time(), machine.members("alive", "dead", "left")
-        awaited = {*machine.missed(), *(machine.agent.parts.keys.coverage().gone if machine.key else ())}
+        awaited = {*machine.missed(), *(machine.agent.parts.keys.key_distribution().gone if machine.key else ())}
         assert not awaited & self.removed[machine.node_id], f"{machine} waits for a forgotten or reinstalled node"
 
         before = self.awaited_since[machine.node_id]

@@ -90,7 +90,7 @@ def run_agent():
         directory.StateDirectory.append_change = lambda *_: False
         directory.write_json_atomically = with_step_before_each_line(directory.write_json_atomically)
     else:
-        ChangeLog._write = with_step_before_each_line(ChangeLog._write)
+        ChangeLog._write_line = with_step_before_each_line(ChangeLog._write_line)
     Outbox.send_or_buffer = between_steps(Outbox.send_or_buffer, "the answer")
     unix = Clock.unix
     Clock.unix = lambda clock: unix(clock) + skipped.value

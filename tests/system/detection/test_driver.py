@@ -22,7 +22,10 @@ from fake_nvidia import (
     gpu,
     uuid_of,
 )
-from shoal.agent.cli.commands.resources.gpu_trial import _ask_runtime, _judged
+from shoal.agent.cli.commands.resources.gpu_trial import (
+    _check_only_claimed_gpu_is_visible,
+    _query_gpu_runtime_in_subprocess,
+)
 
 
 def rows(agent):
@@ -205,9 +208,11 @@ def test_the_doctor_tries_each_free_card_as_a_job_would(machine, shoal):
 @pytest.mark.parametrize(("identity", "level"), [("GPU-00000000000000b2", "ok"), ("GPU-00000000000000a1", "problem")])
 def test_the_doctor_asks_hip_about_a_card_of_amd(directory, identity, level):
     driver = FakeDriver(directory / "driver", gpu("GPU-00000000000000a1"), gpu("GPU-00000000000000b2"))
-    seen = _ask_runtime("amd", {**driver.environment, "ROCR_VISIBLE_DEVICES": "GPU-00000000000000b2"})
-    assert _judged({"vendor": "amd", "id": identity}, seen)[0] == level
-    assert _judged({"vendor": "amd", "id": "fff0:e1:00.0"}, seen)[0] == "ok"
+    seen = _query_gpu_runtime_in_subprocess(
+        "amd", {**driver.environment, "ROCR_VISIBLE_DEVICES": "GPU-00000000000000b2"}
+    )
+    assert _check_only_claimed_gpu_is_visible({"vendor": "amd", "id": identity}, seen)[0] == level
+    assert _check_only_claimed_gpu_is_visible({"vendor": "amd", "id": "fff0:e1:00.0"}, seen)[0] == "ok"
 
 
 def test_a_card_outside_its_fabric_gets_no_work_until_it_has_joined(machine, shoal, eventually):

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import psutil
 import pytest
-from shoal.agent.cli.demo.demo import Interrupts
+from shoal.agent.cli.demo.demo import StopSignalHandler
 from shoal.agent.cli.demo.processes import DemoCluster
 
 from tests.deadlines import PATIENCE
@@ -144,12 +144,12 @@ def test_what_was_killed_is_stopped_with_the_others(directory):
 
     cluster = Sleepers(directory)
     for name in ("a", "b", "c"):
-        cluster.start(name, {}, simulated=True)
+        cluster.start_agent(name, {}, simulated=True)
         cluster.client(name)
-    cluster.kill("b")
+    cluster.kill_agent("b")
     cluster.stop()
     cluster.stop()
-    assert [psutil.pid_exists(pid) for pid in cluster.pids()] == [False] * 3
+    assert [psutil.pid_exists(pid) for pid in cluster.agent_pids()] == [False] * 3
 
 
 @pytest.mark.parametrize("moment", ["Starting five agents", pytest.param("Killing", marks=pytest.mark.big)])
@@ -193,22 +193,22 @@ def test_a_demo_that_is_kept_says_how_to_talk_to_it_and_how_to_stop_it(demo, dir
     assert ours(directory) == []
 
 
-@pytest.mark.parametrize("step", [DemoCluster.kill, DemoCluster.address])
+@pytest.mark.parametrize("step", [DemoCluster.kill_agent, DemoCluster.wait_for_gossip_address])
 def test_a_signal_inside_popen_does_not_block_the_cleanup(directory, monkeypatch, step):
     """`Popen.poll` takes a lock before its `try`. After an exception there, `wait` would block for ever."""
     monkeypatch.setattr(signal, "signal", lambda *_: None)
     monkeypatch.setattr(DemoCluster, "command", lambda *_: ["sleep", "20"])
-    interrupts = Interrupts()
-    cluster = DemoCluster(directory, defer_signals=interrupts.held)
-    cluster.start("a", {}, simulated=True)
+    interrupts = StopSignalHandler()
+    cluster = DemoCluster(directory, defer_signals=interrupts.deferred)
+    cluster.start_agent("a", {}, simulated=True)
     lock = cluster._processes["a"]._waitpid_lock
 
     def signal_after_acquire(_frame, event, function):
         if event == "c_return" and function == lock.acquire:
             sys.setprofile(None)
-            interrupts._arrived(signal.SIGTERM, None)
+            interrupts._handle_signal(signal.SIGTERM, None)
 
-    interrupts.begin()
+    interrupts.end_deferral()
     sys.setprofile(signal_after_acquire)
     with pytest.raises(KeyboardInterrupt):
         step(cluster, "a")
@@ -219,4 +219,4 @@ def test_a_signal_inside_popen_does_not_block_the_cleanup(directory, monkeypatch
 @pytest.mark.parametrize(("length", "name"), [(20, "Laboratory-MacBook-Pro.sock"), (68, "Laboratory-MacBo.sock")])
 def test_the_name_of_a_socket_is_cut_only_if_its_path_is_too_long(length, name):
     folder = Path("/".ljust(length, "t"))
-    assert DemoCluster(folder).socket("Laboratory-MacBook-Pro") == str(folder / name)
+    assert DemoCluster(folder).socket_path("Laboratory-MacBook-Pro") == str(folder / name)

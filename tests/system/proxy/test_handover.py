@@ -25,7 +25,7 @@ def test_the_next_process_takes_the_socket_while_the_earlier_one_drains(cluster,
     def start(*words, stored=None):
         variables = {"SHOAL_API_SOCKET": str(agent.socket)}
         line = InstalledCommand(token="t", words=["proxy", *words], directory="/", variables=variables)
-        UserUnit(directory / "unit").store(CommandStack().pushed(line))
+        UserUnit(directory / "unit").store_commands(CommandStack().with_command_pushed(line))
         script = 'LISTEN_FDS=1 LISTEN_PID=$$ exec "$@" 3<&0' if stored else 'exec "$@"'
         command = ["sh", "-c", script, "sh", *shoal_command_line(INSTALLED_FLAG, str(directory / "unit"))]
         environment = clean_environment(NOTIFY_SOCKET=manager.getsockname())

@@ -80,7 +80,7 @@ def _log(style, text, **more):
 def _journal(text):
     """Returns a journal entry: the message, and each field as `journalctl` shows it."""
     fields = {"event": "node.bad_name", "level": "warning", "name": text}
-    (message, _, named), _ = log_setup._to_journal_arguments(
+    (message, _, named), _ = log_setup._event_to_journal_arguments(
         None, "warning", log_setup._escape_control_characters(None, "warning", fields)
     )
     return "\n".join([message, *map(str, named.values())])

@@ -4,7 +4,7 @@ import shlex
 from types import SimpleNamespace
 
 import pytest
-from shoal.agent.cli.commands.jobs.options import options_of, parse_job
+from shoal.agent.cli.commands.jobs.options import build_job_options, parse_job_command_line
 from shoal.agent.cli.commands.jobs.submit import submit
 from shoal.agent.errors import BadArgument, UnknownNode
 from shoal.agent.jobs.detached.runner_messages import PrepareCopy
@@ -32,7 +32,7 @@ class Cluster:
 
 
 def typed(line):
-    return options_of(parse_job(submit.parser("submit"), shlex.split(line)))
+    return build_job_options(parse_job_command_line(submit.parser("submit"), shlex.split(line)))
 
 
 def test_python_reads_a_slurm_script_and_a_tilde_as_the_command_line_does(tmp_path, monkeypatch):

@@ -31,10 +31,10 @@ _MAX_PARALLEL_READS = 64
 _MAX_LISTED_ITEMS = 8
 
 
-def listed(ids: Sequence[str]) -> str:
+def format_truncated_list(items: Sequence[str]) -> str:
     """Joins the items with commas. A long list is cut short, and ends with a count such as `and 3 more`."""
-    more = f" and {len(ids) - _MAX_LISTED_ITEMS} more" if len(ids) > _MAX_LISTED_ITEMS else ""
-    return ", ".join(ids[:_MAX_LISTED_ITEMS]) + more
+    more = f" and {len(items) - _MAX_LISTED_ITEMS} more" if len(items) > _MAX_LISTED_ITEMS else ""
+    return ", ".join(items[:_MAX_LISTED_ITEMS]) + more
 
 
 def _readable_shared_home_queues(queues: QueueFinder) -> list[SharedHomeQueue]:
@@ -52,7 +52,7 @@ def _readable_shared_home_queues(queues: QueueFinder) -> list[SharedHomeQueue]:
     return readable
 
 
-def home_queues(queues: QueueFinder) -> list[QueueClient]:
+def shared_home_queue_clients(queues: QueueFinder) -> list[QueueClient]:
     """Returns a client for each of the user's other job queues in the shared home directory.
 
     If all jobs of a queue have finished, its client reads the database directly, which avoids an ssh login.
@@ -63,16 +63,18 @@ def home_queues(queues: QueueFinder) -> list[QueueClient]:
     ]
 
 
-def other_queues(queues: QueueFinder, *, logs_in: bool) -> list[QueueClient]:
+def find_queues_of_other_nodes(queues: QueueFinder, *, allow_ssh_login: bool) -> list[QueueClient]:
     """Returns the job queues of other nodes whose jobs `shoal jobs` should list.
 
     Nodes that do not share this home directory need an ssh login. Their queues are included only if `logs_in` is true.
     Otherwise a warning names those nodes.
     """
-    clients = home_queues(queues)
+    clients = shared_home_queue_clients(queues)
     nodes = sorted(queues.claims_of_queues_outside_shared_home())
-    if nodes and not logs_in:
-        output.warn(f"you also have jobs that were submitted on {listed(nodes)}; to list them, add --everywhere")
+    if nodes and not allow_ssh_login:
+        output.warn(
+            f"you also have jobs that were submitted on {format_truncated_list(nodes)}; to list them, add --everywhere"
+        )
         return clients
     for node in nodes:
         try:
@@ -82,7 +84,9 @@ def other_queues(queues: QueueFinder, *, logs_in: bool) -> list[QueueClient]:
     return clients
 
 
-def from_each(queues: Sequence[QueueClient], read: Callable[[QueueClient], T]) -> list[tuple[QueueClient, T]]:
+def read_queues_in_parallel(
+    queues: Sequence[QueueClient], read: Callable[[QueueClient], T]
+) -> list[tuple[QueueClient, T]]:
     """Calls `read` on all job queues in parallel, and returns each queue that succeeded with its result.
 
     If a queue does not respond in time, its database in the shared home directory is read instead, where possible. A
@@ -121,11 +125,11 @@ def from_each(queues: Sequence[QueueClient], read: Callable[[QueueClient], T]) -
             output.warn(f"your jobs of {node} are left out: {outcome.message}")
         else:
             results.append((queue, outcome[0]))
-    warn_of_problems(queue for queue, _ in results)
+    warn_of_unreachable_queues(queue for queue, _ in results)
     return results
 
 
-def warn_of_problems(queues: Iterable[QueueClient]) -> None:
+def warn_of_unreachable_queues(queues: Iterable[QueueClient]) -> None:
     """Warns about each job queue that has unfinished jobs but could not be reached.
 
     The jobs of such a queue are shown from its database, so their state may be out of date.
@@ -140,7 +144,9 @@ def warn_of_problems(queues: Iterable[QueueClient]) -> None:
             output.warn(f"your jobs of {queue.name} are shown as they were last stored: {problem.message}{hint}")
 
 
-def unfinished_elsewhere(queues: QueueFinder, name: str | None) -> list[tuple[list[str], Callable[[], QueueClient]]]:
+def find_unfinished_jobs_of_other_nodes(
+    queues: QueueFinder, job_name: str | None
+) -> list[tuple[list[str], Callable[[], QueueClient]]]:
     """Finds the user's unfinished jobs that were submitted on other nodes, optionally only those called `name`.
 
     Returns one pair for each job queue: the job ids, and a function that returns a client for that queue.
@@ -148,20 +154,20 @@ def unfinished_elsewhere(queues: QueueFinder, name: str | None) -> list[tuple[li
     jobs_by_queue: list[tuple[list[str], Callable[[], QueueClient]]] = []
     # Queues in the shared home directory are read from their databases.
     for queue in _readable_shared_home_queues(queues):
-        job_numbers = queue.snapshot.store.unfinished_job_ids(name)
+        job_numbers = queue.snapshot.store.unfinished_job_ids(job_name)
         ids = [f"{number}{queues.node_suffix_for_job_id(queue, number)}" for number in job_numbers]
         if ids:
             jobs_by_queue.append((ids, lambda queue=queue: queue))
     # The jobs of all other queues are known only from their claims, whose `note` field is the job's name.
     for node, claims in sorted(queues.claims_of_queues_outside_shared_home().items()):
-        claimed_numbers = {parse_job_id(claim["job"]).job for claim in claims if name in (None, claim["note"])}
+        claimed_numbers = {parse_job_id(claim["job"]).job for claim in claims if job_name in (None, claim["note"])}
         if claimed_numbers:
             ids = [f"{number}@{node}" for number in sorted(claimed_numbers)]
             jobs_by_queue.append((ids, functools.partial(queues.current_queue_of_node, node)))
     return jobs_by_queue
 
 
-def take_over_from(node: str, queues: QueueFinder, options: argparse.Namespace) -> str:
+def take_over_queues_of_node(node: str, queues: QueueFinder, options: argparse.Namespace) -> str:
     """Moves the user's job queues from `node` to this node, for `shoal jobs --take-over NODE`.
 
     A queue is moved if its job ids end in `@NODE`, or if `node` currently hosts it. Returns the node name that appears

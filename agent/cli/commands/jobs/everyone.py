@@ -22,20 +22,20 @@ _TASK_INDEX_PATTERN = re.compile(r"_[0-9]+(?=@)")
 _GANG_SUFFIX_PATTERN = re.compile(r"\.[0-9]+$")
 
 
-def show_everyone(options: argparse.Namespace) -> int:
+def print_jobs_of_all_users(options: argparse.Namespace) -> int:
     """Prints the running and waiting jobs of all users. Returns the exit code."""
     shoal = create_agent_client(options)
     require_demand_support(shoal, "jobs --everyone")
     response = shoal.call("claims", drop_none_values(all=True, fold=supports_time_limits(shoal.hello()) or None))
-    rows = jobs_of(response["claims"], response.get("waiters", ()))
+    rows = summarise_claims_by_job(response["claims"], response.get("waiters", ()))
     if options.output == "name":
         output.write_lines(*(output.to_printable(row["id"]) for row in rows))
     else:
         output.write_rows({"jobs": rows}, rows, options.output, _COLUMNS)
-    return texts.report_unanswered(response, "the list has only the other nodes")
+    return texts.report_unresponsive_nodes(response, "the list has only the other nodes")
 
 
-def jobs_of(claims: Iterable[TableRow], waiters: Iterable[TableRow]) -> list[Answer]:
+def summarise_claims_by_job(claims: Iterable[TableRow], waiters: Iterable[TableRow]) -> list[Answer]:
     """Groups claims and waiting requests by job, and returns one summary row for each job, sorted by user.
 
     All tasks of an array job share one row. So do all claims of a gang-scheduled job.
@@ -68,13 +68,13 @@ def _build_job_summary_row(user: str, job_id: str, claims: Sequence[TableRow], w
         "nodes": sorted({claim["name"] for claim in claims}),
         "run_s": max((claim["since_s"] or 0 for claim in claims), default=None),
         "ends_s": None if None in seconds_until_end else max(filter(None, seconds_until_end), default=None),
-        "idle_s": max(idle_tasks(claims).values(), default=None),
+        "idle_s": max(gpu_idle_seconds_by_task(claims).values(), default=None),
         "starts_within_s": first_waiter.get("starts_within_s"),
         "reason": first_waiter.get("prospect"),
     }
 
 
-def idle_tasks(claims: Iterable[TableRow]) -> dict[str, float]:
+def gpu_idle_seconds_by_task(claims: Iterable[TableRow]) -> dict[str, float]:
     """Returns the number of seconds for which each task's GPUs have been idle. Tasks with busy GPUs are omitted.
 
     The key is the task's id, such as `17_3`, or the claim id if the claim has no job id. A task with several claims
@@ -88,7 +88,7 @@ def idle_tasks(claims: Iterable[TableRow]) -> dict[str, float]:
     return {task: min(seconds) for task, seconds in idle_seconds_by_claim.items() if min(seconds)}
 
 
-def idle_text(idle_seconds: float | None) -> str:
+def format_gpu_idle_note(idle_seconds: float | None) -> str:
     """Returns a text such as `GPU idle for 20m`, or "" if the GPU has been idle only briefly.
 
     Short pauses are normal, for example while a job loads its data.
@@ -114,5 +114,5 @@ _COLUMNS: Sequence[Column] = (
     ("NODES", lambda row: ",".join(row["nodes"]) or "-"),
     ("TIME", lambda row: claim_texts.format_seconds(row["run_s"])),
     ("ENDS", claim_texts.format_time_until_end),
-    ("REASON", lambda row: "; ".join(filter(None, (idle_text(row["idle_s"]), row["reason"])))),
+    ("REASON", lambda row: "; ".join(filter(None, (format_gpu_idle_note(row["idle_s"]), row["reason"])))),
 )

@@ -22,13 +22,13 @@ from ....protocol.service_status import ServiceStatus
 from ... import claim_texts, output
 from ...output import TableRow
 from ...service_texts import format_last_failure
-from .elsewhere import from_each, home_queues, listed
+from .elsewhere import format_truncated_list, read_queues_in_parallel, shared_home_queue_clients
 
 # Maximum number of finished jobs to search in each job queue, starting with the newest.
 _MAX_SEARCHED_JOBS = 1000
 
 
-class NamedJobs:
+class JobFinderByName:
     """Looks up the user's jobs by name, which may be the name of their workers or the job name (`--name`)."""
 
     def __init__(self, agent: JobClient, queues: QueueFinder, name: str) -> None:
@@ -36,12 +36,12 @@ class NamedJobs:
         # The claim ids of the workers already seen. None is included so that workers without a claim are skipped.
         self._known_claims: set[str | None] = {None}
 
-    def find(self) -> list[JobId]:
+    def find_job_ids(self) -> list[JobId]:
         """Returns the running jobs with this name. Raises ShoalError if no job is found.
 
         If no job is running, returns the job that failed last, or else the jobs that are still waiting.
         """
-        if worker_jobs := self.new_workers():
+        if worker_jobs := self.find_jobs_of_new_workers():
             self._warn_if_service_is_down()
             return worker_jobs
         jobs = self._search_job_queues()
@@ -53,12 +53,12 @@ class NamedJobs:
             return [target]
         if waiting := [target for target, job in jobs if not job["is_over"]]:
             return waiting
-        raise self._why_none()
+        raise self._build_not_found_error()
 
-    def new_workers(self) -> list[JobId]:
+    def find_jobs_of_new_workers(self) -> list[JobId]:
         """Returns the job ids of the user's workers that have appeared since the previous call."""
         job_ids: set[str] = set()
-        for worker in filter(belongs_to_current_user, self._published()["workers"]):
+        for worker in filter(belongs_to_current_user, self._fetch_workers_and_supervisors()["workers"]):
             if worker["claim_id"] in self._known_claims:
                 continue
             self._known_claims.add(worker["claim_id"])
@@ -70,9 +70,9 @@ class NamedJobs:
                 job_ids |= {claim_texts.qualified_job_id(claim) for claim in response["claims"] if claim.get("job")}
         return [parse_job_id(job_id) for job_id in sorted(job_ids)]
 
-    def is_published(self) -> bool:
+    def has_worker_or_supervisor(self) -> bool:
         """Returns True if the user currently has a worker or a supervisor with this name."""
-        response = self._published()
+        response = self._fetch_workers_and_supervisors()
         return any(map(belongs_to_current_user, (*response["workers"], *response["supervisors"])))
 
     def _warn_if_service_is_down(self) -> None:
@@ -84,7 +84,7 @@ class NamedJobs:
             if service.state == "down" and service.failure and belongs_to_current_user(service.to_map()):
                 output.warn(f"{self._name} is down; {service.unhealthy or format_last_failure(service, time.time())}")
 
-    def _published(self) -> TableRow:
+    def _fetch_workers_and_supervisors(self) -> TableRow:
         """Returns the workers and supervisors of all users that are published under this name."""
         # The call fails if the agent is too old, or if the name is valid for a job but not for a worker.
         with contextlib.suppress(UnknownCall, BadArgument):
@@ -92,7 +92,13 @@ class NamedJobs:
         return {"workers": [], "supervisors": []}
 
     def _own_supervisor_node_names(self) -> list[str]:
-        return sorted({row["node"] for row in self._published()["supervisors"] if belongs_to_current_user(row)})
+        return sorted(
+            {
+                row["node"]
+                for row in self._fetch_workers_and_supervisors()["supervisors"]
+                if belongs_to_current_user(row)
+            }
+        )
 
     def _search_job_queues(self) -> list[tuple[JobId, TableRow]]:
         """Searches the user's job queues for jobs with this name, and returns the id and summary of each.
@@ -100,7 +106,7 @@ class NamedJobs:
         It searches the local queue, the queues in the shared home directory, and the queues on the nodes where the user
         has a supervisor with this name.
         """
-        queues = [self._queues.local_queue, *home_queues(self._queues)]
+        queues = [self._queues.local_queue, *shared_home_queue_clients(self._queues)]
         for node in self._own_supervisor_node_names():
             try:
                 if isinstance(queue := self._queues.current_queue_of_node(node), RemoteQueue):
@@ -113,12 +119,12 @@ class NamedJobs:
 
         return [
             (parse_job_id(job["id"] + self._queues.node_suffix_for_job_id(queue, job["shown"]["job"])), job)
-            for queue, jobs in from_each(queues, read)
+            for queue, jobs in read_queues_in_parallel(queues, read)
             for job in jobs
             if job["shown"]["name"] == self._name
         ]
 
-    def _why_none(self) -> ShoalError:
+    def _build_not_found_error(self) -> ShoalError:
         """Returns the error that best explains why no job was found for the name."""
         name = self._name
         services: list[ServiceStatus] = []
@@ -128,7 +134,7 @@ class NamedJobs:
         own_service = next((service for service in same_name if belongs_to_current_user(service.to_map())), None)
 
         if own_service and own_service.lost_on:
-            lost_nodes = listed(own_service.lost_on)
+            lost_nodes = format_truncated_list(own_service.lost_on)
             return Unreachable(f"the jobs of {name} were started from {lost_nodes}, which does not answer")
         if own_service and own_service.supervisor:
             node = own_service.supervisor
@@ -137,7 +143,7 @@ class NamedJobs:
         if own_service:
             return Refused(f"found no submitted jobs among the workers of {name}, and only those have a log")
         if same_name:
-            users = listed([service.user or "another user" for service in same_name])
+            users = format_truncated_list([service.user or "another user" for service in same_name])
             return Refused(f"{name} belongs to {users}, and you can read only your own logs")
 
         # No service has this name, so it is probably mistyped.

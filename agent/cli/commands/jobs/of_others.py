@@ -16,7 +16,7 @@ from ....jobs.queue.batch import JobId, parse_job_id
 from ....jobs.queue.client import belongs_to_current_user
 from ... import claim_texts, output
 from ...output import Answer, TableRow
-from .elsewhere import listed
+from .elsewhere import format_truncated_list
 
 # After cancelling a task of an array job, wait this long for the owner's job queue to start another task.
 _NEXT_TASK_WAIT_SECONDS = 2.0
@@ -42,7 +42,7 @@ def _find_job_waiters_and_claims(agent: JobClient, target: JobId) -> list[TableR
     return rows
 
 
-def is_only_of_others(agent: JobClient, target: JobId) -> bool:
+def is_admin_naming_other_users_job(agent: JobClient, target: JobId) -> bool:
     """Returns True if the caller is an administrator, and only other users have an active job with this id.
 
     A job is active if it has a claim or a waiting request.
@@ -53,7 +53,7 @@ def is_only_of_others(agent: JobClient, target: JobId) -> bool:
     return False
 
 
-def owner_hint(agent: JobClient, target: JobId) -> str | None:
+def other_users_job_hint(agent: JobClient, target: JobId) -> str | None:
     """Returns a hint that names the owner of the job `target`, and the command that cancels the job.
 
     Returns None unless the job has claims or waiting requests, and all of them belong to other users.
@@ -69,7 +69,7 @@ def owner_hint(agent: JobClient, target: JobId) -> str | None:
     return f"{user} has a job {full_id}; {how} cancel {full_id}"
 
 
-def cancel_shown(agent: JobClient, target: JobId, user: str | None) -> Answer:
+def cancel_job_of_other_user(agent: JobClient, target: JobId, user: str | None) -> Answer:
     """Cancels another user's job through its claims and waiting requests, and returns its output row.
 
     If `user` is None, exactly one user must have a job with this id.
@@ -122,7 +122,7 @@ def _cancel_tasks_until_none_appear(agent: JobClient, target: JobId, owner: str,
         rows = _find_job_waiters_and_claims(agent, target)
 
 
-def cancel_all_of(agent: JobClient, user: str) -> tuple[list[Answer], int]:
+def cancel_all_work_of_user(agent: JobClient, user: str) -> tuple[list[Answer], int]:
     """Cancels all current waiting requests and claims of a user. Returns their output rows and the exit code.
 
     The waiting requests are cancelled first, so that they are not granted the resources that the claims release.
@@ -160,7 +160,7 @@ def cancel_all_of(agent: JobClient, user: str) -> tuple[list[Answer], int]:
 
     if silent_nodes := [row["name"] for row in listing.get("unanswered", ())]:
         exit_code = output.print_error(
-            Partial(f"{listed(silent_nodes)} did not answer, and may have more work of {user}")
+            Partial(f"{format_truncated_list(silent_nodes)} did not answer, and may have more work of {user}")
         )
     if not cancelled and not exit_code:
         output.warn(f"{user} has no claims or waiters")
@@ -179,4 +179,4 @@ def _warnings_that_work_may_restart(agent: JobClient, user: str, claims_and_wait
                 name, node = supervisor.name, supervisor.node
                 yield f"{user}'s supervisor of {name} on {node} starts its workers again; end it there"
     if nodes := sorted({row["holder_name"] for row in claims_and_waiters if row.get("job")}):
-        yield f"{user}'s queue on {listed(nodes)} may start jobs that were not in line yet; end it there"
+        yield f"{user}'s queue on {format_truncated_list(nodes)} may start jobs that were not in line yet; end it there"

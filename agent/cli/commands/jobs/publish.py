@@ -8,7 +8,7 @@ import sys
 
 from ... import output
 from ...command import command
-from ...installing import INSTALL_OPTIONS, await_agent, install, serves, uninstall
+from ...installing import INSTALL_OPTIONS, install, report_service_ready, uninstall, wait_for_agent
 from ...parser import make_int_range_parser, option, positional
 
 
@@ -33,7 +33,7 @@ def publish(options: argparse.Namespace) -> int:
     if options.install:
         return install("publish", [options.name], options)
     signal.signal(signal.SIGTERM, lambda _number, _frame: sys.exit(0))
-    await_agent(options.socket, options.unit_run)
+    wait_for_agent(options.socket, options.unit_run)
     with publishing.publish(
         options.name,
         port=options.port,
@@ -43,6 +43,6 @@ def publish(options: argparse.Namespace) -> int:
     ) as server:
         # Wait until the server is ready. If this command runs in a systemd unit, then report that it works.
         server.wait()
-        serves(options.unit_run)
+        report_service_ready(options.unit_run)
         while True:
             signal.pause()

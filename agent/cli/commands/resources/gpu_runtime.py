@@ -38,10 +38,10 @@ class _GpuLibrary:
     def __init__(self, library: ctypes.CDLL, prefix: str) -> None:
         self._library, self.prefix = library, prefix
 
-    def call(self, name: str, *arguments: object) -> None:
+    def call(self, function_name: str, *arguments: object) -> None:
         """Calls the library function whose name is the prefix plus `name`. Raises if it is missing or fails."""
         # Prefer the `_v2` function, because only cuDeviceGetUuid_v2 returns a distinct UUID for each MIG instance.
-        names = (f"{self.prefix}{name}_v2", f"{self.prefix}{name}")
+        names = (f"{self.prefix}{function_name}_v2", f"{self.prefix}{function_name}")
         function = next(filter(None, (getattr(self._library, symbol, None) for symbol in names)), None)
         if function is None:
             raise _CallFailed(f"the library has no {names[1]}")
@@ -56,19 +56,19 @@ class _GpuLibrary:
             return ""
         return f" ({name.value.decode(errors='replace')})"
 
-    def number(self, name: str, *arguments: object) -> int:
+    def call_returning_int(self, function_name: str, *arguments: object) -> int:
         """Calls a library function whose first parameter is an `int *` for the result, and returns that result."""
         result = ctypes.c_int()
-        self.call(name, ctypes.byref(result), *arguments)
+        self.call(function_name, ctypes.byref(result), *arguments)
         return result.value
 
-    def text(self, name: str, device: int) -> str:
+    def call_returning_string(self, function_name: str, device: int) -> str:
         """Calls a library function that writes a string about `device` into a buffer, and returns the string."""
         buffer = ctypes.create_string_buffer(_TEXT_BYTES)
-        self.call(name, buffer, _TEXT_BYTES, device)
+        self.call(function_name, buffer, _TEXT_BYTES, device)
         return buffer.value.decode(errors="replace")
 
-    def uuid(self, device: int) -> str | None:
+    def get_device_uuid(self, device: int) -> str | None:
         buffer = ctypes.create_string_buffer(16)
         with contextlib.suppress(_CallFailed):
             self.call("DeviceGetUuid", buffer, device)
@@ -80,19 +80,22 @@ class _GpuLibrary:
 def _list_visible_gpus(runtime: _GpuLibrary) -> list[dict[str, str | None]]:
     """Returns the UUID and PCI address of each GPU that the CUDA or HIP library sees."""
     runtime.call("Init", 0)
-    count = runtime.number("DeviceGetCount" if runtime.prefix == "cu" else "GetDeviceCount")
-    devices = [runtime.number("DeviceGet", ordinal) for ordinal in range(count)]
+    count = runtime.call_returning_int("DeviceGetCount" if runtime.prefix == "cu" else "GetDeviceCount")
+    devices = [runtime.call_returning_int("DeviceGet", ordinal) for ordinal in range(count)]
     # Create a context on the GPU, because a GPU can be listed and still refuse new processes. Skip this if several GPUs
     # are visible, because some of them may belong to other users.
     if count == 1:
         runtime.call("DevicePrimaryCtxRetain", ctypes.byref(ctypes.c_void_p()), devices[0])
     return [
-        {"uuid": runtime.uuid(device), "address": runtime.text("DeviceGetPCIBusId", device).lower()}
+        {
+            "uuid": runtime.get_device_uuid(device),
+            "address": runtime.call_returning_string("DeviceGetPCIBusId", device).lower(),
+        }
         for device in devices
     ]
 
 
-def ask(vendor: str) -> dict[str, Any]:
+def query_visible_gpus(vendor: str) -> dict[str, Any]:
     """Loads the vendor's GPU library, and lists the GPUs that it sees.
 
     The result has one key: `devices` on success, `error` if a library call failed, or `missing` with the library's name
@@ -114,7 +117,7 @@ def _main() -> None:
     # prints would be flushed at exit, and corrupt the JSON.
     with os.fdopen(os.dup(1), "w") as json_output:
         os.dup2(2, 1)
-        json.dump(ask(sys.argv[1]), json_output)
+        json.dump(query_visible_gpus(sys.argv[1]), json_output)
 
 
 if __name__ == "__main__":

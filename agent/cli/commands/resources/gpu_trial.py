@@ -43,7 +43,7 @@ _COLUMNS: tuple[output.Column, ...] = (
 )
 
 
-def trial(shoal: Client) -> Answer:
+def check_local_gpus(shoal: Client) -> Answer:
     """Checks each GPU of this node. Returns a report with a description of the machine and a row for each GPU."""
     node = shoal.show()
     machine = {"shoal": shoal.status()["version"]} | {key: node.labels[key] for key in _LABELS if node.get(key)}
@@ -61,7 +61,7 @@ def trial(shoal: Client) -> Answer:
     return {"well": is_well, "machine": machine, "gpus": rows}
 
 
-def write_report(report: Answer) -> None:
+def print_gpu_check_report(report: Answer) -> None:
     """Prints the results of `shoal doctor --gpus` as a table, followed by advice on any problems."""
     output.write_lines(output.to_printable(", ".join(f"{key} {value}" for key, value in report["machine"].items())))
     if not report["gpus"]:
@@ -93,7 +93,9 @@ def _claim_and_check_gpu(shoal: Client, gpu: TableRow) -> dict[str, Any]:
         if not claim.granted:
             return {"level": _SKIPPED, "what": f"it was not granted: {claim.reason}"}
         environment = claim.environ()
-        level, message = _judged(gpu, _ask_runtime(gpu["vendor"], environment))
+        level, message = _check_only_claimed_gpu_is_visible(
+            gpu, _query_gpu_runtime_in_subprocess(gpu["vendor"], environment)
+        )
 
     variables = {name: environment[name] for name in _GPU_SELECTION_VARIABLES if environment.get(name)}
     assignments = " ".join(f"{name}={value}" for name, value in variables.items())
@@ -103,7 +105,7 @@ def _claim_and_check_gpu(shoal: Client, gpu: TableRow) -> dict[str, Any]:
     return finding
 
 
-def _ask_runtime(vendor: str, environment: Mapping[str, str]) -> Answer:
+def _query_gpu_runtime_in_subprocess(vendor: str, environment: Mapping[str, str]) -> Answer:
     """Runs `gpu_runtime.py` in a child process with the given environment, and returns its JSON output.
 
     If the child crashes or times out, the result has an `error` key.
@@ -124,7 +126,7 @@ def _ask_runtime(vendor: str, environment: Mapping[str, str]) -> Answer:
         child.kill()
 
 
-def _judged(gpu: TableRow, runtime_output: Answer) -> tuple[str, str]:
+def _check_only_claimed_gpu_is_visible(gpu: TableRow, runtime_output: Answer) -> tuple[str, str]:
     """Compares the GPUs that CUDA or HIP reported with the claimed `gpu`.
 
     Returns the result (`ok`, `problem` or `skipped`) and a message for the user.

@@ -23,7 +23,7 @@ def sealed(backend):
         for number, state in states.items()
     ]
     backend.keys = KeyManager(KeyRing.of([OLD]), "shoal", Random(1), state=None)
-    backend.keys.connect(here=lambda: here, members=lambda: members, publish=lambda _payload: None)
+    backend.keys.connect(local_node_id=lambda: here, members=lambda: members, publish=lambda _payload: None)
     return backend.keys
 
 
@@ -59,7 +59,7 @@ async def test_a_key_installed_by_hand_has_proven_the_waiting_rotation_when_the_
     cluster.add(2, NEW).rotate(key_text(newest), None)  # only NEW proves this node's document
     member = cluster.member(2, State.ALIVE)
     sealed.connect(here=lambda: bytes(16), members=lambda: [member], publish=lambda _payload: None)
-    sealed.on_report(member)
+    sealed.handle_key_report(member)
     await sealed.process_queued_documents()
     assert newest not in sealed.ring.keys
 

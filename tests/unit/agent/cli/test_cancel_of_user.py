@@ -3,7 +3,7 @@
 from unittest import mock
 
 import pytest
-from shoal.agent.cli.commands.jobs.of_others import cancel_all_of
+from shoal.agent.cli.commands.jobs.of_others import cancel_all_work_of_user
 from shoal.agent.errors import NoMatch, NoPermission, Unreachable
 
 
@@ -32,7 +32,7 @@ def test_an_id_that_another_user_has_too_is_cancelled_only_where_it_is_clear(cap
         claims=[("bob", "train", "a"), ("ann", "train", "b"), ("ann", "pair.0", "a")],
         waiters=[("bob", "pair", "a"), ("bob", "next", "b")],
     )
-    assert cancel_all_of(agent, "bob")[1] == 4
+    assert cancel_all_work_of_user(agent, "bob")[1] == 4
     assert agent.ended == [("next", "b"), ("train", "a")]
     assert "pair is left alone" in capsys.readouterr().err
 
@@ -40,7 +40,7 @@ def test_an_id_that_another_user_has_too_is_cancelled_only_where_it_is_clear(cap
 def test_a_failure_stops_nothing_else_and_is_told(capsys):
     claims = [("bob", name, "a") for name in ("over", "far", "near")]
     agent = agent_with(claims, unanswered=["c"], over=NoMatch("ended"), far=Unreachable("a is silent"))
-    rows, code = cancel_all_of(agent, "bob")
+    rows, code = cancel_all_work_of_user(agent, "bob")
     assert ([row["id"] for row in rows], code) == (["near"], 4)
     errors = capsys.readouterr().err
     assert ("a is silent" in errors, "c did not answer" in errors, "ended" in errors) == (True, True, False)
@@ -48,4 +48,4 @@ def test_a_failure_stops_nothing_else_and_is_told(capsys):
 
 def test_only_an_administrator_may_name_another_user():
     with pytest.raises(NoPermission):
-        cancel_all_of(agent_with([("bob", "train", "a")], level="write"), "bob")
+        cancel_all_work_of_user(agent_with([("bob", "train", "a")], level="write"), "bob")

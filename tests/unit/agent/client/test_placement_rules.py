@@ -4,9 +4,9 @@ import shlex
 
 import pytest
 from shoal.agent.cli.command import command_of
-from shoal.agent.cli.commands.jobs.options import options_of
-from shoal.agent.cli.commands.resources.reserving import request_of
-from shoal.agent.cli.installing.functions import command_line
+from shoal.agent.cli.commands.jobs.options import build_job_options
+from shoal.agent.cli.commands.resources.reserving import build_claim_request
+from shoal.agent.cli.installing.functions import build_shoal_arguments
 from shoal.agent.cli.rule_flags import parse_placement_rule_flags
 from shoal.agent.client import hints
 from shoal.agent.client.placement_rules import (
@@ -51,12 +51,14 @@ def test_a_flag_means_the_same_everywhere(rule):
     line = EXAMPLES[rule.keyword]
     rules = parse_placement_rule_flags(parsed("find", line))
     sent = [parse_placement_rule_flags(parsed(command, line)) for command in ("place", "explain")]
-    sent += [options_of(parsed(command, f"{line} --copies 2")).request["options"] for command in ("exec", "submit")]
-    sent.append(request_of(parsed("claim", f"{line} --copies 2"), {})["options"])
+    sent += [
+        build_job_options(parsed(command, f"{line} --copies 2")).request["options"] for command in ("exec", "submit")
+    ]
+    sent.append(build_claim_request(parsed("claim", f"{line} --copies 2"), {})["options"])
     sent.append(parse_job_options(["true"], copies=2, options=rules).request["options"])
     if not rule.hint_for_workers:
-        installed = command_line("supervise", ["web"], "--install", {"options": rules})
-        sent.append(options_of(parsed("supervise", shlex.join(installed[1:]))).rules)
+        installed = build_shoal_arguments("supervise", ["web"], "--install", {"options": rules})
+        sent.append(build_job_options(parsed("supervise", shlex.join(installed[1:]))).rules)
     meant = options_from_map(rules, "")
     assert meant != Options()
     assert [options_from_map(each, "") for each in sent] == [meant] * len(sent)
@@ -110,4 +112,4 @@ def test_a_job_refuses_what_it_would_not_obey(options, cause):
 @pytest.mark.parametrize("options", [{"same": "rack"}, {"anti_affinity": {"label": "rack", "apart_from": ["db"]}}])
 def test_an_installed_service_refuses_what_its_flags_cannot_say(options):
     with pytest.raises(BadArgument, match="a supervisor"):
-        command_line("supervise", ["web"], "--install", {"options": options})
+        build_shoal_arguments("supervise", ["web"], "--install", {"options": options})

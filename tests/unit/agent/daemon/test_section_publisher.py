@@ -45,9 +45,9 @@ def test_one_older_member_means_gossip_for_as_long_as_it_is_there(later):
     assert not driver.is_direct()
     for name in ("new", "old", "me"):
         driver.hear(member(name), CLAIMS)
-    assert driver.updates.count_claim_senders() == 2
+    assert driver.updates.count_other_nodes_gossiping_claims() == 2
     driver.hear(later, RECORD)
-    assert (driver.is_direct(), driver.updates.count_claim_senders()) == (True, 0)
+    assert (driver.is_direct(), driver.updates.count_other_nodes_gossiping_claims()) == (True, 0)
 
 
 @pytest.mark.parametrize("later", [member("old", "0.9.0"), member("old", state=State.DEAD)], ids=["upgraded", "dead"])
@@ -62,6 +62,6 @@ def test_only_sections_that_go_by_gossip_share_its_rate_limit():
     driver = FakeDriver()
     driver.hear(member("small"), CLAIMS)
     driver.hear(member("large", claims=LARGE), CLAIMS)
-    assert driver.updates.count_claim_senders() == 0
+    assert driver.updates.count_other_nodes_gossiping_claims() == 0
     driver.node.me = member("me", claims=LARGE)
-    assert driver.updates.count_claim_senders() == 1
+    assert driver.updates.count_other_nodes_gossiping_claims() == 1

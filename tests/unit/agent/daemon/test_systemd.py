@@ -82,4 +82,4 @@ def test_a_manager_that_is_busy_gets_ready_all_the_same(manager, environment):
     ],
 )
 def test_the_watchdog_is_pinged_twice_as_often_as_it_asks(variables, seconds):
-    assert SystemdNotifier({"NOTIFY_SOCKET": "/run/notify", **variables})._watchdog == seconds
+    assert SystemdNotifier({"NOTIFY_SOCKET": "/run/notify", **variables})._watchdog_interval_s == seconds

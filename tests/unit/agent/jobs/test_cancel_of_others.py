@@ -30,7 +30,7 @@ class Agent:
 
 def cancel(agent, word, user=None):
     without_jobs = SimpleNamespace(queue_of_job=lambda _: SimpleNamespace(exists=False))
-    return control._cancel_one(agent, without_jobs, word, user)
+    return control._cancel_job_or_claim(agent, without_jobs, word, user)
 
 
 @pytest.fixture(autouse=True)

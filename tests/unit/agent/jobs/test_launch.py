@@ -6,7 +6,7 @@ import sys
 
 import pytest
 from shoal.agent.cli.command import command_of
-from shoal.agent.cli.commands.jobs.options import split_command
+from shoal.agent.cli.commands.jobs.options import split_options_from_command
 from shoal.agent.errors import BadConfiguration
 from shoal.agent.jobs.model.spec import JobSpec, merge_variables, without_login_variables
 from shoal.agent.jobs.system import ssh
@@ -29,7 +29,7 @@ from shoal.agent.jobs.system import ssh
     ],
 )
 def test_the_command_is_split_from_the_options(line, own, command):
-    assert split_command(command_of("exec").parser("exec"), line.split()) == (own.split(), command.split())
+    assert split_options_from_command(command_of("exec").parser("exec"), line.split()) == (own.split(), command.split())
 
 
 @pytest.mark.parametrize(

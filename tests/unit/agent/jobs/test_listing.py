@@ -3,7 +3,7 @@
 from types import SimpleNamespace
 
 import pytest
-from shoal.agent.cli.commands.jobs.listing import _of_queues
+from shoal.agent.cli.commands.jobs.listing import _collect_job_rows
 from shoal.agent.jobs.queue import request_handler
 from shoal.agent.jobs.queue.multi_node.store_snapshot import StoreSnapshot
 
@@ -19,5 +19,5 @@ def test_all_jobs_come_in_pages_or_from_an_older_queue_at_once(queue, monkeypatc
     monkeypatch.setattr(request_handler, "_PAGE_SIZE", 3)
     pages, jobs = [], [str(queue.submit()) for _ in range(sum(sizes))]
     queues = SimpleNamespace(local_queue=SimpleNamespace(call=call, exists=True), node_suffix_for_job_id=lambda *_: "")
-    rows = _of_queues(queues, "", SimpleNamespace(output="name", all=True, everywhere=False))
+    rows = _collect_job_rows(queues, "", SimpleNamespace(output="name", all=True, everywhere=False))
     assert ([row["id"] for row in rows], [len(page["jobs"]) for page in pages]) == (jobs, sizes)

@@ -27,14 +27,14 @@ def test_an_administrators_own_job_comes_first_also_if_its_queue_is_out_of_reach
 
     queue.submit()
     monkeypatch.setattr(SharedHomeQueue, "_connect_to_process", refuse)
-    monkeypatch.setattr(control, "is_only_of_others", lambda *_: True)
-    monkeypatch.setattr(control, "cancel_shown", lambda _agent, target, _user: f"another user's {target}")
+    monkeypatch.setattr(control, "is_admin_naming_other_users_job", lambda *_: True)
+    monkeypatch.setattr(control, "cancel_job_of_other_user", lambda _agent, target, _user: f"another user's {target}")
     queues = SimpleNamespace(
         queue_of_job=lambda _: SharedHomeQueue("", "here", read_store_location(queue.directory), "alpha")
     )
     with pytest.raises(Unreachable):
-        control._cancel_one(None, queues, "1@alpha", None)
-    assert control._cancel_one(None, queues, "2@alpha", None) == "another user's 2@alpha"
+        control._cancel_job_or_claim(None, queues, "1@alpha", None)
+    assert control._cancel_job_or_claim(None, queues, "2@alpha", None) == "another user's 2@alpha"
 
 
 def test_extend_does_not_take_a_task_on_a_node_that_the_agent_has_missed_for_ended(spec):

@@ -24,11 +24,11 @@ class BlockingRecord(NodeRecordManager):
 
 
 class BlockingKeys(KeyManager):
-    install = _blocking(KeyManager.plan_install)
-    rotate = _blocking(KeyManager.plan_rotate)
-    use = _blocking(KeyManager.plan_use)
-    remove = _blocking(KeyManager.plan_remove)
-    _follow_member = _blocking(KeyManager.plan_adoption)
+    install = _blocking(KeyManager.plan_install_key)
+    rotate = _blocking(KeyManager.plan_rotate_key)
+    use = _blocking(KeyManager.plan_use_key)
+    remove = _blocking(KeyManager.plan_remove_key)
+    _follow_member = _blocking(KeyManager.plan_document_adoption)
 
     def _queue_document(self, document, member, epochs):
         super()._queue_document(document, member, epochs)

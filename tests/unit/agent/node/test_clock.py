@@ -70,12 +70,12 @@ def test_a_reading_holds_until_one_of_its_clocks_is_set():
     machine = Machine()
     first = ClockReading.from_clocks(machine.clock, 5.0)
     machine.wait(1000.4)
-    assert first.has_same_offsets(ClockReading.from_clocks(machine.clock, 1005.4))
-    assert not first.has_same_offsets(ClockReading.from_clocks(machine.clock, 5000.0)), (
+    assert first.has_same_clock_offsets(ClockReading.from_clocks(machine.clock, 1005.4))
+    assert not first.has_same_clock_offsets(ClockReading.from_clocks(machine.clock, 5000.0)), (
         "the vitals counter continues from a forged value"
     )
     machine.wrong = 30.0
-    assert not first.has_same_offsets(ClockReading.from_clocks(machine.clock, 1005.4)), "NTP set the wall clock"
+    assert not first.has_same_clock_offsets(ClockReading.from_clocks(machine.clock, 1005.4)), "NTP set the wall clock"
 
 
 @pytest.mark.parametrize("given", [None, ClockReading(unix=1_700_000_000, ticks=55, step=-7)])

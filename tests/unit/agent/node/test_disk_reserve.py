@@ -8,7 +8,7 @@ def named_after(*measurements):
     """Returns the path that the reason names after each measurement, with a reserve of 1000 MiB."""
     reserve, named = DiskReserve(1000), []
     for free_mb in measurements:
-        reserve.observe({path: DiskSpace(free_mb=mb) for path, mb in free_mb.items()})
+        reserve.update_from_measurements({path: DiskSpace(free_mb=mb) for path, mb in free_mb.items()})
         named.append(reserve.cordon_reason.partition(" ")[0])
     return named
 
@@ -29,14 +29,14 @@ def test_the_reason_keeps_its_path_while_that_is_full_and_watched():
 @pytest.mark.parametrize("folder", ["/long" * 500, "/two\nlines", "/\udcff", "/Büro"])
 def test_other_nodes_accept_the_reason_for_any_path(folder):
     reserve = DiskReserve(1 << 40)
-    reserve.observe({f"{folder}/scratch": DiskSpace(free_mb=0)})
+    reserve.update_from_measurements({f"{folder}/scratch": DiskSpace(free_mb=0)})
     assert "/scratch is too full" in sanitize_reason(reserve.cordon_reason)
 
 
 def reasons_after(inodes, *free_inodes, reserve_mb=1000):
     reserve, reasons = DiskReserve(reserve_mb), []
     for free in free_inodes:
-        reserve.observe({"/a": DiskSpace(free_mb=5000, inodes=inodes, free_inodes=free)})
+        reserve.update_from_measurements({"/a": DiskSpace(free_mb=5000, inodes=inodes, free_inodes=free)})
         reasons.append(reserve.cordon_reason.partition(";")[0])
     return reasons
 
@@ -53,7 +53,7 @@ def test_without_a_reserve_inodes_close_nothing():
 
 def test_a_disk_that_lacks_space_and_inodes_must_regain_both():
     reserve = DiskReserve(1000)
-    reserve.observe({"/a": DiskSpace(free_mb=0, inodes=10**6, free_inodes=0)})
+    reserve.update_from_measurements({"/a": DiskSpace(free_mb=0, inodes=10**6, free_inodes=0)})
     assert "too full" in reserve.cordon_reason
-    reserve.observe({"/a": DiskSpace(free_mb=5000, inodes=10**6, free_inodes=0)})
+    reserve.update_from_measurements({"/a": DiskSpace(free_mb=5000, inodes=10**6, free_inodes=0)})
     assert "inodes" in reserve.cordon_reason

@@ -3,7 +3,7 @@
 import itertools
 
 import pytest
-from shoal.agent.node.gpu_owner.election import ClaimProcesses, GpuContender, preferred_other_owner
+from shoal.agent.node.gpu_owner.election import ClaimedGpuProcessTracker, GpuContender, preferred_other_owner
 from shoal.agent.node.gpu_owner.neighbours import NeighbourAgent
 from shoal.agent.node.gpu_owner.section import GpuOwnershipStatus, OwnershipPayload
 
@@ -33,11 +33,11 @@ def test_from_any_state_one_owner_remains_and_no_step_adds_a_second(agents):
 
 
 def test_only_processes_that_came_with_a_claim_hold_a_gpu():
-    processes = ClaimProcesses()
-    processes.observe({1}, is_claimed=False)
-    processes.observe({1, 2}, is_claimed=True)
-    processes.observe({1, 2, 3}, is_claimed=False)
-    processes.observe({1, 3, 4}, is_claimed=False)
+    processes = ClaimedGpuProcessTracker()
+    processes.update_from_measurement({1}, is_claimed=False)
+    processes.update_from_measurement({1, 2}, is_claimed=True)
+    processes.update_from_measurement({1, 2, 3}, is_claimed=False)
+    processes.update_from_measurement({1, 3, 4}, is_claimed=False)
     assert processes.pids == {3}
 
 

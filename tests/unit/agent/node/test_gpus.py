@@ -1,5 +1,5 @@
 import pytest
-from shoal.agent.node.gpus import GpuDevice, expand_gpu_groups, gpu_environment
+from shoal.agent.node.gpus import GpuDevice, expand_gpu_groups, gpu_visibility_env_vars
 from shoal.agent.node.hardware import simulated_gpus
 from shoal.capabilities import DeviceGroup
 
@@ -25,12 +25,14 @@ def device(vendor, number, uuid=None, others=(), **more):
     ],
 )
 def test_the_environment_selects_the_devices_and_hides_other_vendors(vendor, variables):
-    assert gpu_environment([device(vendor, 0, "GPU-a", [vendor]), device(vendor, 3, None, [vendor])]) == variables
+    assert (
+        gpu_visibility_env_vars([device(vendor, 0, "GPU-a", [vendor]), device(vendor, 3, None, [vendor])]) == variables
+    )
 
 
 def test_amd_is_hidden_in_a_way_that_ray_takes():
-    assert gpu_environment([]) == HIDDEN | NO_AMD | NO_VULKAN
-    assert gpu_environment([device("nvidia", 0, others=["amd"])]).items() >= NO_AMD.items()
+    assert gpu_visibility_env_vars([]) == HIDDEN | NO_AMD | NO_VULKAN
+    assert gpu_visibility_env_vars([device("nvidia", 0, others=["amd"])]).items() >= NO_AMD.items()
 
 
 @pytest.mark.parametrize(
@@ -46,7 +48,7 @@ def test_amd_is_hidden_in_a_way_that_ray_takes():
 )
 def test_vulkan_sees_no_gpu_of_another_claim(devices, variables):
     assert {
-        name: value for name, value in gpu_environment(devices).items() if name in (*NO_VULKAN, "DRI_PRIME")
+        name: value for name, value in gpu_visibility_env_vars(devices).items() if name in (*NO_VULKAN, "DRI_PRIME")
     } == variables
 
 

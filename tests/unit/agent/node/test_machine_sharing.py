@@ -2,14 +2,14 @@
 
 import pytest
 from shoal.agent.node.gpu_owner.machine_share import (
-    MachineAgent,
+    AgentOnMachine,
     agents_sharing_capacity,
-    followed_system_agent,
+    find_system_agent_to_follow,
     governing_system_agents,
     sum_neighbour_grants,
 )
 from shoal.agent.node.gpu_owner.neighbours import NeighbourAgent
-from shoal.agent.node.gpu_owner.section import OwnershipPayload, decode_record_fields
+from shoal.agent.node.gpu_owner.section import OwnershipPayload, decode_node_record_fields
 from shoal.agent.node.sections import LabelSource, SchedulePayload, encode_msgpack
 from shoal.capabilities import NodeCapabilities
 from shoal.placement.nodes.node_record import NodeRecord, NodeState, Schedulable
@@ -24,7 +24,9 @@ def resident(name, *, granted=0, stated=None, cgroups="host", state=NodeState.AL
     record = NodeCapabilities(labels={"hostname": "box", "cpu_count": 8, "ram_mb": 1000, **labels})
     usage = Usage(claimed=(("memory", granted), ("licence", 1)), foreign_mb=7)
     node = NodeRecord(node_id=name, addr=name, capabilities=record, usage=usage, state=state)
-    return MachineAgent(NeighbourAgent(name, 1, told, state.is_living), node, {stated: LabelSource()} if stated else {})
+    return AgentOnMachine(
+        NeighbourAgent(name, 1, told, state.is_living), node, {stated: LabelSource()} if stated else {}
+    )
 
 
 def subtracted(me, *others):
@@ -65,7 +67,7 @@ def test_under_a_limit_grants_from_outside_fill_the_rest_of_the_machine_first(ot
 
 def test_a_program_follows_the_one_service_of_its_host_also_while_it_is_stopped():
     def follows(me, *others):
-        node = followed_system_agent(me, governing_system_agents(me, others))
+        node = find_system_agent_to_follow(me, governing_system_agents(me, others))
         return node and node.node_id
 
     me, stopped, running = resident("me"), resident("service-old", state=NodeState.LEFT), resident("service")
@@ -81,7 +83,7 @@ def test_the_stricter_schedule_is_published_and_the_own_one_returns():
     schedule = BlockingSchedule(None, lambda data: sent.append(SchedulePayload.decode(data)))
     schedule.change(Schedulable.CORDONED, weight=50)
     for of_service in (Schedulable.CORDONED, Schedulable.DRAINING, Schedulable.YES):
-        schedule.follow_system_agent(SchedulePayload(of_service))
+        schedule.adopt_system_agent_schedule(SchedulePayload(of_service))
     assert [(each.schedulable, each.weight) for each in sent] == [("cordoned", 50), ("draining", 50), ("cordoned", 50)]
 
 
@@ -95,6 +97,6 @@ def test_the_stricter_schedule_is_published_and_the_own_one_returns():
     ],
 )
 def test_the_section_says_whose_jobs_can_reach_the_agent(section, users):
-    node = NodeRecord(node_id="n", **decode_record_fields(section))
+    node = NodeRecord(node_id="n", **decode_node_record_fields(section))
     assert list(filter(node.runs_jobs_of, ["ann", "bob", "root"])) == users
     assert node.runs_jobs_of(None)

@@ -98,7 +98,7 @@ def test_notes_of_proxies_have_their_own_limit_and_are_neither_workers_nor_store
                 note = Runtime(name="chat", instance=str(number), handle="h", labels={"shoal.why": "x" * 170})
                 held.enter_context(runtimes.register(note, 1001, PublicationState.AVOIDING))
         assert (len(RuntimesPayload.decode(sections[-1]).avoiding), runtimes.ready_runtimes) == (20, ())
-        runtimes._store(runtimes._entries)
+        runtimes._save_entries(runtimes._entries)
         assert RuntimeRegistry(sections.append, runtimes._state)._entries == []
         for number in range(MAX_RUNTIMES):
             labels = {"shoal.a": "d" * 60, "b": "d" * 100}
@@ -114,7 +114,7 @@ def test_an_actor_keeps_its_first_stamp_when_it_gets_ready_and_over_a_restart_of
         runtimes = RuntimeRegistry(sections.append, state)
         runtimes.register(actor, stage=PublicationState.STARTING, follows="b:1")
         runtimes.register(actor, follows="minority")
-        runtimes._store(runtimes._entries)
+        runtimes._save_entries(runtimes._entries)
         RuntimeRegistry(sections.append, state).register(actor)
     shown = [RuntimesPayload.decode(section).runtimes[0].labels for section in sections[1:]]
     assert shown == [{"shoal.follows": "b:1"}] * 2

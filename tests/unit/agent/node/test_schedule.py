@@ -155,7 +155,7 @@ def test_a_note_that_makes_no_sense_costs_the_note_only(fields, read):
 def test_the_cordon_for_a_disk_is_published_once_and_never_stored(state, told, clock, time):
     schedule = BlockingSchedule(state, told.append, clock)
     for reason in ("", "full", "full"):
-        schedule.cordon_for_disk(reason)
+        schedule.set_full_disk_cordon(reason)
         time.passed += 5
     assert [SchedulePayload.decode(each).reason for each in told] == ["full"]
     schedule.change(Schedulable.YES, weight=50)
@@ -165,7 +165,7 @@ def test_the_cordon_for_a_disk_is_published_once_and_never_stored(state, told, c
 
 def test_an_operators_cordon_outlives_that_for_a_disk(state, told, clock):
     schedule = BlockingSchedule(state, told.append, clock)
-    schedule.cordon_for_disk("full")
+    schedule.set_full_disk_cordon("full")
     schedule.change(Schedulable.CORDONED, reason="repair")
-    schedule.cordon_for_disk("")
+    schedule.set_full_disk_cordon("")
     assert [SchedulePayload.decode(each).reason for each in told] == ["full", "repair"]

@@ -2,7 +2,7 @@ import pickle
 
 import pytest
 from shoal.agent.client.claim import Claim, mark_claim_received
-from shoal.agent.node.gpus import GpuDevice, gpu_environment
+from shoal.agent.node.gpus import GpuDevice, gpu_visibility_env_vars
 from shoal.agent.protocol.environment import ALLOWED_CLAIM_VARIABLES, build_claim_environment
 from shoal.capabilities import DeviceGroup
 
@@ -28,11 +28,11 @@ def test_another_node_cannot_choose_the_programs_that_run():
 @pytest.mark.parametrize("address", [None, "0000:01:00.0"])
 def test_every_variable_that_an_owner_sets_is_taken(vendor, address):
     device = GpuDevice(0, DeviceGroup(kind="gpu", vendor=vendor), address=address, machine_vendors=(vendor, "amd"))
-    assert gpu_environment([device]).keys() <= ALLOWED_CLAIM_VARIABLES
+    assert gpu_visibility_env_vars([device]).keys() <= ALLOWED_CLAIM_VARIABLES
 
 
 def test_the_user_s_threads_win_and_those_of_an_outer_claim_do_not():
-    outer = {"env": {**gpu_environment([]), "OMP_NUM_THREADS": "16"}}
+    outer = {"env": {**gpu_visibility_env_vars([]), "OMP_NUM_THREADS": "16"}}
     assert (
         build_claim_environment(CLAIM, build_claim_environment(outer, {"OMP_NUM_THREADS": "2"}))["OMP_NUM_THREADS"]
         == "2"

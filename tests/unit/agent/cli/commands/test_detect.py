@@ -95,7 +95,7 @@ def test_lines_and_names(shoal):
     assert shoal("-o", "name")[1].splitlines()[:2] == ["arch", "os"]
 
 
-@pytest.mark.parametrize("form", cli_detect.EXPORTS)
+@pytest.mark.parametrize("form", cli_detect.EXPORT_FORMATS)
 def test_every_export_is_written_and_what_it_loses_is_told(shoal, form):
     code, out, err = shoal("--as", form)
     record = FOUND.record.with_labels({"rack": 7, "cpu_count": 2})
@@ -115,11 +115,11 @@ def test_an_export_has_no_other_form(shoal, asked, option):
 
 
 def test_the_forms_offered_are_those_that_exist():
-    assert set(cli_detect.EXPORTS) == set(exports.FORMS)
+    assert set(cli_detect.EXPORT_FORMATS) == set(exports.FORMS)
 
 
 def test_every_well_known_label_has_a_group():
-    homeless = [key for key in labels.LABELS if cli_detect._group(key) == "other"]
+    homeless = [key for key in labels.LABELS if cli_detect._heading_for_label(key) == "other"]
     assert homeless == [], "add their prefix to GROUPS in agent/cli/commands/detect.py"
 
 

@@ -7,8 +7,8 @@ import pytest
 from shoal.agent.cli import main
 from shoal.agent.cli.commands import control
 from shoal.agent.cli.commands.jobs import listing
-from shoal.agent.cli.commands.jobs.everyone import jobs_of
-from shoal.agent.cli.commands.workers import handles_of
+from shoal.agent.cli.commands.jobs.everyone import summarise_claims_by_job
+from shoal.agent.cli.commands.workers import shell_safe_worker_addresses
 from shoal.agent.cli.table import LABELS_HINT
 from shoal.agent.client.checked_client import CheckedClient
 from shoal.agent.errors import Refused, UnknownNode
@@ -64,7 +64,7 @@ def test_a_node_given_to_labels_leads_to_that_node_and_to_show(line, capsys, tmp
 def test_a_script_gets_the_handles_that_it_can_try():
     handles = ["10.0.0.7:80", "[fd00::7]:80", "-oProxyCommand=x", "a b", "*"]
     rows = [{"handle": handle, "state": "ready"} for handle in handles] + [{"handle": "h:1", "state": "starting"}]
-    assert handles_of(rows) == handles[:2]
+    assert shell_safe_worker_addresses(rows) == handles[:2]
 
 
 @pytest.mark.parametrize(
@@ -86,11 +86,13 @@ def test_a_drain_without_a_key_names_the_socket_of_an_agent_on_this_machine(addr
 def test_a_job_that_was_taken_over_keeps_its_id_and_shows_an_idle_gpu():
     jobs = ("17_3@old", "17_4@old", "18@gpu_1", "17_1")
     rows = [{"job": job, "holder": "h", "holder_name": "new", "user": "a", "claim_id": job, "note": ""} for job in jobs]
-    assert [row["id"] for row in jobs_of([], rows)] == ["17@old", "18@gpu_1", "17@new"]
+    assert [row["id"] for row in summarise_claims_by_job([], rows)] == ["17@old", "18@gpu_1", "17@new"]
 
     claims = [row | {"fence": 1, "gpus": [0], "idle_s": 3600 * hours} for hours, row in enumerate(rows, 1)]
     running = [{"id": shown, "state": "running"} for shown in ("17@old", "18@gpu_1", "17")]
-    listing._note_idle_gpus(running, SimpleNamespace(user_job_claims=claims, local_queue=SimpleNamespace(node_id="h")))
+    listing._add_idle_gpu_notes(
+        running, SimpleNamespace(user_job_claims=claims, local_queue=SimpleNamespace(node_id="h"))
+    )
     assert [row["idle"] for row in running] == ["17_4: GPU idle for 2h", "GPU idle for 3h", "17_1: GPU idle for 4h"]
 
 

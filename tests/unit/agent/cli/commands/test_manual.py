@@ -6,10 +6,15 @@ import subprocess
 
 import pytest
 from shoal.agent.cli import entry
-from shoal.agent.cli.commands.manual import COMMANDS_PAGE, SETTINGS_PAGE, command_page, settings_page
+from shoal.agent.cli.commands.manual import (
+    COMMANDS_PAGE,
+    SETTINGS_PAGE,
+    render_commands_man_page,
+    render_settings_man_page,
+)
 from shoal.agent.config.settings import SETTINGS
 
-PAGES = {COMMANDS_PAGE: command_page, SETTINGS_PAGE: settings_page}
+PAGES = {COMMANDS_PAGE: render_commands_man_page, SETTINGS_PAGE: render_settings_man_page}
 
 
 def plain(page):
@@ -17,7 +22,7 @@ def plain(page):
 
 
 def test_every_command_has_its_options_and_an_example():
-    page = plain(command_page())
+    page = plain(render_commands_man_page())
     assert re.findall(r"^\.SS (.*)$", page, re.MULTILINE) == list(entry.COMMANDS)
     assert ".B --refused-timeout REFUSED_TIMEOUT" in page
     assert page.count("Example: ") > 30
@@ -25,7 +30,7 @@ def test_every_command_has_its_options_and_an_example():
 
 
 def test_every_setting_is_described():
-    found = re.findall(r"^\.TP\n\.B (\w+)$", plain(settings_page()), re.MULTILINE)
+    found = re.findall(r"^\.TP\n\.B (\w+)$", plain(render_settings_man_page()), re.MULTILINE)
     assert found == [key for keys in SETTINGS.values() for key in keys]
 
 

@@ -5,7 +5,7 @@ import random
 from types import SimpleNamespace
 
 import pytest
-from shoal.agent.cli.commands.jobs.options import options_of, parse_job
+from shoal.agent.cli.commands.jobs.options import build_job_options, parse_job_command_line
 from shoal.agent.cli.commands.jobs.submit import submit
 from shoal.agent.errors import Unreachable, UsageError
 from shoal.agent.jobs.keeper.in_place import SLURM_PROLOGUE
@@ -40,8 +40,11 @@ def read(tmp_path, monkeypatch):
 
     def read(content, *flags):
         (tmp_path / "job.sh").write_bytes(content if isinstance(content, bytes) else content.encode())
-        options, script = parse_job(submit.parser("submit"), [*flags, "job.sh", "x"]), load_job_script("job.sh")
-        options = script.apply_directives(options_of(options).replace(each_line=options.each_line and ["a"]))
+        options, script = (
+            parse_job_command_line(submit.parser("submit"), [*flags, "job.sh", "x"]),
+            load_job_script("job.sh"),
+        )
+        options = script.apply_directives(build_job_options(options).replace(each_line=options.each_line and ["a"]))
         options = script.apply_gpu_type(Cluster(), script.apply_nodelist_and_exclude(Cluster(), options))
         terms = JobTerms(time_s=options.time)
         spec = JobSpec(arguments=[], directory=b"/data", variables={b"SLURM_JOB_ID": b"5"}, request={}, terms=terms)

@@ -5,7 +5,7 @@ import shutil
 import subprocess
 
 import pytest
-from shoal.agent.cli.commands.jobs.options import options_of, parse_job
+from shoal.agent.cli.commands.jobs.options import build_job_options, parse_job_command_line
 from shoal.agent.cli.commands.jobs.submit import submit
 from shoal.agent.jobs.model.spec import REQUEUE_MARKER_FILE, JobSpec
 from shoal.agent.jobs.preparing.slurm.script import load_job_script
@@ -21,8 +21,8 @@ def run(request, tmp_path, monkeypatch):
 
     def run(directives, body, tasks=None, task=0, flags="-eu", **variables):
         (tmp_path / "job.sh").write_text(f"#!{shell} -eu\n#SBATCH {directives}\n{body}\n")
-        options, script = parse_job(submit.parser("submit"), ["job.sh"]), load_job_script("job.sh")
-        options = script.apply_directives(options_of(options))
+        options, script = parse_job_command_line(submit.parser("submit"), ["job.sh"]), load_job_script("job.sh")
+        options = script.apply_directives(build_job_options(options))
         spec = JobSpec(arguments=[], directory=bytes(tmp_path), variables={}, request={}, name=options.name or "")
         batch = script.add_script_to_job(BatchJob(spec=spec, is_array=tasks is not None), tasks)
         line = tasks[task] if tasks and isinstance(tasks[0], bytes) else None

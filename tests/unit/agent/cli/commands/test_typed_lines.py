@@ -3,7 +3,7 @@
 import shlex
 
 import pytest
-from shoal.agent.cli.commands.jobs.options import parse_job
+from shoal.agent.cli.commands.jobs.options import parse_job_command_line
 from shoal.agent.cli.commands.jobs.submit import submit
 from shoal.agent.jobs.model.spec import JobSpec
 from shoal.agent.jobs.preparing.build_spec import ignored_sbatch_warnings, missing_program_warnings
@@ -11,7 +11,7 @@ from shoal.agent.jobs.queue.batch import split_array_ranges_and_limit, validated
 
 
 def parsed(line):
-    return parse_job(submit.parser("submit"), shlex.split(line))
+    return parse_job_command_line(submit.parser("submit"), shlex.split(line))
 
 
 @pytest.mark.parametrize(

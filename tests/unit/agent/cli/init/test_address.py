@@ -30,10 +30,10 @@ def ipv6_only(monkeypatch):
 @pytest.mark.parametrize("source", [TEMPORARY, None])
 def test_a_temporary_address_is_not_stored(ipv6_only, source):
     ipv6_only(source)
-    assert address.chosen_bind([]) == address.chosen_bind([SEED]) == "fd00:7::/64"
+    assert address.choose_bind_setting([]) == address.choose_bind_setting([SEED]) == "fd00:7::/64"
 
 
 def test_a_route_from_the_temporary_address_is_no_move_to_another_network(ipv6_only):
     ipv6_only(TEMPORARY)
     gossip = Config.of({"gossip": {"bind": "fd00:7::/64", "allow_plaintext": True}}).gossip
-    assert address.bind_on_route(gossip, [SEED]) is None
+    assert address.suggest_bind_for_seeds(gossip, [SEED]) is None

@@ -7,8 +7,8 @@ import tomllib
 import pytest
 from shoal.agent.cli.init import address
 from shoal.agent.cli.init.files import NodeFiles
-from shoal.agent.cli.init.places import Places
-from shoal.agent.cli.init.plan import plan_for
+from shoal.agent.cli.init.places import NodeDirectories
+from shoal.agent.cli.init.plan import make_init_plan
 from shoal.agent.config.config import load_config
 from shoal.agent.config.validators import to_json_value
 from shoal.agent.errors import BadConfiguration
@@ -22,7 +22,7 @@ class Laptop:
     """The route leads over the last of its `links`."""
 
     def __init__(self, directory):
-        self.places, self.file = Places(config=directory, state=directory / "state"), directory / "shoal.toml"
+        self.places, self.file = NodeDirectories(config=directory, state=directory / "state"), directory / "shoal.toml"
         self.links = WIFI, DOCK
 
     def addresses(self):
@@ -34,8 +34,8 @@ class Laptop:
 
     def init(self, flags=None):
         files = NodeFiles.read(self.places)
-        plan = plan_for(files, None, flags or {}, force=True)
-        list(files.write(plan.changes, plan.key, plan.state, plan.fallback))
+        plan = make_init_plan(files, None, flags or {}, force=True)
+        list(files.write(plan.changes, plan.key, plan.state_dir, plan.bind_fallback))
 
     def edit(self, old, new):
         self.file.write_text(self.file.read_text().replace(old, new))

@@ -110,7 +110,7 @@ class Machine:
 
     def stored(self):
         """Returns the port of each stored line, and if it is on trial."""
-        return [(int(line.words[3]), line.is_trial) for line in unit.UserUnit(self.folder()).read().lines]
+        return [(int(line.words[3]), line.is_trial) for line in unit.UserUnit(self.folder()).read_commands().lines]
 
     def files(self):
         return sorted(str(path.relative_to(self.home)) for path in self.home.rglob("*") if not path.is_dir())

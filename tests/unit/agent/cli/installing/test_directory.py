@@ -1,7 +1,7 @@
 """`supervise --cwd` replaces no worker by itself, so installing another directory gives a warning."""
 
 import pytest
-from shoal.agent.cli.commands.jobs.supervise import _untried_directory
+from shoal.agent.cli.commands.jobs.supervise import _changed_directory_warnings
 from shoal.agent.cli.installing.installed_command import CommandRevision, CommandStack, InstalledCommand
 from shoal.agent.jobs.model.options import JobOptions
 from shoal.agent.supervision.command import command_digest
@@ -24,4 +24,4 @@ def test_the_directory_stays_out_of_the_digest():
 def test_another_directory_is_warned_of(installed, cwd, warns):
     line = InstalledCommand(token="", words=["supervise", "web", *installed.split()], directory="/old", variables={})
     revision = CommandRevision(number=1, digest="", count=1)
-    assert bool(_untried_directory(CommandStack(lines=[line]), revision, cwd)) == warns
+    assert bool(_changed_directory_warnings(CommandStack(lines=[line]), revision, cwd)) == warns

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 from shoal.agent import install, open_proxy, publish, supervise, uninstall
 from shoal.agent.cli.commands.jobs import supervise as command
-from shoal.agent.cli.commands.jobs.options import options_of
+from shoal.agent.cli.commands.jobs.options import build_job_options
 from shoal.agent.cli.installing import functions
 from shoal.agent.client.hints import WorkerKeywords
 from shoal.agent.errors import BadArgument, DeadlinePassed, Refused, ShoalError, UsageError
@@ -27,12 +27,12 @@ def test_a_line_means_what_the_same_keywords_of_supervise_mean(monkeypatch):
     }  # fmt: skip
     own = {"command": words, "count": 2, "node": ("a", "b"), "restart": True, "update": False, "gpu_memory": None}
     monkeypatch.setattr(command, "_supervise", lambda typed: typed)
-    name, *line = functions.command_line("supervise", ["chat"], "--install", job | own)
+    name, *line = functions.build_shoal_arguments("supervise", ["chat"], "--install", job | own)
     typed = command.supervise.main(name, line)
     assert (typed.count, typed.nodes, typed.install, typed.restart, typed.update) == (2, ["a", "b"], True, True, False)
     direct = parse_job_options(words, publish="chat", **job)
-    assert options_of(typed) == direct.replace(cpus="0.5", model="m.gguf", context="4096")
-    assert command_digest(options_of(typed), typed.nodes) == command_digest(direct, own["node"])
+    assert build_job_options(typed) == direct.replace(cpus="0.5", model="m.gguf", context="4096")
+    assert command_digest(build_job_options(typed), typed.nodes) == command_digest(direct, own["node"])
 
 
 @pytest.mark.parametrize(("kind", "function"), [("supervise", supervise), ("proxy", open_proxy), ("publish", publish)])
@@ -40,9 +40,9 @@ def test_each_keyword_of_the_function_has_its_flag(kind, function):
     keywords = {name for name, each in inspect.signature(function).parameters.items() if each.kind is each.KEYWORD_ONLY}
     if function is supervise:
         keywords |= WorkerKeywords.__optional_keys__
-    for keyword in keywords - {"command", *functions._ONLY_IN_PYTHON, *inspect.signature(install).parameters}:
+    for keyword in keywords - {"command", *functions._KEYWORDS_WITHOUT_FLAG, *inspect.signature(install).parameters}:
         value = {"spread": {"label": "rack"}} if keyword == "options" else "1"
-        assert functions.command_line(kind, ["chat"], "--install", {keyword: value})[3].startswith("--")
+        assert functions.build_shoal_arguments(kind, ["chat"], "--install", {keyword: value})[3].startswith("--")
 
 
 @pytest.mark.parametrize(

@@ -27,7 +27,7 @@ def start(machine, monkeypatch, children):
             os.environ["LISTEN_PID"] = str(os.getpid() if stored else os.getppid())
             run = UnitRun(None, InstalledCommand(token="t"))
             with contextlib.suppress(AddressInUse):
-                listener = handover.lasting_listener(host, port, is_stored=run.has_stored_socket)
+                listener = handover.open_persistent_listener(host, port, is_stored=run.has_stored_socket)
                 return 0 if listener.getsockname() == (host, port) else 1
             return AddressInUse.exit_code
 
@@ -75,7 +75,7 @@ def test_a_port_of_another_program_is_refused_and_the_stored_socket_stays(start,
 def test_the_main_process_ends_as_the_proxy_does(children, end, code):
     def unit():
         signal.signal(signal.SIGHUP, signal.SIG_DFL)
-        handover.continue_in_child()
+        handover.fork_and_continue_in_child()
         return end if end >= 0 else signal.raise_signal(-end)
 
     assert children.exit_code(children.forked(unit)) == code
@@ -83,7 +83,7 @@ def test_the_main_process_ends_as_the_proxy_does(children, end, code):
 
 def test_the_proxy_is_told_when_the_main_process_ends_and_can_drain(children, tmp_path):
     def unit():
-        handover.continue_in_child()
+        handover.fork_and_continue_in_child()
         signal.alarm(10)
         signal.signal(signal.SIGTERM, lambda *_: ((tmp_path / "ends").rename(tmp_path / "is draining"), os._exit(0)))
         (tmp_path / "serves").touch()

@@ -49,7 +49,7 @@ def test_the_unit_always_restarts_and_its_end_spares_the_workers(machine):
 
 def test_only_the_unit_of_a_proxy_keeps_a_socket(machine):
     for command in ("proxy", "supervise"):
-        unit.UserUnit.of(command, "chat").enable()
+        unit.UserUnit.for_command(command, "chat").enable()
     proxy, supervisor = (machine.unit_file(f"shoal-{name}-chat")["Service"] for name in ("proxy", "supervise"))
     assert {key: proxy[key] for key in {*proxy} - {*supervisor}} == {
         "filedescriptorstoremax": "1",
@@ -123,7 +123,7 @@ def test_a_relative_key_file_keeps_its_directory(machine, monkeypatch, path):
     monkeypatch.chdir(machine.root)
     options = Namespace(socket=None, api_key_file=path, words=["publish", "docs", "--port", "9000"])
     installer.install("proxy", ["chat"], options)
-    directory = installer.unit_of("proxy", ["chat"]).read().current.directory
+    directory = installer.systemd_unit_for_command("proxy", ["chat"]).read_commands().current.directory
     assert directory == (str(machine.root) if path == "key" else "/")
 
 

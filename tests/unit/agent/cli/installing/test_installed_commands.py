@@ -28,28 +28,46 @@ def numbers(stack):
 
 
 def test_a_failed_line_gives_way_to_the_one_before_it_and_a_proven_one_drops_all():
-    stack = CommandStack().pushed(line(1)).proven().pushed(line(2)).pushed(line(3)).pushed(line(3, token="again"))
-    assert (numbers(stack.popped()), stack.popped().current.is_trial) == ([1, 2], True)
-    assert (numbers(stack.popped().popped()), stack.popped().popped().given_up) == ([1], 3)
-    (proven,) = stack.proven().lines
+    stack = (
+        CommandStack()
+        .with_command_pushed(line(1))
+        .with_current_marked_working()
+        .with_command_pushed(line(2))
+        .with_command_pushed(line(3))
+        .with_command_pushed(line(3, token="again"))
+    )
+    assert (numbers(stack.with_current_rolled_back()), stack.with_current_rolled_back().current.is_trial) == (
+        [1, 2],
+        True,
+    )
+    assert (
+        numbers(stack.with_current_rolled_back().with_current_rolled_back()),
+        stack.with_current_rolled_back().with_current_rolled_back().given_up,
+    ) == ([1], 3)
+    (proven,) = stack.with_current_marked_working().lines
     assert (proven.token, proven.is_trial, proven.revision.needs_proof) == ("again", False, False)
 
 
 def test_only_the_same_line_of_a_proxy_that_has_served_needs_no_restart():
     proxy = line(1, words=["proxy", "chat"], revision=None)
-    stack = CommandStack().pushed(proxy).proven()
-    assert stack.has_proven(proxy.replace(token="next", variables={"PWD": "/tmp"}))
-    assert not stack.has_proven(proxy.replace(words=["proxy", "chat", "embed"]))
-    assert not stack.has_proven(proxy.replace(variables={"SHOAL_API_SOCKET": "/other"}))
-    assert not CommandStack().pushed(proxy).has_proven(proxy)
-    assert not CommandStack().pushed(line(1)).proven().has_proven(line(1))
+    stack = CommandStack().with_command_pushed(proxy).with_current_marked_working()
+    assert stack.is_current_and_known_to_work(proxy.replace(token="next", variables={"PWD": "/tmp"}))
+    assert not stack.is_current_and_known_to_work(proxy.replace(words=["proxy", "chat", "embed"]))
+    assert not stack.is_current_and_known_to_work(proxy.replace(variables={"SHOAL_API_SOCKET": "/other"}))
+    assert not CommandStack().with_command_pushed(proxy).is_current_and_known_to_work(proxy)
+    assert (
+        not CommandStack()
+        .with_command_pushed(line(1))
+        .with_current_marked_working()
+        .is_current_and_known_to_work(line(1))
+    )
 
 
 def test_a_stored_line_opens_whole():
-    stack = CommandStack.of_json(STORED, "f")
+    stack = CommandStack.from_json(STORED, "f")
     assert (stack.given_up, stack.current.revision) == (4, CommandRevision(number=3, digest="d", count=2, restart=1))
     assert os.fsencode(stack.current.words[1]) == b"\xff"
-    assert CommandStack.of_json(stack.to_json().encode(), "f") == stack
+    assert CommandStack.from_json(stack.to_json().encode(), "f") == stack
 
 
 @pytest.mark.parametrize(
@@ -69,28 +87,28 @@ def test_a_stored_line_opens_whole():
 )
 def test_a_file_that_cannot_be_run_is_refused_with_the_reason(data, why):
     with pytest.raises(BadConfiguration, match=why):
-        CommandStack.of_json(data, "f")
+        CommandStack.from_json(data, "f")
 
 
 def test_a_run_changes_only_its_own_line_and_gives_it_up_only_for_good_reason(tmp_path):
     unit = UserUnit(tmp_path / "unit")
-    unit.store(CommandStack(lines=[line(1), line(2), line(3)]))
+    unit.store_commands(CommandStack(lines=[line(1), line(2), line(3)]))
     replaced, at_boot, failed = (running.UnitRun(unit, line(number)) for number in (2, 3, 3))
     replaced.failure_is_final = failed.failure_is_final = True
-    replaced.prove()
-    replaced.fail(1)
-    at_boot.fail(1)
-    assert numbers(unit.read()) == [1, 2, 3]
+    replaced.mark_command_as_working()
+    replaced.handle_command_failure(1)
+    at_boot.handle_command_failure(1)
+    assert numbers(unit.read_commands()) == [1, 2, 3]
     assert (replaced.has_earlier_command(), failed.has_earlier_command()) == (False, True)
-    failed.fail(1)
-    assert numbers(unit.read()) == [1, 2]
+    failed.handle_command_failure(1)
+    assert numbers(unit.read_commands()) == [1, 2]
     assert [path.stat().st_mode & 0o077 for path in tmp_path.rglob("*")] == [0, 0]
 
 
 def test_a_line_runs_with_its_directory_and_variables(tmp_path):
     (tmp_path / "plain").touch()
     stored = line(1, words=["members"], directory=str(tmp_path), variables={"SHOAL_API_SOCKET": "plain"})
-    UserUnit(tmp_path).store(CommandStack(lines=[stored]))
+    UserUnit(tmp_path).store_commands(CommandStack(lines=[stored]))
     start = [sys.executable, "-m", "shoal.agent.cli", "--run-installed", tmp_path]
     done = subprocess.run(start, capture_output=True, text=True, check=False)
     assert (done.returncode, "plain: the path is not a socket" in done.stderr) == (69, True)
@@ -98,12 +116,19 @@ def test_a_line_runs_with_its_directory_and_variables(tmp_path):
 
 def test_a_line_that_has_served_stays_below_the_same_line_on_trial():
     first, same, other = (line(1, words=[word], revision=None) for word in "aab")
-    stack = CommandStack().pushed(first).proven().pushed(same).pushed(other).pushed(same)
+    stack = (
+        CommandStack()
+        .with_command_pushed(first)
+        .with_current_marked_working()
+        .with_command_pushed(same)
+        .with_command_pushed(other)
+        .with_command_pushed(same)
+    )
     assert [(each.words, each.is_trial) for each in stack.lines] == [(["a"], False), (["b"], True), (["a"], True)]
-    assert stack.popped().given_up == 0
+    assert stack.with_current_rolled_back().given_up == 0
 
 
 def test_a_revision_without_its_later_fields_restarts_nothing_and_is_proven():
     stored = STORED.replace(b', "restart": 1, "needs_proof": false', b"")
-    revision = CommandStack.of_json(stored, "f").current.revision
+    revision = CommandStack.from_json(stored, "f").current.revision
     assert (revision.restart, revision.needs_proof) == (0, False)

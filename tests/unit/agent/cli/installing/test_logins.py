@@ -21,7 +21,7 @@ def check(monkeypatch, kinds):
 
     monkeypatch.setattr(logins, "probe_login", login_failure)
     shoal = SimpleNamespace(show=lambda: nodes[0], find=lambda _requirement, labels: nodes)
-    return logins.agent_only_logins(shoal, ""), " ".join(tried)
+    return logins.warnings_if_login_needs_ssh_agent(shoal, ""), " ".join(tried)
 
 
 @pytest.mark.parametrize(

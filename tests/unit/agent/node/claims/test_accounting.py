@@ -8,7 +8,7 @@ from shoal.agent.node.claims.claim import ClaimDenied, ClaimRequest
 from shoal.agent.node.claims.claim_manager import ClaimManager
 from shoal.agent.node.claims.usage_section import UsagePublisher, decode_usage, publish_interval_seconds
 from shoal.agent.node.clock import Clock
-from shoal.agent.node.gpu_owner.machine_share import MachineShare
+from shoal.agent.node.gpu_owner.machine_share import SharedMachineUsage
 from shoal.agent.node.gpus import GpuDevice
 from shoal.agent.node.state.directory import StateDirectory
 from shoal.capabilities import DeviceGroup
@@ -105,6 +105,6 @@ def test_memory_that_a_neighbours_job_uses_counts_once_also_if_it_came_first(mac
     machine.free_mb = 24 * GIB
     claims = ClaimManager(None, Clock(), machine)
     assert available_gib(claims) == 24
-    claims.machine_share = MachineShare((("memory", 35 * GIB),), foreign_mb=10 * GIB)
+    claims.machine_share = SharedMachineUsage((("memory", 35 * GIB),), unclaimed_used_mb=10 * GIB)
     assert available_gib(claims) == 19
     assert claims.accounting.stock.when_idle().pools["memory"].available > 60 * GIB, "waiting helps"

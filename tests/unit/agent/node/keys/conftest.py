@@ -27,9 +27,9 @@ class Cluster:
                 self.sections[number] = Section(1, version, section_digest(payload), payload)
 
         node = BlockingKeys(KeyRing.of(keys or (OLD,)), "shoal", Random(number), state=state)
-        node.connect(here=lambda: bytes([number]) * 16, members=self.members, publish=publish)
+        node.connect(local_node_id=lambda: bytes([number]) * 16, members=self.members, publish=publish)
         self.nodes[number], self.states[number] = node, State.ALIVE
-        node.publish_report()
+        node.publish_key_report()
         return node
 
     def members(self):
@@ -47,16 +47,16 @@ class Cluster:
         version = self.sections[9].version + 1 if 9 in self.sections else 1
         self.sections[9] = Section(1, version, section_digest(payload), payload)
         for node in self.nodes.values():
-            node.on_report(self.member(9, State.ALIVE))
+            node.handle_key_report(self.member(9, State.ALIVE))
 
     def spread(self):
         for _ in range(4):
             for number, node in self.nodes.items():
                 if self.states[number] is State.ALIVE:
                     for member in list(self.members()):
-                        node.on_report(member)
+                        node.handle_key_report(member)
                     node.recheck_refused_documents()
-                    node.publish_report()
+                    node.publish_key_report()
 
     def rings(self):
         """Returns the key ring of each node, after all sections have spread and removed keys have expired."""

@@ -70,7 +70,7 @@ class Operator:
             cluster.nodes[absent].install(text, everywhere=False)
         assert {ring[0] for ring in cluster.rings()} == {self.key}
         node = self.any_node()
-        for old in [key.id for key in node.coverage().keys if key.id != new]:
+        for old in [key.id for key in node.key_distribution().keys if key.id != new]:
             node.remove(old)
             cluster.spread()
         assert set(cluster.rings()) == {(self.key,)}

@@ -7,18 +7,18 @@ import pytest
 import trio
 from shoal.agent.errors import Refused
 from shoal.agent.node.keys.authority import (
-    LASTING_CHECKS,
+    CHECKS_TO_TRUST_EPOCH,
     MAX_EPOCH_STEP,
-    DocumentVerdict,
-    EpochWitnesses,
+    KeyDocumentVerdict,
+    TrustedEpochTracker,
     epoch_distance,
-    judge_document,
+    judge_key_document,
     next_epoch,
-    with_proof,
+    with_authentication_code,
 )
 from shoal.agent.node.keys.document import EPOCH_LIMIT, KeyDocument, KeyReport
 from shoal.agent.node.keys.key_manager import KeyManager
-from shoal.agent.node.keys.store import MAX_REMEMBERED, StoredKeys
+from shoal.agent.node.keys.store import MAX_REMEMBERED_KEYS, StoredKeys
 from shoal.gossip import State, key_id, key_text
 from shoal.gossip.wire.keyring import MAX_KEYS
 
@@ -35,7 +35,7 @@ def document(epoch=1, ids=(OLD,), carried=(), removed=(), *, key=OLD):
         carried=carried,
         removed=tuple(map(key_id, removed)),
     )
-    return made if key is None else with_proof(made, key)
+    return made if key is None else with_authentication_code(made, key)
 
 
 def held(epoch=1, **changes):
@@ -47,16 +47,16 @@ def test_epochs_wrap_around():
     assert epoch_distance(1, LAST) == 1
     assert epoch_distance(LAST, 1) > EPOCH_LIMIT // 2
     for epoch in (1, LAST - 1, LAST):
-        assert judge_document(document(next_epoch(epoch)), held(epoch), [OLD], []) is DocumentVerdict.FOLLOW
-        earlier = DocumentVerdict.FAR if epoch == LAST else DocumentVerdict.KNOWN
-        assert judge_document(document(epoch), held(next_epoch(epoch)), [OLD], []) is earlier
+        assert judge_key_document(document(next_epoch(epoch)), held(epoch), [OLD], []) is KeyDocumentVerdict.FOLLOW
+        earlier = KeyDocumentVerdict.FAR if epoch == LAST else KeyDocumentVerdict.KNOWN
+        assert judge_key_document(document(epoch), held(next_epoch(epoch)), [OLD], []) is earlier
 
 
 @pytest.mark.parametrize("start", [1, 1000, LAST - 3, LAST])
 @pytest.mark.parametrize("step", [MAX_EPOCH_STEP + 1, 10**6, EPOCH_LIMIT // 2 - 1])
 def test_an_epoch_far_ahead_is_refused(start, step):
     epoch = (start + step - 1) % LAST + 1
-    assert judge_document(document(epoch), held(start), [OLD], []) is DocumentVerdict.FAR
+    assert judge_key_document(document(epoch), held(start), [OLD], []) is KeyDocumentVerdict.FAR
 
 
 @pytest.mark.parametrize(
@@ -77,17 +77,17 @@ def test_an_epoch_far_ahead_is_refused(start, step):
     ],
 )
 def test_a_node_without_a_document_believes_its_seeds_and_the_majority(epoch, seeds, members, follows):
-    witnesses = EpochWitnesses()
-    for _ in range(LASTING_CHECKS):
+    witnesses = TrustedEpochTracker()
+    for _ in range(CHECKS_TO_TRUST_EPOCH):
         witnesses.count_reported_epochs(dict(enumerate(seeds)), members)
-    verdict = judge_document(document(epoch), StoredKeys(), [OLD], witnesses.trusted_epochs())
-    assert verdict is (DocumentVerdict.FOLLOW if follows else DocumentVerdict.FAR)
+    verdict = judge_key_document(document(epoch), StoredKeys(), [OLD], witnesses.trusted_epochs())
+    assert verdict is (KeyDocumentVerdict.FOLLOW if follows else KeyDocumentVerdict.FAR)
 
 
 def test_a_proof_is_of_every_field_and_under_a_key_that_is_held():
     good = document(2, (NEW, OLD), (NEW,))
-    assert judge_document(good, held(), [OLD], []) is DocumentVerdict.FOLLOW
-    assert judge_document(good, held(), [NEW], []) is DocumentVerdict.UNPROVEN
+    assert judge_key_document(good, held(), [OLD], []) is KeyDocumentVerdict.FOLLOW
+    assert judge_key_document(good, held(), [NEW], []) is KeyDocumentVerdict.UNPROVEN
     for change in (
         {"epoch": 3},
         {"issuer": b"\7" * 16},
@@ -95,13 +95,15 @@ def test_a_proof_is_of_every_field_and_under_a_key_that_is_held():
         {"carried": ()},
         {"target": "aabbccdd"},
     ):
-        assert judge_document(attrs.evolve(good, **change), held(), [OLD], []) is DocumentVerdict.UNPROVEN, change
+        assert judge_key_document(attrs.evolve(good, **change), held(), [OLD], []) is KeyDocumentVerdict.UNPROVEN, (
+            change
+        )
 
 
 def test_agents_that_send_no_proof_are_followed_until_a_key_of_a_higher_rank_rules():
     plain = document(2, key=None)
-    assert judge_document(plain, held(), [OLD], []) is DocumentVerdict.FOLLOW
-    assert judge_document(plain, held(authority=1), [OLD], []) is DocumentVerdict.OUTRANKED
+    assert judge_key_document(plain, held(), [OLD], []) is KeyDocumentVerdict.FOLLOW
+    assert judge_key_document(plain, held(authority=1), [OLD], []) is KeyDocumentVerdict.OUTRANKED
 
 
 def forged(cluster, epoch, ids, carried=(), removed=(), *, key=OLD):
@@ -182,7 +184,7 @@ def test_keys_that_somebody_sends_without_end_are_not_remembered_without_end(clu
         forged(cluster, epoch, (OLD, *junk), junk)
     stored = state.load("keys")
     assert stored["epoch"] == 99
-    assert len(stored["ranks"]) <= MAX_REMEMBERED + 2 * MAX_KEYS
+    assert len(stored["ranks"]) <= MAX_REMEMBERED_KEYS + 2 * MAX_KEYS
     assert stored["ranks"][key_id(NEW)] == 1
 
 
@@ -207,7 +209,7 @@ def test_a_cluster_that_never_changed_its_keys_refuses_an_epoch_far_ahead(cluste
     forged(cluster, epoch, (OLD, EVIL), (EVIL,))
     cluster.spread()
     assert cluster.rings() == [(OLD,)] * 2
-    assert set(one.refused_documents.values()) == set(two.refused_documents.values()) == {DocumentVerdict.FAR.value}
+    assert set(one.refused_documents.values()) == set(two.refused_documents.values()) == {KeyDocumentVerdict.FAR.value}
 
 
 @pytest.mark.parametrize("victims", [(2,), (3, 4, 5)], ids=["the seed", "the majority"])
@@ -224,14 +226,14 @@ def test_a_later_epoch_of_a_witness_counts_only_when_it_lasts(cluster, victims):
         for number in victims:
             section = cluster.sections[number]
             cluster.sections[number] = section._replace(version=section.version + 1, payload=payload)
-            one.on_report(cluster.member(number, cluster.states[number]))
+            one.handle_key_report(cluster.member(number, cluster.states[number]))
         for _ in range(checks):
             one.recheck_refused_documents()
         return one.ring.keys
 
-    assert keys_after(LASTING_CHECKS - 1, made) == (OLD,)
+    assert keys_after(CHECKS_TO_TRUST_EPOCH - 1, made) == (OLD,)
     assert keys_after(1, KeyDocument()) == (OLD,)
-    assert keys_after(LASTING_CHECKS - 1, made) == (OLD,)
+    assert keys_after(CHECKS_TO_TRUST_EPOCH - 1, made) == (OLD,)
     assert keys_after(1, made) == (OLD, NEW)
     assert not one.refused_documents
 
@@ -251,8 +253,8 @@ def test_invented_members_never_confirm_an_epoch(cluster, monkeypatch, port):
         "member",
         lambda n, state: attrs.evolve(true(n, state), address=("10.0.0.1", port if port and n > 2 else n)),
     )
-    one.on_report(cluster.member(8, cluster.states[8]))
-    for _ in range(2 * LASTING_CHECKS):
+    one.handle_key_report(cluster.member(8, cluster.states[8]))
+    for _ in range(2 * CHECKS_TO_TRUST_EPOCH):
         one.recheck_refused_documents()
     assert one.ring.keys == (OLD,)
 
@@ -300,7 +302,7 @@ def test_a_rotation_to_the_key_of_an_operator_replaces_that_of_an_attacker(clust
         node.install(key_text(NEW), everywhere=False)
     one.rotate(None, key_id(NEW))
     cluster.spread()
-    assert two.coverage().target == key_id(NEW)
+    assert two.key_distribution().target == key_id(NEW)
 
 
 def test_a_key_of_an_attacker_gains_no_rank_from_the_rotation_that_removes_it(cluster):
@@ -354,8 +356,8 @@ def test_a_refusal_that_comes_after_the_periodic_check_starts_the_next_check(clu
     forged(cluster, 1000, (OLD, EVIL), (EVIL,))
     one.refused_documents.clear()
     sender = cluster.member(9, State.ALIVE)
-    KeyManager._queue_document(one, one.reports.on_report(sender), sender, [])  # queues it, without a verdict
+    KeyManager._queue_document(one, one.reports.handle_key_report(sender), sender, [])  # queues it, without a verdict
     one._wake = trio.Event()  # as `run` does
-    one.changes.execute_blocking(lambda: one.plan_adoption(sender.node_id))
+    one.changes.execute_blocking(lambda: one.plan_document_adoption(sender.node_id))
     assert one.refused_documents
     assert one._wake.is_set()

@@ -5,8 +5,8 @@ import stat
 
 import pytest
 from shoal.agent.errors import BadConfiguration, Refused, StateUnusable
-from shoal.agent.node.keys.configured_keys import load_configured_ring
-from shoal.agent.node.keys.document import MAX_REMOVED, KeyDocument, KeyReport
+from shoal.agent.node.keys.configured_keys import load_configured_key_ring
+from shoal.agent.node.keys.document import MAX_REMOVED_KEYS, KeyDocument, KeyReport
 from shoal.agent.node.sections import PayloadError
 from shoal.gossip import Section, State, key_id, key_text
 from shoal.gossip.wire.items import section_digest
@@ -17,13 +17,13 @@ OLD, NEW, OTHER = KEYS[:3]
 
 
 def facts(node):
-    return {key.id: (key.have, key.using) for key in node.coverage().keys}
+    return {key.id: (key.have, key.using) for key in node.key_distribution().keys}
 
 
 def test_a_rotation_step_by_step_reaches_everybody(cluster):
     one, two, three = (cluster.add(number) for number in (1, 2, 3))
     assert one.rotate(key_text(NEW), None) == key_id(NEW)
-    assert one.coverage().target == key_id(NEW)
+    assert one.key_distribution().target == key_id(NEW)
     with pytest.raises(Refused, match="2 of the nodes do not have key"):
         one.use(key_id(NEW))
     assert cluster.rings() == [(OLD, NEW)] * 3
@@ -31,7 +31,7 @@ def test_a_rotation_step_by_step_reaches_everybody(cluster):
     assert cluster.rings() == [(NEW, OLD)] * 3
     three.remove(key_id(OLD))
     assert cluster.rings() == [(NEW,)] * 3
-    assert one.coverage().target == ""
+    assert one.key_distribution().target == ""
     assert facts(two) == {key_id(NEW): (3, 3)}
 
 
@@ -43,13 +43,13 @@ def test_a_removed_key_opens_frames_a_while_longer_and_is_reported_until_then(cl
     # Node two does not know of the removal. Node one answers it with the old key until two has the news.
     here, there = ("10.0.0.1", 1), ("10.0.0.2", 2)
     assert one.seal.unwrap(two.seal.wrap(b"ping"), there) == b"ping"
-    two.on_report(next(cluster.members()))
+    two.handle_key_report(next(cluster.members()))
     late = one.seal.wrap(b"sealed with the old key", there)
     two.remove(key_id(OLD), force=True)
     assert two.ring.keys == (NEW, OLD)
     assert two.seal.unwrap(late, here) == b"sealed with the old key"
     assert facts(two)[key_id(OLD)][0] == 2, "the removed key is still reported"
-    assert [key.id for key in two.coverage().keys if key.removed] == [key_id(OLD)]
+    assert [key.id for key in two.key_distribution().keys if key.removed] == [key_id(OLD)]
     two.remove(key_id(OLD))
     two.install(key_text(OTHER))
     assert cluster.rings() == [(NEW, OTHER)] * 2, "the removed key does not return with the next change"
@@ -90,12 +90,12 @@ def test_a_rotation_to_the_only_key_there_is_is_over_at_once(cluster):
     one, two = cluster.add(1), cluster.add(2)
     assert one.rotate(key_text(OLD), None) == key_id(OLD)
     cluster.spread()
-    assert one.coverage().target == two.coverage().target == ""
+    assert one.key_distribution().target == two.key_distribution().target == ""
     with pytest.raises(Refused, match="no rotation is running"):
         two.rotate(None, None)
     two.install(key_text(OTHER))
     cluster.spread()
-    assert one.coverage().target == "", "does not start again with another key"
+    assert one.key_distribution().target == "", "does not start again with another key"
     assert one.rotate(key_text(NEW), None) == two.rotate(key_text(NEW), None) == key_id(NEW)
 
 
@@ -104,10 +104,10 @@ def test_a_rotation_to_the_only_key_here_goes_on_while_others_have_another(clust
     cluster.spread()
     one.rotate(key_text(NEW), None)
     cluster.spread()
-    assert one.coverage().target == two.coverage().target == key_id(NEW)
+    assert one.key_distribution().target == two.key_distribution().target == key_id(NEW)
     one.remove(key_id(OLD))
     assert cluster.rings() == [(NEW,)] * 2
-    assert one.coverage().target == two.coverage().target == ""
+    assert one.key_distribution().target == two.key_distribution().target == ""
 
 
 @pytest.mark.parametrize("gone", [State.DEAD, State.LEFT])
@@ -256,7 +256,7 @@ def test_junk_for_a_report_changes_nothing(cluster, junk):
     with pytest.raises(PayloadError):
         KeyReport.decode(junk)
     for member in cluster.members():
-        one.on_report(member)
+        one.handle_key_report(member)
     assert facts(one)[key_id(OLD)] == (1, 1)
 
 
@@ -270,7 +270,7 @@ def test_a_report_comes_back_and_what_later_versions_append_is_passed_over():
     assert len(report.encode()) < 200
     assert "x02" not in repr(report), "keys are never logged"
     largest = KeyDocument(
-        epoch=1, ids=tuple(map(key_id, KEYS[:8])), carried=tuple(KEYS[:8]), removed=("0" * 8,) * MAX_REMOVED
+        epoch=1, ids=tuple(map(key_id, KEYS[:8])), carried=tuple(KEYS[:8]), removed=("0" * 8,) * MAX_REMOVED_KEYS
     )
     assert len(KeyReport(order=largest.order, ids=largest.ids, document=largest).encode()) < 600
 
@@ -280,10 +280,10 @@ def test_a_file_is_refused_by_line_and_never_quoted(tmp_path):
     path.write_text(f"{key_text(OLD)}\nopensesame\n")
     path.chmod(0o600)
     with pytest.raises(BadConfiguration, match="line 2") as caught:
-        load_configured_ring(str(path), None, {})
+        load_configured_key_ring(str(path), None, {})
     assert "sesame" not in str(caught.value)
     path.write_text(f"{key_text(OLD)}\n{key_text(NEW)}\n")
-    ring = load_configured_ring(str(path), None, {})
+    ring = load_configured_key_ring(str(path), None, {})
     assert ring is not None
     assert ring.keys == (OLD, NEW)
 
@@ -291,7 +291,7 @@ def test_a_file_is_refused_by_line_and_never_quoted(tmp_path):
 def test_stored_keys_without_a_key_file_stop_the_start(state):
     state.save("keys", {})
     with pytest.raises(BadConfiguration, match=r"gossip\.key_file is not set"):
-        load_configured_ring("", state, {})
+        load_configured_key_ring("", state, {})
     assert json.loads((state.path / "keys.json").read_text())["value"] == {}
 
 

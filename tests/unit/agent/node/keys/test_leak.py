@@ -1,7 +1,7 @@
 """An attacker with the leaked key talks to single nodes, while the operator follows docs/behaviour/security.md."""
 
 import pytest
-from shoal.agent.node.keys.authority import with_proof
+from shoal.agent.node.keys.authority import with_authentication_code
 from shoal.agent.node.keys.document import KeyDocument, KeyReport
 from shoal.gossip import Section, State, key_id, key_text
 from shoal.gossip.wire.items import section_digest
@@ -24,10 +24,12 @@ def forge(cluster):
 
     def send(node, epoch, keys, *, key=OLD, **fields):
         carried = tuple(other for other in keys if other in {EVIL, WORSE})
-        made = with_proof(KeyDocument(epoch=epoch, ids=tuple(map(key_id, keys)), carried=carried, **fields), key)
+        made = with_authentication_code(
+            KeyDocument(epoch=epoch, ids=tuple(map(key_id, keys)), carried=carried, **fields), key
+        )
         payload = KeyReport(order=made.order, ids=made.ids, document=made).encode()
         cluster.sections[9] = Section(1, epoch, section_digest(payload), payload)
-        node.on_report(cluster.member(9, State.ALIVE))
+        node.handle_key_report(cluster.member(9, State.ALIVE))
 
     return send
 
@@ -46,7 +48,7 @@ def test_a_key_that_an_attacker_removed_on_one_node_can_be_removed_on_all_from_t
     forge(one, 2, (NEW,), key=EVIL)
     one.rotate(None, key_id(NEW))
     assert cluster.rings() == [(NEW,), (NEW, OLD)]
-    assert not any(key.removed for key in one.coverage().keys)
+    assert not any(key.removed for key in one.key_distribution().keys)
     one.remove(key_id(OLD))
     assert cluster.rings() == [(NEW,)] * 2
 

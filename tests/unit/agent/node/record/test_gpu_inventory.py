@@ -1,6 +1,6 @@
 import attrs
 import pytest
-from shoal.agent.node.record.gpu_inventory import DOUBT_SECONDS, PROBATION_SECONDS, GpuInventory
+from shoal.agent.node.record.gpu_inventory import PROBATION_SECONDS, SECONDS_TO_CONFIRM_LOSS, GpuInventory
 from shoal.capabilities.gpu_check import Fault, GpuLook
 from shoal.capabilities.survey import DetectedGpu
 
@@ -23,10 +23,10 @@ def look(*gpus, cards=None, faults=()):
     return GpuLook(gpus=gpus, labels={"gpu_physical_count": cards}, faults={("nvidia", at): how for at, how in faults})
 
 
-def after(*looks, pause=DOUBT_SECONDS):
+def after(*looks, pause=SECONDS_TO_CONFIRM_LOSS):
     inventory = GpuInventory()
     for step, seen in enumerate(looks):
-        inventory = inventory.after_scan(seen, step * pause)
+        inventory = inventory.with_scan_result(seen, step * pause)
     return inventory
 
 
@@ -59,7 +59,7 @@ def test_a_stored_claim_outlives_a_start_without_a_driver():
     silent = look(faults=[(None, Fault.SILENT)])
     assert not after(silent).is_gone("GPU-a")
     assert after(silent, look(B)).is_gone("GPU-a")
-    assert not after(silent).agrees_on_gone_gpus(after(silent, look()))
+    assert not after(silent).has_same_gone_gpus_as(after(silent, look()))
 
 
 def test_a_fact_that_cannot_be_read_once_changes_nothing():
@@ -85,13 +85,25 @@ def test_a_gpu_that_fails_again_must_stay_well_before_it_gets_work():
     well, lost = look(A), look(faults=[(0, Fault.LOST)])
     assert numbers(after(well, lost, well)) == {"GPU-a": 0}
     inventory = after(well, lost, well, lost, well, pause=1)
-    assert (numbers(inventory), inventory.on_probation) == ({}, ("GPU-a",))
-    assert numbers(inventory.after_scan(well, 5, skip_probation=True)) == {"GPU-a": 0}
-    assert numbers(inventory.after_scan(lost, 60).after_scan(well, 61).after_scan(well, 4 + PROBATION_SECONDS)) == {}
-    inventory = inventory.after_scan(well, 4 + PROBATION_SECONDS)
+    assert (numbers(inventory), inventory.gpu_ids_on_probation) == ({}, ("GPU-a",))
+    assert numbers(inventory.with_scan_result(well, 5, skip_probation=True)) == {"GPU-a": 0}
+    assert (
+        numbers(
+            inventory.with_scan_result(lost, 60)
+            .with_scan_result(well, 61)
+            .with_scan_result(well, 4 + PROBATION_SECONDS)
+        )
+        == {}
+    )
+    inventory = inventory.with_scan_result(well, 4 + PROBATION_SECONDS)
     assert numbers(inventory) == {"GPU-a": 0}
     assert (
-        numbers(inventory.after_scan(lost, 200).after_scan(well, 201).after_scan(well, 201 + PROBATION_SECONDS)) == {}
+        numbers(
+            inventory.with_scan_result(lost, 200)
+            .with_scan_result(well, 201)
+            .with_scan_result(well, 201 + PROBATION_SECONDS)
+        )
+        == {}
     )
 
 
@@ -134,8 +146,8 @@ def test_a_gpu_that_vanishes_without_an_error_keeps_its_row_for_an_hour_or_until
     inventory = after(look(A, B), look(A), look(A))
     assert "has disappeared" in losses(inventory)[1]
     assert (
-        losses(inventory.after_scan(look(A), 4000))
-        == losses(inventory.after_scan(look(A), 100, skip_probation=True))
+        losses(inventory.with_scan_result(look(A), 4000))
+        == losses(inventory.with_scan_result(look(A), 100, skip_probation=True))
         == {}
     )
 

@@ -18,7 +18,7 @@ def logged_at_start(monkeypatch, tmp_path):
         own = NodeRecordManager("n", detect, labels, None, lambda _payload: None)
         with capture_logs() as lines:
             await own.detect()
-            own.publish_trimmed()
+            own.publish_trimmed_record()
         assert own.warnings == (), "a warning would fail the doctor"
         return [line["labels"] for line in lines if line["event"] == "gpu.not_detected"]
 

@@ -263,7 +263,7 @@ async def test_a_record_that_grew_sets_stored_labels_aside_and_takes_them_back(m
     own_record = await make(configured=many(20, "configured"))
     with pytest.raises(Refused):
         own_record.publish()
-    own_record.publish_trimmed()
+    own_record.publish_trimmed_record()
     assert {"tiny", *many(20, "configured"), *DETECTED} <= published.labels.keys()
     assert 0 < len(own_record._layers.omitted) < 40
     assert {
@@ -282,7 +282,7 @@ async def test_a_record_that_grew_sets_stored_labels_aside_and_takes_them_back(m
 async def test_a_reload_that_changes_nothing_does_not_send_a_full_record_again(make, published, state):
     state.save("labels", many(90, "stored"))
     own_record = await make()
-    own_record.publish_trimmed()
+    own_record.publish_trimmed_record()
     assert own_record._layers.omitted
     await own_record.reload(DetectConfig(), {})
     assert len(published) == 1
@@ -291,12 +291,12 @@ async def test_a_reload_that_changes_nothing_does_not_send_a_full_record_again(m
 async def test_configured_labels_give_way_after_those_set_at_run_time(make, published, state):
     state.save("labels", {"stored": "x" * 100} | many(60, "set"))
     own_record = await make(configured=many(50, "configured"))
-    own_record.publish_trimmed()
+    own_record.publish_trimmed_record()
     assert any(key.startswith("set") for key in own_record._layers.omitted)
     assert own_record._layers.omitted.isdisjoint(many(50, "configured"))
     assert DETECTED.items() <= published.labels.items(), "detected labels stay"
     with pytest.raises(Refused, match="configured labels take"):
-        (await make(configured=many(70, "configured"))).publish_trimmed()
+        (await make(configured=many(70, "configured"))).publish_trimmed_record()
 
 
 async def test_files_of_labels_count_on_a_pretended_machine_where_they_are_named(tmp_path):
@@ -368,12 +368,12 @@ async def test_a_clock_step_omits_a_label_of_a_full_record_instead_of_ending_the
     own_record = BlockingRecord(name, DetectConfig(), {}, state, send)
     own_record.read_clock = lambda: ClockReading(unix=1, ticks=1)
     await own_record.detect()
-    own_record.publish_trimmed()
+    own_record.publish_trimmed_record()
     own_record._name += "x" * (MAX_SECTION_BYTES - sizes[-1])
     own_record.publish()
     assert sizes[-1] == MAX_SECTION_BYTES
     own_record.read_clock = lambda: ClockReading(unix=1, ticks=1, step=1_800_000_000)
-    own_record.refresh_clock()
+    own_record.republish_if_clock_changed()
     assert len(sizes) == 3
 
 

@@ -100,7 +100,7 @@ async def test_a_reload_says_what_is_different_and_publishes_it_once(make, found
     assert (changes.added, changes.removed) == ({"kvm": True}, {"spot": True})
     assert changes.changed == {"gpu_count": (2, 1), "rack": (7, "7")}, "a value of another type is a change"
     assert changes.devices_changed
-    assert changes.labels_changed == ["gpu_count", "kvm", "rack", "spot"]
+    assert changes.changed_label_keys == ["gpu_count", "kvm", "rack", "spot"]
     assert published == [one.record]
     assert found.asked == [Directories(), Directories(None, "/srv")]
 
@@ -108,14 +108,14 @@ async def test_a_reload_says_what_is_different_and_publishes_it_once(make, found
 async def test_a_reload_that_finds_nothing_new_publishes_nothing(make, published):
     one = await make({"rack": 7})
     changes = await one.reload(DetectConfig(), {"rack": 7})
-    assert (changes.labels_changed, changes.devices_changed, published) == ([], False, [])
+    assert (changes.changed_label_keys, changes.devices_changed, published) == ([], False, [])
 
 
 async def test_what_was_set_at_run_time_outlives_a_reload(make, found):
     one = await make({"zone": "a"})
     one.set_labels({"zone": "b"})
     changes = await one.reload(DetectConfig(), {"zone": "c"})
-    assert (changes.labels_changed, one.record.labels["zone"]) == ([], "b")
+    assert (changes.changed_label_keys, one.record.labels["zone"]) == ([], "b")
 
 
 async def test_what_a_member_set_gives_way_when_the_configuration_or_detection_sets_it(make, found, logged):

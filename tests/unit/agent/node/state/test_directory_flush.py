@@ -28,7 +28,7 @@ def test_state_is_stored_where_a_directory_cannot_be_flushed(tmp_path, fail_flus
     with contextlib.closing(StateDirectory(tmp_path / "state")) as state:
         state.save("peers", "new")
         assert state.load("peers") == "new"
-        assert not state.probe_write_error()
+        assert not state.try_test_write()
 
 
 @pytest.mark.parametrize(("is_affected", "code"), [(stat.S_ISDIR, errno.EIO), (stat.S_ISREG, errno.EINVAL)])

@@ -5,7 +5,7 @@ import os
 import attrs
 import pytest
 from shoal.agent.cluster.known_peers import load_peer_addresses
-from shoal.agent.node.identity import next_run_identity, save_identity
+from shoal.agent.node.identity import create_identity_for_new_run, save_identity
 from shoal.agent.node.state import directory as state_module
 from shoal.agent.node.state.directory import StateDirectory
 
@@ -42,11 +42,13 @@ def written(opened, where, name, value):
 
 
 def test_a_snapshot_cut_at_every_offset_costs_only_itself(opened, where):
-    identity, _ = opened(lambda state: next_run_identity(state, NOW_MS))
+    identity, _ = opened(lambda state: create_identity_for_new_run(state, NOW_MS))
     whole = written(opened, where, "peers", NEW)
     for length in range(len(whole)):
         (where / "peers.json").write_bytes(whole[:length])
-        (found, kept), warnings = opened(lambda state: (load_peer_addresses(state), next_run_identity(state, NOW_MS)))
+        (found, kept), warnings = opened(
+            lambda state: (load_peer_addresses(state), create_identity_for_new_run(state, NOW_MS))
+        )
         assert found == ()
         assert kept.node_id == identity.node_id
         assert warnings == ["state.damaged"]
@@ -76,14 +78,14 @@ def test_a_draft_before_the_first_snapshot_of_all_is_nothing(opened, where):
 
 
 def test_an_identity_with_a_draft_of_any_length_beside_it_is_the_same_node(opened, where):
-    first, _ = opened(lambda state: next_run_identity(state, NOW_MS))
+    first, _ = opened(lambda state: create_identity_for_new_run(state, NOW_MS))
     before = (where / "identity.json").read_bytes()
     opened(lambda state: save_identity(state, attrs.evolve(first, generation=first.generation + 9)))
     after = (where / "identity.json").read_bytes()
     for length in range(len(after) + 1):
         (where / "identity.json").write_bytes(before)
         (where / ".identity.draft").write_bytes(after[:length])
-        second, warnings = opened(lambda state: next_run_identity(state, NOW_MS))
+        second, warnings = opened(lambda state: create_identity_for_new_run(state, NOW_MS))
         assert (second.node_id, second.generation, warnings) == (first.node_id, first.generation + 1, [])
 
 

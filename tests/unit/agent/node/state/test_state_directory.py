@@ -16,7 +16,7 @@ from shoal.agent.errors import NoPermission, ShoalError, StateInUse, StateUnusab
 from shoal.agent.node.claims.claim_manager import ClaimManager
 from shoal.agent.node.clock import Clock
 from shoal.agent.node.history import Histories
-from shoal.agent.node.identity import GENERATION_CAP, IDENTITY_FILE, next_run_identity, save_identity
+from shoal.agent.node.identity import GENERATION_CAP, IDENTITY_FILE, create_identity_for_new_run, save_identity
 from shoal.agent.node.keys.store import load_stored_keys
 from shoal.agent.node.record.dynamic_labels import DynamicLabels
 from shoal.agent.node.schedule import NodeSchedule
@@ -62,7 +62,7 @@ def started(where, unix_ms=NOW_MS):
     """Returns the identity of one run of an agent, and the logged warnings."""
     directory = StateDirectory(where)
     try:
-        return next_run_identity(directory, unix_ms), [event for event, _ in directory.warnings]
+        return create_identity_for_new_run(directory, unix_ms), [event for event, _ in directory.warnings]
     finally:
         directory.close()
 
@@ -251,9 +251,9 @@ def test_an_identity_that_cannot_be_read_now_is_kept(where, machine, monkeypatch
         raise error
 
     with monkeypatch.context() as broken:
-        broken.setattr(StateDirectory, "_read", refuse)
+        broken.setattr(StateDirectory, "_read_and_make_private", refuse)
         with pytest.raises(ShoalError, match=error.strerror) as caught:
-            next_run_identity(directory, NOW_MS)
+            create_identity_for_new_run(directory, NOW_MS)
     directory.close()
     assert caught.value.exit_code == code
     assert directory.warnings == []
@@ -296,7 +296,7 @@ def test_a_directory_that_cannot_be_written_is_no_permission_from_the_start(wher
 def test_a_whole_file_that_is_no_identity_is_reported_and_kept(where, machine, value):
     directory = StateDirectory(where)
     directory.save(IDENTITY_FILE, value)
-    identity = next_run_identity(directory, NOW_MS)
+    identity = create_identity_for_new_run(directory, NOW_MS)
     directory.close()
     assert identity.node_id != bytes(16)
     assert [event for event, _ in directory.warnings] == ["state.damaged"]
@@ -331,7 +331,7 @@ def test_the_generation_rises_also_within_a_millisecond_and_with_the_clock_a_day
 
 
 def test_the_generation_is_on_disk_before_it_is_given_out(state, machine):
-    identity = next_run_identity(state, NOW_MS)
+    identity = create_identity_for_new_run(state, NOW_MS)
     stored = json.loads((state.path / "identity.json").read_text())["value"]
     del stored["boot"]
     assert stored == {"node_id": identity.node_id.hex(), "generation": NOW_MS, "machine": "aaaa"}
@@ -339,7 +339,7 @@ def test_the_generation_is_on_disk_before_it_is_given_out(state, machine):
 
 def test_a_generation_taken_while_running_is_the_floor_of_the_next_start(where, machine):
     directory = StateDirectory(where)
-    identity = next_run_identity(directory, NOW_MS)
+    identity = create_identity_for_new_run(directory, NOW_MS)
     save_identity(directory, attrs.evolve(identity, generation=NOW_MS + DAY_MS))
     directory.close()
     again, _ = started(where, NOW_MS + 1)
@@ -386,7 +386,7 @@ def test_a_machine_without_an_id_is_no_other_machine(where, machine, unknown):
 
 
 def test_without_a_directory_each_start_is_a_new_node():
-    first, second = next_run_identity(None, NOW_MS), next_run_identity(None, NOW_MS)
+    first, second = create_identity_for_new_run(None, NOW_MS), create_identity_for_new_run(None, NOW_MS)
     assert first.node_id != second.node_id
     assert first.generation == second.generation == NOW_MS
     save_identity(None, first)
@@ -451,7 +451,7 @@ def test_every_file_is_for_this_user_alone_whatever_the_umask_is(where, umask):
     os.umask(umask)
     state = StateDirectory(where)
     state.save("labels", {"a": 1})
-    next_run_identity(state, NOW_MS)
+    create_identity_for_new_run(state, NOW_MS)
     state.close()
     modes = {path.name: stat.S_IMODE(path.stat().st_mode) for path in where.iterdir()}
     assert modes == {"labels.json": 0o600, "identity.json": 0o600, "lock": 0o600}
@@ -644,7 +644,7 @@ def test_a_rename_between_the_check_and_the_write_changes_nothing(where, state, 
 
 
 LOADERS = {
-    "identity": lambda state: next_run_identity(state, NOW_MS),
+    "identity": lambda state: create_identity_for_new_run(state, NOW_MS),
     "schedule": lambda state: NodeSchedule(state, print),
     "history": lambda state: Histories(state, print, dict, Clock()),
     "claims": lambda state: ClaimManager(state, Clock(), machine=None),

@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 from shoal.agent.errors import StateInUse, StateUnusable
-from shoal.agent.node.identity import next_run_identity
+from shoal.agent.node.identity import create_identity_for_new_run
 from shoal.agent.node.state.directory import StateDirectory
 
 NOW_MS = 1_800_000_000_000
@@ -38,11 +38,11 @@ def remount(disk, mode):
 
 def test_a_full_disk_starts_the_same_node_and_its_generation_is_written_once_there_is_space(disk):
     state = StateDirectory(disk / "state")
-    first = next_run_identity(state, NOW_MS)
+    first = create_identity_for_new_run(state, NOW_MS)
     state.close()
     fill(disk)
     state = StateDirectory(disk / "state")
-    second = next_run_identity(state, NOW_MS + 1)
+    second = create_identity_for_new_run(state, NOW_MS + 1)
     assert (second.node_id, second.generation) == (first.node_id, NOW_MS + 1)
     assert "No space left" in state.write_error
     assert [event for event, _ in state.warnings] == ["state.not_stored"]
@@ -52,16 +52,16 @@ def test_a_full_disk_starts_the_same_node_and_its_generation_is_written_once_the
     state.retry_queued_writes()
     assert state.write_error == ""
     state.close()
-    third = next_run_identity(StateDirectory(disk / "state"), 0)
+    third = create_identity_for_new_run(StateDirectory(disk / "state"), 0)
     assert (third.node_id, third.generation) == (first.node_id, NOW_MS + 2)
 
 
 def test_a_read_only_disk_is_read_locked_and_written_when_it_can_be(disk):
-    first = next_run_identity(state := StateDirectory(disk / "state"), NOW_MS)
+    first = create_identity_for_new_run(state := StateDirectory(disk / "state"), NOW_MS)
     state.close()
     remount(disk, "ro")
     state = StateDirectory(disk / "state")
-    assert next_run_identity(state, NOW_MS + 1).node_id == first.node_id
+    assert create_identity_for_new_run(state, NOW_MS + 1).node_id == first.node_id
     assert "Read-only" in state.write_error
     with pytest.raises(StateInUse):
         StateDirectory(disk / "state")
@@ -73,7 +73,7 @@ def test_a_read_only_disk_is_read_locked_and_written_when_it_can_be(disk):
 def test_a_directory_that_cannot_be_made_yet_is_made_later(disk):
     remount(disk, "ro")
     state = StateDirectory(disk / "state")
-    identity = next_run_identity(state, NOW_MS)
+    identity = create_identity_for_new_run(state, NOW_MS)
     assert state.write_error
     remount(disk, "rw")
     state.retry_queued_writes()
@@ -81,7 +81,7 @@ def test_a_directory_that_cannot_be_made_yet_is_made_later(disk):
     with pytest.raises(StateInUse):
         StateDirectory(disk / "state")
     state.close()
-    assert next_run_identity(StateDirectory(disk / "state"), 0).node_id == identity.node_id
+    assert create_identity_for_new_run(StateDirectory(disk / "state"), 0).node_id == identity.node_id
 
 
 def test_a_refused_write_is_told_until_the_next_one_succeeds_and_leaves_no_half_file(disk):
@@ -99,12 +99,12 @@ def test_a_refused_write_is_told_until_the_next_one_succeeds_and_leaves_no_half_
 
 def test_a_disk_that_is_mounted_late_keeps_the_identity_of_its_node(disk):
     """Files that were written below the mount point are valid only for this start. The disk has the real identity."""
-    first = next_run_identity(state := StateDirectory(disk / "state"), NOW_MS)
+    first = create_identity_for_new_run(state := StateDirectory(disk / "state"), NOW_MS)
     state.close()
     (disk / "state").rename(disk / "unmounted")
     fill(disk)
     state = StateDirectory(disk / "state")
-    other = next_run_identity(state, NOW_MS + 1)
+    other = create_identity_for_new_run(state, NOW_MS + 1)
     assert other.node_id != first.node_id
     assert state.write_error
     if (disk / "state").exists():
@@ -114,4 +114,4 @@ def test_a_disk_that_is_mounted_late_keeps_the_identity_of_its_node(disk):
     state.retry_queued_writes()
     assert "state.mounted_late" in [event for event, _ in state.warnings]
     state.close()
-    assert next_run_identity(StateDirectory(disk / "state"), 0).node_id == first.node_id
+    assert create_identity_for_new_run(StateDirectory(disk / "state"), 0).node_id == first.node_id
