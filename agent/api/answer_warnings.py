@@ -16,8 +16,8 @@ from ..protocol.frames import Answer
 def with_value_warnings(response: Answer, view: View, requirement: PlacementRequirement) -> Answer:
     """Returns the response with warnings about values in the requirement that are probably mistakes.
 
-    The warnings go into the field `warnings`, and also into a separate field, `value_warnings`. A client method that
-    returns only a list logs that separate field.
+    The warnings go into the field `warnings`, and also into a separate field, `value_warnings`. The client library logs
+    that separate field if its own return value, such as a list, has no place for warnings.
     """
     texts = value_warnings(view, requirement, NO_OPTIONS)
     if not texts:

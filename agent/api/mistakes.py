@@ -15,8 +15,8 @@ from .arguments import CallSignature
 
 log: Log = Log("shoal.api")
 
-# The names that other RPC protocols use for the request field `args`. A request with one of these fields gets a
-# warning. Other unknown fields get no warning, because a later release may define them.
+# The names that other RPC protocols use for the request field `args`. A request that has one of these fields in place
+# of `args` gets a warning. Other unknown fields get no warning, because a later release may define them.
 _WRONG_NAMES_FOR_ARGS = ("params", "arguments", "kwargs")
 _FRAME_FIELDS = ("id", "call", "args", "deadline_ms", "compact")
 
@@ -38,7 +38,7 @@ def _log_labels_mistake_once() -> None:
 
 
 def misplaced_arguments_warning(message: Mapping[str, Any], call: CallSignature) -> str:
-    """Returns a warning if a request seems to have its arguments at the top level, and not in the field `args`.
+    """Returns a warning if a request seems to have its arguments somewhere other than in the field `args`.
 
     Otherwise returns an empty string. Use this function only for a request whose `args` is missing or empty.
     """

@@ -121,7 +121,7 @@ class FairScheduler:
                 continue
             try:
                 queued.result = self._run_and_charge_time(queued.work)
-            except Exception as error:  # noqa: BLE001 - `take` raises it in the client's task
+            except Exception as error:  # noqa: BLE001 - `run_in_turn` raises the error in the client's task
                 queued.error = error
             queued.done.set()
             if self._slice_used_s >= SLICE_SECONDS:
