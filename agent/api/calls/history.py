@@ -134,7 +134,7 @@ async def override(request: Request) -> Answer:
 
 @query(OPTIONAL_NODE)
 def history(request: Request) -> PagedResponse:
-    """Lists the records of `fail` and `observe` that have not expired, for all nodes or for one `node_id`.
+    """Lists the records of `fail` and `observe` that have not expired, for all nodes or for one `node`.
 
     Failures are listed first, followed by runs from newest to oldest.
     """
