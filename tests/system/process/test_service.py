@@ -57,7 +57,7 @@ def test_the_unit_keeps_state_and_socket_where_systemd_makes_the_directories():
     assert "Environment=SHOAL_NODE_STATE_DIR=%S/shoal" in lines
 
 
-def test_what_the_manual_installs_is_what_the_unit_starts():
+def test_unit_file_starts_the_program_that_the_install_guide_installs():
     lines = [line.partition("#")[0].strip() for line in (ROOT / "docs/start/install.md").read_text().splitlines()]
     directory = INSTALLED.removesuffix("/bin/shoal")
     unit = UNIT.read_text()
@@ -74,7 +74,7 @@ def test_what_the_manual_installs_is_what_the_unit_starts():
     assert path.endswith(f":{directory}/bin")
 
 
-def test_it_tells_when_it_is_ready_alive_and_stopping(agents, manager):
+def test_agent_sends_ready_watchdog_and_stopping_notifications_to_systemd(agents, manager):
     agent = agents("one").start(NOTIFY_SOCKET=manager.getsockname(), WATCHDOG_USEC="200000")
     first = manager.recv(4096)
     assert first.startswith(b"READY=1\nSTATUS=one on 127.0.0.1:")
@@ -86,14 +86,14 @@ def test_it_tells_when_it_is_ready_alive_and_stopping(agents, manager):
         rest.append(manager.recv(4096))
 
 
-def test_the_service_manager_s_runtime_directory_is_where_the_socket_is(directory, agents, shoal):
+def test_agent_creates_its_socket_in_the_systemd_runtime_directory(directory, agents, shoal):
     agent = agents("one", api={"socket": ""})
     agent.socket = directory / "run" / "api.sock"
     agent.start(RUNTIME_DIRECTORY=str(directory / "run")).ready()
     assert shoal("status", "-o", "name", agent=agent).stdout == "one\n"
 
 
-def test_it_serves_the_socket_that_systemd_made_and_leaves_it_there(agents):
+def test_socket_activated_agent_leaves_the_socket_file_in_place_when_it_stops(agents):
     activate = shutil.which("systemd-socket-activate")
     if activate is None:
         pytest.skip("systemd-socket-activate is not installed (Debian: apt install systemd)")

@@ -5,7 +5,7 @@ from shoal.agent.errors import TryAgain
 
 
 @pytest.mark.parametrize("line", ["wait --gpus 100 --timeout 2s", "drain --wait 1s"])
-def test_a_wait_for_nodes_drops_no_open_socket(agents, shoal, line):
+def test_wait_and_drain_leave_no_unclosed_socket_when_they_time_out(agents, shoal, line):
     agent = agents("one").start().ready()
     assert agent.call("claim", {"claim_id": "kept", "cpus": 0.1})["granted"]
     done = shoal(*line.split(), agent=agent, PYTHONWARNINGS="always::ResourceWarning")

@@ -61,7 +61,7 @@ def dist_info(wheel):
     return f"{'-'.join(wheel.name.split('-')[:2])}.dist-info/"
 
 
-def test_it_holds_every_file_of_the_four_packages_and_nothing_else(wheel, tracked):
+def test_wheel_contains_exactly_the_tracked_files_of_the_four_packages(wheel, tracked):
     with zipfile.ZipFile(wheel) as archive:
         held = {name for name in archive.namelist() if not name.endswith("/")}
     wanted = {in_wheel(name) for name in tracked if name.partition("/")[0] in PACKAGES}
@@ -71,13 +71,13 @@ def test_it_holds_every_file_of_the_four_packages_and_nothing_else(wheel, tracke
     assert sorted(wanted - outside) == [], "these were left out; a new package is listed in pyproject.toml"
 
 
-def test_what_it_holds_is_what_is_tracked(unpacked, wheel, tracked):
+def test_files_in_the_wheel_are_identical_to_the_tracked_files(unpacked, wheel, tracked):
     for name in tracked:
         if name.partition("/")[0] in PACKAGES:
             assert (unpacked / in_wheel(name)).read_bytes() == (wheel.parent / "tree" / name).read_bytes(), name
 
 
-def test_it_runs_by_itself_and_says_its_version(unpacked, wheel):
+def test_cli_runs_from_the_unpacked_wheel_and_prints_its_version(unpacked, wheel):
     code = "import shoal.agent.cli, sys; print(shoal.agent.cli.__file__); sys.exit(shoal.agent.cli.main(['version']))"
     variables = os.environ | {"PYTHONPATH": str(unpacked)}
     done = subprocess.run(
@@ -96,7 +96,7 @@ def python_with(folders, *arguments):
 WHICH = "import shoal; print(shoal.__version__, shoal.Client.__init__.__code__.co_filename, shoal.aio.__file__)"
 
 
-def test_its_top_level_package_has_the_client_the_version_and_the_command(unpacked, wheel):
+def test_top_level_package_of_the_wheel_provides_the_client_version_and_cli(unpacked, wheel):
     version, *files = python_with([unpacked], "-c", WHICH)
     assert version == wheel.name.split("-")[1]
     assert all(Path(file).is_relative_to(unpacked) for file in files)
@@ -113,14 +113,14 @@ def test_the_release_that_comes_first_on_the_module_path_wins(unpacked):
     assert all(Path(file).is_relative_to(unpacked) for file in files)
 
 
-def test_a_program_keeps_its_own_module_in_the_namespace(unpacked, tmp_path_factory):
+def test_third_party_module_in_the_shoal_namespace_stays_importable(unpacked, tmp_path_factory):
     own = tmp_path_factory.mktemp("own")
     (own / "shoal").mkdir()
     (own / "shoal" / "extension.py").write_text("print('found')")
     assert python_with([unpacked, own], "-c", "import shoal.extension, shoal.agent") == ["found"]
 
 
-def test_its_metadata_says_how_to_run_it_and_on_what(unpacked, wheel):
+def test_wheel_metadata_declares_the_entry_point_license_and_python_version(unpacked, wheel):
     info = unpacked / dist_info(wheel)
     assert "shoal = shoal.agent.cli:main" in (info / "entry_points.txt").read_text()
     metadata = email.message_from_string((info / "METADATA").read_text())

@@ -89,7 +89,7 @@ def box(spread_out, network, start, eventually, directory):
 
 
 @pytest.mark.needs("llama-server", "ollama")
-def test_the_chat_of_the_guide_names_the_capital_of_france(box, directory):
+def test_chat_example_of_the_guide_gets_a_correct_answer_from_a_real_model(box, directory):
     for name in "model.gguf", "embed.gguf":
         (directory / name).symlink_to(heavy("models/smol.gguf"))
     box.variables |= {"LLAMA_ARG_THREADS": "1", "OLLAMA_NO_CLOUD": "1", "OLLAMA_MODELS": str(heavy("models/ollama"))}
@@ -106,7 +106,7 @@ def test_the_chat_of_the_guide_names_the_capital_of_france(box, directory):
     assert embedded["usage"]["prompt_tokens"] > 512
 
 
-def test_vllm_starts_streams_hangs_is_updated_and_crashes(box, directory, eventually):
+def test_supervised_vllm_is_managed_through_start_streaming_update_crash_and_hang(box, directory, eventually):
     """One story, because each of its four starts takes long."""
 
     def signal_engine(number):

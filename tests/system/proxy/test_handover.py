@@ -19,7 +19,7 @@ from shoal.agent.jobs.system.ssh import shoal_command_line
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="systemd runs only on Linux")
 
 
-def test_the_next_process_takes_the_socket_while_the_earlier_one_drains(cluster, directory, clean_environment):
+def test_new_proxy_process_takes_over_the_socket_while_the_old_process_drains(cluster, directory, clean_environment):
     (agent,) = cluster("one")
 
     def start(*words, stored=None):
@@ -91,7 +91,7 @@ wait
 
 @pytest.mark.root
 @pytest.mark.big
-def test_another_name_a_failed_line_and_a_restart_fail_no_request(login_tree, network, tmp_path):
+def test_reinstall_rollback_and_restart_of_an_installed_proxy_fail_no_request(login_tree, network, tmp_path):
     def listening():
         return [line.split()[3] for line in alpha.run("ss", "-Hltn", "sport = 8080 or sport = 8081").splitlines()]
 

@@ -96,7 +96,7 @@ def test_a_restart_of_all_agents_fails_no_request(end, serving, start, no_reques
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs several addresses on loopback")
-def test_in_python_a_key_has_the_order_of_workers(cluster, start, eventually):
+def test_python_proxy_routes_a_keyed_request_to_the_first_worker_listed_for_that_key(cluster, start, eventually):
     agents = cluster("one", "two")
     for number, agent in enumerate(agents):
         start(agent, *ENDS, "serve", agent.socket, f"127.0.57.{number + 1}")
@@ -111,7 +111,7 @@ def test_in_python_a_key_has_the_order_of_workers(cluster, start, eventually):
 
 
 @pytest.mark.needs("curl")
-def test_a_worker_that_lacks_its_model_fails_no_request_and_every_node_shows_it(cluster, shoal, eventually):
+def test_proxy_avoids_a_worker_that_returns_404_and_reports_this_to_other_nodes(cluster, shoal, eventually):
     desk, box = cluster("desk", "box")
     with (
         answering(200) as sound,
@@ -152,7 +152,7 @@ def answering(status):
         server.shutdown()
 
 
-def test_the_search_for_local_engines_is_neither_passed_on_nor_held(cluster):
+def test_proxy_rejects_a_probe_for_local_engines_without_forwarding_or_queueing(cluster):
     (agent,) = cluster("one")
     with open_proxy("chat", listen=0, socket_path=str(agent.socket)) as proxy:
         assert probing_get(f"{proxy.url}/v1/models", 30).json["error"]["code"] == "not_forwarded"
@@ -193,7 +193,7 @@ for key, model in ("secret", "gpt"), ("wrong", "chat"):
 
 @pytest.mark.big
 @pytest.mark.needs("curl", "llama-server", "ollama")
-def test_openai_reaches_llama_server_and_ollama_by_model(spread_out, start, directory, eventually):
+def test_openai_client_is_routed_to_llama_server_or_ollama_by_model_name(spread_out, start, directory, eventually):
     python = program("python")  # that of deploy/heavy comes first
     if subprocess.run([python, "-c", "import openai"], check=False).returncode:
         pytest.skip("needs openai")

@@ -489,13 +489,13 @@ def weather(site, storm, kinds):
     print(f"{len(runs)} runs, {dict(states)}, faults {dict(collections.Counter(each.kind for each in storm.faults))}")
 
 
-def test_a_few_faults(faulty_site):
+def test_job_arrays_keep_their_guarantees_under_a_few_faults(faulty_site):
     storm = Storm(faulty_site, 0, longest_pause=0.2, cut_seconds=(0,), tasks=8)
     weather(faulty_site, storm, ("queue", "runner", "keeper", "clock back"))
 
 
 @pytest.mark.big
-def test_a_bad_job_after_a_wiped_state(faulty_site):
+def test_job_arrays_survive_a_bad_job_after_a_state_directory_was_wiped(faulty_site):
     storm = Storm(faulty_site, 0, tasks=8)
     storm.blow(("wiped state",))
     faulty_site.await_cluster()
@@ -504,11 +504,11 @@ def test_a_bad_job_after_a_wiped_state(faulty_site):
 
 @pytest.mark.big
 @pytest.mark.parametrize("seed", range(FIRST, LAST + 1))
-def test_each_kind_of_fault(faulty_site, seed):
+def test_job_arrays_keep_their_guarantees_under_every_kind_of_fault(faulty_site, seed):
     weather(faulty_site, Storm(faulty_site, seed, cut_seconds=(1, 5, 20)), FAULTS + KILLS + SLOW_FAULTS)
 
 
 @pytest.mark.big
 @pytest.mark.parametrize("seed", range(FIRST, LAST + 1))
-def test_a_hail_of_faults_that_must_cost_no_command_its_life(own_site, seed):
+def test_repeated_kills_of_queue_runner_and_ssh_processes_stop_no_running_command(own_site, seed):
     weather(own_site, Storm(own_site, seed, longest_pause=0.4), ("queue", "runner", "ssh", "sshd", "queue") * 10)

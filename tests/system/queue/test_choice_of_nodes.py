@@ -17,7 +17,7 @@ def outcomes(tasks):
     return [(task["state"], task["node"], task["attempt"]) for task in tasks]
 
 
-def test_a_node_where_tasks_fail_at_once_is_left_out_and_costs_a_sweep_with_retries_no_task(site):
+def test_node_where_tasks_fail_immediately_is_excluded_and_the_tasks_succeed_on_retry(site):
     command = "sh -c 'test $SHOAL_NODE != gamma && until [ -e go ]; do sleep 0.05; done'"
     job = site.alpha.submit(f"--gpus 2 --array 1-9 --retries 1 -- {command}")
     site.wait_until(lambda: "gamma is left out" in (site.alpha.tasks(job)[-1]["reason"] or ""), "the reason", 60)
@@ -28,7 +28,7 @@ def test_a_node_where_tasks_fail_at_once_is_left_out_and_costs_a_sweep_with_retr
     assert 3 <= sum(task["attempt"] == 2 for task in tasks) <= 5
 
 
-def test_a_retry_returns_to_its_node_if_the_others_are_cordoned(site):
+def test_retry_runs_on_the_same_node_if_all_other_nodes_are_cordoned(site):
     for machine in (site.beta, site.gamma):
         machine.call("cordon")
     try:
@@ -39,7 +39,7 @@ def test_a_retry_returns_to_its_node_if_the_others_are_cordoned(site):
             machine.call("uncordon")
 
 
-def test_a_job_with_other_amounts_runs_before_the_rest_of_a_sweep_and_another_after_any_end(site):
+def test_job_with_a_different_resource_request_runs_before_the_remaining_array_tasks(site):
     note = "echo $SHOAL_JOB >>order"
     sweep = site.alpha.submit(f"--on beta --gpus 2 --array 1-3 -- sh -c '{note}; until [ -e go ]; do sleep 0.05; done'")
     site.wait_until(lambda: lines(site, "order"), "the sweep's start")
@@ -52,7 +52,7 @@ def test_a_job_with_other_amounts_runs_before_the_rest_of_a_sweep_and_another_af
 
 
 @pytest.mark.big
-def test_the_attempt_on_a_forgotten_node_is_ended_when_that_returns(own_site):
+def test_old_attempt_on_a_forgotten_node_is_stopped_when_the_node_reconnects(own_site):
     site = own_site
     site.gamma.call("cordon")
     job = site.alpha.submit(f"--gpus 1 --avoid alpha --retries 1 -- {HELD}")
@@ -70,7 +70,7 @@ def test_the_attempt_on_a_forgotten_node_is_ended_when_that_returns(own_site):
 
 
 @pytest.mark.big
-def test_a_machine_that_comes_back_with_a_new_id_tells_what_became_of_its_tasks(own_site):
+def test_machine_that_returns_with_a_new_node_id_reports_the_outcomes_of_its_tasks(own_site):
     site = own_site
     ended, killed = (site.alpha.submit(f"--on beta -- {command}") for command in (HELD, "sleep 300"))
     site.wait_until(lambda: [task["state"] for task in site.alpha.tasks()] == ["running"] * 2, "both starts")

@@ -42,7 +42,7 @@ def cgroup_of(machine, job):
     return log_in(machine, f"touch go; shoal wait --job {job}; shoal logs {job}")
 
 
-def test_by_default_jobs_stay_in_the_service_and_only_a_terminal_is_told(alpha):
+def test_jobs_stay_in_the_submitting_service_by_default_with_a_hint_only_on_a_terminal(alpha):
     example, _ = pages.left_to(__file__, "docs/behaviour/queue.md")
     hint = example.text.splitlines()[-1].replace("jupyter-ann", "hub")
     assert in_hub(alpha, f"{SUBMIT}; {IN_TERMINAL}").splitlines() == ["1", "2", hint]
@@ -52,7 +52,7 @@ def test_by_default_jobs_stay_in_the_service_and_only_a_terminal_is_told(alpha):
 
 
 @pytest.mark.parametrize("submit", [SUBMIT, FROM_PYTHON], ids=["command", "python"])
-def test_on_request_all_jobs_outlive_the_service(alpha, submit):
+def test_with_queue_scope_user_jobs_outlive_the_submitting_systemd_service(alpha, submit):
     assert in_hub(alpha, f"{submit}\n{IN_TERMINAL}", OPT_IN).split() == ["1", "2"]
     log_in(alpha, f"{SUBMIT}; until shoal jobs 3 | grep -q running; do sleep 0.2; done")
     alpha.run("systemctl", "stop", "hub")
@@ -60,7 +60,7 @@ def test_on_request_all_jobs_outlive_the_service(alpha, submit):
     assert "user@1000.service" in cgroup_of(alpha, 3)
 
 
-def test_the_job_of_a_timers_service_runs_with_the_lines_of_the_manual(alpha):
+def test_job_submitted_by_the_documented_timer_service_outlives_that_service(alpha):
     _, unit = pages.left_to(__file__, "docs/behaviour/queue.md")
     home = alpha.root / "home/ann"
     (alpha.root / "etc/systemd/system/nightly.service").write_text(unit.text)
@@ -77,14 +77,14 @@ def test_without_lingering_the_job_runs_in_the_service_and_python_warns(alpha):
     assert "hub.service" in cgroup_of(alpha, 1)
 
 
-def test_a_service_with_a_private_tmp_keeps_its_queue_so_later_jobs_have_a_tmp(alpha):
+def test_job_queue_stays_inside_a_private_tmp_service_so_later_jobs_can_use_tmp(alpha):
     assert "hub.service has private mounts" in in_hub(alpha, SUBMIT, OPT_IN, "--property=PrivateTmp=yes")
     alpha.run("systemctl", "stop", "hub")
     log_in(alpha, "shoal wait --job $(shoal submit --cpus 0.1 -- touch /tmp/result)")
     assert (alpha.root / "tmp/result").exists()
 
 
-def test_another_value_submits_nothing_and_the_agent_accepts_the_variable(alpha):
+def test_invalid_queue_scope_variable_is_rejected_by_submit(alpha):
     output = log_in(alpha, f"{SUBMIT}; SHOAL_QUEUE_SCOPE=yes {SUBMIT} || echo exit $?; {SUBMIT}")
     assert "SHOAL_QUEUE_SCOPE: expected 'user', got 'yes'" in output
     assert output.endswith("exit 2\n2\n")

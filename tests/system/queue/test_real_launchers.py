@@ -141,7 +141,7 @@ def log_of(site, job):
 
 
 @pytest.mark.parametrize("program", [pytest.param(name, marks=pytest.mark.needs(name)) for name in LAUNCHERS])
-def test_a_cancelled_trainer_saves(site, program):
+def test_cancelled_training_job_saves_a_checkpoint(site, program):
     job, ranks = submit(site, program), LAUNCHERS[program][1]
     site.wait_until(lambda: len(list(site.home().glob("started-*"))) == ranks, "the first steps", machines.PATIENCE)
     assert len(processes_of_job(site)) > 3 * ranks
@@ -151,7 +151,7 @@ def test_a_cancelled_trainer_saves(site, program):
 
 
 @pytest.mark.parametrize("library", LIBRARIES)
-def test_a_cancelled_trainer_keeps_the_processes_of_its_library(site, library):
+def test_cancelled_training_job_keeps_its_library_subprocesses_until_it_has_saved(site, library):
     if importlib.util.find_spec(package := library.partition("-")[0]) is None:
         pytest.skip(f"needs {package}")
     (site.home() / "train.py").write_text(LIBRARY_TRAINER.format(LIBRARIES[library]))
@@ -162,6 +162,6 @@ def test_a_cancelled_trainer_keeps_the_processes_of_its_library(site, library):
 
 
 @pytest.mark.needs("micromamba")
-def test_a_trainer_saves_at_its_time_limit(site):
+def test_training_job_saves_a_checkpoint_at_its_time_limit(site):
     job = submit(site, "micromamba", "--time 45s")  # enough to import torch on a loaded machine
     assert outcome(site, job) == ("timeout", ["SIGTERM"], []), log_of(site, job)

@@ -92,7 +92,7 @@ def move_key_to_gamma(site):
     return f"ssh-agent -a {site.local}/agent$$ sh -c '{session}' sh ssh -A alpha PATH=$PATH"
 
 
-def test_a_sweep_goes_on_after_the_end_of_a_forwarded_ssh_agent(site):
+def test_job_array_continues_after_the_forwarded_ssh_agent_exits(site):
     first = site.alpha.submit(f"--on alpha -- {held('a')}")
     login = move_key_to_gamma(site)
     options = f"--after {first} --avoid alpha --gpus 2 --array 1-6"
@@ -102,7 +102,7 @@ def test_a_sweep_goes_on_after_the_end_of_a_forwarded_ssh_agent(site):
     assert set(outcomes(site.alpha.wait(job))) <= {("done", "beta", 1), ("done", "gamma", 1)}
 
 
-def test_a_job_waits_while_no_node_lets_the_user_in_and_starts_at_the_next_login_with_keys(site):
+def test_job_waits_while_ssh_is_denied_and_starts_at_the_next_login_with_keys(site):
     login = move_key_to_gamma(site)
     submitted = site.alpha.run("shoal submit --avoid alpha --gpus 1 -- true")
     assert "no node lets you in without a prompt" in submitted.stderr
@@ -111,14 +111,14 @@ def test_a_job_waits_while_no_node_lets_the_user_in_and_starts_at_the_next_login
     site.gamma.run(f"{login} shoal wait --job {job}")
 
 
-def test_a_node_without_the_directory_uses_up_no_task(site):
+def test_node_that_lacks_the_working_directory_costs_no_task_an_attempt(site):
     for machine in (site.alpha, site.gamma):
         machine.run(f"mkdir {site.local}/some")
     job = site.alpha.run(f"cd {site.local}/some; shoal submit --gpus 1 --array 1-12 -- sleep 0.3").stdout.strip()
     assert set(outcomes(site.alpha.wait(job))) == {("done", "alpha", 1), ("done", "gamma", 1)}
 
 
-def test_a_job_fails_if_all_nodes_lack_its_directory_and_runs_again_when_one_has_it(site):
+def test_job_fails_if_no_node_has_its_directory_and_can_be_retried_once_it_exists(site):
     script = f"mkdir {site.local}/own; cd {site.local}/own; shoal submit --avoid alpha --gpus 1 --array 1-3 -- true"
     job = site.alpha.run(script).stdout.strip()
     tasks = site.alpha.wait(job)
@@ -128,7 +128,7 @@ def test_a_job_fails_if_all_nodes_lack_its_directory_and_runs_again_when_one_has
     assert outcomes(site.alpha.wait(job)) == [("done", "beta", 1)] * 3
 
 
-def test_a_job_submits_the_next_and_the_new_queue_outlives_it(site):
+def test_job_queue_started_from_inside_a_job_outlives_that_job(site):
     (site.home() / "next").write_text(f"shoal submit --gpus 1 --on beta -- {held('a')}\n")
     job = site.alpha.submit("--gpus 1 --on beta -- sh -c 'sh next; until [ -e a.began ]; do sleep 0.05; done'")
     assert outcomes(site.alpha.wait(job)) == [("done", "beta", 1)]
@@ -137,7 +137,7 @@ def test_a_job_submits_the_next_and_the_new_queue_outlives_it(site):
     assert outcomes(site.alpha.wait("2@beta")) == [("done", "beta", 1)]
 
 
-def test_a_job_with_variables_of_its_own_is_found_again_by_the_next_queue(site):
+def test_job_with_a_custom_home_variable_is_recovered_after_a_queue_restart(site):
     """Were the runner started with the job's HOME, it would look for the start in another folder."""
     program = f"""
 import shlex, shoal.agent
@@ -152,7 +152,7 @@ shoal.agent.submit(shlex.split({held("a")!r}), node="alpha", env={{"HOME": {str(
     assert outcomes(site.alpha.wait("1")) == [("done", "alpha", 1)]
 
 
-def test_workers_in_sessions_of_their_own_end_with_a_keeper_that_has_outlived_its_runner(site):
+def test_setsid_children_of_a_job_are_killed_when_its_runner_and_keeper_processes_die(site):
     job = site.alpha.submit("--on beta -- sh -c 'setsid sleep 300 & wait'")
     site.wait_until(lambda: site.beta.processes("sleep"), "the worker")
     assert site.beta.kill("runner")
@@ -161,7 +161,7 @@ def test_workers_in_sessions_of_their_own_end_with_a_keeper_that_has_outlived_it
     site.wait_until(lambda: not site.beta.processes("sleep"), "the worker's end")
 
 
-def test_a_shutdown_that_reaches_the_command_before_its_keeper_is_no_failure_of_the_job(site):
+def test_job_is_lost_not_failed_if_shutdown_signals_the_command_before_its_keeper_process(site):
     job = site.alpha.submit("--on beta -- sleep 300")
     (command,) = site.wait_until(lambda: site.beta.processes("sleep"), "the command")
     keeper = command.parent()
@@ -174,7 +174,7 @@ def test_a_shutdown_that_reaches_the_command_before_its_keeper_is_no_failure_of_
     assert (task["state"], "as at a shutdown" in task["reason"]) == ("lost", True)
 
 
-def test_a_full_disk_of_the_queue_refuses_a_submit_and_ends_no_job(site):
+def test_full_disk_on_the_queue_node_rejects_submissions_but_stops_no_job(site):
     with small_disk(site, site.alpha) as (fill, free):
         first, second = start(site, "a", "--on beta"), start(site, "b", "--on alpha")
         third = site.alpha.submit(f"--after {first} -- true")
@@ -202,7 +202,7 @@ def test_the_job_that_fills_the_disk_of_the_queue_can_be_cancelled(site):
         assert outcomes(site.alpha.wait(job)) == [("cancelled", "beta", 1)]
 
 
-def test_a_full_disk_of_a_node_loses_no_result_and_uses_up_no_job(site):
+def test_full_disk_on_an_executing_node_loses_no_result_and_costs_no_attempt(site):
     with small_disk(site, site.beta) as (fill, free):
         first = start(site, "a", "--on beta")
         site.beta.run(fill)
@@ -217,7 +217,7 @@ def test_a_full_disk_of_a_node_loses_no_result_and_uses_up_no_job(site):
 
 
 @pytest.mark.big
-def test_a_silent_node_makes_a_job_unknown_which_runs_on_unless_it_is_cancelled(own_site):
+def test_job_on_a_silent_node_is_shown_as_unknown_and_keeps_running_unless_cancelled(own_site):
     site = own_site
     kept, cancelled = start(site, "a", "--on beta --retries 1"), start(site, "b", "--on beta")
     site.network.cut(["beta"], ["alpha", "gamma"])
@@ -274,7 +274,7 @@ def test_job_commands_work_while_another_node_is_off_and_a_job_waits_for_its_ret
 
 
 @pytest.mark.big
-def test_a_job_ends_before_its_lease_if_its_agent_stays_away(own_site):
+def test_job_is_stopped_before_its_lease_expires_if_its_agent_stays_down(own_site):
     site = own_site
     job = start(site, "a", "--on beta --ttl 10")
     site.beta.kill_agent()
@@ -283,7 +283,7 @@ def test_a_job_ends_before_its_lease_if_its_agent_stays_away(own_site):
 
 
 @pytest.mark.big
-def test_a_job_waits_for_the_only_node_with_its_directory_while_that_is_off(own_site, throughout):
+def test_job_waits_while_the_only_node_with_its_directory_is_powered_off(own_site, throughout):
     site = own_site
     for machine in (site.alpha, site.gamma):
         machine.run(f"mkdir {site.local}/some")

@@ -122,7 +122,7 @@ def move_into_wireguard(alpha, beta):
 
 
 @pytest.mark.parametrize("linger", ["enable-linger", "disable-linger"])
-def test_trainers_save_and_keep_their_states_and_retries(disk, linger):
+def test_jobs_save_at_shutdown_and_keep_their_states_and_retries_after_the_reboot(disk, linger):
     with disk.booted() as alpha:
         alpha.run("loginctl", linger, "ann")
         stay_logged_in(
@@ -143,7 +143,7 @@ def test_trainers_save_and_keep_their_states_and_retries(disk, linger):
         assert states(alpha, "1,2,3,4") == ["lost", "lost", "done", "done", "done", "done"]
 
 
-def test_a_server_and_a_systemd_service_run_on_while_a_job_saves_and_the_server_returns(disk):
+def test_supervised_server_and_systemd_service_keep_running_while_a_job_saves_at_shutdown(disk):
     def serves():
         return [each["state"] for each in json.loads(alpha.shoal("workers", "-o", "json"))["workers"]] == ["ready"]
 
@@ -164,7 +164,7 @@ def test_a_server_and_a_systemd_service_run_on_while_a_job_saves_and_the_server_
 
 
 @pytest.mark.parametrize("release", [releases.TODAY, WITHOUT_THE_UNIT])
-def test_the_other_machines_queue_retries_at_once_and_this_ones_after_the_boot(
+def test_after_a_shutdown_remote_queues_retry_at_once_and_the_local_queue_after_the_boot(
     disk, login_tree, network, tmp_path, release
 ):
     other = Disk(login_tree, tmp_path / "beta", network.host("beta"))
@@ -191,7 +191,7 @@ def test_the_other_machines_queue_retries_at_once_and_this_ones_after_the_boot(
             assert states(alpha, "1") == ["done"]
 
 
-def test_a_vpn_stays_up_until_the_other_machine_knows_of_the_save(disk, login_tree, network, tmp_path):
+def test_vpn_stays_up_at_shutdown_until_the_remote_queue_learns_that_the_job_saved(disk, login_tree, network, tmp_path):
     other = Disk(login_tree, tmp_path / "beta", network.host("beta"))
     (other.home / "finish").touch()
     with_vpn = (releases.TODAY, "--capability=CAP_NET_ADMIN")
@@ -213,7 +213,7 @@ def test_a_vpn_stays_up_until_the_other_machine_knows_of_the_save(disk, login_tr
     assert disk.notes() == {"job": SAVED}
 
 
-def test_tailscale_autofs_docker_and_a_unit_of_the_owner_stay_up_while_a_job_saves(disk):
+def test_tailscale_autofs_docker_and_a_custom_unit_stay_up_while_a_job_saves_at_shutdown(disk):
     units = ("tailscaled.service", "autofs.service", "docker.service", "zerotier-one.service")
     (lines,) = pages.left_to(__file__, "docs/reference/service.md")
     with disk.booted() as alpha:
@@ -229,7 +229,7 @@ def test_tailscale_autofs_docker_and_a_unit_of_the_owner_stay_up_while_a_job_sav
         wait_until_off(alpha)
 
 
-def test_the_owner_manages_mounts_beside_a_job_and_all_stay_while_it_saves(disk, tmp_path):
+def test_fstab_mounts_stay_mounted_while_a_job_saves_at_shutdown(disk, tmp_path):
     mounts = {
         "data": "nofail",
         "named": "nofail",
@@ -257,7 +257,7 @@ def test_the_owner_manages_mounts_beside_a_job_and_all_stay_while_it_saves(disk,
     assert disk.notes() == {"job": SAVED}
 
 
-def test_a_mount_that_a_service_owns_stays_only_if_the_target_names_that_service(disk):
+def test_mount_of_a_service_stays_at_shutdown_only_if_the_target_is_ordered_after_the_service(disk):
     with disk.booted() as alpha:
         edit_unit(alpha, TARGET, "[Unit]\nAfter=named.service mnt-other.mount\n")
         for name in ("named", "other"):
@@ -305,7 +305,7 @@ def test_a_job_inside_a_system_service_saves_if_the_unit_names_that_service(disk
 
 
 @pytest.mark.parametrize("release", [FIRST_WITH_THE_UNIT, LAST_WITHOUT_THE_TARGET])
-def test_an_upgrade_of_the_installed_units_stops_no_job_which_saves_at_the_shutdown(disk, release):
+def test_job_survives_an_upgrade_of_the_units_and_still_saves_at_shutdown(disk, release):
     install = "shoal system install --program /usr/bin/shoal"
     with disk.booted(release) as alpha:
         # Replace the package's units with those that the old release installs for an administrator.
@@ -328,7 +328,7 @@ def test_an_upgrade_of_the_installed_units_stops_no_job_which_saves_at_the_shutd
     assert disk.notes() == {"job": SAVED}
 
 
-def test_a_keeper_that_has_outlived_the_upgrade_is_left_to_systemd(disk):
+def test_job_started_by_a_release_without_the_shutdown_unit_is_left_to_systemd_to_stop(disk):
     with disk.booted(WITHOUT_THE_UNIT) as alpha:
         alpha.run("loginctl", "enable-linger", "ann")
         log_in(alpha, f"{SUBMIT} --retries 1 -- ./train old")
@@ -349,7 +349,7 @@ def test_a_keeper_that_has_outlived_the_upgrade_is_left_to_systemd(disk):
         assert states(alpha, "1") == ["done"]
 
 
-def test_a_job_that_never_ends_is_killed_at_the_limit_of_the_unit(disk):
+def test_job_that_never_exits_is_killed_at_the_timeout_of_the_shutdown_unit(disk):
     with disk.booted() as alpha:
         assert alpha.property("TimeoutStopUSec", "shoal-shutdown") == "1min 30s"
         override(alpha, "shoal-shutdown", "TimeoutStopSec=10")
@@ -361,7 +361,7 @@ def test_a_job_that_never_ends_is_killed_at_the_limit_of_the_unit(disk):
 
 
 @pytest.mark.parametrize("hangs", [False, True])
-def test_without_jobs_no_time_limit_of_systemd_passes(disk, hangs):
+def test_shutdown_without_jobs_hits_no_systemd_timeout_even_if_the_agent_hangs(disk, hangs):
     with disk.booted() as alpha:
         log_in(alpha, "shoal claim --anywhere --cpus 0.1 --ttl 1h")
         if hangs:
@@ -371,7 +371,7 @@ def test_without_jobs_no_time_limit_of_systemd_passes(disk, hangs):
     assert "Failed with result" not in disk.journal("-u", "shoal*")
 
 
-def test_a_restart_an_upgrade_and_a_removal_stop_no_job_and_nothing_is_left(disk):
+def test_restarting_upgrading_and_removing_the_package_stops_no_job(disk):
     with disk.booted() as alpha:
         stay_logged_in(alpha, f"{SUBMIT} --ttl 1h -- ./train job")
         alpha.eventually(disk.notes, "the start")

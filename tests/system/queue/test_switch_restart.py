@@ -17,7 +17,7 @@ def workers(machine):
     return sorted((row["node"], row["instance"], row["state"]) for row in rows)
 
 
-def test_no_worker_and_no_job_is_lost(site_of_20):
+def test_short_network_partition_loses_no_worker_and_no_job(site_of_20):
     site, started = site_of_20, site_of_20.home() / "started"
     near = site.alpha
 

@@ -31,7 +31,7 @@ def began(machine):
     return machine.run("cat", "/home/ann/began", check=False).split()
 
 
-def test_without_linger_submit_warns_and_the_state_stays_true(boot):
+def test_without_lingering_submit_warns_and_jobs_are_shown_as_lost_after_logout(boot):
     with boot("alpha") as alpha, boot("beta") as beta:
         alpha.shoal("wait", "--members", "2")
         started = "until [ -e began ]; do sleep 0.1; done"
@@ -43,7 +43,7 @@ def test_without_linger_submit_warns_and_the_state_stays_true(boot):
         assert states(alpha) == ["lost", "lost"]
 
 
-def test_a_user_who_takes_the_advice_after_the_submit_keeps_the_jobs(boot):
+def test_enabling_lingering_after_submit_keeps_the_jobs_running_past_logout(boot):
     with boot("alpha") as alpha, boot("beta") as beta:
         alpha.shoal("wait", "--members", "2")
         script = [f"shoal submit --on {node} -- {HELD}" for node in ("alpha", "beta")]
@@ -59,7 +59,7 @@ def test_a_user_who_takes_the_advice_after_the_submit_keeps_the_jobs(boot):
         assert log_in(alpha, "shoal wait --job 1,2") == "1: done\n2: done\n"
 
 
-def test_with_linger_jobs_outlive_the_logout_and_the_user_unit_goes_on_after_a_reboot(boot):
+def test_with_lingering_jobs_outlive_the_logout_and_the_queue_resumes_after_a_reboot(boot):
     with boot("beta") as beta:
         with boot("alpha") as alpha:
             alpha.shoal("wait", "--members", "2")
@@ -77,7 +77,7 @@ def test_with_linger_jobs_outlive_the_logout_and_the_user_unit_goes_on_after_a_r
             assert states(alpha) == ["lost", "done", "done"]
 
 
-def test_at_a_shutdown_a_job_saves_for_longer_than_its_lease(boot, tmp_path, eventually):
+def test_job_can_take_longer_than_its_lease_to_save_at_shutdown(boot, tmp_path, eventually):
     home = tmp_path / "alpha/home/ann"
     (home / "train.sh").write_text(
         "trap 'trap \"\" TERM; sleep 15; touch saved; exit' TERM; echo 1 >began; sleep 300 & wait"
@@ -116,7 +116,7 @@ def supervising(machine):
     return [each["labels"]["shoal.revision"] for each in supervisors]
 
 
-def test_an_installed_line_outlasts_a_logout_a_broken_update_and_a_reboot(boot):
+def test_installed_service_survives_a_logout_a_broken_update_and_a_reboot(boot):
     install = "cd 'a %i dir'; shoal supervise web --install --count 1 --cpus 0.1 -- ./serve"
     with boot("alpha") as alpha:
         log_in(alpha, f"mkdir 'a %i dir'; cd a*; {SERVE}")
@@ -162,7 +162,7 @@ def test_with_a_shared_home_a_unit_runs_only_where_it_was_installed(boot, tmp_pa
         assert "the count is 0" in log_in(beta, "shoal supervise web --uninstall --count 0")
 
 
-def test_a_unit_waits_for_its_agent_and_its_stop_ends_no_worker_without_lingering(boot):
+def test_supervisor_unit_waits_for_a_stopped_agent_and_keeps_the_same_worker(boot):
     with boot("alpha") as alpha:
         alpha.run("systemctl", "mask", "--now", "polkit")
         alpha.run("systemd-run", "runuser", "-u", "ann", "--", "ssh", "localhost", "sleep 600")
@@ -178,7 +178,7 @@ def test_a_unit_waits_for_its_agent_and_its_stop_ends_no_worker_without_lingerin
         alpha.eventually(lambda: supervising(alpha) and serving(alpha) == first, "the same worker, supervised")
 
 
-def test_a_proxy_and_a_published_server_are_installed_and_a_failed_line_falls_back(boot):
+def test_installed_proxy_rolls_back_to_its_previous_command_when_a_reinstall_fails(boot):
     fetch = "python3 -c 'from urllib.request import urlopen; print(urlopen(\"http://127.0.0.1:8080\").status)'"
     with boot("alpha") as alpha:
         alpha.run("loginctl", "enable-linger", "ann")
@@ -216,7 +216,7 @@ uninstall("supervise", "web", count=0)
 """
 
 
-def test_python_installs_the_same_lines_as_the_commands(boot, tmp_path):
+def test_python_install_creates_the_same_services_as_the_cli(boot, tmp_path):
     (tmp_path / "alpha/home/ann/setup.py").write_text(IN_PYTHON)
     with boot("alpha") as alpha:
         print(log_in(alpha, f"mkdir app; cd app; {SERVE}; cd; /opt/shoal/bin/python setup.py"))
@@ -224,7 +224,7 @@ def test_python_installs_the_same_lines_as_the_commands(boot, tmp_path):
         assert alpha.run("find", "/home/ann", "-name", "shoal-*-web*") == ""
 
 
-def test_another_count_replaces_no_worker_and_a_restart_goes_on_after_ctrl_c(boot):
+def test_reinstalling_with_a_different_count_keeps_the_existing_workers(boot):
     def line(options):
         return f"shoal supervise web {options} --cpus 0.1 -- ~/serve good"
 
@@ -242,7 +242,7 @@ def test_another_count_replaces_no_worker_and_a_restart_goes_on_after_ctrl_c(boo
         assert "installed line of web stays" in log_in(alpha, interrupted("--update --count 2", "keeps 2"))
 
 
-def test_an_install_tries_a_mended_ssh_again_and_an_update_names_its_old_standby(boot):
+def test_installing_a_new_command_warns_about_a_standby_with_the_old_command(boot):
     def typed(machine, script):
         print(f"$ {script}\n{(output := log_in(machine, script))}")
         return output
@@ -268,7 +268,7 @@ def test_an_install_tries_a_mended_ssh_again_and_an_update_names_its_old_standby
         alpha.eventually(lambda: old not in alpha.shoal("workers"), "the end of the remark")
 
 
-def test_an_install_changes_nothing_while_the_users_systemd_lacks_the_group_and_its_remedy_works(boot):
+def test_install_changes_nothing_while_the_systemd_user_manager_lacks_the_shoal_group(boot):
     install = "shoal proxy web --install"
     with boot("alpha") as alpha:
         alpha.run("gpasswd", "--delete", "ann", "shoal")
@@ -291,7 +291,7 @@ def test_an_install_changes_nothing_while_the_users_systemd_lacks_the_group_and_
         alpha.eventually(lambda: "older" not in log_in(alpha, "shoal doctor --no-ssh || :"), "the end of the remark")
 
 
-def test_the_guide_adds_a_user_whose_systemd_runs_already(boot):
+def test_guide_steps_add_a_user_whose_systemd_user_manager_is_already_running(boot):
     (block,) = pages.left_to(__file__, "docs/start/install.md")
     with boot("alpha") as alpha:
         alpha.run("gpasswd", "--delete", "ann", "shoal")

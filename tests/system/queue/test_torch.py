@@ -41,12 +41,12 @@ def check(output, size, number):
 
 
 @pytest.mark.parametrize(("launcher", "gpus"), [("python", 1), ("torchrun", 1), ("torchrun", 2)])
-def test_exec(site, launcher, gpus):
+def test_exec_runs_distributed_pytorch_on_two_nodes(site, launcher, gpus):
     check(site.alpha.run(f"shoal exec --gpus {gpus} {TWO_NODES} -- {launcher} train.py a 10").stdout, 2 * gpus, 10)
 
 
 @pytest.mark.parametrize("launchers", [("python", "python"), ("torchrun", "torchrun")], ids=["env", "torchrun"])
-def test_two_submitted_jobs_at_once(site, launchers):
+def test_two_distributed_pytorch_jobs_submitted_together_both_finish(site, launchers):
     words = (f"--gpus 1 {TWO_NODES} -- {each} train.py job{at} {10 * at} 4" for at, each in enumerate(launchers))
     for at, job in enumerate([*map(site.alpha.submit, words)]):
         (task,) = site.alpha.wait(job)

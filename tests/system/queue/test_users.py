@@ -12,7 +12,7 @@ def states(machine, job, user="ann"):
     return [task["state"] for task in machine.tasks(job, user)]
 
 
-def test_an_administrator_cancels_the_id_that_gpus_shows(site):
+def test_administrator_can_cancel_a_job_by_the_id_that_the_gpus_command_shows(site):
     site.alpha.submit("--on beta --gpus 1 --array 1-5 -- sleep 300")
     site.alpha.submit("--on gamma --gpus 1 -- sleep 300", "bob")
     site.wait_until(lambda: len(site.claims()) == 3, "the claims")
@@ -26,7 +26,7 @@ def test_an_administrator_cancels_the_id_that_gpus_shows(site):
     assert states(site.alpha, "1", "bob") == ["running"]
 
 
-def test_a_sweep_goes_on_after_its_home_has_failed_and_was_mounted_again(site):
+def test_job_array_continues_after_the_home_directory_fails_and_is_remounted(site):
     if not shutil.which("bindfs"):
         pytest.skip("needs bindfs")
     state = site.home() / ".local"
@@ -65,7 +65,7 @@ def test_a_queue_runs_in_a_home_on_sshfs(site):
         site.alpha.run(f"umount --lazy {state}", "root")
 
 
-def test_the_jobs_of_a_node_with_a_new_id_go_on_and_are_taken_over_after_its_reboot(own_site):
+def test_jobs_submitted_under_an_old_node_id_continue_and_can_be_taken_over(own_site):
     site, alpha = own_site, own_site.alpha
     job = alpha.submit(f"--on beta --gpus 2 --array 1-3 -- {HELD}")
     site.wait_until((site.home() / "began").exists, "the first task")

@@ -71,7 +71,7 @@ def needs(is_there, what):
         pytest.param("ray", marks=needs(importlib.util.find_spec("ray"), "Ray")),
     ],
 )
-def test_a_caller_loses_no_request_at_a_power_failure_and_a_drain(own_site, kind):
+def test_client_loses_no_request_during_a_power_failure_and_a_drain(own_site, kind):
     site, alpha = own_site, own_site.alpha
 
     def until(holds, what):
@@ -99,7 +99,7 @@ def test_a_caller_loses_no_request_at_a_power_failure_and_a_drain(own_site, kind
 
 
 @pytest.mark.parametrize("kind", ["http", pytest.param("thespian", marks=pytest.mark.big)])
-def test_the_standby_takes_over_when_the_acting_supervisor_loses_power(own_site, kind):
+def test_standby_supervisor_takes_over_when_the_active_supervisor_loses_power(own_site, kind):
     """The worker that the dead supervisor has started elsewhere runs on, and an agent's restart starts nothing."""
     site, log = own_site, own_site.home() / "supervise.log"
     line = supervisor_line(site, kind)

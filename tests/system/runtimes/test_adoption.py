@@ -87,7 +87,7 @@ def test_the_claim_of_a_killed_actor_lasts_until_its_child_is_dead(agents, pytho
 
 
 @pytest.mark.long
-def test_the_end_of_an_actor_spares_the_next_with_its_claim_id(agents, python, eventually, throughout):
+def test_exit_of_an_actor_does_not_stop_its_successor_with_the_same_claim_id(agents, python, eventually, throughout):
     agent = agents("one").start().ready()
     first = int(python(PARENT, on=agent).stdout.readline().split()[0])
     assert agent.call("release", {"claim_id": "actor"})["released"]
@@ -122,7 +122,7 @@ def test_the_grace_of_an_actor_is_the_time_from_sigterm_to_sigkill(agents, pytho
     assert 1 < time.monotonic() - terminated < 4.5, "without grace=, it is killed after 5 s or more"
 
 
-def test_a_join_waits_until_its_agent_shows_every_instance(agents, monkeypatch):
+def test_await_published_blocks_until_the_agent_lists_every_instance(agents, monkeypatch):
     agent = agents("one")
     monkeypatch.setenv("SHOAL_API_SOCKET", str(agent.socket))
     await_published("ray", {"a"})  # a driver without an agent gets no error
@@ -133,7 +133,7 @@ def test_a_join_waits_until_its_agent_shows_every_instance(agents, monkeypatch):
             joining.result(5)  # sooner than it gives up
 
 
-def test_a_fallback_needs_the_runtime_too(agents):
+def test_fallback_requirement_only_matches_nodes_that_publish_the_runtime(agents):
     elsewhere = parse_requirement("!spare | rack=y")
     with Client(agents("one").start().ready().socket) as shoal:
         for options in (Options(fallbacks=(elsewhere,)), {"fallbacks": [elsewhere.to_wire()]}, {"fallbacks": [""]}):

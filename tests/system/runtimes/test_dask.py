@@ -39,7 +39,9 @@ def end(name):
 
 
 @pytest.mark.long
-def test_an_actor_lives_under_its_claim(pair, python, user, free_port, check_actors, check_only_for, eventually):
+def test_dask_actor_holds_its_claim_for_as_long_as_it_runs(
+    pair, python, user, free_port, check_actors, check_only_for, eventually
+):
     one, two = pair
     local, port = ("--host", "127.0.0.1", "--no-dashboard"), str(free_port())
     python(DASK, "scheduler", *local, "--dashboard-address", "127.0.0.1:0", "--port", port)

@@ -116,7 +116,7 @@ def rival_gets_gpu(box):
     return box.call("claim", {"claim_id": "rival", "gpus": 1})["granted"]
 
 
-def test_the_example_finds_claims_publishes_and_stops(agents, directory, start, eventually):
+def test_nodejs_example_publishes_a_worker_on_a_claimed_gpu_and_exits_on_cancel(agents, directory, start, eventually):
     box = agents("box", detect={"enabled": True, "labels_dir": "", "probes_dir": ""})
     box.start(**FakeDriver(directory / "driver", card := gpu(0)).environment).ready()
     eventually(lambda: box.call("find", {"gpus": 1})["nodes"], "the GPU")
@@ -174,7 +174,7 @@ def test_an_actor_that_is_restarted_at_once_keeps_its_gpu_until_it_is_killed(box
 
 
 @pytest.mark.big
-def test_a_server_needs_no_glue_and_the_agent_ends_with_its_input(agents, start, eventually):
+def test_plain_nodejs_server_runs_as_supervised_workers_with_one_gpu_each(agents, start, eventually):
     box = agents("box", labels=LABELS | {"gpu_count": 2})
     box.process = start(f"shoal run --until-eof --config {box.config}")
     box.ready()

@@ -70,7 +70,7 @@ def end(name):
 
 
 @pytest.mark.big
-def test_an_actor_lives_under_its_claim(
+def test_ray_actor_holds_its_claim_for_as_long_as_it_runs(
     network, hosts, python, user, check_actors, check_only_for, monkeypatch, directory, eventually
 ):
     (directory / "training.py").write_text(TRAINING)

@@ -283,7 +283,9 @@ def long_message(troupe):
         ),
     ],
 )
-def test_a_service_recovers_from_failed_loads_and_spares_a_busy_actor(start, troupe, most_load_s, more_faults):
+def test_service_recovers_from_failed_model_loads_without_needless_actor_restarts(
+    start, troupe, most_load_s, more_faults
+):
     desk = start("desk")
     troupe.most_load_s = most_load_s
     troupe.begin([desk, *(start(name, [desk.address], labels=GPU) for name in "ab")], infer={"gpus": 1})

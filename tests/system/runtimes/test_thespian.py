@@ -57,7 +57,9 @@ def end(name):
 """
 
 
-def test_an_actor_lives_under_its_claim(network, hosts, directory, user, check_actors, eventually):
+def test_thespian_actor_holds_its_claim_for_as_long_as_it_runs(
+    network, hosts, directory, user, check_actors, eventually
+):
     one, two = hosts
     (directory / "resizer.py").write_text(ACTORS)
     first, second = (user(SYSTEM, network.hosts["one"].v4, on=agent) for agent in hosts)

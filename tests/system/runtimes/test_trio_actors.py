@@ -111,7 +111,7 @@ def homes(client):
     }
 
 
-def test_actors_have_one_home_each_and_move_only_when_it_goes(hosts, eventually):
+def test_each_actor_runs_on_one_node_and_moves_only_when_that_node_goes_away(hosts, eventually):
     one = hosts["one"][1]
 
     def spread_over(*names):

@@ -49,7 +49,7 @@ asyncio.run(main(sys.argv[1]))
 
 
 @pytest.mark.big
-def test_an_actor_is_created_in_the_pool_of_the_node_that_suits(pair, directory, python, eventually):
+def test_actor_is_created_in_the_pool_of_the_node_that_placement_selects(pair, directory, python, eventually):
     (directory / "worker.py").write_text(ACTORS)
     pools = {node.name: python(POOL, str(node.socket)) for node in pair}
     assert [pool.stdout.readline() for pool in pools.values()] == ["ready\n"] * 2

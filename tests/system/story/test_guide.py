@@ -23,7 +23,7 @@ def steps(page):
     return list(examples.steps(text, left_to="tests/system/story/test_guide.py"))
 
 
-def test_the_two_lines_of_the_readme(home_lab):
+def test_two_readme_commands_serve_a_model_as_written(home_lab):
     lab = home_lab("alpha", "beta")
     for step in steps("README.md"):
         lab.ann_types(step.command)
@@ -32,7 +32,7 @@ def test_the_two_lines_of_the_readme(home_lab):
 
 
 @pytest.mark.needs("ollama")
-def test_the_guide(home_lab, network, tmp_path):
+def test_commands_of_the_serving_guide_print_the_documented_output(home_lab, network, tmp_path):
     def check(step):
         def shows():
             may_fail = "" if step.shown is None else " || true"  # as in the manual's lab, the output then decides

@@ -23,7 +23,7 @@ def ask(model, port=8080):
     return f"curl -s -w ' %{{time_total}} s' localhost:{port}/v1/completions -H 'x-api-key: secret' -d '{body}'"
 
 
-def test_models_take_turns_on_one_gpu(home_lab):
+def test_on_demand_models_share_one_gpu_by_loading_and_unloading(home_lab):
     def loaded():
         listed = json.loads(lab.desk.run("shoal", "workers", "-o", "json", check=False))["workers"]
         return [(each["name"], each["user"]) for each in listed]

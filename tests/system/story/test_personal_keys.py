@@ -7,7 +7,7 @@ pytestmark = [pytest.mark.root, pytest.mark.big, pytest.mark.needs("cc", "llama-
 ANN, BOB = "ann" * 6, "bob" * 6
 
 
-def test_one_edit_revokes_one_key_and_restarts_nothing(home_lab):
+def test_removing_an_api_key_from_the_file_revokes_only_that_key_without_a_restart(home_lab):
     def status(key, address="localhost:8080"):
         request = f"""{address}/v1/completions -H 'Authorization: Bearer {key}' -d '{{"prompt":"Hi","max_tokens":2}}'"""
         return int(lab.desk.typed(f"curl -s -o /dev/null -w '%{{http_code}}' {request}"))

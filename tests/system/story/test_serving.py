@@ -19,7 +19,7 @@ def supervise(count, model="model.gguf"):
     return f"shoal supervise chat --install --count {count} --gpus 1 --health /health -- {server}"
 
 
-def test_three_machines(home_lab):
+def test_model_on_three_machines_is_served_through_updates_and_power_cuts(home_lab):
     lab = home_lab("alpha", "beta", "gamma")
     lab.ann_types(supervise(2))
     assert "chat: 2 ready" in lab.ann_types(PROXY)
@@ -75,7 +75,7 @@ def test_three_machines(home_lab):
     after_a_power_cut_it_serves_again(lab, 2, revision=3, model="third")
 
 
-def test_one_machine(home_lab):
+def test_model_on_one_machine_is_served_again_after_updates_power_cuts_and_reboots(home_lab):
     lab = home_lab("alpha")
     assert "warning" not in lab.ann_types(supervise(1)) + lab.ann_types(PROXY)
 
@@ -108,7 +108,7 @@ def test_one_machine(home_lab):
     assert "blocked by supervised workers" in lab.ann_types("shoal jobs")
 
 
-def test_the_two_lines_in_python(home_lab):
+def test_cli_install_after_the_equivalent_python_install_replaces_no_worker(home_lab):
     lab = home_lab("alpha", "beta")
     (program,) = pages.left_to(__file__, "docs/reference/installed.md")
     lab.ann_types(f"/opt/shoal/bin/python -c {shlex.quote(program.text)}")

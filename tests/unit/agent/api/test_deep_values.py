@@ -11,10 +11,10 @@ DEEP = reduce(lambda inner, _: [inner], range(1020), [])
 
 
 @pytest.mark.parametrize("field", ["kind", "msg"])
-def test_an_error_with_a_deep_field_is_a_plain_error(field):
+def test_error_with_a_deeply_nested_field_is_decoded_as_a_generic_error(field):
     error = from_wire({field: DEEP})
     assert (type(error), error.message) == (ShoalError, "the agent gave no reason")
 
 
-def test_the_audit_log_shows_a_deep_argument_briefly():
+def test_audit_log_abbreviates_a_deeply_nested_argument():
     assert len(_format_argument_for_log(Argument("note", lambda value, _: value), DEEP)) < 300

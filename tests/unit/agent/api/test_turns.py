@@ -16,7 +16,7 @@ def busy(seconds):
         pass
 
 
-async def test_alone_nobody_waits(nursery):
+async def test_work_runs_immediately_when_the_scheduler_is_idle(nursery):
     turns = FairScheduler()
     assert await turns.run_in_turn(ME, lambda: 7) == 7
     with trio.CancelScope() as scope:
@@ -25,7 +25,7 @@ async def test_alone_nobody_waits(nursery):
     assert not scope.cancelled_caught
 
 
-async def test_others_get_the_loop_between_two_slices(nursery):
+async def test_other_tasks_run_between_two_time_slices_of_client_work(nursery):
     turns, done, seen = FairScheduler(), [], []
     nursery.start_soon(turns.run)
 
@@ -47,7 +47,7 @@ async def test_others_get_the_loop_between_two_slices(nursery):
     assert sorted(done) == sorted([*range(20)] * 3)
 
 
-async def test_work_that_fails_and_work_that_is_cancelled_keep_nobody_waiting(nursery):
+async def test_failed_or_cancelled_work_does_not_block_later_work(nursery):
     turns = FairScheduler()
     nursery.start_soon(turns.run)
 
@@ -68,7 +68,7 @@ async def test_work_that_fails_and_work_that_is_cancelled_keep_nobody_waiting(nu
         assert await turns.run_in_turn(ME, lambda: 3) == 3
 
 
-async def test_a_crowd_of_one_user_keeps_no_other_user_waiting(nursery):
+async def test_many_requests_of_one_user_do_not_starve_another_user(nursery):
     turns, done = FairScheduler(), []
     nursery.start_soon(turns.run)
 
@@ -120,7 +120,7 @@ async def test_queued_work_gives_its_caller_the_result_or_error_and_is_dropped_a
     assert done == []
 
 
-def test_users_are_taken_by_turns_and_what_is_of_one_user_in_order():
+def test_queue_is_round_robin_across_users_and_fifo_within_a_user():
     queue = RoundRobinUserQueue()
     for uid, item in ((ME, 1), (ME, 2), (ME, 3), (ANOTHER, 4), (ANOTHER, 5)):
         queue.put(uid, item)

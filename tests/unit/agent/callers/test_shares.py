@@ -5,14 +5,14 @@ import random
 from shoal.agent.callers.shares import FairShareLimiter
 
 
-def test_one_user_alone_gets_half():
+def test_single_user_can_allocate_only_half_of_the_capacity():
     shares = FairShareLimiter(100)
     assert sum(shares.try_allocate(1) for _ in range(100)) == 50
     assert shares.held == 50
     assert shares.held_by_uid == {1: 50}
 
 
-def test_users_that_take_all_they_can_leave_something_for_the_next():
+def test_greedy_users_leave_capacity_for_a_new_user():
     shares = FairShareLimiter(1000)
     for user in range(5):
         while shares.try_allocate(user):
@@ -21,7 +21,7 @@ def test_users_that_take_all_they_can_leave_something_for_the_next():
     assert shares.try_allocate(99)
 
 
-def test_what_is_given_back_can_be_taken_again():
+def test_released_capacity_can_be_allocated_again():
     shares = FairShareLimiter(10)
     assert shares.try_allocate(1, 5)
     assert not shares.try_allocate(1)
@@ -30,14 +30,14 @@ def test_what_is_given_back_can_be_taken_again():
     assert shares.try_allocate(1, 5)
 
 
-def test_a_user_with_an_extra_share_gets_the_rest_and_the_extra():
+def test_user_with_an_overdraft_gets_the_remaining_capacity_plus_the_overdraft():
     shares = FairShareLimiter(10)
     assert sum(shares.try_allocate(1) for _ in range(10)) == 5
     assert sum(shares.try_allocate(0, overdraft=2) for _ in range(20)) == 7
     assert not shares.try_allocate(1)
 
 
-def test_the_sums_agree_after_any_takes_and_returns():
+def test_totals_stay_consistent_after_any_allocations_and_releases():
     chance = random.Random(6)
     shares = FairShareLimiter(500)
     for _ in range(5000):

@@ -27,7 +27,7 @@ def agent_with(claims=(), waiters=(), unanswered=(), level="admin", **errors):
     return agent
 
 
-def test_an_id_that_another_user_has_too_is_cancelled_only_where_it_is_clear(capsys):
+def test_claim_id_shared_with_another_user_is_cancelled_only_where_unambiguous(capsys):
     agent = agent_with(
         claims=[("bob", "train", "a"), ("ann", "train", "b"), ("ann", "pair.0", "a")],
         waiters=[("bob", "pair", "a"), ("bob", "next", "b")],
@@ -37,7 +37,7 @@ def test_an_id_that_another_user_has_too_is_cancelled_only_where_it_is_clear(cap
     assert "pair is left alone" in capsys.readouterr().err
 
 
-def test_a_failure_stops_nothing_else_and_is_told(capsys):
+def test_failed_cancellation_is_reported_and_does_not_stop_the_remaining_cancellations(capsys):
     claims = [("bob", name, "a") for name in ("over", "far", "near")]
     agent = agent_with(claims, unanswered=["c"], over=NoMatch("ended"), far=Unreachable("a is silent"))
     rows, code = cancel_all_work_of_user(agent, "bob")

@@ -18,12 +18,12 @@ def test_a_unified_gpu_is_shown_with_the_memory_that_it_can_use():
         ({"gpu_models": "a100,dgx-display", "gpu_vram_max_mb": 81920}, "5 x a100,dgx-display 4.0G to 80.0G"),
     ],
 )
-def test_unequal_cards_are_shown_as_they_are_also_of_an_older_node(labels, text):
+def test_gpu_column_shows_mixed_gpu_models_even_for_a_node_of_an_older_release(labels, text):
     labels = {"gpu_count": 5, "gpu_name": "A100", "gpu_vram_mb": 4096, "gpu_homogeneous": False, **labels}
     assert COLUMNS["gpu"].cell({"labels": {key: labels[key] for key in COLUMNS["gpu"].labels if key in labels}}) == text
 
 
 @pytest.mark.parametrize("name", ["members", "find", "place"])
-def test_the_help_of_a_command_with_the_column_seen_explains_it(name):
+def test_help_explains_the_seen_column_in_commands_that_print_it(name):
     words = command_of(name).parser(name).format_help().split()
     assert "SEEN is the age of a node's load figures" in " ".join(words)

@@ -74,7 +74,7 @@ def words(line):
         ("place x --without sk", ["skew"]),
     ],
 )
-def test_words_that_need_no_agent(line, found):
+def test_commands_and_options_are_completed_without_an_agent(line, found):
     assert words(line) == found
 
 
@@ -104,7 +104,7 @@ def test_words_that_need_no_agent(line, found):
         ("labels unset gpu_c", ["gpu_count"]),
     ],
 )
-def test_names_come_from_the_agent_and_only_harmless_ones(cluster, line, found):
+def test_only_shell_safe_names_from_the_agent_are_offered_as_completions(cluster, line, found):
     assert words(line) == found
 
 
@@ -121,7 +121,7 @@ def test_ids_of_keys_and_claims_come_from_their_lists(monkeypatch, line, answer)
     assert words(line) == ["k1", "k2"]
 
 
-def test_the_agent_that_the_line_names_is_asked(cluster):
+def test_completion_queries_the_agent_given_by_the_socket_flag(cluster):
     words("--socket /a show w")
     words("show w")
     words("--socket=/b show w")
@@ -129,7 +129,7 @@ def test_the_agent_that_the_line_names_is_asked(cluster):
 
 
 @pytest.mark.parametrize("answer", [ShoalError("nobody answers"), OSError(), KeyError(), TypeError()])
-def test_an_agent_that_does_not_answer_gives_no_words(monkeypatch, answer):
+def test_unreachable_agent_yields_no_completions(monkeypatch, answer):
     def fail(*_, **__):
         raise answer
 
@@ -150,7 +150,7 @@ def test_a_requirement_in_quotes_is_completed_after_a_space(cluster):
     assert find_completions(["find", "'zone=a, !gpu_n"]) == (WORDS, ["zone=a, !gpu_name"])
 
 
-def test_the_scripts_can_ask_about_any_word(capsys):
+def test_completion_command_handles_partial_words_that_start_with_dashes(capsys):
     """`shoal find --<TAB>` once offered `--find`, because the parser took the dashes for the end of its own options."""
     for last in ("--", "-", "--lim", "-o--", "--output=--"):
         assert main(["completion", "words", "--", "find", last]) == 0

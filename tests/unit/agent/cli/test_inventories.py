@@ -27,7 +27,7 @@ def test_an_empty_inventory_is_valid():
     assert yaml.safe_load("\n".join(format_ansible_inventory([]))) == {"all": {"hosts": {}, "children": {}}}
 
 
-def test_words_of_a_tool_are_no_hosts():
+def test_node_names_that_mpi_or_ansible_would_misread_are_replaced():
     names = ("cpu", "max-slots", "localhost", "n1.lab-a", "n1.lab-b", "n2.lab-a", "cpu1", "all", "shoal_gpu")
     rows = [row(name, number) for number, name in enumerate(names, 1)]
     hosts = [line.split()[0] for line in format_mpi_hostfile(rows, None, by_address=False)]

@@ -31,7 +31,7 @@ def test_every_flag_that_selects_nodes_warns_when_it_is_repeated(name):
 
 
 @pytest.mark.parametrize("flag", CONDITIONS)
-def test_the_dropped_value_is_named(flag, capsys, tmp_path):
+def test_repeated_flag_warning_names_the_overridden_value(flag, capsys, tmp_path):
     def warnings(*words):
         main(["find", *words, "--socket", str(tmp_path)])
         return [line.partition(";")[0] for line in capsys.readouterr().err.splitlines() if line.startswith("warning")]

@@ -34,7 +34,7 @@ def finding():
     return lambda *words: build_node_selection_argument(parser.parse(words))
 
 
-def test_words_and_flags_make_a_task(placing):
+def test_description_and_flags_are_combined_into_a_task(placing):
     asked = placing(
         *("--tool", "git", "--min-free-ram", "4GiB", "--prefer", "mlx", "run a 7b model", "--tool", "go"),
         *("--memory", "2GiB", "--context", "128000", "--turboquant", "--class", "go-build", "--require", "gpu_nvidia"),
@@ -57,7 +57,7 @@ def test_words_and_flags_make_a_task(placing):
     assert placing("x", "--literally")["task"] == {"description": "x", "infer": False}
 
 
-def test_options_of_a_choice(placing):
+def test_placement_flags_are_converted_to_options_and_policy(placing):
     asked = placing(
         *("x", "--count", "3", "--strict", "--avoid", "a", "--avoid", "b", "--spread", "zone:2"),
         *("--anti-affinity", "rack", "--placed", "c", "--prefer", "gpu_nvidia", "--prefer", "5:zone=a"),
@@ -83,7 +83,7 @@ def test_options_of_a_choice(placing):
     assert asked["policy"] == {"rank": "exact", "score": "documented", "without": ["skew"]}
 
 
-def test_a_find_prefers_requirements_only(finding):
+def test_find_treats_every_prefer_value_as_a_requirement(finding):
     assert finding("--key", "job-1") == {"key": "job-1"}
     assert finding("--prefer", "mlx") == {"prefer": [{"requirement": "mlx"}]}
     assert finding() == {}
@@ -93,7 +93,7 @@ TASK = {"description": "x", "required_tools": ["git"], "options": {"count": 2, "
 
 
 @pytest.mark.parametrize("form", ["json", "toml", "-"])
-def test_a_file_is_read_and_flags_stand_over_it(placing, tmp_path, monkeypatch, form):
+def test_flags_override_values_from_the_task_file(placing, tmp_path, monkeypatch, form):
     file = tmp_path / f"task.{form}"
     text = json.dumps(TASK)
     if form == "toml":
@@ -122,7 +122,7 @@ def test_a_file_is_read_and_flags_stand_over_it(placing, tmp_path, monkeypatch, 
         (b"#" * (1 << 20) + b"##", "larger than the limit of 1048576 bytes"),
     ],
 )
-def test_a_file_that_is_no_task_is_refused(placing, tmp_path, content, message):
+def test_malformed_task_file_is_rejected(placing, tmp_path, content, message):
     file = tmp_path / "task.toml"
     file.write_bytes(content)
     with pytest.raises(UsageError, match=message):
@@ -147,20 +147,20 @@ def test_a_file_that_is_no_task_is_refused(placing, tmp_path, content, message):
         ("t.json", '{"\\udfff": 1}', "a key: the text is not valid Unicode"),
     ],
 )
-def test_a_value_that_no_message_carries_is_named(placing, tmp_path, name, content, message):
+def test_task_file_value_that_cannot_be_serialized_is_rejected_with_its_key(placing, tmp_path, name, content, message):
     file = tmp_path / name
     file.write_text(content)
     with pytest.raises(UsageError, match=f"{name}: .*{message}"):
         placing("--file", str(file))
 
 
-def test_numbers_up_to_64_bits_are_left_to_the_agent(placing, tmp_path):
+def test_numbers_up_to_64_bits_are_passed_to_the_agent_unchecked(placing, tmp_path):
     file = tmp_path / "t.toml"
     file.write_text(f"a = {-(2**63)}\n[options]\nseed = {2**64 - 1}\n")
     assert placing("--file", str(file)) == {"task": {"a": -(2**63)}, "options": {"seed": 2**64 - 1}, "policy": {}}
 
 
-def test_a_list_is_no_task(placing, tmp_path):
+def test_task_file_that_contains_a_list_is_rejected(placing, tmp_path):
     file = tmp_path / "task.json"
     file.write_text("[1, 2]")
     with pytest.raises(UsageError, match="expected a map of fields"):
@@ -173,7 +173,7 @@ def test_a_file_of_toml_may_begin_with_a_table(placing, tmp_path):
     assert placing("--file", str(file), "--class", "go-build")["options"] == {"count": 2}
 
 
-def test_what_cannot_be_meant_is_refused(placing, finding, tmp_path):
+def test_missing_task_and_out_of_range_flag_values_are_rejected(placing, finding, tmp_path):
     with pytest.raises(UsageError, match="no task was given"):
         placing("--count", "2")
     with pytest.raises(UsageError, match="cannot be read"):
@@ -195,7 +195,7 @@ def test_what_cannot_be_meant_is_refused(placing, finding, tmp_path):
 
 @pytest.mark.parametrize("arguments", [cli_tasks.TASK_ARGUMENTS, WORK_ARGUMENTS])
 @pytest.mark.parametrize("given", ["", " ", "-", "task.toml", "task.json"])
-def test_an_empty_task_is_not_all_work(tmp_path, monkeypatch, arguments, given):
+def test_empty_task_is_rejected_instead_of_matching_all_workloads(tmp_path, monkeypatch, arguments, given):
     """The text may come from a variable that is not set, or from a file that another program did not write."""
     parser = Parser("fail", arguments)
     monkeypatch.setattr("sys.stdin", io.StringIO(""))
@@ -206,7 +206,7 @@ def test_an_empty_task_is_not_all_work(tmp_path, monkeypatch, arguments, given):
         build_history_task_argument(parser.parse([given] if given.strip() == "" else ["--file", given]))
 
 
-def test_options_alone_are_no_work(tmp_path):
+def test_task_file_with_only_options_is_rejected_as_naming_no_workload(tmp_path):
     file = tmp_path / "task.toml"
     file.write_text("[options]\ncount = 2\n")
     parser = Parser("fail", WORK_ARGUMENTS)
@@ -214,18 +214,18 @@ def test_options_alone_are_no_work(tmp_path):
         build_history_task_argument(parser.parse(["--file", str(file)]))
 
 
-def test_a_byte_order_mark_is_no_part_of_standard_input(monkeypatch):
+def test_byte_order_mark_is_stripped_from_standard_input(monkeypatch):
     monkeypatch.setattr("sys.stdin", io.StringIO('\ufeff{"runtime": "ollama"}'))
     assert read_task_file("-") == {"runtime": "ollama"}
 
 
-def test_standard_input_that_is_no_text_is_refused(placing, monkeypatch):
+def test_standard_input_that_is_not_utf_8_is_rejected(placing, monkeypatch):
     monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(b"caf\xe9"), encoding="utf-8"))
     with pytest.raises(UsageError, match="standard input cannot be read: line 1 is not UTF-8"):
         placing("--file", "-")
 
 
-def test_work_is_told_by_what_distinguishes_it(tmp_path):
+def test_history_task_argument_keeps_only_the_fields_that_identify_the_workload(tmp_path):
     parser = Parser("fail", WORK_ARGUMENTS)
     file = tmp_path / "task.json"
     file.write_text(json.dumps(TASK))
@@ -238,7 +238,7 @@ def test_work_is_told_by_what_distinguishes_it(tmp_path):
     assert isinstance(parser.parse([]), argparse.Namespace)
 
 
-def test_what_a_command_repeats_of_placement_is_what_stands_there():
+def test_constants_duplicated_in_the_cli_match_the_placement_package():
     """The command line repeats these values, because importing placement would slow its start."""
     repeated = (cli_tasks.BACKENDS, rule_forms._MAX_WEIGHT, rule_forms._MAX_SKEW)
     assert repeated == (BACKENDS, MAX_WEIGHT, MAX_LIST)
@@ -247,7 +247,7 @@ def test_what_a_command_repeats_of_placement_is_what_stands_there():
 
 
 @pytest.mark.parametrize("name", ["job", "./job", "job.yaml", "job.TOML"])
-def test_a_path_is_no_task_in_words(placing, tmp_path, monkeypatch, name):
+def test_existing_file_name_as_task_description_is_rejected_with_a_hint(placing, tmp_path, monkeypatch, name):
     """`shoal place job.yaml` once took the file name for the description, and ignored the constraints in the file."""
     monkeypatch.chdir(tmp_path)
     (tmp_path / name).write_text('description = "x"')
@@ -256,13 +256,13 @@ def test_a_path_is_no_task_in_words(placing, tmp_path, monkeypatch, name):
     assert f"--file {name}" in refused.value.hint
 
 
-def test_words_without_quotes_are_joined_and_may_end_as_a_file_does(placing):
+def test_unquoted_words_form_a_description_even_if_the_last_looks_like_a_file_name(placing):
     assert placing("convert", "it", "to", "config.toml")["task"] == {"description": "convert it to config.toml"}
     assert placing("write job.toml")["task"] == {"description": "write job.toml"}
 
 
 @pytest.mark.parametrize("name", ["job.toml", "my job.toml", "job.json", "-"])
-def test_one_word_may_name_the_task_file(placing, tmp_path, monkeypatch, name):
+def test_single_toml_or_json_argument_is_read_as_the_task_file(placing, tmp_path, monkeypatch, name):
     monkeypatch.chdir(tmp_path)
     text = 'description = "x"' if name.endswith("toml") else '{"description": "x"}'
     (tmp_path / name).write_text(text)
@@ -273,20 +273,20 @@ def test_one_word_may_name_the_task_file(placing, tmp_path, monkeypatch, name):
 
 
 @pytest.mark.parametrize("name", ["./jbo", "~/job", "job.yml"])
-def test_a_mistyped_path_is_taken_as_words_with_a_warning(placing, tmp_path, monkeypatch, capsys, name):
+def test_nonexistent_path_is_used_as_the_description_with_a_warning(placing, tmp_path, monkeypatch, capsys, name):
     monkeypatch.chdir(tmp_path)
     assert placing(name)["task"] == {"description": name}
     assert f"there is no file {name}" in capsys.readouterr().err
 
 
-def test_words_and_a_file_are_two_tasks(placing, tmp_path):
+def test_description_together_with_a_task_file_is_rejected(placing, tmp_path):
     file = tmp_path / "task.toml"
     file.write_text('description = "x"')
     with pytest.raises(UsageError, match="given twice"):
         placing("run it", "--file", str(file))
 
 
-def test_each_value_of_a_file_that_a_flag_replaces_is_named(placing, tmp_path, capsys):
+def test_each_task_file_value_overridden_by_a_flag_gets_a_warning(placing, tmp_path, capsys):
     rules = {"avoid": ["a"], "spread": {"label": "rack", "placed": ["b"]}, "count": 2}
     file = tmp_path / "task.json"
     file.write_text(json.dumps({"requirement": "zone=a", "required_tools": "git", "options": rules}))

@@ -19,10 +19,10 @@ def on_windows(code):
 
 
 @pytest.mark.parametrize("code", ["from shoal.agent.cli import main; main()", "runpy.run_module('shoal.agent')"])
-def test_the_command_names_wsl2_in_one_line(code):
+def test_cli_on_windows_prints_a_one_line_message_that_points_to_wsl2(code):
     assert on_windows(code) == (1, "shoal: the command does not run on Windows; install shoal in WSL2\n")
 
 
 @pytest.mark.parametrize("library", ["capabilities", "gossip", "placement"])
-def test_the_libraries_import(library):
+def test_library_packages_can_be_imported_on_windows(library):
     assert on_windows(f"from shoal.{library} import *") == (0, "")

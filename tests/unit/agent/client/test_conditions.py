@@ -8,18 +8,18 @@ from shoal.capabilities import parse_requirement
 from shoal.placement import Demand, Task, recording_scope
 
 
-def test_a_requirement_cannot_reach_into_that_of_the_task():
+def test_requirement_with_unbalanced_parentheses_cannot_be_merged_into_a_task():
     with pytest.raises(BadRequirement):
         requests.merge_requirement_into_task({"requirement": "hipaa"}, "ssd) | (spot")
 
 
-def test_the_runs_of_a_requirement_stay_recorded_under_its_text():
+def test_parsed_requirement_has_the_same_history_scope_as_its_text():
     assert recording_scope("a", requests.merge_requirement_into_task(parse_requirement("zone=b"))) == recording_scope(
         "a", "zone=b"
     )
 
 
-def test_only_an_older_agent_gets_a_text_as_a_requirement():
+def test_task_text_is_rewritten_as_a_requirement_only_for_an_older_agent():
     args = {"task": "price<=number(0.5)"}
     assert protocol.adapt_arguments_to_agent(args, {"version": "0.14.0"})["task"]["requirement"] == args["task"]
     assert protocol.adapt_arguments_to_agent(args, {"version": "0.15.0"}) == args

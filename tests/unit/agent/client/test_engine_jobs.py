@@ -20,7 +20,7 @@ def task(command, model=None, context=None, calls=("models",), **demand):
     return build_job_task(command, model, context, demand, lambda: {"calls": calls})
 
 
-def test_the_command_is_read_unless_the_user_gave_gpus_or_the_agent_is_older():
+def test_engine_command_is_analysed_unless_gpu_flags_override_it_or_the_agent_is_older():
     read = {"command": ["vllm", "serve", "--model=me/m-8b", "-tp=2"]}
     assert task(VLLM) == task(VLLM, cpus="4") == read
     assert task(VLLM, "other-8b", "8k", gpus=2) == read | {"model": "other-8b", "context_tokens": "8k"}
@@ -31,7 +31,7 @@ def test_the_command_is_read_unless_the_user_gave_gpus_or_the_agent_is_older():
         task(["make"], context="8k")
 
 
-def test_files_are_read_where_the_caller_has_them(tmp_path):
+def test_model_files_named_in_a_command_are_read_if_they_exist_locally(tmp_path):
     config = {"hidden_size": 64, "num_hidden_layers": 2, "num_attention_heads": 4}
     (tmp_path / "config.json").write_text(json.dumps(config))
     (tmp_path / "model.safetensors").write_bytes(bytes(2 << 20))
@@ -45,14 +45,14 @@ def test_files_are_read_where_the_caller_has_them(tmp_path):
     )
 
 
-def test_a_damaged_file_is_an_error_for_a_question_but_stops_no_job(tmp_path):
+def test_corrupt_model_file_fails_a_placement_query_but_not_a_job(tmp_path):
     (path := tmp_path / "m.gguf").write_bytes(b"GGUF")
     assert list(task(["llama-server", "-m", str(path)])) == ["command"]
     with pytest.raises(BadArgument, match=r"m\.gguf"):
         read_model_in_description(f"llama-server -m {path}")
 
 
-def test_a_job_is_told_the_url_and_that_it_has_no_gpu():
+def test_model_job_gets_the_server_url_and_a_warning_if_no_gpu_is_claimed():
     answer = {"claims": [{"gpus": []}], "need": {"way": "one_gpu"}, "served": SERVED}
     where, without = collect_job_warnings(answer, {})
     assert (URL in where, "no GPU is claimed" in without) == (True, True)
@@ -65,7 +65,7 @@ def test_a_job_is_told_the_url_and_that_it_has_no_gpu():
     ) == ["pass -c 8192"]
 
 
-def test_another_command_loads_no_table_and_asks_no_agent():
+def test_non_engine_command_does_not_import_the_engine_command_table():
     program = "import sys, shoal.agent.client.models.engine_jobs as it\n"
     program += "it.build_job_task(['make'], None, None, {}, None); print(*sys.modules)"
     loaded = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout
@@ -84,7 +84,7 @@ def test_a_command_is_read_with_the_directory_and_the_variables_of_its_job(tmp_p
     assert (vllm["model"]["weights_mb"], llama["command"]) == (2, ["llama-server", "-np=2", "-m=a.gguf"])
 
 
-def test_a_warning_brings_the_advice_to_claim_a_gpu_only_for_a_model():
+def test_advice_to_claim_a_gpu_is_added_to_a_warning_only_for_model_tasks():
     answer = {"claims": [{"gpus": []}], "warnings": ["a warning"]}
     assert collect_job_warnings(answer, {"copies": 3, "task": {"workload_class": "build"}}) == ["a warning"]
     assert collect_job_warnings(answer, {"task": {"model": "mine"}})[-1].endswith("add --gpus 1")

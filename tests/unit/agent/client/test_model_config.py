@@ -26,7 +26,7 @@ ORIGINAL = {"original_max_position_embeddings": 4096}
         ({"model_max_length": 131072}, 131072),
     ],
 )
-def test_the_context_is_the_one_that_vllm_takes(values, context):
+def test_context_length_matches_the_value_that_vllm_would_use(values, context):
     assert ModelConfig({"max_position_embeddings": 32768, **values}).max_context == context
 
 

@@ -106,21 +106,21 @@ def cache(tmp_path, monkeypatch):
     return tmp_path / "hub"
 
 
-def test_a_name_and_a_context_pass_through():
+def test_model_name_and_context_length_are_passed_into_the_task():
     assert model_task("meta-llama/Llama-3.1-8B", "32k") == {"model": "meta-llama/Llama-3.1-8B", "context_tokens": "32k"}
     assert model_task(None, "8192") == {"context_tokens": 8192}
     assert model_task(None) == {}
 
 
 @pytest.mark.parametrize("order", "<>")
-def test_the_figures_of_a_gguf_file(tmp_path, order):
+def test_gguf_file_yields_weight_size_parameters_quantisation_and_shape(tmp_path, order):
     path = write(tmp_path / "m.gguf", header(order), 2 * GIB)
     expected = {"name": "m", "weights_mb": 2048, "parameters": 4 * 10**9, "quantisation": "Q4_K_M", **SHAPE}
     expected["shape"] = {**SUMS, "vocabulary": 3}
     assert model_task(path) == model_task(str(tmp_path)) == {"model": expected}
 
 
-def test_kv_heads_of_each_layer_give_their_mean(tmp_path):
+def test_per_layer_kv_head_counts_are_averaged(tmp_path):
     assert model_task(write(tmp_path / "m.gguf", header(kv_heads=[0, 8, 0, 8])))["model"]["kv_heads"] == 4
 
 
@@ -150,7 +150,7 @@ def test_a_damaged_file_is_refused_with_its_cause(tmp_path, data, cause):
     assert cause in refusal(write(tmp_path / "m.gguf", data))
 
 
-def test_no_damage_gives_another_error(tmp_path):
+def test_randomly_corrupted_gguf_header_is_either_parsed_or_raises_bad_argument(tmp_path):
     chance, whole, outcomes = random.Random(1), header(), set()
     for _ in range(400):
         data = bytearray(whole)
@@ -169,7 +169,7 @@ def test_a_missing_path_and_a_pipe_are_refused(tmp_path):
     assert "not a regular file" in refusal(tmp_path / "pipe")
 
 
-def test_a_folder_counts_one_form_of_its_weights(tmp_path):
+def test_folder_with_weights_in_several_formats_counts_only_one_format(tmp_path):
     write(tmp_path / "config.json", json.dumps({"text_config": LLAMA_8B}).encode("utf-16"))
     for name in ("model-1.safetensors", "model-2.safetensors", "consolidated.safetensors", "pytorch_model.bin"):
         write(tmp_path / name, size=GIB)
@@ -187,7 +187,7 @@ def test_a_folder_counts_one_form_of_its_weights(tmp_path):
     [({}, 8.03), ({"num_local_experts": 8, "vocab_size": 32000}, 46.7)],
     ids=("Llama 3.1 8B", "Mixtral 8x7B"),
 )
-def test_a_configuration_alone_gives_the_parameters(tmp_path, changes, billions):
+def test_parameter_count_is_estimated_from_config_json_alone(tmp_path, changes, billions):
     path = write(tmp_path / "config.json", json.dumps(LLAMA_8B | changes).encode())
     assert model_task(path)["model"]["parameters"] == pytest.approx(billions * 1e9, rel=0.005)
 
@@ -257,7 +257,7 @@ def test_incomplete_or_damaged_weights_are_refused(tmp_path, files, cause):
     assert cause in refusal(make(tmp_path, CONFIG | files))
 
 
-def test_a_gguf_file_that_ends_in_its_last_tensor_is_refused(tmp_path):
+def test_gguf_file_truncated_in_its_last_tensor_is_rejected(tmp_path):
     assert "download it again" in refusal(write(tmp_path / "m.gguf", header(offset=GIB), 3 * GIB))
     assert model_task(write(tmp_path / "m.gguf", header(offset=GIB), 4 * GIB))
 
@@ -274,7 +274,7 @@ def test_the_arrays_of_a_header_do_not_fill_the_memory(tmp_path):
         tracemalloc.stop()
 
 
-def test_no_value_in_a_configuration_gives_another_error(tmp_path):
+def test_random_config_json_values_are_either_accepted_or_raise_bad_argument(tmp_path):
     chance, outcomes = random.Random(1), set()
     keys = [*LLAMA_8B, "layer_types", "sliding_window", "sliding_window_pattern", "hybrid_override_pattern"]
     keys += ["kv_lora_rank", "quantization_config", "text_config", "rope_scaling", "block_configs", "model_type"]
@@ -302,7 +302,7 @@ def test_a_repository_is_first_looked_up_in_the_cache(cache):
     assert model_task("me/other") == {"model": "me/other"}
 
 
-def test_what_the_cache_lacks_is_left_to_the_engine(cache):
+def test_partly_cached_model_is_sized_from_its_index_or_passed_on_by_name(cache):
     make(cache / "models--me--half/snapshots/a", {**CONFIG, INDEX: index(shards(9), 90), shards(9)[0]: 10})
     make(cache / "models--me--words/snapshots/a", {"tokenizer.json": {}})
     assert model_task("me/half")["model"]["weights_mb"] == 90
@@ -385,7 +385,7 @@ def test_a_mirror_may_give_the_sizes_only_in_its_tree(hub, cache):
     assert model_task("hf:me/mirrored")["model"]["weights_mb"] == 30
 
 
-def test_the_hub_gives_what_the_files_would_without_sending_the_weights(hub, cache):
+def test_hub_lookup_matches_the_local_files_without_downloading_the_weights(hub, cache):
     plain = make(hub.root / "me/plain", {**CONFIG, INDEX: index(shards(2), 60), **dict.fromkeys(shards(2), 30)})
     gguf = write(make(hub.root / "me/m-GGUF", {"m-Q4_K_M.gguf": header()}) / "m-Q8_0.gguf", header(), 4 * GIB)
     assert model_task("hf:me/plain")["model"] == model_task(plain)["model"] | {"name": "me/plain"}
@@ -394,7 +394,7 @@ def test_the_hub_gives_what_the_files_would_without_sending_the_weights(hub, cac
     assert not cache.exists()
 
 
-def test_only_hf_asks_the_hub(hub):
+def test_hub_is_contacted_only_for_names_with_the_hf_prefix(hub):
     make(hub.root / "me/plain", CONFIG)
     assert [model_task(name)["model"] for name in ("me/plain", "hf.co/me/plain")] == ["me/plain", "hf.co/me/plain"]
     assert hub.sent == []
@@ -411,12 +411,12 @@ def test_only_hf_asks_the_hub(hub):
         ("../../api", "expected hf:OWNER/NAME"),
     ],
 )
-def test_what_the_hub_refuses_is_named(hub, name, cause):
+def test_missing_or_gated_hub_model_is_rejected_with_the_cause(hub, name, cause):
     make(hub.root / "me", {"gated/config.json": LLAMA_8B, "m/m-Q8_0.gguf": b"<html>"})
     assert cause in refusal(f"hf:{name}")
 
 
-def test_a_hub_that_is_down_or_silent_is_named(hub, monkeypatch):
+def test_unreachable_or_unresponsive_hub_is_named_in_the_error(hub, monkeypatch):
     monkeypatch.setattr("shoal.agent.client.models.hub.TIMEOUT_S", 0.1)
     hub.shutdown()
     assert re.search(r"the hub at http://127\S+ could not be asked about me/m: .*timed out", refusal("hf:me/m"))
@@ -424,7 +424,7 @@ def test_a_hub_that_is_down_or_silent_is_named(hub, monkeypatch):
     assert "could not be asked" in refusal("hf:me/m")
 
 
-def test_without_the_library_the_error_names_it(monkeypatch):
+def test_missing_hub_library_is_named_in_the_error(monkeypatch):
     def missing(name):
         raise ImportError(name)
 

@@ -38,7 +38,7 @@ def parsed(command, line):
     return command_of(command).parser(command).parse(shlex.split(line))
 
 
-def test_each_option_of_the_agent_is_declared():
+def test_every_placement_option_of_the_agent_is_declared_in_the_rule_table():
     keywords = {rule.keyword for rule in RULES}
     assert options_from_map.schema["properties"].keys() - NO_RULES == keywords, "see client/placement_rules.py"
     assert EXAMPLES.keys() == keywords, "add an example to this file"
@@ -47,7 +47,7 @@ def test_each_option_of_the_agent_is_declared():
 
 
 @pytest.mark.parametrize("rule", JOB_RULES, ids=lambda rule: rule.keyword)
-def test_a_flag_means_the_same_everywhere(rule):
+def test_placement_flag_has_the_same_meaning_in_every_command(rule):
     line = EXAMPLES[rule.keyword]
     rules = parse_placement_rule_flags(parsed("find", line))
     sent = [parse_placement_rule_flags(parsed(command, line)) for command in ("place", "explain")]
@@ -65,7 +65,7 @@ def test_a_flag_means_the_same_everywhere(rule):
     assert format_rules_as_flags(rules) == line
 
 
-def test_flags_maps_and_objects_give_one_digest():
+def test_rules_given_as_flags_dicts_or_objects_normalize_to_the_same_values():
     flags = parse_placement_rule_flags(
         parsed("find", "--avoid b,a --spread rack:1 --anti-affinity host --prefer 1:zone=a")
     )
@@ -85,7 +85,7 @@ def test_flags_maps_and_objects_give_one_digest():
 
 
 @pytest.mark.parametrize("unset", [None, {}, Options(), {"same": (), "spread": None}])
-def test_a_job_without_new_rules_asks_what_every_release_takes(unset):
+def test_job_without_newer_placement_rules_sends_a_request_that_every_release_accepts(unset):
     assert parse_job_options(["true"], options=unset).request == {}
     assert parse_job_options(["true"], options=unset, avoid="pi").request == {"options": {"avoid": ["pi"]}}
 
@@ -104,12 +104,12 @@ def test_a_job_without_new_rules_asks_what_every_release_takes(unset):
         ("rack", "expected a map or Options"),
     ],
 )
-def test_a_job_refuses_what_it_would_not_obey(options, cause):
+def test_job_rejects_placement_rules_that_would_have_no_effect(options, cause):
     with pytest.raises(BadArgument, match=cause):
         _ = parse_job_options(["true"], array="1-2", options=options).request
 
 
 @pytest.mark.parametrize("options", [{"same": "rack"}, {"anti_affinity": {"label": "rack", "apart_from": ["db"]}}])
-def test_an_installed_service_refuses_what_its_flags_cannot_say(options):
+def test_install_rejects_placement_rules_that_supervise_flags_cannot_express(options):
     with pytest.raises(BadArgument, match="a supervisor"):
         build_shoal_arguments("supervise", ["web"], "--install", {"options": options})

@@ -3,7 +3,7 @@ from shoal.agent.client import requests
 from shoal.agent.client.values import Node
 
 
-def test_a_node_of_an_answer_names_itself_wherever_a_node_may_stand():
+def test_node_object_is_converted_to_its_id_in_call_arguments():
     node = Node("a" * 32, "n1")
     assert requests.build_call_arguments(node=node, options={"avoid": (node, "n2")}) == {
         "node": node.node_id,
@@ -12,7 +12,7 @@ def test_a_node_of_an_answer_names_itself_wherever_a_node_may_stand():
     assert requests.build_query("show", node=node)[1] == {"node": node.node_id}
 
 
-def test_a_key_is_an_option_of_each_placement():
+def test_key_argument_is_merged_into_the_placement_options():
     asked = requests.build_place_claim_arguments(
         {"requirement": "mlx"}, "c1", key="user-42", options={"strict": True}, gpus=1
     )
@@ -20,13 +20,13 @@ def test_a_key_is_an_option_of_each_placement():
     assert "options" not in requests.build_place_claim_arguments("a job", "c1")
 
 
-def test_a_claim_names_its_node_too():
+def test_claim_passed_as_a_node_is_converted_to_its_node_id():
     claim = {"node_id": "a" * 32, "claim_id": "job-17", "granted": True}
     assert requests.build_call_arguments(node=claim, claim_id="job-17") == {"node": "a" * 32, "claim_id": "job-17"}
     assert requests.build_call_arguments(labels={"node_id": "x"}) == {"labels": {"node_id": "x"}}
 
 
-def test_one_key_of_a_label_is_not_read_as_its_letters():
+def test_single_label_key_string_is_not_split_into_characters():
     assert requests.build_unset_labels_arguments("tier") == {"keys": ["tier"]}
     assert requests.build_unset_labels_arguments(key for key in ("tier", "rack")) == {"keys": ["tier", "rack"]}
 
@@ -42,6 +42,6 @@ def test_labels_that_look_like_a_condition_are_logged_once(caplog):
     assert "require=" in message
 
 
-def test_a_label_as_a_keyword_is_told_the_requirement():
+def test_label_passed_as_a_keyword_raises_an_error_that_suggests_a_requirement():
     with pytest.raises(TypeError, match="write the requirement 'rack=r1'"):
         requests.build_resource_arguments({"rack": "r1"})

@@ -11,12 +11,12 @@ def call_with(wanted):
     return {"task": {"requirement": wanted}, "options": options}
 
 
-def test_only_an_older_agent_gets_the_text():
+def test_requirement_list_is_converted_to_text_only_for_an_older_agent():
     assert protocol.adapt_arguments_to_agent(call_with(CHEAP), {"version": "0.15.0"}) == call_with("price<2")
     assert protocol.adapt_arguments_to_agent(call_with(CHEAP), {"version": "0.16.0"}) == call_with(CHEAP)
 
 
-def test_options_without_a_task_are_rewritten_too():
+def test_options_without_a_task_are_rewritten_for_an_older_agent():
     args = {"options": {"fallbacks": [CHEAP]}}
     assert protocol.may_need_rewrite_for_older_agent(args)
     assert protocol.build_range_labels_query(args, {"version": "0.14.0"}) is None

@@ -53,13 +53,13 @@ def table():
     return table
 
 
-def test_a_node_that_joins_is_told_with_its_place():
+def test_node_join_is_logged_with_its_name_and_address():
     assert Table().show(ChangeKind.JOINED) == [
         ({"node": THERE.hex(), "name": THERE.hex()[:12], "address": "127.0.0.1:7001", "state": "alive"}, "node.joined")
     ]
 
 
-def test_a_suspicion_names_the_accusers_and_those_that_nobody_knows_by_their_id(table):
+def test_suspicion_log_lists_accusers_by_name_or_by_id_if_unknown(table):
     table.publish(SectionKind.RECORD, record("n3"), THIRD)
     accusers = (THIRD[:ACCUSER_BYTES], b"\4" * ACCUSER_BYTES)
     lines = table.show(ChangeKind.SUSPECTED, state=State.SUSPECT, accusers=accusers)
@@ -83,25 +83,25 @@ def test_a_suspicion_names_the_accusers_and_those_that_nobody_knows_by_their_id(
         (ChangeKind.UDP_WORKS, {}, "node.udp_works", {}),
     ],
 )  # fmt: skip
-def test_each_change_has_one_line(table, what, fields, event, more):
+def test_each_membership_change_writes_one_log_line(table, what, fields, event, more):
     assert table.show(what, **fields) == [(PLACE | more, event)]
 
 
-def test_a_restart_at_another_address_has_one_line(table):
+def test_restart_at_another_address_writes_one_log_line(table):
     """The core reports two changes, but the record already has the new address at the first one."""
     there = {"generation": 8, "address": ("127.0.0.1", 9)}
     assert len(table.show(ChangeKind.REPLACED, **there)) == 1
     assert table.show(ChangeKind.ADDRESS, **there) == []
 
 
-def test_a_node_that_is_forgotten_has_its_name_for_the_last_time(table):
+def test_forgotten_node_is_logged_with_its_last_known_name(table):
     del table.members[THERE]
     with capture_logs() as lines:
         table.roster.on_member_change(Changed(THERE, ChangeKind.FORGOTTEN), table.members.get(THERE))
     assert lines == [{"event": "node.forgotten", "log_level": "info", **PLACE}]
 
 
-def test_a_cordon_is_told_with_its_reason_and_its_end(table):
+def test_cordon_is_logged_with_its_reason_and_again_when_lifted(table):
     cordoned = SchedulePayload(Schedulable.CORDONED, reason="new disk").encode()
     told = PLACE | {"schedule": "cordoned", "weight": 100, "reason": "new disk"}
     assert table.publish(SectionKind.SCHEDULE, cordoned) == [(told, "node.schedule")]
@@ -111,7 +111,7 @@ def test_a_cordon_is_told_with_its_reason_and_its_end(table):
     ]
 
 
-def test_changed_labels_are_told_with_who_set_them(table):
+def test_label_changes_are_logged_with_their_sources(table):
     sources = {"rack": LabelSource(1000), "zone": LabelSource()}
     payload = record(gpu_count=2, rack="r1", zone="a", sources=sources)
     told = PLACE | {"labels": "gpu_count, rack, zone", "set_by": "configuration, detection, uid 1000"}
@@ -169,7 +169,7 @@ def test_the_restart_of_a_cordoned_node_is_not_logged_as_the_end_of_the_cordon(t
     assert [event for _, event in table.show(ChangeKind.REPLACED, generation=8)] == ["node.replaced"]
 
 
-def test_of_many_labels_the_first_are_named(table):
+def test_log_line_lists_only_the_first_20_changed_labels(table):
     (fields, event), *_ = table.publish(SectionKind.RECORD, record(gpu_count=1, **{f"k{n:02}": n for n in range(25)}))
     assert event == "node.labels"
     assert fields["labels"].endswith("k19 and 5 more")
@@ -184,7 +184,7 @@ def test_an_unreachable_node_is_logged_once_and_when_it_is_reachable_again(table
     assert [event for _, event in table.publish(SectionKind.REACHABILITY, b"")] == ["node.reachable"]
 
 
-def test_of_the_own_node_only_a_refutation_is_told(table):
+def test_only_refutations_are_logged_for_the_local_node(table):
     assert table.publish(SectionKind.SCHEDULE, SchedulePayload(Schedulable.CORDONED).encode(), HERE) == []
     assert table.show(ChangeKind.ADDRESS, HERE, address=("127.0.0.1", 9)) == []
     assert [event for _, event in table.show(ChangeKind.REFUTED, HERE)] == ["node.refuted"]
@@ -207,7 +207,7 @@ class Hand:
         return self.now
 
 
-def test_beyond_its_lines_an_event_is_summed_and_others_are_not():
+def test_log_lines_over_the_limit_are_suppressed_and_counted_per_event_type():
     clock = Hand()
     limit = RateLimitedLog(clock)
     assert [limit.admit_line("node.failed") for _ in range(MAX_LINES_PER_WINDOW + 3)] == [
@@ -223,7 +223,7 @@ def test_beyond_its_lines_an_event_is_summed_and_others_are_not():
     ]
 
 
-async def test_the_sum_comes_by_itself(autojump_clock):
+async def test_count_of_suppressed_lines_is_logged_when_the_window_ends(autojump_clock):
     limit = RateLimitedLog(trio.current_time)
     with capture_logs() as lines:
         async with trio.open_nursery() as nursery:

@@ -41,7 +41,7 @@ def wrong(**changes):
     return [(finding.check, finding.level) for finding in found], " | ".join(finding.what for finding in found)
 
 
-def test_a_healthy_node_has_a_line_for_every_check_and_no_problem():
+def test_healthy_node_gets_one_ok_finding_per_check():
     found = run_checks(WELL)
     assert len({finding.check for finding in found}) == len(found) == 17
     assert {(finding.level, finding.todo) for finding in found} == {(OK, "")}
@@ -62,7 +62,7 @@ def test_a_hung_library_needs_a_restart_of_the_agent(problem):
     assert "restart the agent" in finding.todo
 
 
-def test_mig_cards_without_instances_are_named_in_a_remark():
+def test_mig_gpus_without_instances_are_named_in_a_remark():
     (remark,) = (each for each in run_checks(attrs.evolve(WELL, empty_mig_cards=(0, 2))) if each.check == "mig")
     assert remark.level == OK
     assert "2 cards in MIG mode without instances" in remark.what
@@ -70,7 +70,7 @@ def test_mig_cards_without_instances_are_named_in_a_remark():
 
 
 @pytest.mark.parametrize("state", [{}, {"gpu_fault": "has fallen off the bus"}, {"has_slow_driver": True}])
-def test_an_empty_mig_card_changes_no_finding_of_another_check(state):
+def test_empty_mig_gpu_changes_no_finding_of_another_check(state):
     facts = attrs.evolve(WELL, **state)
     found = run_checks(attrs.evolve(facts, empty_mig_cards=(0,)))
     assert tuple(each for each in found if each.check != "mig") == run_checks(facts)
@@ -124,7 +124,7 @@ def test_a_node_without_known_peers_is_not_called_the_first_node():
 @pytest.mark.parametrize(
     "sign", [{"seeds": ("a:1",)}, {"joined": True}, {"dead": (("a", 9.0),)}, {"missed": ("a",), "is_starting": True}]
 )
-def test_a_single_machine_is_well_without_a_sign_of_others(sign):
+def test_lone_node_is_healthy_unless_seeds_or_history_suggest_other_nodes(sign):
     single = {"seeds": (), "peers": (), "joined": False}
     assert wrong(**single) == ([], "")
     assert {check for check, _ in wrong(**single | sign)[0]} == {"membership"}
@@ -231,7 +231,7 @@ def test_without_an_address_no_peer_is_reported_to_have_another_key():
         ),
     ],
 )
-def test_each_trouble_is_found_by_one_check(changes, check, level, says):
+def test_each_fault_is_reported_by_exactly_one_check(changes, check, level, says):
     found, what = wrong(**changes)
     assert found == [(check, level)]
     assert says in what
@@ -262,7 +262,7 @@ def test_a_short_burst_of_refused_datagrams_is_not_reported():
     assert wrong(refusals=scan, refused=5000, refused_seconds=2) == ([], "")
 
 
-def test_a_node_of_the_last_run_is_awaited_for_a_minute_and_told_at_once():
+def test_previously_known_node_not_yet_seen_is_listed_without_a_warning_during_startup():
     missed = {"missed": ("n3 at 10.0.0.3:7931",)}
     assert wrong(**missed, is_starting=True) == ([], "")
     line = run_checks(attrs.evolve(WELL, **missed, is_starting=True))[0].what
@@ -270,24 +270,24 @@ def test_a_node_of_the_last_run_is_awaited_for_a_minute_and_told_at_once():
 
 
 @pytest.mark.parametrize("seeds", [(), ("a:1",)])
-def test_a_node_that_came_back_alone_names_the_others_at_once(seeds):
+def test_node_that_restarts_without_peers_reports_the_missing_nodes_immediately(seeds):
     _, found = wrong(missed=("n3 at 10.0.0.3:7931",), is_starting=True, seeds=seeds, peers=(), joined=False)
     assert found.endswith("1 node dead for over a day, or not seen since the start: n3 at 10.0.0.3:7931")
 
 
-def test_a_dead_member_is_told_with_its_time():
+def test_dead_members_are_reported_with_how_long_they_have_been_dead():
     found, what = wrong(dead=(("n3", 18.0), ("n9", 7300.0)))
     assert found == [("membership", WARNING)]
     assert what == "2 of 6 nodes dead: n3 (for 18 s), n9 (for 2 h)"
 
 
-def test_a_refused_key_document_is_told():
+def test_rejected_key_update_is_reported_as_an_encryption_problem():
     found, what = wrong(ring=ring(), file_keys=("11111111",), refused_keys=("its epoch is too far",))
     assert found == [("encryption", PROBLEM)]
     assert "its epoch is too far" in what
 
 
-def test_everybody_that_a_note_names_is_told_of(monkeypatch):
+def test_latest_packet_refusal_is_reported_for_every_source_host(monkeypatch):
     monkeypatch.setattr(time, "time", lambda: NOW)
     told = [
         (NOW - 90, Note("packet.refused", {"source": "10.0.0.7:1", "reason": "x", "packets": 1})),
@@ -301,7 +301,7 @@ def test_everybody_that_a_note_names_is_told_of(monkeypatch):
     assert found == [("10.0.0.8:1", "y", 30.0), ("10.0.0.7:2", "y", 30.0), ("[fd00::9]:3", "y", 30.0)]
 
 
-def test_a_peer_that_was_not_asked_is_no_trouble():
+def test_peer_that_was_not_probed_is_not_reported_as_a_problem():
     assert wrong(peers=(peer("a", udp=None, udp_full=None, tcp=None), peer("b", version=None))) == ([], "")
 
 
@@ -310,7 +310,7 @@ def test_a_peer_without_a_name_is_shown_by_its_address():
     assert what == "neither UDP nor TCP answers: 10.0.0.0:7931"
 
 
-def test_a_check_with_nothing_to_examine_claims_no_result():
+def test_check_with_nothing_to_examine_reports_not_tested():
     def texts(**changes):
         return {finding.check: finding.what for finding in run_checks(attrs.evolve(WELL, **changes))}
 
@@ -337,7 +337,7 @@ def test_two_nodes_with_one_address_are_named_instead_of_a_firewall():
     )
 
 
-def test_a_node_that_shares_its_own_address_blames_nothing_else():
+def test_duplicate_of_the_local_address_is_reported_as_the_only_problem():
     shared = {"10.0.0.9:7931": ("here", "yak")}
     assert wrong(peers=(peer("a", udp=False),), health=8, shared_addresses=shared)[0] == [("membership", PROBLEM)]
 

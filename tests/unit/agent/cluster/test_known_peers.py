@@ -93,7 +93,7 @@ async def run(state):
     return Run(state)
 
 
-async def test_the_others_come_back_at_the_next_start(state, run):
+async def test_saved_peer_addresses_are_loaded_at_the_next_start(state, run):
     run.meet(THREE, ("2001:db8::2", 7000))
     run.save()
     assert load_peer_addresses(state) == (THREE, ("2001:db8::2", 7000))
@@ -113,7 +113,7 @@ async def test_a_member_that_did_not_answer_yet_is_stored_only_with_a_key(state,
     assert Run(state).awaited() == awaited
 
 
-async def test_what_did_not_change_is_not_written_again(state, run):
+async def test_unchanged_peer_list_is_not_written_again(state, run):
     run.meet(("10.0.0.2", 7931), THREE)
     run.save()
     run.members.reverse()
@@ -121,7 +121,7 @@ async def test_what_did_not_change_is_not_written_again(state, run):
     assert state.write_counts.total() == 1
 
 
-async def test_a_failed_write_does_no_harm_and_is_repeated(state, run, monkeypatch):
+async def test_failed_write_is_retried_at_the_next_save(state, run, monkeypatch):
     def full(*_args):
         raise StateUnusable("/state/peers.json", "No space left on device")
 
@@ -135,7 +135,7 @@ async def test_a_failed_write_does_no_harm_and_is_repeated(state, run, monkeypat
 
 
 @pytest.mark.parametrize("stored", [None, "text", 7, {}, {"a": 1}, [None], [7], [["10.0.0.2", 7931]], [""], ["x:1"]])
-def test_what_is_no_address_is_passed_over(state, stored):
+def test_stored_entries_that_are_not_addresses_are_ignored(state, stored):
     state.save("peers", stored)
     assert load_peer_addresses(state) == ()
 
@@ -145,7 +145,7 @@ def test_one_invalid_address_does_not_invalidate_the_others(state):
     assert load_peer_addresses(state) == (("10.0.0.2", 7931), ("2001:db8::2", 7000))
 
 
-def test_without_a_state_directory_nobody_is_known():
+def test_no_peers_are_loaded_without_a_state_directory():
     assert load_peer_addresses(None) == ()
 
 
@@ -171,7 +171,9 @@ def disk(monkeypatch):
     return made
 
 
-async def test_it_is_saved_soon_after_the_start_and_then_when_it_changed(state, run, disk, nursery, autojump_clock):
+async def test_peers_are_saved_soon_after_the_start_and_then_only_after_changes(
+    state, run, disk, nursery, autojump_clock
+):
     saved = []
     state.save = lambda _name, value: saved.append((trio.current_time(), len(value[-1]["rows"])))
     run.meet(("10.0.0.2", 7931))
@@ -242,7 +244,7 @@ LASTING, TRANSIENT = SimpleNamespace(is_transient=False), SimpleNamespace(is_tra
         (None, ChangeKind.REFUTED, None, LASTING, False),
     ],
 )
-async def test_only_a_change_that_affects_a_row_cuts_the_pause_short(
+async def test_only_a_change_to_a_stored_peer_triggers_an_early_save(
     state, nursery, autojump_clock, shown, what, section, member, is_soon
 ):
     run = Run(state, *([attrs.evolve(N3, state=shown)] if shown else []), has_key=True)
@@ -255,7 +257,7 @@ async def test_only_a_change_that_affects_a_row_cuts_the_pause_short(
 
 
 @pytest.mark.parametrize("flush_s", [0, 8])
-async def test_of_a_burst_of_forgets_only_the_first_is_written_at_once(
+async def test_only_the_first_forget_of_a_burst_is_written_immediately(
     state, run, autojump_clock, monkeypatch, flush_s
 ):
     async def slow_write(save, **_):
@@ -277,7 +279,7 @@ async def test_of_a_burst_of_forgets_only_the_first_is_written_at_once(
 # The rows of members
 
 
-async def test_a_row_keeps_the_name_address_and_keys_that_the_view_lacks(state):
+async def test_stored_peer_keeps_the_name_address_and_keys_that_gossip_no_longer_has(state):
     run = Run(state, has_key=True)
     row = run.show_n3()
     assert run.show_n3(name="", addr="") == row
@@ -285,19 +287,19 @@ async def test_a_row_keeps_the_name_address_and_keys_that_the_view_lacks(state):
     assert run.show_n3(addr="10.0.0.66:7931") == row, "nobody has answered there"
 
 
-async def test_this_agent_has_no_row(state):
+async def test_local_node_is_not_stored_as_a_peer(state):
     memory = PeerStore(state, Run(state), lambda: View.of([N3], here=N3.node_id))
     memory.key_ids_by_node = lambda: {N3.node_id: ("old",)}
     await memory.save()
     assert memory.rows == {}
 
 
-async def test_a_transient_member_has_no_row(state):
+async def test_transient_member_is_not_stored_as_a_peer(state):
     assert Run(state, has_key=True).show_n3(is_transient=True) is None
 
 
 @pytest.mark.parametrize(("end", "wait_s"), [(NodeState.DEAD, 7 * DAY), (NodeState.LEFT, DAY)])
-async def test_the_wait_begins_when_a_member_is_first_shown_as_gone(state, days, end, wait_s):
+async def test_retention_period_starts_when_a_member_is_first_seen_dead_or_left(state, days, end, wait_s):
     run = Run(state, has_key=True)
     run.show_n3()
     for _ in range(2):
@@ -307,7 +309,7 @@ async def test_the_wait_begins_when_a_member_is_first_shown_as_gone(state, days,
 
 
 @pytest.mark.parametrize(("own_state", "seeds"), [(State.ALIVE, ()), (State.LEFT, (THREE,))])
-async def test_of_two_machines_that_leave_at_once_each_asks_the_other_at_its_next_start(state, own_state, seeds):
+async def test_peer_that_left_is_kept_as_a_seed_only_if_the_local_node_is_leaving_too(state, own_state, seeds):
     run = Run(state, has_key=True)
     run.show_n3()
     run.me = SimpleNamespace(state=own_state)
@@ -327,7 +329,7 @@ async def test_a_member_counts_as_knowing_the_new_address_of_this_agent_a_minute
     assert run.show_n3().met_at == "10.0.0.41:7931"
 
 
-async def test_a_gone_member_stays_reinstalled_when_its_successor_moves(state):
+async def test_old_node_id_stays_marked_as_reinstalled_when_its_successor_changes_address(state):
     successor = attrs.evolve(N3, node_id="5" * 32)
     run = Run(state, successor, attrs.evolve(N3, state=NodeState.DEAD, generation=9), has_key=True)
     run.save()
@@ -336,7 +338,7 @@ async def test_a_gone_member_stays_reinstalled_when_its_successor_moves(state):
     assert (run.memory.reinstalled_node_ids(), [*run.memory.rows]) == ({N3.node_id}, [successor.node_id])
 
 
-async def test_a_machine_that_loses_power_is_a_member_for_a_day_and_awaited_for_a_week(state, days):
+async def test_dead_peer_stays_a_member_for_a_day_and_is_reported_missing_for_a_week(state, days):
     def stage():
         row = run.memory.rows[N3.node_id]
         return (
@@ -370,14 +372,14 @@ def let_die_one_by_one(run, days, count):
 
 
 @pytest.mark.parametrize(("living", "asked"), [(0, MAX_SEARCHED_PEERS), (10, 10)])
-async def test_the_next_start_asks_the_living_and_the_latest_dead(state, run, days, living, asked):
+async def test_seeds_for_the_next_start_are_the_live_peers_and_the_most_recently_dead(state, run, days, living, asked):
     alive = [(f"10.0.1.{number}", 7931) for number in range(1, living + 1)]
     run.meet(*alive)
     dead = let_die_one_by_one(run, days, 12)
     assert {*load_peer_addresses(state)} == {*alive, *dead[-asked:]}
 
 
-async def test_of_the_machines_that_are_no_longer_awaited_the_latest_keep_their_rows(state, run, days):
+async def test_only_the_most_recent_expired_peers_stay_stored(state, run, days):
     state.save = lambda *_: None
     dead = let_die_one_by_one(run, days, MAX_FORMER + 2)
     run.members.clear()
@@ -406,7 +408,7 @@ async def later(state, days):
     return Run(state)
 
 
-async def test_a_node_is_awaited_by_name_for_a_week_also_through_restarts(state, later, days):
+async def test_absent_node_is_reported_missing_for_a_week_even_across_restarts(state, later, days):
     later.save()
     days[0] += 6.9
     assert later.awaited() == Run(state).awaited() == ([N3.node_id], (MISSED,))
@@ -415,25 +417,25 @@ async def test_a_node_is_awaited_by_name_for_a_week_also_through_restarts(state,
     assert later.memory.absent_peer_name(N3.node_id) == "n3"
 
 
-async def test_a_node_that_returned_at_another_address_is_not_missed(later):
+async def test_node_that_returned_at_another_address_is_not_reported_missing(later):
     later.members = [attrs.evolve(N3, addr="10.0.0.77:7931")]
     assert (later.awaited(), later.memory.absent_peer_name(N3.node_id)) == (([], ()), None)
 
 
-async def test_a_node_of_whose_end_others_tell_is_missed_until_another_has_its_address(later):
+async def test_node_reported_gone_by_peers_counts_as_missing_until_its_address_is_reused(later):
     later.bury_n3(State.LEFT, 60)
     assert later.awaited() == ([N3.node_id], (MISSED,))
     later.meet(THREE)
     assert later.awaited() == ([N3.node_id], ())
 
 
-async def test_a_node_that_had_left_holds_up_a_rotation_but_is_not_missed(state):
+async def test_node_that_left_delays_key_rotation_but_is_not_reported_missing(state):
     Run(state, attrs.evolve(N3, state=NodeState.LEFT), has_key=True).save()
     assert (Run(state).awaited(), load_peer_addresses(state)) == (([N3.node_id], ()), ())
 
 
 @pytest.mark.parametrize("wanted", ["n3", "10.0.0.3:7931", "3333", "3" * 32])
-async def test_it_is_forgotten_by_name_address_or_id(state, later, wanted):
+async def test_missing_node_can_be_forgotten_by_name_address_or_id(state, later, wanted):
     assert later.forget("n4") is later.forget("") is None
     assert later.forget(wanted) == MISSED
     assert (later.awaited(), later.not_asked, state.load("peers")) == (([], ()), [THREE], [])
@@ -447,27 +449,27 @@ async def test_a_script_can_still_forget_the_old_id_of_a_reinstalled_machine(sta
     assert [later.forget(wanted) for _ in range(2)] == [MISSED, None]
 
 
-async def test_a_reinstalled_machine_takes_no_other_row_with_it(state):
+async def test_reinstalling_one_machine_keeps_the_other_stored_peers(state):
     other = NodeRecord(node_id="4" * 32, name="n4", addr="10.0.0.4:7931")
     Run(state, N3, other, has_key=True).save()
     assert [*Run(state, attrs.evolve(N3, node_id="5" * 32)).memory.absent_peers()] == [other.node_id]
 
 
-async def test_each_forget_of_a_missed_node_is_on_disk_at_once(state):
+async def test_forgetting_a_missing_node_is_written_to_disk_immediately(state):
     state.save("peers", addresses := [N3.addr, "10.0.0.4:7931"])
     assert all(map(Run(state).forget, addresses))
     assert state.load("peers") == []
 
 
 @pytest.mark.parametrize(("is_certain", "rows"), [(True, []), (False, [N3.node_id])])
-async def test_a_forget_at_another_node_ends_the_waiting_for_good(state, later, is_certain, rows):
+async def test_node_forgotten_on_another_node_is_not_reported_missing_after_a_restart(state, later, is_certain, rows):
     later.bury_n3(State.LEFT, DAY, is_forgotten=is_certain)
     later.save()
     assert (Run(state).awaited(), load_peer_addresses(state), [*Run(state).memory.rows]) == (([], ()), (), rows)
 
 
 @pytest.mark.usefixtures("disk")
-async def test_a_forget_at_another_node_is_on_disk_within_seconds(state, later, nursery, autojump_clock):
+async def test_forget_issued_on_another_node_is_written_to_disk_within_seconds(state, later, nursery, autojump_clock):
     nursery.start_soon(later.memory.run)
     await trio.sleep(130)
     later.bury_n3(State.LEFT, DAY, is_forgotten=True)
@@ -481,7 +483,7 @@ DEAD = attrs.evolve(MISSED, died_at=97 * DAY)
 
 
 @pytest.mark.parametrize("restarts", [0, 2])
-async def test_a_dead_node_is_missed_and_blocks_a_rotation_for_a_week(state, later, days, restarts):
+async def test_dead_node_is_reported_missing_and_blocks_key_rotation_for_a_week(state, later, days, restarts):
     later.bury_n3(State.DEAD, 3 * DAY)
     later.save()
     for _ in range(restarts):
@@ -495,7 +497,7 @@ async def test_a_dead_node_is_missed_and_blocks_a_rotation_for_a_week(state, lat
 
 
 @pytest.mark.parametrize(("other", "missed"), [({"addr": "10.0.0.9:7931"}, ()), ({"name": "other"}, (DEAD,))])
-async def test_the_wait_for_a_dead_node_ends_if_another_has_its_name_but_not_its_address(later, other, missed):
+async def test_dead_node_stops_being_missing_when_its_name_is_reused_but_not_its_address(later, other, missed):
     later.bury_n3(State.DEAD, 3 * DAY)
     later.members = [attrs.evolve(N3, node_id="5" * 32, **other)]
     assert later.awaited() == ([peer.node_id for peer in missed], missed)
@@ -506,7 +508,7 @@ async def test_the_wait_for_a_dead_node_ends_if_another_has_its_name_but_not_its
 
 
 @pytest.mark.parametrize("entry", [["$(reboot)"], ["z" * 32, "n3"], None])
-async def test_an_address_without_a_valid_id_is_told_as_it_is(state, entry):
+async def test_stored_peer_without_a_valid_id_is_reported_by_its_address_only(state, entry):
     state.save("peers", [N3.addr, {N3.addr: entry, "5": None}])
     Run(state).save()
     assert Run(state).awaited() == ([], (KnownPeer(N3.addr),))
@@ -531,6 +533,6 @@ async def test_both_addresses_of_a_moved_node_stay_until_it_returns(state):
         *({N3.node_id: entry} for entry in ("abc", ["n3"], ["", "n3", None], ["a b", 0, "k"])),
     ],
 )
-async def test_a_damaged_table_is_passed_over(state, table, junk):
+async def test_corrupt_stored_peer_table_is_ignored(state, table, junk):
     state.save("peers", [{table: junk}, None])
     assert Run(state).memory.rows == {}

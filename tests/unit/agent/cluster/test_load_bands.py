@@ -11,7 +11,7 @@ from shoal.agent.cluster.subscriptions import LoadBandTracker
         ((60, None, 120), ["", "", "full"]),
     ],
 )
-def test_a_node_comes_into_a_band_at_its_edge_and_leaves_it_below(loads, told):
+def test_load_band_is_entered_at_its_threshold_and_left_with_hysteresis(loads, told):
     bands = LoadBandTracker()
     assert [bands.update_band("n1", None if load is None else 2 * load, 2000) for load in loads] == told
 
@@ -21,7 +21,7 @@ def test_a_node_without_known_cpus_is_in_no_band():
     assert [bands.update_band("n1", load, 0) for load in (0, 900)] == ["", ""]
 
 
-def test_a_forgotten_node_begins_anew():
+def test_removed_node_loses_its_previous_load_band():
     bands = LoadBandTracker()
     bands.update_band("n1", 0, 1000)
     bands.remove_node("n1")

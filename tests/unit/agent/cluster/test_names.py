@@ -2,7 +2,7 @@ from shoal.agent.cluster import roster
 from shoal.placement import NodeRecord
 
 
-def test_pairs_with_one_name_are_not_remembered_without_end(monkeypatch):
+def test_set_of_reported_name_conflicts_is_bounded(monkeypatch):
     """A member that changes its name all the time makes new pairs."""
     monkeypatch.setattr(roster, "_MAX_REPORTED", 3)
     known = roster.NameConflictIndex()

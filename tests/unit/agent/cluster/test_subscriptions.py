@@ -22,7 +22,7 @@ def test_a_subscriber_gets_every_change_in_order():
         assert taken(one) == taken(two) == ["joined", "record", "failed"]
 
 
-def test_a_subscriber_that_falls_behind_is_told_once_and_goes_on():
+def test_overflowing_subscriber_gets_one_missed_event_and_then_new_events():
     subscriptions = Subscriptions()
     with subscriptions.subscribe(limit=3) as slow:
         for number in range(100):
@@ -33,7 +33,7 @@ def test_a_subscriber_that_falls_behind_is_told_once_and_goes_on():
         assert taken(slow) == ["left"]
 
 
-def test_what_a_slow_reader_has_to_read_is_merged_node_by_node():
+def test_queued_events_of_a_slow_subscriber_are_merged_per_node():
     subscriptions = Subscriptions("boot")
     with subscriptions.subscribe(limit=4) as slow:
         subscriptions.publish(event("record", keys=("rack",)))
@@ -54,7 +54,7 @@ def test_what_a_slow_reader_has_to_read_is_merged_node_by_node():
         assert taken(slow) == []
 
 
-def test_each_restart_of_a_node_is_told_to_a_slow_reader():
+def test_restart_events_are_not_merged_for_a_slow_subscriber():
     subscriptions = Subscriptions()
     with subscriptions.subscribe() as slow:
         for _ in range(3):
@@ -63,7 +63,7 @@ def test_each_restart_of_a_node_is_told_to_a_slow_reader():
         assert taken(slow) == ["replaced", "replaced", "replaced", "record"]
 
 
-def test_vitals_of_any_number_of_nodes_wait_once_each_and_behind_what_is_newer():
+def test_load_metric_events_are_queued_once_per_node_behind_other_events():
     subscriptions = Subscriptions()
     with subscriptions.subscribe(vitals=True, limit=3) as slow:
         for _ in range(2):
@@ -79,7 +79,7 @@ def watch(subscriptions, token="", vitals=None):
     return subscription
 
 
-def test_a_queue_that_was_made_before_its_watch_begins_at_the_watch():
+def test_subscription_created_before_its_watch_starts_at_the_revision_of_the_watch():
     """A thread makes its queue outside the agent's loop. Its vitals must not lead back to before the snapshot."""
     subscriptions = Subscriptions("boot")
     queue = subscriptions.subscribe(vitals=True)
@@ -89,7 +89,7 @@ def test_a_queue_that_was_made_before_its_watch_begins_at_the_watch():
     assert queue.pop_event().revision == 1
 
 
-def test_vitals_stand_where_their_reader_is():
+def test_load_metric_events_carry_the_current_revision_of_their_subscriber():
     subscriptions = Subscriptions("boot")
     with watch(subscriptions, vitals=[]) as slow:
         subscriptions.publish(event("vitals", "n2"))
@@ -99,7 +99,7 @@ def test_vitals_stand_where_their_reader_is():
         assert resumed.pop_event().revision == 1
 
 
-def test_vitals_are_only_for_those_who_ask():
+def test_load_metric_events_go_only_to_subscribers_that_opted_in():
     subscriptions = Subscriptions()
     with subscriptions.subscribe() as plain, subscriptions.subscribe(vitals=True) as all_of_it:
         subscriptions.publish(event("vitals"))
@@ -107,7 +107,7 @@ def test_vitals_are_only_for_those_who_ask():
         assert taken(all_of_it) == ["vitals"]
 
 
-def test_a_subscription_ends_with_its_block():
+def test_subscription_gets_no_events_after_its_with_block_exits():
     subscriptions = Subscriptions()
     with subscriptions.subscribe() as gone:
         pass
@@ -121,7 +121,7 @@ def resumed(subscriptions, token):
         return taken(subscription)
 
 
-def test_a_watcher_resumes_where_it_was():
+def test_resumed_watch_replays_the_events_after_its_token():
     subscriptions = Subscriptions("boot")
     with watch(subscriptions) as first:
         subscriptions.publish(event("joined"))
@@ -134,7 +134,7 @@ def test_a_watcher_resumes_where_it_was():
     assert resumed(subscriptions, subscriptions.resume_token) == []
 
 
-def test_a_watcher_of_vitals_resumes_with_those_of_all_nodes():
+def test_resumed_watch_of_load_metrics_gets_the_metrics_of_all_nodes():
     subscriptions = Subscriptions("boot")
     with watch(subscriptions, vitals=[]):
         subscriptions.publish(event("failed"))
@@ -143,7 +143,7 @@ def test_a_watcher_of_vitals_resumes_with_those_of_all_nodes():
         assert taken(subscription) == ["failed", "vitals", "vitals"]
 
 
-def test_a_resumed_watcher_hears_what_comes_after():
+def test_resumed_watch_gets_new_events_after_the_replayed_events():
     subscriptions = Subscriptions("boot")
     with watch(subscriptions):
         subscriptions.publish(event("joined"))
@@ -155,14 +155,14 @@ def test_a_resumed_watcher_hears_what_comes_after():
 @pytest.mark.parametrize(
     "token", ["", "boot", "boot-", "boot-3", "other-1", "boot--1", "boot-x", "boot-²", "-1", "boot-" + "9" * 99]
 )
-def test_a_token_that_is_not_of_this_run_resumes_nothing(token):
+def test_invalid_or_foreign_resume_token_forces_a_resync(token):
     subscriptions = Subscriptions("boot")
     with watch(subscriptions):
         subscriptions.publish(event("joined"))
     assert subscriptions.subscribe().begin_watch(token) == ("resync" if token else "snapshot")
 
 
-def test_what_is_not_kept_any_more_resumes_nothing():
+def test_resume_token_older_than_the_backlog_forces_a_resync():
     subscriptions = Subscriptions("boot")
     with watch(subscriptions):
         pass
@@ -172,7 +172,7 @@ def test_what_is_not_kept_any_more_resumes_nothing():
     assert len(resumed(subscriptions, "boot-1")) == MAX_BACKLOG_EVENTS
 
 
-def test_nothing_is_kept_until_somebody_watches():
+def test_event_backlog_is_kept_only_after_the_first_watch():
     subscriptions = Subscriptions("boot")
     with subscriptions.subscribe():
         assert subscriptions.needs_events

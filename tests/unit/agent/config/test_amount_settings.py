@@ -5,7 +5,7 @@ from shoal.agent.config.config import Config, load_config
 from shoal.agent.errors import BadConfiguration
 
 
-def test_files_variables_and_flags_give_the_amounts(tmp_path):
+def test_resource_amounts_are_merged_from_file_environment_and_flags(tmp_path):
     (tmp_path / "shoal.toml").write_text(
         "[resources]\nmatlab = 4\nlicence.ansys = 0\n"
         '[reserve]\ncpus = 0.5\nmemory = "8GiB"\ngpus = [0, "1", "GPU-5f"]\n'
@@ -23,7 +23,7 @@ def test_a_number_in_quotes_gets_a_hint(tmp_path):
 
 
 @pytest.mark.parametrize("reserve", [{"cpus": 2, "memory": "1.5GiB"}, {"cpus": "250m", "memory": 8192}, {}])
-def test_what_is_shown_can_be_set_again(reserve):
+def test_displayed_reserve_values_parse_back_to_the_same_configuration(reserve):
     config = Config.of({"reserve": reserve})
     assert Config.of({"reserve": {key: config.written("reserve", key) for key in ("cpus", "memory")}}) == config
 

@@ -34,7 +34,7 @@ def refused(write):
     return refused
 
 
-def test_with_nothing_given_an_agent_runs_on_loopback_in_memory(tmp_path):
+def test_default_configuration_binds_to_loopback_and_has_no_state_directory(tmp_path):
     config = load_config(str(tmp_path), environ=ENVIRON)
     assert config.gossip == GossipConfig()
     assert config.gossip.bind == ("127.0.0.1", 7931)
@@ -62,7 +62,7 @@ def test_flag_beats_environment_beats_later_file_beats_file_beats_default(write)
     assert config.origin("log.format").source == "default"
 
 
-def test_a_byte_order_mark_of_an_editor_is_no_part_of_the_file(write):
+def test_byte_order_mark_in_a_configuration_file_is_ignored(write):
     assert load_config(write('\ufeff[gossip]\r\ncluster = "a"\r\n'), environ=ENVIRON).gossip.cluster == "a"
 
 
@@ -74,7 +74,7 @@ def test_labels_are_typed_by_toml_and_keep_dots(write):
     assert type(config.labels["gpu"]) is bool
 
 
-def test_labels_from_flags_and_environment_are_typed_by_their_look(tmp_path):
+def test_label_types_from_flags_and_environment_are_inferred_from_their_text(tmp_path):
     flags = {"labels.rack": "7", "labels.ssd": "true", "labels.name": "a b", "labels.code": '"7"'}
     config = load_config(str(tmp_path), environ={"SHOAL_LABELS_ZONE": "b"}, flags=flags)
     assert dict(config.labels) == {"code": "7", "name": "a b", "rack": 7, "ssd": True, "zone": "b"}
@@ -123,7 +123,7 @@ def test_a_configuration_can_be_written_in_code():
         (f'[api]\nsocket = "/{"x" * 100}"\n', "shoal.toml:2: api.socket: expected a path of at most 95 bytes"),
     ],
 )
-def test_what_is_wrong_names_file_line_and_the_nearest_right_thing(refused, text, says):
+def test_configuration_error_names_the_file_the_line_and_the_closest_valid_name(refused, text, says):
     assert says in refused(text)
 
 
@@ -141,7 +141,7 @@ def test_variables_are_checked_like_keys(refused):
     )
 
 
-def test_variables_that_others_set_stop_nothing(tmp_path):
+def test_unrelated_shoal_environment_variables_cause_at_most_a_warning(tmp_path):
     environ = {
         "SHOAL_PORT": "tcp://10.0.0.1:80",
         "SHOAL_API_SERVICE_HOST": "10.0.0.1",
@@ -174,12 +174,12 @@ def test_text_of_flags_becomes_typed_values(tmp_path):
     assert config.gossip.bind == ("::1", 7931)
 
 
-def test_a_path_may_begin_at_home(tmp_path, monkeypatch):
+def test_tilde_in_a_path_expands_to_the_home_directory(tmp_path, monkeypatch):
     monkeypatch.setenv("HOME", "/home/she")
     assert Config.of({"node": {"state_dir": "~/shoal"}}).node.state_dir == "/home/she/shoal"
 
 
-def test_a_named_file_stands_alone_and_must_exist(write, tmp_path):
+def test_explicit_configuration_file_must_exist_and_skips_conf_d(write, tmp_path):
     write("[log]\nlevel = 'error'\n", "conf.d/a.toml")
     write("", "one.toml")
     assert load_config(str(tmp_path / "one.toml"), environ={}).log.level == "info"
@@ -187,7 +187,7 @@ def test_a_named_file_stands_alone_and_must_exist(write, tmp_path):
         load_config(str(tmp_path / "none.toml"), environ={})
 
 
-def test_a_file_that_is_no_text_is_named(tmp_path):
+def test_binary_configuration_file_is_named_in_the_error(tmp_path):
     (tmp_path / "shoal.toml").write_bytes(b"caf\xe9")
     with pytest.raises(BadConfiguration, match=r"shoal.toml: line 1 is not UTF-8 text"):
         load_config(str(tmp_path), environ={})
@@ -213,12 +213,12 @@ def test_rows_show_every_setting_with_its_origin(write):
         (("a", "none"), 1),
     ],
 )
-def test_the_line_of_a_key(keys, line):
+def test_line_number_of_a_toml_key_is_found(keys, line):
     content = "[a]\nb = 1\nc.d = 2\n'x y' = 3\n# e.f = 0\n[ e . f ] # here\ng = 1\n"
     assert KeyLineNumbers(content).line_number(keys) == (line or 0)
 
 
-def test_a_directory_that_may_not_be_looked_into_is_a_bad_configuration(tmp_path, monkeypatch):
+def test_unreadable_configuration_directory_is_a_configuration_error(tmp_path, monkeypatch):
     def denied(_path):
         raise PermissionError(13, "Permission denied")
 
@@ -244,7 +244,7 @@ def test_watched_paths_are_a_list_of_absolute_paths(write, refused):
         ("\ngosip.bind = 1\n", "shoal.toml:2: unknown section [gosip]; did you mean gossip?"),
     ],
 )
-def test_an_unknown_section_is_told_once_at_its_header(refused, text, message):
+def test_unknown_section_is_reported_once_at_its_header_line(refused, text, message):
     assert refused(text) == message
 
 
@@ -292,7 +292,7 @@ def test_wrong_settings_in_code_are_refused(settings, message):
         ("::ffff:127.0.0.1", "cannot reach the loopback address"),
     ],
 )
-def test_an_advertised_address_that_cannot_lead_here_is_refused(refused, advertise, fault):
+def test_unusable_advertise_address_such_as_wildcard_or_multicast_is_rejected(refused, advertise, fault):
     text = f'[gossip]\nbind = "0.0.0.0"\nallow_plaintext = true\nadvertise = "{advertise}"\n'
     said = refused(text)
     assert "gossip.advertise" in said
@@ -300,7 +300,7 @@ def test_an_advertised_address_that_cannot_lead_here_is_refused(refused, adverti
 
 
 @pytest.mark.parametrize("advertise", ["10.0.0.7", "fe80::1%eth0", "2001:db8::7", "169.254.1.2"])
-def test_an_address_that_may_lead_here_is_taken(write, advertise):
+def test_unicast_advertise_address_is_accepted(write, advertise):
     directory = write(f'[gossip]\nbind = "0.0.0.0"\nallow_plaintext = true\nadvertise = "{advertise}"\n')
     assert load_config(directory, environ={}).gossip.advertise == (advertise, 7931)
 
@@ -330,17 +330,17 @@ def test_an_advertised_address_without_a_port_has_the_bound_one(write):
 
 
 @pytest.mark.parametrize("setting", ['bind = "224.0.0.1"', 'seeds = ["0.0.0.0:7931"]', 'seeds = ["ff02::1"]'])
-def test_an_address_of_no_machine_is_refused_wherever_it_stands(refused, setting):
+def test_wildcard_seed_and_multicast_bind_or_seed_are_rejected(refused, setting):
     said = refused(f"[gossip]\nallow_plaintext = true\n{setting}\n")
     assert f"gossip.{setting.partition(' ')[0]}" in said
     assert "it is the wildcard" in said or "it is a multicast address" in said
 
 
-def test_loopback_is_told_where_the_socket_is_on_loopback(write):
+def test_loopback_advertise_address_is_accepted_when_bound_to_loopback(write):
     assert load_config(write('[gossip]\nadvertise = "127.0.0.1"\n'), environ={}).gossip.advertise == ("127.0.0.1", 7931)
 
 
-def test_a_socket_that_somebody_named_is_told_from_the_usual_one(write, tmp_path):
+def test_explicitly_configured_socket_is_distinguished_from_the_default(write, tmp_path):
     assert load_config(write(f'[api]\nsocket = "{tmp_path}/api.sock"\n'), environ={}).names_socket
     assert not load_config(write(""), environ={}).names_socket
 

@@ -13,7 +13,7 @@ def uncommented(text):
     return re.sub(r"^#(?=[a-z_]+ = )", "", text, flags=re.MULTILINE)
 
 
-def test_every_setting_is_in_it_once_and_none_is_in_force():
+def test_example_lists_every_setting_once_and_commented_out():
     text = example_config_text()
     for section, keys in SETTINGS.items():
         part = text.split(f"[{section}]\n")[1].split("\n[")[0]
@@ -22,7 +22,7 @@ def test_every_setting_is_in_it_once_and_none_is_in_force():
     assert max(map(len, text.splitlines())) <= 160
 
 
-def test_it_parses_and_equals_the_defaults(tmp_path, monkeypatch):
+def test_example_configuration_parses_to_the_defaults(tmp_path, monkeypatch):
     monkeypatch.setenv("RUNTIME_DIRECTORY", "/run/shoal")
     for text in (example_config_text(), uncommented(example_config_text())):
         file = tmp_path / "shoal.toml"

@@ -30,7 +30,7 @@ NET, NET6 = ipaddress.ip_network("10.0.0.0/8"), ipaddress.ip_network("fd00::/8")
         (("10.0.0.7", 9), ("10.0.0.7", 9)),
     ],
 )
-def test_what_may_be_bound(text, place):
+def test_valid_bind_settings_are_parsed_into_host_and_port(text, place):
     assert parse_bind_setting(text) == place
 
 
@@ -52,17 +52,17 @@ def test_what_may_be_bound(text, place):
         ("\x1b[2J", "expected"),
     ],
 )
-def test_a_mistake_is_reported_with_a_correction(text, says):
+def test_invalid_bind_setting_is_rejected_with_a_suggested_correction(text, says):
     with pytest.raises(InvalidAddress, match=says):
         parse_bind_setting(text)
 
 
-def test_an_ipv6_address_that_only_looks_so_is_taken():
+def test_ipv6_address_whose_last_group_looks_like_a_port_is_accepted():
     assert parse_bind_setting("2001:db8::1:8080")[0] == "2001:db8::1:8080"
     assert parse_bind_setting("[::1:7931]") == ("::1:7931", 7931)
 
 
-def test_what_others_may_be_told():
+def test_advertise_setting_accepts_interfaces_and_networks_but_not_the_wildcard():
     assert parse_advertise_setting("") is None
     assert parse_advertise_setting("eth0") == OwnAddress("eth0")
     assert parse_advertise_setting("10.0.0.0/8:9") == OwnAddress(network=NET, port=9)
@@ -73,7 +73,7 @@ def test_what_others_may_be_told():
 
 
 @pytest.mark.parametrize("text", ["eth0:7931", "10.0.0.0/8:9", "[fd00::/8]:9"])
-def test_a_rule_reads_back_from_its_text(text):
+def test_interface_or_network_bind_setting_round_trips_through_str(text):
     assert str(parse_bind_setting(text)) == text
 
 
@@ -81,5 +81,5 @@ def test_a_rule_reads_back_from_its_text(text):
     ("text", "outward"),
     [("lo", False), ("127.0.0.0/8", False), ("eth0", True), ("10.0.0.0/8", True), ("::1", False), (":1", True)],
 )
-def test_whether_others_reach_it_is_known_before_it_is_bound(text, outward):
+def test_bind_setting_is_classified_as_loopback_or_not_without_binding(text, outward):
     assert is_non_loopback(parse_bind_setting(text)) is outward

@@ -66,7 +66,7 @@ def test_a_host_name_that_only_begins_like_a_token_is_a_seed():
     assert Config.of({"gossip": {"seeds": ["shoal1_gpu.example"]}}).gossip.seeds == (("shoal1_gpu.example", 7931),)
 
 
-def test_config_check_leads_from_a_token_as_a_seed_to_init(shoal, no_lookups):
+def test_config_check_suggests_init_when_a_join_token_is_given_as_a_seed(shoal, no_lookups):
     code, printed = shoal("config", "check", "--join", TOKEN)
     assert (code, "shoal init --join" in printed) == (78, True)
 

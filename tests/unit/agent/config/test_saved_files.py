@@ -67,20 +67,20 @@ def save(tmp_path):
 
 @pytest.mark.parametrize("way", SAVED)
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_file_is_read_however_it_was_saved(save, kind, way):
+def test_file_gives_the_same_values_however_an_editor_encoded_it(save, kind, way):
     text, read, values = KINDS[kind]
     assert read(save(SAVED[way](text))) == values
 
 
 @pytest.mark.parametrize("encoding", ["latin-1", "utf-16-le"])
 @pytest.mark.parametrize("kind", ["configuration", "task", "json"])
-def test_an_encoding_that_would_be_a_guess_is_named(save, kind, encoding):
+def test_ambiguous_file_encoding_is_rejected_with_advice_to_use_utf_8(save, kind, encoding):
     text, read, _ = KINDS[kind]
     with pytest.raises((BadConfiguration, UsageError), match="save the file as UTF-8"):
         read(save(text.encode(encoding)))
 
 
-def test_latin_1_spoils_only_its_own_label(save):
+def test_latin_1_text_invalidates_only_the_label_that_contains_it(save):
     labels, warnings = features(
         SystemReader().read_text(save("# f\u00fcr\nrack=7\ncity=Z\u00fcrich".encode("latin-1")))
     )
@@ -98,7 +98,7 @@ def test_latin_1_spoils_only_its_own_label(save):
         ('a="x', None, "closing quote"),
     ],
 )  # fmt: skip
-def test_a_line_of_features_is_read_as_meant_or_gets_a_warning(line, value, warning):
+def test_feature_file_line_is_parsed_as_intended_or_gets_a_warning(line, value, warning):
     labels, warnings = features(line)
     assert (type(labels.get("a")), labels.get("a")) == (type(value), value)
     assert warning in warnings if warning else not warnings
@@ -149,13 +149,13 @@ def test_many_labels_keep_their_lines_and_too_many_are_refused(save):
         load_config(save("\n".join(lines)), environ={})
 
 
-def test_a_wrong_file_does_not_list_all_its_keys(save):
+def test_error_list_for_a_file_with_many_unknown_keys_is_truncated(save):
     with pytest.raises(BadConfiguration, match="checking stops here") as refused:
         load_config(save("".join(f"k{number} = 1\n" for number in range(1000))), environ={})
     assert len(refused.value.message.splitlines()) == 51
 
 
-def test_the_variables_of_a_job_are_no_settings(tmp_path):
+def test_environment_variables_that_shoal_sets_for_jobs_cause_no_configuration_warning(tmp_path):
     sources = (file.read_text() for file in Path(agent.__file__).parent.rglob("*.py"))
     names = {name for text in sources for name in re.findall(r'"(SHOAL_[A-Z_]+)"', text)} - {"SHOAL_SECTION_KEY"}
     assert {"SHOAL_NODE", "SHOAL_JOB", "SHOAL_GPU_UUIDS"} < names

@@ -11,7 +11,7 @@ from shoal.agent.config.seed_sources import FileSeed, SrvSeed, format_seed, pars
         ("seed.example:9", ("seed.example", 9)),
     ],
 )
-def test_a_seed_reads_back_from_its_text(text, seed):
+def test_seed_round_trips_through_its_text_form(text, seed):
     assert parse_seed(text) == seed
     assert format_seed(seed) == text
 
@@ -29,6 +29,6 @@ def test_a_seed_reads_back_from_its_text(text, seed):
         ("/etc/shoal/seeds", "expected file: before"),
     ],
 )
-def test_a_mistake_is_reported_with_a_correction(text, says):
+def test_invalid_seed_is_rejected_with_a_suggested_correction(text, says):
     with pytest.raises(InvalidAddress, match=says):
         parse_seed(text)

@@ -34,7 +34,7 @@ def test_a_key_file_on_a_disk_that_does_not_answer_is_waited_for(monkeypatch, nu
     assert refused.value.is_temporary is passes
 
 
-def test_a_byte_order_mark_is_no_part_of_a_key(tmp_path):
+def test_byte_order_mark_is_stripped_from_a_key_file(tmp_path):
     path = tmp_path / "gossip.key"
     path.write_bytes("\ufeffkey\r\n".encode())
     path.chmod(0o600)

@@ -81,7 +81,7 @@ def test_an_entry_has_its_priority_and_its_fields(journal, stream):
     assert written(stream) == ""
 
 
-def test_foreign_text_is_escaped_and_makes_no_field(journal, stream):
+def test_control_characters_in_a_value_are_escaped_and_cannot_inject_a_journal_field(journal, stream):
     configure_logging("info", "auto", stream=stream, environ=stated(stream))
     structlog.get_logger().info("node.bad_name", name="a\nPRIORITY=0\n\x1b[2J\ud800")
     entry = journal.entry()
@@ -101,7 +101,7 @@ def test_an_exception_is_one_entry_with_its_lines(journal, stream):
     assert not any("EXC" in name for name in entry)
 
 
-def test_without_the_journal_a_line_keeps_its_priority_and_the_next_entry_is_whole_again(tmp_path, stream, monkeypatch):
+def test_logging_falls_back_to_the_stream_until_the_journal_socket_appears(tmp_path, stream, monkeypatch):
     path = tmp_path / "later"
     monkeypatch.setattr("shoal.agent.daemon.journal.SOCKET", str(path))
     configure_logging("info", "auto", stream=stream, environ=stated(stream))
@@ -113,7 +113,7 @@ def test_without_the_journal_a_line_keeps_its_priority_and_the_next_entry_is_who
     listener.close()
 
 
-def test_an_entry_is_bounded_and_its_names_are_the_journals(journal):
+def test_journal_entry_is_size_limited_and_uses_valid_field_names(journal):
     fields = {"a-b c": "x" * 100_000, "n" * 100: "1"} | {f"k{n}": "v" * 9000 for n in range(100)}
     assert JournalClient(journal.path).send("m" * 100_000, "info", fields)
     entry = journal.entry()
@@ -122,7 +122,7 @@ def test_an_entry_is_bounded_and_its_names_are_the_journals(journal):
     assert all(len(name) <= 64 for name in entry)
 
 
-def test_a_journal_that_does_not_read_blocks_nobody(journal):
+def test_sending_to_a_full_journal_socket_does_not_block(journal):
     sender = JournalClient(journal.path)
     taken = [sender.send("m", "info", {}) for _ in range(5000)]
     assert taken[0]

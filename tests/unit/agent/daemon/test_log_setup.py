@@ -33,20 +33,20 @@ def line(style, stream=None, *, level="info", environ=()):
     return stream.getvalue()
 
 
-def test_json_is_one_object_a_line():
+def test_json_format_writes_one_object_per_line():
     fields = json.loads(line("json"))
     assert list(fields) == ["timestamp", "level", "event", "node", "count"]
     assert (fields["event"], fields["node"], fields["count"], fields["level"]) == ("member.joined", "n1", 3, "info")
 
 
-def test_people_read_plain_text_unless_on_a_terminal():
+def test_auto_log_format_uses_colour_only_on_a_terminal():
     assert "member.joined" in line("auto")
     assert "\x1b[" not in line("auto")
     assert "\x1b[" in line("auto", Terminal())
     assert "\x1b[" not in line("auto", Terminal(), environ={"NO_COLOR": "1"}.items())
 
 
-def test_the_level_is_a_floor():
+def test_messages_below_the_log_level_are_dropped():
     assert line("json", level="warning") == ""
 
 

@@ -37,7 +37,7 @@ class FakeDriver:
 
 
 @pytest.mark.parametrize("later", [member("old"), member("old", "0.6.0", state=State.DEAD)], ids=["upgraded", "dead"])
-def test_one_older_member_means_gossip_for_as_long_as_it_is_there(later):
+def test_updates_go_by_gossip_while_a_member_of_an_older_release_is_present(later):
     driver = FakeDriver()
     driver.hear(member("new"))
     assert driver.is_direct()

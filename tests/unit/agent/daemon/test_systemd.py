@@ -20,7 +20,7 @@ def environment(manager):
     return {"NOTIFY_SOCKET": manager.getsockname()}
 
 
-def test_the_messages_are_those_of_the_protocol(manager, environment):
+def test_notifier_sends_the_sd_notify_ready_reloading_and_stopping_messages(manager, environment):
     notifier = SystemdNotifier(environment)
     notifier.notify_ready("n1 on 127.0.0.1:7931")
     notifier.notify_reloading(12_345)
@@ -40,18 +40,18 @@ def test_an_abstract_address_begins_with_a_zero_byte():
 
 
 @pytest.mark.parametrize("address", ["", "/no/such/socket", "@no-such-name-of-ours", "x" * 500, "relative"])
-def test_without_a_manager_nothing_happens(address):
+def test_missing_or_invalid_notify_socket_raises_no_error(address):
     SystemdNotifier({"NOTIFY_SOCKET": address}).notify_ready("n1")
     SystemdNotifier({}).notify_stopping()
 
 
-def test_a_manager_that_reads_nothing_does_not_block_the_agent(manager, environment):
+def test_full_notify_socket_does_not_block_the_agent(manager, environment):
     notifier = SystemdNotifier(environment)
     for _ in range(2000):
         notifier.notify_stopping()
 
 
-def test_a_manager_that_is_busy_gets_ready_all_the_same(manager, environment):
+def test_ready_message_is_delivered_even_if_the_notify_socket_is_briefly_full(manager, environment):
     notifier = SystemdNotifier(environment)
     for _ in range(2000):  # more than the queue of the socket holds
         notifier.notify_stopping()
@@ -81,5 +81,5 @@ def test_a_manager_that_is_busy_gets_ready_all_the_same(manager, environment):
         ({}, None),
     ],
 )
-def test_the_watchdog_is_pinged_twice_as_often_as_it_asks(variables, seconds):
+def test_watchdog_ping_interval_is_half_of_watchdog_usec(variables, seconds):
     assert SystemdNotifier({"NOTIFY_SOCKET": "/run/notify", **variables})._watchdog_interval_s == seconds

@@ -33,7 +33,7 @@ class Following:
         return self.hears(event="snapshot", after=after)
 
 
-def test_each_part_stays_until_the_new_run_has_heard_it():
+def test_replica_keeps_each_part_of_a_nodes_data_until_the_restarted_agent_learns_it():
     following = Following()
     assert following.restarts() == following.hears(BARE) == ["ready"]
     assert following.hears(attrs.evolve(BARE, starting=(WORKER,))) == ["starting"]
@@ -42,24 +42,24 @@ def test_each_part_stays_until_the_new_run_has_heard_it():
 
 
 @pytest.mark.parametrize(("nodes", "after"), [((), RESTART_SECONDS), ((attrs.evolve(BARE, node_id="new"),), 0)])
-def test_a_node_that_does_not_come_back_is_dropped(nodes, after):
+def test_node_that_does_not_reappear_after_an_agent_restart_is_dropped(nodes, after):
     following = Following()
     following.restarts()
     assert following.hears(*nodes, after=after) == []
 
 
-def test_the_time_of_a_node_that_has_left_runs_on():
+def test_agent_restart_does_not_reset_the_expiry_of_a_node_that_left():
     following = Following(attrs.evolve(BOX, state=NodeState.LEFT, since=1000.0))
     assert following.restarts(after=RESTART_SECONDS - 1) == ["suspect"]
     assert following.hears(after=1) == []
 
 
-def test_a_snapshot_of_the_same_run_is_believed():
+def test_snapshot_without_an_agent_restart_replaces_the_known_nodes():
     assert Following().hears(event="snapshot") == []
 
 
 @pytest.mark.parametrize(("before", "meanwhile"), [("backup", "backup"), ("", ONLY_BY_NAME)])
-def test_a_node_with_only_for_stays_closed_and_keeps_its_name(before, meanwhile):
+def test_node_keeps_its_name_and_only_for_restriction_through_an_agent_restart(before, meanwhile):
     following = Following(attrs.evolve(BOX, only_for=before))
     following.restarts()
     following.hears(attrs.evolve(BARE, only_for=ONLY_BY_NAME))

@@ -31,7 +31,7 @@ FULL = NodeRecord(
 
 @pytest.mark.parametrize("labels", [True, False, ("arch", "missing"), ()])
 @pytest.mark.parametrize("record", [BARE, FULL])
-def test_a_node_keeps_the_fields_of_its_answer_whenever_they_are_read(record, labels):
+def test_node_built_from_an_in_memory_record_equals_the_node_sent_over_the_socket(record, labels):
     nodes = {now: record_to_node(record, now, FULL.node_id, labels=labels) for now in (9.0, 11.0, 14.5)}
     for now, node in nodes.items():
         sent = Node.of(node_to_map(record, labels=labels, now=now, here=FULL.node_id))
@@ -42,7 +42,7 @@ def test_a_node_keeps_the_fields_of_its_answer_whenever_they_are_read(record, la
 
 
 @pytest.mark.parametrize("node", [Node("a"), record_to_node(FULL, 11.0, "")])
-def test_no_field_can_be_set(node):
+def test_node_fields_are_read_only(node):
     for name in (*node._asdict(), "other"):
         with pytest.raises(AttributeError):
             setattr(node, name, None)

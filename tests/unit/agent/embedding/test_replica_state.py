@@ -52,7 +52,7 @@ class Program:
         return self.now - now
 
 
-def test_after_30_silent_seconds_answers_warn_and_only_strict_ones_change(caplog):
+def test_after_30_s_without_agent_messages_queries_warn_and_strict_queries_find_nothing(caplog):
     program = Program()
     replica = program.replica
     program.query_at(29.9)
@@ -74,7 +74,7 @@ def test_after_30_silent_seconds_answers_warn_and_only_strict_ones_change(caplog
     assert caplog.messages == [OUTDATED_WARNING] * 2
 
 
-def test_a_program_that_was_blocked_reads_its_messages_before_it_doubts(caplog):
+def test_blocked_program_reads_pending_messages_before_marking_its_view_outdated(caplog):
     program = Program()
     for program.now in (40, 50):  # another task blocks the loop again
         assert not any(program.replica.try_decide_if_outdated() for _ in range(100))
@@ -82,7 +82,7 @@ def test_a_program_that_was_blocked_reads_its_messages_before_it_doubts(caplog):
     assert (program.query_at(50), program.replica.find().warnings, caplog.messages) == (0, (), [])
 
 
-def test_a_busy_router_never_waits_and_a_rare_query_waits_once():
+def test_frequent_queries_never_block_on_a_silent_agent_and_a_rare_query_blocks_once():
     router, rare = Program(), Program()
     assert not any(router.query_at(tenths / 10) for tenths in range(301))
     assert router.replica.find().warnings == (OUTDATED_WARNING,)

@@ -5,7 +5,7 @@ import re
 from shoal.agent.api.http.documents import build_status_page
 
 
-def test_the_policy_has_the_hashes_of_the_page_and_nothing_unsafe():
+def test_content_security_policy_uses_script_hashes_and_no_unsafe_source():
     policy = build_status_page().headers["content-security-policy"]
     assert policy.startswith("default-src 'none'; script-src 'sha256-")
     assert "unsafe" not in policy
@@ -13,7 +13,7 @@ def test_the_policy_has_the_hashes_of_the_page_and_nothing_unsafe():
     assert build_status_page() is build_status_page()
 
 
-def test_the_page_names_no_other_place_and_sets_no_markup():
+def test_status_page_references_no_external_url_and_uses_no_unsafe_dom_api():
     text = build_status_page().body.decode()
     assert set(re.findall(r"""(?:src|href)="([^"]*)""", text)) == {"data:,"}
     for unsafe in ("http:", "https:", "innerHTML", "outerHTML", "insertAdjacentHTML", "eval(", " style=", " onclick="):

@@ -5,7 +5,7 @@ from shoal.agent.api.http.faults import HttpFault, encode_problem_details, error
 from shoal.agent.errors import BadRequirement, Busy, ShoalError, UnknownNode, from_wire
 
 
-def test_each_kind_has_a_status_of_an_error():
+def test_every_error_kind_maps_to_a_4xx_or_5xx_status():
     for kind in ShoalError.by_kind.values():
         assert 400 <= http_status_for_error(kind) < 600, kind
 
@@ -18,7 +18,7 @@ def test_each_kind_has_a_status_of_an_error():
         ("internal", 500), ("state-unusable", 503), ("cancelled", 503),
     ],
 )  # fmt: skip
-def test_kinds_have_the_status_that_clients_expect(kind, status):
+def test_error_kinds_map_to_the_expected_http_statuses(kind, status):
     assert http_status_for_error(ShoalError.by_kind[kind]) == status
 
 
@@ -39,7 +39,7 @@ def test_a_problem_document_has_the_fields_of_a_socket_error():
     assert type(again) is BadRequirement
 
 
-def test_a_time_to_try_again_is_a_header_too():
+def test_retry_delay_of_an_error_is_sent_as_a_retry_after_header():
     assert error_to_http_fault(Busy("full", retry_ms=1000)).headers == {"retry-after": "1"}
     assert error_to_http_fault(UnknownNode("none")).headers == {}
     assert isinstance(error_to_http_fault(Busy("full")), HttpFault)

@@ -29,7 +29,7 @@ def read(data, step=None):
     return found, exchange.request_stage
 
 
-def test_a_request_is_taken_apart():
+def test_request_is_parsed_into_path_query_and_headers():
     asked, stage = read(request(b"GET /v1/nodes/a%2Fb?x=1&y=%C3%A4&z HTTP/1.1", b"X-A: 1", b"X-A: 2"))
     assert stage == "idle"
     assert asked[0].path == ("v1", "nodes", "a/b")
@@ -38,7 +38,7 @@ def test_a_request_is_taken_apart():
     assert asked[0].authority == "localhost"
 
 
-def test_what_is_typed_as_a_requirement_needs_no_encoding_but_of_spaces():
+def test_requirement_in_a_query_string_needs_only_its_spaces_encoded():
     (asked,), _ = read(request(b"GET /v1/find?requirement=ram_mb>=16GiB,region=us+east HTTP/1.1"))
     assert asked.query == (("requirement", "ram_mb>=16GiB,region=us east"),)
 
@@ -58,11 +58,11 @@ STREAMS = [
 
 @pytest.mark.parametrize("stream", STREAMS, ids=range(len(STREAMS)))
 @pytest.mark.parametrize("step", [1, 2, 3, 7, 100])
-def test_byte_by_byte_is_as_at_once(stream, step):
+def test_parsing_gives_the_same_result_however_the_bytes_are_split(stream, step):
     assert read(stream, step) == read(stream)
 
 
-def test_a_body_of_known_length_and_one_in_chunks():
+def test_body_is_read_with_content_length_or_chunked_encoding():
     for framing, body in (
         (b"Content-Length: 8", b'{"a": 1}'),
         (b"Transfer-Encoding: chunked", b'8\r\n{"a": 1}\r\n0\r\n\r\n'),
@@ -95,13 +95,13 @@ SMUGGLING = {
 
 
 @pytest.mark.parametrize("headers", SMUGGLING.values(), ids=SMUGGLING)
-def test_what_could_be_read_in_two_ways_is_refused(headers):
+def test_ambiguous_framing_that_allows_request_smuggling_is_rejected(headers):
     found, end = read(request(b"POST /v1/find HTTP/1.1", *headers) + SMUGGLED)
     assert found == []
     assert end in (400, 501)
 
 
-def test_what_follows_a_request_in_chunks_is_never_read():
+def test_data_pipelined_after_a_chunked_request_is_never_parsed():
     chunked = request(b"POST /v1/find HTTP/1.1", b"Transfer-Encoding: chunked", body=b"0\r\n\r\n")
     found, end = read(chunked + SMUGGLED)
     assert [asked.path for asked in found] == [("v1", "find")]
@@ -137,11 +137,11 @@ OVERSIZED = [
 
 
 @pytest.mark.parametrize(("data", "status"), OVERSIZED, ids=range(len(OVERSIZED)))
-def test_what_is_too_large_is_refused_before_it_is_held(data, status):
+def test_oversized_request_is_rejected_before_it_is_buffered(data, status):
     assert read(data) == ([], status)
 
 
-def test_a_body_in_chunks_is_bounded_too():
+def test_chunked_body_over_the_size_limit_gets_413():
     chunk = b"%x\r\n" % 60_000 + b"a" * 60_000 + b"\r\n"
     exchange = HttpServerCodec()
     exchange.feed(request(b"POST / HTTP/1.1", b"Transfer-Encoding: chunked"))
@@ -168,12 +168,12 @@ def test_a_body_in_chunks_is_bounded_too():
         (b"\x16\x03\x01\x02\x00\x01\x00\r\n\r\n", 400),
     ],
 )
-def test_what_is_no_request_has_its_status(data, status):
+def test_malformed_request_gets_the_matching_error_status(data, status):
     found, end = read(data)
     assert (found, end) == ([], status)
 
 
-def test_a_connection_that_ends_within_a_request():
+def test_eof_in_the_middle_of_a_request_raises_an_http_fault():
     for begun in (b"GET / HT", request(b"POST / HTTP/1.1", b"Content-Length: 5", body=b"{}")):
         exchange = HttpServerCodec()
         exchange.feed(begun)
@@ -187,7 +187,7 @@ def test_a_connection_that_ends_within_a_request():
     assert exchange.is_input_exhausted
 
 
-def test_a_client_that_waits_for_a_go_ahead_gets_one():
+def test_request_with_expect_100_continue_gets_the_interim_response():
     exchange = HttpServerCodec()
     exchange.feed(request(b"POST /v1/find HTTP/1.1", b"Content-Length: 2", b"Expect: 100-continue"))
     assert exchange.next_request() is None
@@ -208,6 +208,6 @@ def test_an_answer_to_head_has_the_length_and_no_body():
     assert exchange.prepare_for_next_request()
 
 
-def test_the_date_is_as_http_has_it(monkeypatch):
+def test_date_header_uses_the_http_date_format(monkeypatch):
     monkeypatch.setattr(message.time, "time", lambda: 784111777)
     assert b"\r\ndate: Sun, 06 Nov 1994 08:49:37 GMT\r\n" in HttpServerCodec().encode_response(400, {}, b"", close=True)

@@ -7,7 +7,7 @@ from shoal.agent.api.http.origin import check_origin, is_loopback
     "authority",
     ["localhost", "LOCALHOST:7932", "127.0.0.1", "127.0.0.1:80", "127.9.9.9", "[::1]", "[::1]:7932", "localhost:1"],
 )
-def test_names_and_addresses_of_loopback(authority):
+def test_loopback_names_and_addresses_are_accepted_as_host(authority):
     assert is_loopback(authority)
     check_origin(authority, {}, loopback=True)
 
@@ -20,7 +20,7 @@ def test_names_and_addresses_of_loopback(authority):
         "0x7f.1", "[::ffff:10.0.0.1]", "sub.localhost", "localhost, evil.example", "localhost:٣",
     ],
 )  # fmt: skip
-def test_a_name_that_another_site_can_have_is_refused(authority):
+def test_non_loopback_host_header_on_a_loopback_port_gets_421(authority):
     if authority != "localhost:":
         assert not is_loopback(authority)
         with pytest.raises(HttpFault) as caught:
@@ -42,7 +42,7 @@ def test_a_name_that_another_site_can_have_is_refused(authority):
         {"sec-fetch-site": "cross-site", "sec-fetch-mode": "navigate", "sec-fetch-dest": "iframe"},
     ],
 )
-def test_a_page_of_another_site_is_refused(headers):
+def test_cross_origin_request_gets_403(headers):
     with pytest.raises(HttpFault) as caught:
         check_origin("localhost:7932", headers, loopback=True)
     assert caught.value.status == 403
@@ -56,10 +56,10 @@ def test_a_page_of_another_site_is_refused(headers):
         {"sec-fetch-site": "cross-site", "sec-fetch-mode": "navigate", "sec-fetch-dest": "document"},
     ],
 )
-def test_the_own_page_and_a_visit_are_served(headers):
+def test_same_origin_requests_and_browser_navigations_are_accepted(headers):
     check_origin("localhost:7932", headers, loopback=True)
 
 
-def test_no_browser_speaks_to_a_unix_socket():
+def test_request_with_an_origin_header_on_a_unix_socket_is_rejected():
     with pytest.raises(HttpFault):
         check_origin("localhost", {"origin": "http://localhost"}, loopback=False)

@@ -41,7 +41,7 @@ DECLARED = {call.name: call.arguments for call in api_for(None).calls}
         ("find", [("limit.x", "1")], {"limit.x": "1"}),
     ],
 )  # fmt: skip
-def test_texts_become_what_the_argument_takes(call, pairs, arguments):
+def test_query_string_values_are_converted_to_the_argument_types(call, pairs, arguments):
     assert parse_query_arguments(DECLARED[call], pairs) == arguments
 
 
@@ -58,7 +58,7 @@ def test_texts_become_what_the_argument_takes(call, pairs, arguments):
         ([("options", '{"a":' * 3000)], "options"),
     ],
 )
-def test_what_stands_for_nothing_is_refused(pairs, says):
+def test_repeated_or_malformed_query_values_are_rejected(pairs, says):
     if says is None:
         assert parse_query_arguments(DECLARED["find"], pairs) == {"options": {"count": 2}}
         return
@@ -69,7 +69,7 @@ def test_what_stands_for_nothing_is_refused(pairs, says):
 @pytest.mark.parametrize(
     "kind", ["", "application/json", "application/json; charset=utf-8", "application/x-www-form-urlencoded", "a/b+json"]
 )
-def test_json_is_taken_under_the_names_that_people_send_it(kind):
+def test_json_body_is_accepted_under_commonly_used_content_types(kind):
     assert parse_body_arguments(b'{"limit": 1}', kind) == {"limit": 1}
     assert parse_body_arguments(b" \r\n", kind) == {}
 
@@ -88,14 +88,14 @@ def test_json_is_taken_under_the_names_that_people_send_it(kind):
         b'{"a": ' + b"9" * 5000 + b"}",
     ],
 )
-def test_a_body_that_is_no_map_is_refused(body):
+def test_body_that_is_not_a_json_object_is_rejected(body):
     with pytest.raises(BadArgument) as caught:
         parse_body_arguments(body, "application/json")
     assert len(caught.value.message) < 400
 
 
 @pytest.mark.parametrize("kind", ["text/plain", "multipart/form-data; boundary=x", "application/xml"])
-def test_a_body_of_another_type_is_refused(kind):
+def test_body_with_an_unsupported_content_type_is_rejected(kind):
     with pytest.raises(HttpFault) as caught:
         parse_body_arguments(b"{}", kind)
     assert caught.value.status == 415

@@ -30,7 +30,7 @@ def find(method, path):
         ("GET", "/v1/keys", ("keys_list", {})),
     ],
 )
-def test_paths_lead_to_calls(method, path, found):
+def test_method_and_path_resolve_to_the_matching_api_call(method, path, found):
     assert find(method, path) == found
 
 
@@ -38,14 +38,14 @@ def test_paths_lead_to_calls(method, path, found):
     "path",
     ["/", "/v1", "/v1/", "/v2/members", "/v1/members/", "/v1/nodes/", "/v1/nodes/a/b", "/v1//members", "/V1/members"],
 )
-def test_other_paths_are_not_found(path):
+def test_unknown_paths_are_not_found(path):
     with pytest.raises(HttpFault) as caught:
         find("GET", path)
     assert caught.value.status == 404
 
 
 @pytest.mark.parametrize("path", ["/v1/member", "/v1/nodes"])
-def test_a_mistyped_path_is_told_the_nearest(path):
+def test_mistyped_path_gets_a_hint_with_the_closest_path(path):
     with pytest.raises(HttpFault) as caught:
         find("GET", path)
     assert caught.value.error.hint == "did you mean /v1/members?"
@@ -60,7 +60,7 @@ def test_a_mistyped_path_is_told_the_nearest(path):
         ("POST", "/v1/version", "GET, HEAD, OPTIONS"),
     ],
 )
-def test_a_method_that_a_path_has_not(method, path, allowed):
+def test_unsupported_method_gets_405_with_an_allow_header(method, path, allowed):
     with pytest.raises(HttpFault) as caught:
         find(method, path)
     assert (caught.value.status, caught.value.headers) == (405, {"allow": allowed})
@@ -72,11 +72,11 @@ def test_each_call_has_a_path_and_no_two_share_one():
     assert len(set(ways)) == len(ways)
 
 
-def test_what_changes_something_is_never_done_by_get():
+def test_no_get_route_maps_to_a_call_that_writes():
     for route in ROUTES.routes:
         if route.method == "GET":
             assert not getattr(route.call, "writes", False), route.path
 
 
-def test_allow_names_each_method_once():
+def test_allow_header_lists_each_method_once():
     assert format_allow_header(["GET", "GET", "POST"]) == "GET, POST, HEAD, OPTIONS"

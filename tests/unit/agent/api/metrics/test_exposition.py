@@ -38,7 +38,7 @@ def samples(families):
 
 
 @pytest.mark.parametrize(("parse", "is_openmetrics"), [(prometheus, False), (openmetrics, True)])
-def test_both_formats_are_read_back(parse, is_openmetrics):
+def test_prometheus_and_openmetrics_output_parses_back_to_the_same_samples(parse, is_openmetrics):
     text = encode_metrics(read_metric_families(METRICS, None), openmetrics=is_openmetrics).decode()
     families = list(parse(text))
     assert {family.name: family.type for family in families} == {
@@ -75,11 +75,11 @@ def test_both_formats_are_read_back(parse, is_openmetrics):
         ("application/openmetrics-text;q=9", False),
     ],
 )
-def test_the_format_is_what_the_client_would_rather_have(accept, wanted):
+def test_accept_header_selects_the_exposition_format(accept, wanted):
     assert wants_openmetrics(accept) is wanted
 
 
-def test_a_family_holds_the_readings_of_one_moment():
+def test_samples_of_a_metric_family_are_read_at_the_same_moment():
     seen = [((), 1)]
     metric = Metric(name="x", kind=MetricKind.GAUGE, help="X.", read=lambda _: seen)
     (family,) = read_metric_families([metric], None)

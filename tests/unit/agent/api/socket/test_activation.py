@@ -66,7 +66,7 @@ def test_anything_but_one_listening_unix_socket_is_refused(tmp_path, listening, 
         take_systemd_socket(given(tcp.fileno()))
 
 
-def test_a_socket_where_no_client_looks_is_refused_and_a_deleted_one_is_told(listening, path):
+def test_systemd_socket_at_the_wrong_path_or_deleted_later_raises_an_error(listening, path):
     with pytest.raises(BadConfiguration, match=r"systemd listens on .*/api.sock, but api.socket is /run/other.sock"):
         listener_from_systemd_socket(listening, "/run/other.sock", "")
     listener = listener_from_systemd_socket(listening, path, "")

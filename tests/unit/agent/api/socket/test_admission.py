@@ -29,7 +29,7 @@ def test_one_user_does_not_lock_out_another():
     assert connections.connection_count == 75
 
 
-def test_a_closed_connection_frees_its_place():
+def test_closed_connection_frees_its_slot():
     connections = ConnectionLimiter(2)
     (seat,) = admitted(connections, ANN, 5)
     connections.release_slot(seat)
@@ -46,7 +46,7 @@ def test_an_administrator_can_connect_when_others_use_all_connections():
     assert not any(seat.is_evicted for seats in connections._admitted.values() for seat in seats)
 
 
-def test_with_the_reserve_full_a_connection_of_the_user_with_the_most_is_closed():
+def test_when_reserved_slots_are_full_the_user_with_the_most_connections_loses_one():
     connections = ConnectionLimiter(100)
     kept = admitted(connections, ANN, 100)
     own = admitted(connections, ROOT, 50 + RESERVED, at=1.0)
@@ -74,7 +74,7 @@ def test_with_the_reserve_full_a_connection_of_the_user_with_the_most_is_closed(
         (resource.RLIM_INFINITY, MAX_CLIENT_CONNECTIONS),
     ],
 )
-def test_the_limit_fits_the_descriptors(monkeypatch, soft, limit):
+def test_connection_limit_is_derived_from_the_file_descriptor_limit(monkeypatch, soft, limit):
     monkeypatch.setattr(admission.resource, "getrlimit", lambda _: (soft, soft))
     assert connection_limit() == limit
 

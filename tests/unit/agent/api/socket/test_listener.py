@@ -29,7 +29,7 @@ def names(path):
     return [entry.name for entry in Path(path).parent.iterdir()]
 
 
-def test_the_socket_is_for_owner_and_group_and_goes_with_its_agent(path):
+def test_socket_has_mode_0660_and_is_removed_on_close(path):
     listener = open_listener(path, NO_GROUP)
     try:
         found = Path(path).lstat()
@@ -53,7 +53,7 @@ def test_a_second_agent_is_refused_and_changes_nothing(path):
         listener.close()
 
 
-def test_an_agent_that_lost_its_lock_file_is_still_found(path):
+def test_running_agent_is_detected_even_if_its_lock_file_was_deleted(path):
     listener = open_listener(path, NO_GROUP)
     Path(f"{path}.lock").unlink()
     try:
@@ -64,7 +64,7 @@ def test_an_agent_that_lost_its_lock_file_is_still_found(path):
         listener.close()
 
 
-def test_what_a_killed_agent_left_behind_is_replaced(path, directory):
+def test_stale_socket_and_lock_file_of_a_killed_agent_are_replaced(path, directory):
     with socket.socket(socket.AF_UNIX) as left_behind:
         left_behind.bind(path)
     Path(f"{path}.lock").write_text("99999999")
@@ -98,7 +98,7 @@ def test_a_directory_that_anybody_may_change_is_refused(path, directory):
 
 
 @pytest.mark.parametrize("mode", [0o777, 0o775])
-def test_an_own_directory_that_others_may_change_is_closed_and_told(path, directory, mode):
+def test_write_access_of_others_to_the_agents_own_directory_is_removed_with_a_warning(path, directory, mode):
     directory.chmod(mode)
     with capture_logs() as logs:
         open_listener(path, NO_GROUP).close()
@@ -108,7 +108,7 @@ def test_an_own_directory_that_others_may_change_is_closed_and_told(path, direct
     assert stat.S_IMODE(directory.stat().st_mode) == 0o755
 
 
-def test_a_directory_that_somebody_named_must_be_there(path, tmp_path):
+def test_missing_directory_of_a_configured_socket_path_is_an_error(path, tmp_path):
     with pytest.raises(BadConfiguration, match="does not exist") as caught:
         open_listener(path, NO_GROUP, makes_directory=False)
     assert "mkdir -p" in caught.value.hint
@@ -168,7 +168,7 @@ def test_a_group_that_appears_later_gets_the_socket(path, monkeypatch):
     again.close()
 
 
-def test_another_agent_that_took_the_path_keeps_it(tmp_path):
+def test_rebind_fails_and_deletes_nothing_if_another_agent_took_the_socket_path(tmp_path):
     path = tmp_path / "api.sock"
     first = open_listener(str(path), NO_GROUP)
     deleted(path)
@@ -218,11 +218,11 @@ def test_the_directory_is_locked_against_systemd_tmpfiles(tmp_path):
         (1000, [1000], None, Level.READ),
     ],
 )
-def test_users_and_groups_decide_the_level(uid, groups, group, level):
+def test_permission_level_is_derived_from_uid_and_groups(uid, groups, group, level):
     assert permission_level_for_user(uid, frozenset(groups), agent_uid=990, group=group) is level
 
 
-def test_the_kernel_says_who_calls():
+def test_caller_is_identified_by_the_peer_credentials_of_the_socket():
     left, right = socket.socketpair()
     with left, right:
         caller = identify_socket_peer(left, agent_uid=os.getuid(), group=None)
@@ -251,7 +251,7 @@ def test_a_directory_of_another_user_is_refused_by_root_too(tmp_path, planted):
     assert list((tmp_path / "real").iterdir()) == []
 
 
-def test_an_empty_directory_gives_way_to_the_socket_at_the_start_and_later(directory):
+def test_empty_directory_at_the_socket_path_is_replaced_at_start_and_on_rebind(directory):
     path = directory / "api.sock"
     path.mkdir()
     with capture_logs() as lines:
@@ -266,7 +266,7 @@ def test_an_empty_directory_gives_way_to_the_socket_at_the_start_and_later(direc
 
 
 @pytest.mark.parametrize("name", ["empty", "full.sock", "link.sock"])
-def test_any_other_directory_at_the_path_stays(directory, name):
+def test_directory_at_the_socket_path_is_kept_if_non_empty_a_symlink_or_not_named_sock(directory, name):
     (directory / "empty").mkdir()
     (directory / "full.sock" / "data").mkdir(parents=True)
     (directory / "link.sock").symlink_to("empty")

@@ -69,7 +69,7 @@ def test_the_table_is_grouped_and_warnings_go_to_standard_error(shoal, asked):
     assert asked == [Directories("/srv/l", "/etc/shoal/probes.d")]
 
 
-def test_explain_says_where_each_fact_comes_from(shoal, configuration):
+def test_explain_flag_shows_the_source_of_each_label(shoal, configuration):
     out = shoal("--explain")[1]
     lines = {line.split()[0]: line.split()[-1] for line in out.splitlines() if line.startswith("  ")}
     assert lines["arch"] == "uname"
@@ -77,7 +77,7 @@ def test_explain_says_where_each_fact_comes_from(shoal, configuration):
     assert lines["rack"] == f"{configuration}/shoal.toml:2"
 
 
-def test_json_is_the_whole_record(shoal, configuration):
+def test_json_output_contains_the_whole_node_record(shoal, configuration):
     whole = json.loads(shoal("-o", "json")[1])
     assert whole["labels"] == dict(FOUND.record.labels) | {"rack": 7, "cpu_count": 2}
     group = {"kind": "gpu", "vendor": "nvidia", "model": "a100", "vram_mb": 40960, "memory_mb": 40960, "count": 1}
@@ -90,13 +90,13 @@ def test_json_is_the_whole_record(shoal, configuration):
     assert more["seconds"] == {"cpu": 0.0012}
 
 
-def test_lines_and_names(shoal):
+def test_jsonl_and_name_outputs_print_one_label_per_line(shoal):
     assert json.loads(shoal("-o", "jsonl")[1].splitlines()[0]) == {"name": "arch", "value": "amd64"}
     assert shoal("-o", "name")[1].splitlines()[:2] == ["arch", "os"]
 
 
 @pytest.mark.parametrize("form", cli_detect.EXPORT_FORMATS)
-def test_every_export_is_written_and_what_it_loses_is_told(shoal, form):
+def test_each_export_format_is_printed_with_a_warning_about_lossy_labels(shoal, form):
     code, out, err = shoal("--as", form)
     record = FOUND.record.with_labels({"rack": 7, "cpu_count": 2})
     exported = exports.export_record(record, form, FOUND.vitals)
@@ -107,14 +107,14 @@ def test_every_export_is_written_and_what_it_loses_is_told(shoal, form):
 
 
 @pytest.mark.parametrize("option", [("-o", "table"), ("-o", "json"), ("--output=name",), ("--explain",)])
-def test_an_export_has_no_other_form(shoal, asked, option):
+def test_as_flag_cannot_be_combined_with_output_or_explain(shoal, asked, option):
     code, out, err = shoal("--as", "nfd", *option)
     assert (code, bool(out)) == (2, option == ("-o", "json")), "with JSON the error is JSON"
     assert err == f"shoal: {'--explain' if option[0] == '--explain' else '-o'} cannot be used with --as\n"
     assert asked == [], "refused before the detection starts"
 
 
-def test_the_forms_offered_are_those_that_exist():
+def test_cli_offers_exactly_the_implemented_export_formats():
     assert set(cli_detect.EXPORT_FORMATS) == set(exports.FORMS)
 
 
@@ -123,7 +123,7 @@ def test_every_well_known_label_has_a_group():
     assert homeless == [], "add their prefix to GROUPS in agent/cli/commands/detect.py"
 
 
-def test_a_bad_configuration_is_an_error_only_when_it_was_named(asked, tmp_path, monkeypatch, capsys):
+def test_invalid_configuration_is_an_error_only_if_passed_with_the_config_flag(asked, tmp_path, monkeypatch, capsys):
     (tmp_path / "shoal.toml").write_text("[detcet]\nenabled = true\n")
     assert cli.main(["detect", "--config", str(tmp_path)]) == 78
     monkeypatch.setattr("shoal.agent.config.sources.DEFAULT_DIRECTORY", str(tmp_path))

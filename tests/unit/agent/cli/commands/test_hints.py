@@ -23,19 +23,19 @@ from shoal.agent.errors import Refused, UnknownNode
         ("1 -10m", "to end a job sooner, use shoal cancel JOB"),
     ],
 )
-def test_a_slip_in_extend(line, hint, capsys, tmp_path):
+def test_misused_extend_arguments_get_a_hint_with_the_correct_command(line, hint, capsys, tmp_path):
     assert main(["--socket", str(tmp_path / "none"), "extend", *line.split()]) == 2
     assert capsys.readouterr().err.endswith(f"  hint: {hint}\n")
 
 
 @pytest.mark.parametrize("name", ["watch", "labels set", "claim", "uncordon"])
-def test_the_short_help_lists(name, capsys):
+def test_top_level_help_lists_the_everyday_commands(name, capsys):
     assert main(["--help"]) == 0
     assert f"\n  {name}  " in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(("guess", "hint"), [("reserve", "did you mean shoal claim?"), ("metrics", "read /metrics")])
-def test_a_guessed_command_leads_to_what_does_the_work(guess, hint, capsys):
+def test_guessed_command_name_gets_a_hint_at_the_real_equivalent(guess, hint, capsys):
     assert main([guess]) == 2
     assert hint in capsys.readouterr().err
 
@@ -52,7 +52,7 @@ def test_a_guessed_command_leads_to_what_does_the_work(guess, hint, capsys):
         "labels unset --on gpu1 role",
     ],
 )
-def test_a_node_given_to_labels_leads_to_that_node_and_to_show(line, capsys, tmp_path):
+def test_passing_a_node_name_to_the_labels_command_gets_a_hint(line, capsys, tmp_path):
     try:
         code = main(["--socket", str(tmp_path / "none"), *line.split()])
     except SystemExit as stop:  # raised by argparse
@@ -61,7 +61,7 @@ def test_a_node_given_to_labels_leads_to_that_node_and_to_show(line, capsys, tmp
     assert LABELS_HINT in capsys.readouterr().err
 
 
-def test_a_script_gets_the_handles_that_it_can_try():
+def test_handles_for_scripts_include_only_ready_workers_with_safe_addresses():
     handles = ["10.0.0.7:80", "[fd00::7]:80", "-oProxyCommand=x", "a b", "*"]
     rows = [{"handle": handle, "state": "ready"} for handle in handles] + [{"handle": "h:1", "state": "starting"}]
     assert shell_safe_worker_addresses(rows) == handles[:2]
@@ -71,7 +71,7 @@ def test_a_script_gets_the_handles_that_it_can_try():
     ("address", "hint"),
     [("127.0.0.1:7001", "shoal drain box --reason 'new fan' --socket /demo/box.sock"), ("10.0.0.7:7931", "go there")],
 )
-def test_a_drain_without_a_key_names_the_socket_of_an_agent_on_this_machine(address, hint, monkeypatch, capsys):
+def test_remote_drain_without_a_key_hints_at_the_socket_if_the_agent_is_local(address, hint, monkeypatch, capsys):
     def refuse(*_arguments, **_keywords):
         raise Refused("no key", hint="go there")
 
@@ -97,7 +97,7 @@ def test_a_job_that_was_taken_over_keeps_its_id_and_shows_an_idle_gpu():
 
 
 @pytest.mark.parametrize(("hint", "ending"), [(None, "the claim's node\n"), ("did you mean b?", "; did you mean b?\n")])
-def test_a_release_of_two_claims_says_that_it_takes_one(hint, ending, monkeypatch, capsys):
+def test_release_with_two_claim_ids_hints_that_it_takes_only_one(hint, ending, monkeypatch, capsys):
     def refuse(*_arguments):
         raise UnknownNode("no node is called 'second'", hint=hint)
 
@@ -120,7 +120,9 @@ def test_a_release_of_two_claims_says_that_it_takes_one(hint, ending, monkeypatc
         ("claims a", True, {"node_id": "b", "state": "alive"}, False),
     ],
 )
-def test_a_person_learns_that_other_nodes_have_claims(line, is_terminal, holder, is_advised, monkeypatch, capsys):
+def test_claims_on_a_terminal_suggests_the_all_flag_if_other_nodes_have_claims(
+    line, is_terminal, holder, is_advised, monkeypatch, capsys
+):
     nodes = [{**holder, "claims": 1}, {"node_id": "idle", "state": "alive", "claims": 0}]
     answers = {"claims": {"node_id": "a", "claims": []}, "capacity": {"nodes": nodes}}
     monkeypatch.setattr(CheckedClient, "hello", lambda _client: {"features": ["demand"], "calls": []})

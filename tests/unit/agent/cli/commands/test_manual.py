@@ -44,13 +44,13 @@ def test_no_text_is_interpreted_as_a_groff_request(page):
 
 @pytest.mark.parametrize("page", PAGES)
 @pytest.mark.skipif(shutil.which("groff") is None, reason="groff is not installed")
-def test_groff_accepts_it_without_a_warning(page):
+def test_groff_accepts_the_manual_pages_without_a_warning(page):
     done = subprocess.run(
         ["groff", "-ww", "-man", "-Tutf8"], input=PAGES[page]().encode(), capture_output=True, check=True
     )
     assert done.stderr == b""
 
 
-def test_a_page_is_printed(capsys):
+def test_manual_command_prints_the_requested_man_page(capsys):
     assert entry.main(["manual", "shoal.toml.5"]) == 0
     assert capsys.readouterr().out.startswith('.TH "SHOAL.TOML" 5')

@@ -98,12 +98,12 @@ def script(*directives):
         ("--exclusive -p gpu --time-min=5 -c 2", {"cpus": "2", "time": None}),
     ],
 )
-def test_a_directive_sets_options(read, line, expected):
+def test_sbatch_directive_sets_the_matching_submit_options(read, line, expected):
     options = read(script(line))[0]
     assert {name: getattr(options, name) for name in expected} == expected
 
 
-def test_flags_outrank_directives_also_in_what_follows_from_them(read):
+def test_command_line_flags_override_directives_and_the_values_derived_from_them(read):
     content = script("-c 2 --mem-per-cpu=1G -t 5 -a 0-3 -d afterany:4 -J a -o %x.out -G 1")
     flags = ("--cpus", "8", "--time", "30", "--each-line", "f", "--after", "9", "--name", "b", "--gpus", "0")
     options, batch, _ = read(content, *flags)
@@ -119,7 +119,7 @@ def test_flags_outrank_directives_also_in_what_follows_from_them(read):
     assert exported == {b"SLURM_SUBMIT_DIR": b"/data", b"SLURM_CPUS_PER_TASK": b"8"}
 
 
-def test_dependencies_and_the_directory(read):
+def test_depend_and_chdir_directives_set_dependencies_and_working_directory(read):
     batch = read(script("--depend=afterok:1:2_3,afterany:4,5", "--chdir ../runs"))[1]
     assert (batch.after, batch.after_any, batch.spec.directory) == (["1", "2_3"], ["4", "5"], b"/runs")
 
@@ -133,12 +133,12 @@ def test_dependencies_and_the_directory(read):
         "-J 'open", "-J two words", "\u2013mem=4G", "time=30",
     ],
 )  # fmt: skip
-def test_what_cannot_be_read_is_refused_with_its_line(read, line):
+def test_invalid_directive_is_rejected_with_its_line_number(read, line):
     with pytest.raises(UsageError, match=r"^line 3 of job\.sh: "):
         read(script("-c 1", line))
 
 
-def test_what_is_left_out_is_named_with_its_line(read):
+def test_ignored_directive_gets_a_warning_with_its_line_number(read):
     lines = [
         script("-C fast", "--gres=gpu:a100:1", "--nodes=2", "-x gpu01,n[1-9]", "--signal=USR1").strip(),
         "##SBATCH --commented-out",
@@ -167,7 +167,7 @@ def test_a_long_line_of_data_does_not_hold_up_the_check(read):
     assert read(content)[2] == ["line 8 of job.sh: shoal has no squeue; remove it, or use shoal jobs"]
 
 
-def test_harmless_directives_share_one_line(read):
+def test_harmless_ignored_directives_are_listed_in_a_single_warning(read):
     warnings = read(script("-p gpu -A lab", "--mail-type=END", "--mail-type=FAIL", "--no-requeue", "--export=ALL"))[2]
     assert warnings == ["job.sh: ignored: -p, -A, --mail-type"]
 
@@ -176,7 +176,7 @@ def test_harmless_directives_share_one_line(read):
     ("text", "expected"),
     [("USR1", ("SIGUSR1", 60, False)), ("B:SIGTERM@90", ("SIGTERM", 90, True)), ("R:2@5", ("SIGINT", 5, False))],
 )
-def test_a_signal_before_the_time_limit(read, text, expected):
+def test_signal_directive_sets_the_signal_sent_before_the_time_limit(read, text, expected):
     terms = read(script(f"--signal={text} -t 5"))[1].spec.terms
     assert (terms.warning_signal, terms.warning_s, terms.warns_shell) == expected
 
@@ -217,7 +217,7 @@ def test_requeue_runs_only_a_lost_task_again(read):
         ("srun -n1 --gpus=1 train &", "sees all GPUs"),
     ],
 )
-def test_what_the_shell_cannot_reach_gets_a_warning(read, tmp_path, line, word):
+def test_use_of_slurm_variables_or_srun_outside_the_script_shell_gets_a_warning(read, tmp_path, line, word):
     (tmp_path / "train.py").write_text("os.environ.get('SLURM_JOB_ID', 0); os.environ['SLURM_SUBMIT_DIR']")
     (tmp_path / "inner.sh").write_text("rm -rf scratch/$SLURM_JOB_ID")
     (tmp_path / "bashful.sh").write_text("#!/bin/bash\nrm -rf scratch/$SLURM_JOB_ID")
@@ -258,14 +258,14 @@ def test_a_job_can_submit_its_own_copy(read, tmp_path, monkeypatch, content):
         SCRIPT.replace("30\n", "30\r\n").encode(),
     ],
 )
-def test_a_script_is_read_as_it_was_saved(read, content):
+def test_script_is_parsed_the_same_in_any_encoding_and_line_ending(read, content):
     options, batch, warnings = read(content)
     assert (options.command, options.time, options.memory) == (["/bin/bash", "-l", "job.sh", "x"], 1800, "1024MiB")
     assert (copied(batch), batch.script_at, warnings) == (SCRIPT.encode(), 2, [])
 
 
 @pytest.mark.parametrize("content", [SCRIPT.encode("latin-1"), SCRIPT.encode() + b"exit\n\x1f\x8b\0\r\n\xff"])
-def test_other_bytes_stay(read, content):
+def test_script_with_latin_1_or_binary_content_is_copied_unchanged(read, content):
     assert copied(read(content)[1]) == content
 
 
@@ -276,7 +276,7 @@ def test_a_script_without_an_interpreter_or_past_the_limit_is_refused(read, cont
 
 
 @pytest.mark.parametrize("content", [b"#!/bin/sh\ntrue\n", b"\x7fELF\0\n#SBATCH -c 1\n"])
-def test_a_program_without_directives_runs_in_its_place(tmp_path, content):
+def test_executable_without_directives_is_not_loaded_as_a_job_script(tmp_path, content):
     (path := tmp_path / "run.sh").write_bytes(content)
     path.chmod(0o755)
     assert load_job_script(str(path)) is None
@@ -293,13 +293,13 @@ def test_an_executable_script_from_windows_is_copied(tmp_path, content):
     ("pattern", "path"),
     [("%u/%x.%4j.%N", b"/ann/a_{b}.0017.n"), ("{}%%j%z", b"/{}%j%z"), ("\\%j", b"/%j"), ("100%", b"/100%")],
 )
-def test_a_pattern_of_slurm_gives_its_file(pattern, path):
+def test_slurm_filename_pattern_expands_to_the_expected_log_path(pattern, path):
     converted = validated_log_pattern(convert_log_pattern(pattern, name="a/{b}", user="ann", is_array=False).encode())
     batch = BatchJob(spec=JobSpec(directory=b"/"))
     assert batch.expand_log_pattern(converted, {"job": 17, "node": "n"}) == path
 
 
-def test_any_directive_is_read_or_refused():
+def test_random_directives_are_either_parsed_or_rejected_with_a_usage_error():
     chance, read = random.Random(41), 0
     options = [
         "-t",

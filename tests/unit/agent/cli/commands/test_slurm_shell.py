@@ -43,7 +43,7 @@ def run(request, tmp_path, monkeypatch):
     return run
 
 
-def test_the_script_sees_true_values_and_its_programs_do_not(run):
+def test_slurm_job_variables_are_visible_to_the_script_but_not_to_child_programs(run):
     body = """echo $SLURM_JOB_ID $SLURM_JOB_NODELIST $SLURM_NTASKS $SLURM_CPUS_ON_NODE $SLURM_GPUS $SLURM_MEM_PER_NODE
         echo "$SLURM_JOB_NAME"; touch "$SLURM_TMPDIR/file"; scontrol show hostnames "$SLURM_JOB_NODELIST"
         srun printenv SLURM_NTASKS SLURM_JOB_ID SLURM_JOB_NAME SLURM_CPUS_PER_TASK || :
@@ -113,7 +113,7 @@ def test_a_bash_that_the_script_starts_keeps_what_the_script_has_exported(run):
     assert run("-c 1", "export SLURM_JOB_NAME=bash; bash -c 'printenv SLURM_JOB_NAME'")[1] == ["bash"]
 
 
-def test_a_trace_shows_the_script_and_nothing_of_shoal(run):
+def test_shell_trace_shows_only_the_script_and_not_the_injected_code(run):
     code, lines, err = run("-c 1", "srun echo one\necho two", flags="-eux")
     assert (code, lines, "echo two" in err, "shoal" in err.lower()) == (0, ["one", "two"], True, False)
 
@@ -123,7 +123,7 @@ def test_a_temporary_directory_that_cannot_be_made_ends_the_script_with_the_reas
     assert (code, lines, "mkdir" in err) == (1, [], True)
 
 
-def test_an_error_has_the_number_of_its_line(run):
+def test_shell_error_reports_the_line_number_of_the_original_script(run):
     assert "3: " in run("-c 1", "no-such-program")[2].replace(":3: ", " 3: ")
 
 
@@ -158,6 +158,6 @@ def test_a_requeue_of_another_job_or_task_fails_without_ending_the_script(run, t
     assert not any(tmp_path.rglob(REQUEUE_MARKER_FILE))
 
 
-def test_a_subshell_that_is_told_of_a_stop_finishes_its_step_and_starts_no_other(run):
+def test_subshell_that_gets_a_stop_signal_finishes_its_step_and_starts_no_further_step(run):
     body = """for each in 1 2; do srun sh -c 'kill -s URG $PPID; sleep 0.1; echo saved'; echo copied; done | cat"""
     assert run("-c 1", body)[1] == ["saved", "copied"]

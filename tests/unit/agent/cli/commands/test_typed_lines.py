@@ -25,7 +25,7 @@ def parsed(line):
         ("-o json -ojson --output=json true -t 5", {"output": "json", "command": ["true", "-t", "5"]}),
     ],
 )
-def test_a_line_is_read_as_meant(line, expected):
+def test_loosely_typed_submit_command_is_parsed_as_intended(line, expected):
     options = parsed(line)
     assert {name: getattr(options, name) for name in expected} == expected
 
@@ -46,7 +46,7 @@ def test_a_line_is_read_as_meant(line, expected):
         ("--each-line a.yaml b.yaml -- true {}", "--each-line -"),
     ],
 )
-def test_a_slip_is_refused_with_the_right_form(line, hint, capsys, tmp_path, monkeypatch):
+def test_mistaken_submit_option_is_rejected_with_the_correct_syntax(line, hint, capsys, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "b.yaml").touch()
     with pytest.raises(SystemExit):
@@ -60,7 +60,7 @@ def test_a_value_that_a_repeated_option_drops_gets_a_warning(capsys):
     assert "only --on b counts" in warning
 
 
-def test_the_forms_of_slurm_and_python_in_an_array_and_a_log():
+def test_slurm_array_limit_and_python_format_spec_in_a_log_pattern_are_accepted():
     assert (split_array_ranges_and_limit("0-9%2"), split_array_ranges_and_limit("0-9")) == (("0-9", 2), ("0-9", None))
     assert validated_log_pattern(b"{task:03d}.log") == b"{task:03}.log"
 
@@ -69,7 +69,7 @@ def test_the_forms_of_slurm_and_python_in_an_array_and_a_log():
     ("program", "advice"),
     [(b"sh", None), (b"./run", None), (b"run-{}", None), (b"run", "./run"), (b"A=1", "env A=1"), (b"nope", "its node")],
 )
-def test_a_program_that_is_not_here_gets_a_warning(tmp_path, program, advice):
+def test_program_missing_on_this_machine_gets_a_warning(tmp_path, program, advice):
     (tmp_path / "run").touch()
     spec = JobSpec(arguments=[program], directory=bytes(tmp_path), variables={b"PATH": b"/bin"})
     assert [advice in each for each in missing_program_warnings(spec)] == ([True] if advice else [])

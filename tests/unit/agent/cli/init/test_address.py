@@ -33,7 +33,7 @@ def test_a_temporary_address_is_not_stored(ipv6_only, source):
     assert address.choose_bind_setting([]) == address.choose_bind_setting([SEED]) == "fd00:7::/64"
 
 
-def test_a_route_from_the_temporary_address_is_no_move_to_another_network(ipv6_only):
+def test_route_from_a_temporary_ipv6_address_does_not_change_the_bind_setting(ipv6_only):
     ipv6_only(TEMPORARY)
     gossip = Config.of({"gossip": {"bind": "fd00:7::/64", "allow_plaintext": True}}).gossip
     assert address.suggest_bind_for_seeds(gossip, [SEED]) is None

@@ -21,7 +21,7 @@ def _resolver(monkeypatch):
 
 
 @pytest.mark.parametrize("seed", ["192.0.2.7", "alpha.example", "unknown"])
-def test_a_seed_on_another_machine_needs_a_bind(seed):
+def test_remote_seed_is_rejected_while_gossip_binds_to_loopback(seed):
     with pytest.raises(BadConfiguration, match=r"gossip\.bind is the loopback address"):
         check_seeds_reachable(Config.of({"gossip": {"seeds": [seed]}}))
 
@@ -34,7 +34,7 @@ def test_a_seed_on_another_machine_needs_a_bind(seed):
         {"seeds": ["192.0.2.7"], "advertise": "192.0.2.8"},
     ],
 )
-def test_seeds_that_can_work_pass(gossip):
+def test_seeds_reachable_from_the_bind_address_pass_the_check(gossip):
     assert check_seeds_reachable(Config.of({"gossip": gossip})) is None
 
 

@@ -57,7 +57,7 @@ def laptop(tmp_path, monkeypatch):
     return laptop
 
 
-def test_the_network_is_used_only_while_the_address_is_gone(laptop):
+def test_fallback_network_is_used_only_while_the_pinned_address_is_missing(laptop):
     laptop.init()
     assert advertise.address_can_change(None, laptop.bind())
     assert laptop.host_with(WIFI) == "192.168.1.31"
@@ -65,7 +65,7 @@ def test_the_network_is_used_only_while_the_address_is_gone(laptop):
     assert laptop.host_with(WIFI, DOCK) == laptop.host_with("wlan0 10.9.0.5/24") == "192.168.1.30"
 
 
-def test_a_vpn_falls_back_to_a_like_address_of_its_interface(laptop):
+def test_pinned_vpn_address_falls_back_to_a_similar_address_on_the_same_interface(laptop):
     laptop.links = WIFI, "wg0 100.64.0.1/32"
     laptop.init()
     assert laptop.host_with(WIFI, "wg0 100.64.0.9/32") == "100.64.0.9"
@@ -81,7 +81,7 @@ def test_programs_and_older_releases_see_a_plain_address(laptop):
     assert (copy, str(copy.fallback)) == (("192.168.1.30", 7931), "192.168.1.0/24")
 
 
-def test_another_init_and_windows_line_ends_keep_the_fallback(laptop):
+def test_fallback_survives_a_second_init_and_crlf_line_endings(laptop):
     laptop.init()
     laptop.init({"node.name": "renamed"})
     laptop.edit("\n", "\r\n")
@@ -95,7 +95,7 @@ def test_the_fallback_that_release_0_10_wrote_is_read(laptop):
     assert laptop.host_with(WIFI) == "192.168.1.31"
 
 
-def test_a_typed_address_has_no_fallback(laptop):
+def test_manually_entered_address_has_no_fallback(laptop):
     typed = {"gossip.bind": "192.168.1.30:7931"}
     laptop.init()
     assert laptop.host_with(WIFI, flags=typed) == "192.168.1.30"
@@ -110,7 +110,7 @@ def test_an_edited_address_has_no_fallback(laptop):
 
 
 @pytest.mark.parametrize("wrong", ["192.168.1.0/99", "192.168.1.31"])
-def test_a_wrong_fallback_is_named(laptop, wrong):
+def test_invalid_fallback_network_is_rejected_with_file_and_line(laptop, wrong):
     laptop.init()
     laptop.edit("192.168.1.0/24", wrong)
     with pytest.raises(BadConfiguration, match=rf"shoal.toml:\d+: gossip.bind: expected a network.*{wrong}"):

@@ -24,7 +24,7 @@ EXPIRING = attrs.evolve(INVITATION, key=InvitationVoucher(key_id="0cc79800", fin
         "\n  ".join(textwrap.wrap(TOKEN, 40)),
     ],
 )
-def test_a_token_is_found_as_people_copy_it(text):
+def test_join_token_is_extracted_from_quoted_wrapped_or_surrounding_text(text):
     assert read_token(text, "here") == INVITATION
 
 
@@ -33,7 +33,7 @@ def test_an_expiring_token_is_read_back():
 
 
 @pytest.mark.parametrize("token", [TOKEN, EXPIRING.token], ids=["lasting", "expiring"])
-def test_every_typo_and_every_cut_is_refused_without_showing_the_token(token):
+def test_mistyped_or_truncated_token_is_rejected_without_being_printed(token):
     places = range(len(PREFIX), len(token))
     typos = [token[:at] + letter + token[at + 1 :] for at in places for letter in "ab0" if letter != token[at]]
     typos += {prefix + token[len(PREFIX) :] for prefix in ("shoal1_", "shoal2_")} - {token}
@@ -44,7 +44,7 @@ def test_every_typo_and_every_cut_is_refused_without_showing_the_token(token):
 
 
 @pytest.mark.parametrize(("text", "says"), [("10.0.0.1:7931", "holds no token"), ("shoal3_abc", "later version")])
-def test_other_text_is_named_for_what_it_is(text, says):
+def test_non_token_text_and_newer_token_versions_get_distinct_errors(text, says):
     with pytest.raises(UsageError, match=says):
         read_token(text, "here")
 

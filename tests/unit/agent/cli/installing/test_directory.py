@@ -7,7 +7,7 @@ from shoal.agent.jobs.model.options import JobOptions
 from shoal.agent.supervision.command import command_digest
 
 
-def test_the_directory_stays_out_of_the_digest():
+def test_working_directory_does_not_affect_the_command_digest():
     job = JobOptions(command=["serve"])
     assert command_digest(job.replace(cwd="/srv"), []) == command_digest(job, [])
 
@@ -21,7 +21,7 @@ def test_the_directory_stays_out_of_the_digest():
         ("x --cwd /a", "/a", True),
     ],
 )
-def test_another_directory_is_warned_of(installed, cwd, warns):
+def test_installing_with_a_different_working_directory_gives_a_warning(installed, cwd, warns):
     line = InstalledCommand(token="", words=["supervise", "web", *installed.split()], directory="/old", variables={})
     revision = CommandRevision(number=1, digest="", count=1)
     assert bool(_changed_directory_warnings(CommandStack(lines=[line]), revision, cwd)) == warns

@@ -18,7 +18,7 @@ from shoal.agent.jobs.model.options import parse_job_options
 from shoal.agent.supervision.command import command_digest
 
 
-def test_a_line_means_what_the_same_keywords_of_supervise_mean(monkeypatch):
+def test_install_keywords_produce_the_same_job_options_as_supervise_keywords(monkeypatch):
     words = [Path("./serve"), "--count", "-- $HOME\n", "", "--", 7]
     job = {
         "gpus": 1, "cpus": 0.5, "memory": "8GiB", "resources": {"a": 1, "b": 2}, "require": "gpu_nvidia, x='- y'",
@@ -66,7 +66,7 @@ def test_each_keyword_of_the_function_has_its_flag(kind, function):
         (lambda: uninstall("supervise", "a", count=1), BadArgument, "expected 0"),
     ],
 )
-def test_a_mistake_is_refused_with_its_cause(call, error, why):
+def test_invalid_install_arguments_raise_an_error_that_names_the_cause(call, error, why):
     with pytest.raises(error, match=why):
         call()
 
@@ -78,7 +78,7 @@ def running(monkeypatch, script):
 
 
 @pytest.mark.parametrize(("code", "kind"), [(1, ShoalError), (2, UsageError), (5, Refused), (99, ShoalError)])
-def test_a_failure_has_the_class_of_its_exit_code_and_the_last_lines(monkeypatch, code, kind):
+def test_failed_install_raises_the_error_class_of_its_exit_code_with_the_last_output(monkeypatch, code, kind):
     running(monkeypatch, f"print('starts'); os.write(2, b'no model'); os._exit({code})")
     told = []
     with pytest.raises(kind, match=f"^shoal proxy chat has failed with exit code {code}\nstarts\nno model$") as raised:
@@ -86,13 +86,13 @@ def test_a_failure_has_the_class_of_its_exit_code_and_the_last_lines(monkeypatch
     assert (raised.type, told) == (kind, ["starts", "no model"])
 
 
-def test_the_timeout_ends_the_display(monkeypatch):
+def test_install_raises_deadline_passed_if_the_service_is_not_ready_in_time(monkeypatch):
     running(monkeypatch, "signal.pause()")
     with pytest.raises(DeadlinePassed, match=r"chat is not ready after 0\.1 s"):
         install("proxy", "chat", timeout=0.1)
 
 
-def test_other_variables_do_not_choose_another_agent(monkeypatch):
+def test_env_argument_keeps_the_api_socket_variable_of_the_caller(monkeypatch):
     running(monkeypatch, "print(*map(os.getenv, ('SHOAL_API_SOCKET', 'A', 'B')))")
     monkeypatch.setenv("SHOAL_API_SOCKET", "/own")
     monkeypatch.setenv("B", "b")
@@ -118,12 +118,12 @@ def echo(monkeypatch):
         (lambda: uninstall("publish", "a", socket_path=Path("/s")), "publish a --uninstall --socket=/s"),
     ],
 )
-def test_a_call_runs_its_line_and_shows_the_output(echo, capsys, call, line):
+def test_python_call_runs_the_matching_cli_command_and_prints_its_output(echo, capsys, call, line):
     call()
     assert capsys.readouterr().err == f"{line} 0\n"
 
 
-def test_a_python_that_ignores_the_environment_passes_that_on(echo, monkeypatch):
+def test_ignore_environment_flag_of_python_is_passed_to_the_subprocess(echo, monkeypatch):
     monkeypatch.setattr(functions, "sys", SimpleNamespace(flags=SimpleNamespace(ignore_environment=1)))
     told = []
     install("proxy", "a", report=told.append)
@@ -137,7 +137,7 @@ def test_an_error_repeats_the_last_30_lines(monkeypatch):
     assert raised.value.message.splitlines()[1:] == [str(number) for number in range(10, 40)]
 
 
-def test_an_error_in_the_report_ends_even_a_display_that_ignores_ctrl_c(monkeypatch):
+def test_exception_in_the_report_callback_stops_a_subprocess_that_ignores_sigint(monkeypatch):
     monkeypatch.setattr(functions, "_END_SECONDS", 0.05)
     running(monkeypatch, "signal.signal(2, signal.SIG_IGN); print('up'); signal.alarm(20); signal.pause()")
     began = time.monotonic()

@@ -60,7 +60,7 @@ def test_a_new_socket_is_given_to_systemd_and_a_stored_one_is_used(start, stored
     assert (start("127.0.0.1", port, stored), listens(stored)) == ((0, None), True)
 
 
-def test_the_stored_socket_makes_way_for_a_wider_address_on_its_port(start, stored):
+def test_stored_socket_is_replaced_when_the_proxy_binds_a_wildcard_on_the_same_port(start, stored):
     port = stored.getsockname()[1]
     assert start("0.0.0.0", port, stored) == (0, ("0.0.0.0", port))
 
@@ -72,7 +72,7 @@ def test_a_port_of_another_program_is_refused_and_the_stored_socket_stays(start,
 
 
 @pytest.mark.parametrize(("end", "code"), [(0, 0), (5, 5), (-signal.SIGHUP, 129), (-signal.SIGKILL, 137)])
-def test_the_main_process_ends_as_the_proxy_does(children, end, code):
+def test_main_process_exits_with_the_exit_code_of_the_proxy_child(children, end, code):
     def unit():
         signal.signal(signal.SIGHUP, signal.SIG_DFL)
         handover.fork_and_continue_in_child()
@@ -81,7 +81,7 @@ def test_the_main_process_ends_as_the_proxy_does(children, end, code):
     assert children.exit_code(children.forked(unit)) == code
 
 
-def test_the_proxy_is_told_when_the_main_process_ends_and_can_drain(children, tmp_path):
+def test_proxy_child_gets_sigterm_when_the_main_process_is_killed(children, tmp_path):
     def unit():
         handover.fork_and_continue_in_child()
         signal.alarm(10)

@@ -26,7 +26,7 @@ def own_files(machine_id):
     return [f".local/state/shoal/installed/{machine_id}/{UNIT}/{name}" for name in ("lines.json", "start")]
 
 
-def test_an_install_shows_the_output_of_its_unit_until_that_serves(machine):
+def test_install_shows_the_output_of_the_unit_until_it_is_ready(machine):
     assert (machine.publish(9000), machine.printed) == ((0, STARTED + INSTALLED), "tries 9000\n")
     assert machine.calls == [f"enable {UNIT}.service", f"restart --no-block {UNIT}.service"]
     assert (machine.stored(), machine.journal("\n")) == ([(9000, False)], "tries 9000\n")
@@ -35,7 +35,7 @@ def test_an_install_shows_the_output_of_its_unit_until_that_serves(machine):
     assert [path.name for path in machine.root.glob("run/user/*/*")] == [f"{UNIT}.version"]
 
 
-def test_the_unit_always_restarts_and_its_end_spares_the_workers(machine):
+def test_unit_file_always_restarts_and_kills_only_the_main_process(machine):
     machine.publish(9000)
     text = machine.unit_file()
     service = text["Service"]
@@ -80,7 +80,7 @@ def test_the_unit_starts_this_python_as_it_was_started(machine, monkeypatch, fla
     ]
 
 
-def test_a_line_runs_in_the_surroundings_in_which_it_was_typed(machine, monkeypatch):
+def test_installed_command_inherits_the_directory_environment_umask_and_limits_of_the_shell(machine, monkeypatch):
     def server(_port):
         variables = map(os.getenv, ("WORD", "XDG_SESSION_ID", "ONLY_OF_SYSTEMD"))
         print(os.getcwd(), *variables, oct(os.umask(0)), time.timezone, resource.getrlimit(resource.RLIMIT_NOFILE)[0])  # noqa: PTH109
@@ -99,7 +99,7 @@ def test_a_line_runs_in_the_surroundings_in_which_it_was_typed(machine, monkeypa
     assert machine.journal("\n") == f"{machine.root} typed of systemd None 0o27 -7200 222\n"
 
 
-def test_an_install_names_the_options_that_it_drops(machine):
+def test_reinstall_reports_the_options_that_the_new_command_drops(machine):
     machine.publish(9000, "--health /up")
     code, said = machine.publish(9001)
     assert (code, f"drops --health from {UNIT}" in said) == (0, True)
@@ -114,12 +114,12 @@ def test_an_install_names_the_options_that_it_drops(machine):
         ("supervise --gpus 1 a serve --model m", "supervise a --install serve --gpus 1", "--gpus"),
     ],
 )
-def test_only_lasting_options_of_shoal_count_as_dropped(earlier, later, dropped):
+def test_only_persistent_shoal_options_are_reported_as_dropped(earlier, later, dropped):
     assert installer.dropped_options(earlier.split()[0], earlier.split(), later.split()) == dropped.split()
 
 
 @pytest.mark.parametrize("path", ["key", "/etc/key"])
-def test_a_relative_key_file_keeps_its_directory(machine, monkeypatch, path):
+def test_relative_key_file_path_makes_the_unit_keep_the_working_directory(machine, monkeypatch, path):
     monkeypatch.chdir(machine.root)
     options = Namespace(socket=None, api_key_file=path, words=["publish", "docs", "--port", "9000"])
     installer.install("proxy", ["chat"], options)
@@ -127,7 +127,7 @@ def test_a_relative_key_file_keeps_its_directory(machine, monkeypatch, path):
     assert directory == (str(machine.root) if path == "key" else "/")
 
 
-def test_only_a_line_that_needs_its_directory_fails_without_it(machine, monkeypatch):
+def test_deleted_working_directory_fails_only_the_commands_that_need_it(machine, monkeypatch):
     (typed_in := machine.root / "typed in").mkdir()
     monkeypatch.chdir(typed_in)
     options = Namespace(socket=None, words=["publish", "docs", "--port", "9000"])
@@ -143,7 +143,7 @@ def test_only_a_line_that_needs_its_directory_fails_without_it(machine, monkeypa
     assert machine.journal("\n") == "tries 9001\n"
 
 
-def test_a_failed_line_gives_way_to_the_earlier_one_and_a_good_one_replaces_it(machine):
+def test_failed_reinstall_rolls_back_and_a_successful_reinstall_replaces_the_command(machine):
     machine.publish(9000)
     code, told = machine.publish(1)
     rollback = f"rolling back to the previous command: {UNIT} returns to its earlier line"
@@ -154,14 +154,14 @@ def test_a_failed_line_gives_way_to_the_earlier_one_and_a_good_one_replaces_it(m
     assert (machine.publish(9001)[0], machine.stored()) == (0, [(9001, False)])
 
 
-def test_a_first_line_that_fails_leaves_nothing_behind(machine):
+def test_failed_first_install_leaves_no_files_behind(machine):
     code, told = machine.publish(1)
     assert (code, told.endswith(f"{UNIT} is uninstalled, because it never became ready\n")) == (5, True)
     assert (machine.calls[-1], machine.files()) == (f"stop --no-block {UNIT}.service", [])
     assert machine.unit_exit_code() == 0, "systemd would list it as failed"
 
 
-def test_a_line_that_has_served_stays_whatever_happens_later(machine):
+def test_command_that_was_ready_once_stays_installed_after_later_failures(machine):
     machine.publish(9000)
     machine.server = lambda _port: open("/no/such")  # noqa: PTH123, SIM115
     machine.start_unit()
@@ -171,7 +171,7 @@ def test_a_line_that_has_served_stays_whatever_happens_later(machine):
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGINT])
-def test_a_signal_to_the_unit_is_told_and_is_no_failure_of_the_line(machine, number):
+def test_unit_killed_by_a_signal_before_it_is_ready_is_reported_but_not_rolled_back(machine, number):
     machine.server = lambda _port: signal.raise_signal(number)
     code, told = machine.publish(9000)
     assert (code, machine.stored()) == (1, [(9000, True)])
@@ -202,7 +202,7 @@ def test_a_slow_start_is_waited_for(machine, monkeypatch, job, state):
     assert machine.publish(9000)[0] == 0
 
 
-def test_after_ctrl_c_the_unit_goes_on_with_its_trial(machine, children):
+def test_unit_keeps_starting_after_ctrl_c_interrupts_the_install(machine, children):
     def server(_port):
         print("loads")
         children.wait_for((machine.state / "go").exists)
@@ -223,7 +223,7 @@ def test_after_ctrl_c_the_unit_goes_on_with_its_trial(machine, children):
     ("seconds", "state", "port", "restarts"),
     [(10.5, "running", 9000, 0), (10, "running", 9000, 1), (60, "auto-restart", 9000, 1), (60, "running", 9001, 1)],
 )
-def test_an_unchanged_line_that_runs_steadily_is_left_running(machine, seconds, state, port, restarts):
+def test_reinstalling_an_unchanged_stable_command_does_not_restart_the_unit(machine, seconds, state, port, restarts):
     machine.publish(9000)
     machine.clock.now += seconds
     machine.set(SubState=state, calls="")
@@ -231,7 +231,7 @@ def test_an_unchanged_line_that_runs_steadily_is_left_running(machine, seconds, 
     assert (code, len(machine.calls) - 1, "already runs this command" in told) == (0, restarts, not restarts)
 
 
-def test_a_full_disk_does_not_end_a_line_that_serves(machine):
+def test_full_disk_does_not_stop_an_installed_command_that_is_ready(machine):
     def server(_port):
         os.fsync = lambda _: open("/no/space")  # noqa: PTH123, SIM115
 
@@ -241,21 +241,21 @@ def test_a_full_disk_does_not_end_a_line_that_serves(machine):
     assert (machine.stored(), machine.files()) == ([(9000, True)], UNIT_FILES + own_files("alpha"))
 
 
-def test_damaged_lines_do_not_end_a_line_that_serves_and_can_be_uninstalled(machine):
+def test_corrupt_command_file_neither_stops_a_ready_unit_nor_prevents_uninstall(machine):
     machine.server = lambda _port: (machine.folder() / "lines.json").write_text("{")
     code, told = machine.publish(9000)
     assert (code, "is damaged" in told) == (0, True)
     assert (machine.shoal("publish docs --uninstall"), machine.files()) == ((0, REMOVED), [])
 
 
-def test_the_lines_of_a_later_release_are_left_alone(machine):
+def test_command_file_written_by_a_later_release_is_not_modified(machine):
     machine.folder().mkdir(parents=True)
     (machine.folder() / "lines.json").write_text('{"format": 2}')
     assert "from a later release" in machine.publish(9000)[1]
     assert (machine.calls, machine.files()) == ([], own_files("alpha")[:1])
 
 
-def test_a_unit_without_a_line_says_so(machine):
+def test_unit_without_an_installed_command_logs_an_error_and_exits_with_3(machine):
     machine.start_unit()
     assert (machine.unit_exit_code(), "no service is installed in" in machine.journal()) == (3, True)
 
@@ -273,7 +273,7 @@ def test_nothing_changes_if_the_users_systemd_lacks_the_group_of_the_socket(mach
     assert (bool(machine.files()), bool(machine.calls), (machine.state / "linger").exists()) == (not code,) * 3
 
 
-def test_a_unit_tells_which_release_it_runs(machine):
+def test_running_unit_reports_its_shoal_version(machine):
     machine.publish(9000)
     (docs,) = unit.UserUnit.all_installed()
     assert docs.running_version() == __version__
@@ -283,7 +283,7 @@ def test_a_unit_tells_which_release_it_runs(machine):
     assert docs.running_version() is None
 
 
-def test_a_group_that_the_unit_lacks_is_told_once(machine, monkeypatch):
+def test_groups_that_the_unit_lacks_are_reported_only_at_install(machine, monkeypatch):
     typed_in = os.getpid()
     monkeypatch.setattr(os, "getgroups", lambda: [7, 4242] if os.getpid() == typed_in else [7])
     told = machine.publish(9000)[1]
@@ -295,11 +295,11 @@ def test_a_group_that_the_unit_lacks_is_told_once(machine, monkeypatch):
     assert machine.publish(9001)[1] == STARTED + INSTALLED
 
 
-def test_an_agent_that_no_reboot_starts_is_warned_of(machine):
+def test_install_warns_if_the_agent_is_not_the_system_service(machine):
     assert "this agent is not the system service" in machine.publish(9000, "--socket own.sock")[1]
 
 
-def test_an_install_waits_15_s_for_the_agent_and_a_unit_for_ever(machine):
+def test_install_waits_15_s_for_the_agent_but_the_unit_waits_indefinitely(machine):
     machine.publish(9000)
     machine.agent_socket, began = None, machine.clock.now
     code, told = machine.publish(9001)
@@ -311,29 +311,29 @@ def test_an_install_waits_15_s_for_the_agent_and_a_unit_for_ever(machine):
 
 
 @pytest.mark.parametrize("line", ["publish docs --port 9000 --install", "publish docs --uninstall"])
-def test_without_systemd_nothing_changes(machine, line):
+def test_install_and_uninstall_fail_without_changes_if_systemd_is_not_running(machine, line):
     shutil.rmtree(machine.root / "run/systemd")
     code, told = machine.shoal(line)
     assert (code, "does not run systemd" in told, machine.files()) == (5, True, [])
 
 
-def test_a_name_cannot_lead_out_of_the_folder(machine):
+def test_service_name_with_path_traversal_is_rejected(machine):
     code, told = machine.shoal("publish ../docs --uninstall")
     assert (code, "argument NAME" in told) == (2, True)
 
 
-def test_the_first_of_several_names_names_the_unit(machine):
+def test_unit_is_named_after_the_first_of_several_services(machine):
     assert "not installed shoal-proxy-chat on" in machine.shoal("proxy chat embed --uninstall")[1]
 
 
-def test_lingering_is_turned_on(machine):
+def test_install_enables_lingering_for_the_user(machine):
     machine.set(linger=None, manager=None)
     assert machine.publish(9000) == (0, STARTED + INSTALLED)
     assert (machine.state / "linger").exists()
 
 
 @pytest.mark.parametrize("lack", ["permission", "loginctl"])
-def test_a_user_who_cannot_linger_is_told_whom_to_ask(machine, monkeypatch, lack):
+def test_install_prints_the_sudo_command_if_it_cannot_enable_lingering(machine, monkeypatch, lack):
     machine.set(linger=None, **{"no-polkit": ""})
     if lack == "loginctl":
         monkeypatch.setattr(
@@ -367,7 +367,7 @@ def test_the_users_systemd_gets_10_s_to_start(machine):
         ({"manager": None}, []),
     ],
 )
-def test_an_uninstall_stops_what_runs_and_removes_all(machine, state, calls):
+def test_uninstall_stops_the_unit_and_removes_all_its_files(machine, state, calls):
     machine.publish(9000)
     machine.set(calls="", **state)
     assert (machine.shoal("publish docs --uninstall"), machine.files()) == ((0, REMOVED), [])
@@ -380,7 +380,7 @@ def test_an_uninstall_works_after_systemctl_disable(machine):
     assert (machine.shoal("publish docs --uninstall"), machine.files()) == ((0, REMOVED), [])
 
 
-def test_an_uninstall_keeps_the_unit_that_another_machine_of_the_home_needs(machine):
+def test_uninstall_keeps_a_unit_file_that_another_machine_with_the_same_home_needs(machine):
     machine.publish(9000)
     machine.become("beta")
     assert machine.shoal("publish docs --uninstall") == (3, f"shoal: you have not installed {UNIT} on this machine\n")

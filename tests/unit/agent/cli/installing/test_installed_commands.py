@@ -27,7 +27,7 @@ def numbers(stack):
     return [each.revision.number for each in stack.lines]
 
 
-def test_a_failed_line_gives_way_to_the_one_before_it_and_a_proven_one_drops_all():
+def test_command_stack_rolls_back_one_entry_on_failure_and_drops_older_entries_on_success():
     stack = (
         CommandStack()
         .with_command_pushed(line(1))
@@ -48,7 +48,7 @@ def test_a_failed_line_gives_way_to_the_one_before_it_and_a_proven_one_drops_all
     assert (proven.token, proven.is_trial, proven.revision.needs_proof) == ("again", False, False)
 
 
-def test_only_the_same_line_of_a_proxy_that_has_served_needs_no_restart():
+def test_only_an_identical_verified_proxy_command_needs_no_restart():
     proxy = line(1, words=["proxy", "chat"], revision=None)
     stack = CommandStack().with_command_pushed(proxy).with_current_marked_working()
     assert stack.is_current_and_known_to_work(proxy.replace(token="next", variables={"PWD": "/tmp"}))
@@ -63,7 +63,7 @@ def test_only_the_same_line_of_a_proxy_that_has_served_needs_no_restart():
     )
 
 
-def test_a_stored_line_opens_whole():
+def test_stored_command_stack_round_trips_through_json():
     stack = CommandStack.from_json(STORED, "f")
     assert (stack.given_up, stack.current.revision) == (4, CommandRevision(number=3, digest="d", count=2, restart=1))
     assert os.fsencode(stack.current.words[1]) == b"\xff"
@@ -85,12 +85,12 @@ def test_a_stored_line_opens_whole():
         (b'{"format": 1}', "damaged"),
     ],
 )
-def test_a_file_that_cannot_be_run_is_refused_with_the_reason(data, why):
+def test_invalid_command_file_is_rejected_with_the_reason(data, why):
     with pytest.raises(BadConfiguration, match=why):
         CommandStack.from_json(data, "f")
 
 
-def test_a_run_changes_only_its_own_line_and_gives_it_up_only_for_good_reason(tmp_path):
+def test_unit_rolls_back_only_its_own_command_and_only_after_a_final_failure(tmp_path):
     unit = UserUnit(tmp_path / "unit")
     unit.store_commands(CommandStack(lines=[line(1), line(2), line(3)]))
     replaced, at_boot, failed = (running.UnitRun(unit, line(number)) for number in (2, 3, 3))
@@ -105,7 +105,7 @@ def test_a_run_changes_only_its_own_line_and_gives_it_up_only_for_good_reason(tm
     assert [path.stat().st_mode & 0o077 for path in tmp_path.rglob("*")] == [0, 0]
 
 
-def test_a_line_runs_with_its_directory_and_variables(tmp_path):
+def test_installed_command_runs_with_its_stored_directory_and_environment(tmp_path):
     (tmp_path / "plain").touch()
     stored = line(1, words=["members"], directory=str(tmp_path), variables={"SHOAL_API_SOCKET": "plain"})
     UserUnit(tmp_path).store_commands(CommandStack(lines=[stored]))
@@ -114,7 +114,7 @@ def test_a_line_runs_with_its_directory_and_variables(tmp_path):
     assert (done.returncode, "plain: the path is not a socket" in done.stderr) == (69, True)
 
 
-def test_a_line_that_has_served_stays_below_the_same_line_on_trial():
+def test_verified_command_stays_in_the_stack_when_the_same_command_is_installed_again():
     first, same, other = (line(1, words=[word], revision=None) for word in "aab")
     stack = (
         CommandStack()
@@ -128,7 +128,7 @@ def test_a_line_that_has_served_stays_below_the_same_line_on_trial():
     assert stack.with_current_rolled_back().given_up == 0
 
 
-def test_a_revision_without_its_later_fields_restarts_nothing_and_is_proven():
+def test_stored_revision_without_the_newer_fields_defaults_to_verified_and_no_restart():
     stored = STORED.replace(b', "restart": 1, "needs_proof": false', b"")
     revision = CommandStack.from_json(stored, "f").current.revision
     assert (revision.restart, revision.needs_proof) == (0, False)

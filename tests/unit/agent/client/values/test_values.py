@@ -7,12 +7,12 @@ from shoal.agent.client.values import Decision, Found, Members, Node, Runtime, S
 from shoal.placement import NodeVitals
 
 
-def test_the_client_shows_each_vital_there_is():
+def test_client_vitals_tuple_has_the_same_fields_as_the_placement_class():
     """The client repeats the list of vitals, so that it need not import placement."""
     assert Vitals._fields == tuple(field.name for field in attrs.fields(NodeVitals))
 
 
-def test_an_answer_describes_the_view_it_was_read_from():
+def test_query_result_exposes_the_isolation_revision_and_age_of_the_cluster_view():
     view = {"known": 3, "isolated": True, "token": "boot-9", "oldest_s": 1.5, "from_the_future": 1}
     found = Found.of({"nodes": [], "view": view})
     assert (found.isolated, found.revision, found.age_s) == (True, 9, 1.5)
@@ -20,12 +20,12 @@ def test_an_answer_describes_the_view_it_was_read_from():
     assert list(found) == []
 
 
-def test_a_printed_answer_says_which_nodes_and_leaves_out_their_facts():
+def test_node_repr_shows_name_and_address_but_omits_labels():
     node = Node("a" * 32, "n1", "10.0.0.7:7931", generation=5, labels={f"label-{number}": 1 for number in range(100)})
     assert repr((node,)) == f"(Node('n1', '10.0.0.7:7931', 'alive', token=('{'a' * 32}', 5)),)"
 
 
-def test_a_node_is_matched_by_position():
+def test_node_supports_positional_pattern_matching():
     match Node("a", "n1"):
         case Node(node_id, name):
             assert (node_id, name) == ("a", "n1")
@@ -36,7 +36,7 @@ def test_values_with_maps_can_be_hashed():
     assert len({Decision.of(answer), Decision.of(answer), Runtime("r", "i", "h"), Runtime("r", "i", "h")}) == 2
 
 
-def test_answers_keep_their_picture_and_take_no_attributes():
+def test_results_keep_their_view_metadata_when_copied_and_reject_new_attributes():
     answer = {"node": {"node_id": "a"}, "nodes": [], "view": {"known": 3}}
     shown = ShownNode.of_answer(answer)
     for value in (shown, shown._replace(name="b"), Members.of(answer)):
